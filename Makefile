@@ -15,7 +15,7 @@ PYTEST = $(BIN)/python -m pytest -q -n $(or $(JOBS),4) --dist loadscope --no-loa
 	$(addprefix --ignore=,$(STATIC_TESTS))
 
 .DEFAULT_GOAL := help
-.PHONY: help demo test test-long sim chaos fuzz report check format docs bench performance newest clean
+.PHONY: help demo test test-long sim chaos deployment fuzz report check format docs bench performance newest clean
 
 help: ## list the targets
 	@sed -n 's/^\([a-z-]*\):.*## /\1|/p' Makefile | while IFS='|' read -r word text; do printf '  make %-11s %s\n' "$$word" "$$text"; done
@@ -34,6 +34,9 @@ sim: $(VENV)/.run ## simulate masters under faults: N=1000 seeds, or SEED=17 to 
 
 chaos: $(VENV)/.run ## inject faults into real clusters for MINUTES=4, starting at SEED=1, and check the results
 	@$(BIN)/python -m tests.support.chaos.run --seed $(or $(SEED),1) --minutes $(or $(MINUTES),4) $(ARGS)
+
+deployment: $(VENV)/.run ## as root, deploy on machines made of namespaces, change the masters under load and restore them
+	@$(BIN)/python -m tests.support.deployment.run $(ARGS)
 
 fuzz: $(VENV)/.run ## run coverage-guided fuzzing on every parser for SECONDS=60 each, or only TARGET=frames
 	@$(INSTALL) -e '.[fuzz]'

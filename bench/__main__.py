@@ -23,7 +23,7 @@ from dfs.errors import DfsError
 
 PRESETS: Final = {"full": FULL, "page": PAGE, "quick": QUICK, "tiny": TINY}
 PAIR_ROUNDS_MIN: Final = 3  # for a meaningful median
-PLAIN_WIDTH: Final = 170  # table width when stdout is not a terminal
+PLAIN_WIDTH: Final = 190  # table width when stdout is not a terminal
 
 
 def chosen_groups(text: str) -> list[str]:

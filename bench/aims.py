@@ -14,6 +14,8 @@ from bench.figures import Figure, Key, Report
 DFS: Final = "dfs"  # a remote client
 COLOCATED: Final = "dfs, same machine"  # a client on the chunk servers' host, which uses short-circuit reads
 PEER: Final = "peer"
+RELAXED_OPTIONS: Final = "close=async,nocto"
+RELAXED: Final = f"dfs -o {RELAXED_OPTIONS}"  # a mount that gives up guarantees for speed
 MOUNTED: Final = "mounted: "  # prefix of the workloads that run on a mount
 
 

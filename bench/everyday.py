@@ -1,7 +1,8 @@
 """Everyday jobs with unmodified programs on a dfs mount, compared with a peer's mount.
 
-The source tree consists of `*.py` files from the standard library. Within a round, each job runs on dfs and then on the
-peer, and later jobs use the files of earlier ones. The group is skipped without root and FUSE.
+The source tree consists of `*.py` files from the standard library. Within a round, each job runs on a default mount, on
+a mount with `RELAXED_OPTIONS` and on the peer, and later jobs use the files of earlier ones. The Raft entries and
+master calls of each job are counted. The group is skipped without root and FUSE.
 """
 
 from __future__ import annotations
@@ -19,17 +20,21 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from bench.aims import COLOCATED, DFS, MOUNTED, PEER
+from bench.aims import COLOCATED, DFS, MOUNTED, PEER, RELAXED, RELAXED_OPTIONS
+from bench.costs import read_counters
 from bench.demo import Failure, write_random
-from bench.figures import Key
+from bench.figures import Cost, Key
 from bench.mount import dfs_mount, is_mountable
 from bench.rounds import Measure, Site, Sizes
-from bench.targets import DirectoryTarget
+from bench.targets import DirectoryTarget, sync_file
 from dfs.config import MIB
+from dfs.testing.cluster import ClusterUnderTest
 
 UNTAR: Final = f"{MOUNTED}tar x"
 READ_TREE: Final = f"{MOUNTED}diff -r"
+READ_AGAIN: Final = f"{MOUNTED}diff -r again"
 CLONE: Final = f"{MOUNTED}git clone"
+STATUS: Final = f"{MOUNTED}git status"
 REMOVE: Final = f"{MOUNTED}rm -r"
 WRITE_LARGE: Final = f"{MOUNTED}write and fsync"
 READ_LARGE: Final = f"{MOUNTED}sequential read"
@@ -47,76 +52,107 @@ class Inputs(NamedTuple):
     sizes: Sizes
 
 
+class Meter:
+    """Measures the timed part of a job in the directory `work`. With a `cluster`, it also counts the requests."""
+
+    def __init__(self, work: Path, cluster: ClusterUnderTest | None) -> None:
+        self._work, self._cluster = work, cluster
+        self.rate = 0.0
+        self.cost: Cost | None = None
+
+    @contextmanager
+    def timing(self, operations: float) -> Iterator[None]:
+        before = None if self._cluster is None else read_counters(self._cluster)
+        began_s = time.perf_counter()
+        yield
+        self.rate = operations / (time.perf_counter() - began_s)
+        if self._cluster is not None and before is not None:
+            sync_file(self._work)  # with close=async, the last commits are still running
+            self.cost = read_counters(self._cluster).since(before, operations)
+
+
 class Job(NamedTuple):
-    """`run(inputs, working directory)` returns the rate in `unit` per second. `programs` must be installed."""
+    """`run(inputs, working directory, meter)` counts its operations in `unit`. `programs` must be installed."""
 
     workload: str
     unit: str
-    run: Callable[[Inputs, Path], float]
+    run: Callable[[Inputs, Path, Meter], None]
     programs: tuple[str, ...] = ()
 
 
-def untar(inputs: Inputs, work: Path) -> float:
-    return inputs.sizes.sources / _run(work, "tar", "xf", inputs.directory / "tree.tar")
+def untar(inputs: Inputs, work: Path, meter: Meter) -> None:
+    with meter.timing(inputs.sizes.sources):
+        _run(work, "tar", "xf", inputs.directory / "tree.tar")
 
 
-def read_tree(inputs: Inputs, work: Path) -> float:
+def read_tree(inputs: Inputs, work: Path, meter: Meter) -> None:
     for path in (work / "tree").rglob("*.py"):
         DirectoryTarget(work).evict(f"/{path.relative_to(work)}")
-    return inputs.sizes.sources / _run(work, "diff", "-r", "tree", inputs.directory / "tree")
+    read_again(inputs, work, meter)
 
 
-def remove_tree(inputs: Inputs, work: Path) -> float:
-    return inputs.sizes.sources / _run(work, "rm", "-r", "tree")
+def read_again(inputs: Inputs, work: Path, meter: Meter) -> None:
+    with meter.timing(inputs.sizes.sources):
+        _run(work, "diff", "-r", "tree", inputs.directory / "tree")
 
 
-def clone(inputs: Inputs, work: Path) -> float:
+def remove_tree(inputs: Inputs, work: Path, meter: Meter) -> None:
+    with meter.timing(inputs.sizes.sources):
+        _run(work, "rm", "-r", "tree")
+
+
+def clone(inputs: Inputs, work: Path, meter: Meter) -> None:
     # A file:// URL uses the pack protocol, like a clone over the network; a plain path would copy the objects.
-    return inputs.sizes.sources / _run(work, "git", "clone", "-q", (inputs.directory / "repo").as_uri())
+    with meter.timing(inputs.sizes.sources):
+        _run(work, "git", "clone", "-q", (inputs.directory / "repo").as_uri())
 
 
-def write_large(inputs: Inputs, work: Path) -> float:
-    source = inputs.directory / "large"
-    return inputs.sizes.large / MIB / _run(work, "dd", f"if={source}", "of=large", "bs=1M", "conv=fsync")
+def status(inputs: Inputs, work: Path, meter: Meter) -> None:
+    with meter.timing(inputs.sizes.sources):
+        _run(work / "repo", "git", "status")
 
 
-def read_large(inputs: Inputs, work: Path) -> float:
+def write_large(inputs: Inputs, work: Path, meter: Meter) -> None:
+    with meter.timing(inputs.sizes.large / MIB):
+        _run(work, "dd", f"if={inputs.directory / 'large'}", "of=large", "bs=1M", "conv=fsync")
+
+
+def read_large(inputs: Inputs, work: Path, meter: Meter) -> None:
     DirectoryTarget(work).evict("/large")
-    return inputs.sizes.large / MIB / _run(work, "dd", "if=large", f"of={os.devnull}", "bs=1M")
+    with meter.timing(inputs.sizes.large / MIB):
+        _run(work, "dd", "if=large", f"of={os.devnull}", "bs=1M")
 
 
-def overwrite(inputs: Inputs, work: Path) -> float:
+def overwrite(inputs: Inputs, work: Path, meter: Meter) -> None:
     blocks = random.Random(1).sample(range(inputs.sizes.large // BLOCK), inputs.sizes.overwrites)
     data = os.urandom(BLOCK)
-    with (work / "large").open("r+b", buffering=0) as file:
-        began_s = time.perf_counter()
+    with (work / "large").open("r+b", buffering=0) as file, meter.timing(len(blocks)):
         for block in blocks:
             os.pwrite(file.fileno(), data, block * BLOCK)
             os.fsync(file.fileno())
-        return len(blocks) / (time.perf_counter() - began_s)
 
 
-def sqlite_commits(inputs: Inputs, work: Path) -> float:
+def sqlite_commits(inputs: Inputs, work: Path, meter: Meter) -> None:
     rows = range(inputs.sizes.commits * ROWS_PER_COMMIT)
     with closing(sqlite3.connect(work / "database")) as database:
         database.execute("CREATE TABLE item (id INTEGER PRIMARY KEY, value BLOB)")
         database.executemany("INSERT INTO item VALUES (?, ?)", ((row, bytes(ROW_SIZE)) for row in rows))
         database.commit()
-        began_s = time.perf_counter()
-        for row in random.Random(1).sample(rows, inputs.sizes.commits):
-            database.execute("UPDATE item SET value = ? WHERE id = ?", (os.urandom(ROW_SIZE), row))
-            database.commit()
-        elapsed_s = time.perf_counter() - began_s
+        with meter.timing(inputs.sizes.commits):
+            for row in random.Random(1).sample(rows, inputs.sizes.commits):
+                database.execute("UPDATE item SET value = ? WHERE id = ?", (os.urandom(ROW_SIZE), row))
+                database.commit()
         if database.execute("PRAGMA integrity_check").fetchone() != ("ok",):
             raise Failure(f"the SQLite database in {work} is corrupt")
-    return inputs.sizes.commits / elapsed_s
 
 
 JOBS: Final = (
     Job(UNTAR, "files", untar, ("tar",)),
     Job(READ_TREE, "files", read_tree, ("tar", "diff")),
+    Job(READ_AGAIN, "files", read_again, ("tar", "diff")),
     Job(REMOVE, "files", remove_tree, ("tar",)),
     Job(CLONE, "files", clone, ("git",)),
+    Job(STATUS, "files", status, ("git",)),
     Job(WRITE_LARGE, "MiB", write_large),
     Job(READ_LARGE, "MiB", read_large),
     Job(OVERWRITE, "writes", overwrite),
@@ -139,25 +175,33 @@ def everyday(site: Site) -> Iterator[list[Measure]]:
     for job in JOBS:
         if job not in jobs:
             print(f"{job.workload}: skipped, requires {' and '.join(job.programs)}", file=sys.stderr, flush=True)
-    inputs, mount_point = _prepare(site.directory / "inputs", site.sizes), site.directory / "mount"
-    roots = {DFS if site.network.clients else COLOCATED: mount_point}
+    inputs = prepare(site.directory / "inputs", site.sizes)
+    default, relaxed = site.directory / "mount", site.directory / "relaxed"
+    roots = {DFS if site.network.clients else COLOCATED: default, RELAXED: relaxed}
     if site.peer is not None:
         roots[PEER] = site.peer
+    costs: dict[Key, Cost | None] = {}
 
     def measure(job: Job, subject: str) -> Measure:
+        key = Key(job.workload, subject)
+
         def run(round_: int) -> float:
             # Old rounds are kept until the group ends: deleting them would start garbage collection during a job.
             work = roots[subject] / f"round{round_}"
             work.mkdir(exist_ok=True)
-            return job.run(inputs, work)
+            is_counted = site.counts_requests and subject != PEER and round_ == site.sizes.rounds - 1
+            meter = Meter(work, site.cluster if is_counted else None)
+            job.run(inputs, work, meter)
+            costs[key] = meter.cost
+            return meter.rate
 
-        return Measure(Key(job.workload, subject), job.unit, run)
+        return Measure(key, job.unit, run, lambda: costs[key])
 
-    with dfs_mount(site, mount_point):
+    with dfs_mount(site, default), dfs_mount(site, relaxed, RELAXED_OPTIONS):
         yield [measure(job, subject) for job in jobs for subject in roots]
 
 
-def _prepare(directory: Path, sizes: Sizes) -> Inputs:
+def prepare(directory: Path, sizes: Sizes) -> Inputs:
     library = Path(sysconfig.get_path("stdlib"))
     names = sorted(path.relative_to(library) for path in library.rglob("*.py"))
     names = [name for name in names if name.parts[0] not in ("site-packages", "dist-packages", "test")]
@@ -178,14 +222,11 @@ def _prepare(directory: Path, sizes: Sizes) -> Inputs:
     return Inputs(directory, sizes)
 
 
-def _run(directory: Path, *command: str | Path) -> float:
-    """Run a program, without the user's git configuration, and return its duration in seconds."""
+def _run(directory: Path, *command: str | Path) -> None:
+    """Run a program, without the user's git configuration."""
     environ = {name: value for name, value in os.environ.items() if not name.startswith("GIT_")}
     environ |= {"GIT_CONFIG_GLOBAL": os.devnull, "GIT_CONFIG_SYSTEM": os.devnull}
-    began_s = time.perf_counter()
     done = subprocess.run(command, cwd=directory, env=environ, capture_output=True, check=False)
-    elapsed_s = time.perf_counter() - began_s
     if done.returncode != 0:
         output = (done.stderr or done.stdout).decode(errors="replace")[:1000]
         raise Failure(f"{command[0]} exited with status {done.returncode} in {directory}: {output}")
-    return elapsed_s

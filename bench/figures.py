@@ -24,6 +24,13 @@ class Key(msgspec.Struct, frozen=True, order=True):
     clients: int = 1
 
 
+class Cost(msgspec.Struct, frozen=True):
+    """Raft entries, and master calls by message type, per `unit` of a workload."""
+
+    entries: float
+    calls: dict[str, float]
+
+
 class Figure(msgspec.Struct, frozen=True):
     """The rate of each round, in `unit` per second. `noisy` is the reason why the result is unreliable, or empty."""
 
@@ -32,6 +39,7 @@ class Figure(msgspec.Struct, frozen=True):
     unit: str
     samples: tuple[float, ...]
     noisy: str = ""
+    cost: Cost | None = None  # of the last round
 
     @property
     def median(self) -> float:

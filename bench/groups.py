@@ -93,6 +93,7 @@ def cluster_in(parent: Path, network: Network, **settings: str) -> Iterator[Clus
         settings={**SETTINGS, **settings},
         hosts=dict.fromkeys(names, network.address),
         launchers=dict.fromkeys(names, network.launcher()) if network.servers else None,
+        has_metrics=True,
     )
     try:
         cluster.up()
@@ -117,7 +118,7 @@ def _site(
     try:
         for path in made:
             spread(path)
-        yield Site(cluster, directory, peer, plan.sizes, plan.network, take_turn)
+        yield Site(cluster, directory, peer, plan.sizes, plan.network, take_turn, counts_requests=plan.keys is None)
     finally:
         for path in made:
             shutil.rmtree(path, ignore_errors=True)

@@ -10,13 +10,13 @@ import argparse
 import statistics
 import sys
 import textwrap
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from bench import everyday, trees
-from bench.aims import COLOCATED, DFS, PEER
+from bench.aims import COLOCATED, DFS, PEER, RELAXED, RELAXED_OPTIONS
 from bench.figures import Figure, Key, Report
 from bench.groups import CHUNK_SERVERS, MASTERS
 from bench.network import Network
@@ -57,8 +57,10 @@ def mount_rows(sizes: Mapping[str, Any]) -> list[Row]:
     return [
         Row(f"`tar x`, {sizes['sources']:,} source files", everyday.UNTAR, PEER),
         Row("Read the tree (`diff -r`)", everyday.READ_TREE, PEER),
+        Row("Read the tree again", everyday.READ_AGAIN, PEER),
         Row("`rm -r` of the tree", everyday.REMOVE, PEER),
         Row("`git clone` of the tree", everyday.CLONE, PEER),
+        Row("`git status` in the clone", everyday.STATUS, PEER),
         Row(f"Write {large} and fsync", everyday.WRITE_LARGE, PEER),
         Row(f"Read {large}", everyday.READ_LARGE, PEER),
         Row(f"{sizes['overwrites']:,} random 4 KiB overwrites, each fsynced", everyday.OVERWRITE, PEER),
@@ -84,17 +86,18 @@ def required_keys(sizes: Sizes, network: Network) -> frozenset[Key]:
     # Not shown: "touch" creates the files for "stat", and the removal clears the destination of the next "put -r".
     hidden = [Row("", "touch"), Row("", "touch", clients=sizes.concurrency), Row("", trees.REMOVE)]
     own = DFS if network.clients else COLOCATED
+    mounted = mount_rows(asdict(sizes))
     return frozenset(
         Key(row.workload, subject, row.clients)
-        for row in (*mount_rows(asdict(sizes)), *library_rows(asdict(sizes)), *hidden)
-        for subject in (own, row.baseline)
+        for row in (*mounted, *library_rows(asdict(sizes)), *hidden)
+        for subject in (own, row.baseline, RELAXED if row in mounted else "")
         if subject
     )
 
 
-def results(report: Report, rows: Sequence[Row]) -> list[Result]:
-    """Return the results of the rows that were measured on dfs."""
-    subject = DFS if _has_remote_clients(report) else COLOCATED
+def results(report: Report, rows: Sequence[Row], subject: str = "") -> list[Result]:
+    """Return the results of the rows that were measured on `subject`; by default, on dfs with default options."""
+    subject = subject or (DFS if _has_remote_clients(report) else COLOCATED)
     return [
         Result(row, own, report.figure(Key(row.workload, row.baseline, row.clients)))
         for row in rows
@@ -107,7 +110,8 @@ def write(report: Report, path: Path) -> None:
     chart = path.with_suffix(".svg")
     text = page(report, chart.name)
     if compared := [result for result in results(report, mount_rows(report.options)) if result.ratios]:
-        draw(compared, _peer_name(report), chart)
+        relaxed = results(report, [result.row for result in compared], RELAXED)
+        draw(compared, relaxed, _peer_name(report), chart)
     path.write_text(text, encoding="utf-8")
 
 
@@ -129,21 +133,37 @@ def page(report: Report, chart: str) -> str:
 
 
 def _mount_section(report: Report, chart: str) -> list[str]:
-    measured, peer = results(report, mount_rows(report.options)), _peer_name(report)
+    rows, peer = mount_rows(report.options), _peer_name(report)
+    measured, relaxed = results(report, rows), results(report, rows, RELAXED)
     if not measured:
         return []
-    if not any(result.ratios for result in measured):
-        return ["## Mount", _table(("Job", "dfs"), [(result.row.label, _rate(result.own)) for result in measured])]
-    cells = [(result.row.label, _rate(result.own), _rate(result.baseline), _ratio(result)) for result in measured]
-    return [
-        "## Mount",
-        _paragraph(
-            f"The same programs run on a dfs mount and on a mount of {peer}. dfs fsyncs data and metadata before it "
-            f"acknowledges them. {report.peer_note}"
-        ),
-        _table(("Job", "dfs", peer, "Ratio"), cells),
-        f"![Speed of the dfs mount relative to {peer}]({chart})",
-    ]
+    blocks = ["## Mount", _mount_table(measured, peer)]
+    if relaxed:
+        text = (
+            f"The mount options `{RELAXED_OPTIONS}` trade guarantees for speed: `close` does not wait until the data "
+            "is durable, and `open` can use cached metadata. `fsync` and locks keep their guarantees. See the "
+            "[mount guide](../guide/mount.md)."
+        )
+        blocks += [_paragraph(text), _mount_table(relaxed, peer, f"dfs with `{RELAXED_OPTIONS}`")]
+    if any(result.ratios for result in measured):
+        text = (
+            f"The same programs run on a dfs mount and on a mount of {peer}. By default, dfs fsyncs data and metadata "
+            f"before it acknowledges them. {report.peer_note}"
+        )
+        blocks.insert(1, _paragraph(text))
+        blocks.append(f"![Speed of the dfs mount relative to {peer}]({chart})")
+    return blocks
+
+
+def _mount_table(measured: Sequence[Result], peer: str, heading: str = "") -> str:
+    """Return the table of one mount. Only that of the default mount, which has no `heading`, shows the peer's rates."""
+    columns: dict[str, Callable[[Result], str]] = {
+        "Job": lambda result: result.row.label,
+        heading or "dfs": lambda result: _rate(result.own),
+    }
+    if any(result.ratios for result in measured):
+        columns |= {f"Ratio to {peer}": _ratio} if heading else {peer: lambda one: _rate(one.baseline), "Ratio": _ratio}
+    return _table(list(columns), [[cell(result) for cell in columns.values()] for result in measured])
 
 
 def _library_section(report: Report) -> list[str]:
@@ -200,8 +220,8 @@ def _method_section(report: Report) -> list[str]:
         ),
         f"{clients} The latency and bandwidth limit of a physical network are not included.",
         (
-            "Each round runs every job on both sides, one right after the other. The ratio is computed per round, so a "
-            f"slow period affects both sides alike. Warm-up rounds (here {report.options['warm_ups']}) are discarded."
+            "Each round runs every job on all sides, one right after the other. The ratio is computed per round, so a "
+            f"slow period affects all sides alike. Warm-up rounds (here {report.options['warm_ups']}) are discarded."
         ),
         (
             "Before a read from a mount, the file data is evicted from that mount's page cache. The servers read from "
@@ -221,20 +241,27 @@ def _method_section(report: Report) -> list[str]:
     ]
 
 
-def draw(compared: Sequence[Result], peer: str, path: Path) -> None:
+def draw(compared: Sequence[Result], relaxed: Sequence[Result], peer: str, path: Path) -> None:
     """Draw each median ratio as a bar on a logarithmic axis, with whiskers for the minimum and maximum."""
     import matplotlib as mpl  # noqa: PLC0415 - optional dependency
     from matplotlib.figure import Figure as Chart  # noqa: PLC0415
     from matplotlib.ticker import NullLocator  # noqa: PLC0415
 
     with mpl.rc_context({"svg.hashsalt": "performance", "svg.fonttype": "none", "font.size": 10}):
-        chart = Chart(figsize=(8.0, 3.8), layout="constrained")
+        chart = Chart(figsize=(8.0, 4.8), layout="constrained")
         axes = chart.add_subplot()
-        for position, result in enumerate(compared):
-            low, median, high = min(result.ratios), statistics.median(result.ratios), max(result.ratios)
-            axes.barh(position, median - 1, left=1, height=0.6, color="#4c78a8" if median >= 1 else "#f58518")
-            axes.errorbar(median, position, xerr=[[median - low], [high - median]], color="black", capsize=3, lw=1)
-        limit = 1.3 * max(2.0, *(max(ratio, 1 / ratio) for result in compared for ratio in result.ratios))
+        series = [("Default options", "#4c78a8", compared), (RELAXED_OPTIONS, "#f58518", relaxed)][: 1 + bool(relaxed)]
+        positions, height = {result.row: number for number, result in enumerate(compared)}, 0.8 / len(series)
+        for number, (label, color, found) in enumerate(series):
+            places = [positions[result.row] - 0.4 + (number + 0.5) * height for result in found]
+            medians = [statistics.median(result.ratios) for result in found]
+            below = [median - min(result.ratios) for median, result in zip(medians, found, strict=True)]
+            above = [max(result.ratios) - median for median, result in zip(medians, found, strict=True)]
+            axes.barh(places, [median - 1 for median in medians], left=1, height=height, color=color, label=label)
+            axes.errorbar(medians, places, xerr=[below, above], fmt="none", color="black", capsize=2, lw=1)
+        axes.legend()
+        ratios = [ratio for result in (*compared, *relaxed) for ratio in result.ratios]
+        limit = 1.3 * max(2.0, *ratios, 1 / min(ratios))
         axes.set_xscale("log", base=2)
         axes.set_xlim(1 / limit, limit)
         axes.xaxis.set_major_formatter("{x:.3g}x")

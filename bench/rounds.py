@@ -10,7 +10,7 @@ from pathlib import Path
 
 from bench.aims import COLOCATED, DFS
 from bench.demo import PRODUCTION
-from bench.figures import Calibration, Figure, Key
+from bench.figures import Calibration, Cost, Figure, Key
 from bench.machine import Watch, settle, verdict
 from bench.network import Network
 from dfs.config import GIB
@@ -72,11 +72,15 @@ TINY = Sizes(
 
 @dataclass(frozen=True, slots=True)
 class Measure:
-    """One measurement. `run(round)` sets up, runs and cleans up, and returns the rate in `unit` per second."""
+    """One measurement. `run(round)` sets up, runs and cleans up, and returns the rate in `unit` per second.
+
+    `cost` returns the cost of the last run, if it was counted.
+    """
 
     key: Key
     unit: str
     run: Callable[[int], float]
+    cost: Callable[[], Cost | None] = lambda: None
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,6 +96,7 @@ class Site:
     sizes: Sizes
     network: Network
     take_turn: Callable[[], None] | None = None
+    counts_requests: bool = True  # this adds seconds to each workload
 
     def is_paired(self, key: Key) -> bool:
         """Whether a paired run includes this measurement. It skips baselines and prefers remote clients."""
@@ -110,7 +115,7 @@ def run_group(
 ) -> tuple[list[Figure], list[Calibration]]:
     """Run a group's measurements, or only those in `keys`. Return the results and the probes of the machine."""
     samples: dict[Key, list[float]] = {}
-    units: dict[Key, str] = {}
+    measured: dict[Key, Measure] = {}
     watch, calibrations = Watch(site.directory), []
     with group(site) as measures:
         for round_ in site.sizes.all_rounds:
@@ -128,11 +133,11 @@ def run_group(
                 print_result(name, round_, site.sizes.rounds, measure, rate)
                 if round_ >= 0:
                     samples.setdefault(measure.key, []).append(rate)
-                    units[measure.key] = measure.unit
+                    measured[measure.key] = measure
         site.settle()
         calibrations.append(watch.calibrate(name))
     noisy = verdict(calibrations)
-    figures = [Figure(name, key, units[key], tuple(rates), noisy) for key, rates in samples.items()]
+    figures = [Figure(name, key, one.unit, tuple(samples[key]), noisy, one.cost()) for key, one in measured.items()]
     return figures, calibrations
 
 

@@ -9,11 +9,12 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
-from bench.aims import AIMS, COLOCATED, DFS, Outcome, evaluate, outcomes, ratio
+from bench.aims import AIMS, COLOCATED, DFS, PEER, Outcome, evaluate, outcomes, ratio
 from bench.figures import Figure, Key, Machine, Report
 from dfs.config import GIB
 
 HEADINGS: Final = ("workload", "clients", "subject", "median", "quartiles", "dfs is", "aim", "")
+CALLS_SHOWN: Final = 4
 _RIGHT = (1, 3, 4, 5)
 
 
@@ -78,6 +79,26 @@ def number(value: float) -> str:
     return f"{value:,.0f}" if value >= 100 else f"{value:.3g}"
 
 
+def cost_table(report: Report) -> Table:
+    """Return the results whose requests were counted, each with its speed relative to the peer."""
+    table = Table(title="Requests per operation")
+    for heading in ("workload", "subject", "of peer", "per", "Raft entries", "master calls", "most frequent calls"):
+        table.add_column(heading, no_wrap=True)
+    for figure in report.figures:
+        if (cost := figure.cost) is not None:
+            peer = report.figure(Key(figure.key.workload, PEER, figure.key.clients))
+            table.add_row(
+                figure.key.workload,
+                figure.key.subject,
+                "" if peer is None else f"{ratio(figure, peer):.2f}x",
+                figure.unit.removesuffix("s"),
+                f"{cost.entries:.2f}",
+                f"{sum(cost.calls.values()):.2f}",
+                ", ".join(f"{count:.2f} {name}" for name, count in list(cost.calls.items())[:CALLS_SHOWN]),
+            )
+    return table
+
+
 def noise_lines(report: Report) -> list[str]:
     """Return a warning for each group that ran on a noisy machine."""
     groups = dict.fromkeys((figure.group, figure.noisy) for figure in report.figures)
@@ -113,6 +134,8 @@ def show(report: Report, console: Console) -> None:
         last = row.cells[0]
         table.add_row(*[Text(cell) for cell in row.cells], style="bold" if row.is_own else None)
     console.print(table)
+    if (costs := cost_table(report)).row_count:
+        console.print(costs)
     for line in noise_lines(report):
         console.print(line, markup=False, highlight=False)
     console.print("~ marks noisy or widely spread results.", summary(report) + ".", markup=False, highlight=False)

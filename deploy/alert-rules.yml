@@ -33,12 +33,32 @@ groups:
         annotations:
           summary: "No server can accept a new replica of {{ $value }} chunks"
           action: "Run dfs status for the reason; add servers or free space"
+      - alert: DfsMastersRolledBack
+        expr: max(dfs_masters_rolled_back) > 0
+        labels: {severity: page}
+        annotations:
+          summary: "The masters went back in time; recent changes are missing and no replica is deleted"
+          action: "Run dfs status; restore the newer data directories, or run dfs admin accept-rollback"
       - alert: DfsReplicasQuarantined
         expr: increase(dfs_chunk_quarantined_replicas_total[1d]) > 2
         labels: {severity: ticket}
         annotations:
           summary: "{{ $labels.instance }} found {{ $value }} corrupt replicas in one day"
           action: "Search its log for replica_quarantined to find the disk; replace the disk if this continues"
+      - alert: DfsBackupOverdue
+        expr: max(dfs_backup_age_seconds) > 2 * max(dfs_backup_interval_seconds > 0) + 300
+        for: 10m
+        labels: {severity: ticket}
+        annotations:
+          summary: "No metadata backup has been stored for {{ $value }} s"
+          action: "Run dfs admin backup to see why it fails; start stopped chunk servers or free space"
+      - alert: DfsBackupCopiesMissing
+        expr: max(dfs_backup_missing_copies) > 0
+        for: 1h
+        labels: {severity: ticket}
+        annotations:
+          summary: "{{ $value }} copies of the newest metadata backup have been unavailable for an hour"
+          action: "Run dfs doctor; start stopped chunk servers or free space"
       - alert: DfsUnexpectedErrors
         expr: increase(dfs_unexpected_errors_total[1h]) > 0
         labels: {severity: ticket}

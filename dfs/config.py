@@ -124,15 +124,22 @@ class ClusterConfig:
     fsync: bool = True
     local_reads: bool = True  # whether a chunk server passes file descriptors to clients on its machine
     old_clients: bool = False  # whether masters accept feature level 1 clients after the upgrade
+    encrypt: bool = False  # whether connections use TLS and daemons refuse plaintext
     heartbeat_interval_s: float = 1.0
     dead_after_s: float = 10.0
     repair_after_s: float = 60.0
     repair_rate: int = 100 * MIB  # bytes per second that one server may receive for repair; 0 = no limit
     balance: bool = True  # whether the leader rebalances chunk servers automatically
     balance_rate: int = 20 * MIB  # like repair_rate, for rebalancing
+    compaction: bool = True  # whether the leader compacts in the background
+    compaction_rate: int = 20 * MIB  # bytes per second that background compaction may copy; 0 = no limit
+    compaction_interval_s: float = 15.0  # pause between background passes
+    compaction_min_gain: int = 256 * 1024  # bytes that a background pass must be worth
     trash_keep_s: float = 3 * 86400.0
     garbage_grace_s: float = 600.0
     orphan_grace_s: float = 86400.0
+    backup_interval_s: float = 3600.0  # between metadata backups; 0 = never
+    export_keep_s: float = 25 * 3600.0  # how long the chunks that an export references are kept
     scrub_period_s: float = 14 * 86400.0  # each replica is verified once per period; 0 = never
     scrub_rate: int = 10 * MIB  # the scrubber's read limit in bytes per second
     session_expiry_s: float = 3600.0
@@ -336,15 +343,22 @@ _CLUSTER_VALUES: dict[str, tuple[str, Callable[[str], object]]] = {  # key in th
     "fsync": ("fsync", _boolean),
     "local_reads": ("local_reads", _boolean),
     "old_clients": ("old_clients", _boolean),
+    "encrypt": ("encrypt", _boolean),
     "heartbeat_interval": ("heartbeat_interval_s", _positive_duration),
     "dead_after": ("dead_after_s", _positive_duration),
     "repair_after": ("repair_after_s", _positive_duration),
     "repair_rate": ("repair_rate", parse_rate),
     "balance": ("balance", _boolean),
     "balance_rate": ("balance_rate", parse_rate),
+    "compaction": ("compaction", _boolean),
+    "compaction_rate": ("compaction_rate", parse_rate),
+    "compaction_interval": ("compaction_interval_s", _positive_duration),
+    "compaction_min_gain": ("compaction_min_gain", parse_size),
     "trash_keep": ("trash_keep_s", parse_duration),
     "garbage_grace": ("garbage_grace_s", parse_duration),
     "orphan_grace": ("orphan_grace_s", _positive_duration),
+    "backup_interval": ("backup_interval_s", parse_duration),
+    "export_keep": ("export_keep_s", parse_duration),
     "scrub_period": ("scrub_period_s", parse_duration),
     "scrub_rate": ("scrub_rate", _scrub_rate),
     "session_expiry": ("session_expiry_s", _positive_duration),
@@ -429,6 +443,10 @@ def parse_config(text: str, source: Path) -> ClusterConfig:
         chunk_servers=tuple(reader.chunk_server(section) for section in chunk_servers),
         **values,  # type: ignore[arg-type] # each parser of _CLUSTER_VALUES returns the type of its field
     )
+    if config.encrypt and config.old_clients:
+        raise ConfigError(
+            f"{source}: [cluster] encrypt = yes refuses the clients that old_clients = yes allows; remove one"
+        )
     _check_times(config)
     _check_nodes(config)
     return _with_warnings(config, reader)

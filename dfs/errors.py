@@ -21,6 +21,7 @@ class Retry(enum.Enum):
     UNKNOWN = "unknown"  # the call may have been applied; retry only with the same call ID
 
 
+MISSING_ROOT = "missing_root"  # a key of the `details` of `NotFound`: the root of an object tree does not exist
 MAY_HAVE_HAPPENED = "may_have_happened"  # a key of `details`; "yes" if the change may have been applied
 
 
@@ -139,6 +140,13 @@ class ReadOnly(DfsError, PermissionError):
     number = errno.EROFS
 
 
+class AccessDenied(DfsError, PermissionError):
+    """The access key does not permit the request, which had no effect. details: `right` and `path`, if they apply."""
+
+    code = "access_denied"
+    number = errno.EACCES
+
+
 class LinkLoop(DfsError, OSError):
     """Resolving a path exceeded the limit on symbolic links, usually because they form a loop."""
 
@@ -164,6 +172,12 @@ class FileLocked(DfsError, BlockingIOError):
 
     code = "file_locked"
     number = errno.EAGAIN
+
+
+class Fenced(DfsError):
+    """A mount has lost a lock, so the masters reject its changes. Only mounts get this error."""
+
+    code = "fenced"
 
 
 class SessionExpired(DfsError):

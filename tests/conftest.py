@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import itertools
 import os
 import shutil
@@ -21,7 +22,7 @@ settings.load_profile("any machine")
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.dont_write_bytecode = False
 
-# Node ID prefixes of the tests that `make test-long` runs instead of `make test`, which should stay under four minutes.
+# Node ID prefixes of the tests that `make test-long` runs instead of `make test`.
 LONG = (
     "tests/chaos/",
     "tests/compat/",
@@ -50,6 +51,13 @@ LONG = (
     "tests/unit/raft/test_stock.py",
 )
 QUICK = ("tests/chaos/test_leader_killed.py",)  # exceptions, so that `make test` also kills real masters
+# Slow modules that would otherwise start near the end and keep one worker busy while the others are idle.
+FIRST = (
+    "tests/sim/test_raft_mutations.py",
+    "tests/sim/test_crash_points.py",
+    "tests/integration/test_self_healing.py",
+    "tests/integration/test_s3_clients.py",
+)
 
 
 @pytest.hookimpl(tryfirst=True)  # before `-m` selects
@@ -57,6 +65,13 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     for item in items:
         if item.nodeid.startswith(LONG) and not item.nodeid.startswith(QUICK):
             item.add_marker(pytest.mark.long)
+    items.sort(key=lambda item: not item.nodeid.startswith(FIRST))
+
+
+def pytest_collection_finish() -> None:
+    """Exempt the imported modules and collected tests from garbage collection, which takes 0.2 s to scan them."""
+    gc.collect()
+    gc.freeze()
 
 
 _numbers = itertools.count()  # pytest's own numbering would list the directories of all earlier tests each time
@@ -69,7 +84,7 @@ def isolated_home(tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.
     monkeypatch.setenv("HOME", str(home))
     for variable in ("XDG_CONFIG_HOME", "XDG_DATA_HOME", "XDG_STATE_HOME", "XDG_CACHE_HOME"):
         monkeypatch.delenv(variable, raising=False)
-    for variable in ("DFS_CONFIG", "DFS_SETTINGS", "DFS_LOG_FILE"):
+    for variable in ("DFS_CONFIG", "DFS_KEY_FILE", "DFS_SETTINGS", "DFS_LOG_FILE"):
         monkeypatch.delenv(variable, raising=False)
     yield home
     shutil.rmtree(home, ignore_errors=True)

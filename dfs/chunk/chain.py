@@ -15,7 +15,7 @@ import contextlib
 import threading
 import time
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from itertools import accumulate
 
 import msgspec
@@ -196,7 +196,14 @@ class Downstream:
 class ChunkTransfer:
     """Receives chunks whose write request was accepted, stores them and forwards them downstream."""
 
-    def __init__(self, store: ChunkStore, peers: PeerConnections, own_address: str) -> None:
+    def __init__(
+        self,
+        store: ChunkStore,
+        peers: PeerConnections,
+        own_address: str,
+        may_use_reserve: Callable[[WriteRequest], bool] = lambda _: False,
+    ) -> None:
+        self._may_use_reserve = may_use_reserve
         self._store = store
         self._peers = peers
         self._own_address = own_address
@@ -207,7 +214,7 @@ class ChunkTransfer:
         After an error, `upstream.is_lost` is true if the connection can no longer carry the error reply.
         """
         with self._attribute_disk_errors():
-            writer = self._store.create(opening.handle)
+            writer = self._store.create(opening.handle, uses_reserve=self._may_use_reserve(opening))
             upstream.stall_s = STALL_MAX_S - STALL_STEP_S * len(opening.chain)
             downstream: Downstream | None = None
             try:
@@ -226,7 +233,7 @@ class ChunkTransfer:
     def store(self, received: Received, request: m.StoreChunk, data: memoryview) -> m.WriteChunkReply:
         """Store a small chunk that arrived in one message. Forward it first, so that all servers fsync concurrently."""
         with self._attribute_disk_errors():
-            writer = self._store.create(request.handle)
+            writer = self._store.create(request.handle, uses_reserve=self._may_use_reserve(request))
             downstream: Downstream | None = None
             try:
                 writer.write(data, request.checksums)

@@ -15,6 +15,8 @@ from typing import Final
 from dfs.chunk.disk import CachedSpaceProbe
 from dfs.chunk.disk_watch import DiskMonitor
 from dfs.chunk.heartbeat import ClusterFacts, DeletionOrders, Heartbeats, LeaderConnection, ServerRegistration
+from dfs.chunk.marks import MarkFiles
+from dfs.chunk.master_addresses import MasterAddresses
 from dfs.chunk.replicator import COPY_WORKERS, Replicator
 from dfs.chunk.scrubber import PositionFiles, Scrubber
 from dfs.chunk.service import ChunkService
@@ -25,6 +27,7 @@ from dfs.errors import ConfigError, DfsError
 from dfs.ids import ServerId
 from dfs.log import configure, get_logger
 from dfs.net.auth import ClusterKey
+from dfs.net.hello_formats import LEVEL_UNKNOWN
 from dfs.net.listener import CONNECTIONS_MAX, Listener, ServeLimits, serve_forever
 from dfs.net.local import LocalListener
 from dfs.net.sockets import BIND_RETRY_S, MOVED_EVERY_S, LateAddresses
@@ -47,7 +50,7 @@ def run(config: ClusterConfig, name: str) -> None:
     try:
         server = config.chunk_server(name)
         config.check_folders(*server.data_dirs)
-        key = ClusterKey.load(config.secret_file, config.name)
+        key = ClusterKey.load(config.secret_file, config.name, encrypt=config.encrypt)
         raise_descriptor_limit(DESCRIPTORS_WANTED)
         limit_arenas()
         stop = threading.Event()
@@ -93,6 +96,7 @@ def serve(
         store = FileStore(server.data_dirs, config.name, disk_reserve=reserve, fsync=fsync, probe=probe)
         stack.callback(store.close)
         cluster = ClusterFacts()
+        key.hellos.known_level = lambda: cluster.level if cluster.is_reported else LEVEL_UNKNOWN
         service = ChunkService(
             store=store,
             key=key,
@@ -107,12 +111,13 @@ def serve(
         watch = DiskMonitor(store.data_disks, on_return=request_restart)
         scrubber = Scrubber(
             store,
-            PositionFiles(lambda: [disk.path for disk in store.data_disks if disk.is_usable()]),
+            PositionFiles(store.usable_directories),
             period_s=config.scrub_period_s,
             rate=config.scrub_rate,
             active_streams=lambda: service.active_streams,
         )
-        leader = LeaderConnection([master.address for master in config.masters], key)
+        masters = MasterAddresses([master.address for master in config.masters], store.usable_directories)
+        leader = LeaderConnection(masters, key)
         heartbeats = Heartbeats(
             store=store,
             leader=leader,
@@ -124,13 +129,16 @@ def serve(
             active_streams=lambda: service.active_streams,
             disk_wait_ms=watch.wait_ms,
             scrub=scrubber.status,
+            marks=MarkFiles(store.usable_directories, fsync=fsync),
         )
-        tail_reports = TailReports(service.tails, store.server_id, [master.address for master in config.masters], key)
+        tail_reports = TailReports(service.tails, store.server_id, masters, key)
         stack.callback(tail_reports.close)
         tasks: list[tuple[str, Callable[[threading.Event], None]]] = [
             ("tail reports", tail_reports.run),
             ("heartbeats", heartbeats.run),
             ("orders", orders.run),
+            ("marks", heartbeats.marks.run),
+            ("master addresses", masters.run),
             ("compaction", store.compactor.run),
             ("scrubber", scrubber.run),
             ("disk watch", watch.run),
@@ -147,7 +155,7 @@ def serve(
         stack.callback(_open_metrics(config, server, service, store, leader))
         log.info("serving", address=listener.address, server=store.server_id)
         try:
-            serve_forever(listener, key, service.handle, ServeLimits(drain_s=DRAIN_S), stop)
+            serve_forever(listener, key, service.handle, ServeLimits(drain_s=DRAIN_S), stop, gate=service.gate)
         finally:
             stop.set()
             heartbeats.wake()

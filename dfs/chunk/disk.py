@@ -1,8 +1,8 @@
 """A data directory: its subdirectories, its health and the classification of I/O errors.
 
 `chunks/xx/<32 hex>` holds sealed replicas, where xx is the first two digits of the handle. `tmp/` holds replicas being
-written and is emptied at startup. `quarantine/` holds corrupt files for an operator to inspect; they are never served.
-`ballast` reserves space for deletions on a full disk.
+written and is emptied at startup. `quarantine/` holds damaged replicas (dfs.chunk.quarantine). `ballast` reserves
+space for deletions and compaction on a full disk.
 """
 
 from __future__ import annotations
@@ -10,17 +10,16 @@ from __future__ import annotations
 import contextlib
 import errno
 import os
-import shutil
 import stat
 import threading
 from collections.abc import Callable, Hashable, Iterable, Iterator
-from dataclasses import dataclass
 from pathlib import Path
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, TypeVar
 
 from dfs.chunk.descriptors import opened_fd
 from dfs.chunk.identity import DataDirectory, check_returned, sync_directory
-from dfs.chunk.layout import TRAILER_SIZE, Footer, data_length, decode_footer, file_size
+from dfs.chunk.layout import CHUNK_SIZE_MAX, TRAILER_SIZE, Footer, data_length, decode_footer, file_size
+from dfs.chunk.quarantine import Quarantine
 from dfs.chunk.replicas import Replica, Space, SpaceProbe
 from dfs.clock import SYSTEM_CLOCK, Clock
 from dfs.errors import ChunkCorrupt, DfsError, DiskFailed, DiskFull, Overloaded
@@ -205,7 +204,7 @@ class Disk:
         """The device number, which data directories on the same file system share."""
         return self._identity[0] if self._identity else -1
 
-    def space(self) -> Space:
+    def space(self, *, uses_reserve: bool = False) -> Space:
         """Return the capacity and the space available for chunks; both are zero for a failed disk."""
         if self._failure:
             return Space(0, 0)
@@ -215,14 +214,15 @@ class Disk:
             self.handle_error(error, "querying free space")
             return Space(0, 0)
         is_full = self._clock.monotonic() < self._full_until_s
-        return Space(whole.capacity, 0 if is_full else max(0, whole.free - self._reserve))
+        reserve = self._reserve // 2 if uses_reserve else self._reserve  # compaction needs space to free space
+        return Space(whole.capacity, 0 if is_full else max(0, whole.free - reserve))
 
-    def check_space(self, size: int) -> None:
+    def check_space(self, size: int, *, uses_reserve: bool = False) -> None:
         """Raise `DiskFull` if writing `size` bytes would leave less than `disk_reserve` free.
 
         Raise `DiskFailed` if the disk has failed.
         """
-        free = self.space().free
+        free = self.space(uses_reserve=uses_reserve).free
         if self._failure:
             raise DiskFailed(f"disk {self.path} is marked failed: {self._failure}")
         if free < size:
@@ -231,10 +231,18 @@ class Disk:
                 "retry on another server"
             )
 
-    def check_free(self, size: int) -> None:
-        """Raise `DiskFull` if `size` bytes do not fit even when `disk_reserve` is used. May raise `OSError`."""
-        if (free := self._probe(self.path).free) < size:
-            raise DiskFull(f"disk {self.path} has {free} free bytes, {size} are needed; free up space on it")
+    def free_with_reserve(self) -> int:
+        """Return the free bytes including `disk_reserve`. May raise `OSError`."""
+        return self._probe(self.path).free
+
+    def free_for_volumes(self) -> int:
+        """Return the free part of `disk_reserve` that only volume compaction uses. May raise `OSError`."""
+        return min(self.free_with_reserve(), self._reserve // 2)
+
+    def is_nearly_full(self) -> bool:
+        """Return whether the masters may soon stop placing chunks here, because the largest one would not fit."""
+        space = self.space()
+        return space.free < min(CHUNK_SIZE_MAX, space.capacity // 4)
 
     def report(self) -> DiskReport:
         space = self.space()
@@ -260,6 +268,7 @@ class Disk:
                 (self.chunks / f"{number:02x}").mkdir(mode=0o700, exist_ok=True)
             sync_directory(self.chunks)
             sync_directory(self.path)
+            self.damaged.scan()
             for entry in os.scandir(self.temporary):
                 if entry.is_dir(follow_symlinks=False):
                     self.quarantine(Path(entry.path), "unexpected directory in tmp/")
@@ -310,31 +319,28 @@ class Disk:
         with opened_fd(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK) as fd:
             return read_open_footer(fd, handle)
 
-    def quarantine(self, path: Path, reason: str) -> None:
-        """Move a corrupt file to the quarantine directory. Pass any error to `handle_error`."""
-        if (
-            self._stat_identity() != self._identity
-        ):  # creating quarantine/ on the bare mount point would block the next startup
-            self.check_mounted()
-            return
+    def quarantine(self, path: Path, reason: str) -> bool:
+        """Move a corrupt file to the quarantine directory; return False if that failed and the file was not moved."""
+        if self._stat_identity() != self._identity:
+            self.check_mounted()  # creating quarantine/ on the bare mount point would block the next startup
+            return False
         try:
-            target = self.damaged.take(path, self._clock.monotonic(), self._probe(self.path).capacity)
+            target = self.damaged.take(path)
         except OSError as error:
             if isinstance(error, FileNotFoundError) and not os.path.lexists(path):
-                return  # the file was already removed
+                return True  # the file was already removed
             self.handle_error(error, f"moving {path} to the quarantine")
-            return
+            return False
         log.warning("replica_quarantined", path=target, reason=reason)
+        return True
 
-    def clean_quarantine(self) -> None:
-        """Remove quarantined files that exceed the age, count or size limit."""
-        if self._failure:
-            return
+    def scan_quarantine(self) -> None:
+        """Notice the files that an operator has added to or removed from the quarantine directory."""
         try:
-            self.damaged.clean(self._clock.monotonic(), self._probe(self.path).capacity)
+            if self.is_usable():
+                self.damaged.scan()
         except OSError as error:
-            if not isinstance(error, FileNotFoundError):  # a missing directory is recreated on demand
-                self.handle_error(error, "cleaning up the quarantine")
+            self.handle_error(error, "listing the quarantine")
 
     def release(self) -> None:
         """Release the lock on the data directory."""
@@ -363,147 +369,62 @@ def _handle_of(name: str, directory: str) -> ChunkHandle:
     return ChunkHandle(handle)
 
 
-QUARANTINE_FILES_MAX = 1000  # quarantined files per disk
-QUARANTINE_SIZE_MAX = 4 * 1024 * 1024 * 1024  # total bytes per disk
-QUARANTINE_KEEP_S = 30 * 86400.0  # retention time
-QUARANTINE_SHARE_MAX = 0.05  # fraction of the disk's capacity; the effective limit on small disks
-
-
-@dataclass(frozen=True, slots=True)
-class QuarantineUsage:
-    """The number and total size of the corrupt files in a disk's quarantine directory."""
-
-    count: int
-    size: int
-
-
-class _QuarantinedFile(NamedTuple):
-    seen_s: float  # monotonic time at which this process first saw the file
-    ctime_s: float  # ctime, set by the rename; orders the files left by an earlier process
-    size: int
-    path: Path
-
-
-class Quarantine:
-    """The quarantine directory of a disk. Thread-safe.
-
-    `take` and `clean` may raise `OSError`; `usage` holds the totals as of their last call. The oldest files are removed
-    first. Age is measured on the monotonic clock from when this process first saw a file, so that a wall-clock step
-    cannot expire anything. A file therefore expires only after QUARANTINE_KEEP_S of uninterrupted uptime.
-    """
-
-    def __init__(self, directory: Path) -> None:
-        self.directory = directory
-        self._lock = threading.RLock()
-        self.usage = QuarantineUsage(0, 0)
-        self._is_known = False  # whether `usage` includes the files left by an earlier process
-        self._seen_s: dict[str, float] = {}  # by file name
-
-    def take(self, path: Path, now_s: float, capacity: int) -> Path:
-        """Move a corrupt file into the quarantine directory and return its new path.
-
-        `now_s` is monotonic time, and `capacity` is the size of the disk in bytes.
-        """
-        with self._lock:
-            self.directory.mkdir(mode=0o700, exist_ok=True)
-            number = 0
-            while os.path.lexists(target := self.directory / f"{path.name}.{number}"):
-                number += 1
-            size = path.lstat().st_size
-            path.rename(target)
-            usage = QuarantineUsage(self.usage.count + 1, self.usage.size + size)
-            if self._is_known and usage.count <= QUARANTINE_FILES_MAX and usage.size <= _size_max(capacity):
-                self.usage, self._seen_s[target.name] = usage, now_s
-            else:
-                self.clean(now_s, capacity)
-        return target
-
-    def clean(self, now_s: float, capacity: int) -> None:
-        """Keep the newest quarantined files within the age, count and size limits, and remove the rest.
-
-        `now_s` is monotonic time. The newest file is exempt from the size limit.
-        """
-        size_max, count_max = _size_max(capacity), QUARANTINE_FILES_MAX
-        kept_count = kept_size = gone = 0
-        with self._lock:
-            found = sorted(self._list(now_s), reverse=True)
-            if len(found) > count_max:
-                count_max -= count_max // 10  # leave headroom, so that the next files need no directory scan
-            for kept in found:
-                has_room = kept_count < count_max and kept_size + kept.size <= size_max
-                if now_s - kept.seen_s <= QUARANTINE_KEEP_S and (has_room or not kept_count):
-                    kept_count += 1
-                    kept_size += kept.size
-                    continue
-                _remove(kept.path)
-                gone += 1
-            self.usage, self._is_known = QuarantineUsage(kept_count, kept_size), True
-        if gone:
-            log.info("quarantine_tidied", folder=self.directory, removed=gone, kept=kept_count, size=kept_size)
-
-    def _list(self, now_s: float) -> list[_QuarantinedFile]:
-        found = []
-        for path in self.directory.iterdir():
-            with contextlib.suppress(FileNotFoundError):  # an operator removed it
-                status = path.lstat()
-                found.append(
-                    _QuarantinedFile(self._seen_s.get(path.name, now_s), status.st_ctime, status.st_size, path)
-                )
-        self._seen_s = {kept.path.name: kept.seen_s for kept in found}
-        return found
-
-
-def _size_max(capacity: int) -> int:
-    return min(QUARANTINE_SIZE_MAX, int(capacity * QUARANTINE_SHARE_MAX))
-
-
-def _remove(path: Path) -> None:
-    """Remove a quarantined file, or a directory that was put there by mistake."""
-    with contextlib.suppress(OSError):  # the next cleanup tries again
-        if stat.S_ISDIR(path.lstat().st_mode):
-            shutil.rmtree(path)
-        else:
-            path.unlink()
-
-
 BALLAST_NAME: Final = "ballast"
-BALLAST_SIZE: Final = 1024 * 1024  # bytes
+BALLAST_SIZE: Final = 1024 * 1024  # minimum bytes, for tombstones; also the size of one write when the ballast grows
 STEP_SIZE: Final = 64 * 1024  # released per step: enough for 1,000 tombstones, and all that another writer can take
 
 
 class Ballast:
-    """A file that reserves space for deletions, which must write a tombstone even on a full disk.
+    """A file that reserves space for the writes that free space: tombstones, and the records that compaction moves.
 
-    `disk_reserve` only stops dfs from filling a disk. Logs, other programs and quotas ignore it, so a small amount of
-    space is really allocated. Not thread-safe.
+    `disk_reserve` only stops dfs from filling a disk. Logs, other programs and quotas ignore it, so this space is
+    really allocated. Not thread-safe.
     """
 
     def __init__(self, disk: Disk) -> None:
         self._disk = disk
         self._path: Path = disk.path / BALLAST_NAME
 
-    def release(self) -> bool:
-        """Free disk space by shrinking the preallocated ballast file by STEP_SIZE; return whether any was freed."""
+    def size(self) -> int:
+        """Return the current size in bytes. May raise `OSError`."""
         try:
-            size = self._path.stat().st_size
-            if not size:
+            return self._path.stat().st_size
+        except FileNotFoundError:
+            return 0
+
+    def release(self, data_size: int = 0) -> bool:
+        """Shrink the ballast file for a write; return whether any space was freed.
+
+        `data_size` is the size of the replicas in that write. Only tombstones may use the last BALLAST_SIZE bytes.
+        """
+        try:
+            size = self.size()
+            left = max(BALLAST_SIZE if data_size else 0, size - max(data_size, STEP_SIZE))
+            if left >= size:
                 return False
-            os.truncate(self._path, max(0, size - STEP_SIZE))
+            os.truncate(self._path, left)
         except OSError as error:
             if not isinstance(error, FileNotFoundError):
                 self._disk.handle_error(error, f"shrinking {self._path}")
             return False
-        log.warning("ballast_released", disk=self._disk.path, left=max(0, size - STEP_SIZE))
+        log.warning("ballast_released", disk=self._disk.path, left=left)
         return True
 
-    def restore(self) -> None:
-        """Grow the ballast file (space set aside for deletions) back to full size, if the disk has enough space."""
+    def restore(self, wanted: int) -> None:
+        """Grow the ballast file to `wanted` bytes, as far as possible while leaving BALLAST_SIZE free.
+
+        This may use `disk_reserve`: the space that compaction has just freed must not be left to other programs.
+        """
         try:
-            size = self._path.stat().st_size if self._path.exists() else 0
-            if size >= BALLAST_SIZE or self._disk.space().free < BALLAST_SIZE or not self._disk.is_usable():
+            size = self.size()
+            if size >= wanted or not self._disk.is_usable():
+                return
+            end = min(wanted, size + self._disk.free_with_reserve() - BALLAST_SIZE)
+            if end <= size:
                 return
             with opened_fd(self._path, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW) as fd:
-                os.pwrite(fd, bytes(BALLAST_SIZE - size), size)  # write zeros: not every file system honours fallocate
+                for start in range(size, end, BALLAST_SIZE):  # write zeros: not every file system honours fallocate
+                    os.pwrite(fd, bytes(min(BALLAST_SIZE, end - start)), start)
         except OSError as error:
             failure: DfsError = self._disk.handle_error(error, f"writing {self._path}")
             log.warning("ballast_not_restored", disk=self._disk.path, reason=failure.message)

@@ -1,4 +1,4 @@
-"""Disk health monitoring: measures the latency of a small fsynced write, and removes old quarantined files.
+"""Disk health monitoring: measures the latency of a small fsynced write, and rescans the quarantine.
 
 The probe is a real write in `tmp/`, so it also detects an idle disk that broke or was remounted read-only. The leader
 decides whether a disk is slow by comparing servers. The monitor also detects that a missing disk has been mounted; the
@@ -23,7 +23,7 @@ PROBE_EVERY_S = 5.0  # interval between probes of a disk
 PROBES_KEPT = 5  # the median of this many probes is reported, which ignores a single outlier
 # Minimum uptime before restarting for a returned disk, so that a flapping disk does not disrupt the others.
 UPTIME_MIN_S = 60.0
-CLEANUP_EVERY = 720  # probe rounds between quarantine cleanups (one hour)
+RESCAN_EVERY = 720  # probe rounds between scans of the quarantine (one hour)
 
 log = get_logger(__name__)
 
@@ -66,7 +66,7 @@ class DiskMonitor:
         return round(slowest_s * 1000)
 
     def run_once(self) -> None:
-        """Probe each healthy disk once, and periodically remove old quarantined files."""
+        """Probe each healthy disk once, and periodically rescan its quarantine."""
         for disk, waits_s in self._waits_s.items():
             if disk.has_failed:
                 self._check_remounted(disk)
@@ -83,9 +83,9 @@ class DiskMonitor:
             finally:
                 self._running = None
             waits_s.append(self._clock.monotonic() - began_s)
-        if self._batches % CLEANUP_EVERY == 0:
+        if self._batches % RESCAN_EVERY == 0:
             for disk in self._waits_s:
-                disk.clean_quarantine()
+                disk.scan_quarantine()
         self._batches += 1
 
     def _check_remounted(self, disk: Disk) -> None:

@@ -12,16 +12,20 @@ import contextlib
 import threading
 import time
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from functools import partial
 from typing import TypeVar
 
 from dfs import errors
+from dfs.chunk.marks import MarkFiles
+from dfs.chunk.master_addresses import MasterAddresses
 from dfs.chunk.replicas import ChunkStore
 from dfs.chunk.replicator import Replicator
 from dfs.clock import SYSTEM_CLOCK, Clock, Deadline, boot_s
 from dfs.feature_level import LEVEL, LEVEL_FIRST
 from dfs.ids import ChunkHandle
 from dfs.log import get_logger, unexpected
+from dfs.members import hinted_masters
 from dfs.net import messages as m
 from dfs.net.auth import ClusterKey
 from dfs.net.blocking import Channel
@@ -60,6 +64,7 @@ class Heartbeats:
     active_streams: Callable[[], int]
     disk_wait_ms: Callable[[], int]
     scrub: Callable[[], ScrubStatus]
+    marks: MarkFiles = field(default_factory=MarkFiles)
     clock: Clock = SYSTEM_CLOCK
     page_max: int = m.REPORT_PAGE_MAX
     changes_max: int = m.HEARTBEAT_CHANGES_MAX
@@ -122,6 +127,7 @@ class Heartbeats:
         disks, space = self.store.disks(), self.store.space()
         copies = self.replicator.queue.status()  # read first: a copy that finishes in between appears in both lists
         batch = self.store.changes.batch(self.changes_max)
+        damage = self.store.changes.damage.batch(m.DAMAGE_CHANGES_MAX)
         asked_s = self.cluster.request_time_s()
         reply = self.leader.call(
             m.Heartbeat(
@@ -141,6 +147,9 @@ class Heartbeats:
                 scrub=self.scrub(),
                 unexpected_count=sum(unexpected().values()),
                 clock_ms=self.clock.wall_ms(),
+                damaged=tuple(handle for handle, is_damaged in damage.items() if is_damaged),
+                damaged_removed=tuple(handle for handle, is_damaged in damage.items() if not is_damaged),
+                mark=self.marks.mark,
             ),
             m.HeartbeatReply,
             max(REPLY_TIMEOUT_S, self.interval_s),
@@ -148,17 +157,25 @@ class Heartbeats:
         self.cluster.update(reply, asked_s)
         if not reply.must_register:
             self.store.changes.acknowledge(batch)
+            self.store.changes.damage.acknowledge(damage)
             self.replicator.queue.acknowledge(copies.failures)
             self.replicator.limit_rate(reply.copy_rate_max)
+        if reply.mark is not None:
+            self.marks.mark = reply.mark
         self._delete(reply.orders)
+        self.orders.add_damaged([(order, partial(self._is_kept, order)) for order in reply.damaged_orders])
         self.orders.cancel(order.handle for order in reply.copies)
         self.replicator.queue.add(reply.copies)
         return reply, len(batch.entries) < self.changes_max
 
-    def _delete(self, orders: Iterable[DeleteReplica]) -> None:
-        handles = [order.handle for order in orders]
-        self.replicator.queue.cancel(handles)
-        self.orders.add(handles)
+    def _delete(self, orders: Sequence[DeleteReplica]) -> None:
+        self.replicator.queue.cancel(order.handle for order in orders)
+        for order in orders:
+            self.orders.add([order.handle], partial(self._is_kept, order))
+
+    def _is_kept(self, order: DeleteReplica | m.DeleteDamaged) -> bool:
+        """Return whether the replica that a deletion relies on is intact. This waits for that replica's server."""
+        return not order.keeper or self.replicator.verify_on(order.keeper, order.handle, order.token)
 
     def _register(self) -> str:
         """Register with the leader. Return the reason for a rejection, or `""` on success."""
@@ -179,6 +196,7 @@ class Heartbeats:
             return error.message
         self._refusals = 0
         self.orders.clear()  # before the report: a previous leader's order must not delete a reported replica
+        self.store.changes.damage.restart()
         log.info("registered", server=self.store.server_id)
         return ""
 
@@ -248,11 +266,11 @@ class Acknowledged:
 class LeaderConnection:
     """A single connection to the current leader. Only `close` may be called from another thread."""
 
-    def __init__(self, masters: Sequence[str], key: ClusterKey) -> None:
-        self._masters = tuple(masters)
+    def __init__(self, masters: MasterAddresses | Sequence[str], key: ClusterKey) -> None:
+        self._masters = masters if isinstance(masters, MasterAddresses) else MasterAddresses(masters)
         self._key = key
         self._channel: Channel | None = None
-        self._hint = self._masters[0]
+        self._hint = self._masters.all[0]
         self._is_found = False
         self._is_closed = False
         self.acknowledged: Acknowledged | None = None  # the last heartbeat
@@ -264,7 +282,7 @@ class LeaderConnection:
 
         Try each master once, following leader hints first. Raise `NoQuorum` if none of them is the leader.
         """
-        waiting = [self._hint, *(address for address in self._masters if address != self._hint)]
+        waiting = [self._hint, *(address for address in self._masters.all if address != self._hint)]
         tried: dict[str, str] = {}  # address -> why the call failed there
         while waiting:
             address = waiting.pop(0)
@@ -276,6 +294,7 @@ class LeaderConnection:
                     )
             except _NOT_THE_LEADER as error:
                 tried[address] = error.code
+                waiting += [other for other in hinted_masters(error) if other not in tried and other not in waiting]
                 named = error.details.get("leader", "")
                 if named and named not in tried:
                     waiting = [named, *(other for other in waiting if other != named)]
@@ -286,6 +305,8 @@ class LeaderConnection:
                 raise
             else:
                 self._found(address)
+                if isinstance(reply, m.HeartbeatReply):
+                    self._masters.learn(reply.masters)
                 if isinstance(message, m.Heartbeat):
                     self.acknowledged = Acknowledged(time.monotonic(), address, message)
                 return reply
@@ -333,16 +354,25 @@ class DeletionOrders:
 
     def __init__(self, store: ChunkStore) -> None:
         self._store = store
-        self._waiting: dict[ChunkHandle, None] = {}
+        self._waiting: dict[ChunkHandle, Callable[[], bool]] = {}
+        self._damaged: Sequence[tuple[m.DeleteDamaged, Callable[[], bool]]] = ()
         self._changed = threading.Condition()
 
-    def add(self, handles: Iterable[ChunkHandle]) -> None:
+    def add(self, handles: Iterable[ChunkHandle], is_safe: Callable[[], bool] = lambda: True) -> None:
+        """Queue deletions. Each is skipped unless `is_safe`, which may block, returns True just before it."""
         with self._changed:
             for handle in handles:
                 if len(self._waiting) >= ORDERS_WAITING_MAX:
                     break
-                self._waiting[handle] = None
+                self._waiting[handle] = is_safe
             if self._waiting:
+                self._changed.notify()
+
+    def add_damaged(self, orders: Sequence[tuple[m.DeleteDamaged, Callable[[], bool]]]) -> None:
+        """Replace the pending deletions of damaged replicas. The leader repeats an order for as long as it is safe."""
+        with self._changed:
+            self._damaged = orders
+            if orders:
                 self._changed.notify()
 
     def wake(self) -> None:
@@ -360,6 +390,7 @@ class DeletionOrders:
         """Drop all pending deletions. A new leader orders its own after a full replica report."""
         with self._changed:
             self._waiting.clear()
+            self._damaged = ()
 
     def run_once(self) -> int:
         """Execute the pending deletions, and return the number of replicas removed."""
@@ -369,14 +400,27 @@ class DeletionOrders:
                 if not self._waiting:
                     break
                 handle = next(iter(self._waiting))
-                del self._waiting[handle]
+                is_safe = self._waiting.pop(handle)
             try:
-                count += self._store.delete(handle)
+                count += is_safe() and self._store.delete(handle)
             except errors.DfsError as error:
                 log.warning("replica_not_deleted", handle=handle, code=error.code, reason=error.message)
         if count:
             log.info("replicas_deleted", count=count)
+        self._delete_damaged()
         return count
+
+    def _delete_damaged(self) -> None:
+        while True:
+            with self._changed:
+                if not self._damaged or self._waiting:
+                    return
+                (order, is_safe), self._damaged = self._damaged[0], self._damaged[1:]
+            try:
+                if is_safe():
+                    self._store.delete_damaged(order.handle, is_replaced=order.is_replaced)
+            except errors.DfsError as error:
+                log.warning("replica_not_deleted", handle=order.handle, code=error.code, reason=error.message)
 
     def run(self, stop: threading.Event) -> None:
         """Execute deletions until `stop` is set. The caller that sets `stop` must also call `wake`."""
@@ -386,7 +430,7 @@ class DeletionOrders:
             except Exception:
                 log.exception("deletion_failed")
             with self._changed:
-                if not self._waiting and not stop.is_set():
+                if not (self._waiting or self._damaged or stop.is_set()):
                     self._changed.wait(IDLE_WAIT_S)
 
 
@@ -402,9 +446,11 @@ class ClusterFacts:
 
     def __init__(self, clock: Clock = SYSTEM_CLOCK, count_s: Callable[[], float] = boot_s) -> None:
         self.level = LEVEL_FIRST  # no format of a higher feature level (dfs.feature_level) is written to disk
+        self.is_reported = False  # whether `level` has come from a leader
         self._clock = clock
         self._count_s = count_s
         self._zero_ms: int | None = None  # the cluster's time when `count_s` was 0
+        self.on_reply: Callable[[m.HeartbeatReply], None] = lambda _: None  # called at the end of `update`
 
     def request_time_s(self) -> float:
         """Read the local clock. Call this before sending a heartbeat, and pass the result to `update`."""
@@ -413,9 +459,11 @@ class ClusterFacts:
     def update(self, reply: m.HeartbeatReply, asked_s: float) -> None:
         """Update the feature level and cluster time from a reply. Older leaders send neither."""
         self.level = reply.level
+        self.is_reported = True
         now_s = self._count_s()
         if reply.clock_ms and now_s - asked_s <= REPLY_AGE_MAX_S:
             self._zero_ms = reply.clock_ms - round(now_s * 1000)
+        self.on_reply(reply)
 
     def now_ms(self) -> int:
         """Return the cluster time, or the local wall-clock time until a leader has reported it."""

@@ -56,6 +56,12 @@ def encode_footer(handle: ChunkHandle, length: int, crc: int, checksums: Buffer)
     return body + _CRC.pack(crc32c(body))
 
 
+def trailer_fields(trailer: Buffer) -> tuple[ChunkHandle, int]:
+    """Return the handle and the data length that a trailer states, without verifying it. May raise `struct.error`."""
+    *_, length, handle, _ = _FIELDS.unpack_from(trailer)
+    return ChunkHandle(handle), length
+
+
 def decode_footer(footer: Buffer, length: int, handle: ChunkHandle) -> Footer:
     """Decode and verify the footer of replica `handle`, whose file size implies `length` bytes of data.
 

@@ -8,15 +8,14 @@ because its file (a volume) also contains other replicas.
 from __future__ import annotations
 
 import os
-from collections.abc import Callable
 
+from dfs.chunk.admission import Admission
 from dfs.chunk.replicas import ChunkStore
 from dfs.chunk.streams import ChunkMeter, Slots
 from dfs.clock import Deadline
 from dfs.errors import DeadlineExceeded, DfsError, DiskFailed, InvalidArgument, ProtocolError
-from dfs.ids import ChunkHandle, id_text
+from dfs.ids import id_text
 from dfs.log import get_logger
-from dfs.net.auth import Rights
 from dfs.net.blocking import Channel, Received
 from dfs.net.messages import ErrorReply, OpenReplica, OpenReplicaReply
 
@@ -32,13 +31,13 @@ class LocalSocketService:
     def __init__(
         self,
         store: ChunkStore,
-        check_token: Callable[[bytes, ChunkHandle, Rights], None],
+        admission: Admission,
         reads: Slots,
         meter: ChunkMeter,
     ) -> None:
-        """`check_token` raises if an access token lacks the required rights. `reads` limits concurrent reads."""
+        """`reads` limits concurrent reads."""
         self._store = store
-        self._check_token = check_token
+        self._admission = admission
         self._reads = reads
         self._meter = meter
 
@@ -63,7 +62,7 @@ class LocalSocketService:
             log.debug("door_silent", peer=channel.address, reason=error.message)
 
     def _hand_over(self, channel: Channel, received: Received, request: OpenReplica) -> None:
-        self._check_token(request.token, request.handle, Rights.READ)
+        self._admission.check(channel.caller, request)
         with self._reads, self._store.open(request.handle) as opened:
             if opened.is_shared:
                 raise InvalidArgument(

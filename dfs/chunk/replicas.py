@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import os
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import islice
 from pathlib import Path
@@ -98,8 +98,11 @@ class ChunkStore(Protocol):
     server_id: ServerId
     changes: ReplicaChanges  # added and removed replicas, for the heartbeats
 
-    def create(self, handle: ChunkHandle) -> ReplicaWriter:
-        """Start writing a new replica. Raise `ChunkExists`, `DiskFull`, `DiskFailed` or `Overloaded`."""
+    def create(self, handle: ChunkHandle, *, uses_reserve: bool = False) -> ReplicaWriter:
+        """Start writing a new replica. Raise `ChunkExists`, `DiskFull`, `DiskFailed` or `Overloaded`.
+
+        With `uses_reserve`, the replica may use half of `disk_reserve`.
+        """
 
     def publish(self, writers: Sequence[ReplicaWriter]) -> None:
         """Make several written replicas durable and readable. Small replicas on the same disk share one fsync.
@@ -116,9 +119,22 @@ class ChunkStore(Protocol):
         """
 
     def open(self, handle: ChunkHandle) -> ReplicaReader:
-        """Open a replica for reading. Raise `ChunkNotFound`, `ChunkCorrupt` (after quarantining it) or `DiskFailed`."""
+        """Open a replica for reading, or a damaged one if there is no other; the reader must verify the data.
 
-    def replica(self, handle: ChunkHandle) -> Replica | None: ...
+        Raise `ChunkNotFound`, `ChunkCorrupt` (if the checksum list is damaged) or `DiskFailed`.
+        """
+
+    def replica(self, handle: ChunkHandle) -> Replica | None:
+        """Return a replica that is not known to be damaged. `handles` and `delete` also ignore damaged replicas."""
+
+    def damaged_files(self, handle: ChunkHandle) -> list[Path]:
+        """Return the quarantined files of a chunk."""
+
+    def delete_damaged(self, handle: ChunkHandle, *, is_replaced: bool) -> None:
+        """Delete the damaged replicas of a chunk on the leader's order. Raise like `delete`.
+
+        With `is_replaced`, nothing is deleted unless this server has another replica and finds it intact.
+        """
 
     def handles(self) -> list[ChunkHandle]:
         """Return the handles of all stored replicas in ascending order."""
@@ -263,6 +279,40 @@ class ChangeBatch:
         return tuple(handle for handle, replica in self.entries if replica is None)
 
 
+class DamageChanges:
+    """The chunks of which this server has a damaged replica, and the changes that the leader has not acknowledged.
+
+    Any thread may add changes; one thread sends and acknowledges batches.
+    """
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._damaged: set[ChunkHandle] = set()
+        self._pending: dict[ChunkHandle, bool] = {}
+
+    def update(self, handle: ChunkHandle, is_damaged: Callable[[ChunkHandle], bool]) -> None:
+        """Record a chunk's state. `is_damaged` is called under the lock, so concurrent updates end with the latest."""
+        with self._lock:
+            self._pending[handle] = is_damaged(handle)
+            (self._damaged.add if self._pending[handle] else self._damaged.discard)(handle)
+
+    def restart(self) -> None:
+        """Queue all damaged replicas again, for a leader that knows none of them."""
+        with self._lock:
+            self._pending = dict.fromkeys(self._damaged, True)
+
+    def batch(self, limit: int) -> dict[ChunkHandle, bool]:
+        """Return the oldest `limit` changes: for each chunk, whether this server now has a damaged replica."""
+        with self._lock:
+            return dict(islice(self._pending.items(), limit))
+
+    def acknowledge(self, batch: Mapping[ChunkHandle, bool]) -> None:
+        with self._lock:
+            for handle, is_damaged in batch.items():
+                if self._pending.get(handle) is is_damaged:
+                    del self._pending[handle]
+
+
 class ReplicaChanges:
     """The added and removed replicas that the leader has not yet acknowledged in a heartbeat reply.
 
@@ -270,6 +320,7 @@ class ReplicaChanges:
     """
 
     def __init__(self, changes_max: int = CHANGES_MAX) -> None:
+        self.damage = DamageChanges()
         self._changes_max = changes_max
         self._lock = threading.Lock()
         self._pending: dict[ChunkHandle, Replica | None] = {}

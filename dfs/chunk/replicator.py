@@ -2,7 +2,8 @@
 
 The destination verifies every block, and checks the whole chunk against the length and CRC in the order. A source that
 sent corrupt data is asked to verify its replica, and then reports the corruption to the leader. This follows GFS (SOSP
-2003) section 4.3, except that sealed chunks are immutable, so a copy needs no lease or version number.
+2003) section 4.3, except that sealed chunks are immutable, so a copy needs no lease or version number. If no source has
+an intact replica, the chunk is rebuilt block by block (dfs.chunk.salvage).
 """
 
 from __future__ import annotations
@@ -11,12 +12,14 @@ import contextlib
 import threading
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
+from functools import partial
 from itertools import islice
 
 from dfs import errors
 from dfs.checksum import CRC_SIZE, block_count
 from dfs.chunk.chain import PeerConnections
 from dfs.chunk.replicas import ChunkStore, ReplicaWriter
+from dfs.chunk.salvage import file_sources, good_blocks
 from dfs.chunk.token_bucket import TokenBucket
 from dfs.clock import SYSTEM_CLOCK, Deadline
 from dfs.ids import ChunkHandle, id_text
@@ -37,6 +40,7 @@ IDLE_WAIT_S = 60.0  # interval at which an idle worker checks `stop`; `close` wa
 DEFERRED_WAIT_S = 1.0  # interval for rechecking orders that are deferred while clients are active
 
 _TOKEN_ERRORS = (errors.TokenExpired, errors.TokenInvalid)  # every source would reject this token
+_DAMAGE_ERRORS = (errors.ChunkCorrupt, errors.DiskFailed, errors.ConnectionFailed)  # a bad sector can cause any of them
 
 log = get_logger(__name__)
 
@@ -119,12 +123,12 @@ class Replicator:
             return False
         reasons: list[str] = []
         last: errors.DfsError = errors.ChunkNotFound("the re-replication order lists no source but this server")
-        for source in order.sources[:SOURCES_MAX]:
-            if source == self._own_address:
-                continue
+        sources = [source for source in order.sources[:SOURCES_MAX] if source != self._own_address]
+        partial_sources: list[str] = []  # these may have some of the blocks
+        for source in sources:
             self._check_not_cancelled(job)
             try:
-                self._copy_from(source, job)
+                self._store_copy(job, partial(self._fetch, source, job))
             except _NotStoredError as failure:
                 raise failure.error from None
             except _TOKEN_ERRORS:
@@ -134,12 +138,23 @@ class Replicator:
                 log.info("source_failed", handle=order.handle, source=source, code=error.code, reason=error.message)
                 reasons.append(error.message if source in error.message else f"{source}: {error.message}")
                 last = error
+                if isinstance(error, _DAMAGE_ERRORS):
+                    partial_sources.append(source)
                 if isinstance(error, (errors.ChunkCorrupt, errors.StaleReplica)):
-                    self._request_verification(source, order)
+                    self.verify_on(source, order.handle, order.token)
             else:
                 log.info("chunk_copied", handle=order.handle, source=source, size=order.length, urgent=job.is_urgent)
                 return True
-        raise type(last)("; ".join(reasons) or last.message)
+        if len(partial_sources) < 2 and not self._store.damaged_files(order.handle):
+            raise type(last)("; ".join(reasons) or last.message)
+        try:
+            self._store_copy(job, partial(self._salvage, partial_sources, job))
+        except _NotStoredError as failure:
+            raise failure.error from None
+        except errors.ChunkCorrupt as error:
+            raise errors.ChunkCorrupt("; ".join((error.message, *reasons))) from None
+        log.warning("chunk_rebuilt", handle=order.handle, sources=",".join(partial_sources), size=order.length)
+        return True
 
     def _is_held(self, order: CopyReplica) -> bool:
         """Return whether this server already has the chunk to be copied, and if so report it to the leader again.
@@ -169,11 +184,12 @@ class Replicator:
         if self._closing.is_set():
             raise errors.ChunkNotFound("copy aborted: this chunk server is shutting down")
 
-    def _copy_from(self, source: str, job: CopyJob) -> None:
+    def _store_copy(self, job: CopyJob, fill: Callable[[ReplicaWriter], None]) -> None:
+        """Create a replica with the data that `fill` writes, and publish it if it has the chunk's length and CRC."""
         with _wrap_store_errors():
             writer = self._store.create(job.order.handle)
         try:
-            self._fetch(source, job, writer)
+            fill(writer)
             self._check_not_cancelled(job)
             writer.check(job.order.length, job.order.crc)
             self.queue.fetched(job)
@@ -181,6 +197,24 @@ class Replicator:
                 writer.publish()
         finally:
             writer.discard()
+
+    def _salvage(self, sources: Iterable[str], job: CopyJob, writer: ReplicaWriter) -> None:
+        """Write each block from this server's damaged replica or, where that is corrupt, from one of `sources`."""
+        order = job.order
+        with file_sources(self._store.damaged_files(order.handle), order) as local:
+            remote = [partial(self._read_block, source, order) for source in sources]
+            for data, checksum in good_blocks(order, (*local, *remote)):
+                self._check_not_cancelled(job)
+                self._may_fetch(job, len(data), may_wait=True)
+                with _wrap_store_errors():
+                    writer.write(memoryview(data), checksum)
+
+    def _read_block(self, source: str, order: CopyReplica, offset: int, size: int) -> tuple[bytes, bytes]:
+        block = bytearray(size)
+        with self._channel(source) as channel:
+            channel.send(m.ReadChunk(order.handle, order.token, offset, size, is_copy=True), Deadline.after(STALL_S))
+            checksum = self._receive_piece(channel, order, memoryview(block))
+        return bytes(block), checksum
 
     # --- one source ---------------------------------------------------------------------------------------
 
@@ -200,7 +234,9 @@ class Replicator:
                     asked += size
                 piece = buffer[: min(PIECE_SIZE, length - got)]
                 begun_s = SYSTEM_CLOCK.monotonic()
-                self._receive_piece(channel, job.order, piece, writer)
+                checksums = self._receive_piece(channel, job.order, piece)
+                with _wrap_store_errors():
+                    writer.write(piece, checksums)
                 got += len(piece)
                 self._check_not_cancelled(job)
                 if got < length and not job.is_urgent and self._is_serving_clients():
@@ -220,7 +256,8 @@ class Replicator:
         return True
 
     @staticmethod
-    def _receive_piece(channel: Channel, order: CopyReplica, piece: memoryview, writer: ReplicaWriter) -> None:
+    def _receive_piece(channel: Channel, order: CopyReplica, piece: memoryview) -> bytes:
+        """Receive the reply to a read into `piece`, unverified, and return its block checksums."""
         deadline = Deadline.after(STALL_S)
         received = channel.receive(deadline)
         try:
@@ -239,8 +276,7 @@ class Replicator:
                 f"{channel.address} answered a read of {len(piece)} bytes with {received.payload_size} bytes"
             )
         channel.receive_into(piece, deadline)
-        with _wrap_store_errors():
-            writer.write(piece, reply.checksums)
+        return reply.checksums
 
     @contextlib.contextmanager
     def _channel(self, source: str) -> Iterator[Channel]:
@@ -262,17 +298,19 @@ class Replicator:
             else:
                 channel.close()
 
-    def _request_verification(self, source: str, order: CopyReplica) -> None:
-        """Ask a source server to verify its replica. If it is corrupt, that server quarantines and reports it."""
+    def verify_on(self, source: str, handle: ChunkHandle, token: bytes) -> bool:
+        """Return whether another server finds its replica intact. It quarantines and reports a corrupt one."""
         deadline = Deadline.after(VERIFY_TIMEOUT_S)
         try:
             with self._channel(source) as channel:
-                answer = channel.call(m.VerifyReplica(order.handle, order.token), deadline)
-                reply = expect(answer, m.VerifyReplicaReply)
+                reply = expect(channel.call(m.VerifyReplica(handle, token), deadline), m.VerifyReplicaReply)
         except errors.DfsError as error:
-            log.warning("source_not_verified", handle=order.handle, source=source, reason=error.message)
-        else:
-            log.warning("source_verified", handle=order.handle, source=source, is_good=reply.is_good)
+            log.warning("source_not_verified", handle=handle, source=source, reason=error.message)
+            return False
+        (log.info if reply.is_good else log.warning)(
+            "source_verified", handle=handle, source=source, is_good=reply.is_good
+        )
+        return reply.is_good
 
 
 class _NotStoredError(Exception):

@@ -13,10 +13,13 @@ from typing import Final
 
 from dfs import __version__
 from dfs.checksum import BLOCK_SIZE, EDGES_SIZE, covering
+from dfs.chunk.admission import Admission, handle_of
+from dfs.chunk.backups import BACKUP_MESSAGES, BackupStore
 from dfs.chunk.chain import STALL_MAX_S, ChunkTransfer, PeerConnections, Upstream, check_chain
 from dfs.chunk.disk import Disk
 from dfs.chunk.heartbeat import ClusterFacts
 from dfs.chunk.local_socket import LocalSocketService
+from dfs.chunk.masking import MaskedReplica
 from dfs.chunk.replicas import ChunkStore, ReplicaReader, checksums_of, ranges_size, read_bytes, read_ranges
 from dfs.chunk.streams import (
     BUFFER_SIZE,
@@ -30,12 +33,14 @@ from dfs.chunk.streams import (
 )
 from dfs.chunk.tails.service import TAIL_MESSAGES, TailService
 from dfs.clock import SYSTEM_CLOCK, Clock, Deadline
-from dfs.errors import DeadlineExceeded, DfsError, DiskFailed, InvalidArgument, Overloaded, ProtocolError
+from dfs.errors import DeadlineExceeded, DfsError, DiskFailed, Overloaded, ProtocolError
 from dfs.ids import ID_SIZE, ChunkHandle
 from dfs.log import get_logger
 from dfs.net import messages as m
-from dfs.net.auth import ClusterKey, Rights, check_token, joint_handle
+from dfs.net.auth import ClusterKey
 from dfs.net.blocking import Channel, Received
+from dfs.net.key_tokens import Grant
+from dfs.net.parts import CRC_HIDDEN
 
 CONNECTION_IDLE_S = 300.0  # idle timeout of a connection
 REPLY_TIMEOUT_S = 30.0  # timeout for sending a small reply
@@ -45,6 +50,7 @@ SMALL_READ_SIZE = BLOCK_SIZE  # reads up to this size are copied into the reply,
 UNBUDGETED_SIZE_MAX = RANGES_MEMORY_MAX // READS_MAX
 
 _READS: Final = frozenset({m.ReadChunk, m.ReadRanges})
+_WITH_PAYLOAD: Final = (m.StoreChunk, m.StoreMany, m.AppendRecords, m.ReplicateRecords)
 
 log = get_logger(__name__)
 
@@ -65,23 +71,24 @@ class ChunkService:
     ) -> None:
         """Set up the service for the server that clients and peers reach at `address`.
 
-        `tail_disks` store the chunks that are open for record append. `cluster` provides the masters' time, by which
-        access tokens expire; without it, `clock` is used.
+        `tail_disks` store the chunks that are open for record append, and metadata backups. `cluster` provides the
+        masters' time, by which access tokens expire; without it, `clock` is used.
         """
         self._store = store
-        self._key = key
         self._name = name
         self._address = address
         self._clock = clock
-        self._cluster = cluster or ClusterFacts(clock)
+        self._admission = Admission(key, address, cluster or ClusterFacts(clock))
+        self.gate = self._admission.gate  # for the listener
         self._peers = PeerConnections(key)
-        self._transfer = ChunkTransfer(store, self._peers, address)
+        self._transfer = ChunkTransfer(store, self._peers, address, self._admission.may_use_reserve)
         self._writes = Streams("chunk writes", STREAMS_MAX, BUFFER_SIZE)
         self._reads = Slots("chunk reads", READS_MAX)
         self._ranges = ByteBudget("ranges being read", RANGES_MEMORY_MAX)
         self.meter = ChunkMeter()
-        self.local = LocalSocketService(store, self._check_token, self._reads, self.meter)
-        self.tails = TailService(tail_disks, store, self._peers, self._check_token)
+        self.local = LocalSocketService(store, self._admission, self._reads, self.meter)
+        self.tails = TailService(tail_disks, store, self._peers)
+        self._backups = BackupStore(store.server_id, tail_disks)
 
     @property
     def active_streams(self) -> int:
@@ -97,32 +104,67 @@ class ChunkService:
         try:
             while True:
                 received = early or channel.receive_request(Deadline.after(CONNECTION_IDLE_S))
-                early = None
-                if type(received.message) in _READS:  # fast path for the most common requests
-                    self._answer(channel, received)
-                elif isinstance(received.message, m.WriteChunk):
-                    early = self._write(channel, received, received.message)
-                elif isinstance(received.message, m.StoreChunk | m.StoreMany):
-                    self._store_small(channel, received, received.message)
-                elif isinstance(received.message, TAIL_MESSAGES):
-                    self.meter.record_client_request()
-                    self.tails.answer(channel, received)
-                else:
-                    self._answer(channel, received)
+                early = self._serve(channel, received)
         except DeadlineExceeded as error:
             log.debug("connection_silent", peer=channel.address, reason=error.message)
 
+    def _serve(self, channel: Channel, received: Received) -> Received | None:
+        """Authorize and serve one request. Return the next one if it arrived in place of a rejected chunk's data."""
+        try:
+            grant = self._admission.check(channel.caller, received.message)
+        except DfsError as error:
+            return self._refuse(channel, received, error)
+        if grant is None:
+            return self._dispatch(channel, received, None)
+        with contextlib.ExitStack() as stack:
+            try:
+                stack.enter_context(self._admission.share(grant, received.message, received.payload_size))
+            except Overloaded as error:
+                return self._refuse(channel, received, error)
+            return self._dispatch(channel, received, grant)
+
+    def _dispatch(self, channel: Channel, received: Received, grant: Grant | None) -> Received | None:
+        request = received.message
+        if type(request) in _READS:  # fast path for the most common requests
+            self._answer(channel, received, grant if grant is not None and grant.scope else None)
+        elif isinstance(request, m.WriteChunk):
+            return self._write(channel, received, request)
+        elif isinstance(request, m.StoreChunk | m.StoreMany):
+            self._store_small(channel, received, request)
+        elif isinstance(request, TAIL_MESSAGES):
+            self.meter.record_client_request()
+            self.tails.answer(channel, received)
+        else:
+            self._answer(channel, received, None)
+        return None
+
+    def _refuse(self, channel: Channel, received: Received, error: DfsError) -> Received | None:
+        """Reply with an error to a request that was not admitted, and discard its data without buffering it."""
+        request = received.message
+        if received.payload_size and not isinstance(request, _WITH_PAYLOAD):
+            raise ProtocolError(f"unexpected payload in {type(request).__name__} outside a chunk write")
+        self.meter.refused.add(error.code)
+        if isinstance(request, m.WriteChunk | m.StoreChunk | m.StoreMany):
+            handle = handle_of(request)[:ID_SIZE]
+            log.warning("chunk_refused", handle=handle, peer=channel.address, code=error.code, reason=error.message)
+        else:
+            log.debug("request_refused", peer=channel.address, code=error.code, reason=error.message)
+        channel.skip_payload(received.payload_size, Deadline.after(STALL_MAX_S))
+        self._send(channel, received, m.ErrorReply.of(error))
+        return Upstream(channel, received).skip_chunk(CONNECTION_IDLE_S) if isinstance(request, m.WriteChunk) else None
+
     # --- small requests ---------------------------------------------------------------------------------
 
-    def _answer(self, channel: Channel, received: Received) -> None:
+    def _answer(self, channel: Channel, received: Received, partial: Grant | None) -> None:
+        """Serve a request without a payload. `partial` is the token of a read if it covers only part of the chunk."""
         if received.payload_size:
             raise ProtocolError(f"unexpected payload in {type(received.message).__name__} outside a chunk write")
         try:
             if isinstance(received.message, m.ReadRanges):
-                self._read_ranges(channel, received, received.message)
+                self._read_ranges(channel, received, received.message, partial)
                 return
             if isinstance(received.message, m.ReadChunk):
-                self._read(channel, received, received.message)
+                self._read(channel, received, received.message, partial)
                 return
             reply = self._reply(received.message)
         except DfsError as error:
@@ -141,18 +183,14 @@ class ChunkService:
         match request:
             case m.Ping():
                 return m.Pong(self._name, "chunk", __version__, self._clock.wall_ms())
+            case _ if isinstance(request, BACKUP_MESSAGES):
+                return self._backups.answer(request)
             case m.VerifyReplica():
                 return self._verify(request)
             case _:
                 raise ProtocolError(f"a chunk server does not accept {type(request).__name__}; check the address")
 
-    def _check_token(self, token: bytes, handle: ChunkHandle, rights: Rights) -> None:
-        if len(handle) != ID_SIZE:
-            raise InvalidArgument(f"chunk handle must be {ID_SIZE} bytes, got {len(handle)}")
-        check_token(self._key, token, handle, rights, self._cluster.now_ms())
-
     def _verify(self, request: m.VerifyReplica) -> m.VerifyReplicaReply:
-        self._check_token(request.token, request.handle, Rights.READ)
         with self._reads:
             is_good = self._store.verify(request.handle)
         log.info("replica_verified", handle=request.handle, is_good=is_good)
@@ -160,14 +198,17 @@ class ChunkService:
 
     # --- reading ----------------------------------------------------------------------------------------
 
-    def _read(self, channel: Channel, received: Received, request: m.ReadChunk) -> None:
+    def _read(self, channel: Channel, received: Received, request: m.ReadChunk, partial: Grant | None) -> None:
         """Serve a chunk read. Raise only if nothing was sent yet or the connection is broken."""
-        self._check_token(request.token, request.handle, Rights.READ)
         begun_s = time.perf_counter()
         with self._reads, self._store.open(request.handle) as opened:
-            footer = opened.footer
-            reply = m.ReadChunkReply(footer.length, checksums_of(footer, request.offset, request.length), footer.crc)
-            self._send_blocks(channel, received, opened, reply, request.offset, request.length)
+            if partial is None:
+                footer = opened.footer
+                checksums = checksums_of(footer, request.offset, request.length)
+                reply = m.ReadChunkReply(footer.length, checksums, footer.crc)
+                self._send_blocks(channel, received, opened, reply, request.offset, request.length)
+            else:
+                self._send_masked_blocks(channel, received, opened, request, partial)
         self.meter.read(request.length, begun_s)
         if not request.is_copy:
             self.meter.record_client_request()
@@ -188,16 +229,33 @@ class ChunkService:
             self._suspect(opened.footer.handle, error)
             raise
 
-    def _read_ranges(self, channel: Channel, received: Received, request: m.ReadRanges) -> None:
+    def _send_masked_blocks(
+        self, channel: Channel, received: Received, opened: ReplicaReader, request: m.ReadChunk, partial: Grant
+    ) -> None:
+        """Send whole blocks of a replica, with zeros in place of the bytes that the token does not cover."""
+        deadline, masked = received.deadline(READ_TIME_MAX_S), MaskedReplica(opened, partial)
+        try:
+            checksums = masked.checksums(request.offset, request.length)
+            reply = m.ReadChunkReply(opened.footer.length, checksums, CRC_HIDDEN)
+            channel.send(reply, deadline, request_id=received.request_id, payload_size=request.length)
+            for piece in masked.pieces(request.offset, request.length):
+                if isinstance(piece, range):
+                    channel.send_file(opened.fd, opened.start + piece.start, len(piece), deadline)
+                else:
+                    channel.send_bytes(piece, deadline)
+        except DiskFailed as error:
+            self._suspect(request.handle, error)
+            raise
+
+    def _read_ranges(self, channel: Channel, received: Received, request: m.ReadRanges, partial: Grant | None) -> None:
         """Serve a read of several byte ranges. Raise only if nothing was sent yet or the connection is broken."""
-        self._check_token(request.token, request.handle, Rights.READ)
         size, begun_s = ranges_size(request.handle, request.offsets, request.lengths), time.perf_counter()
         with self._reads:
             if size <= UNBUDGETED_SIZE_MAX:
-                self._send_ranges(channel, received, request)
-            elif not self._send_whole_blocks(channel, received, request):
+                self._send_ranges(channel, received, request, partial)
+            elif partial is not None or not self._send_whole_blocks(channel, received, request):
                 with self._ranges.reserved(size):
-                    self._send_ranges(channel, received, request)
+                    self._send_ranges(channel, received, request, partial)
         self.meter.read(size, begun_s)
         self.meter.record_client_request()
 
@@ -213,15 +271,19 @@ class ChunkService:
             self._send_blocks(channel, received, opened, reply, offset, length)
         return True
 
-    def _send_ranges(self, channel: Channel, received: Received, request: m.ReadRanges) -> None:
+    def _send_ranges(self, channel: Channel, received: Received, request: m.ReadRanges, partial: Grant | None) -> None:
         with self._store.open(request.handle) as opened:
             footer = opened.footer
             try:
-                data, checksums, edges = read_ranges(opened, request.offsets, request.lengths)
+                if partial is None:
+                    found = read_ranges(opened, request.offsets, request.lengths)
+                else:
+                    found = MaskedReplica(opened, partial).read_ranges(request.offsets, request.lengths)
             except DiskFailed as error:
                 self._suspect(request.handle, error)
                 raise
-        reply = m.ReadRangesReply(footer.length, footer.crc, checksums, edges)
+        data, checksums, edges = found
+        reply = m.ReadRangesReply(footer.length, footer.crc if partial is None else CRC_HIDDEN, checksums, edges)
         channel.send(reply, received.deadline(READ_TIME_MAX_S), request_id=received.request_id, payload=data)
 
     def _suspect(self, handle: ChunkHandle, error: DiskFailed) -> None:
@@ -238,7 +300,6 @@ class ChunkService:
             with self._record_rejections(request.handle, channel.address) as begun_s:
                 if upstream.unread:
                     raise ProtocolError("unexpected payload in WriteChunk")
-                self._check_token(request.token, request.handle, Rights.WRITE)
                 check_chain(request, self._address, m.REPLICATION_MAX)
                 with self._writes.slot() as buffer:
                     reply = self._transfer.run(upstream, request, buffer)
@@ -272,14 +333,9 @@ class ChunkService:
     def _stored(
         self, channel: Channel, received: Received, request: m.StoreChunk | m.StoreMany, data: memoryview
     ) -> m.Message:
-        if isinstance(request, m.StoreMany):
-            handle = joint_handle(chunk.handle for chunk in request.chunks)
-        else:
-            handle = request.handle
         reply: m.Message
         try:
-            with self._record_rejections(handle, channel.address) as begun_s:
-                self._check_token(request.token, handle, Rights.WRITE)
+            with self._record_rejections(handle_of(request), channel.address) as begun_s:
                 if isinstance(request, m.StoreMany):
                     reply = self._transfer.store_many(request, data)
                 else:

@@ -4,6 +4,8 @@ The shared, append-only files are called volumes. A replica larger than VOLUME_C
 and renamed into `chunks/`. It enters the in-memory index only after the directory is fsynced too. No repair is needed
 after a crash: files in `tmp/` were never acknowledged, and a file in `chunks/` is either complete or fails its
 checksums. The store's lock protects only the index and is never held during I/O.
+
+A damaged replica leaves the index for the disk's quarantine, from where its good blocks are still served.
 """
 
 from __future__ import annotations
@@ -78,10 +80,13 @@ class FileStore:
         self._index: dict[ChunkHandle, Entry] = {}
         self._busy: set[ChunkHandle] = set()  # being written
         self._removing: set[ChunkHandle] = set()  # being removed
+        self._stranded: set[ChunkHandle] = set()  # damaged, but still indexed because the quarantine had no space
         self._open: DescriptorCache[OpenReplica] = DescriptorCache(fd_cache_max)
         self._disks = tuple(
             Disk(found, reserve=disk_reserve, probe=probe, clock=clock, on_failed=self._drop_disk) for found in claimed
         )
+        for disk in self._disks:
+            disk.damaged.on_change = self._report_damage
         self.volume_chunk_max = volume_chunk_max
         self._volumes = {disk: VolumeSet(disk, fsync=fsync, volume_size=volume_size) for disk in self._disks}
         self.compactor = Compactor(tuple(self._volumes.values()), self.quarantine)
@@ -124,15 +129,19 @@ class FileStore:
     def _remove_duplicates(self, files: Sequence[Entry], records: Sequence[Entry]) -> None:
         """Remove the extra replicas of chunks that the startup scan found more than once on this server.
 
-        If the disk of the indexed replica has failed, index the duplicate instead.
+        Either replica may be the only intact one. A small replica is verified before its duplicate is deleted. That
+        would take too long for large ones, so their duplicates wait in the quarantine until the leader orders their
+        deletion. If the disk of the indexed replica has failed, the duplicate is indexed instead.
         """
         counts: Counter[Disk] = Counter()
         for replica, disk in files:
             if not self._add_to_index(replica, disk):
-                self._remove_duplicate_file(replica, disk)
+                disk.quarantine(disk.chunk_path(replica.handle), "another disk of this server has the same chunk")
                 counts[disk] += 1
         handles: dict[Disk, list[ChunkHandle]] = defaultdict(list)
         for replica, disk in records:
+            with contextlib.suppress(DfsError):
+                self.verify(replica.handle)
             if not self._add_to_index(replica, disk):
                 handles[disk].append(replica.handle)
         for disk, spare in handles.items():
@@ -151,14 +160,6 @@ class FileStore:
                 reason="duplicates of other replicas on this server",
             )
 
-    def _remove_duplicate_file(self, replica: Replica, disk: Disk) -> None:
-        path, held = disk.chunk_path(replica.handle), self.replica(replica.handle)
-        if held is not None and (held.length, held.crc) != (replica.length, replica.crc):
-            disk.quarantine(path, "another disk of this server has the same chunk with different content")
-            return
-        with contextlib.suppress(OSError):  # the next startup finds it again
-            path.unlink()  # not quarantined: duplicates would displace corrupt files, which may be last replicas
-
     def _add_to_index(self, replica: Replica, disk: Disk) -> bool:
         """Add a replica found at startup to the index. Return False if its chunk is already indexed."""
         with self._lock:
@@ -175,6 +176,27 @@ class FileStore:
     def open(self, handle: ChunkHandle) -> OpenReplica | OpenRecord:
         if (kept := self._open.get(handle)) is not None:
             return kept
+        try:
+            return self._open_indexed(handle)
+        except ChunkNotFound:
+            if not (paths := self.damaged_files(handle)):
+                raise
+        return self._open_damaged(handle, paths)
+
+    def _open_damaged(self, handle: ChunkHandle, paths: Sequence[Path]) -> OpenReplica:
+        """Open the first quarantined file that has a valid checksum list; raise `ChunkCorrupt` if there is none."""
+        reason = ""
+        for path in paths:
+            try:
+                opened = self._open.put(handle, self._read_footer(path, handle), lambda: False)
+            except (ChunkCorrupt, OSError) as error:
+                reason = str(error)
+                continue
+            opened.is_shared = True  # local clients must not keep its descriptor beyond the repair
+            return opened
+        raise self._corrupt(handle, f"the replica of chunk {id_text(handle)} is damaged: {reason}")
+
+    def _open_indexed(self, handle: ChunkHandle) -> OpenReplica | OpenRecord:
         replica, disk = entry = self._entry(handle)
         volumes = self._volumes[disk]
         is_record = volumes.holds(handle)
@@ -208,13 +230,16 @@ class FileStore:
     def _open_file(self, path: Path, entry: Entry) -> OpenReplica:
         """Open and cache the file of a large replica; raise `ChunkCorrupt`, `VersionMismatch` or `OSError`."""
         handle = entry[0].handle
+        return self._open.put(handle, self._read_footer(path, handle), lambda: self._index.get(handle) is entry)
+
+    def _read_footer(self, path: Path, handle: ChunkHandle) -> OpenReplica:
         fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK)
         try:
             footer = read_open_footer(fd, handle)[0]
         except BaseException:
             os.close(fd)
             raise
-        return self._open.put(handle, OpenReplica(self._open, fd, footer), lambda: self._index.get(handle) is entry)
+        return OpenReplica(self._open, fd, footer)
 
     def _entry(self, handle: ChunkHandle) -> Entry:
         with self._lock:
@@ -229,20 +254,32 @@ class FileStore:
     def replica(self, handle: ChunkHandle) -> Replica | None:
         with self._lock:
             entry = self._index.get(handle)
-        return entry[0] if entry else None
+        return entry[0] if entry and handle not in self._stranded else None
+
+    def damaged_files(self, handle: ChunkHandle) -> list[Path]:
+        return [path for disk in self._disks if not disk.has_failed for path in disk.damaged.paths(handle)]
+
+    def _is_damaged(self, handle: ChunkHandle) -> bool:
+        return handle in self._stranded or bool(self.damaged_files(handle))
+
+    def _report_damage(self, handle: ChunkHandle) -> None:
+        self.changes.damage.update(handle, self._is_damaged)
 
     def handles(self) -> list[ChunkHandle]:
         with self._lock:
-            held = list(self._index)
+            held = list(self._index.keys() - self._stranded if self._stranded else self._index)
         held.sort()
         return held
 
     # --- writing ----------------------------------------------------------------------------------------
 
-    def create(self, handle: ChunkHandle) -> FileReplicaWriter:
-        disk = self._choose_disk()
+    def create(self, handle: ChunkHandle, *, uses_reserve: bool = False) -> FileReplicaWriter:
+        disk = self._choose_disk(uses_reserve=uses_reserve)
+        if handle in self._stranded:
+            self.quarantine(handle, "it was found corrupt while the disk was full")
         self._begin_writing(handle, disk)
         writer = FileReplicaWriter(self, disk, self._volumes[disk], handle)
+        writer.uses_reserve = uses_reserve
         if not self.volume_chunk_max:
             writer.begin_file()
         return writer
@@ -311,10 +348,10 @@ class FileStore:
                 target.rename(path)
             raise
 
-    def _choose_disk(self) -> Disk:
+    def _choose_disk(self, *, uses_reserve: bool = False) -> Disk:
         """Return the disk with the most free space per active writer, which spreads concurrent writes over disks."""
         # A failed disk reports no space.
-        scores = {disk: disk.space().free / (disk.writers + 1) for disk in self._disks}
+        scores = {disk: disk.space(uses_reserve=uses_reserve).free / (disk.writers + 1) for disk in self._disks}
         best = max(self._disks, key=scores.__getitem__)
         if scores[best] > 0:
             return best
@@ -340,7 +377,27 @@ class FileStore:
 
     # --- removing ---------------------------------------------------------------------------------------
 
+    def delete_damaged(self, handle: ChunkHandle, *, is_replaced: bool) -> None:
+        if is_replaced and not self.verify(handle):
+            return
+        if handle in self._stranded:
+            self._delete(handle)
+        for disk in self._disks:
+            try:
+                if disk.damaged.paths(handle) and disk.is_usable():
+                    disk.damaged.remove(handle)
+                    log.info("damaged_replica_deleted", handle=handle, disk=disk.path)
+            except OSError as error:
+                raise disk.handle_error(error, f"removing the damaged replica {id_text(handle)}") from None
+        self._report_damage(handle)
+
     def delete(self, handle: ChunkHandle) -> bool:
+        if handle in self._stranded:
+            self.changes.removed(handle)
+            return False
+        return self._delete(handle)
+
+    def _delete(self, handle: ChunkHandle) -> bool:
         with self._lock:
             entry = self._index.get(handle)
             if handle in self._removing:
@@ -379,7 +436,7 @@ class FileStore:
     def quarantine(
         self, handle: ChunkHandle, reason: str, is_same_replica: Callable[[Entry], bool] = lambda _: True
     ) -> None:
-        """Stop serving a replica, move it to the quarantine and report it as corrupt.
+        """Move a replica to the quarantine and report it as damaged. If it cannot be moved, it stays where it is.
 
         `is_same_replica` checks that the current index entry is the corrupt replica, not an intact replacement.
         """
@@ -388,22 +445,28 @@ class FileStore:
             if entry is None or handle in self._removing or not is_same_replica(entry):
                 return
             self._removing.add(handle)
-            self.changes.found_corrupt(handle)
-            self._drop_entry(handle)
             disk = entry[1]
             volumes = self._volumes_of(handle, disk)
-        self._open.evict(handle)
+            if handle not in self._stranded:
+                self._stranded.add(handle)
+                disk.chunk_count -= 1
+                self.changes.found_corrupt(handle)
+                self.changes.removed(handle)
+            self._report_damage(handle)
+        is_moved = False
         try:
             if volumes is None:
-                disk.quarantine(disk.chunk_path(handle), reason)
-            else:
-                volumes.copy_to_quarantine(handle, reason)
+                is_moved = disk.quarantine(disk.chunk_path(handle), reason)
+            elif is_moved := volumes.copy_to_quarantine(handle, reason):
                 volumes.delete(handle, self.clock.wall_ms())
-        except DfsError:  # it is no longer indexed; at worst it is found corrupt again after a restart
+        except DfsError:  # at worst it is found corrupt again after a restart
             self._volumes[disk].forget(handle)
         finally:
             with self._lock:
+                if is_moved:
+                    self._drop_entry(handle)
                 self._removing.discard(handle)
+            self._open.evict(handle)
 
     def _volumes_of(self, handle: ChunkHandle, disk: Disk) -> VolumeSet | None:
         """Return the set of volume files that holds a small replica, or None if the replica has its own file."""
@@ -424,28 +487,35 @@ class FileStore:
         """Remove a replica from the index and report it as removed. The caller holds the lock."""
         entry = self._index.pop(handle, None)
         if entry is not None:
-            entry[1].chunk_count -= 1
-            self.changes.removed(handle)
+            if handle in self._stranded:  # its removal was reported when it was found corrupt
+                self._stranded.remove(handle)
+                self._report_damage(handle)
+            else:
+                entry[1].chunk_count -= 1
+                self.changes.removed(handle)
 
     def _drop_disk(self, disk: Disk) -> None:
         """Report all replicas of a failed disk as removed."""
         with self._lock:
             lost = [handle for handle, (_, home) in self._index.items() if home is disk]
             for handle in lost:
-                del self._index[handle]
-                self.changes.removed(handle)
+                self._drop_entry(handle)
             disk.chunk_count = 0
+        for handle in disk.damaged.handles():
+            self._report_damage(handle)
         for handle in lost:
             self._open.evict(handle)
 
     # --- health -----------------------------------------------------------------------------------------
 
     def verify(self, handle: ChunkHandle, pace: Pace | None = None) -> bool:
+        if self.replica(handle) is None and self._is_damaged(handle):
+            return False
         _, disk = entry = self._entry(handle)
         self._open.evict(handle)  # a cached descriptor would hide a deleted file
         self._volumes[disk].reopen(handle)
         try:
-            with self.open(handle) as opened:
+            with self._open_indexed(handle) as opened:
                 reason = disk.read(handle, lambda: find_corruption(opened, pace))
         except ChunkCorrupt as error:
             reason = error.message
@@ -459,6 +529,10 @@ class FileStore:
     def data_disks(self) -> tuple[Disk, ...]:
         """All data directories, failed ones included."""
         return self._disks
+
+    def usable_directories(self) -> list[Path]:
+        """Return the data directories of the disks that are usable now."""
+        return [disk.path for disk in self._disks if disk.is_usable()]
 
     def disks(self) -> tuple[DiskReport, ...]:
         for disk in self._disks:
@@ -497,6 +571,7 @@ class FileReplicaWriter:
         self._crc = 0
         self._flushed = 0  # bytes for which writeback has been started
         self._is_open = True
+        self.uses_reserve = False
 
     def begin_file(self) -> None:
         """Create the temporary file and write the buffered data to it."""
@@ -521,7 +596,7 @@ class FileReplicaWriter:
                 handle=id_text(self._handle),
                 server=id_text(self._store.server_id),
             )
-        self._disk.check_space(len(data))
+        self._disk.check_space(len(data), uses_reserve=self.uses_reserve)
         if self._fd < 0:
             if self._blocks.length + len(data) <= self._store.volume_chunk_max:
                 self._kept += data

@@ -11,7 +11,7 @@ import click
 from dfs.cli import output
 from dfs.cli.context import Cli
 from dfs.cli.group import command, json_option, pass_cli
-from dfs.client.rpc.cluster_search import system_config
+from dfs.client.rpc.cluster_search import KEY_FILE_VARIABLE, system_config
 from dfs.client.settings import Settings
 from dfs.config import BOOLEANS, NAME, split_address
 from dfs.errors import ConfigError
@@ -25,6 +25,7 @@ DESCRIPTIONS: Final = {
     "masters": "comma-separated host:port list; with cluster and secret_file, replaces config",
     "cluster": "the name of the cluster",
     "secret_file": "the file that contains the cluster's secret",
+    "key_file": "the access key to use, as set by `dfs login`; takes precedence over config",
     "replication": "replication factor of new files; 0 for the cluster's default",
     "timeout_s": "request timeout in seconds",
     "local_reads": "yes or no: read chunk files directly from chunk servers on this machine",
@@ -92,7 +93,7 @@ def _parsed(key: str, value: str) -> Any:
             return addresses
         case "cluster" if not NAME.fullmatch(value):
             raise ConfigError("the setting 'cluster' must be the name of a cluster")
-        case "config" | "secret_file":
+        case "config" | "secret_file" | "key_file":
             return str(Path(value).expanduser().absolute())
         case "local_reads" | "hedged_reads":
             return BOOLEANS.get(value.lower(), value)
@@ -136,6 +137,9 @@ def _overrides(cli: Cli) -> dict[str, tuple[Any, str]]:
     elif path is not None and str(path) != str(Path(cli.settings.config or "").expanduser()):
         where = "this machine" if path == system_config() else "this folder"
         found["config"] = (str(path), "DFS_CONFIG" if cli.environ.get("DFS_CONFIG") else where)
+    if cli.key_file or cli.environ.get(KEY_FILE_VARIABLE):
+        source = "--key-file" if cli.key_file else KEY_FILE_VARIABLE
+        found["key_file"] = (cli.key_file or cli.environ[KEY_FILE_VARIABLE], source)
     if cli.timeout_s is not None:
         found["timeout_s"] = (cli.timeout_s, "--timeout")
     return found

@@ -52,6 +52,7 @@ class Cli:
     def __init__(self, *, environ: Mapping[str, str] | None = None, client: DfsClient | None = None) -> None:
         self.environ: Mapping[str, str] = os.environ if environ is None else environ
         self.config: str | None = None
+        self.key_file: str | None = None
         self.timeout_s: float | None = None
         self.debug = False
         self.stale_s = 0.0  # maximum age of the metadata that this command accepts
@@ -74,10 +75,20 @@ class Cli:
     def save_settings(self) -> None:
         self.settings.save(self.settings_path)
 
+    @cached_property
+    def root(self) -> str:
+        """The directory of the access key in use, or `/` with the cluster secret."""
+        return paths.ROOT if self.find_key_file() is None else self.access()[0].root
+
+    @property
+    def cwd(self) -> str:
+        """The remote current directory; the key's directory if the saved one is outside it."""
+        return self.settings.cwd if paths.is_below(self.settings.cwd, self.root) else self.root
+
     def resolve(self, typed: str) -> str:
         """Return the absolute cluster path of an argument, resolved against the remote current directory."""
         typed = paths.from_local(without_address(typed))
-        return paths.normalise(typed, "/" if typed.startswith("/") else self.settings.cwd)
+        return paths.normalise(typed, "/" if typed.startswith("/") else self.cwd)
 
     def wants_json(self, flag: bool) -> bool:
         """Return whether to print JSON, as requested by `--json` or the `output` setting."""
@@ -86,8 +97,18 @@ class Cli:
     def failures(self, say: Callable[[str], None] | None = None) -> Failures:
         return Failures(self.command, debug=self.debug, say=say)
 
+    def find_key_file(self) -> Path | None:
+        """Return the key file to use, or None if the cluster secret is used."""
+        from dfs.client.rpc.cluster_search import find_key_file
+
+        return find_key_file(self.key_file, self.config, self.environ, self.settings)
+
     def find_config(self) -> Path | None:
-        """Return the cluster.ini to use, or None if there is none or the settings list the masters."""
+        """Return the client's cluster.ini, or None if there is none, or a key file or the settings list the masters."""
+        return self.find_node_config() if self.find_key_file() is None else None
+
+    def find_node_config(self) -> Path | None:
+        """Return the cluster.ini for commands that manage nodes, which an access key cannot replace."""
         from dfs.client.rpc.cluster_search import find_config
 
         return find_config(self.config, self.environ, self.settings)
@@ -96,6 +117,8 @@ class Cli:
         """Return a hint if ./cluster.ini or the user's settings hide another cluster, or else an empty string."""
         from dfs.client.rpc.cluster_search import system_cluster_hint
 
+        if (key_file := self.find_key_file()) is not None:
+            return f"the masters' addresses are from the key file {key_file}"
         return self.local_config_hint() or system_cluster_hint(self.config, self.environ, self.settings)
 
     def local_config_hint(self) -> str:
@@ -109,12 +132,24 @@ class Cli:
             return ""
         return f"using ./cluster.ini; to use your own cluster, add --config {shell_quote(str(own))}"
 
+    def client_config(self) -> ClusterConfig | None:
+        """Load the cluster.ini that `find_config` returns; return None if there is none."""
+        from dfs.config import load_config
+
+        path = self.find_config()
+        return None if path is None else load_config(path)
+
     def cluster_config(self) -> ClusterConfig:
         """Load cluster.ini; if there is none, raise `ConfigError` with a hint on creating one."""
         from dfs.client.rpc.cluster_search import no_cluster
         from dfs.config import load_config
 
-        path = self.find_config()
+        path = self.find_node_config()
+        if path is None and self.find_key_file() is not None:
+            raise ConfigError(
+                "this command needs cluster.ini and the cluster secret, but you have only an access key; run it on a"
+                " node of the cluster, with --config FILE"
+            )
         if path is None:
             raise no_cluster()
         return load_config(path)
@@ -123,7 +158,7 @@ class Cli:
         """Return the cluster's connection parameters and default timeout."""
         from dfs.client.rpc.cluster_search import find_access
 
-        return find_access(self.find_config(), self.settings, self.settings_path)
+        return find_access(self.config, self.key_file, self.environ, self.settings, self.settings_path)
 
     @property
     def client(self) -> DfsClient:

@@ -32,7 +32,7 @@ SIMILARITY_MIN: Final = 0.6  # minimum similarity (1.0 = identical) for suggesti
 NO_ALIASES: Final[Mapping[str, str]] = {}
 _COUNT: Final = re.compile(r"-\d+")
 _COUNTS: Final = (["-n"], ["--lines"], ["-c"], ["--bytes"])  # a `-5` after one of these is its value
-_OPTIONS_WITH_VALUE: Final = ("--config", "--timeout")
+_OPTIONS_WITH_VALUE: Final = ("--config", "--key-file", "--timeout")
 EXAMPLES: Final = """\
 \b
 Examples:
@@ -62,10 +62,12 @@ def global_options(*, hidden: bool) -> list[click.Parameter]:
         return click.Option(names, callback=_store_in_context, expose_value=False, hidden=hidden, **attributes)
 
     of_config = "The cluster.ini to use (default: DFS_CONFIG, then ./cluster.ini, then your settings)."
+    of_key = "The access key to use (default: DFS_KEY_FILE, then the key of `dfs login`)."
     of_timeout = "Timeout for a request or a stalled transfer (default 30)."
     seconds = Seconds(0, 86400, min_open=True)
     return [
         option("--config", type=click.Path(dir_okay=False), metavar="FILE", help=of_config),
+        option("--key-file", type=click.Path(dir_okay=False), metavar="FILE", help=of_key),
         option("--timeout", "timeout_s", type=seconds, metavar="SECONDS", help=of_timeout),
         option("--debug", is_flag=True, default=None, help="Show the traceback of an error."),
     ]

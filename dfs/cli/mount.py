@@ -23,10 +23,12 @@ if TYPE_CHECKING:
 
 OPTIONS: Final = (
     "Comma-separated mount options: ro, rw, exec, noexec, symfollow, nosymfollow, allow_other, no_allow_other,"
-    " close=sync|async, locks=global|local, wait, timeout=30s, memory=256MiB, config=FILE, log=FILE, remount, and for"
-    " SELinux context=, fscontext=, defcontext=, rootcontext=. Deprecated names: private (no_allow_other), async"
-    " (close=async), sync (close=sync). Other generic options of mount(8) are accepted and have no effect."
+    " close=sync|async, cto, nocto, locks=global|local, wait, timeout=30s, memory=256MiB, config=FILE, key_file=FILE,"
+    " log=FILE, remount, and for SELinux context=, fscontext=, defcontext=, rootcontext=. Deprecated names: private"
+    " (no_allow_other), async (close=async), sync (close=sync). Other generic options of mount(8) are accepted and"
+    " have no effect."
 )
+PATH: Final = "The cluster directory to mount (default: /, or the directory of your access key)."
 FOREGROUND: Final = "Run in the foreground; Ctrl-C unmounts."
 RESTART: Final = "Restart the daemon of MOUNTPOINT with the installed version of dfs. Open files stay valid."
 HELPER_USAGE: Final = "usage: mount.dfs [dfs:]PATH MOUNTPOINT [-sfnv] [-N NAMESPACE] [-o OPTIONS] [-t TYPE]"
@@ -35,7 +37,7 @@ HELPER_USAGE: Final = "usage: mount.dfs [dfs:]PATH MOUNTPOINT [-sfnv] [-N NAMESP
 @command("mount")
 @click.argument("folder", required=False, type=click.Path(path_type=Path), metavar="[MOUNTPOINT]")
 @click.option("-o", "options", multiple=True, metavar="OPTIONS", help=OPTIONS)
-@click.option("--path", "remote", default="/", metavar="DIRECTORY", help="The cluster directory to mount (default: /).")
+@click.option("--path", "remote", metavar="DIRECTORY", help=PATH)
 @click.option("-f", "--foreground", is_flag=True, help=FOREGROUND)
 @click.option("--restart", "is_restart", is_flag=True, help=RESTART)
 @click.option("--source", default="", hidden=True)  # these two are for mount.dfs
@@ -46,7 +48,7 @@ def mount_command(
     cli: Cli,
     folder: Path | None,
     options: tuple[str, ...],
-    remote: str,
+    remote: str | None,
     foreground: bool,
     is_restart: bool,
     source: str,
@@ -75,8 +77,9 @@ def mount_command(
             _warn(f"remount does not apply {', '.join(ignored)}; to change that, unmount and mount again")
         return
     cli.config = chosen.config or cli.config
+    cli.key_file = cli.key_file if chosen.key_file is None else chosen.key_file
     access, _ = cli.access()
-    path, is_new = cli.resolve(remote), _is_missing(folder)
+    path, is_new = access.root if remote is None else cli.resolve(remote), _is_missing(folder)
     resolved = check_mount_point(folder, is_fake=is_fake)
     if is_fake:
         return

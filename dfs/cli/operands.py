@@ -83,7 +83,7 @@ def _step(cli: Cli, found: Iterable[Operand], part: str) -> Iterator[Operand]:
     for operand in found:
         if matches is None:
             child = operand.child(part)
-            if cli.client.exists(child.path):
+            if paths.is_below(cli.root, child.path) or cli.client.exists(child.path):  # a key cannot stat ancestors
                 yield child
             continue
         try:

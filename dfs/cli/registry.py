@@ -78,19 +78,27 @@ COMMANDS: Final[dict[str, Entry]] = {
         "Cluster",
         ("up", "cluster.local", "Start a cluster on this machine."),
         ("down", "cluster.local", "Stop the cluster on this machine."),
+        ("init", "cluster.install", "Write the configuration for a cluster on several machines."),
+        ("install", "cluster.install", "Install and start this machine's nodes with systemd."),
         ("mount", "mount", "Mount the cluster as a local file system."),
         ("umount", "mount", "Unmount the file system."),
+        ("s3", "s3", "Serve the cluster's files to S3 clients."),
+        ("web", "web", "Serve a dashboard and a file browser."),
         ("status", "cluster.status", "Show the health of masters and chunk servers."),
         ("fsck", "cluster.fsck", "Check for missing, under-replicated and corrupt chunks."),
         ("explain", "cluster.explain", "Explain where a path's data is stored and when it will be repaired."),
         ("doctor", "cluster.doctor", "Check configuration, clocks, disks, ports, versions and quorum."),
+        ("key", "cluster.key", "Create, list, rotate and revoke access keys."),
         ("admin", "cluster.admin", "Administer masters and chunk servers."),
+        ("secret", "cluster.secret", "Rotate the cluster secret."),
         ("chaos", "cluster.chaos", "Inject faults and check that the cluster's guarantees hold."),
         ("master", "cluster.daemons", "Run one master in the foreground."),
         ("chunk", "cluster.daemons", "Run one chunk server in the foreground."),
     ),
     **_section(
         "Settings and help",
+        ("login", "login", "Use an access key for later commands."),
+        ("logout", "login", "Stop using the access key."),
         ("config", "config", "Show or change your settings."),
         ("completion", "help", "Print the shell completion script."),
         ("help", "help", "Show help for a command."),
@@ -131,7 +139,7 @@ ALIASES: Final[dict[str, tuple[str, ...]]] = {
 # Destructive commands are never suggested, because a user who made a typo may run the suggestion.
 _REMOVING: Final = {"rm", "rmdir", "rmr", "delete", "del", "remove", "deleteSnapshot", "truncate", "concat"}
 NEVER_SUGGESTED: Final = frozenset(
-    _REMOVING | {"down", "expunge", "trash", "empty", "clrQuota", "clear", "chaos", "moveFromLocal"}
+    _REMOVING | {"down", "expunge", "trash", "empty", "clrQuota", "clear", "chaos", "moveFromLocal", "revoke", "rotate"}
 )
 
 _ACLS: Final = "`dfs chmod` sets permissions; a mount keeps ACLs, which `dfs getfattr` lists"
@@ -158,7 +166,7 @@ ADVICE: Final[dict[str, str]] = {
     **dict.fromkeys(("free", "space", "size"), _SPACE),
     **{name: _PIPES.format(name) for name in ("less", "more", "grep", "wc", "sort")},
     "distcp": "`dfs cp -r` copies within the cluster; `dfs sync` copies to or from this machine",
-    "share": "share links are not supported; a reader needs cluster.ini and the secret",
+    "share": "`dfs key create NAME --path DIRECTORY --rights read,list` gives a user access to a directory",
     "edit": "`dfs get FILE`, edit it, then `dfs put -f FILE`",
     "backup": "`dfs sync dfs:/ DIRECTORY` downloads all files; `dfs admin export FILE` saves the metadata",
     "text": "`dfs cat FILE` prints a file without decoding it",

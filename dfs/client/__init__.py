@@ -12,10 +12,11 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from dfs.client.appender import Appender
     from dfs.client.filesystem import DfsClient, FileChecksum
+    from dfs.client.objects import ObjectTree
     from dfs.client.open_file import DfsFile
     from dfs.client.rpc.connections import ClusterAccess, ReadRules
     from dfs.client.writer import DfsWriter
-    from dfs.net.parts import FileStatus, Kind
+    from dfs.net.parts import FileStatus, Kind, NewAttributes
 
 __all__ = [
     "Appender",
@@ -26,6 +27,8 @@ __all__ = [
     "FileChecksum",
     "FileStatus",
     "Kind",
+    "NewAttributes",
+    "ObjectTree",
     "ReadRules",
 ]
 

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from typing import BinaryIO
 
 from dfs.client.rpc.masters import Caller
 from dfs.clock import Deadline
-from dfs.errors import ConnectionFailed, DeadlineExceeded, DfsError, InvalidArgument, NoQuorum, NotLeader
+from dfs.errors import ConnectionFailed, DeadlineExceeded, DfsError, InvalidArgument, NoQuorum, NotLeader, Unsupported
+from dfs.feature_level import LEVEL_MEMBERS
 from dfs.net import messages as m
 from dfs.net.parts import CheckpointStatus, MasterStatus
 
@@ -17,6 +19,11 @@ STATUS_TIMEOUT_S = 3.0  # a master that does not reply within this time is repor
 POLL_INTERVAL_S = 0.02
 ATTEMPT_TIMEOUT_S = 1.0  # for each probe of a new leader
 CHECKPOINT_TIMEOUT_S = 1800.0  # the master aborts the checkpoint after this time
+CHANGE_WAIT_S = 600.0  # default wait for a membership change; a new master must load the whole state
+CHANGE_POLL_S = 0.2
+SURVEY_MAX = 64  # addresses that one status query follows
+
+Progress = Callable[[str], None] | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,6 +33,7 @@ class MasterAnswer:
     address: str
     status: MasterStatus | None
     error: DfsError | None
+    member: m.MasterMember | None = None  # its entry in the list of masters, once the membership has changed
 
     @property
     def name(self) -> str:
@@ -53,20 +61,96 @@ class HandOver:
 class ClusterAdmin(Caller):
     """Administrative operations on the masters, available as `DfsClient.admin`. Thread-safe."""
 
+    def survey_space(self) -> None:
+        """Have the leader update `cluster_status().compaction.usage`, unless that would take more than two seconds."""
+        self._ask(m.SurveySpace(), m.Done)
+
     def masters(self) -> list[MasterAnswer]:
-        """Query the status of all known masters concurrently."""
-        deadline = Deadline.after(min(self._timeout_s, STATUS_TIMEOUT_S))
+        """Query the status of all masters concurrently."""
+        replies, members = self._survey()
+        listed = {member.address: member for member in (members.members if members and members.version else ())}
+        for reply_address, reply in replies.items():  # a master that was restarted elsewhere and is not moved yet
+            for address, member in list(listed.items()):
+                is_moved = isinstance(reply, m.GetMasterStatusReply) and reply.master.name == member.name
+                if is_moved and isinstance(replies.get(address), DfsError):
+                    listed[reply_address] = listed.pop(address)
+        found = []
+        for address in listed or self._masters.addresses:
+            if isinstance(answer := replies.get(address), DfsError):
+                found.append(MasterAnswer(address, None, answer, listed.get(address)))
+            elif answer is not None:
+                found.append(MasterAnswer(address, answer.master, None, listed.get(address)))
+        return found
 
-        def ask(address: str) -> MasterAnswer:
+    def members(self) -> m.MemberList | None:
+        """Return the names and addresses of the masters; None if no master replies or all run an older version."""
+        return self._survey()[1]
+
+    def _survey(self) -> tuple[dict[str, m.GetMasterStatusReply | DfsError], m.MemberList | None]:
+        """Ask all masters for their status, including those that the replies reveal. Also return the newest list."""
+        known, replies = self._masters.known, dict[str, m.GetMasterStatusReply | DfsError]()
+        members: m.MemberList | None = None
+        wanted, has_fallen_back = list(known.current), False
+
+        def ask(address: str) -> m.GetMasterStatusReply | DfsError:
+            deadline = Deadline.after(min(self._timeout_s, STATUS_TIMEOUT_S))
             try:
-                reply = self._masters.ask(address, m.GetMasterStatus(), m.GetMasterStatusReply, deadline)
+                return self._masters.ask(address, m.GetMasterStatus(), m.GetMasterStatusReply, deadline)
             except DfsError as error:
-                return MasterAnswer(address, None, error)
-            return MasterAnswer(address, reply.master, None)
+                return error
 
-        addresses = self._masters.addresses
-        with ThreadPoolExecutor(len(addresses), "dfs-masters") as executor:
-            return [*executor.map(ask, addresses)]
+        while wanted and len(replies) < SURVEY_MAX:
+            with ThreadPoolExecutor(len(wanted), "dfs-masters") as executor:
+                replies.update(zip(wanted, executor.map(ask, wanted), strict=True))
+            good = [reply for reply in replies.values() if not isinstance(reply, DfsError)]
+            best = max(good, key=_authority, default=None)
+            is_led = best is not None and best.master.role == "leader"
+            members = None if best is None else best.masters
+            known.learn(members, is_leader=is_led)
+            wanted = [address for address in known.current if address not in replies]
+            if not (wanted or is_led or has_fallen_back):
+                wanted, has_fallen_back = [address for address in known.fallback() if address not in replies], True
+        return replies, members
+
+    def add_master(
+        self, name: str, address: str, raft_address: str, *, wait_s: float = CHANGE_WAIT_S, progress: Progress = None
+    ) -> m.MemberList:
+        """Add a master that is running with an empty data directory, and wait until it has caught up and votes.
+
+        `progress` is called with the reason whenever the change has to wait. Raise `Conflict` if the change is refused,
+        or `DeadlineExceeded` after `wait_s`. Like the other changes, the call can be repeated after any failure.
+        """
+        return self._change_members(m.ChangeMembers("add", name, address, raft_address), wait_s, progress)
+
+    def remove_master(self, name: str, *, wait_s: float = CHANGE_WAIT_S, progress: Progress = None) -> m.MemberList:
+        """Remove a master. Raise `Conflict` if the remaining masters that are running would not be a quorum."""
+        return self._change_members(m.ChangeMembers("remove", name), wait_s, progress)
+
+    def move_master(
+        self, name: str, address: str, raft_address: str, *, wait_s: float = CHANGE_WAIT_S, progress: Progress = None
+    ) -> m.MemberList:
+        """Change the addresses of a master that is stopped or already running at the new ones."""
+        return self._change_members(m.ChangeMembers("move", name, address, raft_address), wait_s, progress)
+
+    def _change_members(self, message: m.ChangeMembers, wait_s: float, progress: Progress) -> m.MemberList:
+        if not self._has_feature_level(LEVEL_MEMBERS):
+            raise Unsupported(
+                f"changing the masters needs feature level {LEVEL_MEMBERS}; upgrade every node, then run `dfs admin "
+                "finish-upgrade`"
+            )
+        deadline = Deadline.after(wait_s)
+        while True:
+            reply = self._ask(message, m.ChangeMembersReply)
+            self._masters.known.learn(reply.masters, is_leader=True)
+            if not reply.waiting_for:
+                return reply.masters
+            if deadline.has_passed:
+                raise DeadlineExceeded(
+                    f"the change is not complete after {wait_s:g} s: {reply.waiting_for}. Repeat it to resume"
+                )
+            if progress is not None:
+                progress(reply.waiting_for)
+            time.sleep(CHANGE_POLL_S)
 
     def transfer_leadership(self, target: str | None = None) -> HandOver:
         """Transfer leadership to the master named `target`, and wait until it serves a read.
@@ -121,6 +205,22 @@ class ClusterAdmin(Caller):
         """
         return self._ask(m.FinishUpgrade(is_plan), m.FinishUpgradeReply)
 
+    def take_backup(self) -> m.BackupStatus:
+        """Store a metadata backup on the chunk servers, and wait until it is durable.
+
+        The backup includes every change acknowledged before this call. Raise `Conflict` if it cannot be stored.
+        """
+        self._ask(m.Stat("/"), m.StatReply)  # detect a cluster without a leader before the long wait
+        deadline = Deadline.after(max(self._timeout_s, CHECKPOINT_TIMEOUT_S))
+        return self._masters.call(m.TakeBackup(), m.TakeBackupReply, deadline).status
+
+    def accept_rollback(self) -> m.RollbackStatus | None:
+        """Keep the masters' state after it went back in time, and resume garbage collection.
+
+        Return the rollback that was accepted, or None if none had been detected.
+        """
+        return self._ask(m.AcceptRollback(), m.AcceptRollbackReply).rollback
+
     def write_checkpoint(self, address: str, *, is_current: bool = False) -> CheckpointStatus:
         """Make the master at `address` write a checkpoint, and wait until it is on disk.
 
@@ -149,6 +249,11 @@ class ClusterAdmin(Caller):
                 return checkpoint
             if not piece.data:
                 raise ConnectionFailed(f"the master at {address} stopped sending data before the end of the checkpoint")
+
+
+def _authority(reply: m.GetMasterStatusReply) -> tuple[int, int]:
+    """Return a sort key that is greatest for the newest leader or, without a leader, for the newest list of masters."""
+    return reply.master.term if reply.master.role == "leader" else -1, reply.masters.version if reply.masters else -1
 
 
 def _successor(target: str | None, leader: MasterAnswer, answers: list[MasterAnswer]) -> MasterAnswer:

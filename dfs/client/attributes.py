@@ -15,8 +15,7 @@ import msgspec
 
 from dfs import paths
 from dfs.client.rpc.masters import Caller
-from dfs.errors import DfsError, InvalidArgument, NoAttribute, Unsupported
-from dfs.feature_level import LEVEL_ATTRIBUTES
+from dfs.errors import DfsError, InvalidArgument, NoAttribute
 from dfs.net import messages as m
 from dfs.net.parts import TIME_MS_MAX, TIME_NOW, FileStatus, Kind, LocatedFile, NewAttributes
 
@@ -156,12 +155,7 @@ class AttributeCalls(Caller):
             return creator()
         if attributes.xattrs:  # at feature level 1 a mode may be dropped silently, but extended attributes may not
             self._require_attributes()
-        return attributes if attributes.creator else msgspec.structs.replace(attributes, creator=creator().creator)
-
-    def _require_attributes(self) -> None:
-        """Raise `Unsupported` at feature level 1, where masters ignore attributes and preconditions."""
-        if not self._has_feature_level(LEVEL_ATTRIBUTES):
-            raise Unsupported("the cluster's feature level is too low for this; run `dfs admin finish-upgrade`")
+        return with_creator(attributes)
 
 
 def _link_bytes(target: paths.AnyPath) -> bytes:
@@ -172,6 +166,11 @@ def _link_bytes(target: paths.AnyPath) -> bytes:
 def creator() -> NewAttributes:
     """Return attributes that make the user of this process the owner of a new file or directory."""
     return NewAttributes(creator=(os.getuid(), os.getgid()))
+
+
+def with_creator(attributes: NewAttributes) -> NewAttributes:
+    """Return `attributes` with the user of this process as the default owner, unless they name one."""
+    return attributes if attributes.creator else msgspec.structs.replace(attributes, creator=creator().creator)
 
 
 def kept_time_us(time_ns: int) -> int:

@@ -14,14 +14,19 @@ from os import PathLike
 from pathlib import Path
 from typing import Any, Literal, overload
 
+from msgspec.structs import replace
+
 from dfs import paths
 from dfs.checksum import Buffer
 from dfs.client.admin import ClusterAdmin
 from dfs.client.appender import Appender, finish_appending
 from dfs.client.attributes import attributes_of, creator, told
 from dfs.client.inspection import Inspection
+from dfs.client.keys import Keys
 from dfs.client.local_files import local_error
+from dfs.client.merging import InlineMerge, random_page
 from dfs.client.namespace import NamespaceCalls
+from dfs.client.objects import ObjectTree
 from dfs.client.open_file import DfsFile
 from dfs.client.packs import Failures, HeldItem, Packer, PackEvents, PackItem
 from dfs.client.plan import ServerHealth
@@ -30,9 +35,10 @@ from dfs.client.read.batch import ManyFetcher, ManyReader
 from dfs.client.read.chunks import ReadCounts, ReplicaReader
 from dfs.client.read.download import Download, FileChecksum
 from dfs.client.read.local_replicas import LocalReplicas
-from dfs.client.repacking import Repacking, RepackReport, is_fragmented, merge_extents
-from dfs.client.rpc.cluster_search import find_access, find_config
+from dfs.client.repacking import Repacking, RepackReport, merge_extents, run_compaction
+from dfs.client.rpc.cluster_search import find_access
 from dfs.client.rpc.connections import READ_RULES, ChannelPool, ClusterAccess, ForkGuard, ReadRules
+from dfs.client.rpc.master_addresses import address_file
 from dfs.client.rpc.masters import Calls, Masters
 from dfs.client.servers import ServerAdmin
 from dfs.client.settings import Settings, settings_path
@@ -46,14 +52,15 @@ from dfs.client.write.upload import NO_CALL, Upload
 from dfs.client.writer import DfsWriter, TextWriter, checked_mode
 from dfs.errors import (
     AlreadyExists,
+    Conflict,
     DfsError,
     InvalidArgument,
     IsADirectory,
     NotADirectory,
     NotFound,
 )
+from dfs.feature_level import LEVEL_COMPACTION, LEVEL_EXTENT_PAGES
 from dfs.net import messages as m
-from dfs.net.auth import ClusterKey
 from dfs.net.parts import HOLE_NUMBER, FileStatus, Kind, MasterStatus, NewAttributes, NewExtent
 from dfs.paths import AnyPath
 
@@ -65,6 +72,7 @@ PARALLEL_MAX = 32
 FOLLOW_PAUSE_S = 0.2  # polling interval of `follow` while the file has no open tail
 STALE_MAX_S = 86_400.0  # upper limit of `stale_s`
 TEXT_BUFFER_SIZE = 256 * 1024  # read buffer of a file opened in text mode, in bytes
+LOOKUPS_MAX = 100  # attempts of `read_file` to get the attributes and the content of the same version
 STAT_REUSE_S = 10.0  # how long `put` may reuse the last `stat` for its early check; the commit checks again
 
 __all__ = ["DfsClient", "FileChecksum"]
@@ -106,11 +114,12 @@ class DfsClient(NamespaceCalls):
         self._rules: dict[str, Any] = {"timeout_s": timeout_s, "replication": replication, "parallel": parallel}
         self._rules |= {"stale_s": stale_s, "reads": reads}
         self._replication = replication
-        key = ClusterKey.load(access.secret_file, access.cluster)
+        key = self._key = access.load_key()
         self._owner = ForkGuard()
-        self._pool = ChannelPool(key)
-        self._local = LocalReplicas(key, is_used=reads.local, timeout_s=timeout_s)
-        masters, health = Masters(access.cluster, access.masters, self._pool), ServerHealth()
+        self._pool = ChannelPool(key, key_file=access.key_file)
+        self._local = LocalReplicas(key, is_used=reads.local and not access.uses_key, timeout_s=timeout_s)
+        remembered = address_file(access.cluster, access.masters)
+        masters, health = Masters(access.cluster, access.masters, self._pool, file=remembered), ServerHealth()
         super().__init__(masters, Calls(masters), timeout_s)
         self._reader = ReplicaReader(
             self._pool, health, self._local, timeout_s, rack=reads.rack, is_hedged=reads.hedged
@@ -121,6 +130,7 @@ class DfsClient(NamespaceCalls):
         self._upload = Upload(masters, self._calls, timeout_s, writer, reserve, parallel, not access.old_clients)
         stale_ms = self._stale_ms = math.ceil(stale_s * 1000)
         self._download = Download(masters, self._pool, self._reader, timeout_s, parallel, stale_ms)
+        self._merge = InlineMerge(self._download, self._upload)
 
     @classmethod
     def connect(
@@ -132,16 +142,18 @@ class DfsClient(NamespaceCalls):
         parallel: int = PARALLEL,
         stale_s: float = 0.0,
         reads: ReadRules | None = None,
+        key_file: str | PathLike[str] | None = None,
     ) -> DfsClient:
         """Return a client of the cluster that the `dfs` command would use.
 
-        The search order is: `config`, `DFS_CONFIG`, `cluster.ini` in the current directory, the user's settings, the
-        system-wide `cluster.ini`. `timeout_s`, `replication` and `reads` default to the user's settings (`dfs config`).
+        The search order is: `key_file` (an access key) or `config`, `DFS_KEY_FILE`, `DFS_CONFIG`, the key of
+        `dfs login`, `cluster.ini` in the current directory, the user's settings, the system-wide `cluster.ini`.
+        `timeout_s`, `replication` and `reads` default to the user's settings (`dfs config`).
         """
         settings_file = settings_path(os.environ)
         settings = Settings.load(settings_file)
-        found = find_config(None if config is None else os.fspath(config), os.environ, settings)
-        access, default_s = find_access(found, settings, settings_file)
+        named_config, named_key = (None if path is None else os.fspath(path) for path in (config, key_file))
+        access, default_s = find_access(named_config, named_key, os.environ, settings, settings_file)
         return cls(
             access,
             timeout_s=timeout_s or settings.timeout_s or default_s,
@@ -165,10 +177,13 @@ class DfsClient(NamespaceCalls):
         """Flush open appenders, release all locks and close all connections. Later calls fail."""
         if not self._owner.is_here:
             return  # after a fork, closing the shared connections would break them for the parent
-        finish_appending(self._pool)
-        self._locks.close()
-        self._pool.close()
-        self._local.close()
+        try:
+            finish_appending(self._pool)
+            self._locks.close()
+            self._masters.close()
+        finally:
+            self._pool.close()
+            self._local.close()
 
     @property
     def read_counts(self) -> ReadCounts:
@@ -177,23 +192,29 @@ class DfsClient(NamespaceCalls):
 
     # --- metadata -----------------------------------------------------------------------------------
 
-    def stat(self, path: AnyPath) -> FileStatus:
-        """Return the status of a file or directory, following symbolic links; raise `NotFound` if it is missing."""
+    def stat(self, path: AnyPath, *, with_xattrs: bool = False) -> FileStatus:
+        """Return the status of a file or directory, following symbolic links; raise `NotFound` if it is missing.
+
+        Every status has the extended attributes named `system.*`. `with_xattrs` adds the others, of the same version.
+        """
         path = paths.normalise(path)
         try:
-            reply = self._look(m.Stat(path, self._stale_ms), m.StatReply)
+            reply = self._look(m.Stat(path, self._stale_ms, False, with_xattrs), m.StatReply)
         except NotFound:
             self._last_stat = path, None, time.monotonic()
             raise
         self._last_stat = path, reply.status.kind, time.monotonic()
-        return told(self._download.status(path) if reply.is_open else reply.status, path)
+        if reply.is_open:
+            return told(replace(self._download.status(path), xattrs=reply.status.xattrs), path)
+        return told(reply.status, path)
 
     def set_replication(self, path: AnyPath, replication: int, *, recursive: bool = False) -> int:
-        """Set the replication of a file, or with `recursive` of all files in a tree; return the number of files."""
+        """Set the replication of a file, or with `recursive` of all files in a tree; return the number of files.
+
+        A tree of more than 25,000 entries is changed in steps. After an error, call this again to finish it.
+        """
         _check_replication(replication, least=1)
-        path = paths.normalise(path)
-        reply = self._change(lambda call: m.SetReplication(call, path, replication, recursive), m.SetReplicationReply)
-        return reply.file_count
+        return self._set_replication(paths.normalise(path), replication, recursive=recursive)
 
     # --- content ----------------------------------------------------------------------------------------
 
@@ -290,10 +311,17 @@ class DfsClient(NamespaceCalls):
         """Yield the verified content in order, in buffers of up to 4 MiB that the caller may keep."""
         return self._download.read(paths.normalise(path), offset=offset, length=length)
 
-    def read_file(self, path: AnyPath) -> tuple[FileStatus, bytes]:
-        """Return the status and the complete content of one version of a file."""
-        with self._download.open(paths.normalise(path)) as file:
-            return file.status, file.read_at(0, file.size)
+    def read_file(self, path: AnyPath, *, with_xattrs: bool = False) -> tuple[FileStatus, bytes]:
+        """Return the status and the complete content of one version of a file. `with_xattrs` is as in `stat`."""
+        path = paths.normalise(path)
+        for _ in range(LOOKUPS_MAX):
+            known = self.stat(path, with_xattrs=True) if with_xattrs else None
+            with self._download.open(path) as file:
+                if known is None:
+                    return file.status, file.read_at(0, file.size)
+                if (known.inode, known.version) == (file.status.inode, file.version):
+                    return replace(file.status, xattrs=known.xattrs), file.read_at(0, file.size)
+        raise Conflict(f"{path!r} changed during each of {LOOKUPS_MAX} attempts to open it; try again").about(path)
 
     @overload
     def open(self, path: AnyPath, mode: Literal["rb"] = "rb") -> DfsFile: ...
@@ -392,6 +420,10 @@ class DfsClient(NamespaceCalls):
         """Return a `Transaction`, which commits several files atomically; `parents` creates missing directories."""
         return Transaction(self, parents=parents)
 
+    def objects(self, root: AnyPath) -> ObjectTree:
+        """Return the directory `root` as a flat store of objects with keys. Its path must have no symbolic links."""
+        return ObjectTree(self, paths.normalise(root))
+
     def checksum(self, path: AnyPath) -> FileChecksum:
         """Return the CRC32C of the content, combined from the chunk checksums. Only partly used chunks are read.
 
@@ -411,8 +443,8 @@ class DfsClient(NamespaceCalls):
         """Overwrite part of an existing file at `offset` atomically, extending the file if necessary.
 
         Writing beyond the end leaves a hole, which reads as zeros. A nonzero `version` is a precondition: raise
-        `Conflict` if the file has a different version. Each call writes new chunks; a file that accumulates many small
-        extents is compacted automatically.
+        `Conflict` if the file has a different version. Each call writes new chunks; the cluster compacts a file with
+        many small extents in the background.
         """
         path = paths.normalise(path)
         status = self.stat(path)
@@ -422,21 +454,25 @@ class DfsClient(NamespaceCalls):
         return self._merged(path, self._upload.store(opened(data), commit, status.replication, progress))
 
     def _merged(self, path: str, status: FileStatus) -> FileStatus:
-        """Merge a file's small extents if a write left it with too many, and return its status."""
-        if is_fragmented(status):
+        """Below feature level 3, merge some extents of a file that a write left fragmented. Return its status."""
+        if self._merge.is_due(status):
             # The write has succeeded, so a compaction error must not make the caller retry it. On a conflict, return
             # the status of this write: a later version would include changes that the caller has not seen.
             with contextlib.suppress(DfsError):
-                chunk_size = self.cluster_status().chunk_size
-                return merge_extents(self._download, self._upload, path, chunk_size, status.version)
+                if not self._has_feature_level(LEVEL_EXTENT_PAGES):
+                    return self._merge.merge(path, status, self._ask(random_page(path, status), m.LocateReply))
         return status
 
     def compact(self, path: AnyPath) -> FileStatus:
-        """Merge adjacent small extents of a file into larger chunks without changing its content.
+        """Compact a file now: merge its small extents, and reclaim the dead bytes of its chunks.
 
-        Raise `Conflict` if the file is modified concurrently; extents merged until then stay merged.
+        The content, version and times do not change, and ranges that are written concurrently are skipped. Below
+        feature level 3, only extents are merged, the version changes, and a concurrent write raises `Conflict`.
         """
         path = paths.normalise(path)
+        if self._has_feature_level(LEVEL_COMPACTION):
+            run_compaction(self._ask, path, is_repack=False)
+            return self.stat(path)
         return merge_extents(self._download, self._upload, path, self.cluster_status().chunk_size)
 
     def truncate(self, path: AnyPath, size: int) -> FileStatus:
@@ -502,8 +538,8 @@ class DfsClient(NamespaceCalls):
 
         def store_alone(item: PackItem) -> None:
             try:
-                source, attributes = item.content if isinstance(item, HeldItem) else item.source, None
-                if keeps_time and isinstance(source, Path):
+                source, attributes = item.content if isinstance(item, HeldItem) else item.source, item.attributes
+                if attributes is None and keeps_time and isinstance(source, Path):
                     attributes = attributes_of(source.stat())
                 self.put(
                     source,
@@ -513,6 +549,7 @@ class DfsClient(NamespaceCalls):
                     replication=replication,
                     mtime_ms=attributes.mtime_us // 1000 if attributes and attributes.mtime_us else 0,
                     attributes=attributes,
+                    version=item.version,
                 )
             except OSError as error:
                 errors.add(item, local_error(error, "read", item.source))
@@ -598,11 +635,13 @@ class DfsClient(NamespaceCalls):
         return self._look(m.LocateFiles(tuple(batch), self._stale_ms), m.LocateManyReply)
 
     def repack(self, path: AnyPath) -> RepackReport:
-        """Reclaim the space of deleted small files by rewriting the shared chunks in a tree that are under half full.
+        """Reclaim the space of deleted and overwritten data now, by rewriting a tree's partly used chunks.
 
         File contents do not change. Files that are modified concurrently are skipped.
         """
         path = paths.normalise(path)
+        if self._has_feature_level(LEVEL_COMPACTION):
+            return run_compaction(self._ask, path, is_repack=True)
         return Repacking(self._reader, self._upload).run(path, lambda: self.locate_many(path))
 
     # --- the cluster ----------------------------------------------------------------------------------------
@@ -621,10 +660,20 @@ class DfsClient(NamespaceCalls):
                 found.append((answer.address, answer.error))
         return found
 
+    def as_key(self, key: m.KeyRecord) -> DfsClient:
+        """Return a new client with the same settings that acts as an access key. This needs the cluster secret."""
+        file = self.keys.key_file(key)
+        return type(self)(ClusterAccess(self.access.cluster, file.masters, key=file.key, root=key.root), **self._rules)
+
     @property
     def admin(self) -> ClusterAdmin:
         """The administrative operations on masters."""
         return ClusterAdmin(self._masters, self._calls, self._timeout_s)
+
+    @property
+    def keys(self) -> Keys:
+        """The operations on access keys."""
+        return Keys(self._masters, self._calls, self._timeout_s, self._key)
 
     @property
     def servers(self) -> ServerAdmin:

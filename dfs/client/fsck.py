@@ -1,4 +1,4 @@
-"""Classify chunks as missing, corrupt, under-replicated or misplaced, and total the results. No I/O."""
+"""Classify chunks as missing, damaged, corrupt, under-replicated or misplaced, and total the results. No I/O."""
 
 from __future__ import annotations
 
@@ -15,7 +15,8 @@ from dfs.net.parts import ServerInfo, SurveyedChunk, SurveyedFile
 class Problem(enum.Enum):
     """The problems a chunk can have, most severe first."""
 
-    MISSING = "missing"  # no good live replica: the data is currently unreadable
+    MISSING = "missing"  # no live replica: the data is currently unreadable
+    DAMAGED = "damaged"  # all live replicas are corrupt: a block is readable if any of them has it intact
     CORRUPT = "corrupt"  # at least one replica failed verification
     UNDER_REPLICATED = "under-replicated"  # fewer good live replicas than its goal
     MISPLACED = "misplaced"  # enough replicas, but all in one rack although the cluster has several
@@ -84,11 +85,15 @@ def classify_chunk(
     replicas = tuple(Replica(server, _state(chunk.handle, server, findings)) for server in holders)
     if chunk.is_inline:
         return ChunkVerdict(chunk, replicas, ())
+    if sum(replica.is_good for replica in replicas) < chunk.goal:  # otherwise the damaged ones only await deletion
+        damaged = sorted((servers[index] for index in chunk.damaged), key=lambda server: server.name)
+        replicas += tuple(Replica(server, "corrupt" if server.is_alive else "dead") for server in damaged)
     good = [replica for replica in replicas if replica.is_good]
     found = []
+    is_corrupt = any(replica.state == "corrupt" for replica in replicas)
     if not good:
-        found.append(Problem.MISSING)
-    if any(replica.state == "corrupt" for replica in replicas):
+        found.append(Problem.DAMAGED if is_corrupt else Problem.MISSING)
+    if is_corrupt:
         found.append(Problem.CORRUPT)
     if good and len(good) < chunk.goal:
         found.append(Problem.UNDER_REPLICATED)
@@ -129,9 +134,14 @@ class Totals:
         return not any(count for problem, count in self.problems.items() if problem is not Problem.MISPLACED)
 
     @property
+    def missing_count(self) -> int:
+        """The number of chunks without an intact live replica, including the damaged ones."""
+        return self.problems[Problem.MISSING] + self.problems[Problem.DAMAGED]
+
+    @property
     def is_readable(self) -> bool:
         """Whether every chunk has a replica that is presumed readable."""
-        return not self.problems[Problem.MISSING]
+        return not self.missing_count
 
     def add_page(
         self,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import enum
 import time
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 
@@ -65,9 +65,19 @@ class Inspection(Caller):
         super().__init__(masters, calls, timeout_s)
         self._pool = pool
 
+    def members(self) -> m.MemberList | None:
+        """Return the masters as the leader last reported them to this client, or None if it has not."""
+        if self._masters.known.members is None:
+            self._masters.refresh()
+        return self._masters.known.members
+
     def report(self) -> m.GetReportReply:
         """Return the leader's report on chunk server activity, with the cluster's timing settings."""
         return self._ask(m.GetReport(), m.GetReportReply)
+
+    def statistics(self) -> m.GetStatisticsReply:
+        """Return the chunks by wanted and live replicas, and the leader's request totals. Needs feature level 3."""
+        return self._ask(m.GetStatistics(), m.GetStatisticsReply)
 
     def survey(
         self, path: str, *, with_tokens: bool = False, with_tails: bool = False, page_size: int = m.SURVEY_STEPS_MAX
@@ -176,6 +186,20 @@ class Inspection(Caller):
             return []
         with ThreadPoolExecutor(min(len(wanted), NODES_MAX), "dfs-ping") as executor:
             return [*executor.map(lambda address: self._ping(address, timeout_s), wanted)]
+
+    def transport(self, nodes: Mapping[str, str], timeout_s: float) -> dict[str, m.TransportStatus | DfsError]:
+        """Ask the nodes, given as addresses by name, about their encryption and secrets. `timeout_s` covers all."""
+        deadline = Deadline.after(timeout_s)
+
+        def ask(address: str) -> m.TransportStatus | DfsError:
+            try:
+                with self._pool.channel(address, deadline) as channel:
+                    return expect(exchange(channel, m.GetTransportStatus(), deadline), m.TransportStatus)
+            except DfsError as error:
+                return error
+
+        with ThreadPoolExecutor(NODES_MAX, "dfs-transport") as executor:
+            return dict(zip(nodes, executor.map(ask, nodes.values()), strict=True))
 
     def _ping(self, address: str, timeout_s: float) -> NodeAnswer:
         deadline = Deadline.after(timeout_s)

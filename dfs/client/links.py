@@ -14,7 +14,7 @@ def leads_to(client: DfsClient, path: str, target: str) -> bool:
         reached, entry = client.stat(path), client.lstat(target)
         if reached.inode != entry.inode or entry.link_count <= 1:
             return reached.inode == entry.inode
-        return client._resolved(path) == client._resolved(target)
+        return client.realpath(path) == client.realpath(target)
     return False
 
 

@@ -12,9 +12,9 @@ import math
 import os
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from typing import Final
+from typing import Final, TypeVar
 
 from dfs import paths
 from dfs.client.attributes import AttributeCalls
@@ -23,7 +23,7 @@ from dfs.errors import Conflict, ConnectionFailed, DeadlineExceeded, DfsError, F
 from dfs.ids import new_session_id
 from dfs.log import get_logger
 from dfs.net import messages as m
-from dfs.net.parts import LOCK_END, FileLock, FileStatus
+from dfs.net.parts import LOCK_END, CallId, FileLock, FileStatus
 from dfs.paths import AnyPath
 
 RENEW_S: Final = 10.0
@@ -31,6 +31,7 @@ RETRY_S: Final = 1.0  # delay after a failed lease renewal
 PAUSE_MIN_S: Final = 0.005  # initial polling interval for a contended lock
 PAUSE_MAX_S: Final = 0.2
 END_TIMEOUT_S: Final = 2.0  # for releasing locks on close; if that fails, they expire after a minute
+T = TypeVar("T", bound=m.Message)
 
 log = get_logger(__name__)
 
@@ -55,6 +56,11 @@ class LockHolder(Caller):
     def may_have(self, inode: int, owner: int, *, is_flock: bool) -> bool:
         """Return whether `owner` may hold locks on the file."""
         return self._needs_fetch or (inode, is_flock, owner) in self._held
+
+    def may_have_any(self, inode: int, is_flock: bool) -> bool:
+        """Return whether any owner is known to hold such locks on the file."""
+        with self._lock:
+            return any(owner[:2] == (inode, is_flock) for owner in self._held)
 
     def resume(self, holder: bytes) -> None:
         """Take over the file locks of a dead process with the ID `holder`. The list of locks is fetched later."""
@@ -81,29 +87,38 @@ class LockHolder(Caller):
 
     def take(self, lock: FileLock) -> m.LockReply:
         """Try to lock a range without waiting. On a conflict, the reply's `blocker` is the conflicting lock."""
+        reply = self.acquire([lock], lambda call, holder, is_new: m.LockFile(call, holder, lock, is_new), m.LockReply)
+        if reply.blocker is not None and lock.is_flock:  # a failed flock conversion also drops the old lock
+            with self._lock:
+                self._held.discard((lock.inode, lock.is_flock, lock.owner))
+        return reply
+
+    def acquire(
+        self, locks: Sequence[FileLock], build: Callable[[CallId, bytes, bool], m.Mutation], reply: type[T]
+    ) -> T:
+        """Send `build(call ID, holder ID, is_new)`, a request that may give this holder `locks`."""
         self._fetch_held()
-        owner = lock.inode, lock.is_flock, lock.owner
-        self._flush_deferred_unlocks(owner)
+        owners = {(lock.inode, lock.is_flock, lock.owner) for lock in locks}
+        for owner in owners:
+            self._flush_deferred_unlocks(owner)
         with self._lock:
             holder, is_new = self.id, not self._is_registered
-            self._held.add(owner)  # before the request, because its outcome may be unknown
+            self._held |= owners  # before the request, because its outcome may be unknown
             if is_new:
                 self.note(holder)
             self._start_renewer()
         try:
-            reply = self._change(lambda call: m.LockFile(call, holder, lock, is_new), m.LockReply)
+            answer = self._change(lambda call: build(call, holder, is_new), reply)
         except Conflict as error:
-            self._lose(holder, error)
-            return self.take(lock)
+            self.lose(holder, error)
+            return self.acquire(locks, build, reply)
         with self._lock:
             is_lost = holder != self.id  # another thread saw the lease expire, possibly before this request
             self._is_registered |= not is_lost
-            if reply.blocker is not None and lock.is_flock:  # a failed flock conversion also drops the old lock
-                self._held.discard(owner)
-        if is_lost and reply.blocker is None:
+        if is_lost and getattr(answer, "blocker", None) is None:
             self._renew_lease(holder, is_last=True)
-            return self.take(lock)
-        return reply
+            return self.acquire(locks, build, reply)
+        return answer
 
     def blocker(self, lock: FileLock) -> m.LockReply:
         """Query the lock that conflicts with `lock`, if any, like F_GETLK."""
@@ -127,7 +142,7 @@ class LockHolder(Caller):
         try:
             self._change(lambda call: m.UnlockFile(call, holder, lock), m.Done)
         except Conflict as error:
-            self._lose(holder, error)
+            self.lose(holder, error)
         if (lock.start, lock.end) == (0, LOCK_END):
             with self._lock:
                 self._held.discard((lock.inode, lock.is_flock, lock.owner))
@@ -189,7 +204,7 @@ class LockHolder(Caller):
     def _renew_lease(self, holder: bytes, *, is_last: bool = False) -> None:
         self._change(lambda call: m.KeepLocks(call, holder, is_last), m.Done)
 
-    def _lose(self, holder: bytes, error: DfsError) -> None:
+    def lose(self, holder: bytes, error: DfsError) -> None:
         """Forget all locks and generate a new lock holder ID, after the masters expired this client's lease."""
         with self._lock:
             if self.id != holder:
@@ -219,7 +234,7 @@ class LockHolder(Caller):
                 for _ in range(len(self._deferred_unlocks)):
                     self._send_deferred_unlock()
             except Conflict as error:
-                self._lose(holder, error)
+                self.lose(holder, error)
             except DfsError as error:
                 log.warning("locks_not_renewed", reason=error.message)
                 pause_s = RETRY_S

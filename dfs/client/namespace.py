@@ -12,6 +12,7 @@ import msgspec
 from dfs import paths
 from dfs.client.attributes import creator, told
 from dfs.client.locks import LockCalls
+from dfs.client.trees import TreeCalls
 from dfs.clock import Deadline
 from dfs.errors import AlreadyExists, DfsError, LinkLoop, NotADirectory, NotFound, Unsupported
 from dfs.feature_level import LEVEL_INODES
@@ -22,7 +23,7 @@ from dfs.paths import AnyPath
 T = TypeVar("T", bound=m.Message)
 
 
-class NamespaceCalls(LockCalls):
+class NamespaceCalls(LockCalls, TreeCalls):
     """The methods of `DfsClient` that need only the masters and transfer no file content."""
 
     _stale_ms = 0  # the maximum age of the metadata that a read may return
@@ -37,16 +38,22 @@ class NamespaceCalls(LockCalls):
             return False
         return True
 
-    def list(self, path: AnyPath, *, after: str = "", limit: int | None = None) -> Iterator[FileStatus]:
+    def realpath(self, path: AnyPath) -> str:
+        """Return the path of an existing entry with all symbolic links resolved."""
+        return self._ask(m.Stat(paths.normalise(path)), m.StatReply).status.path
+
+    def list(
+        self, path: AnyPath, *, after: str = "", limit: int | None = None, with_xattrs: bool = False
+    ) -> Iterator[FileStatus]:
         """Yield the entries of a directory, sorted by name. The `path` of each entry is its name only.
 
         The listing starts after the name `after` and has at most `limit` entries. It is fetched in pages, so it is not
-        atomic.
+        atomic. `with_xattrs` is as in `stat`.
         """
         path, left = paths.normalise(path), math.inf if limit is None else limit
         while left > 0:
             count = int(min(left, m.LIST_LIMIT_MAX))
-            reply = self._look(m.ListDirectory(path, after, count, self._stale_ms), m.ListDirectoryReply)
+            reply = self._look(m.ListDirectory(path, after, count, self._stale_ms, with_xattrs), m.ListDirectoryReply)
             entries = reply.entries
             if entries and not entries[0].mode:  # a master reports attributes for all entries or for none
                 entries = tuple(told(entry, entry.path) for entry in entries)
@@ -185,9 +192,12 @@ class NamespaceCalls(LockCalls):
             )
 
     def copy(self, source: AnyPath, target: AnyPath, *, recursive: bool = False, overwrite: bool = False) -> FileStatus:
-        """Copy a file, or with `recursive` a directory tree. No data is transferred: the copy shares the chunks."""
-        source, target = paths.normalise(source), paths.normalise(target)
-        return self._change(lambda call: m.Copy(call, source, target, recursive, overwrite), m.StatReply).status
+        """Copy a file, or with `recursive` a directory tree. No data is transferred: the copy shares the chunks.
+
+        The copy appears atomically. A tree of more than 25,000 entries is read in steps, so its copy can include
+        changes that are made meanwhile; copy from a snapshot to avoid that.
+        """
+        return self._copy(paths.normalise(source), paths.normalise(target), recursive=recursive, overwrite=overwrite)
 
     def touch(self, path: AnyPath, *, mtime_ms: int = 0, no_create: bool = False) -> FileStatus:
         """Set the modification time (0: the current time). Create a missing file unless `no_create` is set."""
@@ -207,9 +217,9 @@ class NamespaceCalls(LockCalls):
         while True:
             reply = self._ask(m.ListTrash(after), m.ListTrashReply)
             yield from reply.entries
-            if not reply.has_more or not reply.entries:
+            if not reply.has_more or not (reply.entries or reply.after):
                 return
-            after = reply.entries[-1].trash_id
+            after = reply.after or reply.entries[-1].trash_id
 
     def empty_trash(self, trash_id: int = 0) -> m.EmptyTrashReply:
         """Permanently delete one trash entry, or all if `trash_id` is 0; return their count and total size."""
@@ -221,10 +231,6 @@ class NamespaceCalls(LockCalls):
                 return m.EmptyTrashReply(count, size, reply.has_more)
 
     # --- internal ---------------------------------------------------------------------------------------------
-
-    def _resolved(self, path: str) -> str:
-        """Return the path of an existing entry with all symbolic links resolved."""
-        return self._ask(m.Stat(paths.normalise(path)), m.StatReply).status.path
 
     def _look(self, message: m.Message, reply: type[T]) -> T:
         """Send a read request to the leader, or to any master if this client allows stale reads."""

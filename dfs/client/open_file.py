@@ -1,28 +1,26 @@
 """A cluster file open for reading, with sequential readahead and random access.
 
 The reader sees the version that existed at open; later appends and replacements are not visible. Extents are located
-once, and again only if no known replica of a chunk can be read. For a file with many extents, an LRU cache holds pages
-of the extent list.
+by byte range and cached. They are located again only if no known replica of a chunk can be read.
 """
 
 from __future__ import annotations
 
 import io
 import threading
-from bisect import bisect_right
-from collections import OrderedDict
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import closing
 from typing import TYPE_CHECKING, Final, NoReturn
 
 from dfs.client.parallel import Cancellation, in_order
-from dfs.client.plan import Located, Relocate, pick
+from dfs.client.plan import MOVES_MAX, ExtentMoved, Located, Relocate
 from dfs.client.read.chunks import ReplicaReader
+from dfs.client.read.extent_table import ExtentTable
 from dfs.client.read.readahead import ReadAhead, Stream, filled
 from dfs.client.read.requests import RangeReading, Slice, inline_content
 from dfs.client.rpc.connections import ForkGuard
-from dfs.errors import InvalidArgument, ProtocolError
-from dfs.net.messages import RANGES_SIZE_MAX, LocateReply
+from dfs.errors import InvalidArgument
+from dfs.net.messages import RANGES_SIZE_MAX
 from dfs.net.parts import FileStatus
 
 if TYPE_CHECKING:
@@ -30,7 +28,6 @@ if TYPE_CHECKING:
 
 
 RANGE_SIZE_MAX: Final = 2 * 1024 * 1024  # bytes; a range up to this size, such as a Parquet column, is not streamed
-PAGES_MAX: Final = 8  # cached pages; each has 1000 extents and takes about 400 KiB
 
 
 class DfsFile(io.RawIOBase):
@@ -114,6 +111,15 @@ class DfsFile(io.RawIOBase):
 
     def _fill(self, wanted: Sequence[tuple[int, memoryview]]) -> None:
         """Fill each buffer with the bytes at its file offset."""
+        for _ in range(MOVES_MAX):
+            try:
+                return self._fill_located(wanted)
+            except ExtentMoved as moved:
+                self._last = None
+                self._table.fetch(moved.file_offset)
+        return self._fill_located(wanted)
+
+    def _fill_located(self, wanted: Sequence[tuple[int, memoryview]]) -> None:
         if len(wanted) == 1 and self._fill_one(*wanted[0]):
             return
         chunks: dict[int, tuple[Located, list[Slice]]] = {}
@@ -138,7 +144,6 @@ class DfsFile(io.RawIOBase):
         located = self._last
         if located is None or not 0 <= start - located.offset < located.extent.length:
             located = self._last = self._table.find(start)
-            assert located is not None, "extents end before the sealed size"
         inner = start - located.offset
         if inner + len(view) > located.extent.length:
             return False
@@ -159,11 +164,10 @@ class DfsFile(io.RawIOBase):
         offset = start
         while offset < end:
             located = self._table.find(offset)
-            assert located is not None, "extents end before the sealed size"
             inner = offset - located.offset
             size = min(end - offset, located.extent.length - inner, RANGES_SIZE_MAX)
             part = Slice(located.extent.chunk_offset + inner, view[offset - start : offset - start + size])
-            chunks.setdefault(located.index, (located, []))[1].append(part)
+            chunks.setdefault(id(located), (located, []))[1].append(part)
             offset += size
 
     # --- sequential access ----------------------------------------------------------------------------------
@@ -274,67 +278,8 @@ class DfsFile(io.RawIOBase):
 
 def inline_bytes(file: DfsFile) -> memoryview | None:
     """Return the content of a small file that is stored on the masters and came with its status; else None."""
-    located = file._table.find(0) if 0 < file.size == file._sealed_size else None
+    located = file._table.cached(0) if 0 < file.size == file._sealed_size else None
     if located is None or not located.extent.content or located.extent.length != file.size:
         return None
     start = located.extent.chunk_offset
     return inline_content(located.extent)[start : start + file.size]
-
-
-class ExtentTable:
-    """Maps file offsets to extents, fetching pages on demand. Thread-safe.
-
-    `locate(n)` returns the page that starts with extent number n, for the same file version.
-    """
-
-    def __init__(self, first: LocateReply, locate: Callable[[int], LocateReply]) -> None:
-        self._locate = locate
-        self._lock = threading.Lock()
-        self._firsts = [0]  # for each known page: the number of its first extent
-        self._offsets = [first.first_offset]  # for each known page: its file offset
-        self._pages: OrderedDict[int, Sequence[Located]] = OrderedDict()
-        self._end = 0  # file offset up to which pages are known
-        self._has_more = True
-        self._cache_page(0, first)
-
-    def find(self, offset: int) -> Located | None:
-        """Return the extent that contains `offset`, or None beyond the last one. Errors of `locate` propagate."""
-        with self._lock:
-            while offset >= self._end:
-                if not self._has_more:
-                    return None
-                number = len(self._firsts)
-                known = self._page(number - 1)
-                self._firsts.append(self._firsts[-1] + len(known))
-                self._offsets.append(self._end)
-                try:
-                    self._cache_page(number, self._locate(self._firsts[number]))
-                except BaseException:
-                    del self._firsts[number:], self._offsets[number:]
-                    raise
-            page = self._page(bisect_right(self._offsets, offset) - 1)
-            return page[bisect_right(page, offset, key=lambda located: located.offset) - 1]
-
-    def _page(self, number: int) -> Sequence[Located]:
-        page = self._pages.get(number)
-        if page is None:
-            page = self._cache_page(number, self._locate(self._firsts[number]))
-        self._pages.move_to_end(number)
-        return page
-
-    def _cache_page(self, number: int, reply: LocateReply) -> Sequence[Located]:
-        """Add a page of the file's extent list to the cache. The caller holds the lock."""
-        if reply.first_offset != self._offsets[number] or (number and not reply.extents):
-            raise ProtocolError(
-                "a master returned the wrong part of the file's extent list; check that it runs this version of dfs"
-            )
-        index, offset, page = self._firsts[number], reply.first_offset, []
-        for extent in reply.extents:
-            page.append(Located(index, offset, extent, pick(reply.servers, extent.replicas)))
-            index, offset = index + 1, offset + extent.length
-        self._pages[number] = page
-        if number == len(self._firsts) - 1:
-            self._end, self._has_more = offset, reply.has_more
-        while len(self._pages) > PAGES_MAX:
-            self._pages.popitem(last=False)
-        return page

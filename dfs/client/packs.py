@@ -14,15 +14,17 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
+from msgspec.structs import replace
+
 from dfs import paths
 from dfs.checksum import Buffer
-from dfs.client.attributes import attributes_of, creator, kept_time_us
+from dfs.client.attributes import attributes_of, creator, kept_time_us, with_creator
 from dfs.client.local_files import local_error
 from dfs.client.parallel import Cancellation, in_order
 from dfs.client.write.upload import Upload
 from dfs.errors import Conflict, DeadlineExceeded, DfsError, Retry
 from dfs.net import messages as m
-from dfs.net.parts import NewExtent, PackedFile
+from dfs.net.parts import NewAttributes, NewExtent, PackedFile
 
 PACK_SIZE: Final = 4 * 1024 * 1024  # bytes; small, so that one surviving file does not pin much dead space
 PACKED_FILE_SIZE_MAX: Final = 1024 * 1024  # bytes; a larger file gets chunks of its own
@@ -35,6 +37,8 @@ class PackItem:
 
     source: Path
     path: str
+    attributes: NewAttributes | None = field(default=None, kw_only=True)  # replace those that `keeps_time` selects
+    version: int = field(default=0, kw_only=True)  # a precondition, as in `put`
 
 
 @dataclass(frozen=True, slots=True)
@@ -131,7 +135,12 @@ class Packer:
 
         Raise `_PackFull` if the file does not fit.
         """
-        return _copy(item.content, path, pack) if isinstance(item, HeldItem) else self._read(item.source, path, pack)
+        if item.attributes is not None or item.version:
+            self.upload.require_attributes()
+        file = _copy(item.content, path, pack) if isinstance(item, HeldItem) else self._read(item.source, path, pack)
+        if file is not None and item.attributes is not None:
+            file = replace(file, mtime_ms=0, attributes=with_creator(item.attributes))
+        return replace(file, version=item.version) if file is not None and item.version else file
 
     def _read(self, source: Path, path: str, pack: _Pack) -> PackedFile | None:
         """Read a local file into the shared chunk's buffer.

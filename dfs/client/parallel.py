@@ -132,8 +132,7 @@ def in_order(
         for item in all_items:
             yield work(item)
         return
-    own: list[threading.Thread] = []
-    executor = ThreadPoolExecutor(workers, "dfs-transfer", initializer=lambda: own.append(threading.current_thread()))
+    executor = ThreadPoolExecutor(workers, "dfs-transfer")
     is_abandoned = False
     waiting: deque[Future[R]] = deque()
     try:
@@ -153,7 +152,7 @@ def in_order(
     finally:
         executor.shutdown(wait=not is_abandoned, cancel_futures=True)
         if is_abandoned:
-            _join_with_timeout(own)
+            _join_with_timeout(list(executor._threads))  # includes threads that have not begun to run
 
 
 def _join_with_timeout(threads: list[threading.Thread]) -> None:

@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 
 from dfs.checksum import BLOCK_SIZE
 from dfs.clock import Deadline
-from dfs.errors import DfsError, Retry
+from dfs.errors import Conflict, DfsError, Retry
 from dfs.ids import ServerId
 from dfs.net.messages import LocateReply
 from dfs.net.parts import LocatedExtent, ServerInfo
@@ -21,6 +21,7 @@ BACKOFF_MAX_S = 0.25  # short, so that clients resume promptly after an election
 SERVER_BAD_S = 10.0  # a failed chunk server is tried last for this long; by then the master detects a dead one
 SERVER_SLOW_S = 2.0  # a server that lost to a hedged read is deprioritized for this long
 SERVERS_REMEMBERED_MAX = 1024
+MOVES_MAX = 50  # times that one read starts over, without progress, because compaction has moved its data
 ATTEMPT_GROWTH_MAX = 8  # the timeout for an unresponsive master grows to this multiple of the first one
 
 
@@ -79,7 +80,15 @@ class ReadPlan:
         return start - position, max(0, end - start), self.file_offset + start - self.chunk_offset
 
 
-# Fetches a chunk's current locations.
+class ExtentMoved(Conflict):
+    """Compaction has replaced the extent at `file_offset` with others that hold the same bytes. Locate them again."""
+
+    @property
+    def file_offset(self) -> int:
+        return int(self.details["offset"])
+
+
+# Fetches a chunk's current locations, or raises `ExtentMoved`.
 Relocate = Callable[[ReadPlan, Deadline], tuple[LocatedExtent, tuple[ServerInfo, ...]]]
 
 
@@ -93,6 +102,10 @@ class Located:
     replicas: tuple[ServerInfo, ...]
     first: ServerInfo | None = None  # preferred replica, cached until `first_until_s` while all servers are healthy
     first_until_s: float = 0.0
+
+    @property
+    def end(self) -> int:
+        return self.offset + self.extent.length
 
     def plan(self, start: int, length: int) -> ReadPlan:
         """Return a `ReadPlan` for exactly `length` bytes at chunk offset `start`, not aligned to checksum blocks."""
@@ -108,6 +121,15 @@ class Located:
             return self.extent, self.replicas
 
         return relocated
+
+
+def located_in(page: LocateReply) -> list[Located]:
+    """Return the extents of a reply with their file offsets and replicas."""
+    found, offset = [], page.first_offset
+    for index, extent in enumerate(page.extents, max(0, page.first_extent)):
+        found.append(Located(index, offset, extent, pick(page.servers, extent.replicas)))
+        offset += extent.length
+    return found
 
 
 def plan_reads(page: LocateReply, first_index: int, *, start: int, end: int, piece_size: int) -> Iterator[ReadPlan]:

@@ -1,5 +1,8 @@
 """Rewrite data to reclaim space and reduce fragmentation, without changing file contents.
 
+From feature level 3 on, the leader's compactor does this (dfs.master.compaction), and `run_compaction` only asks it to.
+The rest of this module serves clusters below that level.
+
 Repacking moves small files out of shared chunks that are under half full (docs/internals/small-files.md). It walks the
 tree twice: once to total the live bytes of each chunk, and once to move files. Merging rewrites a file's many small
 extents as a few large ones. Clients do both, because the masters never transfer chunk data.
@@ -10,6 +13,7 @@ Each commit is conditional on the version that was read, so a concurrent writer 
 from __future__ import annotations
 
 import io
+import os
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -24,16 +28,14 @@ from dfs.client.read.chunks import ReplicaReader
 from dfs.client.read.download import Download, is_hole
 from dfs.client.unpacking import UnpackItem, is_packable, plan_runs, read_run
 from dfs.client.write.upload import NO_CALL, Upload
-from dfs.errors import Conflict
-from dfs.ids import ChunkHandle
+from dfs.errors import Conflict, DfsError
+from dfs.ids import ID_SIZE, ChunkHandle
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus, Kind, NewExtent, PackedFile
 
 LIVE_SHARE_MIN: Final = 0.5  # repack below this live fraction, so that a byte moves O(log n) times
 WASTE_MIN: Final = 64 * 1024  # dead bytes in a chunk; less is not worth a commit
-MERGE_AT_COUNT: Final = 1024  # a write that leaves a file with more extents than this triggers a merge
-MERGE_AT_SIZE: Final = 1024 * 1024  # but only if the average extent is smaller than this many bytes
-KEPT_HOLE_SIZE_MIN: Final = 2 * MERGE_AT_SIZE  # merging fills smaller holes; larger ones cannot make a file fragmented
+KEPT_HOLE_SIZE_MIN: Final = 2 * 1024 * 1024  # merging fills smaller holes
 
 
 @dataclass(slots=True)
@@ -59,6 +61,19 @@ class RepackReport:
     size: int
     chunk_count: int
     conflict_count: int
+
+
+def run_compaction(
+    ask: Callable[[m.Compact, type[m.CompactReply]], m.CompactReply], path: str, *, is_repack: bool
+) -> RepackReport:
+    """Have the leader compact a file or repack a tree, and wait until it is done. A new leader starts again."""
+    request = m.Compact(path, os.urandom(ID_SIZE), is_repack)
+    try:
+        while not (reply := ask(request, m.CompactReply)).is_done:
+            pass
+    except DfsError as error:
+        raise error.about(path) from None
+    return RepackReport(reply.file_count, reply.size, reply.chunk_count, reply.conflict_count)
 
 
 @dataclass(slots=True)
@@ -169,11 +184,6 @@ class Merge:
     offset: int
     length: int
     count: int
-
-
-def is_fragmented(status: FileStatus) -> bool:
-    """Return whether a file has enough small extents to be merged automatically."""
-    return status.extent_count > MERGE_AT_COUNT and status.size < status.extent_count * MERGE_AT_SIZE
 
 
 def plan_merges(lengths: Iterable[int], chunk_size: int, kept: Container[int] = ()) -> list[Merge]:

@@ -50,7 +50,7 @@ def settings_path(environ: Mapping[str, str]) -> Path:
 class Settings:
     """A user's settings; `None`, `()` and 0 mean unset.
 
-    `cwd` and `previous_cwd` are cluster paths. `config` and `secret_file` are local paths.
+    `cwd` and `previous_cwd` are cluster paths. `config`, `secret_file` and `key_file` are local paths.
     """
 
     cwd: str = paths.ROOT
@@ -65,6 +65,7 @@ class Settings:
     local_reads: bool = True
     hedged_reads: bool = True
     rack: str | None = None
+    key_file: str | None = None
     unknown: dict[str, Any] = field(default_factory=dict)  # keys of other versions, preserved on save
 
     def __post_init__(self) -> None:
@@ -166,6 +167,7 @@ _RULES: Final[dict[str, tuple[Callable[[object], bool], str]]] = {
     "masters": (_is_addresses, f"a list of at most {MASTERS_MAX} addresses host:port"),
     "cluster": (_is_text_or_unset, "the name of a cluster"),
     "secret_file": (_is_text_or_unset, "the path of the cluster's secret file"),
+    "key_file": (_is_text_or_unset, "the path of a key file"),
     "replication": (_is_replication, f"a whole number from 1 to {REPLICATION_MAX}, or 0 for the cluster's default"),
     "timeout_s": (_is_timeout, f"a number of seconds above 0 and at most {TIMEOUT_S_MAX:.0f}"),
     "local_reads": (_is_yes_or_no, "yes or no"),

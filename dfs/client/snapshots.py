@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 
 from dfs import paths
 from dfs.client.rpc.masters import Caller, Calls, Masters
-from dfs.errors import InvalidArgument
+from dfs.errors import InvalidArgument, NotFound, Unsupported
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus, Kind, SnapshotStatus
 
@@ -58,6 +58,43 @@ class Snapshots(Caller):
             if not reply.has_more or not reply.entries:
                 return
             after = reply.entries[-1].directory, reply.entries[-1].name
+
+    def set_schedule(
+        self, directory: str, *, hourly: int | None = None, daily: int | None = None, weekly: int | None = None
+    ) -> tuple[m.ScheduleStatus, ...]:
+        """Make the leader snapshot a directory once per hour, day or week, and keep that many of each kind.
+
+        None leaves a schedule unchanged, and 0 removes it but keeps its snapshots. A schedule never removes a snapshot
+        that it did not take. Return the directory's schedules. Raise `Unsupported` below feature level 3.
+        """
+        if any(keep is not None and keep < 0 for keep in (hourly, daily, weekly)):
+            raise InvalidArgument("the number of snapshots to keep must not be negative")
+        directory, keeps = (
+            paths.normalise(directory),
+            [-1 if keep is None else keep for keep in (hourly, daily, weekly)],
+        )
+        return self._change(lambda call: m.SetSchedule(call, directory, *keeps), m.ListSchedulesReply).entries
+
+    def remove_schedule(self, directory: str) -> tuple[m.ScheduleStatus, ...]:
+        """Remove and return the schedules of a directory, keeping their snapshots; raise `NotFound` if it has none."""
+        removed = self.set_schedule(directory)
+        if not removed:
+            raise NotFound(f"{paths.shown(directory)} has no snapshot schedule; see `dfs snapshot schedule ls`")
+        self.set_schedule(directory, hourly=0, daily=0, weekly=0)
+        return removed
+
+    def schedules(self, path: str = "/") -> Iterator[m.ScheduleStatus]:
+        """Yield the snapshot schedules of a directory and of all directories below it, sorted by directory."""
+        path, after = paths.normalise(path), ""
+        while True:
+            try:
+                reply = self._ask(m.ListSchedules(path, after), m.ListSchedulesReply)
+            except Unsupported:  # the masters predate schedules
+                return
+            yield from reply.entries
+            if not reply.has_more or not reply.entries:
+                return
+            after = reply.entries[-1].directory
 
     def changes(self, directory: str, old: str, new: str = "") -> Iterator[Change]:
         """Yield the changes from snapshot `old` to snapshot `new` (default: the live directory), sorted by path.

@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Any, BinaryIO
 from msgspec.structs import replace
 
 from dfs.checksum import Buffer
-from dfs.client.attributes import creator
 from dfs.client.local_files import copy_all
 from dfs.client.packs import PACK_SIZE
 from dfs.client.parallel import Cancellation
@@ -17,8 +16,7 @@ from dfs.client.write.sources import opened
 from dfs.client.write.upload import Upload
 from dfs.client.writer import DfsWriter, TextWriter
 from dfs.errors import InvalidArgument
-from dfs.net import messages as m
-from dfs.net.parts import NewExtent, PackedFile
+from dfs.net.parts import NewAttributes, NewExtent, PackedFile
 from dfs.paths import AnyPath
 
 if TYPE_CHECKING:
@@ -47,9 +45,18 @@ class Transaction:
         self._files.append(writer)
         return file
 
-    def put(self, source: str | PathLike[str] | Buffer | BinaryIO, path: AnyPath, *, overwrite: bool = False) -> None:
+    def put(
+        self,
+        source: str | PathLike[str] | Buffer | BinaryIO,
+        path: AnyPath,
+        *,
+        overwrite: bool = False,
+        attributes: NewAttributes | None = None,
+        version: int = 0,
+    ) -> None:
         """Store a local file, a stream or bytes, as `DfsClient.put` does."""
-        with self.open(path, "wb" if overwrite else "xb") as file:
+        with self.open(path, "wb" if overwrite or version else "xb") as file:
+            file.prepare(attributes=attributes, version=version)
             if isinstance(source, bytes | bytearray | memoryview):
                 file.write(source)
             else:
@@ -102,7 +109,7 @@ def _commit(upload: Upload, writers: Sequence[DfsWriter], replication: int, *, p
             packs.append(bytearray())
         extents: tuple[NewExtent, ...] = (NewExtent(len(packs) - 1, len(packs[-1]), held),) if held else ()
         packs[-1] += writer.head
-        files.append(PackedFile(writer.name, extents, 0, m.ABSENT if writer.mode == "xb" else 0, creator()))
+        files.append(writer.as_packed(extents))
     cancellation, name = Cancellation(), f"{writers[0].name} and {len(writers) - 1} more files"
     chunks = [upload.store_pack(memoryview(pack), name, replication, cancellation) for pack in packs if pack]
     for index, writer in enumerate(writers):

@@ -8,7 +8,7 @@ ordinary `get`, which locates them again.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial
@@ -26,7 +26,7 @@ from dfs.errors import ConnectionFailed, DeadlineExceeded, DfsError
 from dfs.ids import ServerId
 from dfs.log import get_logger
 from dfs.net.messages import LocateManyReply
-from dfs.net.parts import Kind, LocatedExtent, LocatedFile, ServerInfo
+from dfs.net.parts import Kind, LocatedChunk, LocatedExtent, LocatedFile, ServerInfo
 
 RUN_SIZE_MAX: Final = 4 * 1024 * 1024  # bytes in one request
 GAP_MAX: Final = 256 * 1024  # largest gap between two files of a run, in bytes
@@ -183,16 +183,27 @@ class Unpacker:
 
 def read_run(reader: ReplicaReader, page: LocateManyReply, run: Run, cancellation: Cancellation) -> memoryview:
     """Read and verify a chunk range that holds several files."""
-    chunk = page.chunks[run.chunk]
-    size = run.end - run.start
+    blocks = range(run.start, run.end)
+    return read_blocks(reader, page.chunks[run.chunk], page.servers, blocks, run.items[0].path, cancellation)
+
+
+def read_blocks(
+    reader: ReplicaReader,
+    chunk: LocatedChunk,
+    servers: Sequence[ServerInfo],
+    blocks: range,
+    path: str,
+    cancellation: Cancellation,
+) -> memoryview:
+    """Read and verify whole checksum blocks of a chunk whose replicas index `servers`. `path` is for error messages."""
+    start, size = blocks.start, len(blocks)
     extent = LocatedExtent(
-        chunk.handle, run.start, size, chunk.length, chunk.crc, chunk.token, chunk.replicas, chunk.content
+        chunk.handle, start, size, chunk.length, chunk.crc, chunk.token, chunk.replicas, chunk.content
     )
-    servers = pick(page.servers, chunk.replicas)
-    plan = ReadPlan(run.start // BLOCK_SIZE, extent, 0, run.start, size, run.start, size, servers)
+    plan = ReadPlan(start // BLOCK_SIZE, extent, 0, start, size, start, size, pick(servers, chunk.replicas))
     data = memoryview(bytearray(size))
-    reading = BlockReading(plan, cancellation, IntoMemory(run.start, data))
-    reader.read(reading, relocate=_no_relocation, path=run.items[0].path)
+    reading = BlockReading(plan, cancellation, IntoMemory(start, data))
+    reader.read(reading, relocate=_no_relocation, path=path)
     return data
 
 

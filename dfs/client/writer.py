@@ -16,13 +16,17 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Final, Protocol, cast
 
+from msgspec.structs import replace
+
+from dfs.client.attributes import with_creator
 from dfs.client.local_files import PIECE_SIZE
 from dfs.client.parallel import Cancellation, CancelledTransfer, begin
 from dfs.client.rpc.connections import ForkGuard
 from dfs.client.write.allocation import KEPT_SIZE
 from dfs.client.write.upload import Commit, Upload, check_count
 from dfs.errors import InvalidArgument
-from dfs.net.parts import FileStatus, NewChunk
+from dfs.net.messages import ABSENT, CommitFile
+from dfs.net.parts import FileStatus, NewAttributes, NewChunk, NewExtent, PackedFile
 
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer
@@ -96,11 +100,13 @@ class DfsWriter(StoredWhenClosed, io.BufferedIOBase):
         start: int = 0,
         finish: Callable[[FileStatus], FileStatus] | None = None,
         waits: bool = False,
+        buffer_size: int = 0,
     ) -> None:
         """Create a writer. On commit, it fills in the request `commit` with its chunks and sends it.
 
         `start` is the initial position (the file size when appending). `finish` runs after the commit. If `waits` is
-        true, `close` does not commit, and the caller must call the method `commit`.
+        true, `close` does not commit, and the caller must call the method `commit`. A nonzero `buffer_size` bounds
+        the bytes in memory, and thereby the size of chunks.
         """
         super().__init__()
         self.name = commit.path
@@ -110,6 +116,7 @@ class DfsWriter(StoredWhenClosed, io.BufferedIOBase):
         self.replication = replication
         self._finish = finish
         self._waits = waits
+        self._buffer_size = buffer_size
         self._position = start
         self.head = bytearray()
         self._sending: _StreamingUpload | None = None
@@ -137,7 +144,7 @@ class DfsWriter(StoredWhenClosed, io.BufferedIOBase):
         (self._sending or self._send_head()).add(view)
 
     def _send_head(self) -> _StreamingUpload:
-        sending = self._sending = _StreamingUpload(self.upload, self._commit, self.replication)
+        sending = self._sending = _StreamingUpload(self.upload, self._commit, self.replication, self._buffer_size)
         sending.add(memoryview(self.head))
         self.head = bytearray()
         return sending
@@ -173,18 +180,41 @@ class DfsWriter(StoredWhenClosed, io.BufferedIOBase):
                 raise
             super().close()
 
-    def commit(self) -> None:
-        """Commit a closed file that was opened with `commit=False`."""
+    def commit(self, *, attributes: NewAttributes | None = None, version: int = 0) -> None:
+        """Commit a closed file that was opened with `commit=False`.
+
+        `attributes` are set in the same step, so they can hold a digest of the data. A nonzero `version` replaces only
+        that version of the file and raises `Conflict` otherwise. Neither applies to a file opened for appending.
+        """
         if self._error is not None:
             raise self._error
         if self._is_finished:
             raise InvalidArgument(f"{self.name!r} was already committed or discarded; open it again to rewrite it")
+        self.prepare(attributes=attributes, version=version)
         if self._sending is None:
             status = self.upload.store(io.BytesIO(self.head), self._commit, self.replication)
         else:
             status = self.upload.finish(self._commit, self._sending.end())
         self.settle()
         self.status = status if self._finish is None else self._finish(status)
+
+    def prepare(self, *, attributes: NewAttributes | None = None, version: int = 0) -> None:
+        """Set the arguments of `commit` in advance, for a file that `close` or a transaction commits."""
+        if attributes is None and not version:
+            return
+        if not isinstance(self._commit, CommitFile):
+            raise InvalidArgument(f"{self.name!r} is open for appending, which takes no attributes or version")
+        self.upload.require_attributes()
+        if attributes is not None:
+            self._commit = replace(self._commit, attributes=with_creator(attributes))
+        if version:
+            self._commit = replace(self._commit, version=version)
+
+    def as_packed(self, extents: tuple[NewExtent, ...]) -> PackedFile:
+        """Return the file's entry in the commit of a transaction."""
+        assert isinstance(self._commit, CommitFile), "a transaction cannot append"
+        version = self._commit.version or (0 if self._commit.overwrite else ABSENT)
+        return PackedFile(self.name, extents, 0, version, self._commit.attributes)
 
     @property
     def is_wanted(self) -> bool:
@@ -334,18 +364,21 @@ class _GrowingChunk:
 class _StreamingUpload:
     """The streaming upload of one file. The program's thread fills chunks, and one thread per chunk sends them."""
 
-    def __init__(self, upload: Upload, commit: Commit, replication: int) -> None:
+    def __init__(self, upload: Upload, commit: Commit, replication: int, buffer_size: int) -> None:
         """Start the upload; raise early if the commit would fail."""
         self._upload = upload
         self._path = commit.path
         self._allocator = upload.begin(commit, replication, HEAD_SIZE)
         self._chunk_size = self._allocator.chunk_size()
+        if buffer_size:
+            self._chunk_size = min(self._chunk_size, max(PIECE_SIZE, buffer_size // 2))
         self._cancellation = Cancellation()
         self._changed = threading.Condition()
         self._chunks: list[_GrowingChunk] = []
         self._threads: deque[threading.Thread] = deque()
         self._free: list[memoryview] = []  # reusable pieces
-        self._left = -(-(self._chunk_size + AHEAD_SIZE) // PIECE_SIZE)  # remaining buffer budget, in pieces
+        ahead_size = self._chunk_size if buffer_size else AHEAD_SIZE
+        self._left = -(-(self._chunk_size + ahead_size) // PIECE_SIZE)  # remaining buffer budget, in pieces
         self._room = memoryview(b"")  # the unused part of the last piece
         self._is_slow = False
         self._error: BaseException | None = None  # the first error of a sender thread

@@ -1,6 +1,7 @@
 """One shared client per cluster and process. fsspec creates a file system instance per thread.
 
-A pickled file system contains the connection options. They include the path of the secret file, never the secret.
+A pickled file system contains the connection options. They include the path of the secret file or key file, never a
+secret.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ _clients: dict[tuple[int, ClusterOptions], DfsClient] = {}  # keyed by fork coun
 
 
 class ClusterOptions(NamedTuple):
-    """Connection options: `config`, or `masters`, `cluster` and `secret_file`. The default is the CLI's cluster."""
+    """Connection options: `key_file`, `config`, or `masters`, `cluster` and `secret_file`. Default: as the CLI."""
 
     config: str | None = None
     masters: tuple[str, ...] = ()
@@ -27,11 +28,16 @@ class ClusterOptions(NamedTuple):
     secret_file: str | None = None
     timeout_s: float | None = None
     replication: int | None = None
+    key_file: str | None = None
 
     def connect(self) -> DfsClient:
         """Return a new client."""
         if not self.masters:
-            return DfsClient.connect(self.config, timeout_s=self.timeout_s, replication=self.replication)
+            return DfsClient.connect(
+                self.config, timeout_s=self.timeout_s, replication=self.replication, key_file=self.key_file
+            )
+        if self.key_file is not None:
+            raise InvalidArgument("`key_file` and `masters` exclude each other; a key file lists the masters")
         if not self.cluster or not self.secret_file:
             raise InvalidArgument(
                 "`masters` requires `cluster` and `secret_file`; alternatively, set `config` to a cluster.ini"

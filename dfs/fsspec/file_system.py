@@ -49,9 +49,10 @@ CHECKSUM_KEYS: Final = ("name", "size", "type", "mtime", "inode", "version", "re
 class DfsFileSystem(AbstractFileSystem):
     """The files of a dfs cluster. URLs have the form `dfs:///directory/file`.
 
-    Select the cluster with `config` (the path of a cluster.ini), or with `masters` (host:port), `cluster` and
-    `secret_file`. The default is the cluster that the command line uses. With `trash`, `rm` moves files to the trash,
-    where they use space until they expire. With `auto_mkdir`, writing a file creates missing parent directories.
+    Select the cluster with `key_file` (the path of an access key), with `config` (the path of a cluster.ini), or with
+    `masters` (host:port), `cluster` and `secret_file`. The default is the cluster that the command line uses. With
+    `trash`, `rm` moves files to the trash, where they use space until they expire. With `auto_mkdir`, writing a file
+    creates missing parent directories.
     """
 
     protocol: ClassVar[str] = SCHEME
@@ -65,6 +66,7 @@ class DfsFileSystem(AbstractFileSystem):
         masters: str | Iterable[str] = (),
         cluster: str | None = None,
         secret_file: str | None = None,
+        key_file: str | None = None,
         timeout_s: float | None = None,
         replication: int | None = None,
         trash: bool = True,
@@ -74,7 +76,7 @@ class DfsFileSystem(AbstractFileSystem):
         super().__init__(**storage_options)
         warn_about_unknown_options(storage_options)
         given = masters.replace(",", " ").split() if isinstance(masters, str) else masters
-        self._options = ClusterOptions(config, tuple(given), cluster, secret_file, timeout_s, replication)
+        self._options = ClusterOptions(config, tuple(given), cluster, secret_file, timeout_s, replication, key_file)
         self.trash = trash
         self.auto_mkdir = auto_mkdir
 
@@ -345,7 +347,7 @@ class DfsFileSystem(AbstractFileSystem):
                     raise
 
     def _copy_directory(self, path1: Any, path2: Any) -> bool:
-        """Fast path: copy a directory to a new name with one atomic request. Return False if that does not apply."""
+        """Fast path: copy a directory to a new name that appears atomically. Return False if that does not apply."""
         if not all(isinstance(path, str) and not has_directory_suffix(path) for path in (path1, path2)):
             return False
         source, target = self._strip_protocol(path1), self._strip_protocol(path2)

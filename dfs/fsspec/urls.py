@@ -12,7 +12,7 @@ from typing import Final
 
 SCHEME: Final = "dfs"
 STORAGE_OPTIONS: Final = (
-    *("config", "masters", "cluster", "secret_file"),
+    *("config", "masters", "cluster", "secret_file", "key_file"),
     *("timeout_s", "replication", "trash", "auto_mkdir"),
 )
 # Options that fsspec and the libraries built on it pass to the constructor of any file system.

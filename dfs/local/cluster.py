@@ -12,7 +12,7 @@ import os
 import signal
 import sys
 import time
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 
 from dfs.clock import Deadline
@@ -23,6 +23,7 @@ from dfs.local.findings import exit_reason_in, group_by_message, join_failure_in
 from dfs.local.health import masters_with_leader, wait_until_healthy
 from dfs.local.ports import other_port_prefix
 from dfs.local.process import ProcessIdentity, spawn
+from dfs.local.progress import StartupWatch
 from dfs.log import FILE_SIZE_MAX, FILE_VARIABLE
 from dfs.net.auth import make_secret
 from dfs.net.sockets import AddressNotReady, listening_socket
@@ -76,11 +77,11 @@ class LocalCluster:
         running = self.pids()
         return [name for name in self.names if name not in running and self.pid_path(name).exists()]
 
-    def up(self, wait_s: float = UP_WAIT_S) -> list[str]:
+    def up(self, wait_s: float = UP_WAIT_S, report: Callable[[str], None] = lambda _: None) -> list[str]:
         """Start the nodes that are not running, wait until the cluster is healthy, and return the started names.
 
         Creates the secret if it does not exist. If a daemon exits, raises `DfsError` with its logged reason and leaves
-        the other daemons running.
+        the other daemons running. For `wait_s` and `report`, see `wait_healthy`.
         """
         deadline = Deadline.after(wait_s)
         self._make_directories()
@@ -91,7 +92,7 @@ class LocalCluster:
             self._check_addresses([name for name in started if name not in self._launchers])
             for name in started:
                 self._start(name)
-        self.wait_healthy(deadline)
+        self.wait_healthy(deadline, report)
         return started
 
     def obstacle(self) -> str:
@@ -138,11 +139,20 @@ class LocalCluster:
                 )
             self.pid_path(name).unlink(missing_ok=True)
 
-    def wait_healthy(self, deadline: Deadline) -> None:
-        """Wait until all started nodes are healthy; at the deadline, raise `DfsError` describing the problem."""
+    def wait_healthy(self, deadline: Deadline, report: Callable[[str], None] = lambda _: None) -> None:
+        """Wait until all started nodes are healthy; at the deadline, raise `DfsError` describing the problem.
+
+        While a master loads a large state, its progress is passed to `report`, and each advance restarts the timeout.
+        """
+        watch = StartupWatch((master.name for master in self.config.masters), self._log_since_start, report)
+
+        def check() -> bool:
+            self._raise_if_died()
+            return watch.has_advanced()
+
         wanted = [name for name in self.names if self.pid_path(name).exists()]
         try:
-            wait_until_healthy(self.config, wanted, deadline, self._raise_if_died)
+            wait_until_healthy(self.config, wanted, deadline, check)
         except DeadlineExceeded as error:
             led = masters_with_leader(self.config)
             words = {name: text for name, text in self.log_reasons().items() if name not in led}
@@ -169,7 +179,10 @@ class LocalCluster:
         return ended | {name: f"its log says: {text}" for name, text in join_failures.items() if text}
 
     def _last_lines(self, name: str) -> list[str]:
-        return self.log_tail(name, REASON_TAIL_LINES, since=self._log_starts.get(name, 0)).splitlines()
+        return self._log_since_start(name).splitlines()
+
+    def _log_since_start(self, name: str) -> str:
+        return self.log_tail(name, REASON_TAIL_LINES, since=self._log_starts.get(name, 0))
 
     def _raise_if_died(self) -> None:
         """Raise `DfsError` if any node has exited, with each node's reason or the end of its log."""

@@ -139,7 +139,7 @@ def diagnose_masters(
     count = len(masters) + len(unresponsive)
     needed = count // 2 + 1
     lost = leaderless_masters(masters)
-    member_count = sum(master.role != "joining" for master in masters) - len(lost)
+    member_count = sum(master.role not in ("joining", "learner") for master in masters) - len(lost)
     leaders = [master for master in masters if master.role == "leader"]
     take = "is" if member_count == 1 else "are"
     wanted = count_text(needed, "is needed", "are needed")
@@ -311,13 +311,23 @@ def _check_disk_health(status: GetClusterStatusReply, report: GetReportReply) ->
             yield warn("disk", name, f"{damaged} found corrupt since the server started", why, todo)
 
 
+def lost_count(status: GetClusterStatusReply) -> int:
+    """Return the number of chunks that have no replica on a live server, not even a damaged one."""
+    return max(0, status.space.missing - status.healing.salvage_count)
+
+
 def _check_chunks(status: GetClusterStatusReply) -> Finding:
     space = status.space
     known = count_text(space.chunk_count, "chunk")
-    if space.missing:
-        what = f"{space.missing} of {known} {'has' if space.missing == 1 else 'have'} no live replica"
+    if lost := lost_count(status):
+        what = f"{lost} of {known} {'has' if lost == 1 else 'have'} no live replica"
         todo = "`dfs fsck` lists the affected files; `dfs explain FILE` shows which servers to restart"
         return fail("chunks", "cluster", what, "the affected files cannot be read", todo)
+    if damaged := status.healing.salvage_count:
+        what = f"{damaged} of {known} {'has' if damaged == 1 else 'have'} only damaged replicas"
+        why = "a block that is corrupt in every replica cannot be read; all other blocks are kept and readable"
+        todo = "the chunks are rebuilt automatically; if this persists, restore the files that `dfs fsck` lists"
+        return fail("chunks", "cluster", what, why, todo)
     short = count_text(space.under_replicated_live, "is", "are")
     if space.single:
         what = f"{space.single} of {known} {'has' if space.single == 1 else 'have'} only one replica, {short}"

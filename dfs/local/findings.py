@@ -32,6 +32,10 @@ class Finding:
     why: str = ""
     todo: str = ""
 
+    def as_json(self) -> dict[str, str | None]:
+        texts = {"why": self.why or None, "todo": self.todo or None}
+        return {"level": self.level.value, "topic": self.topic, "where": self.where, "what": self.what, **texts}
+
 
 def ok(topic: str, where: str, what: str) -> Finding:
     return Finding(Level.OK, topic, where, what)

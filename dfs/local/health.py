@@ -6,9 +6,11 @@ responds to pings. `check_state` also verifies that the masters' metadata belong
 
 from __future__ import annotations
 
+import contextlib
 import time
 from collections.abc import Callable, Collection
 
+from dfs.chunk.backups import backups_in
 from dfs.client import ClusterAccess, DfsClient
 from dfs.clock import Deadline
 from dfs.config import ClusterConfig
@@ -23,16 +25,19 @@ _CALL_TIMEOUT_S = 3.0
 
 
 def wait_until_healthy(
-    config: ClusterConfig, wanted: Collection[str], deadline: Deadline, check: Callable[[], None]
+    config: ClusterConfig, wanted: Collection[str], deadline: Deadline, check: Callable[[], bool]
 ) -> None:
     """Wait until the `wanted` nodes are healthy; at the deadline, raise `DeadlineExceeded` describing the problem.
 
-    `check` is called before each poll and may raise to abort the wait.
+    `check` is called after each poll and may raise to abort the wait. It returns whether a master has made progress in
+    loading its state, which restarts the timeout.
     """
+    wait_s = deadline.remaining_s()
     with DfsClient(ClusterAccess.from_config(config), timeout_s=_CALL_TIMEOUT_S) as client:
         while True:
-            check()
             missing = describe_missing(config, wanted, client)
+            if check():
+                deadline = Deadline.after(wait_s)
             if missing is None:
                 return
             if deadline.has_passed:
@@ -58,9 +63,16 @@ def check_state(config: ClusterConfig, client: DfsClient, wait_s: float = REPORT
                 f"{state_findings.missing_state_text(cluster)}."
                 f" To recover, {state_findings.recovery_text(config.masters)}"
             )
-        if deadline.has_passed or not state_findings.may_be_missing(cluster):
+        is_backup_unseen = cluster.backup.state == "empty" and not cluster.is_imported and _has_local_backup(config)
+        if deadline.has_passed or not (is_backup_unseen or state_findings.may_be_missing(cluster)):
             return
         time.sleep(POLL_INTERVAL_S)
+
+
+def _has_local_backup(config: ClusterConfig) -> bool:
+    with contextlib.suppress(OSError):
+        return any(backups_in(data_dir) for server in config.chunk_servers for data_dir in server.data_dirs)
+    return False
 
 
 def describe_disks(config: ClusterConfig, client: DfsClient) -> list[str]:
@@ -92,6 +104,9 @@ def describe_missing(config: ClusterConfig, wanted: Collection[str], client: Dfs
             if names.get(address) in wanted:
                 return f"master {names[address]} does not respond ({error})"
     masters = [name for name in names.values() if name in wanted]
+    if (members := client.inspection.members()) is not None:  # ignore masters that are removed or not added yet
+        voters = [member.name for member in members.members if member.is_voter]
+        masters = [name for name in voters if name in wanted or (members.version and name in leaders)]
     leading = {leaders.get(name, "") for name in masters}
     if len(leading) != 1 or "" in leading or not leading <= set(masters):
         seen = ", ".join(f"{name} follows {leaders.get(name) or 'no leader'}" for name in masters)

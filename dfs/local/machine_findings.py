@@ -71,6 +71,7 @@ class MachineFacts:
 
 
 # --- configuration
+PLAINTEXT_RISK = "anyone on the network can read and change files in transit, and access keys are refused"
 
 
 def diagnose_config(config: ClusterConfig) -> Iterator[Finding]:
@@ -87,6 +88,11 @@ def diagnose_config(config: ClusterConfig) -> Iterator[Finding]:
     if not config.fsync:
         why = "a power failure loses acknowledged writes and can corrupt the masters' journals"
         yield warn("fsync", where, "fsync = no", why, "set fsync = yes, then restart the daemons one at a time")
+    hosts = [host_of(node.address) for node in config.nodes.values()]
+    hosts += [host_of(master.raft_address) for master in config.masters]
+    if not config.encrypt and not all(map(is_loopback, hosts)):
+        todo = "set encrypt = yes in [cluster] on all machines, then restart the daemons one at a time"
+        yield warn("tls", where, "traffic between machines is not encrypted", PLAINTEXT_RISK, todo)
     yield from _check_layout(config)
 
 

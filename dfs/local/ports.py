@@ -94,17 +94,22 @@ def cluster_ini(
     disks: int,
     settings: Mapping[str, str],
     hosts: Mapping[str, str] = MappingProxyType({}),
+    *,
+    has_metrics: bool = False,
 ) -> str:
     """Return a cluster.ini with free ports and short failure timeouts. Nodes not in `hosts` listen on loopback."""
-    ports = iter(free_ports(2 * masters + chunk_servers))
+    ports = iter(free_ports((2 + has_metrics) * masters + (1 + has_metrics) * chunk_servers))
     values = {"name": "test", "secret_file": "cluster.secret", "run_dir": "run", **_FAST, **settings}
     lines = ["[cluster]", *(f"{key} = {value}" for key, value in values.items())]
     for number in range(1, masters + 1):
         host = hosts.get(f"m{number}", LOOPBACK)
         lines += [f"[master:m{number}]", f"data_dir = m{number}"]
         lines += [f"address = {host}:{next(ports)}", f"raft_address = {host}:{next(ports)}"]
+        lines += [f"metrics_address = {host}:{next(ports)}"] if has_metrics else []
     for number in range(1, chunk_servers + 1):
+        host = hosts.get(f"c{number}", LOOPBACK)
         directories = ", ".join(f"c{number}/disk{disk}" for disk in range(1, disks + 1))
         lines += [f"[chunk:c{number}]", f"data_dirs = {directories}", f"rack = r{number}"]
-        lines += [f"address = {hosts.get(f'c{number}', LOOPBACK)}:{next(ports)}"]
+        lines += [f"address = {host}:{next(ports)}"]
+        lines += [f"metrics_address = {host}:{next(ports)}"] if has_metrics else []
     return "\n".join(lines) + "\n"

@@ -9,13 +9,14 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from datetime import UTC, datetime
 
 from dfs.config import ClusterConfig, MasterConfig
 from dfs.feature_level import LEVEL_FIRST
 from dfs.formatting import count_text
 from dfs.local.cluster_findings import CLUSTER_TIME, clock_skew_finding, skewed_clocks
 from dfs.local.findings import Finding, fail, names_text, warn
-from dfs.net.messages import GetClusterStatusReply
+from dfs.net.messages import GetClusterStatusReply, RollbackStatus
 from dfs.net.parts import MasterStatus
 
 MOUNT_HINT = (
@@ -23,8 +24,13 @@ MOUNT_HINT = (
     " in docs/admin/operating.md)"
 )
 STRAY_REPLICAS_HINT = (
-    "if you have a newer export or data_dir of the masters, restore it before storing anything else (see 'Export and"
-    " import' in docs/admin/operating.md); otherwise the replicas are kept but cannot be accessed"
+    "if you have a newer export or data_dir of the masters, restore it before storing anything else (see"
+    " docs/admin/backup.md); otherwise the replicas are kept but cannot be accessed"
+)
+ROLLBACK_HINT = (
+    "if the masters' newer data directories exist, stop all masters, put those back and start them; store nothing until"
+    " then. Otherwise run `dfs admin accept-rollback` (see 'Masters that went back in time' in"
+    " docs/admin/troubleshooting.md)"
 )
 
 
@@ -35,7 +41,10 @@ def diagnose_state(
     config: ClusterConfig | None,
 ) -> Iterator[Finding]:
     """Check for missing metadata, an unfinished upgrade and clock skew. For `asked_ms`, see `skewed_clocks`."""
-    if is_state_missing(cluster):
+    if cluster.rollback is not None:
+        why = "changes since then are missing; no replica is deleted, so the disks can fill"
+        yield fail("state", "masters", rollback_text(cluster.rollback), why, ROLLBACK_HINT)
+    elif is_state_missing(cluster):
         why = "the masters started a new, empty cluster; the file data is on the chunk servers but has no metadata"
         todo = recovery_text(config.masters if config is not None else ())
         yield fail("state", "masters", missing_state_text(cluster), why, todo)
@@ -66,11 +75,19 @@ def diagnose_empty_masters(masters: Sequence[MasterStatus], config: ClusterConfi
         yield fail("state", "masters", found, "too few masters have the metadata to elect a leader", todo)
 
 
+def rollback_text(rollback: RollbackStatus) -> str:
+    seen = datetime.fromtimestamp(rollback.lost_ms // 1000, UTC).strftime("%Y-%m-%d %H:%M:%S UTC")
+    return f"the masters went back in time: chunk server {rollback.server} has seen a newer state, of {seen}"
+
+
 def is_state_missing(cluster: GetClusterStatusReply) -> bool:
     """Return whether the masters seem to have lost their metadata.
 
-    This is assumed if the chunk servers hold more unknown replicas than there are chunks in the metadata.
+    This is assumed if the chunk servers hold more unknown replicas than there are chunks in the metadata, or if
+    they hold a metadata backup although the masters have never stored a file.
     """
+    if cluster.backup.state == "empty" and cluster.backup.foreign is not None and not cluster.is_imported:
+        return True
     return cluster.stray_count > cluster.space.chunk_count and not cluster.is_imported
 
 
@@ -82,7 +99,8 @@ def may_be_missing(cluster: GetClusterStatusReply) -> bool:
 
 def missing_state_text(cluster: GetClusterStatusReply) -> str:
     files, strays = count_text(cluster.space.file_count, "file"), count_text(cluster.stray_count, "replica")
-    known = f"the masters know {files}, but the chunk servers hold {strays} from a different master state"
+    held = strays if cluster.stray_count else "a metadata backup"
+    known = f"the masters know {files}, but the chunk servers hold {held} from a different master state"
     return f"{known}: the masters' disks are missing"
 
 
@@ -90,7 +108,7 @@ def stray_replicas_text(cluster: GetClusterStatusReply) -> str:
     """Describe the replicas that the masters have no metadata for, in a cluster whose other metadata is intact."""
     replicas = count_text(cluster.stray_count, "replica")
     if cluster.is_imported:
-        return f"keeping {replicas} written after the imported export; no file refers to them"
+        return f"keeping {replicas} from after an import, a restore or a rollback; no file refers to them"
     return f"keeping {replicas} from a different master state"
 
 
@@ -100,7 +118,8 @@ def recovery_text(masters: Iterable[MasterConfig]) -> str:
     where = f" (they expect their state here: {locations})" if locations else ""
     return (
         f"stop all masters, mount their disks or restore their data directories{where}, and start them again; all files"
-        " then reappear. Until then, do not store anything or erase any chunk server's disk"
+        " then reappear. Until then, do not store anything or erase any chunk server's disk. If the directories are"
+        " lost, stop all masters and run `dfs admin restore`, which rebuilds them from the newest metadata backup"
     )
 
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections.abc import Callable
 from pathlib import Path
 
 from dfs.errors import Conflict, InvalidArgument, NotFound, Overloaded
@@ -43,10 +44,12 @@ class ServerAdministration:
         monitor: ReplicationMonitor,
         reports: Reports,
         leadership: Leadership,
+        backups_depend_on: Callable[[ServerId], bool],
     ) -> None:
+        self._backups_depend_on = backups_depend_on
         self._state, self._view, self._monitor, self._reports = state, view, monitor, reports
         self._leadership, self._config, self._clock = leadership, leadership.config, leadership.clock
-        self.removal = Removal(state, leadership, lambda server: self._is_dead(server, self._clock.monotonic()))
+        self.removal = Removal(state, view, leadership, lambda server: self._is_dead(server, self._clock.monotonic()))
 
     async def decommission(self, message: m.DecommissionServer, context: RequestContext) -> m.Message:
         """Start, plan or cancel the draining of a chunk server. The request is idempotent."""
@@ -65,7 +68,9 @@ class ServerAdministration:
             event = "draining_cancelled" if message.is_cancel else "draining_begins"
             log.info(event, server=server.name, chunks=count, size=size, asked_by=context.peer)
         survey = await self._monitor.refresh()
-        mode = server_mode(self._state, self._find(id_text(server.server_id)), survey, self._wall_ms())
+        mode = server_mode(
+            self._state, self._find(id_text(server.server_id)), survey, self._wall_ms(), self._backups_depend_on
+        )
         eta_s = seconds(size, self._config.repair_rate * len(left))
         return m.DecommissionServerReply(server.name, mode, count, size, len(left), eta_s)
 

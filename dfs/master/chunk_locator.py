@@ -6,7 +6,7 @@ The caller is responsible for any read barrier that is needed before the state i
 from __future__ import annotations
 
 import random
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Sized
 from functools import lru_cache
 
 from dfs.checksum import crc_of_zeros
@@ -15,7 +15,9 @@ from dfs.config import ClusterConfig
 from dfs.errors import InvalidArgument, NotEnoughServers, Unsupported
 from dfs.feature_level import LEVEL_INLINE, LEVEL_WRITERS
 from dfs.ids import ChunkHandle, ServerId, new_chunk_handle, new_nonzero_id, new_writers_handle
+from dfs.master.file_versions import FileVersions
 from dfs.master.healing.placement import Candidate, plan_chains, replicas_needed
+from dfs.master.healing.sampling import ChainSampler
 from dfs.master.healing.servers import ClusterView, Liveness, replaced_servers, why_ineligible
 from dfs.master.raft_state import MasterState
 from dfs.master.state.extents import HOLE
@@ -29,7 +31,7 @@ from dfs.net.auth import TOKEN_CACHE_SIZE, ClusterKey, Rights, sign_token
 
 LOCATE_MANY_EXTENTS_MAX = 4_000  # per LocateManyReply; takes the master about 20 ms
 INLINE_REPLY_SIZE_MAX = 512 * 1024  # a reply ends after this many bytes of inline chunks; the next page has the rest
-INLINE_SIZE_MAX = 4096  # largest chunk, in bytes, that a client may send inside its commit
+INLINE_SIZE_MAX = 4096  # largest chunk, in bytes, that clients are told to send inside their commits
 INLINE_OFFERED_MAX = MEMORY_MAX * 3 // 4  # above this memory use, clients are told not to send inline chunks
 COMMIT_MARGIN = 0.9  # fraction of orphan_grace offered to writers; the rest covers clock skew, retries and rounding
 KEEP_WITHIN_S = 300  # a put expires after this long without a keepalive; clients send five per period
@@ -121,9 +123,12 @@ class ChunkLocator:
         key: ClusterKey,
         clock: Clock,
         rng: random.Random,
+        masters: Callable[[], Sized],
     ) -> None:
-        self._config, self._state, self._view = config, state, view
+        self._config, self._state, self._view, self._masters = config, state, view, masters
         self._key, self._clock, self._rng = key, clock, rng
+        self._versions = FileVersions(state, clock)
+        self._sampler = ChainSampler(config, state, view, clock, rng.random)
         self._rotation = 0
         self._number = new_nonzero_id()  # sequence number of the last chunk; the random start differs between masters
         self._read_token = lru_cache(TOKEN_CACHE_SIZE)(
@@ -152,7 +157,7 @@ class ChunkLocator:
             raise InvalidArgument(
                 f"extent index and version must not be negative, got {message.first_extent} and {message.version}"
             )
-        found = self._state.extents(message.path, message.first_extent, m.LOCATE_EXTENTS_MAX, message.version)
+        found = self._versions.find(message)
         table = ServerTable(self._state, self._view if has_heartbeats else None, self._clock.monotonic())
         expires_ms = self._read_expiry_ms()
         extents: list[parts.LocatedExtent] = []
@@ -180,7 +185,9 @@ class ChunkLocator:
         tail = self._state.tails.at(message.path)
         tails = () if tail is None else (self.located_tail(tail, table, Rights.READ, expires_ms),)
         has_more = found.has_more or len(extents) < len(found.extents)
-        return m.LocateReply(found.status, found.first_offset, tuple(extents), table.infos(), has_more, tails)
+        return m.LocateReply(
+            found.status, found.first_offset, tuple(extents), table.infos(), has_more, tails, found.first_extent
+        )
 
     def located_tail(self, tail: TailRecord, table: ServerTable, rights: Rights, expires_ms: int) -> parts.LocatedTail:
         token = sign_token(self._key, tail.handle, rights, expires_ms)
@@ -224,17 +231,24 @@ class ChunkLocator:
             extent_count += len(ranges)
         return m.LocateManyReply(tuple(files), tuple(c for _, c in chunks.values()), table.infos(), has_more=has_more)
 
+    def located_chunk(self, handle: ChunkHandle, table: ServerTable, expires_ms: int) -> parts.LocatedChunk:
+        """Return the replicas and a READ token of a chunk. A chunk that does not exist has the length 0."""
+        if handle not in self._state.chunks:
+            return parts.LocatedChunk(handle, 0, 0, b"", ())
+        return self._located_chunk(handle, table, expires_ms)
+
     def _located_chunk(self, handle: ChunkHandle, table: ServerTable, expires_ms: int) -> parts.LocatedChunk:
-        chunk = self._state.chunk(handle)
+        chunk = self._versions.chunk(handle)
         if chunk is not None and chunk.is_inline:
-            return parts.LocatedChunk(handle, chunk.length, chunk.crc, b"", (), self._state.inline.get(handle))
+            return parts.LocatedChunk(handle, chunk.length, chunk.crc, b"", (), self._versions.inline_content(handle))
         token = self._read_token(handle, expires_ms)
         self._rotation += 1
         if chunk is None:  # violates a state invariant; the client reports that the data has no replica
             return parts.LocatedChunk(handle, 0, 0, token, ())
-        return parts.LocatedChunk(
-            handle, chunk.length, chunk.crc, token, table.in_read_order(chunk.servers, self._rotation)
-        )
+        replicas = table.in_read_order(chunk.servers, self._rotation)
+        if damaged := self._view.damaged.extra_servers(handle, chunk):  # they still serve their good blocks
+            replicas += table.indexes(damaged)
+        return parts.LocatedChunk(handle, chunk.length, chunk.crc, token, replicas)
 
     # --- writing --------------------------------------------------------------------------------------
 
@@ -281,7 +295,7 @@ class ChunkLocator:
         """
         if self._state.level < LEVEL_INLINE or self._state.inline.memory_size >= INLINE_OFFERED_MAX:
             return False
-        return len(self._config.masters) // 2 + 1 >= self._needed(replication)
+        return len(self._masters()) // 2 + 1 >= self._needed(replication)
 
     def new_handle(self) -> ChunkHandle:
         """Return a handle for a chunk that is committed immediately."""
@@ -293,6 +307,8 @@ class ChunkLocator:
         return tuple(server for server in servers if server is not None)
 
     def _chains(self, count: int, replication: int, exclude: Collection[ServerId]) -> list[tuple[ServerId, ...]]:
+        if (chains := self._sampler.chains(count, replication, exclude)) is not None:
+            return chains
         candidates, refused = self._candidates(frozenset(exclude), replication)
         needed = replication if self._awaits_first_heartbeats() else self._needed(replication)
         if len(candidates) < needed:
@@ -320,6 +336,8 @@ class ChunkLocator:
 
         Servers that are draining, or whose address another server has taken over, do not count toward that size.
         """
+        if (eligible := self._sampler.index()).is_large:
+            return replicas_needed(self._config.replicas_min, replication, len(eligible))
         servers = self._state.servers()
         replaced = replaced_servers(servers, self._view)
         count = sum(not server.is_leaving and server.server_id not in replaced for server in servers)

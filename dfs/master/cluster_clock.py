@@ -8,14 +8,14 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
 from dfs.clock import SYSTEM_CLOCK, Clock, Deadline, boot_s
-from dfs.config import ClusterConfig, MasterConfig
+from dfs.config import MasterConfig
 from dfs.errors import DfsError
 from dfs.ids import ServerId
 from dfs.log import get_logger
-from dfs.net.aio_channel import AioChannel
+from dfs.master.connections import call_once
 from dfs.net.auth import ClusterKey
 from dfs.net.messages import Ping, Pong
 
@@ -95,15 +95,19 @@ class ClocksTask:
     name = "clocks"
     interval_s = 1.0
 
-    def __init__(self, config: ClusterConfig, name: str, key: ClusterKey, clock: ClusterClock) -> None:
-        self._others = [master for master in config.masters if master.name != name]
+    def __init__(
+        self, masters: Callable[[], Iterable[MasterConfig]], name: str, key: ClusterKey, clock: ClusterClock
+    ) -> None:
+        self._masters, self._name = masters, name
         self._key, self._clock = key, clock
         self._due_s: dict[str, float] = {}  # master -> time of the next poll
         self._was_wrong = False
 
     async def run_once(self) -> None:
         now_s = self._clock.monotonic()
-        due = [master for master in self._others if self._due_s.get(master.name, now_s) <= now_s]
+        others = {master.name: master for master in self._masters() if master.name != self._name}
+        self._due_s = {name: due_s for name, due_s in self._due_s.items() if name in others}
+        due = [master for master in others.values() if self._due_s.get(master.name, now_s) <= now_s]
         self._due_s.update((master.name, now_s + POLL_INTERVAL_S) for master in due)
         await asyncio.gather(*map(self._poll, due))
         self._log_transition()
@@ -111,11 +115,7 @@ class ClocksTask:
     async def _poll(self, master: MasterConfig) -> None:
         deadline = Deadline.after(POLL_TIMEOUT_S)
         try:
-            channel = await AioChannel.connect(master.address, self._key, deadline)
-            try:
-                answer = await channel.call(Ping(), deadline)
-            finally:
-                await channel.close()
+            answer = await call_once(master.address, self._key, Ping(), deadline)
         except DfsError as error:
             self._due_s[master.name] = self._clock.monotonic() + POLL_TIMEOUT_S
             log.debug("clock_not_heard", master=master.name, code=error.code)

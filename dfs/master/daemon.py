@@ -13,16 +13,20 @@ from typing import Any
 from dfs.clock import SYSTEM_CLOCK, Deadline
 from dfs.config import ClusterConfig, MasterConfig, folder_reason
 from dfs.errors import ConfigError, DfsError
-from dfs.feature_level import LEVEL_BOUND_HELLO
+from dfs.feature_level import LEVEL_BOUND_HELLO, LEVEL_FIRST
 from dfs.log import configure, get_logger
+from dfs.master.audit import AuditFile
+from dfs.master.backup.offline_exports import send_request
 from dfs.master.raft_state import MasterState
 from dfs.master.service import MasterService
 from dfs.master.tails import TailTask
 from dfs.master.tasks import OptionsTask, all_tasks, run_and_log_errors, run_periodically
 from dfs.master.upgrade import NewClusterTask
 from dfs.master.writers import WritersTask
+from dfs.members import differences
 from dfs.net.aio_server import CONNECTIONS_MAX, AioServer
 from dfs.net.auth import ClusterKey
+from dfs.net.hello_formats import LEVEL_UNKNOWN
 from dfs.net.sockets import BIND_RETRY_S, MOVED_EVERY_S, LateAddresses
 from dfs.raft.log import RaftLog
 from dfs.system.descriptor_limit import raise_descriptor_limit
@@ -49,7 +53,7 @@ def run(config: ClusterConfig, name: str) -> None:
     try:
         master = config.master(name)
         config.check_folders(master.data_dir)
-        key = ClusterKey.load(config.secret_file, config.name)
+        key = ClusterKey.load(config.secret_file, config.name, encrypt=config.encrypt)
         raise_descriptor_limit(DESCRIPTORS_WANTED)
         with asyncio.Runner(loop_factory=_loop_factory()) as runner:
             must_restart = runner.run(_serve(config, master, key))
@@ -70,6 +74,7 @@ async def _serve(config: ClusterConfig, master: MasterConfig, key: ClusterKey) -
         return False
     state = MasterState()  # its options are replicated; the leader updates them from the configuration
     key.hellos.is_upgraded = lambda: state.level >= LEVEL_BOUND_HELLO and not config.old_clients
+    key.hellos.known_level = lambda: LEVEL_UNKNOWN if state.level == LEVEL_FIRST and state.is_untouched else state.level
     service: MasterService | None = None
     first_run: asyncio.Task[None] | None = None  # the event loop holds only weak references to tasks
 
@@ -89,13 +94,23 @@ async def _serve(config: ClusterConfig, master: MasterConfig, key: ClusterKey) -
         election_timeout_s=(config.election_timeout_min_s, config.election_timeout_max_s),
         fsync=config.fsync,
         on_leadership=on_leadership,
+        addresses={other.name: other.address for other in config.masters},
     )
-    service = MasterService(config=config, name=master.name, state=state, replicated=raft, key=key)
+    audit = AuditFile(master.data_dir)
+    service = MasterService(config=config, name=master.name, state=state, replicated=raft, key=key, audit_file=audit)
     async with contextlib.AsyncExitStack() as stack:
+        stack.callback(audit.close)
         stack.push_async_callback(raft.close)
         await _start_log(raft, master)
+        if found := differences(config, service.leadership.member_list()):
+            log.warning("cluster_ini_differs", text="; ".join(found), why="see `dfs admin masters --ini`")
         server = await AioServer.start(
-            master.address, key, service.handle, allowed=service.allowed, fast_paths=service.fast_paths
+            master.address,
+            key,
+            service.handle,
+            allowed=service.allowed,
+            fast_paths=service.fast_paths,
+            gate=service.access_control.gate,
         )
         stack.push_async_callback(server.close)
         _open_metrics(stack, config, master, service, server)
@@ -109,12 +124,17 @@ async def _serve(config: ClusterConfig, master: MasterConfig, key: ClusterKey) -
             healers=service.healing_tasks(),
         )
         background_tasks += TailTask(service.tails, state, service.leadership), NewClusterTask(service.upgrade, state)
+        background_tasks.append(service.compactor)
+        background_tasks.append(service.schedules)
         background_tasks.append(WritersTask(service.writers, state, service.reports, service.leadership))
+        background_tasks.append(service.backups)
         loop = asyncio.get_running_loop()
         tasks = [
             loop.create_task(run_periodically(task, service.leadership), name=f"task-{task.name}")
             for task in background_tasks
         ]
+        tasks.append(loop.create_task(service.access_control.sweep_forever(), name="keys"))
+        tasks.append(loop.create_task(send_request(master.data_dir, service.leadership, key), name="export"))
         stack.push_async_callback(_cancel, tasks)
         settle_memory()
         log.info("master_started", address=master.address, raft_address=master.raft_address, data_dir=master.data_dir)

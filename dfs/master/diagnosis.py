@@ -42,7 +42,7 @@ class Diagnosis:
                 f"got {message.limit} and {message.extents_told}"
             )
         await self._leadership.barrier(context.deadline)
-        message = self._state.followed(message)
+        message = self._state.authorize(message, context.caller)
         page = self._state.walk_page(message.path, message.after, message.extents_told, message.limit)
         table = ServerTable(self._state, self._view, self._clock.monotonic())
         expires_ms = self._clock.wall_ms() + round(self._config.token_lifetime_s * 1000)
@@ -50,7 +50,7 @@ class Diagnosis:
         def token(handle: ChunkHandle) -> bytes:
             return sign_token(self._key, handle, Rights.READ, expires_ms) if message.with_tokens else b""
 
-        chunks = _ChunkTable(self._state, table, token)
+        chunks = _ChunkTable(self._state, self._view, table, token)
         root = paths.normalise(message.path)
         files = tuple(
             chunks.surveyed(found, self._tail_of(root, found) if message.with_tails else None) for found in page.files
@@ -96,7 +96,10 @@ class Diagnosis:
 class _ChunkTable:
     """The list of chunks in one `SurveyFiles` reply. Each chunk appears once, and files refer to it by index."""
 
-    def __init__(self, state: MasterState, servers: ServerTable, token: Callable[[ChunkHandle], bytes]) -> None:
+    def __init__(
+        self, state: MasterState, view: ClusterView, servers: ServerTable, token: Callable[[ChunkHandle], bytes]
+    ) -> None:
+        self._damaged = view.damaged
         self._state, self._servers, self._token = state, servers, token
         self._indexes: dict[ChunkHandle, int] = {}
         self.rows: list[SurveyedChunk] = []
@@ -113,7 +116,10 @@ class _ChunkTable:
         if chunk is None:  # violates a state invariant; report a chunk without replicas
             return SurveyedChunk(handle, 0, 0, 1, (), token)
         replicas = self._servers.indexes(chunk.servers)
-        return SurveyedChunk(handle, chunk.length, chunk.crc, chunk.goal, replicas, token, is_inline=chunk.is_inline)
+        damaged = self._servers.indexes(self._damaged.extra_servers(handle, chunk))
+        return SurveyedChunk(
+            handle, chunk.length, chunk.crc, chunk.goal, replicas, token, is_inline=chunk.is_inline, damaged=damaged
+        )
 
     def _tail_index(self, tail: TailRecord, goal: int) -> int:
         replicas = self._servers.indexes(tail.servers)

@@ -10,11 +10,13 @@ the same state at the same log index, so each can import independently (docs/int
 
 from __future__ import annotations
 
+import os
 import shutil
 import struct
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from functools import cache
+from itertools import count, zip_longest
 from pathlib import Path
 from typing import Any
 
@@ -24,15 +26,20 @@ from dfs.checksum import crc32c
 from dfs.errors import AlreadyExists, DfsError, StorageCorrupt, VersionMismatch
 from dfs.feature_level import LEVEL_ATTRIBUTES, LEVEL_FIRST, LEVEL_INODES
 from dfs.ids import ChunkHandle
+from dfs.master.audit import FILE_NAME as AUDIT_FILE
 from dfs.master.raft_state import MasterState
 from dfs.master.state import checkpoint_rows as rows
 from dfs.master.state import extents, inodes
+from dfs.master.state.backups import Backups
 from dfs.master.state.checkpoint import INCREMENTAL_COPY_NAME, PIECE_SIZE, read_piece
+from dfs.master.state.extent_pages import PageRow, PageRows
 from dfs.master.state.views import Extent
+from dfs.net.messages import KeyRecord
 from dfs.paths import SNAPSHOTS, join
 from dfs.raft.checkpoint import CheckpointDirectory, CheckpointHead, write_checkpoint
 from dfs.raft.journal import Journal, disk_error, sync_directory
 from dfs.raft.membership import write_marker
+from dfs.raft.offline import LogEnd, read_data_dir
 from dfs.raft.records import Entry
 
 FORMAT = "dfs-export"
@@ -72,9 +79,12 @@ _FIELDS: dict[str, tuple[str, Callable[[Any], Any], Callable[[Any], Any]]] = {  
     "session": ("session", bytes.hex, bytes.fromhex),
     "appender": ("appender", bytes.hex, bytes.fromhex),
     "holder": ("holder", bytes.hex, bytes.fromhex),
+    "key_id": ("key_id", bytes.hex, bytes.fromhex),
     "crc": ("crc32c", "{:08x}".format, lambda text: int(text, 16)),
     "servers": ("servers", lambda ids: [one.hex() for one in ids], lambda ids: tuple(map(bytes.fromhex, ids))),
     "content": ("content", bytes.hex, bytes.fromhex),
+    "records": ("extents", lambda records: _listed(records, 0), lambda listed: extents.pack(_parsed(listed))),
+    "children": ("children", list, tuple),
     "versions": ("versions", list, tuple),
     "offsets": ("offsets", list, tuple),
     "link": ("link", bytes.hex, bytes.fromhex),
@@ -94,18 +104,24 @@ _TABLES: dict[str, tuple[type[Any], type[msgspec.Struct]]] = {
     "server": (rows.Servers, rows.ServerRow),
     "mode": (rows.ServerModes, rows.ModeRow),
     "chunk": (rows.Chunks, rows.ChunkRow),
+    "page": (PageRows, PageRow),
     "garbage": (rows.GarbageRows, rows.GarbageRow),
     "trash": (rows.TrashRows, rows.TrashRow),
     "snapshot": (rows.SnapshotRows, rows.SnapshotRow),
+    "schedule": (rows.ScheduleRows, rows.ScheduleRow),
     "quota": (rows.QuotaRows, rows.QuotaRow),
     "session": (rows.Sessions, rows.SessionRow),
     "tail": (rows.TailRows, rows.TailRow),
     "appender": (rows.AppenderRows, rows.AppenderRow),
     "writer": (rows.WriterRows, rows.WriterRow),
+    "backups": (rows.BackupRows, Backups),
+    "history": (rows.HistoryRows, rows.HistoryRow),
+    "hold": (rows.HoldRows, rows.HoldRow),
     "inline": (rows.InlineRows, rows.InlineRow),
     "clock": (rows.Clocks, rows.ClockRow),
     "holder": (rows.HolderRows, rows.HolderRow),
     "lock": (rows.LockRows, rows.LockRow),
+    "key": (rows.KeyRows, KeyRecord),
     "unlinked": (rows.UnlinkedRows, rows.UnlinkedRow),
     "inodes": (rows.IndexRows, rows.IndexRow),
     "progress": (rows.Progress, rows.ProgressRow),
@@ -113,6 +129,7 @@ _TABLES: dict[str, tuple[type[Any], type[msgspec.Struct]]] = {
 }
 # Omitted when they have the default.
 _ATTRIBUTES = ("mtime_rest_us", "ctime_us", "mode", "uid", "gid", "link", "xattrs", "mtime_rest_ns", "extra_links")
+_PAGED_KEYS = ("root_page", "extent_count", "layout_version")  # replace "extents" in a file with a paged list
 _TYPES = {row: name for name, (_, row) in _TABLES.items()}
 
 
@@ -200,6 +217,8 @@ class _Trees:
 
 
 def _record(row: rows.Row, trees: _Trees) -> dict[str, Any]:
+    if isinstance(row, rows.InodeRow) and row.shared is not None:  # `count` entries of the directory record `source`
+        return {"type": "shared_entries", "depth": row.node.depth, **msgspec.structs.asdict(row.shared)}
     if isinstance(row, rows.NodeRow | rows.FullNodeRow):
         return _node_record(row if isinstance(row, rows.FullNodeRow) else rows.FullNodeRow(row), trees)
     record: dict[str, Any] = {"type": _TYPES[type(row)]}
@@ -222,15 +241,27 @@ def _node_record(full: rows.FullNodeRow, trees: _Trees) -> dict[str, Any]:
         shares = {"shares": row.version} if row.version else {}  # shares the entries of this directory record (from 1)
         copies = {"copies": row.size} if row.size else {}  # entries are being copied from this directory record
         return {"type": "directory", **common, **shares, **copies}
-    _, found = extents.window(row.extents, row.size, 0, extents.count(row.extents))
+    if extents.is_paged(row.extents):
+        content: dict[str, Any] = dict(zip(_PAGED_KEYS, extents.PAGED.unpack(row.extents), strict=True))
+    else:
+        content = {"extents": _listed(row.extents, row.size)}
     return {
         "type": "file",
         **common,
         "version": row.version,
         "replication": row.replication,
         "size": row.size,
-        "extents": [[handle.hex(), offset, length] for handle, offset, length in found],
+        **content,
     }
+
+
+def _listed(packed: bytes, size: int) -> list[list[Any]]:
+    _, found = extents.window(packed, size, 0, extents.count(packed))
+    return [[handle.hex(), offset, length] for handle, offset, length in found]
+
+
+def _parsed(listed: list[list[Any]]) -> list[Extent]:
+    return [Extent(ChunkHandle(bytes.fromhex(chunk)), offset, length) for chunk, offset, length in listed]
 
 
 # --- import: lines to checkpoint pieces ---------------------------------------------------------------
@@ -306,6 +337,9 @@ class _Importer:
         self._rows, self._size = [], 0
 
     def _row(self, record: dict[str, Any]) -> tuple[type[Any], rows.Row]:
+        if record["type"] == "shared_entries":
+            run = rows.SharedRun(record["source"], record["start"], record["count"])
+            return rows.InodeNodes, rows.shared_row(record["depth"], run)
         if record["type"] in ("directory", "file"):
             node = self._node(record)
             if self._level < LEVEL_ATTRIBUTES:
@@ -354,11 +388,13 @@ class _Importer:
             record["version"],
             record["replication"],
             record["size"],
-            self._packed(record["extents"], record["size"]),
+            self._packed(record),
         )
 
-    def _packed(self, listed: list[list[Any]], size: int) -> bytes:
-        found = [Extent(ChunkHandle(bytes.fromhex(chunk)), offset, length) for chunk, offset, length in listed]
+    def _packed(self, record: dict[str, Any]) -> bytes:
+        if "root_page" in record:
+            return extents.PAGED.pack(*(record[key] for key in _PAGED_KEYS))
+        found, size = _parsed(record["extents"]), record["size"]
         if sum(extent.length for extent in found) != size:
             raise ValueError(f"the extents do not add up to the size of {size} bytes")
         if len(found) == 1 and not found[0].chunk_offset and self._lengths.get(found[0].handle) == size:
@@ -382,6 +418,7 @@ PREVIOUS: Entry = (NOTHING, FIRST_INDEX, 1)
 LAST: Entry = (NOTHING, FIRST_INDEX + 1, 1)  # the imported state replaces the log up to this entry
 RAFT_DIRECTORY = "raft"
 DRAFT = "raft.import"
+REPLACED = "raft.empty."  # prefix of the Raft directory of an empty namespace that a restore has replaced
 
 
 def load_export(lines: Iterable[bytes], source: str) -> MasterState:
@@ -402,16 +439,54 @@ def load_export(lines: Iterable[bytes], source: str) -> MasterState:
 
 def check_empty(data_dir: Path, name: str) -> None:
     """Raise `AlreadyExists` unless the data directory is empty, apart from an unfinished import."""
-    try:
-        found = sorted(path.name for path in data_dir.iterdir() if path.name != DRAFT) if data_dir.exists() else []
-    except OSError as error:
-        raise disk_error(error, data_dir, "listing the data directory") from error
-    if found:
+    if found := _names_in(data_dir):
         raise AlreadyExists(
             f"data directory {data_dir} of master {name} is not empty ({', '.join(found[:5])}); an import creates a "
             "new cluster: stop all masters, move their data directories elsewhere (do not delete them), and import "
             "again"
         )
+
+
+def _names_in(data_dir: Path) -> list[str]:
+    try:
+        names = [path.name for path in data_dir.iterdir()] if data_dir.exists() else []
+    except OSError as error:
+        raise disk_error(error, data_dir, "listing the data directory") from error
+    return sorted(
+        name for name in names if name not in (DRAFT, "lost+found") and not name.startswith((REPLACED, AUDIT_FILE))
+    )
+
+
+def needs_restore(state: MasterState, data_dir: Path, name: str) -> bool:
+    """Return whether `replace_state` must write a data directory; False if an earlier restore has already done so.
+
+    Raise `AlreadyExists` unless it is empty or its state never held a file, and `ConfigError` if its master is running.
+    """
+    found = _names_in(data_dir)
+    if found == [RAFT_DIRECTORY]:
+        present = MasterState()
+        end = read_data_dir(data_dir, present)
+        if present.is_untouched:
+            return True
+        if end == LogEnd(LAST[2], LAST[1]) and all(a == b for a, b in zip_longest(present.dump(), state.dump())):
+            return False
+    if found:
+        raise AlreadyExists(
+            f"data directory {data_dir} of master {name} is not empty ({', '.join(found[:5])}) and may be newer than "
+            "the backup; see docs/admin/backup.md, or move it elsewhere (do not delete it) and restore again"
+        )
+    return True
+
+
+def replace_state(state: MasterState, data_dir: Path, name: str) -> None:
+    """Install the state in a data directory that `needs_restore`, moving an empty namespace aside."""
+    try:
+        if (data_dir / RAFT_DIRECTORY).exists():
+            unused = next(path for number in count(1) if not (path := data_dir / f"{REPLACED}{number}").exists())
+            (data_dir / RAFT_DIRECTORY).rename(unused)
+    except OSError as error:
+        raise disk_error(error, data_dir, "moving the empty state aside") from error
+    install(state, data_dir, name)
 
 
 def install(state: MasterState, data_dir: Path, name: str) -> int:
@@ -420,7 +495,7 @@ def install(state: MasterState, data_dir: Path, name: str) -> int:
     draft = data_dir / DRAFT
     try:
         shutil.rmtree(draft, ignore_errors=True)
-        draft.mkdir(parents=True, mode=0o700)
+        _make_directory(draft)
         checkpoints = CheckpointDirectory(draft / "checkpoints", fsync=True)
         file = checkpoints.root / "imported.tmp"
         write_checkpoint(file, CheckpointHead(PREVIOUS, LAST), state.dump(), fsync=True)
@@ -428,6 +503,7 @@ def install(state: MasterState, data_dir: Path, name: str) -> int:
         checkpoints.publish(file, LAST[1])
         _write_journal(draft / "log", name)
         write_marker(draft, name, fsync=True)
+        _inherit_owner(data_dir, [*draft.rglob("*"), draft])
         sync_directory(draft)
         draft.rename(data_dir / RAFT_DIRECTORY)
         sync_directory(data_dir)
@@ -436,6 +512,21 @@ def install(state: MasterState, data_dir: Path, name: str) -> int:
             raise
         raise disk_error(error, data_dir, "writing the imported state") from error
     return size
+
+
+def _make_directory(path: Path) -> None:
+    if not path.parent.exists():
+        _make_directory(path.parent)
+    path.mkdir(mode=0o700)
+    _inherit_owner(path.parent, [path])
+
+
+def _inherit_owner(directory: Path, paths: Iterable[Path]) -> None:
+    """As root, give `paths` to the owner of `directory`. A master run by that user cannot open root's files."""
+    if os.geteuid() == 0:
+        status = directory.stat()
+        for path in paths:
+            os.chown(path, status.st_uid, status.st_gid, follow_symlinks=False)
 
 
 def _write_journal(directory: Path, name: str) -> None:

@@ -22,6 +22,7 @@ from dfs.feature_level import LEVEL_INLINE
 from dfs.ids import ChunkHandle, ServerId
 from dfs.log import get_logger
 from dfs.master.chunk_locator import ChunkLocator
+from dfs.master.connections import connected
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
 from dfs.master.reports import Reports
@@ -196,12 +197,9 @@ class InlineChunks:
             return stored
         try:
             deadline = Deadline.after(STORE_TIMEOUT_S)
-            channel = await AioChannel.connect(server.address, self._key, deadline)
-            try:
+            async with connected(server.address, self._key, deadline) as channel:
                 for chunks, content in self._messages(missing):
                     stored += await self._store_some(channel, server, chunks, content, deadline)
-            finally:
-                await channel.close()
         except DfsError as error:
             failed.add(server.server_id)
             log.warning("inline_chunks_not_stored", server=server.name, code=error.code, reason=error.message)

@@ -5,12 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from dfs.clock import Deadline
-from dfs.config import ClusterConfig
+from dfs.config import ClusterConfig, MasterConfig
 from dfs.errors import DfsError, InternalError, InvalidArgument, NoQuorum, NotLeader
 from dfs.log import get_logger
 from dfs.master.cluster_clock import ClusterClock
 from dfs.master.state.commands import encode_command
-from dfs.net.messages import ErrorReply, Message
+from dfs.members import MASTERS_HINT_KEY, with_members
+from dfs.net.messages import ErrorReply, MasterMember, MemberList, Message
 from dfs.raft.replicated_log import LogStatus, ReplicatedLog, Waiter
 
 PROPOSE_TIMEOUT_S = 10.0  # ample for a quorum on slow disks; the client retries after OutcomeUnknown
@@ -44,6 +45,28 @@ class Leadership:
     def status(self) -> LogStatus:
         return self._log.status()
 
+    def member_list(self) -> MemberList:
+        """Return the masters according to the log, or to cluster.ini if the membership has never changed."""
+        found = self._log.configuration
+        if found is None:
+            return MemberList(0, tuple(MasterMember(m.name, m.address, m.raft_address) for m in self.config.masters))
+        members = (MasterMember(m.name, m.address, m.raft_address, m.is_voter) for m in found.members)
+        return MemberList(found.version, tuple(members))
+
+    @property
+    def masters(self) -> tuple[MasterConfig, ...]:
+        """The voting masters. Use this instead of `config.masters`, which a membership change outdates."""
+        found = self._log.configuration
+        if found is None:
+            return self.config.masters
+        return tuple(m for m in with_members(self.config, self.member_list()).masters if m.name in found.voters)
+
+    @property
+    def changed_addresses(self) -> tuple[str, ...]:
+        """The client addresses of all masters, or none if the membership has never changed."""
+        found = self._log.configuration
+        return () if found is None else tuple(member.address for member in found.members)
+
     def require(self) -> None:
         """Raise `NotLeader` or `NoQuorum` unless this master believes it is the leader. Only `barrier` confirms it."""
         if not self._log.is_leader:
@@ -51,20 +74,25 @@ class Leadership:
 
     def refusal(self) -> DfsError:
         """Return the error that redirects a caller to the leader, or that explains why there is no leader."""
-        status, config = self._log.status(), self.config
+        status, config, masters = self._log.status(), self.config, self.masters
+        hint = {MASTERS_HINT_KEY: ",".join(addresses)} if (addresses := self.changed_addresses) else {}
         known = None if status.role == "candidate" else status.leader  # a candidate's last known leader is stale
-        leader = next((m for m in config.masters if m.name == known and m.name != self.name), None)
+        leader = next((m for m in masters if m.name == known and m.name != self.name), None)
         if leader is not None:
             return NotLeader(
                 f"master {self.name} is not the leader; the leader is master {leader.name} at {leader.address}",
                 leader=leader.address,
+                **hint,
             )
-        others = ", ".join(f"{master.name} ({master.address})" for master in config.masters if master.name != self.name)
-        count, where = len(config.masters), f"master {self.name} ({status.role}, term {status.term})"
+        others = ", ".join(f"{master.name} ({master.address})" for master in masters if master.name != self.name)
+        if status.role == "removed":
+            return NotLeader(f"master {self.name} was removed from the cluster; the masters are {others}", **hint)
+        count, where = len(masters), f"master {self.name} ({status.role}, term {status.term})"
         return NoQuorum(
             f"cluster {config.name} has no leader according to {where}; {count // 2 + 1} of the {count} masters must "
             "be running and able to reach each other; retry, and if the error persists, check the other masters: "
-            f"{others or 'none configured'}"
+            f"{others or 'none configured'}",
+            **hint,
         )
 
     def is_within(self, age_s: float) -> bool:
@@ -74,7 +102,7 @@ class Leadership:
 
     async def hand_over(self, target: str, deadline: Deadline) -> None:
         """Transfer leadership to master `target`; raise the errors of `ReplicatedLog.hand_over`."""
-        known = [master.name for master in self.config.masters]
+        known = [master.name for master in self.masters]
         if target not in known:
             raise InvalidArgument(f"cluster {self.config.name} has no master {target!r}; it has {', '.join(known)}")
         try:
@@ -87,7 +115,7 @@ class Leadership:
 
         This master keeps redirecting clients to its successor, so no client has to wait for an election.
         """
-        for other in self.config.masters:
+        for other in self.masters:
             if other.name == self.name or not self._log.is_leader or deadline.has_passed:
                 continue
             try:

@@ -11,8 +11,11 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from typing import TYPE_CHECKING, Final
 
+from msgspec.structs import astuple
+
 import dfs
 from dfs.log import unexpected
+from dfs.net.messages import BackupStatus, CompactionStatus
 from dfs.net.metrics_port import Family, counter, gauge, histogram
 from dfs.net.parts import HealingStatus
 from dfs.raft.journal import CHECKPOINTS, SYNCS
@@ -22,7 +25,7 @@ if TYPE_CHECKING:
 
 
 SNAPSHOT_TIMEOUT_S: Final = 3.0  # for the event loop to collect the values for one scrape
-ROLES: Final = ("leader", "follower", "candidate", "joining", "stopped")
+ROLES: Final = ("leader", "follower", "candidate", "joining", "learner", "removed", "stopped")
 STATES: Final = ("alive", "slow", "late", "dead")
 MODES: Final = ("draining", "drained", "maintenance")
 REPLICAS_LABEL_MAX: Final = 3  # chunks with more live replicas count as "3+"
@@ -136,6 +139,9 @@ class MasterMetrics:
             space.under_replicated_live,
         )
         yield gauge("dfs_chunks_missing", "Chunks without a live replica.", space.missing)
+        yield gauge(
+            "dfs_masters_rolled_back", "1 while deletions are suspended after a rollback.", int(bool(view.rollback))
+        )
         states, modes = Counter(dict.fromkeys(STATES, 0)), Counter(dict.fromkeys(MODES, 0))
         states.update(server.state for server in view.servers)
         modes.update(server.mode for server in view.servers if server.mode)
@@ -148,6 +154,9 @@ class MasterMetrics:
         yield gauge("dfs_chunk_server_heartbeat_age_seconds", text, *_by("server", ages))
         yield gauge("dfs_capacity_bytes", "Capacity of the live chunk servers.", capacity)
         yield gauge("dfs_free_bytes", "Free space on the live chunk servers.", free)
+        yield from backup_families(view.backup)
+        if view.compaction.state:
+            yield from compaction_families(view.compaction)
         if view.healing.is_surveyed:
             yield from healing_families(view.healing)
 
@@ -155,6 +164,30 @@ class MasterMetrics:
 def _by(label: str, values: Mapping[str, float]) -> tuple[dict[tuple[str, ...], float], tuple[str, ...]]:
     """Convert values keyed by one label into the arguments for `gauge` and `counter`."""
     return {(key,): float(value) for key, value in values.items()}, (label,)
+
+
+def backup_families(backup: BackupStatus) -> Iterator[Family]:
+    text = "Age of the newest metadata backup; without one, time spent waiting for the first."
+    yield gauge("dfs_backup_age_seconds", text, backup.age_s)
+    yield gauge("dfs_backup_interval_seconds", "Time between metadata backups; 0 if disabled.", backup.interval_s)
+    size = 0 if backup.newest is None else backup.newest.size
+    yield gauge("dfs_backup_size_bytes", "Size of the newest metadata backup; 0 if there is none.", size)
+    missing = max(0, backup.copies_wanted - len(backup.servers)) if size else 0
+    yield gauge("dfs_backup_missing_copies", "Copies of the newest metadata backup that are unavailable.", missing)
+    yield gauge("dfs_garbage_pinned_bytes", "Garbage that a metadata backup or an export pins.", backup.pinned_size)
+
+
+def compaction_families(status: CompactionStatus) -> Iterator[Family]:
+    if status.usage is not None:
+        sizes = _by("use", dict(zip(("live", "trash", "snapshots", "dead"), astuple(status.usage), strict=True)))
+        yield gauge("dfs_chunk_usage_bytes", "Size of all replicas by use, as of the last survey.", *sizes)
+        age_s = status.usage_age_s if status.is_usage_stale else 0.0
+        yield gauge("dfs_chunk_usage_age_seconds", "Age of that survey if files have changed since.", age_s)
+    yield gauge("dfs_paged_extents", "Extents in long extent lists.", status.extent_count)
+    yield gauge("dfs_compaction_left_bytes", "Bytes that the current compaction pass has to copy.", status.left_size)
+    yield counter("dfs_compaction_copied_bytes", "Bytes copied for compaction.", status.copied_size)
+    yield counter("dfs_compaction_copied_chunks", "Chunks written for compaction.", status.copied_count)
+    yield gauge("dfs_compaction_failing", "1 if the last compaction pass failed.", float(bool(status.error)))
 
 
 def healing_families(healing: HealingStatus) -> Iterator[Family]:
@@ -178,6 +211,7 @@ def healing_families(healing: HealingStatus) -> Iterator[Family]:
     ):
         if eta_s >= 0:  # omitted while there is no estimate
             yield gauge(name, text, eta_s)
+    yield gauge("dfs_chunks_damaged", "Chunks whose live replicas are all damaged.", healing.salvage_count)
     yield gauge("dfs_chunks_surplus", "Chunks with more live replicas than their goal.", healing.surplus_count)
     yield gauge("dfs_chunks_misplaced", "Chunks confined to one rack that could span several.", healing.misplaced_count)
     balance = healing.balance

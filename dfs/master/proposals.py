@@ -10,24 +10,28 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
+from collections import Counter
 from collections.abc import Callable
 from typing import Any
 
 import msgspec
 
 from dfs.clock import Deadline
-from dfs.errors import DeadlineExceeded, DfsError, InternalError, InvalidArgument
+from dfs.errors import DeadlineExceeded, DfsError, InternalError, InvalidArgument, Overloaded
 from dfs.log import get_logger
 from dfs.master.leadership import BARRIER_TIMEOUT_S, PROPOSE_TIMEOUT_S, Leadership
 from dfs.master.meter import MasterMeter
 from dfs.master.raft_state import MasterState
+from dfs.master.state.commands import AsKey, as_caller
 from dfs.master.tails import TailCoordinator, is_tail_open
 from dfs.net.aio_server import DirectFuture, FastPath, internal_error
+from dfs.net.caller import NODE, Caller
 from dfs.net.messages import ErrorReply, Message, Mutation, Touch
 from dfs.paths import INODE_MARK, split, split_inode
 
 SEAL_GRACE_S = 1.0  # how long sealing for a mutation may continue past the mutation's deadline
 FAULT_SHOWN_MAX = 900  # log only this many trailing characters of a traceback
+KEY_PENDING_SIZE_MAX = 16 * 1024 * 1024  # bytes of one access key's commands that wait for the log
 _PATH_FIELDS = ("path", "source", "target")
 
 log = get_logger(__name__)
@@ -39,14 +43,20 @@ class Pending(DirectFuture):
     The log calls `on_complete`, which passes the result or error to the `on_end` callback.
     """
 
-    __slots__ = ("_on_end", "begun_s", "deadline", "deadline_s", "message")
+    __slots__ = ("_on_end", "begun_s", "caller", "deadline", "deadline_s", "entry", "message")
 
     def __init__(
-        self, message: Any, deadline: Deadline, begun_s: float, on_end: Callable[[Pending, Any, DfsError | None], None]
+        self,
+        message: Any,
+        deadline: Deadline,
+        caller: Caller,
+        begun_s: float,
+        on_end: Callable[[Pending, Any, DfsError | None], None],
     ) -> None:
         super().__init__()
         self.message, self.deadline, self.begun_s, self._on_end = message, deadline, begun_s, on_end
-        self.deadline_s = deadline.at_s
+        self.caller, self.deadline_s = caller, deadline.at_s
+        self.entry: Message = message  # what the log gets for a mutation
 
     def on_complete(self, result: Any, error: DfsError | None) -> None:
         self._on_end(self, result, error)
@@ -58,10 +68,13 @@ class ProposalQueue:
     def __init__(self, leadership: Leadership, tails: TailCoordinator, state: MasterState, meter: MasterMeter) -> None:
         self._leadership, self._tails, self._state, self._meter = leadership, tails, state, meter
         self._sealing: set[asyncio.Task[None]] = set()
+        self._pending_sizes: Counter[bytes] = Counter()  # by access key ID
 
-    def wait(self, command: Mutation, deadline: Deadline) -> DirectFuture:
+    def wait(
+        self, command: Mutation, deadline: Deadline, caller: Caller, *, is_trash_full: bool = False
+    ) -> DirectFuture:
         """Submit `command`, and return a future for the state machine's reply."""
-        change = Pending(command, deadline, self._meter.begin(type(command).__name__), self._ended)
+        change = Pending(command, deadline, caller, self._meter.begin(type(command).__name__), self._ended)
         try:
             self._state.require_level(command)
             if command.call.sequence > 1:  # a session's first call creates it, so it must be logged even if invalid
@@ -72,13 +85,31 @@ class ProposalQueue:
             if deadline.at_s <= now_s:
                 deadline.check("submitting the request to the masters")
             change.deadline_s = min(deadline.at_s, now_s + PROPOSE_TIMEOUT_S)
-            if self._sets_mtime_of_open_tail(command):
+            if not caller.is_node:
+                change.entry = as_caller(caller, command, is_trash_full=is_trash_full)
+                self._count_pending(change)
+            if self._sets_mtime_of_open_tail(command, caller):
                 self._seal_soon(change)
             else:
-                self._leadership.submit(command, change)
+                self._leadership.submit(change.entry, change)
         except Exception as error:  # noqa: BLE001 - the RPC server distinguishes rejections from bugs
             self._fail(change, error)
         return change
+
+    def _count_pending(self, change: Pending) -> None:
+        """Charge a command to its access key until it is answered; raise `Overloaded` at the key's limit."""
+        assert isinstance(change.entry, AsKey), "not the command of an access key"
+        sizes, key_id, size = self._pending_sizes, change.entry.key_id, len(change.entry.entry)
+        if sizes[key_id] >= KEY_PENDING_SIZE_MAX:
+            raise Overloaded(f"this access key has {sizes[key_id]} bytes of changes in progress; wait for replies")
+        sizes[key_id] += size
+
+        def release(_: DirectFuture) -> None:
+            sizes[key_id] -= size
+            if not sizes[key_id]:
+                del sizes[key_id]
+
+        change.then(release)
 
     def _check_path(self, path: str) -> None:
         """Refuse an invalid path without spending a log entry on it."""
@@ -96,7 +127,7 @@ class ProposalQueue:
         else:
             self._give(change, result)
 
-    def _sets_mtime_of_open_tail(self, command: Mutation) -> bool:
+    def _sets_mtime_of_open_tail(self, command: Mutation, caller: Caller) -> bool:
         """Return whether the command sets the mtime of a file that has an unsealed record-append chunk.
 
         Sealing the chunk later would overwrite that mtime. The state machine accepts such a command, for compatibility
@@ -104,7 +135,7 @@ class ProposalQueue:
         """
         if isinstance(command, Touch) and command.mtime_ms:
             with contextlib.suppress(DfsError):  # the state machine will return the same error
-                return self._state.tails.at(self._state.followed(command).path) is not None
+                return self._state.tails.at(self._state.authorize(command, caller).path) is not None
         return False
 
     def _seal_soon(self, change: Pending) -> None:
@@ -116,7 +147,7 @@ class ProposalQueue:
         """Seal the open record-append chunks that block a mutation, then propose the mutation."""
         try:
             async with asyncio.timeout(change.deadline.remaining_s() + SEAL_GRACE_S):
-                reply = await self._tails.propose_sealed(change.message, change.deadline)
+                reply = await self._tails.propose_sealed(change.message, change.deadline, change.caller, change.entry)
         except TimeoutError:
             self._fail(change, DeadlineExceeded("timed out while sealing open tails; try again"))
         except Exception as error:  # noqa: BLE001 - as above
@@ -163,7 +194,7 @@ class _FastPathRead:
         try:
             if error is not None:
                 raise queue.leadership.failure(error)
-            reply = self._read(queue.followed(self._message))
+            reply = self._read(queue.authorize(self._message, NODE))
         except DfsError as failure:
             reply = ErrorReply.of(failure)
         except Exception:  # a bug, but the client still needs a reply
@@ -176,11 +207,13 @@ class _FastPathRead:
 class ReadIndexQueue:
     """Serves linearizable reads after a ReadIndex leadership confirmation. Not thread-safe."""
 
-    def __init__(self, leadership: Leadership, meter: MasterMeter, followed: Callable[[Message], Message]) -> None:
-        """`followed` returns a message with the symlinks in its paths resolved."""
-        self.leadership, self.meter, self.followed = leadership, meter, followed
+    def __init__(
+        self, leadership: Leadership, meter: MasterMeter, authorize: Callable[[Message, Caller], Message]
+    ) -> None:
+        """`authorize` returns a caller's message with its paths resolved, or raises `DfsError`."""
+        self.leadership, self.meter, self.authorize = leadership, meter, authorize
 
-    def wait(self, message: Message, read: Read, deadline: Deadline) -> DirectFuture:
+    def wait(self, message: Message, read: Read, deadline: Deadline, caller: Caller) -> DirectFuture:
         """Return a future for `read(message)`, evaluated once the state includes all writes acknowledged so far.
 
         A message with `stale_ms` is answered immediately if the local state is guaranteed to be that fresh.
@@ -189,7 +222,7 @@ class ReadIndexQueue:
         def end(waiting: Pending, _result: Any, error: Exception | None) -> None:
             self._end(waiting, read, error)
 
-        waiting = Pending(message, deadline, self.meter.begin(type(message).__name__), end)
+        waiting = Pending(message, deadline, caller, self.meter.begin(type(message).__name__), end)
         age_ms = getattr(message, "stale_ms", 0)
         try:
             if age_ms < 0:
@@ -209,16 +242,17 @@ class ReadIndexQueue:
     def fast_path(self, kind: type[Message], read: Read, is_eligible: Callable[[Any], bool]) -> FastPath:
         """Return a fast-path handler (see dfs.net.aio_server) that is equivalent to `wait` for messages of `kind`.
 
-        The handler declines messages for which `is_eligible` is false, such as those that allow stale reads.
+        The handler declines messages for which `is_eligible` is false, such as those that allow stale reads. It also
+        declines all messages of access keys, which must pass through dfs.master.access_control.
         """
         decode = msgspec.msgpack.Decoder(kind).decode
 
-        def take(header: bytes, wait_s: float, answer: Callable[[Message], None]) -> bool:
+        def take(header: bytes, wait_s: float, answer: Callable[[Message], None], caller: Caller) -> bool:
             try:
                 message: Any = decode(header)
             except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError):
                 return False
-            if not is_eligible(message):
+            if not (caller.is_node and is_eligible(message)):
                 return False
             waiting = _FastPathRead(self, message, read, answer, wait_s)
             try:
@@ -234,7 +268,7 @@ class ReadIndexQueue:
         code, reply = "", None
         if error is None:
             try:
-                reply = read(self.followed(waiting.message))
+                reply = read(self.authorize(waiting.message, waiting.caller))
             except Exception as failure:  # noqa: BLE001 - as above
                 error = failure
         elif isinstance(error, DfsError):

@@ -34,39 +34,65 @@ from typing import Any, TypeVar
 from dfs import errors, paths
 from dfs.feature_level import (
     LEVEL_ATTRIBUTES,
+    LEVEL_BACKUPS,
+    LEVEL_BATCHES,
+    LEVEL_COMPACTION,
+    LEVEL_DELEGATIONS,
     LEVEL_FIRST,
+    LEVEL_HISTORY,
     LEVEL_IMPORTS,
     LEVEL_INLINE,
     LEVEL_INODES,
+    LEVEL_KEYS,
     LEVEL_LOCKS,
+    LEVEL_OBJECTS,
+    LEVEL_SCHEDULES,
     LEVEL_TRANSACTIONS,
+    LEVEL_TREE_STEPS,
     LEVEL_WRITERS,
 )
 from dfs.ids import ID_SIZE, ChunkHandle, ServerId, writer_of
 from dfs.master.state import (
     atomic_commits,
     attribute_commands,
+    backup_commands,
+    batch_commands,
     checkpoint,
     commands,
     content_commands,
+    delegations,
+    extent_tree,
     extents,
+    history,
+    holds,
+    key_commands,
     link_commands,
     lock_commands,
+    object_commands,
+    object_listing,
     quotas,
+    relocation,
+    schedule_commands,
     server_commands,
     snapshot_commands,
     tail_commands,
     tree_commands,
+    tree_steps,
 )
 from dfs.master.state.attributes import check_new, xattrs_size
+from dfs.master.state.authorization import authorize, valid_key
+from dfs.master.state.backups import Backups
 from dfs.master.state.checkpoint import Loader
 from dfs.master.state.chunkmap import ChunkMap
+from dfs.master.state.confinement import Subtree, places_of
 from dfs.master.state.detached import is_detached
 from dfs.master.state.directory_walk import directories_page
 from dfs.master.state.file_walk import PATHS_SIZE_MAX, WalkPage, entries_after, walk_page
 from dfs.master.state.inline import InlineTable
 from dfs.master.state.inodes import RETIRED
 from dfs.master.state.invariants import check_invariants
+from dfs.master.state.key_attributes import drop_privileges
+from dfs.master.state.keys import KeyTable
 from dfs.master.state.level1_errors import stored_text
 from dfs.master.state.namespace import FIRST_ID
 from dfs.master.state.nodes import Directory, File, Node
@@ -78,6 +104,7 @@ from dfs.master.state.symlinks import follow
 from dfs.master.state.tails import TailRecord, TailTable
 from dfs.master.state.views import ChunkView, Extent, ExtentsView, RegisteredServer
 from dfs.net import messages as m
+from dfs.net.caller import Caller
 from dfs.net.parts import FileStatus, ListedDirectory, QuotaStatus, SnapshotStatus, SpaceStatus, TrashEntry
 from dfs.paths import SNAPSHOTS_MARK, shown
 
@@ -107,6 +134,10 @@ _HANDLERS: dict[type[m.Message], Callable[[StateParts, Any], m.Message]] = {
     m.CreateSnapshot: snapshot_commands.create_snapshot,
     m.RemoveSnapshot: snapshot_commands.remove_snapshot,
     m.RestoreSnapshot: snapshot_commands.restore_snapshot,
+    m.SetSchedule: schedule_commands.set_schedule,
+    schedule_commands.RunSchedule: schedule_commands.run_schedule,
+    m.CopyStep: tree_steps.copy_step,
+    m.SetReplicationStep: tree_steps.set_replication_step,
     m.SetQuota: snapshot_commands.set_quota,
     commands.PutServer: server_commands.put_server,
     commands.ChangeReplicas: server_commands.change_replicas,
@@ -118,18 +149,34 @@ _HANDLERS: dict[type[m.Message], Callable[[StateParts, Any], m.Message]] = {
     commands.ForgetServer: server_commands.forget_server,
     commands.TrimReplicas: server_commands.trim_replicas,
     commands.SetBalance: server_commands.set_balance,
+    **backup_commands.HANDLERS,
     commands.BeginTail: tail_commands.begin_tail,
     commands.CommitTail: tail_commands.commit_tail,
     commands.ForgetAppenders: tail_commands.forget_appenders,
     commands.RaiseLevel: server_commands.raise_level,
     commands.BeginLife: server_commands.begin_incarnation,
     commands.GiveUpWrites: server_commands.abandon_writes,
+    commands.AddMark: history.add_mark,
+    commands.RecordRollback: history.record_rollback,
+    commands.ClearRollback: history.clear_rollback,
     commands.MoveInline: server_commands.move_inline,
+    relocation.RelocateExtents: relocation.relocate_extents,
+    commands.HoldFile: holds.hold_file,
     m.CommitTogether: atomic_commits.commit_together,
+    m.CommitFiles: batch_commands.commit_files,
+    m.CreateKey: key_commands.create_key,
+    m.RotateKey: key_commands.rotate_key,
+    m.RevokeKey: key_commands.revoke_key,
     m.LockFile: lock_commands.lock_file,
     m.UnlockFile: lock_commands.unlock_file,
     m.KeepLocks: lock_commands.keep_locks,
     commands.ExpireLocks: lock_commands.expire_locks,
+    m.AcquireDelegation: delegations.acquire,
+    m.ReturnDelegation: delegations.give_back,
+    commands.RevokeDelegations: delegations.revoke,
+    m.ComposeFile: object_commands.compose_file,
+    m.PutDirectory: object_commands.put_directory,
+    m.DeleteMany: object_commands.delete_many,
     m.Link: link_commands.link,
     m.Exchange: link_commands.exchange,
     m.CreateTemporary: link_commands.create_temporary,
@@ -139,14 +186,34 @@ MUTATIONS: frozenset[type[m.Message]] = frozenset(kind for kind in _HANDLERS if 
 SINCE: dict[type[m.Message], int] = {  # minimum feature level of each command that needs more than level 1
     commands.BeginLife: LEVEL_WRITERS,
     commands.GiveUpWrites: LEVEL_WRITERS,
+    commands.AddMark: LEVEL_HISTORY,
+    commands.RecordRollback: LEVEL_HISTORY,
+    commands.ClearRollback: LEVEL_HISTORY,
     commands.MoveInline: LEVEL_INLINE,
+    **dict.fromkeys(backup_commands.HANDLERS, LEVEL_BACKUPS),
+    relocation.RelocateExtents: LEVEL_COMPACTION,
+    commands.HoldFile: LEVEL_COMPACTION,
     m.SetAttributes: LEVEL_ATTRIBUTES,
     m.CreateFile: LEVEL_ATTRIBUTES,
     m.CommitTogether: LEVEL_TRANSACTIONS,
+    m.CommitFiles: LEVEL_BATCHES,
+    m.CreateKey: LEVEL_KEYS,
+    m.RotateKey: LEVEL_KEYS,
+    m.RevokeKey: LEVEL_KEYS,
+    m.SetSchedule: LEVEL_SCHEDULES,
+    schedule_commands.RunSchedule: LEVEL_SCHEDULES,
+    m.CopyStep: LEVEL_TREE_STEPS,
+    m.SetReplicationStep: LEVEL_TREE_STEPS,
     m.LockFile: LEVEL_LOCKS,
     m.UnlockFile: LEVEL_LOCKS,
     m.KeepLocks: LEVEL_LOCKS,
     commands.ExpireLocks: LEVEL_LOCKS,
+    m.AcquireDelegation: LEVEL_DELEGATIONS,
+    m.ReturnDelegation: LEVEL_DELEGATIONS,
+    commands.RevokeDelegations: LEVEL_DELEGATIONS,
+    m.ComposeFile: LEVEL_OBJECTS,
+    m.PutDirectory: LEVEL_OBJECTS,
+    m.DeleteMany: LEVEL_OBJECTS,
     m.Link: LEVEL_INODES,
     m.Exchange: LEVEL_INODES,
     m.CreateTemporary: LEVEL_INODES,
@@ -185,6 +252,11 @@ class MasterState:
         return self._parts.level
 
     @property
+    def parts(self) -> StateParts:
+        """All replicated tables, for code that surveys the whole state. Callers must not modify them."""
+        return self._parts
+
+    @property
     def is_untouched(self) -> bool:
         """Whether no file or directory has ever been created."""
         return self._parts.namespace.next_id == FIRST_ID
@@ -198,6 +270,10 @@ class MasterState:
         needed = SINCE.get(type(command), LEVEL_FIRST)
         if any(getattr(command, field) for field in CONDITIONS.get(type(command), ())):
             needed = max(needed, LEVEL_ATTRIBUTES)
+        if getattr(command, "root_depth", None) is not None:
+            needed = max(needed, LEVEL_OBJECTS)
+        if isinstance(command, m.Mutation) and command.call.fence:
+            needed = max(needed, LEVEL_DELEGATIONS)
         if needed > self._parts.level:
             raise errors.Unsupported(
                 f"{type(command).__name__} requires all nodes to run the new release; finish the upgrade with "
@@ -209,6 +285,21 @@ class MasterState:
         """Return `message` with its paths resolved; see `dfs.master.state.request_paths.followed`."""
         return followed(self._parts, message)
 
+    def authorize(self, message: MessageT, caller: Caller) -> MessageT:
+        """Return a caller's request with its paths resolved; see `dfs.master.state.authorization.authorize`."""
+        parts = self._parts
+        if caller.is_node:
+            return followed(parts, message)
+        return authorize(parts, valid_key(parts.keys, caller, parts.clock_ms), message)
+
+    def subtree(self, root: str) -> Subtree:
+        """Return the view of the state that an access key for the directory `root` has."""
+        return Subtree(self._parts, root)
+
+    def places_of(self, inode: int) -> list[str]:
+        """Return the live paths that decide which access keys can see an inode."""
+        return list(places_of(self._parts, inode))
+
     # --- commands
 
     def apply(self, now_ms: int, command: m.Message) -> m.Message:
@@ -218,6 +309,9 @@ class MasterState:
         unknown to this release and nothing was applied. `MemoryError` and `RecursionError` are local to this master and
         may leave a command partly applied.
         """
+        origin = command if type(command) is commands.AsKey else None
+        if origin is not None:
+            command = commands.decode_command(origin.entry)[1]
         handler = _HANDLERS.get(type(command))
         if handler is None:
             raise errors.VersionMismatch(f"unknown command {type(command).__name__} in the log; {commands.UPGRADE}")
@@ -228,7 +322,7 @@ class MasterState:
                 raise errors.InvalidArgument(f"command timestamp {now_ms} ms is not between 1970 and the year 9999")
             parts.tick(now_ms)
             apply = self._apply_once if isinstance(command, m.Mutation) else self._run
-            reply = apply(command, handler)
+            reply = apply(command, handler) if origin is None else self._apply_as_key(origin, command, handler)
             if parts.namespace.changes:
                 self._report_changes(command.call.session if isinstance(command, m.Mutation) else b"")
             parts.step()
@@ -254,14 +348,38 @@ class MasterState:
         """Decode and apply a log entry; raise `VersionMismatch` if it needs a newer release."""
         return self.apply(*commands.decode_command(command))
 
-    def _apply_once(self, command: Any, handler: Callable[[StateParts, Any], m.Message]) -> m.Message:
+    def _apply_as_key(
+        self, origin: commands.AsKey, command: m.Message, handler: Callable[[StateParts, Any], m.Message]
+    ) -> m.Message:
+        """Apply a command of an access key. A key that is no longer valid does not even get a stored reply."""
         parts = self._parts
-        known = parts.sessions.begin(command.call, parts.clock_ms)
+        key = valid_key(parts.keys, Caller(origin.key_id, origin.generation, origin.secret_number), parts.clock_ms)
+
+        def restricted(_: StateParts, found: m.Message) -> m.Message:
+            if origin.is_trash_full:
+                raise errors.LimitExceeded(
+                    f"access key {key.name!r} has reached its limit of trash; delete permanently (--skip-trash), or "
+                    "ask the administrator to empty the trash"
+                )
+            return drop_privileges(parts, key, found, handler(parts, found))
+
+        if isinstance(command, m.Mutation):
+            return self._apply_once(command, restricted, key)
+        return self._run(authorize(parts, key, command), restricted)
+
+    def _apply_once(
+        self, command: Any, handler: Callable[[StateParts, Any], m.Message], key: m.KeyRecord | None = None
+    ) -> m.Message:
+        parts = self._parts
+        key_id = b"" if key is None else key.key_id
+        known = parts.sessions.begin(command.call, parts.clock_ms, key_id)
         if known is not None:
             return known
         parts.begin_change()
         try:
-            found = followed(parts, command)
+            if command.call.fence:
+                delegations.require_delegate(parts, key_id + command.call.fence)
+            found = followed(parts, command) if key is None else authorize(parts, key, command)
             parts.tails.check_sealed(found)
             reply = handler(parts, found)
         except errors.TailOpen:
@@ -273,7 +391,7 @@ class MasterState:
         else:
             if self.on_change is not None:
                 self.on_change(found)
-        return parts.sessions.finish(command.call, reply)
+        return parts.sessions.finish(command.call, reply, key_id)
 
     def _run(self, command: m.Message, handler: Callable[[StateParts, Any], m.Message]) -> m.Message:
         self._parts.begin_change()
@@ -376,6 +494,11 @@ class MasterState:
         """The record of which uploads were abandoned and can no longer commit. Callers must not modify it."""
         return self._parts.writers
 
+    @property
+    def history(self) -> history.History:
+        """The marks that reveal a rollback of the masters. Callers must not modify them."""
+        return self._parts.history
+
     def begin_new_incarnation(self) -> None:
         """Start a new incarnation after an import. Call this only before any log entry is applied.
 
@@ -383,6 +506,16 @@ class MasterState:
         """
         self._parts.born_ms = self._parts.writers.life = 0
         self._parts.writers.is_imported = self.level >= LEVEL_IMPORTS
+        self._parts.keys.disable_all(self.clock_ms)
+
+    @property
+    def backups(self) -> Backups:
+        """The newest metadata backup, and the pins of backups and exports."""
+        return self._parts.backups
+
+    def replace_backups(self, backups: Backups) -> None:
+        """Record the backup that this state was restored from. Call this only before any log entry is applied."""
+        self._parts.backups = backups
 
     @property
     def is_imported(self) -> bool:
@@ -433,6 +566,9 @@ class MasterState:
             room -= len(entry[0])
         return statuses_of(found), False
 
+    def list_objects(self, request: m.ListObjects) -> m.ListObjectsReply:
+        return object_listing.list_objects(self._parts, request)
+
     def list_directories(self, path: str, start: str) -> tuple[tuple[ListedDirectory, ...], str]:
         """Return a page of complete directory listings under `path`, starting at the relative path `start`.
 
@@ -447,20 +583,25 @@ class MasterState:
             found = tuple(ListedDirectory(it.path, is_long=True) if it.path in growing else it for it in found)
         return found, following
 
+    def file(self, path: str) -> File:
+        """Return the record of a regular file. Callers must not modify it."""
+        node = self._parts.find(path)
+        if isinstance(node, Directory):
+            raise errors.IsADirectory(f"{shown(path)} is a directory")
+        tree_commands.require_content(path, node)
+        return node
+
     def extents(self, path: str, first_extent: int, count: int, version: int) -> ExtentsView:
         """Return up to `count` extents of a file from index `first_extent`; `version` 0 accepts any version."""
         _check_limit(count, m.LOCATE_EXTENTS_MAX)
         if first_extent < 0:
             raise errors.InvalidArgument(f"extent index must not be negative, got {first_extent}")
-        node = self._parts.find(path)
-        if isinstance(node, Directory):
-            raise errors.IsADirectory(f"{shown(path)} is a directory")
-        tree_commands.require_content(path, node)
+        node = self.file(path)
         if version and not self._parts.tails.is_prefix(node, version):
             raise errors.Conflict(
                 f"{shown(path)} changed: expected version {version}, found {node.version}; read it again from the start"
             )
-        first_offset, found = extents.window(node.extents, node.size, first_extent, count)
+        first_offset, found = extent_tree.window(self.chunks.pages.root(node.extents, node.size), first_extent, count)
         has_more = first_extent + count < extents.count(node.extents)
         return ExtentsView(status_of(path, node), first_offset, found, has_more)
 
@@ -481,7 +622,7 @@ class MasterState:
 
     def walk_page(self, path: str, after: str, extents_told: int, limit: int) -> WalkPage:
         """Return a page of the files at and below `path`; see dfs.master.state.file_walk."""
-        return walk_page(self._parts.find(path), after, extents_told, limit)
+        return walk_page(self._parts.find(path), after, extents_told, limit, self.chunks.pages)
 
     def content_below(self, path: str, after: str) -> Iterator[tuple[str, Node, tuple[Extent, ...] | None]]:
         """Yield (relative path, node, extents) for each entry below a directory, resuming after `after`.
@@ -494,7 +635,7 @@ class MasterState:
         if isinstance(root, File):
             raise errors.NotADirectory(f"{shown(path)} is a file")
         return (
-            (name, node, _few_extents(node, tails.at(f"{above}/{name}")) if isinstance(node, File) else ())
+            (name, node, _few_extents(self.chunks, node, tails.at(f"{above}/{name}")) if isinstance(node, File) else ())
             for name, node in entries_after(root, after)
         )
 
@@ -514,7 +655,11 @@ class MasterState:
                 continue
             if isinstance(node, File) and not node.attributes.is_regular:
                 continue  # the client resolves each symbolic link with a separate request
-            yield path, node, _few_extents(node, self._parts.tails.at(path)) if isinstance(node, File) else ()
+            yield (
+                path,
+                node,
+                _few_extents(self.chunks, node, self._parts.tails.at(path)) if isinstance(node, File) else (),
+            )
 
     @property
     def chunks(self) -> ChunkMap:
@@ -575,6 +720,10 @@ class MasterState:
             inode_limit=NODES_MAX,
         )
 
+    def replica_tallies(self, live: Collection[ServerId]) -> Iterator[tuple[int, int, int, int, int]]:
+        """See `ChunkMap.tallies`."""
+        return self._parts.chunks.tallies(live)
+
     def live_replica_counts(self, live: Collection[ServerId], most: int) -> list[int]:
         """Return a histogram of chunks by live replica count. The last bucket counts those with `most` or more."""
         counts = [0] * (most + 1)
@@ -595,6 +744,12 @@ class MasterState:
         """Return a page of the snapshots of `path` and its subdirectories, and whether more follow."""
         self._parts.find(path)
         return self._parts.snapshots.page(path, after, m.SNAPSHOTS_PAGE_MAX)
+
+    def list_schedules(self, query: m.ListSchedules) -> tuple[list[tuple[int, m.ScheduleStatus]], bool]:
+        return schedule_commands.list_schedules(self._parts, query)
+
+    def due_schedules(self, now_ms: int) -> Iterator[schedule_commands.RunSchedule]:
+        return schedule_commands.due_schedules(self._parts, now_ms)
 
     def list_quotas(self, path: str, after: str, *, is_effective: bool) -> tuple[tuple[QuotaStatus, ...], bool]:
         """Return a page of the quotas at or below `path` (at or above if `is_effective`), and whether more follow."""
@@ -696,6 +851,11 @@ class MasterState:
         return lock_commands.list_locks(self._parts, query)
 
     @property
+    def keys(self) -> KeyTable:
+        """The access keys. Callers must not modify the table."""
+        return self._parts.keys
+
+    @property
     def lock_holder_count(self) -> int:
         return self._parts.locks.holder_count
 
@@ -703,10 +863,10 @@ class MasterState:
         return self._parts.sessions.has_idle(idle_ms, self._parts.clock_ms)
 
 
-def _few_extents(file: File, tail: TailRecord | None) -> tuple[Extent, ...] | None:
+def _few_extents(chunks: ChunkMap, file: File, tail: TailRecord | None) -> tuple[Extent, ...] | None:
     if tail is not None or extents.count(file.extents) > m.LOCATE_FILE_EXTENTS_MAX:
         return None
-    found = extents.window(file.extents, file.size, 0, m.LOCATE_FILE_EXTENTS_MAX)[1]
+    found = extent_tree.window(chunks.pages.root(file.extents, file.size), 0, m.LOCATE_FILE_EXTENTS_MAX)[1]
     return None if any(extent.handle == extents.HOLE for extent in found) else found
 
 

@@ -16,6 +16,7 @@ from dfs.clock import Clock, Deadline
 from dfs.ids import SessionId
 from dfs.master.leadership import Leadership
 from dfs.master.state.commands import BeginTail, CommitTail
+from dfs.master.state.schedule_commands import RunSchedule
 from dfs.net import messages as m
 from dfs.paths import INODE_MARK, ROOT, SNAPSHOTS, join
 
@@ -36,52 +37,72 @@ def changed_paths(command: m.Message) -> tuple[str, ...] | None:
             | m.Link(source=source, target=target)
         ):
             return source, target
-        case m.Copy(target=target):
+        case m.Copy(target=target) | m.CopyStep(target=target):
             return (target,)
         case m.Concat(target=target, sources=sources):
             return target, *sources
         case m.CommitMany(files=files) | m.CommitTogether(files=files):
             return tuple(file.path for file in files)
+        case m.DeleteMany(entries=entries, root_depth=depth):  # any directory below the root may have been pruned
+            return tuple({above: None for entry in entries for above in _below_root(entry.path, depth)})
+        case m.ComposeFile(path=path, removed=removed, root_depth=depth):
+            return path, *(_below_root(removed, depth) if removed else ())
         case m.CreateSnapshot(path=path, name=name) | m.RemoveSnapshot(path=path, name=name):
             return (join(join(path, SNAPSHOTS), name),)
+        case RunSchedule(path=path) if path:
+            return (join(path, SNAPSHOTS),)
+        case m.SetSchedule() | m.SetReplicationStep():
+            return ()
         case m.Undelete() | m.RestoreSnapshot():
             return None
         case m.SetQuota() | m.SetReplication() | m.EmptyTrash() | m.LockFile() | m.UnlockFile() | m.KeepLocks():
             return ()
-        case m.CreateTemporary():
+        case m.CreateTemporary() | m.RotateKey() | m.RevokeKey() | m.AcquireDelegation() | m.ReturnDelegation():
             return ()
         case m.Mutation() | BeginTail() | CommitTail():
             return (str(getattr(command, "path", ROOT)),)
     return ()
 
 
+def _below_root(path: str, root_depth: int) -> list[str]:
+    """Return a path and those of its ancestors that have more than `root_depth` components."""
+    names = path.split("/")
+    return ["/".join(names[:end]) for end in range(root_depth + 2, len(names))] + [path]
+
+
 class RecentChanges:
     """Records changed paths and answers `FollowChanges` long polls. Not thread-safe."""
 
-    def __init__(self, feed: int, leadership: Leadership, clock: Clock) -> None:
+    def __init__(self, feed: int, leadership: Leadership, clock: Clock, changes_max: int = CHANGES_MAX) -> None:
         """`feed` identifies this feed and must be unique to the process."""
         self._feed, self._leadership, self._clock = feed, leadership, clock
         self._last = 0  # sequence number of the last change
-        self._kept: deque[tuple[bytes, Sequence[Change]]] = deque(maxlen=CHANGES_MAX)  # newest last
+        self._kept: deque[tuple[bytes, Sequence[Change]]] = deque(maxlen=changes_max)  # newest last
         self._asked_s = -SUBSCRIPTION_TIMEOUT_S
         self._waiting: dict[asyncio.Event, SessionId] = {}
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether no client has polled recently."""
+        return self._clock.monotonic() - self._asked_s > SUBSCRIPTION_TIMEOUT_S
 
     def record(self, command: m.Message | None) -> None:
         """Record an applied command. None means that the whole state was replaced."""
         session = command.call.session if isinstance(command, m.Mutation) else NO_SESSION
-        self._record(session, None if command is None else changed_paths(command))
+        self.add(session, None if command is None else changed_paths(command))
 
     def record_inodes(self, session: bytes, changes: list[tuple[int, str, int]]) -> None:
         """Record the entries and inodes that a command changed."""
-        self._record(session, changes)
+        self.add(session, changes)
 
-    def _record(self, session: bytes, changes: Sequence[Change] | None) -> None:
+    def add(self, session: bytes, changes: Sequence[Change] | None) -> None:
+        """Record the changes of a session. None is a gap."""
         if changes is not None and not changes:
             return
         self._last += 1
         if changes is None:
             self._kept.clear()
-        elif self._clock.monotonic() - self._asked_s > SUBSCRIPTION_TIMEOUT_S:
+        elif self.is_idle:
             self._kept.clear()
             return
         else:

@@ -19,6 +19,7 @@ from dfs.config import DATA_DIRS_MAX, split_address
 from dfs.errors import ConfigError, InvalidArgument
 from dfs.ids import ID_SIZE, ChunkHandle, ServerId, allocated_ms, id_text
 from dfs.log import get_logger
+from dfs.master.backup.pins import Pins
 from dfs.master.chunk_report import (
     CHANGE_MEMORY_S,
     HEARTBEATS_AWAITED,
@@ -36,6 +37,7 @@ from dfs.master.healing.servers import ClusterView, Liveness
 from dfs.master.healing.survey import Work
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
+from dfs.master.rollback import RollbackGuard
 from dfs.master.state.commands import ChangeReplicas, ForgetGarbage, PutServer, ReplicaChange
 from dfs.net import messages as m
 from dfs.net.auth import ClusterKey, Rights, sign_token
@@ -47,8 +49,10 @@ CLASSIFIED_PER_SLICE = 500  # replicas classified between two yields to the even
 CHANGES_PER_COMMAND = 1000  # chunk map corrections per log entry, so that applying it is quick
 REPORT_EVERY_S = 3600.0  # interval between full reports, which find new orphans and any missed changes
 UNCLAIMED = (Verdict.YOUNG, Verdict.GIVEN_UP, Verdict.ORPHAN)  # on disk, but not part of any file
+_ALIVE = (Liveness.ALIVE,)
 NO_PAGE = -1  # pseudo page number for replicas reported in heartbeats
 COPIES_LOW = 128  # if a server has fewer copy orders, plan more before replying to its heartbeat
+DAMAGED_PER_BEAT = 200  # damaged replicas considered for deletion per heartbeat: about 1 ms
 NAME_SIZE_MAX = 64  # maximum characters in a server name or rack name
 
 log = get_logger(__name__)
@@ -68,6 +72,7 @@ class ServerSession:
         self.heartbeats_awaited = 0  # before `missing` can be trusted
         self.was_compared = False  # a full report has been compared with the chunk map
         self.tally = ReportTally()
+        self.unused_since_ms: dict[ChunkHandle, int] = {}  # when a damaged replica was first found unreferenced
 
     def must_report(self, now_s: float) -> bool:
         """Return whether a full report is due and none is in progress."""
@@ -95,11 +100,15 @@ class Reports:
         self._state, self._view, self._healing, self._key = state, view, healing, key
         self._leadership, self._config, self._clock = leadership, leadership.config, leadership.clock
         self._sessions: dict[ServerId, ServerSession] = {}
+        self.history = history = RollbackGuard(state, view, leadership)
+        view.may_delete = lambda: history.may_delete
         self.unclaimed = view.unclaimed
+        self.pins = Pins(state)
         self._claimed: dict[ChunkHandle, float] = {}  # unclaimed chunk -> when it was first seen committed
         self._is_new_leader = True  # some server has not yet sent this leader a full report
 
     def reset(self) -> None:
+        self.history.reset()
         self._sessions.clear()
         self._claimed = {}
         self._is_new_leader = True
@@ -111,6 +120,7 @@ class Reports:
         listed it as a replica. Unless another server has already reported the chunk, nothing else would detect the
         loss.
         """
+        self.history.record_change(command)
         if self._is_new_leader and self._leadership.is_leader:
             for chunk in getattr(command, "chunks", ()):
                 if chunk.servers:
@@ -135,6 +145,7 @@ class Reports:
     def forget(self, server_id: ServerId) -> None:
         """Drop all soft state of a server that was removed from the registry."""
         self._sessions.pop(server_id, None)
+        self._view.damaged.drop_server(server_id)
         self.unclaimed.drop_server(server_id)
         self._healing.forget_server(server_id)
 
@@ -168,8 +179,10 @@ class Reports:
         self._view.register(
             message.server_id, message.incarnation, message.address, message.capacity, now_s, message.level
         )
+        if message.server_id in self._sessions:  # a scan, which a new leader need not repeat for every server
+            self.unclaimed.drop_server(message.server_id)
         self._sessions[message.server_id] = ServerSession()
-        self.unclaimed.drop_server(message.server_id)
+        self._view.damaged.drop_server(message.server_id)
         self._healing.forget_server(message.server_id)
         log.info("server_registered", server=message.name, address=message.address, id=message.server_id)
         return m.RegisterServerReply(self._config.name)
@@ -193,16 +206,25 @@ class Reports:
         """Apply a heartbeat's changes to the chunk map, and reply with the copy and delete requests that are due."""
         self._leadership.require()
         _check_heartbeat(message)
+        await self.history.check(message.server_id, message.mark)
         server_id, now_s = message.server_id, self._clock.monotonic()
         self._clock.record(server_id, message.clock_ms)
         session = self._sessions.get(server_id)
         is_forgotten = self._state.server(server_id) is None  # it may have reconnected while being removed
         if session is None or is_forgotten or not self._view.record_heartbeat(message, now_s):
             return m.HeartbeatReply(
-                must_register=True, must_report=False, level=self._state.level, clock_ms=self._clock.wall_ms()
+                must_register=True,
+                must_report=False,
+                masters=self._leadership.changed_addresses,
+                level=self._state.level,
+                clock_ms=self._clock.wall_ms(),
+                revoked=self._state.keys.revocations(),
             )
         session.recent.record((replica.handle for replica in message.added), now_s, is_held=True)
         session.recent.record(message.removed, now_s, is_held=False)
+        self._view.damaged.update(server_id, message.damaged, message.damaged_removed)
+        for handle in message.damaged_removed:
+            session.unused_since_ms.pop(handle, None)
         for handle in message.removed:
             if handle in self.unclaimed or self._is_unknown(handle):
                 self.unclaimed.remove(server_id, handle)
@@ -216,9 +238,13 @@ class Reports:
         return m.HeartbeatReply(
             must_register=False,
             must_report=session.must_report(now_s),
+            revoked=self._state.keys.revocations(),
             orders=self._orders(server_id, session),
             copies=copies,
             copy_rate_max=rate_max,
+            mark=self.history.mark_for(server_id),
+            masters=self._leadership.changed_addresses,
+            damaged_orders=self._damaged_orders(server_id, session),
             level=self._state.level,
             clock_ms=self._clock.wall_ms(),
         )
@@ -378,21 +404,59 @@ class Reports:
 
     def _orders(self, server_id: ServerId, session: ServerSession) -> tuple[DeleteReplica, ...]:
         """Return the chunks that a server should delete now, rechecking each so that a newly committed one is kept."""
-        if not self._leadership.is_leader:
+        if not (self._leadership.is_leader and self.history.may_delete):
             return ()
         now_s, has_too_many_orphans = self._clock.monotonic(), session.tally.has_too_many_orphans
 
         def is_wanted(replica: ReplicaReport) -> bool | None:
             verdict = self._classify(server_id, replica)
+            if verdict is Verdict.GARBAGE and self.pins.is_pinned(replica.handle):
+                return False  # the garbage task queues it again when the pin is released
             if verdict is Verdict.ORPHAN and has_too_many_orphans:
                 return False
             if verdict is Verdict.STALE and not self._is_live(replica.handle, but=server_id):
                 return False  # it may be the only remaining copy of the data
             if verdict.is_delete or not self._healing.trims.is_due(server_id, replica.handle, now_s):
                 return verdict.is_delete
-            return self.is_spare(server_id, replica.handle, (Liveness.ALIVE,)) or None  # SurplusTask cancels it
+            return self.is_spare(server_id, replica.handle, _ALIVE) or None  # SurplusTask cancels it
 
-        return tuple(DeleteReplica(handle) for handle in session.queue.take_due(now_s, m.ORDERS_MAX, is_wanted))
+        due = session.queue.take_due(now_s, m.ORDERS_MAX, is_wanted)
+        return tuple(self._delete_order(server_id, handle) for handle in due)
+
+    def _delete_order(self, server_id: ServerId, handle: ChunkHandle) -> DeleteReplica:
+        """Return the order to delete a replica. A remaining replica is verified first: all of them may be corrupt."""
+        chunk = self._state.chunk(handle)
+        if chunk is None or not self._healing.trims.holds(server_id, handle):
+            return DeleteReplica(handle)
+        return DeleteReplica(handle, *self._keeper(handle))
+
+    def _keeper(self, handle: ChunkHandle) -> tuple[str, bytes]:
+        """Return the address of the last-heard server with a chunk, preferably not a draining one, and a READ token."""
+        chunk = self._state.chunk(handle)
+        assert chunk is not None, "the caller has found enough other replicas"
+        staying = {it for it in chunk.servers if (known := self._state.server(it)) is not None and not known.is_leaving}
+        seen = filter(None, map(self._view.get, chunk.servers))
+        keeper = max(seen, key=lambda server: (server.server_id in staying, server.last_seen_s))
+        expires_ms = self._clock.wall_ms() + round(self._config.token_lifetime_s * 1000)
+        return keeper.address, sign_token(self._key, handle, Rights.READ, expires_ms)
+
+    def _damaged_orders(self, server_id: ServerId, session: ServerSession) -> tuple[m.DeleteDamaged, ...]:
+        """Return the damaged replicas that a server should delete: their chunk is repaired or no longer needed."""
+        if not (self._view.damaged and self._leadership.is_leader and self.history.may_delete and session.is_confirmed):
+            return ()
+        orders = []
+        for handle in self._view.damaged.next_on(server_id, DAMAGED_PER_BEAT):
+            verdict = self._classify(server_id, ReplicaReport(handle, 0, 0))
+            is_orphan = verdict is Verdict.ORPHAN and not session.tally.has_too_many_orphans
+            if is_orphan or verdict is Verdict.GIVEN_UP:
+                # A chunk without intact replicas leaves no garbage record, so its release time is unknown.
+                if not self.pins.covers(handle, session.unused_since_ms.setdefault(handle, self._state.clock_ms)):
+                    orders.append(m.DeleteDamaged(handle, is_replaced=False))
+            elif verdict is Verdict.KEEP:
+                orders.append(m.DeleteDamaged(handle, is_replaced=True))
+            elif self.is_spare(server_id, handle, _ALIVE):
+                orders.append(m.DeleteDamaged(handle, False, *self._keeper(handle)))
+        return tuple(orders)
 
     def _is_live(self, handle: ChunkHandle, *, but: ServerId) -> bool:
         """Return whether a live server other than `but` has a valid replica of the chunk."""
@@ -454,7 +518,8 @@ class Reports:
         expires_ms = self._clock.wall_ms() + round(self._config.token_lifetime_s * 1000)
         due = []
         for plan in (order.plan for order in self._healing.copies.take_due(server_id)):
-            sources = (self._state.server(source) for source in plan.sources)
+            damaged = self._view.damaged.servers_of(plan.handle)  # for the blocks that no listed replica has intact
+            sources = map(self._state.server, dict.fromkeys((*plan.sources, *damaged)))
             addresses = tuple(server.address for server in sources if server is not None)
             token = sign_token(self._key, plan.handle, Rights.READ, expires_ms)
             due.append(CopyReplica(plan.handle, plan.chunk.length, plan.chunk.crc, addresses, token, plan.is_urgent))
@@ -497,36 +562,33 @@ class Reports:
         return m.ChunkReportReply(self._orders(message.server_id, session))
 
     async def compare_next(self) -> bool:
-        """Compare one completed report with the chunk map; return False if there is none.
+        """Compare all completed reports with the chunk map; return False if there is none.
 
-        The map is scanned in slices. A replica that is in the map but not in the report counts as missing only after
-        two more heartbeats.
+        The map is scanned once for all of them, in slices. A replica that is in the map but not in the report counts as
+        missing only after two more heartbeats.
         """
         sessions = self._sessions.items()
-        complete = (
-            (known, session, session.receiver)
-            for known, session in sessions
-            if session.receiver and session.receiver.is_complete
-        )
-        found = next(complete, None)
-        if found is None:
+        complete = {known: (it, it.receiver) for known, it in sessions if it.receiver and it.receiver.is_complete}
+        if not complete:
             return False
-        server_id, session, receiver = found
-        missing: deque[ChunkHandle] = deque()
+        missing: dict[ServerId, deque[ChunkHandle]] = {server_id: deque() for server_id in complete}
         pause_at = self._clock.monotonic() + SLICE_S
-        for handles in self._state.chunks.handles_on(server_id):  # about 0.5 ms per batch at a million chunks
-            for start in range(0, len(handles) or 1, SLICE_STEPS):
-                part = handles[start : start + SLICE_STEPS]
-                missing.extend(handle for handle in part if handle not in receiver.handles)
+        for replicas in self._state.chunks.replicas_on(complete.keys()):  # about 2 ms per batch at a million chunks
+            for start in range(0, len(replicas) or 1, SLICE_STEPS):
+                for server_id, handle in replicas[start : start + SLICE_STEPS]:
+                    if handle not in complete[server_id][1].handles:
+                        missing[server_id].append(handle)
                 if self._clock.monotonic() >= pause_at:
                     await asyncio.sleep(0)
                     pause_at = self._clock.monotonic() + SLICE_S
-        if session.receiver is receiver:  # no newer report has started in the meantime
-            session.receiver = None
-            session.missing = missing
-            session.was_compared = True
-            session.heartbeats_awaited = HEARTBEATS_AWAITED
-            log.info("report_compared", server_id=server_id, replicas=len(receiver.handles), not_found=len(missing))
+        for server_id, (session, receiver) in complete.items():
+            if session.receiver is receiver:  # no newer report has started in the meantime
+                session.receiver = None
+                session.missing = missing[server_id]
+                session.was_compared = True
+                session.heartbeats_awaited = HEARTBEATS_AWAITED
+                count = len(receiver.handles)
+                log.info("report_compared", server_id=server_id, replicas=count, not_found=len(session.missing))
         return True
 
 
@@ -543,7 +605,9 @@ def _check_heartbeat(message: m.Heartbeat) -> None:
     if len(message.disks) > DATA_DIRS_MAX:
         raise InvalidArgument(f"a chunk server has at most {DATA_DIRS_MAX} data directories, not {len(message.disks)}")
     check_handles(replica.handle for replica in message.added)
-    check_handles(message.removed)
+    check_handles((*message.removed, *message.damaged, *message.damaged_removed))
+    if len(message.damaged) + len(message.damaged_removed) > m.DAMAGE_CHANGES_MAX:
+        raise InvalidArgument(f"a heartbeat lists at most {m.DAMAGE_CHANGES_MAX} damaged replicas; send the rest later")
     if max(len(message.copying), len(message.copy_failures)) > m.COPIES_WAITING_MAX:
         raise InvalidArgument(f"a heartbeat may list at most {m.COPIES_WAITING_MAX} copy orders; send the rest later")
 

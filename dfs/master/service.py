@@ -15,30 +15,46 @@ from zlib import crc32
 import msgspec
 
 import dfs
-from dfs.clock import SYSTEM_CLOCK, Clock, Deadline
+from dfs.clock import SYSTEM_CLOCK, Clock
 from dfs.config import ClusterConfig
-from dfs.errors import DfsError, InvalidArgument, LimitExceeded, ProtocolError, Unsupported
+from dfs.errors import DfsError, InvalidArgument, LimitExceeded, NotFound, ProtocolError, Unsupported
 from dfs.feature_level import LEVEL, LEVEL_ATTRIBUTES, LEVEL_INODES
 from dfs.log import get_logger, unexpected
+from dfs.master import key_replies
+from dfs.master.access_control import AccessControl
 from dfs.master.administration import MasterAdmin, ServerAdministration
+from dfs.master.audit import AuditFile, AuditLog
+from dfs.master.backup.coordinator import BackupCoordinator
 from dfs.master.chunk_locator import ChunkLocator, server_info
 from dfs.master.cluster_clock import ClocksTask, ClusterClock
+from dfs.master.compaction.compactor import Compactor
+from dfs.master.compaction.mover import Mover
 from dfs.master.diagnosis import Diagnosis
 from dfs.master.healing.monitor import ReplicationMonitor
 from dfs.master.healing.orders import Healing
+from dfs.master.healing.salvage import SalvageTask
 from dfs.master.healing.servers import ClusterView, Liveness, ServerView, replaced_servers
 from dfs.master.healing.status import healing_status, server_mode
 from dfs.master.healing.tasks import BalanceTask, CopyScheduler, RepairTask, ReplacedServersTask, SurplusTask
 from dfs.master.inline import InlineChunks, InlineTask
+from dfs.master.key_grants import KeyGrants
+from dfs.master.key_limits import KeyLimits
 from dfs.master.leadership import Leadership
+from dfs.master.members import MemberAdministration
 from dfs.master.meter import MasterMeter
 from dfs.master.proposals import ProposalQueue, ReadIndexQueue
 from dfs.master.raft_state import MUTATIONS, SINCE, MasterState
+from dfs.master.recalls import Recalls
 from dfs.master.recent_changes import RecentChanges
+from dfs.master.recent_relocations import RecentRelocations
+from dfs.master.released_readers import ReleasedReaders
 from dfs.master.reports import Reports
+from dfs.master.schedules import ScheduleTask
 from dfs.master.state.attributes import without_attributes, without_nanoseconds
 from dfs.master.state.views import RegisteredServer
+from dfs.master.statistics import Statistics
 from dfs.master.tails import TailCoordinator
+from dfs.master.tasks import BackgroundTask
 from dfs.master.upgrade import UpgradeCoordinator
 from dfs.master.writers import OpenWrites
 from dfs.net import messages as m
@@ -65,6 +81,7 @@ class MasterService:
         key: ClusterKey,
         clock: Clock = SYSTEM_CLOCK,
         rng: random.Random | None = None,
+        audit_file: AuditFile | None = None,
     ) -> None:
         self.name, self.state, self.replicated = name, state, replicated
         self._config, self._key = config, key
@@ -78,22 +95,40 @@ class MasterService:
         )
         self.healing = healing = Healing()
         self.reports = reports = Reports(state, view, leadership, healing, key)
+        self.history = reports.history
         self.monitor = monitor = ReplicationMonitor(state, view, reports, healing, leadership)
-        self.administration = ServerAdministration(state, view, monitor, reports, leadership)
-        self._access = access = ChunkLocator(config, state, view, key, clock, rng)
+        self.backups = backups = BackupCoordinator(state, view, reports, leadership, replicated, key)
+        self.administration = ServerAdministration(state, view, monitor, reports, leadership, backups.depends_on)
+        self._access = access = ChunkLocator(config, state, view, key, clock, rng, lambda: leadership.masters)
         self.tails = TailCoordinator(config, state, view, leadership, access, key, clock)
+        self.schedules = ScheduleTask(state, leadership, self.tails)
         self.inline = InlineChunks(state, access, leadership, key, clock, reports)
+        self.compactor = Compactor(state, leadership, Mover(state, view, access, leadership, key))
+        self._released_readers = ReleasedReaders(state, leadership, key)
         self._diagnosis = Diagnosis(state, view, reports, leadership, key)
         self.upgrade = UpgradeCoordinator(config, state, view, leadership, replicated)
         feed = (crc32(name.encode()) & 0xFFFFF) << 43 | clock.own_ms()  # unique to this master process
         self._changes = RecentChanges(feed, leadership, clock)
-        state.on_change, state.on_inode_change = self._record_change, self._changes.record_inodes
+        self._recalls = Recalls(state, leadership, clock)
+        self._relocations = RecentRelocations()
+        state.on_change, state.on_inode_change = self._record_change, self._record_inodes
         self.writers = OpenWrites(state, reports, leadership, clock)
-        self._read_queue = ReadIndexQueue(leadership, self.meter, state.followed)
+        self._read_queue = ReadIndexQueue(leadership, self.meter, state.authorize)
         self._proposals = ProposalQueue(leadership, self.tails, state, self.meter)
         self._knows_level = False  # whether this leader has applied all entries from earlier terms
         self._reads = self._make_reads()
         self._handlers = self._make_handlers(MasterAdmin(replicated, leadership))
+        self._key_limits = KeyLimits(state, reports.unclaimed, clock)
+        self.access_control = AccessControl(
+            state,
+            leadership,
+            clock,
+            grants=KeyGrants(key, clock, config.token_lifetime_s),
+            limits=self._key_limits,
+            audit=AuditLog(audit_file, clock),
+            dispatch=self._dispatch,
+            reads=frozenset(self._reads),
+        )
         self.fast_paths = {  # for the most frequent client requests
             kind.type_code: self._read_queue.fast_path(kind, self._reads[kind], self._is_fast_path_eligible)
             for kind in (m.Stat, m.Locate)
@@ -111,16 +146,21 @@ class MasterService:
             m.ListDirectories: lambda message: m.ListDirectoriesReply(
                 *self.state.list_directories(message.path, message.start)
             ),
+            m.ListObjects: self._list_objects,
             m.ListTrash: lambda message: m.ListTrashReply(*self.state.list_trash(message.after, m.LIST_LIMIT_MAX)),
             m.ListSnapshots: lambda message: m.ListSnapshotsReply(
                 *self.state.list_snapshots(message.path, (message.after_directory, message.after_name))
             ),
+            m.ListSchedules: self.schedules.list_schedules,
             m.ListQuotas: lambda message: m.ListQuotasReply(
                 *self.state.list_quotas(message.path, message.after, is_effective=message.is_effective)
             ),
+            m.GetKey: self._get_key,
+            m.ListKeys: lambda message: m.ListKeysReply(*self.state.keys.page(message.after)),
             m.GetLock: self.state.get_lock,
             m.ListLocks: self.state.list_locks,
             m.FindFiles: self.state.find_files,
+            m.TraceExtents: self._relocations.trace,
             m.Locate: lambda message: self._access.locate(message, has_heartbeats=self.leadership.is_leader),
             m.LocateMany: lambda message: self._access.locate_many(message, has_heartbeats=self.leadership.is_leader),
             m.LocateFiles: lambda message: self._access.locate_files(message, has_heartbeats=self.leadership.is_leader),
@@ -132,27 +172,35 @@ class MasterService:
             m.Ping: self._ping,
             m.GetMasterStatus: self._master_status,
             m.Allocate: self._allocate,
-            m.OpenTail: lambda message, context: self.tails.open(message, context.deadline),
-            m.CloseTail: lambda message, context: self.tails.close(message, context.deadline),
+            m.OpenTail: lambda message, context: self.tails.open(message, context.deadline, context.caller),
+            m.CloseTail: lambda message, context: self.tails.close(message, context.deadline, context.caller),
             m.EndTail: lambda message, context: self.tails.end(message, context.deadline, asked_by=context.peer),
             m.TailReport: lambda message, context: self.tails.report(message, context.deadline),
             m.RegisterServer: lambda message, context: self.reports.register(message, context.deadline),
             m.Heartbeat: lambda message, _: self.reports.heartbeat(message),
             m.ChunkReport: lambda message, context: self.reports.report(message, context.deadline),
             m.TransferLeadership: admin.transfer,
-            m.WriteCheckpoint: admin.write,
+            m.ChangeMembers: MemberAdministration(self.state, self.leadership, self.replicated, self._key).change,
+            m.WriteCheckpoint: lambda message, context: self.backups.checkpoint(message, context, admin.write),
+            m.TakeBackup: self.backups.take_now,
+            m.KeepExport: self.backups.keep_export,
             m.ReadCheckpoint: admin.read,
             m.DecommissionServer: self.administration.decommission,
             m.SetMaintenance: self.administration.maintenance,
             m.RemoveServer: self.administration.remove,
             m.BalanceServers: self.administration.balance,
             m.FinishUpgrade: self.upgrade.finish,
+            m.AcceptRollback: self.history.accept,
             m.SurveyFiles: self._survey,
+            m.Compact: self.compactor.compact,
+            m.SurveySpace: self._survey_space,
             m.GetReport: self._diagnosis.report,
+            m.GetStatistics: Statistics(self.state, self.view, self.leadership, self.meter).reply,
             m.KeepOpen: self._keep_open,
             m.KeepWrites: self.writers.keep,
             m.AbandonWrites: self.writers.abandon,
-            m.FollowChanges: lambda message, context: self._changes.follow(message, context.deadline),
+            m.FollowChanges: self._follow_changes,
+            m.FollowRecalls: self._recalls.follow,
         }
 
     @property
@@ -162,7 +210,16 @@ class MasterService:
 
     def _record_change(self, command: m.Message | None) -> None:
         self._changes.record(command)
+        self._recalls.record_change(command)
+        self._relocations.record(command)
         self.reports.record_change(command)
+        self.compactor.record_change(command)
+        self.access_control.record_change(command)
+
+    def _record_inodes(self, session: bytes, changes: list[tuple[int, str, int]]) -> None:
+        self._changes.record_inodes(session, changes)
+        if self.access_control.feeds:
+            self.access_control.feeds.record_inodes(session, changes)
 
     def on_leadership(self, is_leader: bool) -> None:
         """Reset the soft state about chunk servers and writers when this master gains or loses leadership."""
@@ -173,60 +230,115 @@ class MasterService:
         self.reports.reset()
         self.healing.reset()
         self.monitor.reset()
+        self.backups.reset()
         self.writers.reset()
+        self._recalls.reset()
+        self._key_limits.reset()
 
     def healing_tasks(
         self,
-    ) -> list[RepairTask | SurplusTask | BalanceTask | ReplacedServersTask | InlineTask | ClocksTask]:
+    ) -> list[BackgroundTask]:
         """Return the leader's healing and inline chunk tasks, followed by the clock polling task."""
         state, monitor, leadership = self.state, self.monitor, self.leadership
         scheduler = CopyScheduler(state, monitor, self._rng)
         return [
             RepairTask(state, monitor, scheduler),
+            SalvageTask(state, self.view, monitor),
             SurplusTask(state, monitor, self.reports, leadership),
             BalanceTask(state, monitor, leadership, scheduler),
             ReplacedServersTask(self._config, state, self.view, self.administration.removal, self._clock),
+            self.history,
             InlineTask(self.inline, state),
-            ClocksTask(self._config, self.name, self._key, self._clock),
+            ClocksTask(lambda: leadership.masters, self.name, self._key, self._clock),
         ]
 
     def handle(self, message: m.Message, context: RequestContext) -> Awaitable[m.Message]:
-        """Return an awaitable for the reply to a request. It raises `DfsError` if the request fails."""
+        """Return an awaitable for the reply to a request. A failure is an `ErrorReply` or a raised `DfsError`."""
+        if context.caller.key_id or self.state.keys or type(message) is m.CreateKey:
+            return self.access_control.handle(message, context)
+        return self._dispatch(message, context)
+
+    def _dispatch(self, message: m.Message, context: RequestContext) -> Awaitable[m.Message]:
+        if isinstance(message, m.LockFile | m.GetLock) and self._recalls.is_needed(message):
+            return self._serve_after_recall(message, context)
+        return self._serve(message, context)
+
+    async def _serve_after_recall(self, message: m.LockFile | m.GetLock, context: RequestContext) -> m.Message:
+        await self._recalls.recall(message, context)
+        return await self._serve(message, context)
+
+    def _serve(self, message: m.Message, context: RequestContext) -> Awaitable[m.Message]:
         read = self._reads.get(type(message))
         if read is not None:
-            if not getattr(message, "takes_inline", True):
-                return self.inline.without_inline(
-                    lambda: self._read_queue.wait(message, read, context.deadline), context.deadline
-                )
-            return self._read_queue.wait(message, read, context.deadline)
+            if context.caller.key_id:
+                read = self._read_for_key(message, self._key_of(context)) or read
+            elif self._released_readers.is_sender_of(message):  # such a client has no access key
+                return self._released_readers.locate(lambda: self._read(message, read, context), context.deadline)
+            return self._read(message, read, context)
         if isinstance(message, m.Mutation) and type(message) in MUTATIONS:
             if self._knows_level or self.state.level >= LEVEL:
-                return self._propose(message, context.deadline)
-            return self._propose_by_level(message, context.deadline)
+                return self._propose(message, context)
+            return self._propose_by_level(message, context)
         return self._act(message, context)
 
-    def _propose(self, message: m.Mutation, deadline: Deadline) -> Awaitable[m.Message]:
-        if isinstance(message, m.CommitFile | m.CommitMany | m.CommitTogether) and message.replication == 0:
+    def _read(
+        self, message: m.Message, read: Callable[[Any], m.Message], context: RequestContext
+    ) -> Awaitable[m.Message]:
+        if not getattr(message, "takes_inline", True):
+            return self.inline.without_inline(
+                lambda: self._read_queue.wait(message, read, context.deadline, context.caller), context.deadline
+            )
+        return self._read_queue.wait(message, read, context.deadline, context.caller)
+
+    def _read_for_key(self, message: m.Message, key: m.KeyRecord) -> Callable[[Any], m.Message] | None:
+        """Return the handler of a read that names no path and must be filtered by the key's directory."""
+        match message:
+            case m.ListTrash():
+                return lambda query: self.state.subtree(key.root).list_trash(query)
+            case m.FindFiles():
+                return lambda query: self.state.subtree(key.root).find_files(query)
+            case m.GetClusterStatus():
+                return lambda _: key_replies.cluster_status(
+                    key, self.state.subtree(key.root).directory(), self.cluster_view()
+                )
+        return None
+
+    def _key_of(self, context: RequestContext) -> m.KeyRecord:
+        """Return the record of the access key of an admitted request."""
+        key = self.state.keys.get(context.caller.key_id)
+        assert key is not None, "the request was not admitted"
+        return key
+
+    def _propose(self, message: m.Mutation, context: RequestContext) -> Awaitable[m.Message]:
+        if (
+            isinstance(message, m.CommitFile | m.CommitMany | m.CommitTogether | m.ComposeFile)
+            and not message.replication
+        ):
             # Resolve the default here: the state machine must not depend on local configuration.
             message = msgspec.structs.replace(message, replication=self._config.replication)
         if self.state.level < LEVEL_ATTRIBUTES and type(message) not in SINCE:
             message = without_attributes(message)
         if self.state.level < LEVEL_INODES:
             message = without_nanoseconds(message)
-        return self._proposals.wait(self.inline.with_handles(message), deadline)
+        is_trash_full = False
+        if context.caller.key_id and isinstance(message, m.Delete | m.DeleteMany) and not message.skip_trash:
+            is_trash_full = self._key_limits.is_trash_full(self._key_of(context))
+        message = self.inline.with_handles(message)
+        return self._proposals.wait(message, context.deadline, context.caller, is_trash_full=is_trash_full)
 
-    async def _propose_by_level(self, message: m.Mutation, deadline: Deadline) -> m.Message:
+    async def _propose_by_level(self, message: m.Mutation, context: RequestContext) -> m.Message:
         """Propose after a read barrier, because a new leader may not have applied a feature level increase yet."""
-        await self.leadership.barrier(deadline)
+        await self.leadership.barrier(context.deadline)
         self._knows_level = True
-        return await self._propose(message, deadline)
+        return await self._propose(message, context)
 
     def _is_fast_path_eligible(self, message: m.Stat | m.Locate) -> bool:
         """Return whether a read can take the fast path, which only confirms leadership and reads the state.
 
         Clients without inline support never can, because inline chunks may be committed during the confirmation.
         """
-        return not message.stale_ms and getattr(message, "takes_inline", True)
+        is_plain = not message.stale_ms and getattr(message, "takes_inline", True)
+        return is_plain and not self._released_readers.is_sender_of(message)
 
     async def _act(self, message: m.Message, context: RequestContext) -> m.Message:
         name, code = type(message).__name__, ""
@@ -276,6 +388,7 @@ class MasterService:
                 self._clock.own_ms(),
             ),
             self._config.name,
+            self.leadership.member_list(),
         )
 
     # --- reads --------------------------------------------------------------------------------------------
@@ -283,6 +396,13 @@ class MasterService:
     def _stat(self, message: m.Stat) -> m.Message:
         status = self.state.stat(message.path, with_xattrs=message.with_xattrs)
         return m.StatReply(status, is_open=self.state.tails.at(message.path) is not None)
+
+    def _get_key(self, message: m.GetKey) -> m.Message:
+        if not message.key_id:
+            raise NotFound("this client uses the cluster secret, not an access key")
+        if (key := self.state.keys.get(message.key_id)) is None:
+            raise NotFound(f"there is no access key with the ID {message.key_id.hex()[:64]}")
+        return m.KeyReply(key)
 
     def _list_directory(self, message: m.ListDirectory) -> m.Message:
         if not 1 <= message.limit <= m.LIST_LIMIT_MAX:
@@ -292,8 +412,24 @@ class MasterService:
         page = self.state.list_directory(message.path, message.after, message.limit, with_xattrs=message.with_xattrs)
         return self._listed(message.path, *page)
 
+    def _list_objects(self, message: m.ListObjects) -> m.Message:
+        page = self.state.list_objects(message)
+        return msgspec.structs.replace(page, entries=self.tails.with_tail_sizes(message.path, page.entries))
+
     def _listed(self, path: str, entries: tuple[FileStatus, ...], has_more: bool) -> m.Message:
         return m.ListDirectoryReply(self.tails.with_tail_sizes(path, entries), has_more)
+
+    async def _follow_changes(self, message: m.FollowChanges, context: RequestContext) -> m.Message:
+        if context.caller.is_node:
+            return await self._changes.follow(message, context.deadline)
+        reply = await self.access_control.feeds.follow(self._key_of(context).root, message, context.deadline)
+        self.access_control.valid_key(context.caller)  # it may have expired during the wait
+        self.state.authorize(message, context.caller)
+        return reply
+
+    async def _survey_space(self, message: m.SurveySpace, context: RequestContext) -> m.Message:
+        """A key does not see the result, so it must not cause the work."""
+        return await self.compactor.survey_space(message, context) if context.caller.is_node else m.Done()
 
     async def _survey(self, message: m.SurveyFiles, context: RequestContext) -> m.Message:
         if message.takes_inline:
@@ -320,6 +456,9 @@ class MasterService:
             LEVEL if self.state.is_untouched else self.state.level,  # a new cluster has no upgrade to finish
             self.reports.stray_count,
             self.state.is_imported,
+            backup=self.backups.status(),
+            compaction=self.compactor.status(space),
+            rollback=self.history.rollback,
         )
 
     def _server_status(self, server: RegisteredServer, now_s: float) -> ServerStatus:
@@ -328,7 +467,7 @@ class MasterService:
         seen = self.view.get(server.server_id) or ServerView(server.server_id, b"", server.address, now_s, 0)
         age_s = self.view.age_s(server.server_id, now_s)
         survey, wall_ms = self.monitor.survey, max(self._clock.wall_ms(), self.state.clock_ms)
-        mode = server_mode(self.state, server, survey, wall_ms)
+        mode = server_mode(self.state, server, survey, wall_ms, self.backups.depends_on)
         left_count, left_size = survey.left.get(server.server_id, (0, 0)) if survey is not None else (0, 0)
         is_slow = liveness is Liveness.ALIVE and self.view.is_slow(server.server_id)
         return ServerStatus(
@@ -362,7 +501,7 @@ class MasterService:
         await self.leadership.barrier(context.deadline)
         if not self.state.is_indexed:
             raise Unsupported("inodes cannot be addressed until `dfs admin finish-upgrade` has built the inode index")
-        if (command := self.state.plan_pins(message.inodes)) is not None:
+        if (command := self.state.plan_pins(self.state.authorize(message, context.caller).inodes)) is not None:
             await self.leadership.propose_or_raise(command)
         return m.Done()
 

@@ -22,15 +22,17 @@ from dfs.formatting import shell_quote
 from dfs.ids import ChunkHandle, ServerId, allocated_ms, id_text
 from dfs.log import get_logger
 from dfs.master.chunk_locator import ChunkLocator, ServerTable
+from dfs.master.connections import call_once
 from dfs.master.healing.servers import ClusterView, Liveness
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
 from dfs.master.sealing import plan_seal
-from dfs.master.state.commands import BeginTail, ChangeReplicas, CommitTail, ForgetAppenders, ReplicaChange
+from dfs.master.state.commands import BeginTail, ChangeReplicas, CommitTail, ForgetAppenders, ReplicaChange, as_caller
+from dfs.master.state.key_attributes import is_privileged
 from dfs.master.state.tails import TailRecord, named_paths
 from dfs.net import messages as m
-from dfs.net.aio_channel import AioChannel
 from dfs.net.auth import ClusterKey, Rights, sign_token
+from dfs.net.caller import NODE, Caller
 from dfs.net.parts import FileStatus, Kind
 from dfs.paths import is_below, join, shown
 
@@ -81,23 +83,25 @@ class TailCoordinator:
 
     # --- requests -------------------------------------------------------------------------------------
 
-    async def open(self, request: m.OpenTail, deadline: Deadline) -> m.OpenTailReply:
+    async def open(self, request: m.OpenTail, deadline: Deadline, caller: Caller) -> m.OpenTailReply:
         """Return the chunk to which a file's records are appended. If it has failed, seal it and open another."""
         excluded = self._server_ids(request.failed)
         for _ in range(CREATE_TRIES_MAX):
-            async with self._locked(request, deadline) as message:
+            async with self._locked(request, deadline, caller) as message:
                 self._check_identity(message)
                 tail = self._state.tails.at(message.path)
-                if tail is not None and (tail.handle == message.broken or not self._is_chain_healthy(tail)):
+                if tail is not None and (tail.handle == message.broken or not self._is_usable(tail, caller)):
                     await self._seal(tail)
-                    if self._state.followed(request) != message:  # a rename was waiting for the seal
+                    if self._state.authorize(request, caller) != message:  # a rename was waiting for the seal
                         continue
                     self._check_identity(message)
                     tail = None
                 try:
-                    tail = tail or await self._begin(message, excluded)
+                    tail = tail or await self._begin(message, excluded, caller)
                 except (errors.NotFound, errors.NotADirectory, errors.IsADirectory):
-                    if self._state.followed(request) == message:  # otherwise the file has moved in the meantime
+                    if (
+                        self._state.authorize(request, caller) == message
+                    ):  # otherwise the file has moved in the meantime
                         raise
                 if tail is not None:
                     return self._opened(tail)
@@ -106,22 +110,22 @@ class TailCoordinator:
         )
 
     @contextlib.asynccontextmanager
-    async def _locked(self, request: m.OpenTail, deadline: Deadline) -> AsyncIterator[m.OpenTail]:
+    async def _locked(self, request: m.OpenTail, deadline: Deadline, caller: Caller) -> AsyncIterator[m.OpenTail]:
         """Lock the file of a request and yield the resolved request. The file may be renamed during the wait."""
         await self._leadership.barrier(deadline)
         while True:
-            message = self._state.followed(request)
+            message = self._state.authorize(request, caller)
             await self._wait_free(message.path, deadline)
             async with self._file_lock(message.path):
-                if self._state.followed(request) == message:
+                if self._state.authorize(request, caller) == message:
                     yield message
                     return
             deadline.check("waiting for a file that is being renamed")
 
-    async def close(self, message: m.CloseTail, deadline: Deadline) -> m.Done:
+    async def close(self, message: m.CloseTail, deadline: Deadline, caller: Caller) -> m.Done:
         """Seal the given record-append chunk, unless it is no longer the open last chunk of its file."""
         await self._leadership.barrier(deadline)
-        await self.seal(self._state.followed(message).path, message.handle)
+        await self.seal(self._state.authorize(message, caller).path, message.handle)
         return m.Done()
 
     async def end(self, message: m.EndTail, deadline: Deadline, *, asked_by: str) -> m.EndTailReply:
@@ -223,7 +227,7 @@ class TailCoordinator:
         needed = {handle for handle in over if self._is_needed(handle, message.server_id)}
         for handle in needed:
             self._missed_seals.setdefault((handle, message.server_id), now_s)
-        return m.TailReportReply(tuple(handle for handle in over if handle not in needed))
+        return m.TailReportReply(tuple(handle for handle in over if handle not in needed and self._view.may_delete()))
 
     def with_tail_sizes(self, directory: str, entries: tuple[FileStatus, ...]) -> tuple[FileStatus, ...]:
         """Add the last reported length of unsealed chunks to listed file sizes.
@@ -301,15 +305,20 @@ class TailCoordinator:
 
     # --- mutations that need sealed files --------------------------------------------------------------------
 
-    async def propose_sealed(self, command: m.Mutation, deadline: Deadline) -> m.Message:
-        """Seal the record-append chunks that block a mutation and propose it, retrying until it is not blocked."""
+    async def propose_sealed(
+        self, command: m.Message, deadline: Deadline, caller: Caller = NODE, entry: m.Message | None = None
+    ) -> m.Message:
+        """Seal the record-append chunks that block a mutation and propose it, retrying until it is not blocked.
+
+        `entry` is what to log for the command of an access key.
+        """
         while True:
-            paths = list(named_paths(self._state.followed(command)))  # resolve again: a symlink may have changed
+            paths = list(named_paths(self._state.authorize(command, caller)))  # again: a symlink may have changed
             self._held.update(paths)
             try:
                 for tail in [tail for path in paths for tail in self._state.tails.below(path)]:
                     await self.seal(tail.path, tail.handle)
-                reply = await self._leadership.propose(command, deadline)
+                reply = await self._leadership.propose(entry or as_caller(caller, command), deadline)
             finally:
                 self._held -= Counter(paths)
             if not is_tail_open(reply) or deadline.has_passed:
@@ -337,7 +346,7 @@ class TailCoordinator:
 
     # --- opening ------------------------------------------------------------------------------------------------
 
-    async def _begin(self, message: m.OpenTail, excluded: set[ServerId]) -> TailRecord | None:
+    async def _begin(self, message: m.OpenTail, excluded: set[ServerId], caller: Caller) -> TailRecord | None:
         """Create a record-append chunk on its servers and log it; return None if the caller should retry."""
         inode, version, base, replication = self._file(message)
         seeds = self._state.tails.seeds(inode)  # `BeginTail` verifies that these and the version are still current
@@ -371,7 +380,7 @@ class TailCoordinator:
         try:
             creator = message.creator if self._state.level >= LEVEL_ATTRIBUTES else None
             begin = BeginTail(message.path, inode, version, handle, made.servers, size_max, True, creator)
-            await self._leadership.propose_or_raise(begin)
+            await self._leadership.propose_or_raise(as_caller(caller, begin))
         except errors.Conflict:
             return None  # the file changed in the meantime
         except errors.QuotaExceeded:
@@ -435,6 +444,14 @@ class TailCoordinator:
     def _server_ids(self, addresses: Iterable[str]) -> set[ServerId]:
         wanted = set(addresses)
         return {server.server_id for server in self._state.servers() if server.address in wanted}
+
+    def _is_usable(self, tail: TailRecord, caller: Caller) -> bool:
+        """Return whether a caller may join an open chunk. Only opening a new one clears setuid for an access key."""
+        if not caller.is_node:
+            status = self._state.stat(tail.path, with_xattrs=True)
+            if is_privileged(status.mode, status.xattrs):
+                return False
+        return self._is_chain_healthy(tail)
 
     def _is_chain_healthy(self, tail: TailRecord) -> bool:
         """Return whether no server of an unsealed chunk is known to be dead, draining or in maintenance.
@@ -602,11 +619,7 @@ class TailCoordinator:
     async def ask(self, address: str, message: m.Message, reply: type[T], timeout_s: float) -> T:
         """Send one request to a chunk server; raise its error reply or the connection error."""
         deadline = Deadline.after(timeout_s)
-        channel = await AioChannel.connect(address, self._key, deadline)
-        try:
-            answer = await channel.call(message, deadline)
-        finally:
-            await channel.close()
+        answer = await call_once(address, self._key, message, deadline)
         if not isinstance(answer, reply):
             raise errors.ProtocolError(f"{address} answered {type(message).__name__} with {type(answer).__name__}")
         return answer

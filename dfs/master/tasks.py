@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import cache
 from typing import Protocol
 
 from dfs.clock import Clock
@@ -11,14 +12,14 @@ from dfs.config import ClusterConfig
 from dfs.errors import DfsError, NoQuorum, NotLeader, OutcomeUnknown
 from dfs.log import get_logger
 from dfs.master.cluster_clock import ClocksTask
-from dfs.master.healing.garbage import plan_garbage
-from dfs.master.healing.servers import ClusterView, Liveness, Transition
+from dfs.master.healing.garbage import Pressure, plan_garbage, shortened_grace_ms, shortfall
+from dfs.master.healing.servers import ClusterView, Liveness, Transition, room_of
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
 from dfs.master.reports import Reports
 from dfs.master.state.commands import ExpireLocks, ExpireSessions, ExpireTrash, SetOptions
 from dfs.net.messages import HOLDER_LEASE_MS
-from dfs.net.parts import ReplicaReport
+from dfs.net.parts import ReplicaReport, SpaceStatus
 
 TRASH_BATCH = 100  # trash entries released per command; an entry may be a directory with many files
 TRASH_ROUNDS_MAX = 20  # commands per run; the next run continues
@@ -61,15 +62,16 @@ class LivenessTask:
             log.warning("master_stood_still", seconds=pause_s)
             self._view.discount_pause(pause_s, now_s)
         server_ids = [server.server_id for server in self._state.servers()]
+        space = cache(lambda: self._state.space(self._view.offered(server_ids, now_s)))  # a whole rack can die at once
         for transition in self._view.transitions(server_ids, now_s):
-            self._log_transition(transition, now_s)
+            self._log_transition(transition, now_s, space)
         slower, recovered = self._view.update_slow_servers(now_s)
         for event, changed in (("server_slow", slower), ("server_prompt_again", recovered)):
             for server_id in changed:
                 if (server := self._state.server(server_id)) is not None:
                     log.warning(event, server=server.name, address=server.address)
 
-    def _log_transition(self, transition: Transition, now_s: float) -> None:
+    def _log_transition(self, transition: Transition, now_s: float, get_space: Callable[[], SpaceStatus]) -> None:
         server = self._state.server(transition.server_id)
         if server is None:
             return
@@ -77,8 +79,7 @@ class LivenessTask:
         silent_s = self._view.age_s(server.server_id, now_s)
         match (transition.before, transition.after):
             case (_, Liveness.DEAD):
-                live = self._view.offered((other.server_id for other in self._state.servers()), now_s)
-                space = self._state.space(live)
+                space = get_space()
                 log.error(
                     "server_dead",
                     **fields,
@@ -176,7 +177,7 @@ class LocksTask:
 
 
 class GarbageTask:
-    """Queues the deletion, on live servers, of unreferenced chunks whose grace period has ended."""
+    """Queues the deletion of unpinned garbage whose grace period has ended or whose space is needed."""
 
     name = "garbage"
 
@@ -186,17 +187,30 @@ class GarbageTask:
         self.interval_s = config.heartbeat_interval_s
         self._grace_ms = round(config.garbage_grace_s * 1000)
         self._state, self._view, self._reports, self._clock = state, view, reports, clock
+        self._chunk_size = config.chunk_size
         self._resume_at = 0
 
     async def run_once(self) -> None:
         now_s = self._clock.monotonic()
         delete_queues = self._reports.delete_queues()
+        live, now_ms = self._view.offered(delete_queues, now_s), max(self._clock.wall_ms(), self._state.clock_ms)
+        spaces = {
+            server_id: (seen.capacity, seen.free, room_of(seen), self._chunk_size)
+            for server_id in live
+            if (seen := self._view.get(server_id)) is not None and seen.has_heartbeat
+        }
+        pressure = Pressure(
+            {server_id: shortfall(*space) for server_id, space in spaces.items()},
+            {server_id: now_ms - shortened_grace_ms(self._grace_ms, *space) for server_id, space in spaces.items()},
+        )
         plan = plan_garbage(
             self._state.chunks.garbage(self._resume_at),
             delete_queues,
-            self._view.offered(delete_queues, now_s),
-            collect_until_ms=max(self._clock.wall_ms(), self._state.clock_ms) - self._grace_ms,
+            live,
+            collect_until_ms=now_ms - self._grace_ms,
             start_at=self._resume_at,
+            pressure=pressure,
+            is_pinned=self._reports.pins.covers,
         )
         self._resume_at = plan.resume_at
         for server_id, handles in plan.orders.items():
@@ -205,7 +219,7 @@ class GarbageTask:
 
 
 class ReportsTask:
-    """Compares completed full chunk reports with the chunk map, one at a time."""
+    """Compares completed full chunk reports with the chunk map."""
 
     name = "reports"
     interval_s = 0.5

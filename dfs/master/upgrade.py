@@ -20,6 +20,7 @@ from dfs.log import get_logger
 from dfs.master.healing.servers import ClusterView
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
+from dfs.master.released_readers import HOLD_MS
 from dfs.master.state.commands import BeginLife, RaiseLevel
 from dfs.master.state.views import RegisteredServer
 from dfs.net.aio_server import RequestContext
@@ -56,7 +57,7 @@ class UpgradeCoordinator:
         ]
 
     def _masters_below(self, levels: Mapping[str, int]) -> list[str]:
-        return [f"master {m.name}" for m in self._config.masters if levels.get(m.name, LEVEL_FIRST) < LEVEL]
+        return [f"master {m.name}" for m in self._leadership.masters if levels.get(m.name, LEVEL_FIRST) < LEVEL]
 
     def _is_missing(self, server: RegisteredServer) -> bool:
         seen = self._view.get(server.server_id)
@@ -89,7 +90,8 @@ class UpgradeCoordinator:
     async def raise_level(self, asked_by: str) -> None:
         """Raise the feature level to the newest that this version supports. No node can be rolled back afterwards."""
         if self._state.level < LEVEL:
-            await self._leadership.propose_or_raise(RaiseLevel(LEVEL))
+            periods_ms = (0, 0) if self._state.is_untouched else (round(1000 * self._config.export_keep_s), HOLD_MS)
+            await self._leadership.propose_or_raise(RaiseLevel(LEVEL, *periods_ms))
             log.info("level_raised", level=LEVEL, asked_by=asked_by)
         if not self._state.life:
             await self._leadership.propose_or_raise(BeginLife(new_nonzero_id()))

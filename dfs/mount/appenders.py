@@ -42,11 +42,11 @@ class Appenders:
         self._lock = threading.Lock()
         self._kept: OrderedDict[tuple[int, str], _Cached] = OrderedDict()  # by inode and path, in LRU order
 
-    @staticmethod
-    def is_log_append(status: FileStatus, size: int) -> bool:
+    def is_log_append(self, status: FileStatus, size: int) -> bool:
         """Return whether an append of `size` bytes should go to the file's open tail."""
         is_log = status.extent_count >= EXTENTS_MIN and status.size < status.extent_count * EXTENT_SIZE_MAX
-        return is_log and size <= EXTENT_SIZE_MAX
+        is_fenced = bool(self._client.delegations.fence())  # records bypass the masters, which check the token
+        return is_log and size <= EXTENT_SIZE_MAX and not is_fenced
 
     def append(self, inode: int, path: str, data: bytes, before_send: Callable[[bytes, int], None]) -> int:
         """Append one record exactly once, and return its offset. The caller serializes the records of a file.

@@ -49,7 +49,7 @@ class AttributeRequests:
             self._files.truncate(header, node, wanted.size, handle, is_killing=bool(wanted.valid & k.SET_KILL_SUIDGID))
         if wanted.valid & (_OWNED | _TIMES):
             self._files.set_attributes(node, self._new(header, node, wanted))
-        if not wanted.valid and header.uid in (0, self._names.current(node).uid):
+        if not wanted.valid and header.uid in (0, self._names.owners.shown(self._names.current(node))[0]):
             # chown(-1, -1). The kernel sends the same request before a write, so it cannot be refused, and it must
             # keep the bits that the write keeps.
             self._files.drop_privileges(header, node, unless_capable=True)
@@ -61,14 +61,16 @@ class AttributeRequests:
         valid = wanted.valid
         mode = wanted.mode & PERMISSIONS if valid & k.SET_MODE else None
         if valid & (k.SET_UID | k.SET_GID) and mode is None:
-            status = self._names.current(node, is_fresh=True)
+            content = self._contents.get(node)
+            status = self._names.current(node, is_fresh=content is None or not content.is_new)
             if (cleared := without_privileges(header, status)) != status.mode:
                 mode = cleared & PERMISSIONS
         mtime_ns = time.time_ns() if valid & k.SET_MTIME_NOW else wanted.mtime_ns
+        uid, gid = self._names.owners.stored(wanted.uid, wanted.gid)
         new = NewAttributes(
             mode=mode,
-            uid=wanted.uid if valid & k.SET_UID else None,
-            gid=wanted.gid if valid & k.SET_GID else None,
+            uid=uid if valid & k.SET_UID else None,
+            gid=gid if valid & k.SET_GID else None,
         )
         return with_mtime(new, mtime_ns) if valid & _TIMES else new
 

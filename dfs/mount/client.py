@@ -6,7 +6,7 @@ import contextlib
 import dataclasses
 import io
 import itertools
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple, Self, TypeVar
 
@@ -17,13 +17,17 @@ from dfs.client import ClusterAccess, DfsClient
 from dfs.client.appender import Appender
 from dfs.client.locks import LockHolder
 from dfs.client.open_file import DfsFile
+from dfs.client.packs import PACK_SIZE
 from dfs.client.parallel import Cancellation
+from dfs.client.read.download import is_hole
 from dfs.client.rpc.masters import Masters
 from dfs.client.servers import room
 from dfs.client.write.sources import opened
 from dfs.client.write.upload import NO_CALL
 from dfs.clock import Deadline
-from dfs.mount.dirty_ranges import DirtyRanges, Part, Range, Region, group_nearby
+from dfs.feature_level import LEVEL_COMPACTION
+from dfs.mount.delegation_calls import DelegationCalls
+from dfs.mount.dirty_ranges import DirtyRanges, Part, Range, Region, group_nearby, join_sparse
 from dfs.mount.handover.calls import CallJournal
 from dfs.mount.handover.state import Orphan
 from dfs.mount.path_adapter import PathAdapter
@@ -31,10 +35,21 @@ from dfs.mount.status import GONE, growing, with_mtime
 from dfs.mount.truncation import Erase, Extent, Layout, resolve
 from dfs.net import messages as m
 from dfs.net.blocking import expect
-from dfs.net.parts import HOLE_NUMBER, FileLock, FileStatus, NewAttributes, NewChunk, NewExtent
+from dfs.net.parts import (
+    HOLE_NUMBER,
+    KEPT_NUMBER,
+    FileLock,
+    FileStatus,
+    LocatedExtent,
+    NewAttributes,
+    NewChunk,
+    NewExtent,
+    PackedFile,
+)
 
 CONFLICTS_MAX: Final = 50  # retries of one commit; each conflict means that another client has made progress
 GAP_SIZE_MAX: Final = 64 * 1024  # a run of zeros up to this size is stored as data, not as a hole
+OPEN_EXTENTS: Final = 64  # extents located with a file's status, unless the range being read has more
 INODES_MAX: Final = 20_000_000  # the capacity to report if the masters do not tell theirs
 T = TypeVar("T", bound=m.Message)
 
@@ -44,8 +59,19 @@ def status_of(reader: DfsFile) -> FileStatus:
     return growing(reader.status) if reader._sealed_size < reader.size else reader.status
 
 
-def _extents_of(reply: m.LocateReply) -> tuple[Extent, ...]:
-    return tuple(Extent(one.handle if any(one.handle) else b"", one.chunk_offset, one.length) for one in reply.extents)
+def skip_run(reader: DfsFile, offset: int, *, of_holes: bool) -> int:
+    """Return where the holes, or the data, at `offset` end. Only the extents in between are located."""
+    while offset < reader._sealed_size:
+        located = reader._table.find(offset)
+        if is_hole(located.extent) != of_holes:
+            return offset
+        offset = located.end
+    return offset if of_holes else max(offset, reader.size)
+
+
+def _layout(status: FileStatus, extents: Iterable[LocatedExtent]) -> Layout:
+    found = (Extent(one.handle if any(one.handle) else b"", one.chunk_offset, one.length) for one in extents)
+    return Layout(status, tuple(found))
 
 
 class Committed(NamedTuple):
@@ -53,6 +79,15 @@ class Committed(NamedTuple):
 
     status: FileStatus
     is_alone: bool
+
+
+class WholeFile(NamedTuple):
+    """The complete new content and the attributes of a file, to replace the version `base`."""
+
+    path: str
+    base: FileStatus
+    data: bytes
+    attributes: NewAttributes
 
 
 class Space(NamedTuple):
@@ -70,6 +105,7 @@ class _Target(NamedTuple):
     path: str
     chunk_size: int = 0
     mtime_ns: int = 0
+    is_small: bool = False  # the commit replaces the whole content, which may be sent inline
 
     def mtime_after(self, base: FileStatus) -> int:
         """Return the mtime for a change of `base`. It must not hide a later write by another client."""
@@ -105,8 +141,8 @@ class MountClient(DfsClient):
     def __init__(self, access: ClusterAccess, *, timeout_s: float, journal: CallJournal | None = None) -> None:
         super().__init__(access, timeout_s=timeout_s)
         self._journal = journal
-        if journal is not None:
-            self._calls.send = journal.wrap(self._calls.send)
+        self.delegations = DelegationCalls(self._masters, self._calls, timeout_s, self._locks, journal)
+        self._calls.send = self.delegations.wrap(self._calls.send)
         self.adapter = PathAdapter(self._masters, self._calls, journal, timeout_s, self._rescue)
         # The downloads, uploads and appenders of the base class share these two objects.
         self._masters.call = self.adapter.ask  # type: ignore[method-assign]
@@ -157,20 +193,43 @@ class MountClient(DfsClient):
 
     def layout(self, path: str) -> Layout | None:
         """Return the extents of a file, or None if it has an open tail or more extents than fit in one reply."""
-        reply = self._ask(m.Locate(path, 0, takes_inline=True, knows_holes=True), m.LocateReply)
-        return None if reply.has_more or reply.tail else Layout(reply.status, _extents_of(reply))
+        locate = m.Locate(path, takes_inline=True, knows_holes=True, offset=0, count=m.LOCATE_EXTENTS_MAX)
+        reply = self._ask(locate, m.LocateReply)
+        return None if reply.has_more or reply.tail else _layout(reply.status, reply.extents)
 
-    def sealed_layout(self, path: str) -> Layout:
-        """Return all extents of a file, without an open tail. Raise `Conflict` if the file changes meanwhile."""
-        extents: list[Extent] = []
-        version = 0
-        while True:
-            locate = m.Locate(path, len(extents), version, takes_inline=True, knows_holes=True)
-            reply = self._ask(locate, m.LocateReply)
-            extents += _extents_of(reply)
-            version = reply.status.version
-            if not reply.has_more:
-                return Layout(reply.status, tuple(extents))
+    def _traced_layout(self, path: str, old: Layout) -> Layout:
+        """Return all extents of a file, without an open tail. Those that compaction has copied from the chunks of `old`
+        are reported as ranges of these chunks."""
+        now = _layout(*self._download.extents(path, with_tail=False))
+        origins = tuple({extent.handle for extent in old.extents if extent.handle})
+        if not self.adapter.has_inodes and not self._has_feature_level(LEVEL_COMPACTION):
+            return now
+        return Layout(now.status, tuple(self._traced(now.extents, origins)))
+
+    def _traced(self, extents: tuple[Extent, ...], origins: tuple[bytes, ...]) -> Iterator[Extent]:
+        for start in range(0, len(extents), m.TRACED_EXTENTS_MAX):
+            asked = extents[start : start + m.TRACED_EXTENTS_MAX]
+            try:
+                yield from map(Extent._make, self._ask(m.TraceExtents(asked, origins), m.TracedExtents).extents)
+            except errors.LimitExceeded:
+                if len(asked) == 1:
+                    yield from asked
+                else:
+                    yield from self._traced(asked[: len(asked) // 2], origins)
+                    yield from self._traced(asked[len(asked) // 2 :], origins)
+
+    def open_range(self, path: str, wanted: range, *, retain: bool = False) -> DfsFile:
+        """Open the current version of a file, and locate the byte range `wanted`.
+
+        Without `retain`, reading another range raises `Conflict` once the file has changed.
+        """
+        return self._download.open(path, wanted, OPEN_EXTENTS, retain=retain)
+
+    def reader_after(self, reader: DfsFile, path: str, changes: DirtyRanges, status: FileStatus) -> DfsFile:
+        """Return a reader of the version that committing `changes` made of the version of `reader`. No I/O."""
+        groups = group_nearby(changes.regions())
+        written = (range(group[0].offset, group[-1].offset + group[-1].length) for group in groups)
+        return self._download.successor(reader, path, status, written)
 
     def changes_since(self, feed: int, after: int, wait_ms: int, timeout_s: float) -> m.FollowChangesReply:
         """Wait for changes by other clients after the sequence number `after` of a feed."""
@@ -257,7 +316,8 @@ class MountClient(DfsClient):
             tries = CONFLICTS_MAX if is_forced else 1
             try:
                 if not changes.kept:
-                    return self._replace(target, base, changes.regions(), whole, tries)
+                    is_small = changes.size <= m.INLINE_FILE_SIZE_MAX and self.adapter.has_inodes
+                    return self._replace(target._replace(is_small=is_small), base, changes.regions(), whole, tries)
                 if is_cut:
                     done = Committed(self._truncate(target, base, changes.kept, tries), is_alone=False)
             except errors.Conflict:
@@ -269,7 +329,8 @@ class MountClient(DfsClient):
                     done = Committed(status, is_alone=False)
                     if is_complete:
                         return done
-            for regions in group_nearby(changes.regions()):
+            groups = group_nearby(changes.regions())
+            for regions in join_sparse(groups) if self._may_join(pending) else groups:
                 done = self._write_regions(target, done, regions, changes.kept)
             if new != NewAttributes():
                 status = self.set_attributes(path, new, follow_symlinks=False, inode=base.inode)
@@ -277,6 +338,45 @@ class MountClient(DfsClient):
             return done
         except errors.NotFound:
             raise errors.Conflict(f"{base.path!r} no longer exists, so its changes cannot be committed") from None
+
+    def commit_files(self, files: Sequence[WholeFile], chunk_size: int) -> m.CommitFilesReply:
+        """Store non-empty files of one replication factor in shared chunks, and commit them with one call.
+
+        A very small file gets its own inline chunk, so that reading it needs no chunk server.
+        """
+        replication, name = files[0].base.replication, f"{files[0].base.path} and {len(files) - 1} more files"
+        inline_size_max = self._upload._reserve.inline_size_max(replication)
+        buffers: list[bytearray] = []  # one per chunk
+        shared: int | None = None  # the index of the buffer that is being filled
+        packed = []
+        for file in files:
+            number, size = len(buffers), len(file.data)
+            if size > inline_size_max:
+                if shared is None or len(buffers[shared]) + size > min(chunk_size, PACK_SIZE):
+                    shared = number
+                number = shared
+            if number == len(buffers):
+                buffers.append(bytearray())
+            extent = NewExtent(number, len(buffers[number]), size)
+            packed.append(PackedFile(file.path, (extent,), version=file.base.version, attributes=file.attributes))
+            buffers[number] += file.data
+        chunks = [self._upload.store_pack(memoryview(data), name, replication, Cancellation()) for data in buffers]
+        message = m.CommitFiles(NO_CALL, (), tuple(packed), replication, overwrite=True)
+        return self._upload._commit(message, tuple(chunks), m.CommitFilesReply)
+
+    def replay(self) -> m.Message | None:
+        """Return the reply to the last recorded call of the current operation, resending it if it has none."""
+        reply = None
+        for message in [] if self._journal is None else self._journal.pending:
+            reply, _ = self._calls.send(message, Deadline.after(self._timeout_s))
+        return reply
+
+    def _may_join(self, pending: list[m.Message]) -> bool:
+        """Return whether one call may write several ranges. A replay must make the same calls as the first attempt."""
+        writes = [call for call in pending if isinstance(call, m.WriteRange)]
+        if not writes:
+            return self.adapter.has_inodes  # which implies `LEVEL_KEPT_RANGES`
+        return any(extent.chunk == KEPT_NUMBER for call in writes for extent in call.extents)
 
     def _truncate_late(
         self, target: _Target, emptied: Layout, changes: DirtyRanges, new: NewAttributes
@@ -287,7 +387,7 @@ class MountClient(DfsClient):
         """
         for _ in range(CONFLICTS_MAX):
             try:
-                now = self.sealed_layout(target.path)
+                now = self._traced_layout(target.path, emptied)
                 plan = resolve(emptied, now)
                 if isinstance(plan, Erase):
                     return self._erase(target, now.status, plan), False
@@ -325,7 +425,7 @@ class MountClient(DfsClient):
         message = m.CommitFile(NO_CALL, target.path, chunks, extents, base.replication, overwrite=True, attributes=new)
 
         def commit(base: FileStatus) -> FileStatus:
-            return self._change(lambda call: replace(message, call=call, version=base.version), m.StatReply).status
+            return self._upload._commit(replace(message, version=base.version), chunks, m.StatReply).status
 
         return self._commit(target.path, base, commit, tries)
 
@@ -354,7 +454,7 @@ class MountClient(DfsClient):
     def _merge_regions(self, path: str, status: FileStatus, regions: list[Region]) -> Region | None:
         """Merge regions into one, filling the gaps from the version of `status`. Return None if those are unreadable,
         which must not prevent the commit."""
-        file = self.open(path)
+        file = self.open_range(path, range(regions[0].offset, regions[-1].offset))
         if file.version != status.version:
             raise errors.Conflict(f"{status.path!r} was changed by another client")
         ends = [region.offset + region.length for region in regions]
@@ -399,7 +499,7 @@ class MountClient(DfsClient):
 
         def commit(base: FileStatus) -> FileStatus:
             message = m.WriteRange(NO_CALL, *content, base.version, mtime_ns=target.mtime_after(base))
-            return self._change(lambda call: replace(message, call=call), m.StatReply).status
+            return self._upload._commit(message, message.chunks, m.StatReply).status
 
         status, is_alone = self._commit(target.path, done.status, commit, tries)
         merged = self._merged(target.path, status)
@@ -458,10 +558,14 @@ class MountClient(DfsClient):
             for start in range(0, len(data), target.chunk_size):
                 piece = memoryview(data)[start : start + target.chunk_size]
                 stored.extents.append(NewExtent(len(stored.chunks), 0, len(piece)))
-                stored.chunks.append(self._upload.store_pack(piece, base.path, base.replication, Cancellation()))
+                if target.is_small:
+                    stored.chunks.append(self._upload.store_small_file(piece, base.path, base.replication))
+                else:
+                    stored.chunks.append(self._upload.store_pack(piece, base.path, base.replication, Cancellation()))
 
         for part in parts:
-            if part.length <= GAP_SIZE_MAX:
+            is_kept = part.data is None and not part.is_zero
+            if part.length <= GAP_SIZE_MAX and not is_kept:
                 short += bytes(part.length) if part.data is None else part.data
                 continue
             if short:
@@ -470,6 +574,6 @@ class MountClient(DfsClient):
             if part.data is not None:
                 store(part.data)
             else:
-                stored.extents.append(NewExtent(HOLE_NUMBER, 0, part.length))
+                stored.extents.append(NewExtent(KEPT_NUMBER if is_kept else HOLE_NUMBER, 0, part.length))
         if short:
             store(short)

@@ -16,6 +16,8 @@ What a program reads consists of these layers, from the bottom:
 - *Failed*: after an error the frozen ranges are merged back, and the file is dirty. If the outcome is unknown, they
   stay frozen and the same calls are replayed. The next close or fsync retries, and reports the error.
 
+With close=async, the frozen ranges may belong to a pack (dfs.mount.packs). Every commit first takes the pack's result.
+
 Names do not appear here: a renamed or deleted file is read and committed like any other. The invariants:
 
 1. At most one commit runs, under `_commit_lock`. `_lock` guards the fields and is never held during a call.
@@ -33,9 +35,9 @@ import math
 import stat
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import Executor
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from typing import Final
 
 from msgspec import structs
@@ -45,10 +47,12 @@ from dfs.client.open_file import DfsFile, inline_bytes
 from dfs.errors import Conflict, DfsError, NoAttribute
 from dfs.log import get_logger
 from dfs.mount.appenders import Appenders
-from dfs.mount.client import CONFLICTS_MAX, MountClient, status_of
+from dfs.mount.client import CONFLICTS_MAX, Committed, MountClient, WholeFile, skip_run, status_of
 from dfs.mount.dirty_ranges import DirtyRanges, Range
+from dfs.mount.fencing import Scope, Sessions, changing
 from dfs.mount.handover.state import FileState, HandoverState, Orphan, RecoveredFile
 from dfs.mount.nodes import ANSWER_AGE_MAX_S, Node, Nodes
+from dfs.mount.packs import Member, Pack
 from dfs.mount.protocol import WRITE_SIZE_MAX
 from dfs.mount.status import DIRTY_VERSION, GONE, NO_VERSION, GrowingStatus, Version, version_of, with_mtime
 from dfs.mount.truncation import Layout
@@ -60,6 +64,7 @@ TOUCH_INTERVAL_S: Final = 1.0  # between mtime updates of a file that receives r
 CAPABILITY: Final = "security.capability"
 ACCESS_XATTRS: Final = (acl.ACCESS, CAPABILITY)  # grant access, so they must not overtake queued changes
 APPENDED_SIZE_MAX: Final = 1024 * 1024  # bytes of O_APPEND data per commit
+PACKED_SIZE_MAX: Final = 256 * 1024  # a larger file gains little from sharing a chunk and a commit
 BLOCK_SIZE: Final = 512 * 1024  # readahead for small reads that bypass the page cache
 READ_BUFFERS: Final = 8  # reusable reply buffers; the kernel keeps two readahead requests in flight per file
 NOTHING_NEW: Final = NewAttributes()
@@ -133,33 +138,44 @@ class Content:
         self._accounted = 0  # bytes counted in `_memory`
         # Reading
         self._reader = reader  # of the base version or a later one
+        self._newest_version = 0  # the highest version that the masters have reported
         self._opened_s = time.monotonic()  # when the reader was requested
         self._block: tuple[DfsFile | None, int, bytes] = None, 0, b""  # readahead: its reader, offset and data
-        self._holes: tuple[int, list[Range]] = 0, []  # a version and its holes
         self.cached_version = NO_VERSION  # of the kernel's page cache
         # Commits and failures
         self._tried_size = 0  # this and the next two: see `MountClient.apply`
         self._emptied: Layout | None = None
         self._is_cut_refused = False
         self._record: tuple[bytes, int] | None = None  # appender identity and sequence of the record in flight
+        self._member: Member | None = None  # of the pack that commits `_frozen`
         self._replayed_size = 0  # appended bytes whose call has an unknown outcome and must be replayed
+        self.commit_count = 0  # successful commits of all earlier changes
         self.has_failed = False  # the last commit failed
         self.is_failure_reported = False  # a program got that error, and nothing was changed since
-        self.losses: tuple[DfsError, ...] = ()  # appends with an unknown outcome; each handle reports them once
+        self.losses: tuple[DfsError, ...] = ()  # discarded changes and uncertain appends; reported once per handle
         # Maintained by `OpenFiles`
         self.user_count = 0
+        self.writers = Sessions()  # of the processes that have changed it or opened it for writing
         self.is_writable = False  # it was opened for writing; a mapping can write after the close
+        self.is_new = False  # this mount has created it for writing, and no commit has started since
         self.is_appended = False  # it was opened with O_APPEND
         self.may_have_capability = True  # False once checked; an open for writing or a setxattr resets it
 
     def _state(self) -> FileState:
         mtime_us, rest_ns = divmod(self._mtime_ns, 1000)
         retry = self._record, self._tried_size, self._emptied, self._is_cut_refused
-        return FileState(self._base, self._new, mtime_us, False, b"", *retry, rest_ns)
+        pack = None if self._member is None else (self._member.pack.key, self._member.position)
+        return FileState(self._base, self._new, mtime_us, False, b"", *retry, rest_ns, pack)
 
-    def resume(self, found: RecoveredFile) -> None:
-        """Continue from the state of the previous daemon. Call this before any other method."""
+    def resume(self, found: RecoveredFile, packs: dict[int, Pack]) -> None:
+        """Continue from the state of the previous daemon. Call this before any other method.
+
+        `packs` collects the packs of all recovered files by key.
+        """
         state = found.state
+        if state.pack is not None:
+            key, index = state.pack
+            self._member = packs.setdefault(key, Pack(self._client, self._calls, key)).join(index)
         self._base, self._new, self._record = state.status, state.new, state.record
         self._mtime_ns = state.mtime_us * 1000 + state.mtime_rest_ns
         self._tried_size, self._emptied, self._is_cut_refused = state.tried_size, state.emptied, state.is_cut_refused
@@ -173,6 +189,11 @@ class Content:
             self._nodes.set_orphan(self.node, Orphan(state.status, state.located))
             self._journal.replace(self._dirty)  # its appends have become writes
         self._account()
+
+    @property
+    def scope(self) -> Scope:
+        """What decides on which locks the commits depend."""
+        return Scope(self.node.inode, self.writers)
 
     @property
     def commit_key(self) -> int:
@@ -246,7 +267,7 @@ class Content:
             raise Conflict(f"{status.path!r} has been replaced by another file")
         version = version_of(status)
         with self._lock:
-            base = self._base
+            base, self._newest_version = self._base, max(self._newest_version, status.version)
             if version == version_of(base) and status.ctime_us > base.ctime_us:
                 self._base = status  # only the attributes have changed
                 self._journal.save_state()
@@ -265,6 +286,30 @@ class Content:
         """Locate the current version for reading, and return its status."""
         return self._open().status
 
+    def revalidate(self) -> Version:
+        """Make reads return the current version, and return that version as `update` does.
+
+        A file that has changed is located even if it has become dirty, because `update` then keeps the old reader.
+        """
+        asked_s, status = time.monotonic(), self._client.lookup(self.node.path)
+        if version_of(status) != version_of(self._base) or isinstance(status, GrowingStatus):
+            return self.update(self.refresh())
+        version = self.update(status)
+        self._nodes.cache(self.node, status, asked_s)
+        return version
+
+    @property
+    def is_located(self) -> bool:
+        """Whether a read can start without asking the masters."""
+        return self._reader is not None
+
+    def set_reader(self, reader: DfsFile | None) -> None:
+        """Use a prefetched reader if it has the base version, and no later one is known."""
+        with self._lock:
+            is_wanted = self._reader is None and self._newest_version <= self._base.version
+            if is_wanted and reader is not None and version_of(reader.status) == version_of(self._base):
+                self._reader = reader
+
     def inline_data(self, version: Version) -> memoryview | None:
         """Return the whole content if it came with the status, has this version, and only one handle is open."""
         with self._lock:
@@ -272,15 +317,16 @@ class Content:
                 return None
             return inline_bytes(self._reader)
 
-    def _open(self) -> DfsFile:
-        """Return a reader of the current version, and keep it unless a local commit has overtaken it."""
+    def _open(self, offset: int = 0, size: int = 0, *, retain: bool = False) -> DfsFile:
+        """Locate a range of the current version. Return its reader, and keep it unless a later version is known."""
         asked_s, before = time.monotonic(), self._base
         self._opened_s = asked_s
-        reader = self._client.open(self.node.path)
+        reader = self._client.open_range(self.node.path, range(offset, offset + size), retain=retain)
         self.update(reader.status, before)
         self._nodes.cache(self.node, status_of(reader), asked_s)
         with self._lock:
-            if version_of(reader.status) >= version_of(self._base):
+            known = self._base if self._reader is None else self._reader.status
+            if version_of(reader.status) >= max(version_of(self._base), version_of(known)):
                 self._reader = reader
         return reader
 
@@ -294,7 +340,7 @@ class Content:
             is_size_known = is_located or self._is_dirty
         if not is_size_known:
             with suppress(*GONE):  # reported below, if stored bytes are needed
-                self._open()
+                self._open(offset, size)
         with self._lock:
             size = max(0, min(size, self._dirty.size - offset))
             wanted = [(offset, size)] if size else []
@@ -306,7 +352,7 @@ class Content:
                 wanted = self._frozen.copy_into(view, offset, wanted)
             reader = self._reader
         if wanted:
-            self._read_stored(reader or self._open(), view, offset, wanted, is_direct=is_direct)
+            self._read_stored(reader or self._open(offset, size), view, offset, wanted, is_direct=is_direct)
         return view
 
     def _read_stored(
@@ -319,10 +365,11 @@ class Content:
                 try:
                     got = self._read_block(reader, start, part) if is_small else reader.readinto_at(start, part)
                     break
-                except Conflict:  # the reader had to locate a chunk again, and its version has been replaced
+                except Conflict:  # the reader had to locate an extent, and its version has been replaced
                     if attempt == CONFLICTS_MAX:
                         raise
-                    reader = self._open()
+                    # A range that takes several replies must not lose every race against a busy writer.
+                    reader = self._open(start, BLOCK_SIZE if is_small else length, retain=attempt > 1)
             part[got:] = bytes(length - got)  # another client has truncated the file
 
     def _read_block(self, reader: DfsFile, start: int, part: memoryview) -> int:
@@ -335,14 +382,19 @@ class Content:
         part[: len(found)] = found
         return len(found)
 
-    def holes(self) -> list[Range]:
-        """Return the holes of the file in order. Dirty data is committed first; if that fails, report no holes."""
+    def seek(self, offset: int, *, to_hole: bool) -> int:
+        """Return the first offset from `offset` on that is in a hole, or in data; at most the size of the file.
+
+        Dirty data is committed first. If that fails, the whole file counts as data.
+        """
         if self.is_dirty and not self.commit_quietly():
-            return []
-        if self._holes[0] != self._base.version:
-            layout = self._client.sealed_layout(self.node.path)
-            self._holes = layout.status.version, layout.holes()
-        return self._holes[1]
+            return self.size if to_hole else offset
+        reader = self._reader or self._open(offset, 1)
+        for _ in range(CONFLICTS_MAX):
+            with suppress(Conflict):  # the reader's version has been replaced
+                return skip_run(reader, offset, of_holes=not to_hole)
+            reader = self._open(offset, 1, retain=True)
+        raise Conflict(f"{self._shown_path!r} changes too often to be searched for holes")
 
     # --- writing --------------------------------------------------------------------------------------------
 
@@ -436,7 +488,7 @@ class Content:
     def set_attributes(self, new: NewAttributes) -> None:
         """Change attributes, ordered after all earlier changes."""
         with self._lock:
-            if self._is_dirty and not new.xattrs:
+            if (self._is_dirty or self._is_redundant(new)) and not new.xattrs:
                 self._queue(new)
                 return
         with self._commit_lock:
@@ -444,6 +496,11 @@ class Content:
                 self.commit()
             self.update(self._send_attributes(new))
             self.may_have_capability |= any(name == CAPABILITY for name, _ in new.xattrs)
+
+    def _is_redundant(self, new: NewAttributes) -> bool:
+        """Whether `new` gives a new file the owner that it has, as SQLite does. Only the ctime waits for the commit."""
+        is_same_owner = new.uid in (None, self._base.uid) and new.gid in (None, self._base.gid)
+        return self.is_new and is_same_owner and new.mode is None and new.mtime_us is None
 
     def _send_attributes(self, new: NewAttributes) -> FileStatus:
         return send_attributes(self._client, self._nodes, self.node, new)
@@ -521,6 +578,7 @@ class Content:
             self.commit_quietly()
 
     def _commit_all(self) -> None:
+        self.is_new = False
         self._commit_frozen()
         with self._lock:
             if self._dirty.is_dirty:
@@ -531,7 +589,7 @@ class Content:
         self._send_appended()
         new = self._new
         if new != NOTHING_NEW:  # queued during the commit of the data
-            with self._calls.unrecorded():
+            with self._calls.unrecorded(), changing(self.scope):
                 status = self._send_attributes(new)
             with self._lock:
                 self._new = NOTHING_NEW if self._new is new else self._new
@@ -539,6 +597,7 @@ class Content:
                     self._mtime_ns, self._dirty_since_s = 0, 0.0
                 self._journal.end_commit()
             self.update(status)
+        self.commit_count += 1
 
     def _freeze(self) -> None:
         """Hand the dirty ranges to the next commit, and start a new layer on top. The caller holds the lock."""
@@ -549,8 +608,9 @@ class Content:
 
     def _commit_frozen(self) -> None:
         """Commit the frozen ranges, if any. The caller holds `_commit_lock`."""
+        self.finish_pack()
         if self._frozen is not None:
-            with self._calls.recording(self._journal.commit_key):
+            with self._calls.recording(self._journal.commit_key), changing(self.scope):
                 self._send_frozen(self._frozen)
 
     def _send_frozen(self, frozen: DirtyRanges) -> None:
@@ -570,12 +630,22 @@ class Content:
             )
         except BaseException:
             with self._lock:
-                self.has_failed, self.cached_version, self._dirty_since_s = True, NO_VERSION, time.monotonic()
+                self._mark_failed()
                 if not self._calls.is_unanswered:  # otherwise the next commit replays the same calls
                     self._thaw(frozen)
             raise
+        self._end_commit(frozen, done, new, asked_s, is_replay=is_replay)
+
+    def _mark_failed(self) -> None:
+        self.has_failed, self.cached_version, self._dirty_since_s = True, NO_VERSION, time.monotonic()
+
+    def _end_commit(
+        self, frozen: DirtyRanges, done: Committed, new: NewAttributes, asked_s: float, *, is_replay: bool
+    ) -> None:
+        """Continue from the result of committing `frozen` and `new`. After a replay, `new` stays queued."""
         with self._lock:
-            self._frozen, self.has_failed = None, False
+            reader = self._reader_after(frozen, done)
+            self._frozen, self._member, self.has_failed = None, None, False
             self._tried_size, self._emptied, self._is_cut_refused = 0, None, False
             has_more = self._dirty.is_dirty or self._appended  # their commit would overwrite the mtime
             left = NewAttributes(mtime_us=new.mtime_us, mtime_rest_ns=new.mtime_rest_ns) if has_more else NOTHING_NEW
@@ -586,9 +656,90 @@ class Content:
             self.cached_version = after if self.cached_version == before else NO_VERSION
             # The kernel tracks the size through its own writes.
             self.node.kernel_version = after if self.node.kernel_version in (before, DIRTY_VERSION) else NO_VERSION
-            self._set_base(done.status)
+            self._set_base(done.status, reader)
             self._journal.end_commit()
         self._nodes.cache_change(self.node, done.status, asked_s)
+
+    @contextmanager
+    def packing(self, pack: Pack, index: int) -> Iterator[WholeFile | None]:
+        """Freeze the content as file `index` of a pack, and block other commits until the block ends.
+
+        Yield None if the file needs its own commit. Never waits, so a thread can hold several files.
+        """
+        if not self._commit_lock.acquire(blocking=False):
+            yield None
+            return
+        try:
+            with self._lock:
+                file = self._join(pack, index) if self._is_packable() else None
+            yield file
+        finally:
+            self._commit_lock.release()
+
+    def _is_packable(self) -> bool:
+        """Whether the file is small, closed, fully written and needs no fencing token. The caller holds the lock."""
+        dirty = self._dirty
+        if dirty.kept or not 0 < dirty.written == dirty.size <= min(PACKED_SIZE_MAX, self._chunk_size):
+            return False
+        if self._frozen is not None or self.has_failed or self._tried_size or self.user_count > 1:
+            return False
+        if not (self._client.adapter.has_inodes and self._nodes.is_regular):  # inodes imply `LEVEL_BATCHES`
+            return False
+        with changing(self.scope):  # a deleted file would fail the whole call, which has room for one fencing token
+            return self.node not in self._nodes.unlinked and not self._client.delegations.fence()
+
+    def _join(self, pack: Pack, index: int) -> WholeFile:
+        new, dirty_since_s = self._new, self._dirty_since_s
+        data = b"".join(run for _, run in self._dirty.runs())
+        self._freeze()
+        self._member, self.is_new = pack.join(index, new), False
+        self._dirty_since_s = dirty_since_s  # the pack may not commit it
+        self._journal.save_state()
+        attributes = with_mtime(new, self._mtime_ns) if new.mtime_us is None else new
+        return WholeFile(self.node.path, self._base, data, attributes)
+
+    def finish_pack(self) -> None:
+        """Take the result of the file's pack, if any. The ranges stay frozen unless the pack has committed them."""
+        with self._commit_lock:
+            if (member := self._member) is None:
+                return
+            assert self._frozen is not None, "a pack commits frozen ranges"
+            try:
+                status = member.pack.status(member.position)
+            except BaseException:
+                with self._lock:
+                    self._mark_failed()
+                raise
+            if status is None:
+                with self._lock:
+                    self._member = None
+                    self._journal.save_state()
+            else:
+                done, new = Committed(status, is_alone=True), self._new if member.new is None else member.new
+                self._end_commit(self._frozen, done, new, member.pack.asked_s, is_replay=member.new is None)
+            member.pack.leave(member.position)
+
+    def _drop_journal(self) -> None:
+        """Drop the records of all uncommitted changes and of their calls. The caller holds the lock."""
+        self._calls.forget([self._journal.commit_key])
+        self._journal.close()
+        if (member := self._member) is not None:
+            self._member = None
+            member.pack.leave(member.position)
+
+    def _reader_after(self, frozen: DirtyRanges, done: Committed) -> DfsFile | None:
+        """Return a reader of a new commit with the extents that are still valid, if any. The caller holds the lock."""
+        reader, base = self._reader, self._base
+        if (
+            reader is None
+            or version_of(status_of(reader)) != version_of(base)
+            or isinstance(status_of(reader), GrowingStatus)
+        ):
+            return None
+        is_overwrite = 0 < base.size == frozen.kept and not self._tried_size
+        if not is_overwrite or not done.is_alone or self._newest_version > done.status.version:
+            return None
+        return self._client.reader_after(reader, self.node.path, frozen, done.status)
 
     def _thaw(self, frozen: DirtyRanges) -> None:
         """Merge the ranges of a failed commit with the later ones. The caller holds the lock."""
@@ -609,7 +760,7 @@ class Content:
             if not self._replayed_size:
                 self._journal.begin_commit()
             self._replayed_size = 0
-        with self._calls.recording(self._journal.commit_key):
+        with self._calls.recording(self._journal.commit_key), changing(self.scope):
             self._append_once(data)
 
     def _append_once(self, data: bytes) -> None:
@@ -675,9 +826,9 @@ class Content:
             self._record = None
         return self._client.lookup(path) if offset is None else structs.replace(self._base, size=offset + len(data))
 
-    def _set_base(self, status: FileStatus) -> None:
+    def _set_base(self, status: FileStatus, reader: DfsFile | None = None) -> None:
         """Continue from a version that this mount has committed. The caller holds the lock."""
-        self._base, self._reader = status, None
+        self._base, self._reader = status, reader
         self.node.committed_version = version_of(status)  # before any thread can see the file as clean
         if self._dirty.is_dirty:
             self._dirty.rebase(status.size)
@@ -687,13 +838,27 @@ class Content:
             self._mtime_ns = 0
         self._account()
 
+    def discard(self, error: DfsError) -> None:
+        """Drop all uncommitted changes. Each open handle reports `error` once."""
+        with self._commit_lock, self._lock:
+            if not self._is_dirty:
+                return
+            log.error("mount_changes_discarded", path=self._shown_path, reason=error.message)
+            self._drop_journal()
+            self._frozen, self._dirty, self._new = None, DirtyRanges(self._base.size), NOTHING_NEW
+            self._appended, self._replayed_size, self._record = bytearray(), 0, None
+            self._tried_size, self._emptied, self._is_cut_refused = 0, None, False
+            self._reader, self._mtime_ns, self._dirty_since_s, self.has_failed = None, 0, 0.0, False
+            self.cached_version = self.node.kernel_version = NO_VERSION
+            self.losses = (*self.losses, error)
+            self._account()
+
     def close(self) -> None:
         """Release the memory after the last handle is closed. Changes that are still dirty are lost."""
         with self._lock:
             self._memory.add(-self._accounted)
             self._accounted = 0
-            self._calls.forget([self._journal.commit_key])
-            self._journal.close()
+            self._drop_journal()
             if self._is_dirty:
                 log.error("mount_bytes_lost", path=self._shown_path, size=self._dirty.written + len(self._appended))
 

@@ -34,6 +34,7 @@ from dfs.errors import (
 )
 from dfs.log import configure, get_logger
 from dfs.mount import protocol as k
+from dfs.mount.access_key import options_for, pinned
 from dfs.mount.client import MountClient
 from dfs.mount.device import ROOT, UNMOUNT_WAIT_S, detach, mount, mounts, set_readahead
 from dfs.mount.filesystem import Filesystem
@@ -41,14 +42,13 @@ from dfs.mount.handover.state import HandoverState
 from dfs.mount.options import MountOptions
 from dfs.mount.server import Server, begin, notify
 from dfs.mount.supervisor import RESTART_SIGNAL, TRIAL, Held, Supervisor, new_held, python
-from dfs.net.auth import ClusterKey
 from dfs.system.signals import handled
 
 READY: Final = b"ready"
 RETRY_INTERVAL_S: Final = 1.0  # between attempts to reach the cluster, with the option `wait`
 LOG_INTERVAL_S: Final = 60.0  # between log entries about these attempts
 # Only mount(2) needs these options. A release that does not know one would refuse to take over after a downgrade.
-_NOT_HANDED_OVER: Final = ("follows_symlinks", "is_remount", "selinux")
+_NOT_HANDED_OVER: Final = ("follows_symlinks", "is_remount", "selinux", "key_file")
 _TRANSIENT: Final = (ConnectionFailed, DeadlineExceeded, NoQuorum, NotLeader, Overloaded)
 
 log = get_logger(__name__)
@@ -99,13 +99,24 @@ class Task(NamedTuple):
     options: MountOptions
     log_file: Path | None
     source: str = ""  # for the mount table, instead of CLUSTER:PATH
+    key_id: bytes = b""  # of the access key, once the supervisor has loaded it
 
     def to_text(self, held: Held) -> str:
-        """Serialize this task as the argument of `main`. Other releases read this format."""
-        access = asdict(self.access) | {"secret_file": str(self.access.secret_file)}
+        """Serialize this task as the argument of `main`. Other releases read this format.
+
+        The text becomes a command line, so it has the path of the credential, never a secret.
+        """
+        source = self.access
+        access = {"cluster": source.cluster, "masters": source.masters, "old_clients": source.old_clients}
+        access["encrypt"] = source.encrypt
+        if source.key_file is None:
+            access["secret_file"] = str(source.secret_file)
+        else:
+            access |= {"key_file": str(source.key_file), "key_id": self.key_id.hex()}
         kept = {"memory": held.memory, "device": held.device, "is_ending": held.is_ending}
         log_file = None if self.log_file is None else str(self.log_file)
-        options = {name: value for name, value in asdict(self.options).items() if name not in _NOT_HANDED_OVER}
+        given = asdict(self.options).items() - asdict(MountOptions()).items()  # an older release may lack a default
+        options = {name: value for name, value in sorted(given) if name not in _NOT_HANDED_OVER}
         known = {"path": self.path, "folder": str(self.folder), "options": options, "log": log_file}
         return json.dumps({"access": access, "held": kept, **known})
 
@@ -113,19 +124,27 @@ class Task(NamedTuple):
     def from_text(cls, text: str) -> tuple[Task, Held]:
         known = json.loads(text)
         access = known["access"]
+        secret_file, key_file = (Path(access[name]) if name in access else None for name in ("secret_file", "key_file"))
         task = cls(
-            ClusterAccess(access["cluster"], tuple(access["masters"]), Path(access["secret_file"])),
+            ClusterAccess(
+                access["cluster"],
+                tuple(access["masters"]),
+                secret_file,
+                key_file=key_file,
+                encrypt=access.get("encrypt", False),
+            ),
             known["path"],
             Path(known["folder"]),
             MountOptions(**known["options"]),
             None if known["log"] is None else Path(known["log"]),
+            key_id=bytes.fromhex(access.get("key_id", "")),
         )
         return task, Held(**known["held"], can_resend=True)
 
 
 def _check_hidden_files(task: Task) -> None:
     """Refuse a mount point that contains files which a restarted daemon must read: it would deadlock on itself."""
-    for path in (Path(sys.prefix), task.access.secret_file, task.log_file):
+    for path in (Path(sys.prefix), task.access.secret_file, task.access.key_file, task.log_file):
         if path is not None and Path(os.path.realpath(path)).is_relative_to(task.folder):
             raise InvalidArgument(
                 f"cannot mount on {str(task.folder)!r}: that would hide {str(path)!r}, which dfs needs"
@@ -146,8 +165,9 @@ def serve(
     """
     _check_hidden_files(task)
     configure("mount", str(task.folder), "info", task.log_file)
-    access = replace(task.access, secret_file=task.access.secret_file.absolute())  # the working directory changes
-    return _supervise(task._replace(access=access), new_held(), ready, leave, waiting)
+    if task.access.secret_file is not None:  # the working directory changes; the path of a key file is absolute
+        task = task._replace(access=replace(task.access, secret_file=task.access.secret_file.absolute()))
+    return _supervise(task, new_held(), ready, leave, waiting)
 
 
 def _supervise(
@@ -157,6 +177,8 @@ def _supervise(
     leave: Callable[[], None] = lambda: None,
     waiting: Callable[[DfsError], None] = lambda _error: None,
 ) -> int:
+    access = pinned(task.access, task.key_id)
+    task = task._replace(access=access, key_id=b"" if access.key is None else access.key.id)
 
     def work(held: Held) -> None:
         try:
@@ -203,6 +225,8 @@ def _serve(task: Task, held: Held, ready: Callable[[], None], waiting: Callable[
     with MountClient(task.access, timeout_s=options.timeout_s, journal=handover.calls) as client:
         if held.is_first:
             _wait_for_cluster(client, is_patient=options.is_patient, waiting=waiting)
+            if task.access.uses_key:
+                options = options_for(client.keys.own(), options)
             fd = mount(folder, task.source or f"{task.access.cluster}:{task.path}", options)
         else:
             fd = held.device
@@ -217,6 +241,7 @@ def _serve(task: Task, held: Held, ready: Callable[[], None], waiting: Callable[
                 memory_size=memory_size,
                 notify=notifying,
                 is_async=options.is_async,
+                has_close_to_open=options.has_close_to_open,
                 handover=handover,
                 features=features,
             )
@@ -312,7 +337,7 @@ def main() -> int:
     task, held = Task.from_text(sys.argv[1])
     configure("mount", str(task.folder), "info", task.log_file)
     if sys.argv[2:] == [TRIAL]:
-        ClusterKey.load(task.access.secret_file, task.access.cluster)  # each daemon will need it
+        pinned(task.access, task.key_id).load_key()  # each daemon will need it
         return 0
     for descriptor in (held.memory, held.device):
         os.set_inheritable(descriptor, False)

@@ -13,9 +13,11 @@ from itertools import groupby
 from typing import Final, NamedTuple
 
 from dfs.checksum import Buffer
+from dfs.net.parts import KEPT_EXTENTS_MAX
 
 MERGE_GAP_SIZE_MAX: Final = 64 * 1024  # the largest gap between writes that is read and rewritten to save a call
 MERGED_SIZE_MAX: Final = 4 * 1024 * 1024  # the largest region that results from such merging
+DENSE_COUNT_MIN: Final = 5  # this many nearby regions are merged even if one call could skip their gaps
 Range = tuple[int, int]  # offset and length
 
 
@@ -64,6 +66,31 @@ def group_nearby(regions: Iterable[Region]) -> Iterator[list[Region]]:
             found = []
     if found:
         yield found
+
+
+def join_sparse(groups: Iterable[list[Region]]) -> Iterator[list[Region]]:
+    """Join the regions of small groups into regions with base content between them, each of which takes one call.
+
+    Dense groups are passed through, because they would fragment the file, and so are regions with implicit zeros.
+    """
+    parts: list[Part] = []
+    gap_count = 0
+    for group in groups:
+        is_joined = len(group) < DENSE_COUNT_MIN and all(part.data is not None for part in group[0].parts)
+        if parts and (not is_joined or gap_count + len(group) > KEPT_EXTENTS_MAX):
+            yield [Region(parts[0].offset, parts)]
+            parts, gap_count = [], 0
+        if not is_joined:
+            yield group
+            continue
+        for region in group:
+            if parts:
+                end = parts[-1].offset + parts[-1].length
+                parts.append(Part(end, region.offset - end))
+                gap_count += 1
+            parts += region.parts
+    if parts:
+        yield [Region(parts[0].offset, parts)]
 
 
 class DirtyRanges:

@@ -24,6 +24,7 @@ from dfs.paths import SNAPSHOTS
 WAIT_MS: Final = 300  # how long the leader holds a poll while nothing changes
 TIMEOUT_S: Final = 1.0  # without a reply in this time, the kernel's caches are invalidated
 RETRY_S: Final = 0.3  # between polls that fail
+UNAFFECTED_PAUSE_S: Final = 0.04  # after changes that affect nothing in the kernel's caches, so that more share a poll
 REPEAT_S: Final = 0.5  # each invalidation is repeated, because an older reply may have been on its way to the kernel
 
 log = get_logger(__name__)
@@ -64,7 +65,8 @@ class ChangeFeed:
         try:
             while not self._has_ended.is_set():
                 try:
-                    self.poll()
+                    if self.poll():
+                        self._has_ended.wait(UNAFFECTED_PAUSE_S)
                 except DfsError as error:  # includes masters of a release without the feed
                     self._disconnect(error.message)
                     self._has_ended.wait(RETRY_S)
@@ -74,8 +76,8 @@ class ChangeFeed:
         finally:
             self._nodes.track(math.inf)
 
-    def poll(self) -> None:
-        """Wait for the next changes, and invalidate what they affect."""
+    def poll(self) -> bool:
+        """Wait for the next changes, and invalidate what they affect. Return whether all of them were unrelated."""
         reply = self._client.changes_since(self._feed, self._last, WAIT_MS, TIMEOUT_S)
         self._is_cached = True
         if reply.is_gap:
@@ -90,6 +92,7 @@ class ChangeFeed:
         self._feed, self._last = reply.feed, reply.last
         while self._repeats and self._repeats[0][0] <= time.monotonic():
             self._invalidator.send(*self._repeats.popleft()[1:])
+        return bool(reply.inodes) and not distinct and not reply.is_gap
 
     def _changed(self, directory_inode: int, name: str, inode: int) -> Iterator[tuple[int, Notification]]:
         """Discard the daemon's caches for one change, and yield the kernel's invalidations with their queues."""

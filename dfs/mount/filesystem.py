@@ -10,10 +10,13 @@ from msgspec.structs import replace
 
 from dfs.errors import InvalidArgument, NotFound
 from dfs.mount import protocol as k
+from dfs.mount.access_key import OwnerMap
 from dfs.mount.attributes import AttributeRequests
 from dfs.mount.client import MountClient
 from dfs.mount.content import Content, Memory
+from dfs.mount.delegations import DelegatingHolder
 from dfs.mount.feed import ChangeFeed
+from dfs.mount.fencing import Scope, Sessions, changing, session_of
 from dfs.mount.handover.state import FolderNote, HandoverState
 from dfs.mount.lease import OpenFileLease
 from dfs.mount.locks import LockRequests
@@ -65,6 +68,7 @@ class Filesystem:
         memory_size: int,
         notify: Notify,
         is_async: bool = False,
+        has_close_to_open: bool = True,
         handover: HandoverState | None = None,
         features: k.Feature = k.WANTED,
     ) -> None:
@@ -87,7 +91,7 @@ class Filesystem:
             client.adapter.keep_open()
         self._contents: dict[Node, Content] = {}
         self._feed = ChangeFeed(client, self._nodes, notify)
-        names = Names(client, self._nodes, self._contents, self._feed.expire, StaleRetries(handover))
+        names = Names(client, self._nodes, self._contents, self._feed.expire, StaleRetries(handover), info.owners)
         self._directories = OpenDirectories(client, self._nodes, names, handover)
         self._files = OpenFiles(
             client,
@@ -99,8 +103,10 @@ class Filesystem:
             notify=notify,
             handover=handover,
             is_async=is_async,
+            has_close_to_open=has_close_to_open,
             has_direct_writes=k.Feature.DIRECT_IO_ALLOW_MMAP in features,
         )
+        self._holder = DelegatingHolder(client, handover, self._files)  # before any commit, which may need its token
         self._unanswered = self._restore_handles(handover)
         self._lease = OpenFileLease(client.adapter, self._open_nodes)
         self._lease.start(is_renewed=inherited is None)
@@ -113,9 +119,10 @@ class Filesystem:
             **self._files.handlers,
             **attributes.handlers,
         }
+        self.handlers |= {body: _fenced(self.handlers[body]) for body in _MUTATING}
         holder = handover.lock_holder()
         self._locks = LockRequests(
-            client.lock_holder,
+            self._holder,
             self._nodes,
             notify,
             self.handlers,
@@ -128,6 +135,7 @@ class Filesystem:
         client.lock_holder.note = handover.save_lock_holder
         if holder is not None:
             client.lock_holder.resume(holder)
+        self._holder.start()
 
     def _restore_handles(self, handover: HandoverState) -> dict[int, int]:
         """Reopen the previous daemon's handles. Return them by the request that opened each, which may be resent."""
@@ -187,10 +195,22 @@ class Filesystem:
     def close(self) -> None:
         """Commit all dirty data, and stop the background threads."""
         self._feed.close()
+        self._locks.close()
         try:
             self._files.close()
         finally:
             self._lease.close()
+            self._holder.close()
+
+
+def _fenced(handler: Handler) -> Handler:
+    """Return a handler whose mutations depend on the locks of the caller's session."""
+
+    def handle(header: k.Header, body: k.Body) -> tuple[bytes | bytearray | memoryview, ...] | None:
+        with changing(Scope(None, Sessions(session_of(header.pid)))):
+            return handler(header, body)
+
+    return handle
 
 
 def _describe(client: MountClient, path: str, features: k.Feature) -> FolderNote:
@@ -201,4 +221,8 @@ def _describe(client: MountClient, path: str, features: k.Feature) -> FolderNote
         raise NotFound(f"{error.message} in the cluster; create it with `dfs mkdir -p`") from None
     if root.kind is not Kind.DIRECTORY:
         raise InvalidArgument(f"{path!r} is a file; only a directory can be mounted")
-    return FolderNote(root, client.cluster_status().chunk_size, features.value)
+    owners = None
+    if client.access.uses_key:
+        key = client.keys.own()
+        owners = OwnerMap.for_key(key, client.lookup(key.root))
+    return FolderNote(root, client.cluster_status().chunk_size, features.value, owners=owners)

@@ -1,8 +1,9 @@
 """Handlers for cluster-wide `flock` and `fcntl` locks.
 
 The next holder of a lock sees what was written under it: the daemon commits a file before it releases a lock, and
-revalidates the file after it acquires one. One thread polls for all blocked requests. It also invalidates the page
-cache, which blocks on running reads and therefore must not happen in a request thread.
+revalidates the file after it acquires one. If that commit fails, the unlock is deferred until the data is committed or
+dropped. One thread polls for all blocked requests. It also invalidates the page cache, which blocks on running reads
+and therefore must not happen in a request thread.
 """
 
 from __future__ import annotations
@@ -16,11 +17,12 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 
-from dfs.client.locks import PAUSE_MAX_S, PAUSE_MIN_S, LockHolder
+from dfs.client.locks import PAUSE_MAX_S, PAUSE_MIN_S
 from dfs.errors import DfsError, LimitExceeded
 from dfs.log import get_logger
 from dfs.mount import protocol as k
 from dfs.mount.content import Content
+from dfs.mount.delegations import DelegatingHolder
 from dfs.mount.error_numbers import error_number
 from dfs.mount.handover.state import HandoverState
 from dfs.mount.lock_owners import LockOwners, Owner
@@ -32,6 +34,7 @@ from dfs.net import messages as m
 from dfs.net.parts import LOCK_END, FileLock
 
 SIGNALS_KEPT: Final = 256  # INTERRUPT requests that overtook the request they refer to
+DEFERRED_POLL_S: Final = 0.2  # between checks of the deferred unlocks
 
 log = get_logger(__name__)
 
@@ -66,7 +69,7 @@ class LockRequests:
 
     def __init__(
         self,
-        holder: LockHolder,
+        holder: DelegatingHolder,
         nodes: Nodes,
         notify: Notify,
         handlers: dict[type[k.Body], Handler],
@@ -90,12 +93,20 @@ class LockRequests:
         self._taking: set[_Taking] = set()
         self._signalled: deque[int] = deque(maxlen=SIGNALS_KEPT)
         self._thread: threading.Thread | None = None
+        self._deferred: dict[FileLock, tuple[Content, int]] = {}  # unlocks, with the file and its `commit_count`
+        self._deferred_mutex = threading.Lock()  # held while deferred unlocks are sent
+        self._deferred_thread: threading.Thread | None = None
+        self._is_closed = threading.Event()
         self.handlers: dict[type[k.Body], Handler] = {
             k.GetLock: self._get,
             k.SetLock: self._set,
             k.Flush: self._flush,
             k.Release: self._release,
         }
+
+    def close(self) -> None:
+        """Stop sending deferred unlocks."""
+        self._is_closed.set()
 
     # --- requests -------------------------------------------------------------------------------------------
 
@@ -118,21 +129,24 @@ class LockRequests:
         if body[4] == k.UNLOCKED:
             if not self._holder.may_have(lock.inode, lock.owner, is_flock=lock.is_flock):
                 return ()
-            try:
-                if (content := self._contents.get(node)) is not None and content.is_dirty:
+            if (content := self._contents.get(node)) is not None and content.is_dirty:
+                try:
                     content.commit()
-            finally:
-                self._release_lock(lock)
+                except BaseException:
+                    self._defer(lock, content)
+                    raise
+            self._release_lock(lock)
             return ()
         self._locking(body[0], node)
         waiting = _Waiting(header.unique, node, lock)
         self._owners.add(body[0], _owner_of(lock))
+        self._commit_before_lock(node, lock)
         reply = self._take(lock) if body[7] else self._after_releases(self._take, lock)
         if reply.blocker is not None and not body[7]:
             raise os_error(errno.EAGAIN)
         if reply.blocker is None:
             try:
-                if self._revalidate(node):
+                if self._revalidate(node, lock):
                     return ()
             except DfsError:
                 self._release_lock(lock)
@@ -193,6 +207,8 @@ class LockRequests:
         finally:
             self._owners.end_release(handle)
             answer = self._release_file(header, body)
+        if node is not None:
+            self._release_deferred(node.inode)
         return answer
 
     def _orphans(self, node: Node) -> set[Owner]:
@@ -214,13 +230,15 @@ class LockRequests:
         """Commit a file and release all locks of these owners, if they have any."""
         owners = self._with_locks(owners)
         content = None if node is None else self._contents.get(node)
-        if owners and content is not None and content.is_dirty:
-            content.commit_quietly()
+        has_failed = bool(owners) and content is not None and content.is_dirty and not content.commit_quietly()
         for owner in owners:
             with self._changed:
                 for taking in self._taking:
                     taking.is_closed |= taking.owner == owner
-            self._release_owner(*owner)
+            if has_failed and content is not None:
+                self._defer(FileLock(*owner, False, 0, LOCK_END), content)
+            else:
+                self._release_owner(*owner)
 
     def interrupt(self, unique: int) -> None:
         """Cancel a blocked request because its process received a signal."""
@@ -233,23 +251,89 @@ class LockRequests:
             del self._waiting[unique]
         self._notify(k.failure(unique, errno.EINTR))
 
+    # --- deferred unlocks -----------------------------------------------------------------------------------
+
+    def _defer(self, lock: FileLock, content: Content) -> None:
+        """Keep a lock after a failed commit, because a retry must not overwrite what the next holder writes."""
+        if self._holder.is_lost(lock):  # the unlock discards the data
+            self._release_lock(lock)
+            return
+        log.warning("mount_unlock_deferred", inode=lock.inode)
+        with self._changed:
+            self._deferred[lock] = content, content.commit_count
+            if self._deferred_thread is None:
+                thread = threading.Thread(target=self._poll_deferred, name="dfs-mount-unlocks", daemon=True)
+                thread.start()  # can fail, so `_deferred_thread` is set afterwards
+                self._deferred_thread = thread
+
+    def _has_deferred(self, inode: int) -> bool:
+        return any(lock.inode == inode for lock in tuple(self._deferred))
+
+    def _release_deferred(self, inode: int) -> None:
+        """Send the deferred unlocks of a file if its data has been committed or dropped, or the lock is lost."""
+        if not self._has_deferred(inode):
+            return
+        with self._deferred_mutex:
+            with self._changed:
+                found = [(lock, *entry) for lock, entry in self._deferred.items() if lock.inode == inode]
+            for lock, content, commit_count in found:
+                is_open = self._contents.get(content.node) is content
+                is_pending = is_open and content.is_dirty and content.commit_count == commit_count
+                if not is_pending or self._holder.is_lost(lock):
+                    self._release_lock(lock)
+                    with self._changed:
+                        del self._deferred[lock]
+
+    def _poll_deferred(self) -> None:
+        while not self._is_closed.wait(DEFERRED_POLL_S):
+            with self._changed:
+                if not (inodes := {lock.inode for lock in self._deferred}):
+                    self._deferred_thread = None
+                    return
+            try:
+                for inode in inodes:
+                    self._release_deferred(inode)
+            except Exception:  # without this thread, the locks would be kept
+                log.exception("mount_lock_crashed")
+
+    def _commit_before_lock(self, node: Node, lock: FileLock) -> None:
+        """Commit a file before a request that may downgrade a lock, or that a deferred unlock would undo."""
+        self._release_deferred(lock.inode)
+        if (content := self._contents.get(node)) is None:
+            return
+        try:
+            if content.is_dirty and (self._has_deferred(lock.inode) or self._with_locks([_owner_of(lock)])):
+                content.commit()
+        finally:
+            self._release_deferred(lock.inode)
+
     # --- revalidation ---------------------------------------------------------------------------------------
 
-    def _revalidate(self, node: Node, *, invalidates: bool = False) -> bool:
-        """Revalidate a file that was just locked. Return whether the page cache is current."""
+    def _revalidate(self, node: Node, lock: FileLock, *, invalidates: bool = False) -> bool:
+        """Revalidate a file that was just locked, if necessary. Return whether the page cache is current."""
         content = self._contents.get(node)
         if content is None:
             return True
+        if (mark_done := self._holder.revalidation(lock)) is None:
+            if content.is_dirty:  # the lock may have been downgraded
+                content.commit()
+            return True
+        is_current = self._refresh(content, invalidates=invalidates)
+        if is_current:
+            mark_done()
+        return is_current
+
+    def _refresh(self, content: Content, *, invalidates: bool) -> bool:
         try:
             if content.is_dirty:
                 content.commit()
-            version = content.update(content.refresh())
+            version = content.revalidate()
         except GONE:  # a stale handle can still be locked
             return True
         if version == content.cached_version != NO_VERSION:  # NO_VERSION: a local process has written since
             return True
         if invalidates:
-            self._notify(k.invalidate_inode(node.id, with_pages=True))
+            self._notify(k.invalidate_inode(content.node.id, with_pages=True))
             content.cached_version = version
         return invalidates
 
@@ -322,7 +406,7 @@ class LockRequests:
                 return errno.EDEADLK if not waiting.lock.is_flock and self._is_deadlock(waiting) else None
             with self._changed:
                 waiting.is_taken = True
-        self._revalidate(waiting.node, invalidates=True)
+        self._revalidate(waiting.node, waiting.lock, invalidates=True)
         return 0
 
     def _answer(self, waiting: _Waiting, number: int) -> None:

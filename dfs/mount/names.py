@@ -15,6 +15,7 @@ from typing import Final
 
 from dfs import acl, errors, paths
 from dfs.mount import protocol as k
+from dfs.mount.access_key import OwnerMap
 from dfs.mount.client import MountClient
 from dfs.mount.content import Content
 from dfs.mount.nodes import NO_ACLS, Listing, Node, Nodes
@@ -52,10 +53,12 @@ class Names:
         contents: Mapping[Node, Content],
         expire: Callable[[Node, str], None],
         retries: StaleRetries,
+        owners: OwnerMap | None,
     ) -> None:
         """`contents` holds the open files. `expire` invalidates a dentry after the current request."""
         self._client, self._nodes, self._contents, self._expire = client, nodes, contents, expire
         self.retries = retries
+        self._has_owner_map, self.owners = owners is not None, owners or OwnerMap()
         self.handlers: dict[type[k.Body], Handler] = {
             k.Lookup: self._lookup,
             k.MakeDirectory: self._make_directory,
@@ -83,6 +86,9 @@ class Names:
         node.inherited_gid = status.gid if status.mode & stat.S_ISGID and status.kind is Kind.DIRECTORY else None
         node.acls = dict(status.xattrs) if status.xattrs else NO_ACLS
         found = attributes_of(dirty or status, node.shown_inode(status.inode) if node.salt else status.inode)
+        if self._has_owner_map:
+            uid, gid = self.owners.shown(dirty or status)
+            found = found._replace(uid=uid, gid=gid)
         if dirty is not None:
             found = found._replace(link_count=status.link_count)
         elif isinstance(status, GrowingStatus) and (appended_ns := node.appended_ns) > found.mtime_ns:

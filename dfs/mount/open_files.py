@@ -21,21 +21,24 @@ from dfs.client.open_file import DfsFile
 from dfs.mount import protocol as k
 from dfs.mount.appenders import Appenders
 from dfs.mount.client import MountClient, status_of
+from dfs.mount.close_batches import CloseBatches
 from dfs.mount.content import NOTHING_NEW, Content, Memory, send_attributes
 from dfs.mount.credentials import CAP_FSETID, SET_IDS, has_capability, without_privileges
+from dfs.mount.fencing import UNKNOWN, Scope, session_of
 from dfs.mount.handover.calls import COMMIT
 from dfs.mount.handover.records import Record
 from dfs.mount.handover.state import HandleNote, HandoverState, RecoveredFile
-from dfs.mount.names import DEVICES, PERMISSIONS, Handler, Names, check_new_name, os_error
+from dfs.mount.names import DEVICES, PERMISSIONS, TRACKED_VALID_S, Handler, Names, check_new_name, os_error
 from dfs.mount.nodes import Node, Nodes
-from dfs.mount.status import DEVICE_XATTR, GONE, NO_VERSION, Version, version_of, with_mtime
+from dfs.mount.packs import Pack
+from dfs.mount.prefetch import Prefetcher
+from dfs.mount.status import DEVICE_XATTR, GONE, NO_VERSION, GrowingStatus, Version, version_of, with_mtime
 from dfs.mount.truncation import Layout
 from dfs.net.parts import FileStatus, NewAttributes
 
 COMMITTERS: Final = 4  # threads for background commits
 RETRY_S: Final = 600.0  # how long the commit of a closed file is retried if no program got its error
 SHUTDOWN_S: Final = 20.0  # after an unmount, the time within which the commits of open files may start
-BATCH_S: Final = 0.05  # with close=async, commits start at multiples of this, so that they share a log write
 READS_MAX: Final = 5  # attempts to read the end of a file that keeps growing
 KEEP_SIZE: Final = 0x01  # flags of fallocate(2)
 PUNCH_HOLE: Final = 0x02
@@ -111,10 +114,11 @@ class OpenFiles:
         handover: HandoverState,
         is_async: bool,
         has_direct_writes: bool,
+        has_close_to_open: bool,
     ) -> None:
         """`contents` is the table of open files, which only this class modifies. `notify` sends a notification to the
         kernel. `is_async`: close does not wait for the commit. `has_direct_writes`: the kernel invalidates cached pages
-        on a direct write."""
+        on a direct write. `has_close_to_open`: every open asks the masters for the current version."""
         self._client = client
         self._nodes = nodes
         self._names = names
@@ -122,9 +126,11 @@ class OpenFiles:
         self._notify = notify
         self._handover = handover
         self._is_async = is_async
+        self._prefetcher = None if has_close_to_open else Prefetcher(client, nodes)
         self._has_direct_writes = has_direct_writes
         self._background = ThreadPoolExecutor(COMMITTERS, "dfs-mount-commit")
         self._appenders = Appenders(client)
+        self._batches = CloseBatches(client, handover, chunk_size)
         self._new_content = partial(
             Content,
             client,
@@ -160,30 +166,34 @@ class OpenFiles:
     def restore(self, handles: Iterable[tuple[Node, Record, HandleNote]]) -> None:
         """Continue with the handles and the dirty data of the previous daemon."""
         recovered = self._handover.files()
+        packs: dict[int, Pack] = {}
         for node, record, note in handles:
             assert note.status is not None, "a directory handle"
-            content = self._contents.get(node) or self._resume(node, note.status, recovered)
+            content = self._contents.get(node) or self._resume(node, note.status, recovered, packs)
             content.update(note.status)
             content.user_count += 1
             content.is_writable |= note.flags & os.O_ACCMODE != os.O_RDONLY
             content.is_appended |= bool(note.flags & os.O_APPEND)
             self._files[record.key] = _OpenFile(content, note.flags, record.slot)
         closing = [  # files that were being truncated by path, or closed
-            self._resume(closed, found.state.status, recovered)
+            self._resume(closed, found.state.status, recovered, packs)
             for node_id, found in tuple(recovered.items())
             if (closed := self._nodes.get(node_id)) is not None
         ]
-        running = {content.commit_key for content in self._contents.values()}
+        running = {content.commit_key for content in self._contents.values()} | packs.keys()
         self._handover.calls.forget(key for key in self._handover.calls.keys - running if key & COMMIT)
         for content in closing:
             content.user_count = 1
             self._background.submit(self._put, content)
 
-    def _resume(self, node: Node, status: FileStatus, recovered: dict[int, RecoveredFile]) -> Content:
+    def _resume(
+        self, node: Node, status: FileStatus, recovered: dict[int, RecoveredFile], packs: dict[int, Pack]
+    ) -> Content:
         content = self._contents[node] = self._new_content(node, status)
         node.is_open = True
+        content.writers.add(UNKNOWN)
         if (found := recovered.pop(node.id, None)) is not None:
-            content.resume(found)
+            content.resume(found, packs)
         return content
 
     # --- opening --------------------------------------------------------------------------------------------
@@ -203,7 +213,7 @@ class OpenFiles:
     def _open_existing(self, header: k.Header, parent: Node, name: str, flags: int) -> tuple[bytes, ...]:
         """Open the file that CREATE has found, or let the kernel retry if it has to check permissions first."""
         found, asked_s = self._names.find(parent, name, is_fresh=True)
-        if found is None or not stat.S_ISREG(found.mode) or header.uid not in (0, found.uid):
+        if found is None or not stat.S_ISREG(found.mode) or header.uid not in (0, self._names.owners.shown(found)[0]):
             raise self._names.retry(header, parent)
         entry = self._names.entry(parent, name, found, asked_s)
         node = self._nodes[k.node_of(entry)]
@@ -262,6 +272,8 @@ class OpenFiles:
         if node.is_in_snapshot and not is_read_only:
             raise os_error(errno.EROFS)  # otherwise only close would fail
         known, layout = created, None
+        if is_checked and is_read_only and not flags & os.O_TRUNC and (known := self._unchanged(header, node)):
+            is_checked = False
         if flags & os.O_TRUNC and not is_read_only:  # with O_RDONLY no data follows, so the truncation is not delayed
             layout = self._layout(node)
             known = None if layout is None else layout.status
@@ -270,10 +282,13 @@ class OpenFiles:
             if is_checked:
                 self._names.require_named(header, node, status)
             content.is_writable |= not is_read_only
+            if not is_read_only or flags & os.O_TRUNC:
+                content.writers.add(session_of(header.pid))
             content.is_appended |= bool(flags & os.O_APPEND)
             if version not in (NO_VERSION, node.kernel_version):  # the kernel must fetch the size before it reads
                 self._stop_caching(node)
             content.may_have_capability = created is None
+            content.is_new = created is not None and not is_read_only
             if open_flags & k.OPEN_KILL_SUIDGID:
                 self.drop_privileges(header, node)
             if flags & os.O_TRUNC:
@@ -299,6 +314,21 @@ class OpenFiles:
         slot = self._handover.save_handle(handle, header.unique, HandleNote(node.id, flags, content.status))
         self._files[handle] = _OpenFile(content, flags, slot, NO_VERSION if is_cached else version)
         return k.opened(handle, (k.OPEN_DIRECT_IO if is_direct else 0) | (k.OPEN_KEEP_CACHE if is_cached else 0))
+
+    def _unchanged(self, header: k.Header, node: Node) -> FileStatus | None:
+        """With `nocto`, return a file's cached status if the page cache has that version, or a prefetched one."""
+        if self._prefetcher is None or self._names.retries.is_retry(header):
+            return None
+        cached = self._nodes.cached(node)
+        if cached is not None and time.monotonic() - cached[1] <= TRACKED_VALID_S:
+            status = cached[0]  # an empty file may have become a log, which the change feed does not report
+            if status.size and version_of(status) == node.cached_version and not isinstance(status, GrowingStatus):
+                return status
+        return self._prefetcher.status(node)
+
+    def _use_prefetched(self, content: Content, *, may_wait: bool) -> None:
+        if self._prefetcher is not None and not content.is_located:
+            content.set_reader(self._prefetcher.reader(content.node, may_wait=may_wait))
 
     def _layout(self, node: Node) -> Layout | None:
         """Return the extents of a file that is about to be emptied, or None if one request cannot provide them."""
@@ -330,6 +360,7 @@ class OpenFiles:
             if not is_first or version == NO_VERSION or version != version_of(content.status):
                 return False
             content.cached_version = version
+            self._use_prefetched(content, may_wait=False)
             if (data := content.inline_data(version)) is not None:
                 with contextlib.suppress(OSError):  # the kernel is short of memory, and will send a READ
                     self._notify(k.store(node.id, data))
@@ -369,7 +400,7 @@ class OpenFiles:
                 raise
 
     def _open_reader(self, node: Node) -> DfsFile:
-        asked_s, reader = time.monotonic(), self._client.open(node.path)
+        asked_s, reader = time.monotonic(), self._client.open_range(node.path, range(0))
         if reader.status.inode != node.inode:
             raise errors.Conflict(f"the snapshot of {node.name!r} has been replaced")
         self._nodes.cache(node, status_of(reader), asked_s)
@@ -399,6 +430,8 @@ class OpenFiles:
                     break
             may_commit = content.commit_quietly()  # other handles may be opened and closed meanwhile
         content.close()
+        if self._prefetcher is not None:
+            self._prefetcher.discard(node)
         self._client.adapter.release(node)
 
     def _release(self, _header: k.Header, body: k.Body) -> tuple[bytes, ...]:
@@ -407,7 +440,7 @@ class OpenFiles:
             self._nodes.hold(file.node)  # a FORGET can overtake the commit, and a lookup must still find this node
             try:
                 if self._is_async and file.content.is_dirty:
-                    time.sleep(BATCH_S - time.monotonic() % BATCH_S)
+                    self._batches.commit(file.content)
                 if file.is_flush_deferred and file.content.user_count > 1:  # the other descriptor was another handle's
                     file.content.commit_quietly()
                 self._put(file.content)
@@ -435,6 +468,7 @@ class OpenFiles:
 
     def _fsync_directory(self, header: k.Header, _body: k.Body) -> tuple[bytes, ...]:
         """With close=async, commit all files. Changes of the namespace are already durable."""
+        self._batches.flush()
         for content in tuple(self._contents.values()) if self._is_async else ():
             try:
                 content.commit()
@@ -445,8 +479,32 @@ class OpenFiles:
 
     def commit_all(self) -> None:
         """Commit all dirty data; raise the first error."""
+        self._batches.flush()
         for content in tuple(self._contents.values()):
             content.commit()
+
+    # --- locks ----------------------------------------------------------------------------------------------
+
+    def has_failed_commits(self, inode: int) -> bool:
+        """Return whether this file is dirty, or the last commit of any file has failed."""
+        contents = tuple(self._contents.values())
+        return any(content.has_failed or (content.node.inode == inode and content.is_dirty) for content in contents)
+
+    def commit_inode(self, inode: int) -> None:
+        """Try to commit a file."""
+        for content in tuple(self._contents.values()):
+            if content.node.inode == inode:
+                content.commit_quietly()
+
+    def discard_dirty(self, lost: list[Scope], error: errors.DfsError) -> None:
+        """Discard the dirty data of files with lost locks, and of the other files that depend on those locks unless
+        they were closed without an error."""
+        inodes = {scope.inode for scope in lost}
+        still_open = {file.content for file in tuple(self._files.values())}
+        for content in tuple(self._contents.values()):
+            is_reportable = content in still_open or content.is_failure_reported
+            if content.node.inode in inodes or (is_reportable and any(map(content.scope.overlaps, lost))):
+                content.discard(error)
 
     # --- handles --------------------------------------------------------------------------------------------
 
@@ -486,6 +544,8 @@ class OpenFiles:
     def _read(self, _header: k.Header, body: k.Body) -> tuple[memoryview]:
         handle, offset, size = body[:3]
         file = self._file(handle)
+        if not file.is_writable:
+            self._use_prefetched(file.content, may_wait=True)
         if file.is_direct:
             return (file.content.read(offset, size, is_direct=True),)
         found, tries = file.content.read(offset, size), READS_MAX
@@ -497,6 +557,8 @@ class OpenFiles:
     def _write(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:
         handle, offset, data, write_flags, flags = body  # the current `flags`, which F_SETFL can change
         file, request = self._file(handle), header.unique & ~k.RESENT
+        if not write_flags & k.WRITE_FROM_CACHE:  # the descriptor may have been passed to another session
+            file.content.writers.add(session_of(header.pid))
         if write_flags & k.WRITE_KILL_SUIDGID:
             self.drop_privileges(header, file.node)
         if file.is_direct and not write_flags & k.WRITE_FROM_CACHE:  # the kernel does this for buffered writes only
@@ -516,17 +578,15 @@ class OpenFiles:
         status = self._names.current(file.node)
         if file.content.dirty_status() is None and status.version != file.content.status.version:
             file.content.update(status)
-        holes = file.content.holes() if status.hole_size else []
-        size = max(status.size, file.content.size)
+        size, to_hole = max(status.size, file.content.size), whence == os.SEEK_HOLE
         if offset >= size:
             raise os_error(errno.ENXIO)
-        start, length = next((hole for hole in holes if sum(hole) > offset), (size, 0))
-        if whence == os.SEEK_HOLE:
-            return (k.position(min(max(offset, start), size)),)
-        found = offset if offset < start else start + length
-        if found >= size:
+        found = size if to_hole else offset
+        if status.hole_size:
+            found = file.content.seek(offset, to_hole=to_hole)
+        if found >= size and not to_hole:
             raise os_error(errno.ENXIO)
-        return (k.position(found),)
+        return (k.position(min(found, size)),)
 
     def truncate(self, caller: k.Header, node: Node, size: int, handle: int | None, *, is_killing: bool) -> None:
         """Change the size of a file. Without a handle no close will follow, so the change is committed immediately.
@@ -534,6 +594,7 @@ class OpenFiles:
         `is_killing`: clear the set-id bits first.
         """
         if handle is not None:
+            self._file(handle).content.writers.add(session_of(caller.pid))
             if is_killing:
                 self.drop_privileges(caller, node)
             layout = None if size else self._layout(self._file(handle).node)
@@ -542,6 +603,7 @@ class OpenFiles:
         content, status, _ = self._get(node)
         try:
             self._names.require_named(caller, node, status)
+            content.writers.add(session_of(caller.pid))
             if is_killing:
                 self.drop_privileges(caller, node)
             content.truncate(size)

@@ -30,7 +30,7 @@ class MountOptions:
     """The field names are part of the handover format (`Task.to_text`): do not rename them."""
 
     is_read_only: bool = False
-    is_shared: bool | None = None  # allow_other; None: only if root mounts
+    is_shared: bool | None = None  # allow_other; None: only if root mounts with the cluster secret
     is_async: bool = False  # `close` does not wait for the commit
     timeout_s: float = TIMEOUT_S
     memory_size: int = MEMORY_SIZE
@@ -42,6 +42,8 @@ class MountOptions:
     follows_symlinks: bool = True
     is_remount: bool = False
     selinux: tuple[str, ...] = ()  # whole options, such as context=...
+    key_file: str | None = None
+    has_close_to_open: bool = True  # cto: every `open` asks the masters for the current version
 
 
 def _parse_locks(text: str) -> bool:
@@ -62,6 +64,7 @@ _WITH_VALUE: Final[dict[str, tuple[str, Callable[[str], object]]]] = {
     "locks": ("has_locks", _parse_locks),
     "close": ("is_async", _parse_close),
     "config": ("config", str),
+    "key_file": ("key_file", str),
     "log": ("log", str),
 }
 _FLAGS: Final[dict[str, tuple[str, bool]]] = {
@@ -73,6 +76,8 @@ _FLAGS: Final[dict[str, tuple[str, bool]]] = {
     "nosymfollow": ("follows_symlinks", False),
     "allow_other": ("is_shared", True),
     "no_allow_other": ("is_shared", False),
+    "cto": ("has_close_to_open", True),
+    "nocto": ("has_close_to_open", False),
     "wait": ("is_patient", True),
     "remount": ("is_remount", True),
 }

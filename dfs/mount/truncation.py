@@ -2,7 +2,8 @@
 
 `> file` is committed together with the data that follows it, so that other clients do not see an empty file. The
 truncation is nevertheless ordered at the time of the call: it removes the bytes that the file had then, and none that
-another client has stored since. Chunks are immutable, so comparing two extent lists tells the two apart.
+another client has stored since. Chunks are immutable, so comparing two extent lists tells the two apart. Extents that
+compaction has moved meanwhile must first be traced back to their old chunks (`TraceExtents`).
 """
 
 from __future__ import annotations
@@ -29,10 +30,6 @@ class Layout(msgspec.Struct, frozen=True, array_like=True):
 
     status: FileStatus
     extents: tuple[Extent, ...]
-
-    def holes(self) -> list[Range]:
-        """Return the maximal holes, in order."""
-        return _merged([(start, end - start) for start, end, extent in _placed(self) if not extent.handle])
 
 
 class Replace(NamedTuple):

@@ -12,16 +12,17 @@ import math
 import socket
 import time
 from functools import partial
-from typing import Final, cast
+from typing import TYPE_CHECKING, Final, cast
 
 from dfs.clock import Deadline
 from dfs.config import split_address
 from dfs.errors import ConnectionFailed, DeadlineExceeded, DfsError, LimitExceeded, Overloaded, ProtocolError
 from dfs.net.auth import ClusterKey
 from dfs.net.frames import FrameHead, FrameParser, encode_frame
+from dfs.net.hello_formats import HelloKind
 from dfs.net.messages import ErrorReply, Message, decode, encode
 from dfs.net.resolver import NAMES
-from dfs.net.session import HANDSHAKE_TIMEOUT_S, Handshake, Role
+from dfs.net.session import HANDSHAKE_TIMEOUT_S, TLS_FIRST_BYTE, Handshake, Role
 from dfs.net.sockets import (
     address_text,
     connect_error,
@@ -30,8 +31,12 @@ from dfs.net.sockets import (
     is_self_connected,
     lost_error,
     name_error,
+    tls_handshake_error,
     tune,
 )
+
+if TYPE_CHECKING:
+    from dfs.net.tls import TlsSession
 
 CALLS_MAX: Final = 1024  # outstanding calls per channel
 WRITE_BUFFER_HIGH: Final = 1024 * 1024  # unsent bytes above which no new request is started (backpressure)
@@ -50,18 +55,20 @@ class FrameConnection(asyncio.Protocol):
         handshake_timeout_s: float = HANDSHAKE_TIMEOUT_S,
         stall_timeout_s: float = STALL_TIMEOUT_S,
         *,
-        is_old: bool = False,
+        kind: HelloKind = HelloKind.PLAINTEXT,
     ) -> None:
         """Set up one side of a connection. `address` is the listening side's address, as configured or dialled.
 
-        `is_old` makes the connecting side use the handshake of feature level 1.
+        `kind` applies to the connecting side. The listening side detects it from the first bytes.
         """
         self.peer = "unknown"
         self.failure: DfsError | None = None  # the reason why this side aborted the connection
         self.loop = asyncio.get_running_loop()
         self.is_write_paused = False
         self.handshake: Handshake  # set by `connection_made`
-        self._role, self._key, self._address, self._is_old = role, key, address, is_old
+        self._role, self._key, self._address, self._kind = role, key, address, kind
+        self._tls: TlsSession | None = None
+        self._is_kind_known = role is Role.INITIATOR
         self._handshake_timeout_s = handshake_timeout_s
         self._stall_timeout_s = stall_timeout_s
         self._pending = bytearray()  # buffered handshake bytes
@@ -93,6 +100,11 @@ class FrameConnection(asyncio.Protocol):
     def is_open(self) -> bool:
         return self._transport is not None and not self._transport.is_closing()
 
+    @property
+    def has_tls(self) -> bool:
+        """Whether the TLS handshake is complete."""
+        return self._tls is not None and bool(self._tls.binding)
+
     def write(self, frame: bytes, *, is_alone: bool = False) -> None:
         """Queue a frame, to be sent with the others at the end of this event loop iteration.
 
@@ -102,7 +114,7 @@ class FrameConnection(asyncio.Protocol):
         transport = self._transport
         if is_alone and not self._out and transport is not None and not transport.get_write_buffer_size():
             if not transport.is_closing():
-                transport.write(frame)
+                transport.write(frame if self._tls is None else self._encrypt(frame))
             return
         self._out_size += len(frame)
         is_due = is_alone or self._out_size > WRITE_BUFFER_HIGH
@@ -149,7 +161,7 @@ class FrameConnection(asyncio.Protocol):
         except OSError as error:  # the peer has already disconnected
             endpoint = ""
             self.fail(lost_error(self.peer, error))
-        self.handshake = self._key.handshake(self._role, (endpoint, self._address), is_old=self._is_old)
+        self.handshake = self._new_handshake((endpoint, self._address))
         with contextlib.suppress(OSError):
             tune(sock, is_bulk=False)
             if is_self_connected(sock):
@@ -157,10 +169,22 @@ class FrameConnection(asyncio.Protocol):
                 self.fail(ConnectionFailed(why, address=self.peer))
                 return
         self._after("handshake", self._handshake_timeout_s, "the peer did not authenticate in time")
-        if hello := self.handshake.start():
+        if self._kind is HelloKind.TLS:
+            self._start_tls(b"")
+        elif hello := self.handshake.start():
             self._transport.write(hello)
 
     def data_received(self, data: bytes) -> None:
+        if self._tls is not None:
+            self._tls_received(self._tls, data)
+        elif self._is_kind_known or data[0] != TLS_FIRST_BYTE:
+            self._is_kind_known = True
+            self.plaintext_received(data)
+        else:
+            self._start_tls(data)
+
+    def plaintext_received(self, data: bytes) -> None:
+        """Process received bytes, after any decryption."""
         try:
             if not self.handshake.is_done:
                 data = self._run_handshake(data)
@@ -193,15 +217,52 @@ class FrameConnection(asyncio.Protocol):
 
     # --- internals ------------------------------------------------------------------------------------
 
+    def _new_handshake(self, endpoints: tuple[str, str]) -> Handshake:
+        if self._role is Role.INITIATOR:
+            return self._key.initiator(endpoints, self._kind)
+        return self._key.acceptor(endpoints, is_encrypted=self._tls is not None)
+
+    def _start_tls(self, data: bytes) -> None:
+        from dfs.net.tls import TlsSession, server_identity  # noqa: PLC0415 - loads `ssl`
+
+        self._tls = TlsSession(server_identity() if self._role is Role.ACCEPTOR else None)
+        self._tls_received(self._tls, data)
+
+    def _tls_received(self, tls: TlsSession, data: bytes) -> None:
+        try:
+            if not tls.binding:
+                assert self._transport is not None
+                self._transport.write(tls.negotiate(data))
+                if not self.has_tls:
+                    return
+                self.handshake, data = self._new_handshake((tls.binding, tls.binding)), b""
+                self._send(self.handshake.start())
+            data = tls.decrypt(data)
+        except OSError as error:
+            self.fail(lost_error(self.peer, error) if tls.binding else tls_handshake_error(error))
+            return
+        if data:
+            self.plaintext_received(data)
+
+    def _encrypt(self, data: bytes) -> bytes:
+        assert self._tls is not None
+        try:
+            return self._tls.encrypt(data)
+        except OSError as error:
+            self.loop.call_soon(self.fail, lost_error(self.peer, error))
+            return b""
+
+    def _send(self, data: bytes) -> None:
+        if data and self._transport is not None and not self._transport.is_closing():
+            self._transport.write(data if self._tls is None else self._encrypt(data))
+
     def _run_handshake(self, data: bytes) -> bytes:
         """Feed `data` to the handshake, buffering an incomplete step, and return the bytes after the handshake."""
-        assert self._transport is not None
         self._pending += data
-        while len(self._pending) >= self.handshake.needed:
+        while self.is_open and len(self._pending) >= self.handshake.needed:
             step = bytes(self._pending[: self.handshake.needed])
             del self._pending[: self.handshake.needed]
-            if answer := self.handshake.receive(step):
-                self._transport.write(answer)
+            self._send(self.handshake.receive(step))
             if self.handshake.is_done:
                 self._cancel("handshake")
                 self.ready()
@@ -237,7 +298,7 @@ class FrameConnection(asyncio.Protocol):
 
     def _flush(self) -> None:
         if self._out and self._transport is not None and not self._transport.is_closing():
-            self._transport.write(self._out[0] if len(self._out) == 1 else b"".join(self._out))
+            self._send(self._out[0] if len(self._out) == 1 else b"".join(self._out))
             if self._transport.get_write_buffer_size() > WRITE_BUFFER_MAX:
                 self.fail(LimitExceeded(f"{self.peer} left more than {WRITE_BUFFER_MAX} bytes of replies unread"))
         self._out.clear()
@@ -257,8 +318,8 @@ class FrameConnection(asyncio.Protocol):
 class _ClientConnection(FrameConnection):
     """The connection of an `AioChannel`. It matches replies to calls by request ID."""
 
-    def __init__(self, address: str, key: ClusterKey, handshake_timeout_s: float, *, is_old: bool) -> None:
-        super().__init__(Role.INITIATOR, key, address, handshake_timeout_s, is_old=is_old)
+    def __init__(self, address: str, key: ClusterKey, handshake_timeout_s: float, kind: HelloKind) -> None:
+        super().__init__(Role.INITIATOR, key, address, handshake_timeout_s, kind=kind)
         self.calls: dict[int, asyncio.Future[Message]] = {}
         self.authenticated: asyncio.Future[None] = self.loop.create_future()
         self.authenticated.add_done_callback(_retrieve)
@@ -267,10 +328,7 @@ class _ClientConnection(FrameConnection):
         self.may_write.set()
 
     def ready(self) -> None:
-        rejects_old_hello = self.handshake.rejects_old_hello
-        self._key.hellos.record_success(
-            self._address, time.monotonic(), is_old=self._is_old, rejects_old_hello=rejects_old_hello
-        )
+        self._key.hellos.record_success(self._address, time.monotonic(), self._kind, self.handshake)
         if not self.authenticated.done():
             self.authenticated.set_result(None)
 
@@ -317,15 +375,16 @@ class AioChannel:
     async def connect(cls, address: str, key: ClusterKey, deadline: Deadline) -> AioChannel:
         """Return an authenticated connection; raise `ConnectionFailed`, `AuthenticationFailed`, `VersionMismatch`,
         `ProtocolError` (not a dfs port) or `DeadlineExceeded`."""
-        hellos = key.hellos.to_try(address, time.monotonic())
+        kinds = key.hellos.to_try(address, time.monotonic())
         while True:
-            connection = await _connect(address, key, deadline, is_old=hellos.pop(0))
+            connection = await _connect(address, key, deadline, kinds.pop(0))
             try:
                 async with asyncio.timeout(deadline.remaining_s()):
                     await connection.authenticated
                 return cls(address, connection)
             except DfsError:
-                if not (hellos and connection.handshake.may_know_other_hello):
+                kinds = key.hellos.after_failure(connection.handshake, [] if connection.has_tls else kinds)
+                if not kinds:
                     raise
             except TimeoutError as error:
                 connection.fail(ConnectionFailed("connection attempt abandoned"))
@@ -391,7 +450,7 @@ class AioChannel:
             self._connection.fail(ConnectionFailed("closed"))
 
 
-async def _connect(address: str, key: ClusterKey, deadline: Deadline, *, is_old: bool) -> _ClientConnection:
+async def _connect(address: str, key: ClusterKey, deadline: Deadline, kind: HelloKind) -> _ClientConnection:
     """Connect to the first resolved address that accepts; raise the same errors as `AioChannel.connect`."""
     host, port = split_address(address)
     doing = f"connecting to {address}"
@@ -402,7 +461,7 @@ async def _connect(address: str, key: ClusterKey, deadline: Deadline, *, is_old:
     failure: DfsError = ConnectionFailed(f"cannot connect to {address}: it has no network address", address=address)
     for left, resolved in zip(range(len(candidates), 0, -1), candidates, strict=True):
         seconds = deadline.check(doing)
-        made = partial(_ClientConnection, address, key, seconds, is_old=is_old)
+        made = partial(_ClientConnection, address, key, seconds, kind)
         try:
             async with asyncio.timeout(connect_timeout_s(seconds, left)):
                 return (await asyncio.get_running_loop().create_connection(made, resolved.host, port))[1]

@@ -20,9 +20,12 @@ from dfs.errors import ConnectionFailed, DeadlineExceeded, DfsError, FrameTooLar
 from dfs.log import get_logger
 from dfs.net.aio_channel import STALL_TIMEOUT_S, FrameConnection
 from dfs.net.auth import ClusterKey, RefusalLog
+from dfs.net.caller import Caller, KeyGate
 from dfs.net.frames import PREFIX_SIZE, TYPE_CODE, FrameHead, encode_frame, whole_frame
 from dfs.net.messages import ErrorReply, Message, decode, encode, is_known, unknown
-from dfs.net.session import HANDSHAKE_TIMEOUT_S, Role
+from dfs.net.messages.transport import GetTransportStatus
+from dfs.net.port import REVIEW_S, Peer, Port
+from dfs.net.session import HANDSHAKE_TIMEOUT_S, Role, admission
 from dfs.net.sockets import BACKLOG, address_text, listening_socket
 
 CONNECTIONS_MAX: Final = 4096  # per port
@@ -106,13 +109,14 @@ class RequestContext(msgspec.Struct, frozen=True, gc=False):
     peer: str
     request_id: int
     deadline: Deadline
+    caller: Caller
 
 
 Handler = Callable[[Message, RequestContext], Awaitable[Message]]
-FastPath = Callable[[bytes, float, Callable[[Message], None]], bool]
+FastPath = Callable[[bytes, float, Callable[[Message], None], Caller], bool]
 """A request handler that bypasses normal dispatch (a fast path).
 
-Its arguments are the encoded header, the sender's timeout in seconds, and a reply function.
+Its arguments are the encoded header, the sender's timeout in seconds, a reply function, and the caller.
 
 It either returns True and calls the reply function exactly once, now or later, or returns False to select the slow
 path.
@@ -141,7 +145,9 @@ class AioServer:
         allowed: frozenset[type[Message]],
         limits: AioLimits,
         fast_paths: Mapping[int, FastPath],
+        gate: KeyGate,
     ) -> None:
+        self.gate = gate
         self.key = key
         self.handler = handler
         self.allowed = allowed
@@ -152,6 +158,8 @@ class AioServer:
         self.address = ""  # the bound address
         self.tasks: set[asyncio.Task[Message]] = set()  # requests in progress, including those of closed connections
         self.answers: set[DirectFuture] = set()  # requests in progress that need no task
+        self.port: Port[_ServerConnection]  # set by `start`
+        self._review: asyncio.TimerHandle | None = None
         self._server: asyncio.Server | None = None
         self._authenticated: set[_ServerConnection] = set()
         self._unauthenticated: dict[_ServerConnection, None] = {}  # an ordered set, oldest first
@@ -166,6 +174,7 @@ class AioServer:
         allowed: frozenset[type[Message]],
         limits: AioLimits | None = None,
         fast_paths: Mapping[int, FastPath] | None = None,
+        gate: KeyGate | None = None,
     ) -> AioServer:
         """Listen on `host:port` (port 0 selects a free port); raise `ConfigError` on failure.
 
@@ -174,13 +183,22 @@ class AioServer:
         it returns a `DirectFuture`, no task is created and no timeout applies, so the handler must complete it.
 
         `fast_paths` maps type codes to handlers that are tried first for a complete request on an idle connection.
+        `gate` admits access keys; by default they are refused.
         """
-        server = cls(key, handler, allowed, limits or AioLimits(), fast_paths or {})
+        server = cls(key, handler, allowed, limits or AioLimits(), fast_paths or {}, gate or KeyGate())
         sock = listening_socket(address, is_bulk=False)
         server.configured, server.address = address, address_text(sock.getsockname())
+        server.port = Port(key, server.address, server.gate)
         loop = asyncio.get_running_loop()
         server._server = await loop.create_server(lambda: _ServerConnection(server), sock=sock, backlog=BACKLOG)
+        server._close_invalid()
         return server
+
+    def _close_invalid(self) -> None:
+        """Close the connections that are no longer valid, and schedule the next check."""
+        self._review = asyncio.get_running_loop().call_later(REVIEW_S, self._close_invalid)
+        for connection in self.port.newly_invalid():
+            connection.drain(self.limits.drain_s)
 
     @property
     def connection_count(self) -> int:
@@ -190,6 +208,8 @@ class AioServer:
         """Stop listening, wait up to `limits.drain_s` for requests in progress, and close all connections."""
         if self._server is not None:
             self._server.close()
+        if self._review is not None:
+            self._review.cancel()
         for unauthenticated in list(self._unauthenticated):
             unauthenticated.fail(ConnectionFailed("this node is stopping"))
         for connection in self._authenticated:
@@ -231,6 +251,7 @@ class AioServer:
 
     def forget(self, connection: _ServerConnection, error: DfsError) -> None:
         """Unregister a closed connection and log the reason."""
+        self.port.leave(connection)
         self._unauthenticated.pop(connection, None)
         if connection not in self._authenticated:
             self.refusals.record(connection.peer, error)
@@ -252,10 +273,11 @@ class _ServerConnection(FrameConnection):
         )
         self.closed: asyncio.Future[None] = self.loop.create_future()
         self._server = server
+        self._caller: Caller  # set by `ready`
         self._waiting: deque[tuple[FrameHead, bytes]] = deque()  # bounded by the size of one read
         self._in_progress = 0
         self._has_yielded = False  # yielded to other connections until the next loop iteration
-        self._is_stopping = self._is_finishing = False
+        self._is_stopping = self._is_finishing = self._is_draining = False
         self._is_on_fast_path = False  # at most one request, which the server does not track
         self._fast_paths: Mapping[bytes, FastPath] = {}  # empty until the peer has authenticated
 
@@ -264,10 +286,24 @@ class _ServerConnection(FrameConnection):
         self._server.admit(self)
 
     def ready(self) -> None:
-        self._server.trust(self)
+        self._caller = self.handshake.caller
+        peer = Peer(self.peer, self.handshake.identity, self.handshake.is_encrypted)
+        try:
+            self._server.port.enter(self, peer, self._abort_key)
+            self._server.trust(self)
+        except DfsError as error:
+            if not self._caller.is_node:
+                self._send(admission(error))
+            raise
+        if not self._caller.is_node:
+            self._send(admission(None))
         self._fast_paths = self._server.fast_paths
 
-    def data_received(self, data: bytes) -> None:
+    def _abort_key(self) -> None:
+        self._is_stopping = True
+        self.fail(ConnectionFailed("its access key is no longer valid"))
+
+    def plaintext_received(self, data: bytes) -> None:
         """Dispatch a single complete request on an idle connection to its fast path, if it has one.
 
         The cost of a small call is dominated by CPU cache misses after each wait, so the fast path runs little code.
@@ -280,10 +316,11 @@ class _ServerConnection(FrameConnection):
             if frame is not None and not frame[3] and len(data) == PREFIX_SIZE + len(frame[4]):
                 _, request_id, timeout_ms, _, header = frame
                 self._in_progress, self._is_on_fast_path = 1, True
-                if take(header, timeout_ms / 1000 or REQUEST_TIMEOUT_S, lambda reply: self._answer(request_id, reply)):
+                wait_s = timeout_ms / 1000 or REQUEST_TIMEOUT_S
+                if take(header, wait_s, lambda reply: self._answer(request_id, reply), self._caller):
                     return
                 self._in_progress, self._is_on_fast_path = 0, False
-        super().data_received(data)
+        super().plaintext_received(data)
 
     def _answer(self, request_id: int, reply: Message) -> None:
         """Send the reply to a fast-path request."""
@@ -292,13 +329,21 @@ class _ServerConnection(FrameConnection):
         self._reply(request_id, reply)
         if self._waiting:
             self._start_queued()
-        if self._is_finishing:
+        if self._is_finishing or (self._is_draining and not self._in_progress):
             self.close()
 
     def finish(self) -> None:
         """Close the connection as soon as any request that a fast-path handler is serving has been answered."""
         self._is_finishing = True
         if not self._is_on_fast_path:
+            self.close()
+
+    def drain(self, timeout_s: float) -> None:
+        """Start no further request, and close the connection when those in progress have been answered."""
+        self.stop_requests()
+        self._is_draining = True
+        self._after("drain", timeout_s, "it is no longer valid")
+        if not self._in_progress:
             self.close()
 
     def received(self, frames: list[tuple[FrameHead, bytes]]) -> None:
@@ -333,6 +378,9 @@ class _ServerConnection(FrameConnection):
             try:
                 message = decode(head.type_code, header)
                 if type(message) not in self._server.allowed:
+                    if type(message) is GetTransportStatus and self._caller.is_node:
+                        self._reply(head.request_id, self._server.port.status())
+                        continue
                     raise ProtocolError(f"{type(message).__name__} is not accepted at this port")
                 if head.payload_size:
                     raise ProtocolError(f"{type(message).__name__} has a payload, which this port does not accept")
@@ -354,7 +402,7 @@ class _ServerConnection(FrameConnection):
 
     def _start(self, head: FrameHead, message: Message) -> None:
         seconds = min(head.timeout_ms / 1000 or REQUEST_TIMEOUT_S, REQUEST_TIMEOUT_MAX_S)
-        context = RequestContext(self.peer, head.request_id, Deadline.after(seconds))
+        context = RequestContext(self.peer, head.request_id, Deadline.after(seconds), self._caller)
         answer = self._server.handler(message, context)
         if isinstance(answer, DirectFuture):
             if answer.is_done:
@@ -392,6 +440,8 @@ class _ServerConnection(FrameConnection):
                 self._reply(head.request_id, self._outcome(answer, head, message))
         if self._waiting:
             self._start_queued()
+        if self._is_draining and not self._in_progress:
+            self.close()
 
     def _outcome(self, answer: DirectFuture | asyncio.Task[Message], head: FrameHead, message: Message) -> Message:
         try:

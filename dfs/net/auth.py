@@ -1,4 +1,4 @@
-"""The cluster secret, the keys derived from it, and the access tokens for individual chunks.
+"""The keys of a cluster, and the access tokens for individual chunks.
 
 A token has 26 bytes (docs/internals/wire-protocol.md): format, rights, expiry and a truncated HMAC-SHA256. The HMAC
 also covers the chunk handle, which is not stored in the token. Masters sign tokens, clients pass them on, and chunk
@@ -8,12 +8,9 @@ servers verify them.
 from __future__ import annotations
 
 import enum
-import grp
 import hashlib
 import hmac
-import os
 import secrets
-import stat
 import struct
 import threading
 from collections.abc import Iterable
@@ -22,14 +19,18 @@ from functools import lru_cache
 from pathlib import Path
 
 from dfs.clock import SYSTEM_CLOCK
-from dfs.errors import AlreadyExists, ConfigError, TokenExpired, TokenInvalid
-from dfs.formatting import shell_quote
+from dfs.errors import ConfigError, DfsError, TokenExpired, TokenInvalid
 from dfs.ids import ID_SIZE, ChunkHandle
 from dfs.log import Logger
-from dfs.net.session import NONCE_SIZE, Handshake, HelloFormats, Role
+from dfs.net.access_key import AccessKey, derive_secret
+from dfs.net.caller import Caller
+from dfs.net.hello_formats import HelloFormats, HelloKind
+from dfs.net.keyring import DerivedKeys, FileKeyRing, KeyRing, KeySet
+from dfs.net.secret_file import SECRET_SIZE_MIN, Secret, SecretState
+from dfs.net.secret_file import make_secret as make_secret  # noqa: PLC0414 - re-exported
+from dfs.net.secret_file import secret_mode_for as secret_mode_for  # noqa: PLC0414 - re-exported
+from dfs.net.session import NONCE_SIZE, Handshake, Role
 
-SECRET_SIZE_MIN = 32  # bytes; a shorter secret could be brute-forced offline from a recorded handshake
-SECRET_SIZE_MAX = 4096  # bytes; a larger file is not a secret file
 TOKEN_MAC_SIZE = 16  # bytes of the HMAC to keep: 128 bits are enough, and one reply may carry 1000 tokens
 TOKEN_CACHE_SIZE = 4096  # verified tokens to cache, about 200 bytes each
 LINES_MAX = 20  # rejected connections to log per WINDOW_S; further ones are only counted
@@ -48,135 +49,126 @@ class Rights(enum.IntFlag):
     WRITE = 2
     APPEND = 4  # append records to an open tail
     SEAL = 8  # create and seal a tail; only masters hold such tokens
+    RESERVE = 16  # write into half of the disk reserve; only the compactor holds such tokens
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, eq=False)
 class ClusterKey:
-    """The keys of one cluster, one for each purpose. `repr` shows only the cluster name.
+    """The keys of one cluster, and the rules for connecting with them. `repr` shows only the cluster name.
 
-    `hellos` remembers which handshake version each address accepts, for all connections that use this key.
+    The key properties belong to the current secret and change when it is rotated, so they must not be cached.
+    `hellos` selects the kind of handshake for all connections that use this key.
+
+    A user's client has only an access key (`from_access_key`). It can open connections, but cannot sign or derive.
     """
 
     cluster: str
-    handshake_key: bytes = field(repr=False)
-    token_key: bytes = field(repr=False)
-    raft_key: bytes = field(repr=False)
-    hellos: HelloFormats = field(default_factory=HelloFormats, repr=False, compare=False)
+    ring: KeyRing = field(repr=False)
+    hellos: HelloFormats = field(default_factory=HelloFormats, repr=False)
+    access_key: AccessKey | None = field(default=None, repr=False)  # None for a holder of the cluster secret
 
     @classmethod
-    def from_secret(cls, secret: bytes, cluster: str) -> ClusterKey:
-        """Derive the keys (HKDF, RFC 5869, with one output block per purpose); raise `ConfigError`."""
+    def from_secret(cls, secret: bytes, cluster: str, *, encrypt: bool = False) -> ClusterKey:
+        """Derive the keys from a single secret; raise `ConfigError`. `encrypt` is the setting of that name."""
         if len(secret) < SECRET_SIZE_MIN:
             raise ConfigError(
                 f"the cluster secret has {len(secret)} bytes, at least {SECRET_SIZE_MIN} are needed; "
                 "replace it on every node with 64 random hex digits, for example from `openssl rand -hex 32`"
             )
-        root = hmac.digest(b"dfs cluster key 1\0" + cluster.encode(), secret, hashlib.sha256)
-        handshake, token, raft = (
-            hmac.digest(root, purpose + b"\x01", hashlib.sha256) for purpose in (b"handshake", b"token", b"raft")
-        )
-        return cls(cluster, handshake, token, raft)
+        keys = KeySet.of([Secret(0, secret, SecretState.CURRENT)], cluster)
+        return cls(cluster, KeyRing(keys), HelloFormats(encrypt=encrypt))
 
     @classmethod
-    def load(cls, secret_file: Path, cluster: str) -> ClusterKey:
-        """Derive the keys from a secret file; raise `ConfigError` if it is unreadable, invalid or not private."""
-        return cls.from_secret(_read_secret(secret_file), cluster)
+    def load(cls, secret_file: Path, cluster: str, *, encrypt: bool = False) -> ClusterKey:
+        """Derive the keys from a secret file; raise `ConfigError` if it is unreadable, invalid or not private.
 
-    def handshake(self, role: Role, endpoints: tuple[str, str], *, is_old: bool) -> Handshake:
-        """Return one side of a new handshake with a fresh nonce. See `Handshake` for the arguments."""
-        nonce, accepts_old = secrets.token_bytes(NONCE_SIZE), self.hellos.accepts_old_hello
+        The keys follow later changes to the file.
+        """
+        return cls(cluster, FileKeyRing(secret_file, cluster), HelloFormats(encrypt=encrypt))
+
+    @classmethod
+    def from_access_key(cls, key: AccessKey) -> ClusterKey:
+        """Return the keys of a client that authenticates with an access key."""
+        ring = KeyRing(KeySet(DerivedKeys(key.secret_number, key.secret)))
+        return cls(key.cluster, ring, HelloFormats(is_tls_only=True), key)
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, ClusterKey) and self.ring.keys.current == other.ring.keys.current
+
+    def __hash__(self) -> int:
+        return hash(self.cluster)
+
+    @property
+    def number(self) -> int:
+        """The number of the current secret."""
+        return self.ring.keys.current.number
+
+    @property
+    def handshake_key(self) -> bytes:
+        return self.ring.keys.current.handshake
+
+    @property
+    def raft_key(self) -> bytes:
+        return self.ring.keys.current.raft
+
+    @property
+    def token_key(self) -> bytes:
+        """The key that signs tokens."""
+        return self.ring.keys.current.token
+
+    @property
+    def token_keys(self) -> tuple[bytes, ...]:
+        """All keys whose tokens are valid, the current one first."""
+        return self.ring.keys.token_keys
+
+    def derive_access_key(self, key_id: bytes, generation: int, secret_number: int = 0) -> AccessKey:
+        """Return the credential of one generation of an access key; raise `ConfigError` without the cluster secret."""
+        if self.access_key is not None:
+            raise ConfigError("deriving an access key requires the cluster secret, but this client has an access key")
+        keys = self.ring.refresh().for_access_keys.get(secret_number)
+        if keys is None:
+            raise ConfigError(f"the secret file has no secret number {secret_number}; copy the newest secret file here")
+        secret = derive_secret(keys.derivation, key_id, generation)
+        return AccessKey(self.cluster, key_id, generation, secret_number, secret)
+
+    def initiator(self, endpoints: tuple[str, str], kind: HelloKind) -> Handshake:
+        """Return the connecting side of a new handshake. See `Handshake` for the arguments."""
+        current, key = self.ring.refresh().current, self.access_key
         return Handshake(
-            role, self.handshake_key, self.cluster, nonce, endpoints=endpoints, is_old=is_old, accepts_old=accepts_old
+            Role.INITIATOR,
+            current.handshake,
+            self.cluster,
+            secrets.token_bytes(NONCE_SIZE),
+            endpoints=endpoints,
+            is_old=kind is HelloKind.OLD,
+            is_encrypted=kind is HelloKind.TLS,
+            identity=Caller(key.id, key.generation, key.secret_number) if key else Caller(secret_number=current.number),
         )
 
-
-def _read_secret(path: Path) -> bytes:
-    quoted = shell_quote(str(path))
-    try:
-        fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)  # do not block if the path is a FIFO
-    except FileNotFoundError:
-        raise ConfigError(
-            f"the secret file {path} does not exist; copy it from another node of the cluster, "
-            "or create one for a new cluster with `dfs up`"
-        ) from None
-    except PermissionError:
-        raise ConfigError(
-            f"permission denied for the secret file {path}; as root, run: "
-            f"chgrp {shell_quote(_own_group())} {quoted} && chmod 640 {quoted}"
-        ) from None
-    except OSError as error:
-        raise ConfigError(f"the secret file {path} cannot be opened: {error.strerror}") from None
-    try:
-        status = os.fstat(fd)  # check the open file, so that it cannot be replaced between check and read
-        if not stat.S_ISREG(status.st_mode):
-            raise ConfigError(f"the secret file {path} is not a regular file")
-        mode = secret_mode_for(stat.S_IMODE(status.st_mode), status.st_uid, os.geteuid())
-        if mode is not None:
-            raise ConfigError(
-                f"the secret file {path} has mode {stat.S_IMODE(status.st_mode):04o}, which gives other users access; "
-                f"run: chmod {mode:o} {quoted}"
-            )
-        content = os.read(fd, SECRET_SIZE_MAX + 1)
-    except OSError as error:
-        raise ConfigError(f"the secret file {path} cannot be read: {error.strerror}") from None
-    finally:
-        os.close(fd)
-    if len(content) > SECRET_SIZE_MAX:
-        raise ConfigError(f"the secret file {path} is larger than {SECRET_SIZE_MAX} bytes; is it the right file?")
-    secret = content.strip()
-    if len(secret) < SECRET_SIZE_MIN:
-        raise ConfigError(
-            f"the secret file {path} has {len(secret)} bytes, at least {SECRET_SIZE_MIN} are needed; "
-            "write 64 random hex digits into it, the same on every node"
+    def acceptor(self, endpoints: tuple[str, str], *, is_encrypted: bool, is_local: bool = False) -> Handshake:
+        """Return the listening side of a new handshake. A Unix socket (`is_local`) always accepts plaintext."""
+        current, hellos = self.ring.refresh().current, self.hellos
+        return Handshake(
+            Role.ACCEPTOR,
+            current.handshake,
+            self.cluster,
+            secrets.token_bytes(NONCE_SIZE),
+            endpoints=endpoints,
+            is_encrypted=is_encrypted,
+            identity=Caller(secret_number=current.number),
+            find_key=self.handshake_key_of,
+            accepts_old=hellos.accepts_old_hello and hellos.accepts_plaintext,
+            accepts_plaintext=is_local or hellos.accepts_plaintext,
+            is_tls_everywhere=hellos.is_tls_everywhere,
         )
-    return secret
 
-
-def secret_mode_for(mode: int, owner: int, user: int) -> int | None:
-    """Return the mode that `user` should give a secret file, or None if its current mode is safe.
-
-    The group may read a file owned by root or by another user. This allows sharing with `root:dfs 0640`, and the 0440
-    that container orchestrators use. On a non-root user's own file, group access is rejected, as it is for SSH keys.
-    """
-    is_shared = owner == 0 or owner != user
-    if not mode & (0o037 if is_shared else 0o077):
-        return None
-    return 0o640 if is_shared else 0o600
-
-
-def _own_group() -> str:
-    gid = os.getegid()
-    try:
-        return grp.getgrgid(gid).gr_name
-    except KeyError:
-        return str(gid)
-
-
-def make_secret(path: Path) -> None:
-    """Durably create a secret file of mode 0600 with 32 random bytes in hex; raise `AlreadyExists` or `ConfigError`.
-
-    The file appears atomically. Of several concurrent callers, exactly one succeeds.
-    """
-    draft = path.with_name(f".{path.name}.{secrets.token_hex(8)}.tmp")
-    try:
-        fd = os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
-        try:
-            os.write(fd, secrets.token_hex(32).encode() + b"\n")
-            os.fsync(fd)
-        finally:
-            os.close(fd)
-        os.link(draft, path)
-        directory = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-        try:
-            os.fsync(directory)
-        finally:
-            os.close(directory)
-    except FileExistsError:
-        raise AlreadyExists(f"the secret file {path} already exists and was not changed") from None
-    except OSError as error:
-        raise ConfigError(f"the secret file {path} cannot be written: {error.strerror}") from None
-    finally:
-        draft.unlink(missing_ok=True)
+    def handshake_key_of(self, named: Caller) -> bytes | None:
+        """Return the HMAC key for the secret or access key that a peer has named, or None if it is not accepted."""
+        if named.is_node:
+            keys = self.ring.keys.for_nodes.get(named.secret_number)
+            return None if keys is None else keys.handshake
+        keys = self.ring.keys.for_access_keys.get(named.secret_number)
+        return None if keys is None else derive_secret(keys.derivation, named.key_id, named.generation)
 
 
 def _token_mac(token_key: bytes, fields: bytes, handle: bytes) -> bytes:
@@ -184,19 +176,27 @@ def _token_mac(token_key: bytes, fields: bytes, handle: bytes) -> bytes:
 
 
 @lru_cache(maxsize=TOKEN_CACHE_SIZE)  # a reader presents the same token repeatedly
-def _verified_token(token_key: bytes, token: bytes, handle: bytes) -> tuple[int, int]:
+def _verified_token(keys: KeySet, token: bytes, handle: bytes) -> tuple[int, int]:
     """Return the rights and expiry of a token; raise `TokenInvalid` unless a master signed it for this chunk."""
     if len(token) != TOKEN_SIZE or len(handle) != ID_SIZE:
         raise TokenInvalid(f"the access token for chunk {_name(handle)} is malformed; ask the master for a new one")
     fields, mac = token[: _TOKEN_FIELDS.size], token[_TOKEN_FIELDS.size :]
-    if not hmac.compare_digest(mac, _token_mac(token_key, fields, handle)):
-        raise TokenInvalid(
-            f"the access token for chunk {_name(handle)} was not signed for that chunk by a master of this cluster"
+    if not any(hmac.compare_digest(mac, _token_mac(token_key, fields, handle)) for token_key in keys.token_keys):
+        raise bad_signature(
+            keys,
+            f"the access token for chunk {_name(handle)} was not signed for that chunk by a master of this cluster",
         )
     token_format, granted, expires_ms = _TOKEN_FIELDS.unpack(fields)
     if token_format != _TOKEN_FORMAT:
         raise TokenInvalid(f"the access token for chunk {_name(handle)} has format {token_format}; upgrade this node")
     return granted, expires_ms
+
+
+def bad_signature(keys: KeySet, message: str) -> DfsError:
+    """Return the error for a token with a wrong MAC. After a rotation, it makes the client ask for a new token."""
+    if keys.current.number:
+        return TokenExpired(f"{message}, or its cluster secret was dropped; locate the file again")
+    return TokenInvalid(message)
 
 
 def _name(handle: bytes) -> str:
@@ -218,7 +218,7 @@ def joint_handle(handles: Iterable[ChunkHandle]) -> ChunkHandle:
 
 def check_token(key: ClusterKey, token: bytes, handle: ChunkHandle, rights: Rights, now_ms: int) -> None:
     """Raise `TokenInvalid` unless a master of this cluster granted all of `rights` on this chunk, or `TokenExpired`."""
-    granted, expires_ms = _verified_token(key.token_key, token, handle)
+    granted, expires_ms = _verified_token(key.ring.keys, token, handle)
     if int(rights) & ~granted:  # plain integers, because an IntFlag operation costs more than the rest of the check
         raise TokenInvalid(f"the access token for chunk {_name(handle)} does not grant {_wanted(rights)} access")
     if now_ms >= expires_ms:
@@ -226,6 +226,11 @@ def check_token(key: ClusterKey, token: bytes, handle: ChunkHandle, rights: Righ
             f"the access token for chunk {_name(handle)} expired {(now_ms - expires_ms) / 1000:.1f} s ago; "
             "locate the file again (or compare the clocks of this node and the masters)"
         )
+
+
+def token_rights(key: ClusterKey, token: bytes, handle: ChunkHandle) -> int:
+    """Return the `Rights` bits of a token, even if it has expired; raise like `check_token` if it is not authentic."""
+    return _verified_token(key.ring.keys, token, handle)[0]
 
 
 def _wanted(rights: Rights) -> str:

@@ -11,16 +11,20 @@ import math
 import os
 import select
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Final, NamedTuple, Self, TypeVar
 
 from dfs.checksum import Buffer
-from dfs.clock import Deadline
+from dfs.clock import NOW, Deadline
 from dfs.errors import ConnectionFailed, DfsError, InternalError, ProtocolError
 from dfs.net.auth import ClusterKey
+from dfs.net.caller import NODE, Caller
 from dfs.net.frames import PREFIX_SIZE, FrameHead, decode_prefix, encode_frame, whole_frame
+from dfs.net.hello_formats import HelloKind
 from dfs.net.messages import ErrorReply, Message, decode, encode, is_known, unknown
-from dfs.net.session import Handshake, Role
+from dfs.net.messages.transport import GetTransportStatus
+from dfs.net.port import Peer, Port
+from dfs.net.session import Handshake, admission
 from dfs.net.stream import MSG_MORE, SocketStream
 
 SKIP_PIECE_SIZE = 64 * 1024  # bytes discarded per read
@@ -61,10 +65,14 @@ class Channel:
     Every blocking method takes a deadline and raises `DeadlineExceeded` or `ConnectionFailed` (details: `address`).
     """
 
-    def __init__(self, stream: SocketStream) -> None:
+    def __init__(
+        self, stream: SocketStream, caller: Caller | None = None, port: Port[SocketStream] | None = None
+    ) -> None:
         """Wrap a stream that has completed the handshake. Most callers should use `connect`."""
         self.address = stream.address
+        self.caller = caller  # the authenticated initiator of an accepted connection
         self._stream = stream
+        self._port = port  # the listening port of an accepted connection
         self._payload_left = 0  # bytes announced by the peer, not yet read
         self._send_left = 0  # bytes announced to the peer, not yet sent
         self._request_id = 0
@@ -129,7 +137,7 @@ class Channel:
         )
 
     def send_file(self, fd: int, offset: int, size: int, deadline: Deadline) -> None:
-        """Send the next `size` bytes of the declared payload from a file, using sendfile.
+        """Send the next `size` bytes of the declared payload from a file, using sendfile unless TLS is in use.
 
         Raise `DiskFailed` if the file is unreadable or too short.
         """
@@ -173,14 +181,23 @@ class Channel:
         return Received(message, head.request_id, head.timeout_ms, head.payload_size)
 
     def receive_request(self, deadline: Deadline) -> Received:
-        """Wait for the next request. Unlike `receive`, answer an unknown message type with `unsupported` and go on."""
+        """Wait for the next request. Unlike `receive`, answer an unknown message type with `unsupported` and go on.
+
+        A node's `GetTransportStatus` is also answered here.
+        """
         while True:
             try:
-                return self.receive(deadline)
+                request = self.receive(deadline)
             except ProtocolError:
                 head = self._undecoded
                 if head is None or is_known(head.type_code):
                     raise
+            else:
+                if type(request.message) is not GetTransportStatus or self._port is None or self.caller != NODE:
+                    return request
+                self.skip_payload(request.payload_size, deadline)
+                self.send(self._port.status(), deadline, request_id=request.request_id)
+                continue
             self._is_broken, self._payload_left = False, head.payload_size  # the frame was intact, so continue after it
             if (fd := self._stream.take_descriptor()) is not None:
                 os.close(fd)
@@ -296,6 +313,8 @@ class Channel:
     def is_broken(self) -> bool:
         """Whether the stream is closed, lost or in the middle of a payload, and cannot be used for another call."""
         stream = self._stream
+        if stream.is_encrypted and self.caller is None and stream.is_worn:  # the initiator decides when to reconnect
+            return True
         return self._is_broken or stream.is_broken or stream.is_closed or bool(self._payload_left or self._send_left)
 
     def interrupt(self, *, reads_only: bool = False) -> None:
@@ -318,60 +337,92 @@ class Channel:
 
 
 def first_readable(channels: Sequence[Channel], deadline: Deadline) -> Channel | None:
-    """Return the first connection with data or EOF, or None at the deadline. All must have empty buffers."""
+    """Return the first connection with data or EOF, or None at the deadline."""
     poller = select.poll()
-    by_number = {channel.fileno(): channel for channel in channels}
-    if -1 in by_number:  # closed by another thread, which counts as EOF
-        return by_number[-1]
-    for number in by_number:
+    for channel in channels:
+        if (number := channel.fileno()) < 0:  # closed by another thread, which counts as EOF
+            return channel
         poller.register(number, select.POLLIN)
-    found = poller.poll(math.ceil(deadline.remaining_s() * 1000))
-    return by_number[found[0][0]] if found else None
+    while True:  # a readable socket may hold only part of a TLS record, and an unreadable one may have buffered data
+        for channel in channels:
+            if channel.wait_readable(NOW):
+                return channel
+        if deadline.has_passed or not poller.poll(math.ceil(deadline.remaining_s() * 1000)):
+            return None
 
 
 # --- the handshake --------------------------------------------------------------------------------------------
 
 
-def accept_stream(stream: SocketStream, key: ClusterKey, deadline: Deadline, address: str = "") -> Channel:
+def accept_stream(
+    stream: SocketStream, key: ClusterKey, deadline: Deadline, address: str = "", port: Port[SocketStream] | None = None
+) -> Channel:
     """Authenticate an accepted stream and return its channel. The stream is closed on any error.
 
-    `address` is the configured address of the listening port.
+    `address` is the configured address of the listening port. The caller must remove the stream from `port` later.
     """
+    port = port or Port(key, address)
     endpoint = stream.endpoint(is_ours=True)
-    _run_handshake(stream, key.handshake(Role.ACCEPTOR, (endpoint, address or endpoint), is_old=False), deadline)
-    return Channel(stream)
+    if stream.is_local and not key.hellos.accepts_plaintext:
+        address = ""  # this name is the same on every machine, so its proof could be relayed over the network
+    handshake = key.acceptor((endpoint, address or endpoint), is_encrypted=False, is_local=stream.is_local)
+    with _closing_on_error(stream, handshake):
+        is_encrypted = stream.starts_with_tls(deadline)
+        binding = stream.start_tls(deadline, is_server=True) if is_encrypted else ""
+    if is_encrypted:
+        handshake = key.acceptor((binding, binding), is_encrypted=True)
+    with _closing_on_error(stream, handshake):
+        _run_handshake(stream, handshake, deadline)
+        peer = Peer(stream.address, handshake.identity, is_private=is_encrypted or stream.is_local)
+        try:
+            port.enter(stream, peer, stream.interrupt)
+        except DfsError as error:
+            stream.send(admission(error), deadline)
+            raise
+        if not handshake.caller.is_node:
+            stream.send(admission(None), deadline)
+    return Channel(stream, handshake.caller, port)
 
 
 def dialled_stream(dial: Callable[[], StreamT], address: str, key: ClusterKey, deadline: Deadline) -> StreamT:
     """Connect to `address` by calling `dial`, authenticate, and return the stream.
 
-    During a rolling upgrade two handshake versions are in use. A peer that does not recognize one is dialled again with
-    the other.
+    A peer that refuses or does not recognize one kind of connection is dialled again with another.
     """
-    hellos = key.hellos.to_try(address, time.monotonic())
+    stream = dial()
+    kinds = key.hellos.to_try(address, time.monotonic(), is_local=stream.is_local)
     while True:
-        is_old = hellos.pop(0)
-        stream = dial()
-        handshake = key.handshake(Role.INITIATOR, (stream.endpoint(is_ours=False), address), is_old=is_old)
+        kind = kinds.pop(0)
+        handshake = key.initiator((stream.endpoint(is_ours=False), address), kind)
         try:
-            _run_handshake(stream, handshake, deadline)
+            if kind is HelloKind.TLS:
+                with _closing_on_error(stream, handshake):
+                    binding = stream.start_tls(deadline, is_server=False)
+                handshake, kinds = key.initiator((binding, binding), kind), []
+            with _closing_on_error(stream, handshake):
+                _run_handshake(stream, handshake, deadline)
         except DfsError:
-            if not (hellos and handshake.may_know_other_hello):
+            if not (kinds := key.hellos.after_failure(handshake, kinds)):
                 raise
         else:
-            key.hellos.record_success(
-                address, time.monotonic(), is_old=is_old, rejects_old_hello=handshake.rejects_old_hello
-            )
+            key.hellos.record_success(address, time.monotonic(), kind, handshake)
             return stream
+        stream = dial()
 
 
 def _run_handshake(stream: SocketStream, handshake: Handshake, deadline: Deadline) -> None:
+    if hello := handshake.start():
+        stream.send(hello, deadline)
+    while not handshake.is_done:
+        if answer := handshake.receive(bytes(stream.take(handshake.needed, deadline))):
+            stream.send(answer, deadline)
+
+
+@contextlib.contextmanager
+def _closing_on_error(stream: SocketStream, handshake: Handshake) -> Iterator[None]:
+    """Close the stream if a step of the handshake fails, and explain a lost connection."""
     try:
-        if hello := handshake.start():
-            stream.send(hello, deadline)
-        while not handshake.is_done:
-            if answer := handshake.receive(bytes(stream.take(handshake.needed, deadline))):
-                stream.send(answer, deadline)
+        yield
     except DfsError as error:
         is_lost = isinstance(error, ConnectionFailed) and stream.is_broken
         stream.close()

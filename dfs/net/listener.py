@@ -17,6 +17,8 @@ from dfs.errors import ConnectionFailed, DfsError, InternalError, ProtocolError
 from dfs.log import get_logger
 from dfs.net.auth import ClusterKey, RefusalLog
 from dfs.net.blocking import Channel, accept_stream
+from dfs.net.caller import KeyGate
+from dfs.net.port import REVIEW_S, Port
 from dfs.net.session import HANDSHAKE_TIMEOUT_S
 from dfs.net.sockets import address_text, listening_socket, peer_text
 from dfs.net.stream import SocketStream
@@ -88,17 +90,24 @@ class Listener:
 
 
 def serve_forever(
-    listener: Listener, key: ClusterKey, handle: Callable[[Channel], None], limits: ServeLimits, stop: threading.Event
+    listener: Listener,
+    key: ClusterKey,
+    handle: Callable[[Channel], None],
+    limits: ServeLimits,
+    stop: threading.Event,
+    *,
+    gate: KeyGate | None = None,
 ) -> None:
     """Accept connections until `stop` is set or the listener is closed, and run `handle` for each in its own thread.
 
     `handle` receives an authenticated channel, which is closed when it returns. It sees `ConnectionFailed` when the
     peer disconnects, and may let that propagate. On shutdown, idle connections are closed immediately and busy ones
-    within `limits.drain_s`.
+    within `limits.drain_s`. `gate` admits access keys; by default they are refused.
     """
-    service = _Service(listener.configured, key, handle, limits)
+    service = _Service(listener.configured, key, handle, limits, Port(key, listener.address, gate))
     try:
         while not stop.is_set():
+            service.review()
             try:
                 stream = listener.accept()
             except OSError as error:
@@ -117,7 +126,17 @@ def serve_forever(
 class _Service:
     """The connections and threads of one `serve_forever` call."""
 
-    def __init__(self, address: str, key: ClusterKey, handle: Callable[[Channel], None], limits: ServeLimits) -> None:
+    def __init__(
+        self,
+        address: str,
+        key: ClusterKey,
+        handle: Callable[[Channel], None],
+        limits: ServeLimits,
+        port: Port[SocketStream],
+    ) -> None:
+        self._port = port
+        self._next_review = Deadline.after(REVIEW_S)
+        self._draining: list[tuple[Deadline, SocketStream]] = []  # invalid connections, and when to abort each
         self._address, self._key, self._handle, self._limits = address, key, handle, limits
         self._refusals = RefusalLog(log)
         self._full = f"the limit of {limits.connections_max} connections is reached"
@@ -150,6 +169,17 @@ class _Service:
             log.error("thread_start_failed", peer=stream.address, reason=str(error))
             self._end(stream)
 
+    def review(self) -> None:
+        """Close the connections that are no longer valid, after `drain_s` if they have a request in progress."""
+        if not self._next_review.has_passed:
+            return
+        self._next_review = Deadline.after(REVIEW_S)
+        for stream in self._port.newly_invalid():
+            stream.interrupt(reads_only=True)
+            self._draining.append((Deadline.after(self._limits.drain_s), stream))
+        while self._draining and self._draining[0][0].has_passed:
+            self._draining.pop(0)[1].interrupt()
+
     def _is_full(self) -> bool:
         return len(self._threads) - len(self._unauthenticated) >= self._limits.connections_max
 
@@ -157,6 +187,7 @@ class _Service:
         with self._lock:
             self._threads.pop(stream, None)
             self._unauthenticated.pop(stream, None)
+        self._port.leave(stream)
         stream.close()
 
     def _run(self, stream: SocketStream) -> None:
@@ -174,7 +205,7 @@ class _Service:
         """Run the handshake and return the channel, or None if it failed or the connection limit is reached."""
         try:
             deadline = Deadline.after(self._limits.handshake_timeout_s)
-            channel = accept_stream(stream, self._key, deadline, self._address)
+            channel = accept_stream(stream, self._key, deadline, self._address, self._port)
         except DfsError as error:
             with self._lock:
                 is_dropped = stream not in self._threads

@@ -13,6 +13,7 @@ import msgspec
 
 from dfs.ids import ChunkHandle, ServerId, SessionId
 
+CONTENT_XATTRS: Final = "system.dfs.content."  # prefix of the attributes that a change of content removes (level 3)
 SYSTEM_XATTRS: Final = "system."  # prefix of the extended attributes that the kernel interprets, such as ACLs
 
 
@@ -24,12 +25,14 @@ class CallId(Part, frozen=True, array_like=True, gc=False):
     """The unique ID of a replicated call, used to apply it exactly once.
 
     `sequence` starts at 1 and increases by 1 for each new call of a session; a retry repeats it. The masters may
-    discard the stored results of calls before `first_unacked`.
+    discard the stored results of calls before `first_unacked`. A call with a `fence` fails with `Fenced` if that lock
+    holder's lease has expired, or its delegations were revoked (dfs.net.messages.delegations).
     """
 
     session: SessionId
     sequence: int
     first_unacked: int
+    fence: bytes = b""
 
 
 class Kind(enum.IntEnum):
@@ -99,6 +102,9 @@ class ServerInfo(Part, frozen=True, array_like=True, gc=False):
     is_alive: bool
 
 
+CRC_HIDDEN: Final = -1  # replaces the CRC of a chunk for an access key that may read only part of it
+
+
 class LocatedExtent(Part, frozen=True, array_like=True, gc=False):
     """Bytes [`chunk_offset`, +`length`) of a sealed chunk. The extents of a reply are contiguous in the file.
 
@@ -119,6 +125,7 @@ class AllocatedChunk(Part, frozen=True, array_like=True, gc=False):
     handle: ChunkHandle
     token: bytes  # WRITE token
     chain: tuple[int, ...]  # indexes into `servers` of the reply, in chain order
+    receipt: bytes = b""  # for an access key: the proof of this allocation, which it presents with the handle
 
 
 class NewChunk(Part, frozen=True, array_like=True, gc=False):
@@ -129,9 +136,12 @@ class NewChunk(Part, frozen=True, array_like=True, gc=False):
     crc: int
     servers: tuple[ServerId, ...]
     content: bytes = b""  # the data of an inline chunk, which has no servers; the leader generates its handle
+    receipt: bytes = b""  # as in AllocatedChunk; the leader removes it before logging
 
 
 HOLE_NUMBER = -1
+KEPT_NUMBER = -2  # like HOLE_NUMBER, in a `WriteRange` from feature level 3 on: these bytes of the file stay unchanged
+KEPT_EXTENTS_MAX = 63  # in one `WriteRange`
 
 
 class NewExtent(Part, frozen=True, array_like=True, gc=False):
@@ -274,9 +284,14 @@ class DiskReport(Part, frozen=True, array_like=True):
 
 
 class DeleteReplica(Part, frozen=True, array_like=True):
-    """An order to delete a replica. The chunk server confirms it in `Heartbeat.removed`."""
+    """An order to delete a replica. The chunk server confirms it in `Heartbeat.removed`.
+
+    `keeper` is set for a surplus replica: the server at that address must first find its replica intact.
+    """
 
     handle: ChunkHandle
+    keeper: str = ""
+    token: bytes = b""  # READ token, for VerifyReplica
 
 
 class CopyReplica(Part, frozen=True, array_like=True):
@@ -327,7 +342,8 @@ class CheckpointStatus(Part, frozen=True, array_like=True):
 class MasterStatus(Part, frozen=True, array_like=True):
     """A master's view of itself.
 
-    `role` is leader, follower, candidate, joining (it started with an empty data directory) or stopped.
+    `role` is leader, follower, candidate, joining (it started with an empty data directory), learner (it is being
+    added), removed or stopped.
     """
 
     name: str
@@ -382,6 +398,8 @@ class HealingStatus(Part, frozen=True, array_like=True):
     misplaced_count: int = 0  # chunks whose replicas are all in one rack, but could span several
     is_surveyed: bool = False  # whether this leader has scanned the whole chunk map once
     balance: BalanceStatus = BalanceStatus()
+    damaged_count: int = 0  # under-replicated chunks that have a damaged replica on a live server
+    salvage_count: int = 0  # those of them without an intact live replica; `SpaceStatus.missing` includes them
 
 
 class PlannedMove(Part, frozen=True, array_like=True):
@@ -479,6 +497,7 @@ class SurveyedChunk(Part, frozen=True, array_like=True):
     token: bytes = b""
     is_open: bool = False
     is_inline: bool = False
+    damaged: tuple[int, ...] = ()  # servers that have only a damaged replica, as indexes like `replicas`
 
 
 class ServerLoad(Part, frozen=True, array_like=True):

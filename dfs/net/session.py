@@ -10,7 +10,11 @@ The labels and hellos contain the roles and nonces, which defeats reflection and
 versions, which prevents a downgrade. Each proof is bound to the accepting endpoint, which prevents relaying: a process
 that takes over the port of a stopped daemon can obtain proofs only for the endpoint that it connects to itself, which
 is not the one that the initiator dialled. docs/internals/wire-protocol.md explains why two names for the endpoint
-suffice.
+suffice. Inside TLS the endpoint is the SHA-256 of the acceptor's certificate (channel binding, RFC 5929), so the proofs
+fail if anything between the two sides terminates TLS.
+
+The initiator's hello names a secret by its number, and optionally an access key derived from it. The acceptor proves
+the same one. An access key requires TLS, and then receives one more message: its admission, or the reason for refusal.
 
 Nodes at feature level 1 use the old hello: the first 40 bytes with a different magic number, and proofs that are not
 bound to an endpoint. An acceptor replies in the format it received. A node that does not recognize a hello closes the
@@ -32,7 +36,8 @@ import struct
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
-from dfs.errors import AuthenticationFailed, ConnectionFailed, DfsError, ProtocolError, VersionMismatch
+from dfs.errors import AuthenticationFailed, ConnectionFailed, DfsError, ProtocolError, VersionMismatch, from_code
+from dfs.net.caller import NODE, Caller
 from dfs.net.frames import VERSION
 
 HELLO_MAGIC: Final = b"DFSk"
@@ -42,6 +47,8 @@ PROOF_SIZE: Final = 32
 VERSION_MIN: Final = 1  # the oldest supported frame version
 VERSION_MAX: Final = VERSION
 HANDSHAKE_TIMEOUT_S: Final = 10.0  # a peer that has not authenticated by then is disconnected
+TLS_FIRST_BYTE: Final = 0x16  # a TLS connection starts with a handshake record, a plaintext one with "D"
+REFUSAL_SIZE_MAX: Final = 2048  # bytes of the reason for refusing an access key
 
 # magic, version_min, version_max, role, secret number, nonce, key id, generation
 _HELLO = struct.Struct(f"<4sBBBB{NONCE_SIZE}s16sI")
@@ -53,6 +60,12 @@ _SIZES: Final = {HELLO_MAGIC: HELLO_SIZE, OLD_HELLO_MAGIC: OLD_HELLO_SIZE}
 ANSWER_SIZE: Final = HELLO_SIZE + 3 * PROOF_SIZE  # the acceptor's hello, one unbound proof and two bound proofs
 _UNBOUND: Final = b""  # the endpoint of an unbound proof, which shows only knowledge of the secret
 _NODE: Final = bytes(16)  # the key ID that selects the cluster secret itself
+_ADMISSION_SIZE = struct.Struct("<H")
+
+# Flags in the generation field of the acceptor's hello. Feature level 2 reads any flag as the first.
+_REJECTS_OLD: Final = 1
+_REQUIRES_TLS: Final = 2  # only with versions that the initiator does not support
+_TLS_EVERYWHERE: Final = 4  # only inside TLS: all nodes of the cluster support TLS
 
 
 class Role(enum.IntEnum):
@@ -68,6 +81,7 @@ _LABELS: Final = {
     (OLD_HELLO_MAGIC, Role.INITIATOR): b"dfs handshake 1 initiator",
     (OLD_HELLO_MAGIC, Role.ACCEPTOR): b"dfs handshake 1 acceptor",
 }
+_TLS_LABELS: Final = {Role.INITIATOR: b"dfs handshake 3 initiator", Role.ACCEPTOR: b"dfs handshake 3 acceptor"}
 
 
 class _Hello(NamedTuple):
@@ -77,10 +91,10 @@ class _Hello(NamedTuple):
     version_min: int
     version_max: int
     role: int
-    secret_number: int  # reserved for secret rotation; always 0
+    secret_number: int
     nonce: bytes
-    key_id: bytes = _NODE  # reserved for access keys
-    generation: int = 0  # initiator: reserved for access keys; acceptor: 1 if it rejects the old hello
+    key_id: bytes = _NODE
+    generation: int = 0  # initiator: the generation of its access key; acceptor: flags
 
     def pack(self) -> bytes:
         return _HELLO.pack(*self)[: _SIZES[self.magic]]
@@ -97,9 +111,12 @@ class Handshake:
     error is final.
 
     `nonce` is NONCE_SIZE random bytes that are never reused. `endpoints` are two names for the acceptor's end of the
-    connection; at least one must match a name that the peer uses. An encrypted transport would pass the SHA-256 of the
-    acceptor's certificate for both. `versions` are the oldest and newest supported frame versions. `is_old` makes the
+    connection; at least one must match a name that the peer uses. Inside TLS (`is_encrypted`), both are the hash of
+    the acceptor's certificate. `versions` are the oldest and newest supported frame versions. `is_old` makes the
     connecting side use the handshake of feature level 1, and `accepts_old` lets the listening side accept it.
+
+    `identity` names the secret or access key to which `key` belongs. The listening side calls `find_key` for any other
+    that the peer names. If `caller` is an access key once it is done, the listening side must send `admission`.
     """
 
     def __init__(
@@ -112,7 +129,12 @@ class Handshake:
         endpoints: tuple[str, str],
         versions: tuple[int, int] = (VERSION_MIN, VERSION_MAX),
         is_old: bool = False,
+        is_encrypted: bool = False,
+        identity: Caller = NODE,
+        find_key: Callable[[Caller], bytes | None] = lambda _: None,
         accepts_old: bool = True,
+        accepts_plaintext: bool = True,
+        is_tls_everywhere: bool = False,
     ) -> None:
         if len(nonce) != NONCE_SIZE:
             raise ValueError(f"a nonce must be {NONCE_SIZE} bytes, got {len(nonce)}")
@@ -124,8 +146,17 @@ class Handshake:
             [] if is_old else [b"at " + endpoint.encode() for endpoint in endpoints]
         )  # the old hello is unbound
         self._accepts_old = accepts_old
-        generation = int(role is Role.ACCEPTOR and not accepts_old)
-        self._own = _Hello(HELLO_MAGIC, *versions, role, 0, nonce, _NODE, generation)
+        self._accepts_plaintext = accepts_plaintext
+        self._find_key = find_key
+        self._admission_size: int | None = None
+        self._flags = 0  # of the acceptor's hello; trusted only after its proof
+        self._is_proved = False  # the acceptor's proof has been verified
+        generation = identity.generation
+        if role is Role.ACCEPTOR:
+            generation = _REJECTS_OLD * (not accepts_old) | _TLS_EVERYWHERE * (is_encrypted and is_tls_everywhere)
+        self._own = _Hello(
+            HELLO_MAGIC, *versions, role, identity.secret_number, nonce, identity.key_id or _NODE, generation
+        )
         if is_old:
             self._own = _Hello(OLD_HELLO_MAGIC, *versions, role, 0, nonce)
         self._pending = b""  # the part of the peer's hello received so far
@@ -134,9 +165,18 @@ class Handshake:
         self._refusal: DfsError | None = None  # deferred until the peer has authenticated
         self.needed: int = HELLO_SIZE if role is Role.INITIATOR and not is_old else OLD_HELLO_SIZE
         self.is_done = False
+        self.is_encrypted = is_encrypted
+        self.identity = identity  # once done: the secret or access key that both sides have proved
         self.version = 0  # the negotiated frame version, once done
         self.rejects_old_hello = False  # once done: whether the acceptor announced that it rejects the old hello
         self.may_know_other_hello = False  # whether the initiator's failure suggests retrying with the other hello
+        self.is_tls_required = False  # whether the initiator failed because the acceptor refuses plaintext
+        self.is_tls_everywhere = False  # once done: whether the acceptor announced that all nodes support TLS
+
+    @property
+    def caller(self) -> Caller:
+        """The authenticated initiator, once the handshake is done."""
+        return NODE if self.identity.is_node else self.identity
 
     def start(self) -> bytes:
         """Return the bytes that open the handshake: a hello message, or nothing on the listening side."""
@@ -153,6 +193,9 @@ class Handshake:
         self.needed = 0  # accept no more input after an error
         if not self._own_transcript:
             return self._receive_hello(data)
+        if self._is_proved:
+            self._receive_admission(data)
+            return b""
         if self._role is Role.INITIATOR:
             return self._receive_proofs([data[at : at + PROOF_SIZE] for at in range(0, len(data), PROOF_SIZE)])
         if not any(self._is_proof(data, endpoint) for endpoint in self._endpoints or [_UNBOUND]):
@@ -190,19 +233,28 @@ class Handshake:
             return b""
         peer = _Hello.unpack(self._pending)
         is_acceptor = self._role is Role.ACCEPTOR
-        if is_acceptor and peer.magic == OLD_HELLO_MAGIC:
+        if is_acceptor and peer.magic == OLD_HELLO_MAGIC and not self.is_encrypted:
             self._use_old_hello(peer)
         self._check(peer)
+        if is_acceptor:
+            self._select_key(peer)
+            if not (self.is_encrypted or self._accepts_plaintext):
+                self._refuse_plaintext(peer)
+        elif (peer.secret_number, peer.key_id) != (self._own.secret_number, self._own.key_id):
+            raise self._secret_not_accepted(peer)  # its proofs cannot be verified
+        self._agree_on_version(peer)
         first, second = (self._pending, self._own.pack()) if is_acceptor else (self._own.pack(), self._pending)
         transcript = struct.pack("<H", len(self._cluster)) + self._cluster + first + second
-        self._own_transcript = _LABELS[peer.magic, self._role] + transcript
-        self._peer_transcript = _LABELS[peer.magic, self._peer_role] + transcript
+        self._own_transcript, self._peer_transcript = (
+            (_TLS_LABELS[role] if self.is_encrypted else _LABELS[peer.magic, role]) + transcript
+            for role in (self._role, self._peer_role)
+        )
         if is_acceptor:
             self.needed = PROOF_SIZE
             return b"".join(
                 [second, *[self._proof(self._own_transcript, endpoint) for endpoint in (_UNBOUND, *self._endpoints)]]
             )
-        self.rejects_old_hello = bool(peer.generation)
+        self._flags = peer.generation
         self.needed = PROOF_SIZE * (1 + len(self._endpoints))
         return b""
 
@@ -222,7 +274,7 @@ class Handshake:
             )
 
     def _check(self, peer: _Hello) -> None:
-        """Validate the peer's first handshake message. Some errors are deferred until the peer has authenticated."""
+        """Validate the peer's first handshake message."""
         own = self._own
         if peer.magic != own.magic or (peer.magic == OLD_HELLO_MAGIC and peer.secret_number):
             raise ProtocolError(
@@ -230,18 +282,53 @@ class Handshake:
             )
         if peer.role != self._peer_role or hmac.compare_digest(peer.nonce, own.nonce):
             raise AuthenticationFailed("the peer reflected the handshake instead of proving that it knows the secret")
-        self.version = min(own.version_max, peer.version_max)
-        is_initiator = peer.role == Role.INITIATOR
-        if peer.secret_number or peer.key_id != _NODE or (is_initiator and peer.generation):
-            unknown = f"secret number {peer.secret_number}" if peer.secret_number else "an access key"
-            refusal = AuthenticationFailed(
-                f"the peer authenticates with {unknown}, but this side knows only secret number 0 of the cluster; "
-                "upgrade this side, and copy the newest secret file to it"
+
+    def _select_key(self, peer: _Hello) -> None:
+        """Switch to the secret or access key that the initiator has named.
+
+        If it is not accepted, the hello names this side's current secret, so that the initiator can report the cause.
+        """
+        named = Caller(b"" if peer.key_id == _NODE else peer.key_id, peer.generation, peer.secret_number)
+        if named == self.identity:
+            return
+        if (named.generation or not named.is_node) and (named.is_node or not self.is_encrypted):
+            self._refusal = AuthenticationFailed("the peer named an access key that is invalid or sent without TLS")
+        elif (key := self._find_key(named)) is None:
+            self._refusal = AuthenticationFailed(
+                f"the peer authenticates with {'' if named.is_node else 'an access key derived from '}secret number "
+                f"{named.secret_number}, which this node lacks or has dropped; its own current secret is number "
+                f"{self.identity.secret_number}. Copy the newest secret file to the side that is out of date"
             )
-            if not is_initiator:
-                raise refusal  # its proofs cannot be verified
-            self._refusal = refusal
-        elif self.version < max(own.version_min, peer.version_min) and not self._refusal:
+        else:
+            self._key, self.identity = key, named
+            self._own = self._own._replace(secret_number=peer.secret_number, key_id=peer.key_id)
+
+    def _secret_not_accepted(self, peer: _Hello) -> AuthenticationFailed:
+        number = self.identity.secret_number
+        if not self.identity.is_node:
+            return AuthenticationFailed(
+                f"the access key is derived from cluster secret number {number}, which the cluster has dropped or "
+                "this node lacks; ask the administrator for a new key file (`dfs key rotate`)"
+            )
+        return AuthenticationFailed(
+            f"the peer does not accept secret number {number} and uses secret number {peer.secret_number}; copy the "
+            "newest secret file to the side that is out of date (see `dfs secret status`)"
+        )
+
+    def _refuse_plaintext(self, peer: _Hello) -> None:
+        """Ask the initiator for TLS, and advertise newer versions, which a release without TLS reports to its user."""
+        version = min(peer.version_max + 1, 255)
+        flags = self._own.generation | _REQUIRES_TLS
+        self._own = self._own._replace(version_min=version, version_max=version, generation=flags)
+        self._refusal = self._refusal or VersionMismatch(
+            "the peer connected without TLS, but this node has encrypt = yes; set it there too, or upgrade the peer"
+        )
+
+    def _agree_on_version(self, peer: _Hello) -> None:
+        """Select the frame version. A mismatch is reported only after the peer has authenticated."""
+        own = self._own
+        self.version = min(own.version_max, peer.version_max)
+        if self.version < max(own.version_min, peer.version_min) and not self._refusal:
             self._refusal = VersionMismatch(
                 f"the peer supports protocol versions {peer.version_min} to {peer.version_max}, this node "
                 f"{own.version_min} to {own.version_max}; upgrade the older one"
@@ -258,12 +345,22 @@ class Handshake:
         else:
             if not self._is_proof(proofs[0], _UNBOUND):
                 raise self._wrong_secret()
+            if self.is_encrypted:
+                raise ConnectionFailed(
+                    "a daemon of this cluster answered, but with a proof for another TLS certificate: the connection "
+                    "is being intercepted. A proxy or tunnel must forward TCP without terminating TLS"
+                )
             raise ConnectionFailed(
                 "a daemon of this cluster answered, but not the one at the dialled address: the connection is being "
                 "relayed. If you use a tunnel or port forwarding, make it available under the host name and port that "
                 "cluster.ini gives for the daemon"
             )
+        self.rejects_old_hello = bool(self._flags & _REJECTS_OLD)
+        self.is_tls_everywhere = bool(self._flags & _TLS_EVERYWHERE)
+        self.is_tls_required = bool(self._flags & _REQUIRES_TLS) and not self.is_encrypted
         self._finish()
+        if not self.identity.is_node:
+            self._is_proved, self.is_done, self.needed = True, False, _ADMISSION_SIZE.size
         return self._proof(self._own_transcript, endpoint)
 
     def _proof(self, transcript: bytes, endpoint: bytes) -> bytes:
@@ -272,8 +369,11 @@ class Handshake:
     def _is_proof(self, proof: bytes, endpoint: bytes) -> bool:
         return hmac.compare_digest(proof, self._proof(self._peer_transcript, endpoint))
 
-    @staticmethod
-    def _wrong_secret() -> AuthenticationFailed:
+    def _wrong_secret(self) -> AuthenticationFailed:
+        if not self.identity.is_node:
+            return AuthenticationFailed(
+                "the access key was not issued by this cluster: it belongs to another cluster, or its secret is damaged"
+            )
         return AuthenticationFailed(
             "the peer does not know the secret of this cluster; compare the secret file and the cluster name "
             "([cluster] name in cluster.ini) on both sides"
@@ -285,37 +385,19 @@ class Handshake:
             raise self._refusal
         self.is_done = True
 
+    # --- the admission of an access key -------------------------------------------------------------------
 
-OLD_HELLO_S: Final = 60.0  # how long to try the old hello first at an address that required it
+    def _receive_admission(self, data: bytes) -> None:
+        """Process the size of the admission message, then its text, which is empty if the key is admitted."""
+        if self._admission_size is None:
+            (self._admission_size,) = _ADMISSION_SIZE.unpack(data)
+            self.needed, self.is_done = self._admission_size, not self._admission_size
+            return
+        code, _, message = data.decode(errors="replace").partition(" ")
+        raise from_code(code, "".join(filter(str.isprintable, message)), {})
 
 
-class HelloFormats:
-    """Tracks which handshake version to use for each address, and whether the old one is still accepted.
-
-    All connections that use one key share an instance. It is thread-safe, because each update is a single operation.
-    """
-
-    def __init__(self) -> None:
-        self.is_upgraded: Callable[[], bool] = lambda: False  # masters replace this with a check of their state
-        self._rejects_old_hello = False
-        self._old_until_s: dict[str, float] = {}  # by address; at most one entry per daemon
-
-    @property
-    def accepts_old_hello(self) -> bool:
-        return not (self._rejects_old_hello or self.is_upgraded())
-
-    def to_try(self, address: str, now_s: float) -> list[bool]:
-        """Return, for each successive attempt to connect to an address, whether to use the old handshake version."""
-        if not self.accepts_old_hello:
-            return [False]
-        is_old_first = self._old_until_s.get(address, now_s) > now_s
-        return [is_old_first, not is_old_first]
-
-    def record_success(self, address: str, now_s: float, *, is_old: bool, rejects_old_hello: bool) -> None:
-        """Record which handshake version an address accepted, and whether it announced that it rejects the old one."""
-        if rejects_old_hello:
-            self._rejects_old_hello = True
-        if not is_old:
-            self._old_until_s.pop(address, None)
-        elif self._old_until_s.get(address, now_s) <= now_s:
-            self._old_until_s[address] = now_s + OLD_HELLO_S
+def admission(refusal: DfsError | None) -> bytes:
+    """Return the last handshake message for an access key: its admission, or the reason for refusing it."""
+    text = b"" if refusal is None else f"{refusal.code} {refusal.message}".encode(errors="replace")[:REFUSAL_SIZE_MAX]
+    return _ADMISSION_SIZE.pack(len(text)) + text

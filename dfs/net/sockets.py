@@ -18,7 +18,7 @@ from typing import Final
 
 from dfs.clock import Deadline
 from dfs.config import split_address
-from dfs.errors import ConfigError, ConnectionFailed, DeadlineExceeded, DfsError
+from dfs.errors import ConfigError, ConnectionFailed, DeadlineExceeded, DfsError, ProtocolError
 from dfs.log import get_logger
 from dfs.net.resolver import NAMES, ResolvedAddress, is_name
 
@@ -218,6 +218,11 @@ def lost_error(address: str, error: OSError | None) -> DfsError:
     """Return the `DfsError` for a lost connection. None means that the peer closed it."""
     why = "it closed the connection" if error is None else error.strerror or str(error) or type(error).__name__
     return ConnectionFailed(f"lost the connection to {address}: {why}; the node may have stopped", address=address)
+
+
+def tls_handshake_error(error: OSError) -> DfsError:
+    """Return the `DfsError` for invalid data during a TLS handshake."""
+    return ProtocolError(f"the peer does not use the dfs protocol: {error.strerror}; is this another service's port?")
 
 
 def bind_error(address: str, error: OSError, found: str = "") -> ConfigError:

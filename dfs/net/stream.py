@@ -17,13 +17,14 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Final, TypeVar
+from typing import TYPE_CHECKING, Final, TypeVar, cast
 
 from dfs.checksum import Buffer
 from dfs.clock import Deadline
 from dfs.config import split_address
 from dfs.errors import ConnectionFailed, DeadlineExceeded, DfsError, DiskFailed
 from dfs.net.resolver import NAMES
+from dfs.net.session import TLS_FIRST_BYTE
 from dfs.net.sockets import (
     connect_error,
     connect_timeout_s,
@@ -31,8 +32,12 @@ from dfs.net.sockets import (
     is_self_connected,
     lost_error,
     resolve_address,
+    tls_handshake_error,
     tune,
 )
+
+if TYPE_CHECKING:
+    from dfs.net.tls_socket import TlsSocket
 
 KERNEL_WAIT_MAX_S: Final = 1.0  # the longest single wait in the kernel before the deadline is checked again
 KERNEL_WAIT_MIN_S: Final = 0.001  # a socket timeout of 0 would mean no timeout
@@ -48,7 +53,7 @@ _NO_WAITS: Final = (math.inf, 0.0)  # an empty range: no timeout has been set ye
 _TIMEVAL = struct.Struct("@ll")  # of setsockopt: seconds, microseconds
 _FILE_ERRORS = frozenset({errno.EIO, errno.EINVAL, errno.ESTALE, errno.EOVERFLOW})
 _NO_SEND_FILE = frozenset({errno.EINVAL, errno.ENOSYS, errno.EOPNOTSUPP})  # fall back to read and send
-_READ_PIECE_SIZE: Final = 256 * 1024  # bytes read and sent at a time where there is no sendfile
+_READ_PIECE_SIZE: Final = 256 * 1024  # bytes read and sent at a time with TLS, or without sendfile
 Got = TypeVar("Got", int, bytes)  # the result of a receive call: a byte count or the bytes
 
 
@@ -59,11 +64,14 @@ class SocketStream:
     bytes transferred is unknown, `is_broken` is set, and the connection must be closed.
     """
 
+    is_local = False  # whether this is a Unix socket, which has no TLS
+
     def __init__(self, sock: socket.socket, address: str) -> None:
         sock.settimeout(None)  # use SO_RCVTIMEO and SO_SNDTIMEO instead
         self.address = address
         self.is_broken = False
         self.is_closed = False
+        self.is_encrypted = False
         self._has_ended = False  # a read-ahead reached EOF or an error; do not call the kernel again
         self._end_error: OSError | ValueError | None = None  # that error, if any
         self._socket = sock
@@ -117,6 +125,37 @@ class SocketStream:
             self.close()
             raise self._lost(error) from None
 
+    # --- TLS ------------------------------------------------------------------------------------------
+
+    def starts_with_tls(self, deadline: Deadline) -> bool:
+        """Wait for the first byte of an accepted connection, and return whether it begins a TLS handshake."""
+        return not self.is_local and self.peek(deadline)[0] == TLS_FIRST_BYTE
+
+    def start_tls(self, deadline: Deadline, *, is_server: bool) -> str:
+        """Run the TLS handshake and encrypt all further data. Return the name of the server's certificate."""
+        from dfs.net.tls import TlsFailed, TlsSession, server_identity  # noqa: PLC0415 - loads `ssl`
+        from dfs.net.tls_socket import TlsSocket  # noqa: PLC0415 - as above
+
+        session = TlsSession(server_identity() if is_server else None)
+        try:
+            self.send(session.negotiate(b""), deadline)
+            while not session.binding:
+                data = self.peek(deadline)
+                self.drop(len(data))
+                self.send(session.negotiate(data), deadline)
+        except TlsFailed as error:
+            raise tls_handshake_error(error) from None
+        with self._close_lock:
+            if self.is_closed:
+                raise self._lost(None)
+            self._socket, self.is_encrypted = TlsSocket(self._socket, session), True
+        return session.binding
+
+    @property
+    def is_worn(self) -> bool:
+        """Whether the TLS keys are nearly exhausted, so that the connection should not be reused."""
+        return self.is_encrypted and cast("TlsSocket", self._socket).is_worn
+
     # --- sending --------------------------------------------------------------------------------------
 
     def send(self, data: Buffer, deadline: Deadline, flags: int = 0) -> None:
@@ -162,11 +201,25 @@ class SocketStream:
                 raise self._lost(error) from None
 
     def send_file(self, fd: int, offset: int, size: int, deadline: Deadline) -> None:
-        """Send a range of a file with sendfile; raise `DiskFailed` if the file is unreadable or too short."""
+        """Send a range of a file; raise `DiskFailed` if the file is unreadable or too short."""
+        end = offset + size
+        if not self.is_encrypted:
+            offset = self._sendfile(fd, offset, end, deadline)
+        while offset < end:
+            try:
+                piece = os.pread(fd, min(end - offset, _READ_PIECE_SIZE), offset)
+            except OSError as error:
+                raise self._file_error(error) from None
+            if not piece:
+                raise self._ended_early(end - offset)
+            self.send(piece, deadline)
+            offset += len(piece)
+
+    def _sendfile(self, fd: int, offset: int, end: int, deadline: Deadline) -> int:
+        """Send as much as sendfile supports, and return the offset reached."""
         # A blocking sendfile restarts the socket timeout for each internal wait, and could miss the deadline.
         self._set_blocking(False)
         try:
-            end = offset + size
             while offset < end:
                 try:
                     sent = os.sendfile(self._socket.fileno(), fd, offset, min(end - offset, SEND_FILE_PIECE_MAX))
@@ -184,15 +237,7 @@ class SocketStream:
         finally:
             if not self.is_closed:
                 self._set_blocking(True)
-        while offset < end:
-            try:
-                piece = os.pread(fd, min(end - offset, _READ_PIECE_SIZE), offset)
-            except OSError as error:
-                raise self._file_error(error) from None
-            if not piece:
-                raise self._ended_early(end - offset)
-            self.send(piece, deadline)
-            offset += len(piece)
+        return offset
 
     def _ended_early(self, missing: int) -> DiskFailed:
         self.is_broken = True

@@ -27,4 +27,7 @@ A read appends nothing: the leader confirms its leadership with a ReadIndex roun
 
 In addition, `membership` keeps a master with an empty disk from voting, `identity` tracks the disk of each master,
 `records` defines the journal's file format, and `offline` reads the data directory of a stopped master.
+
+Membership changes: `configuration` is the log entry, `change_plan` holds the rules, `reconfiguration` runs them on the
+leader, and `peers` decides which masters to dial and accept.
 """

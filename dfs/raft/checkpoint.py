@@ -1,8 +1,9 @@
 """Checkpoints (Raft snapshots): the whole replicated state in one checksummed file.
 
 Format: `MAGIC`, frames of `size crc32c data`, and a trailer with the BLAKE2b digest of everything before it. The first
-frame holds the last two log entries that the state includes. A file is renamed to `checkpoint-<log index>.dfs` only
-after it has been fsynced, and never overwrites an older checkpoint.
+frame holds the last two log entries that the state includes and, once the membership has changed, the configuration
+as of those entries. A file is renamed to `checkpoint-<log index>.dfs` only after it has been fsynced, and never
+overwrites an older checkpoint.
 
 A forked child writes the checkpoint. The leader sends it to a follower in pieces of bounded size. The follower verifies
 and loads it in a single pass, in short steps that do not block the event loop, and replaces its state only after the
@@ -31,6 +32,7 @@ import msgspec
 from dfs.checksum import crc32c
 from dfs.errors import StorageCorrupt
 from dfs.log import get_logger
+from dfs.raft.configuration import Configuration
 from dfs.raft.journal import CHECKPOINTS, make_directory, sync_directory
 from dfs.raft.records import Entry
 from dfs.raft.replicated_log import CheckpointFile, IncrementalLoader, Loading, StateMachine
@@ -56,13 +58,20 @@ class CheckpointHead:
 
     previous: Entry
     last: Entry
+    configuration: Configuration | None = None  # in effect after `last`; None if cluster.ini applies
 
     @property
     def index(self) -> int:
         return self.last[1]
 
 
-_HEAD_DECODER = msgspec.msgpack.Decoder(tuple[Entry, Entry])
+class _StoredHead(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
+    previous: Entry
+    last: Entry
+    configuration: Configuration | None = None
+
+
+_HEAD_DECODER = msgspec.msgpack.Decoder(_StoredHead)
 
 
 def _damaged(path: Path, why: str) -> StorageCorrupt:
@@ -92,7 +101,8 @@ def write_checkpoint(path: Path, head: CheckpointHead, pieces: Iterable[bytes], 
 
 
 def _with_head(head: CheckpointHead, pieces: Iterable[bytes]) -> Iterator[bytes]:
-    yield msgspec.msgpack.encode((head.previous, head.last))
+    configuration = () if head.configuration is None else (head.configuration,)
+    yield msgspec.msgpack.encode((head.previous, head.last, *configuration))
     yield from pieces
 
 
@@ -140,7 +150,7 @@ def open_checkpoint(path: Path) -> tuple[CheckpointHead, Generator[bytes]]:
     if frame is None:
         raise _damaged(path, "it is empty")
     try:
-        return CheckpointHead(*_HEAD_DECODER.decode(frame)), frames
+        return CheckpointHead(*msgspec.structs.astuple(_HEAD_DECODER.decode(frame))), frames
     except msgspec.DecodeError as error:
         frames.close()
         raise _damaged(path, f"its header cannot be decoded ({error})") from None

@@ -14,6 +14,7 @@ listed in docs/internals/raft-simulation.md:
 - Commands are not pickled. An exception while applying stops the process, where the library would retry forever.
 - A checkpoint is fully verified before it replaces anything, and a node never starts without its state.
 - Compaction keeps a tail of the log, so that a follower that was briefly absent does not need a checkpoint.
+- The voters follow the configuration entries in the log. Learners are the library's read-only nodes.
 """
 
 # ruff: noqa: N802 - the library dictates these names
@@ -21,6 +22,7 @@ listed in docs/internals/raft-simulation.md:
 from __future__ import annotations
 
 import time
+from collections import defaultdict
 from collections.abc import Callable, Iterable
 from pathlib import Path
 from types import SimpleNamespace
@@ -35,8 +37,10 @@ from dfs.errors import ConfigError, DfsError, InternalError, StorageCorrupt, Ver
 from dfs.log import get_logger
 from dfs.raft import checkpoint
 from dfs.raft.checkpoint import CheckpointDirectory, CheckpointHead, CheckpointPiece, Installation
+from dfs.raft.configuration import CONFIGURATION, Configuration, ConfigurationHistory, Member, encode_configuration
 from dfs.raft.journal import Journal, disk_error
 from dfs.raft.library_storage import LibraryCheckpoints, LibraryJournal
+from dfs.raft.progress import Progress
 from dfs.raft.records import RECOVERY_ADVICE, Entry
 from dfs.raft.replicated_log import (
     NOTHING,
@@ -64,7 +68,7 @@ _PRIVATE = """
     raftCurrentTerm votedForNodeId raftElectionDeadline raftState raftLeader raftCommitIndex raftLastApplied
     raftNextIndex raftMatchIndex lastResponseTime serializer needLoadDumpFile deleteEntriesTo doApplyCommand
     sendAppendEntries onMessageReceived onNodeConnected onNodeDisconnected generateRaftTimeout
-    getCurrentLogIndex getEntries connectedNodes newAppendEntriesTime"""
+    getCurrentLogIndex getEntries connectedNodes newAppendEntriesTime otherNodes readonlyNodes raftLog"""
 _PRIVATE_NAMES = frozenset(f"_SyncObj__{name}" for name in _PRIVATE.split())
 
 
@@ -133,7 +137,8 @@ class _Transport(Transport):  # type: ignore[misc]  # the library has no types
 class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
     """One Raft node.
 
-    `on_role(old, new)` and `on_failure(error)` are called from inside the engine and must not call back into it.
+    `peers` are the other masters in cluster.ini. `on_role(old, new)`, `on_failure(error)` and `on_configuration()` are
+    called from inside the engine and must not call back into it.
     After a failure, `tick` and `step` raise `EngineStopped`.
     """
 
@@ -157,7 +162,13 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
         on_failure: Callable[[DfsError], None],
     ) -> None:
         check_library()
-        self.journal = journal
+        self.name, self.journal = name, journal
+        self.configurations = ConfigurationHistory(Configuration(0, tuple(map(Member, (name, *peers)))))
+        self.on_configuration: Callable[[], None] = lambda: None  # a configuration took effect or was committed
+        self._in_use = self.configurations.latest
+        self.is_voter = True
+        self.other_voters: tuple[str, ...] = tuple(peers)
+        self.learners: tuple[str, ...] = ()  # the other masters that receive the log without a vote
         self.machine = machine
         self.election_deadline_s = 0.0
         self.leader_seen_at_s = time.monotonic()  # last message from a leader; at startup, assume that one is active
@@ -169,7 +180,7 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
         self._has_deferred_entries = False  # followers outside the quorum have unsent entries
         self._preferred: list[str] = []  # the followers that get new entries first
         self._is_preferred_current = False
-        self.serials: dict[str, int] = dict.fromkeys(peers, 0)  # serial of the last AppendEntries sent to each peer
+        self.serials: dict[str, int] = defaultdict(int)  # serial of the last AppendEntries sent to each peer
         self.answered_serial = 0  # serial of the message being handled, which the reply echoes
         self.matched = (0, 0)  # (term, log index) up to which the log matches the leader of that term
         self.checkpoint_index = 0
@@ -181,11 +192,11 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
         self._has_new_acks = False  # an acknowledgement arrived since the last tick, so the commit index may advance
         self._installation: Installation | None = None  # a received checkpoint that is being loaded
         self._leftover: Loading | None = None  # an installed checkpoint whose previous state is being freed
-        self._nodes: dict[str, Any] = {peer: Node(peer) for peer in peers}
+        self._nodes: dict[str, Any] = {peer: Node(peer) for peer in peers}  # other voters and learners
         self.timeout_min_s, self.timeout_max_s = election_timeout_s
         if not journal.entries:
             journal.append(NOTHING, 1, 0)
-        create, library.createJournal = library.createJournal, lambda _file=None: LibraryJournal(journal)
+        create, library.createJournal = library.createJournal, lambda _file=None: LibraryJournal(journal, self)
         try:
             conf, transport = self._configuration(heartbeat_s, directory), _Transport(self._send)
             super().__init__(Node(name), list(self._nodes.values()), conf, nodeClass=Node, transport=transport)
@@ -196,6 +207,8 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
         self.checkpoints = self._SyncObj__serializer = LibraryCheckpoints(self, directory)
         self._SyncObj__needLoadDumpFile = False
         self._load_at_start()
+        self._replay_from = self.applied_index
+        self._replay = Progress("log", journal.last_index - self.applied_index)
 
     def _configuration(self, heartbeat_s: float, directory: CheckpointDirectory) -> Any:
         return SyncObjConf(
@@ -252,7 +265,45 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
         return self._own_entry_term == term
 
     def match_index(self, peer: str) -> int:
-        return int(self._SyncObj__raftMatchIndex.get(self._nodes[peer], 0))
+        return int(self._SyncObj__raftMatchIndex.get(Node(peer), 0))
+
+    # --- configuration ---------------------------------------------------------------------------------------
+
+    @property
+    def committed_configuration(self) -> Configuration:
+        return self.configurations.at(self.commit_index)
+
+    def is_replica(self, peer: str) -> bool:
+        """Return whether a leader replicates its log to `peer`."""
+        return peer in self._nodes
+
+    def append_configuration(self, configuration: Configuration) -> None:
+        """Append a configuration on the leader. It bypasses the command queue, so that it takes effect at once."""
+        self._check_running()
+        assert self.is_leader, "only the leader changes the configuration"
+        self._SyncObj__raftLog.add(encode_configuration(configuration), self.journal.last_index + 1, self.journal.term)
+
+    def use_configuration(self) -> None:
+        """Give the library the voters and learners of the latest configuration in the log."""
+        before, latest = self._in_use, self.configurations.latest
+        if latest is before:
+            return
+        self._in_use, voters, known = latest, latest.voters, self._nodes
+        self._nodes = {peer: Node(peer) for peer in latest.replicas if peer != self.name}
+        self.is_voter = self.name in voters
+        self.other_voters = tuple(peer for peer in self._nodes if peer in voters)
+        self.learners = tuple(peer for peer in self._nodes if peer not in voters)
+        self._SyncObj__otherNodes = {self._nodes[peer] for peer in self.other_voters}
+        self._SyncObj__readonlyNodes = {self._nodes[peer] for peer in self.learners}
+        for peer, node in self._nodes.items():
+            if peer not in known or (peer in self.learners and before.get(peer) != latest.get(peer)):
+                self._SyncObj__raftNextIndex[node] = self.journal.last_index + 1
+                self._SyncObj__raftMatchIndex[node] = 0
+                self.record_response(peer)
+        for peer in known.keys() - self._nodes.keys():
+            self.checkpoints.cancel(peer)
+        self._preferred, self._is_preferred_current, self.sent_index = [], False, 0
+        self.on_configuration()
 
     # --- ticks -----------------------------------------------------------------------------------------------
 
@@ -336,7 +387,7 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
     def _deliver(self, peer: str, kind: str, **fields: Any) -> None:
         self._check_running()
         try:
-            self._SyncObj__onMessageReceived(self._nodes[peer], {"type": kind, **fields})
+            self._SyncObj__onMessageReceived(self._nodes.get(peer) or Node(peer), {"type": kind, **fields})
         except MemoryError:
             self.fail(out_of_memory("handling a Raft message"))
 
@@ -397,30 +448,30 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
 
     def peer_connected(self, peer: str) -> None:
         """Resume replication from the follower's match index, since messages on the old connection may be lost."""
-        if self.is_leader:
+        if self.is_leader and peer in self._nodes:
             match = self.match_index(peer)
             self._SyncObj__raftNextIndex[self._nodes[peer]] = (match or self.journal.last_index) + 1
             self.sent_index = 0
         self._paused.discard(peer)
-        self._SyncObj__onNodeConnected(self._nodes[peer])
+        self._SyncObj__onNodeConnected(Node(peer))
 
     def peer_lost(self, peer: str) -> None:
         self._is_preferred_current = False
         self._paused.discard(peer)
-        self._SyncObj__onNodeDisconnected(self._nodes[peer])
+        self._SyncObj__onNodeDisconnected(Node(peer))
         self.checkpoints.cancel(peer)
 
     def _pause(self, peer: str) -> None:
         """Stop sending to a slow follower until its backlog has drained."""
         self._paused.add(peer)
-        self._SyncObj__onNodeDisconnected(self._nodes[peer])
+        self._SyncObj__onNodeDisconnected(Node(peer))
 
     def resume_followers(self) -> None:
         """Resume sending to paused followers whose backlog has drained."""
         for peer in sorted(self._paused):
             if self._outbox.backlog(peer) < BACKLOG_LOW:
                 self._paused.discard(peer)
-                self._SyncObj__onNodeConnected(self._nodes[peer])
+                self._SyncObj__onNodeConnected(Node(peer))
 
     def is_congested(self, peer: str) -> bool:
         return peer in self._paused or self._outbox.backlog(peer) > CHECKPOINT_BACKLOG
@@ -453,9 +504,9 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
         Only connected followers qualify. On a tie, the previous choice is kept.
         """
         held, connected = self._SyncObj__raftMatchIndex, self._SyncObj__connectedNodes
-        peers = [peer for peer, node in self._nodes.items() if node in connected]
+        peers = [peer for peer in self.other_voters if self._nodes[peer] in connected]
         peers.sort(key=lambda peer: (held[self._nodes[peer]], peer in self._preferred), reverse=True)
-        self._preferred, self._is_preferred_current = peers[: (len(self._nodes) + 1) // 2], True
+        self._preferred, self._is_preferred_current = peers[: (len(self.other_voters) + 1) // 2], True
 
     def _send_new_entries(self, peers: Iterable[str]) -> None:
         """Have pysyncobj send AppendEntries to those of `peers` that have unsent entries.
@@ -484,12 +535,12 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
         return float(self._SyncObj__generateRaftTimeout())
 
     def record_response(self, peer: str) -> None:
-        self._SyncObj__lastResponseTime[self._nodes[peer]] = time.monotonic()
+        self._SyncObj__lastResponseTime[Node(peer)] = time.monotonic()
 
     def adopt_term(self, term: int) -> None:
         """Step down to follower in a higher term, without casting a vote."""
         if term > self.journal.term:
-            self.step(next(iter(self._nodes)), RequestVote(term, 0, -1, False))
+            self.step(self.name, RequestVote(term, 0, -1, False))
 
     def fail(self, error: DfsError) -> NoReturn:
         """Stop permanently and report the error, because continuing could lose or corrupt data."""
@@ -542,7 +593,7 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
 
     @property
     def _SyncObj__raftElectionDeadline(self) -> float:
-        return 0.0 if self.may_campaign else _NEVER_S
+        return 0.0 if self.may_campaign and self.is_voter else _NEVER_S
 
     @_SyncObj__raftElectionDeadline.setter
     def _SyncObj__raftElectionDeadline(self, deadline_s: float) -> None:
@@ -564,6 +615,9 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
 
     def _SyncObj__doApplyCommand(self, command: bytes) -> list[Any] | None:
         self._check_running()
+        self._replay.reach(self.applied_index - self._replay_from)
+        if command.startswith(CONFIGURATION):
+            self.on_configuration()
         try:
             return apply_entry(self.machine, command, self.applied_index + 1)
         except DfsError as error:  # continuing would make the masters diverge
@@ -645,6 +699,8 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
                     f"the Raft journal starts at index {first} and the checkpoint before it is missing in "
                     f"{self.checkpoints.directory.root}; put the checkpoint back, or {RECOVERY_ADVICE}"
                 )
+            self.configurations.load(0, None, self.journal.entries)
+            self.use_configuration()
             return
         try:
             self._load_checkpoint(path)
@@ -664,7 +720,7 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
     def _load_checkpoint(self, path: Path) -> None:
         head = checkpoint.verify_checkpoint(path)  # verify the whole file before changing anything
         self._begin_log(path, head)
-        self.machine.load(checkpoint.read_pieces(path))
+        self.machine.load(Progress("checkpoint", path.stat().st_size).through(checkpoint.read_pieces(path)))
         self._loaded(head.index)
 
     def _begin_log(self, path: Path, head: CheckpointHead) -> None:
@@ -678,6 +734,8 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
             journal.reset()
             journal.append(*head.previous)
             journal.append(*head.last)
+        self.configurations.load(index, head.configuration, journal.entries)
+        self.use_configuration()
 
     def _loaded(self, index: int) -> None:
         """Update the applied and commit indexes after the state machine has loaded the checkpoint at `index`."""
@@ -711,3 +769,4 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
             position -= 1
             size += len(journal.entries[position][0])
         journal.forget(position)
+        self.configurations.forget_before(index)

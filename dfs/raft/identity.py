@@ -1,7 +1,8 @@
 """This master's persistent record of the cluster's masters: their names, and the ID of each one's disk.
 
-The quorum is computed from the masters in cluster.ini. If two masters' files disagreed about an active master, there
-could be two disjoint quorums. A name may therefore be added to the file but never removed.
+Until the first membership change, the quorum is computed from the masters in cluster.ini. If two masters' files
+disagreed about an active master, there could be two disjoint quorums. A name may therefore be added to the file but
+never removed.
 
 A new master participates only after all others have answered it, and each of them durably records its name and disk ID
 before answering. From then on they reject its previous disk, whose votes and log entries are stale.
@@ -10,12 +11,13 @@ before answering. From then on they reject its previous disk, whose votes and lo
 from __future__ import annotations
 
 import os
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from pathlib import Path
 
 import msgspec
 
 from dfs.errors import ConfigError, StorageCorrupt
+from dfs.raft.configuration import EPOCH_SHIFT, FIRST_CHANGE, Member
 from dfs.raft.journal import replace_file
 from dfs.raft.wire import Life, Refusal
 
@@ -37,13 +39,17 @@ class Known(msgspec.Struct, frozen=True):
     run: int = 0
 
 
-class _Content(msgspec.Struct, frozen=True):
-    """The content of identity.json. `masters` is keyed by name."""
+class _Content(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The content of identity.json. `masters` is keyed by name.
+
+    `added` names those that are known only from a membership change, which cluster.ini need not list.
+    """
 
     format: int
     disk: str
     generation: int
     masters: dict[str, Known]
+    added: list[str] = []
 
 
 _DECODER: msgspec.json.Decoder[_Content] = msgspec.json.Decoder(_Content)
@@ -60,8 +66,10 @@ class Identity:
         self._path, self._name, self._listed, self._fsync = directory / FILE, name, frozenset(listed), fsync
         self.is_member = is_member
         self.disk, self.generation = "", 0
+        self.version = 0  # of the newest configuration that this master has heard of
         self.others: dict[str, Known] = {}
         self.seen: dict[str, tuple[int, int]] = {}
+        self._required: set[str] = set()  # the recorded masters that cluster.ini has listed
         self._load()
 
     def _load(self) -> None:
@@ -82,6 +90,7 @@ class Identity:
                 "then move this file away and restart; it will be recreated"
             ) from None
         self.disk, self.generation, self.others = content.disk, content.generation, content.masters
+        self._required = self.others.keys() - set(content.added)
 
     def renew(self) -> None:
         """Generate and save a new random ID for this master's data directory (its disk ID)."""
@@ -104,23 +113,25 @@ class Identity:
             known = self.others.get(peer)
             if known is not None and seen > known.seen:
                 self.others[peer] = msgspec.structs.replace(known, seen=seen)
-        content = _Content(1, self.disk, self.generation, self.others)
+        self._required |= self.others.keys() & self._listed
+        content = _Content(1, self.disk, self.generation, self.others, sorted(self.others.keys() - self._required))
         replace_file(self._path, msgspec.json.encode(content), fsync=self._fsync)
 
     def check_listed(self) -> None:
         """Raise `ConfigError` if the masters listed in cluster.ini could cause the loss of acknowledged changes."""
         if not self.is_member:
             return
-        missing = sorted(self.others.keys() - self._listed)
+        missing = sorted(self._required - self._listed)
         if missing:
             sections = ", ".join(f"[master:{name}]" for name in missing)
             raise ConfigError(
                 f"cluster.ini of master {self._name} lacks {sections} of this cluster, which would change the quorum "
                 "and could lose acknowledged changes. Restore the missing sections. Replace a lost machine under the "
-                "same master name; to reduce the number of masters, export the state and import it into new ones "
-                "(docs/admin/operating.md)"
+                "same master name; to reduce the number of masters, use `dfs admin remove-master` "
+                "(docs/admin/masters.md). If "
+                "that was done while this master was stopped, start it once with the former sections"
             )
-        had, wanted = len(self.others) + 1, len(self._listed)
+        had, wanted = len(self._required) + 1, len(self._listed)
         if wanted // 2 + 1 > had:
             raise ConfigError(f"cluster.ini lists {wanted} masters, but this cluster has {had}: {_growth_advice(had)}")
 
@@ -164,16 +175,40 @@ class Identity:
         if before != (self.generation, self.others):
             self.save()
 
+    def adopt_disks(self, members: Iterable[Member]) -> set[str]:
+        """Durably record the disk IDs from a configuration if they are newer; return the names that changed.
+
+        A voting master has witnessed every replacement of a disk, so for it only a master's admission is news.
+        """
+        before, changed = self.generation, set()
+        for member in members:
+            known = self.others.get(member.name, Known())
+            shift = EPOCH_SHIFT if self.is_member and known.disk else 0
+            if member.name == self._name:
+                self.generation = max(self.generation, member.generation if member.disk == self.disk else 0)
+            elif member.disk and member.generation >> shift > known.generation >> shift:
+                if known.disk != member.disk:
+                    self.seen.pop(member.name, None)
+                    known = Known(member.disk)
+                self.others[member.name] = msgspec.structs.replace(known, generation=member.generation)
+                changed.add(member.name)
+        if changed or self.generation != before:
+            self.save()
+        return changed
+
     def is_replaced(self, peer: str, introduction: Life) -> bool:
         """Return whether a peer claims to be a voting member although its disk is known to have been replaced."""
         known = self.others.get(peer, Known())
         if not introduction.is_member or known.disk in ("", introduction.disk):
             return False
+        if introduction.generation >> EPOCH_SHIFT > known.generation >> EPOCH_SHIFT:
+            return False  # the name was removed and added again while this master was absent
         return self.is_member or introduction.generation < known.generation
 
     def refusal(self, peer: str, introduction: Life) -> tuple[Refusal, str] | None:
         """Return the reason to reject a peer, given its first message, or None to accept it."""
-        if not self.is_member and (missing := sorted({*introduction.masters} - self._listed)):
+        is_file_binding = not self.is_member and max(introduction.version, self.version) < FIRST_CHANGE
+        if is_file_binding and (missing := sorted({*introduction.masters} - self._listed)):
             why = f"cluster.ini of {self._name} lacks [master:{missing[0]}], which {peer} knows; use identical files"
             return Refusal.OTHER, why
         if not introduction.is_member:
@@ -199,8 +234,7 @@ class Identity:
 def _growth_advice(had: int) -> str:
     if had == 1:
         return (
-            "masters cannot be added to a single master. Start it with the old cluster.ini and run `dfs admin export`; "
-            "then stop it, move its data_dir away, and run `dfs admin import` with the new file "
-            "(docs/admin/operating.md)"
+            "masters cannot be added to a single master by editing the file. Start it with the old cluster.ini, and "
+            "run `dfs admin add-master` (docs/admin/masters.md)"
         )
     return "the existing masters would not form a quorum. Add two at most, start them, and wait until all are followers"

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 from dfs.log import get_logger
 from dfs.raft import checkpoint
 from dfs.raft.checkpoint import CheckpointDirectory, CheckpointHead, CheckpointPiece
+from dfs.raft.configuration import CONFIGURATION
 from dfs.raft.journal import Journal
 
 if TYPE_CHECKING:
@@ -21,11 +22,21 @@ _log = get_logger(__name__)
 class LibraryJournal:
     """pysyncobj's Journal interface, backed by the dfs journal."""
 
-    def __init__(self, journal: Journal) -> None:
-        self._journal = journal
-        self.add, self.clear = journal.append, journal.reset
-        self.deleteEntriesFrom, self.deleteEntriesTo = journal.truncate_from, journal.forget
+    def __init__(self, journal: Journal, engine: Engine) -> None:
+        self._journal, self._engine = journal, engine
+        self.clear, self.deleteEntriesTo = journal.reset, journal.forget
         self.setCurrentTerm = journal.set_vote
+
+    def add(self, command: bytes, index: int, term: int) -> None:
+        self._journal.append(command, index, term)
+        if command.startswith(CONFIGURATION):
+            self._engine.configurations.append(command, index)
+            self._engine.use_configuration()
+
+    def deleteEntriesFrom(self, position: int) -> None:
+        self._journal.truncate_from(position)
+        self._engine.configurations.truncate(self._journal.last_index + 1)
+        self._engine.use_configuration()
 
     def __len__(self) -> int:
         return len(self._journal.entries)
@@ -73,8 +84,10 @@ class LibraryCheckpoints:
     def serialize(self, data: tuple[None, Any, Any, Any], _index: int) -> None:
         _, last, previous, _ = data
         self._engine.checkpoint_begun(last[1])
+        configuration = self._engine.configurations.at(last[1])
+        head = CheckpointHead(previous, last, configuration if configuration.version else None)
         try:
-            self.writer.start(CheckpointHead(previous, last), self._engine.machine.dump)
+            self.writer.start(head, self._engine.machine.dump)
         except OSError as error:  # fork failed: the master keeps running, but cannot compact its log
             _log.error("checkpoint_failed", index=last[1], why=str(error))
             self._engine.checkpoint_done(last[1], is_good=False)

@@ -11,6 +11,10 @@ The version is always 1; any other is rejected. Feature level 1 sends `features`
 that this side first sends a message that identifies its process and disk (`wire.Life`), expects one in return, and
 skips unknown message types.
 
+Inside TLS, and with a secret number other than 0, the hello has another magic number and ends with the secret number.
+The proofs then also cover the hash of the acceptor's certificate. An acceptor that refuses plaintext or lacks that
+secret says so in the magic number of its challenge, and disconnects.
+
 Each later frame is `u32 size, body, 16-byte keyed BLAKE2b over (counter, body)`. Keys are per connection and direction,
 so forged, replayed, reordered and dropped frames are detected.
 """
@@ -24,17 +28,25 @@ import os
 import struct
 import time
 from collections import deque
+from collections.abc import Mapping
 from itertools import chain
 from typing import TYPE_CHECKING, cast
 
+from dfs.config import NAME
 from dfs.errors import AuthenticationFailed, ConfigError, DfsError, FrameTooLarge, ProtocolError, VersionMismatch
 from dfs.log import get_logger
+from dfs.net.session import TLS_FIRST_BYTE
+from dfs.net.sockets import tls_handshake_error
 from dfs.raft.wire import SINGLE_MESSAGE_HEADER, decode_body, join_bodies
 
 if TYPE_CHECKING:
+    from dfs.net.tls import TlsSession
     from dfs.raft.transport import RaftTransport
 
 MAGIC = b"DFSr"
+NUMBERED_MAGIC = b"DFSn"  # a hello that ends with a secret number
+USE_TLS_MAGIC = b"DFSt"  # a challenge that refuses plaintext
+NO_SECRET_MAGIC = b"DFSx"  # a challenge that refuses the secret number; `features` is the acceptor's current one
 VERSION = 1
 INTRODUCES = 1
 NAME_SIZE_MAX = 64  # bytes of a master's name
@@ -52,6 +64,10 @@ _CHALLENGE = struct.Struct(f"<4sBB{_NONCE_SIZE}s{_PROOF_SIZE}s")
 _log = get_logger(__name__)
 
 
+class TlsRequired(ProtocolError):
+    """The acceptor refuses plaintext, so the dialer must connect again with TLS."""
+
+
 def pack_name(name: str) -> bytes:
     """Return a master's name padded to its fixed size; raise `ConfigError` if it is invalid."""
     data = name.encode()
@@ -64,11 +80,26 @@ class LinkSession:
     """The sans-I/O protocol state of one connection: the handshake, then frames in both directions.
 
     `wanted` is the name of the master being dialed. It is None on the accepting side, which learns `peer` from the
-    handshake. Any error is fatal to the connection.
+    handshake. Any error is fatal to the connection; send `farewell` before closing it.
+
+    `keys` are the accepted Raft keys by secret number, the current one first. `binding` names the acceptor's
+    certificate, and is empty without TLS. With `members` None, the acceptor admits any name that proves the secret.
     """
 
-    def __init__(self, key: bytes, own: str, members: frozenset[str], wanted: str | None) -> None:
-        self._key, self._own, self._members = key, own, members
+    def __init__(
+        self,
+        keys: Mapping[int, bytes],
+        own: str,
+        members: frozenset[str] | None,
+        wanted: str | None,
+        *,
+        binding: str = "",
+        accepts_plaintext: bool = True,
+    ) -> None:
+        self._keys, self._own, self._members = keys, own, members
+        self.secret_number, self._key = next(iter(keys.items()))
+        self._binding, self._accepts_plaintext = binding.encode(), accepts_plaintext
+        self.farewell = b""
         self._is_dialer = wanted is not None
         self._nonce = os.urandom(_NONCE_SIZE)
         self._hello = b""
@@ -80,7 +111,9 @@ class LinkSession:
         self.features = 0  # announced by the peer
         self.is_up = False
         if wanted is not None:
-            self._hello = _HELLO.pack(MAGIC, VERSION, INTRODUCES, self._nonce, pack_name(own), pack_name(wanted))
+            magic, number = (NUMBERED_MAGIC, [self.secret_number]) if binding or self.secret_number else (MAGIC, [])
+            names = pack_name(own), pack_name(wanted)
+            self._hello = _HELLO.pack(magic, VERSION, INTRODUCES, self._nonce, *names) + bytes(number)
 
     def start(self) -> bytes:
         """Return the first bytes to send: the hello of a dialer, nothing for an acceptor."""
@@ -103,7 +136,7 @@ class LinkSession:
         if self._is_dialer:
             return self._read_challenge(self._take(_CHALLENGE.size))
         if not self._hello:
-            return self._read_hello(self._take(_HELLO.size))
+            return self._read_hello(self._take(_HELLO.size + self._buffer.startswith(NUMBERED_MAGIC)))
         return self._read_proof(self._take(_PROOF_SIZE))
 
     def _take(self, size: int) -> bytes:
@@ -116,25 +149,37 @@ class LinkSession:
     def _read_hello(self, hello: bytes) -> bytes:
         if not hello:
             return b""
-        magic, version, self.features, _, sender, receiver = _HELLO.unpack(hello)
-        _check_start(magic, version)
+        magic, version, self.features, _, sender, receiver = _HELLO.unpack_from(hello)
+        _check_start(magic, version, (NUMBERED_MAGIC,) if self._binding else (MAGIC, NUMBERED_MAGIC))
         self._hello = hello
-        self._transcript = hello + self._nonce
-        names = {pack_name(name): name for name in self._members}
-        self.peer = names.get(sender)
+        self._transcript = hello + self._nonce + self._binding
+        name = sender.rstrip(b"\0").decode(errors="replace")
+        self.peer = name if (NAME.fullmatch(name) if self._members is None else name in self._members) else None
         if self.peer is None or self.peer == self._own or receiver != pack_name(self._own):
             raise AuthenticationFailed(
                 f"{_name_text(sender)} tried to reach {_name_text(receiver)}, but this is {self._own}; compare the "
                 "[master:…] sections of the configuration files"
             )
+        if not (self._binding or self._accepts_plaintext):
+            self.farewell = _CHALLENGE.pack(USE_TLS_MAGIC, VERSION, 0, b"", b"")
+            raise TlsRequired("the other master connected without TLS, but this one has encrypt = yes")
+        number = hello[-1] if magic == NUMBERED_MAGIC else 0
+        if number not in self._keys:
+            self.farewell = _CHALLENGE.pack(NO_SECRET_MAGIC, VERSION, self.secret_number, b"", b"")
+            raise _secret_mismatch(own=self.secret_number, other=number)
+        self.secret_number, self._key = number, self._keys[number]
         return _CHALLENGE.pack(MAGIC, VERSION, INTRODUCES, self._nonce, self._proof(b"acceptor"))
 
     def _read_challenge(self, challenge: bytes) -> bytes:
         if not challenge:
             return b""
         magic, version, self.features, nonce, proof = _CHALLENGE.unpack(challenge)
-        _check_start(magic, version)
-        self._transcript = self._hello + nonce
+        if magic == USE_TLS_MAGIC and not self._binding:
+            raise TlsRequired("the other master has encrypt = yes and refuses plaintext")
+        if magic == NO_SECRET_MAGIC:
+            raise _secret_mismatch(own=self.secret_number, other=self.features)
+        _check_start(magic, version, (MAGIC,))
+        self._transcript = self._hello + nonce + self._binding
         self._check(proof, b"acceptor")
         self._derive_keys()
         return self._proof(b"dialer")
@@ -153,6 +198,7 @@ class LinkSession:
             raise AuthenticationFailed(
                 "the other master does not know the secret of this cluster; compare the secret file and the cluster "
                 "name on both machines"
+                + (", and check that no proxy between them terminates TLS" if self._binding else "")
             )
 
     def _derive_keys(self) -> None:
@@ -194,8 +240,15 @@ class LinkSession:
         return hashlib.blake2b(counter.to_bytes(8, "little") + body, key=key, digest_size=_MAC_SIZE).digest()
 
 
-def _check_start(magic: bytes, version: int) -> None:
-    if magic != MAGIC:
+def _secret_mismatch(*, own: int, other: int) -> AuthenticationFailed:
+    return AuthenticationFailed(
+        f"this master uses secret number {own} and the other one secret number {other}, and one of them lacks the "
+        "other's; copy the newest secret file to the master that is out of date"
+    )
+
+
+def _check_start(magic: bytes, version: int, expected: tuple[bytes, ...]) -> None:
+    if magic not in expected:
         raise ProtocolError(f"the peer does not speak Raft (it sent {magic!r}); check the raft_address settings")
     if version != VERSION:
         raise VersionMismatch(
@@ -208,10 +261,16 @@ def _name_text(name: bytes) -> str:
 
 
 class Link(asyncio.Protocol):
-    """An asyncio connection to a peer. It holds each message until the journal records it depends on are durable."""
+    """An asyncio connection to a peer. It holds each message until the journal records it depends on are durable.
 
-    def __init__(self, owner: RaftTransport, session: LinkSession) -> None:
-        self._owner, self._session = owner, session
+    `wanted` is the name of the master being dialed, and `dials_tls` selects TLS for it. An acceptor detects TLS.
+    """
+
+    def __init__(self, owner: RaftTransport, wanted: str | None, *, dials_tls: bool = False) -> None:
+        self._owner, self._wanted, self._dials_tls = owner, wanted, dials_tls
+        self._session = owner.new_session(wanted, "")  # replaced once TLS is established
+        self._tls: TlsSession | None = None
+        self._is_kind_known = wanted is not None
         self._transport: asyncio.Transport | None = None
         self._timeout: asyncio.TimerHandle | None = None
         self._waiting: deque[tuple[int, bytes]] = deque()  # (required journal record, encoded message)
@@ -221,13 +280,26 @@ class Link(asyncio.Protocol):
         self.settled = asyncio.Event()  # set when the link is accepted or lost
         self.is_accepted = False  # the transport has accepted the peer
         self.failure: DfsError | None = None
-        self.received_at_s = self.sent_at_s = time.monotonic()
+        self.created_at_s = self.received_at_s = self.sent_at_s = time.monotonic()
         self._is_aborted = False
 
     @property
     def peer(self) -> str:
         """The name of the other master; authenticated once the handshake is complete."""
         return self._session.peer or "unknown"
+
+    @property
+    def is_dialed(self) -> bool:
+        """Whether this master opened the connection."""
+        return self._wanted is not None
+
+    @property
+    def is_encrypted(self) -> bool:
+        return self._tls is not None and bool(self._tls.binding)
+
+    @property
+    def secret_number(self) -> int:
+        return self._session.secret_number
 
     @property
     def sends_introduction(self) -> bool:
@@ -258,7 +330,7 @@ class Link(asyncio.Protocol):
             self.queue(needed, encoded)
             self.flush(durable)
         elif self._transport is not None and not self._transport.is_closing():
-            self._transport.write(self._session.seal(SINGLE_MESSAGE_HEADER + encoded))
+            self._send(self._session.seal(SINGLE_MESSAGE_HEADER + encoded))
             self.sent_at_s = time.monotonic()
 
     def flush(self, durable: int) -> None:
@@ -268,7 +340,7 @@ class Link(asyncio.Protocol):
         if len(self._waiting) == 1 and self._waiting[0][0] <= durable:
             encoded = self._waiting.popleft()[1]
             self._waiting_size, self.has_waiting = 0, False
-            self._transport.write(self._session.seal(SINGLE_MESSAGE_HEADER + encoded))
+            self._send(self._session.seal(SINGLE_MESSAGE_HEADER + encoded))
             self.sent_at_s = time.monotonic()
             return
         ready: list[bytes] = []
@@ -290,7 +362,7 @@ class Link(asyncio.Protocol):
 
     def _write(self, ready: list[bytes]) -> None:
         if self._transport is not None:
-            self._transport.write(self._session.seal(join_bodies(ready)))
+            self._send(self._session.seal(join_bodies(ready)))
             self.sent_at_s = time.monotonic()
 
     def abort(self) -> None:
@@ -298,6 +370,11 @@ class Link(asyncio.Protocol):
         self._is_aborted = True
         if self._transport is not None:
             self._transport.abort()
+
+    def close(self) -> None:
+        """Close the connection after the data that has been written to it."""
+        if self._transport is not None:
+            self._transport.close()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         transport = cast(asyncio.Transport, transport)  # uvloop's transport has the interface but is not a subclass
@@ -309,18 +386,56 @@ class Link(asyncio.Protocol):
         transport.set_write_buffer_limits(high=WRITE_BUFFER_HIGH)
         self.address = f"{name[0]}:{name[1]}" if isinstance(name, tuple) else "unknown"
         self._timeout = asyncio.get_running_loop().call_later(HANDSHAKE_TIMEOUT_S, self._handshake_timed_out)
-        transport.write(self._session.start())
+        if self._dials_tls:
+            self._start_tls()
+            self.data_received(b"")
+        else:
+            self._send(self._session.start())
+
+    def _start_tls(self) -> None:
+        from dfs.net.tls import TlsSession, server_identity  # noqa: PLC0415 - loads `ssl`
+
+        self._tls = TlsSession(server_identity() if self._wanted is None else None)
+
+    def _send(self, data: bytes) -> None:
+        if not data or self._transport is None:
+            return
+        try:
+            self._transport.write(data if self._tls is None else self._tls.encrypt(data))
+        except OSError:  # the TLS keys are exhausted; the dialer reconnects
+            self.abort()
+
+    def _decrypt(self, tls: TlsSession, data: bytes) -> bytes:
+        """Return the plaintext in received bytes, after completing the TLS handshake; raise `ProtocolError`."""
+        try:
+            if tls.binding:
+                return tls.decrypt(data)
+            assert self._transport is not None
+            self._transport.write(tls.negotiate(data))
+            if not self.is_encrypted:
+                return b""
+            self._session = self._owner.new_session(self._wanted, tls.binding)
+            self._send(self._session.start())
+            return tls.decrypt(b"")
+        except OSError as error:
+            raise ProtocolError(str(error.strerror)) if tls.binding else tls_handshake_error(error) from None
 
     def _handshake_timed_out(self) -> None:
         if not self.is_accepted:
             self._refuse(ProtocolError("the handshake timed out"))
 
     def data_received(self, data: bytes) -> None:
+        if not self._is_kind_known:
+            self._is_kind_known = True
+            if data[0] == TLS_FIRST_BYTE:
+                self._start_tls()
         was_up = self._session.is_up
         try:
+            if self._tls is not None and not (data := self._decrypt(self._tls, data)):
+                return
             bodies, answer = self._session.feed(data)
-            if answer and self._transport is not None:
-                self._transport.write(answer)
+            if answer:
+                self._send(answer)
             if self._session.is_up and not was_up:
                 self._owner.link_up(self)
             self.received_at_s = time.monotonic()
@@ -332,7 +447,9 @@ class Link(asyncio.Protocol):
 
     def _refuse(self, error: DfsError) -> None:
         self.failure = error
-        self._owner.link_refused(self, str(error))
+        self._send(self._session.farewell)
+        if not isinstance(error, TlsRequired):
+            self._owner.link_refused(self, str(error))
         self.abort()
 
     def connection_lost(self, exc: Exception | None) -> None:  # noqa: ARG002 - the interface of asyncio

@@ -21,8 +21,11 @@ from dfs.feature_level import LEVEL
 from dfs.log import get_logger
 from dfs.net.auth import ClusterKey
 from dfs.raft.batching import BATCH_WAIT_S, BatchDelay
+from dfs.raft.change_plan import MemberChange
+from dfs.raft.configuration import Configuration
 from dfs.raft.engine import LEADER, ROLES
 from dfs.raft.node import RaftNode
+from dfs.raft.reconfiguration import Reconfiguration
 from dfs.raft.replicated_log import CheckpointFile, LogStatus, StateMachine, Waiter
 from dfs.raft.rounds import Round, StalenessBound
 from dfs.raft.wire import AgeQuery, AgeReply, ReadRound
@@ -34,6 +37,7 @@ PENDING_COMMANDS_MAX = 20_000  # proposals awaiting a result
 PENDING_SIZE_MAX = 128 * 1024 * 1024  # bytes of commands awaiting a result
 PENDING_READS_MAX = 100_000  # reads awaiting a ReadIndex round
 BROADCAST_EVERY = 256  # every nth ReadIndex round goes to all followers, to find the fastest ones again
+CONFIRM_CHANGE_S = 1.0  # timeout for confirming the leadership before a membership change is reported complete
 EXIT_STATUS = 70  # exit status after a fatal Raft failure
 _NEVER_S = float("inf")
 
@@ -87,8 +91,9 @@ class _AgeQueryWaiter:
 
 
 class RaftLog:
-    """The Raft implementation of `ReplicatedLog`, which documents the methods. `peers` maps names to Raft addresses.
+    """The Raft implementation of `ReplicatedLog`, which documents the methods.
 
+    `peers` and `addresses` map the masters in cluster.ini to their Raft addresses and client addresses.
     `on_failure` is called once if the node stops permanently; by default the process exits with `EXIT_STATUS`.
     `node` is public for tests and diagnostics.
     """
@@ -105,6 +110,7 @@ class RaftLog:
         fsync: bool,
         on_leadership: Callable[[bool], None],
         on_failure: Callable[[DfsError], None] = _exit_process,
+        addresses: Mapping[str, str] | None = None,
     ) -> None:
         self.node = RaftNode(
             name=name,
@@ -118,6 +124,7 @@ class RaftLog:
             on_failure=on_failure,
         )
         self._on_leadership = on_leadership
+        self._reconfiguration = Reconfiguration(self.node, addresses or {})
         self._queued: list[_Proposal] = []  # not yet passed to the engine
         self._queued_size = 0  # bytes of their commands
         self._batch_delay = BatchDelay()
@@ -164,6 +171,22 @@ class RaftLog:
         if not self.is_leader:
             raise self._not_leader()
         await self.node.hand_over(target, timeout_s)
+
+    @property
+    def configuration(self) -> Configuration | None:
+        node = self.node
+        if not node.is_running:
+            return node.removed_by
+        latest = node.engine.configurations.latest
+        if not node.engine.is_leader and node.filter.peers.hint.version > latest.version:
+            return node.filter.peers.hint  # this master is still catching up
+        return latest if latest.version else None
+
+    async def change_members(self, change: MemberChange, wait_s: float) -> str:
+        reason = await self._reconfiguration.advance(change, wait_s)
+        if not reason:
+            await self.read_barrier(CONFIRM_CHANGE_S)  # a deposed leader's configuration may be outdated
+        return reason
 
     # --- callbacks from the node (dfs.raft.node.NodeUser) ---------------------------------------------------
 
@@ -228,6 +251,12 @@ class RaftLog:
             self._fail_waiting("leadership was lost")
         if LEADER in (old, new):
             self.node.loop.call_soon(self._on_leadership, new == LEADER)
+
+    def voters_changed(self) -> None:
+        self._leader_round.resize(len(self.node.engine.other_voters))
+        self._preferred = ()
+        if self._reads_in_round:
+            self.node.loop.call_soon(self._begin_leader_round)
 
     def halted(self, why: str, *, was_leader: bool) -> None:
         self._fail_waiting(why)
@@ -372,7 +401,7 @@ class RaftLog:
         """Fail the reads that have timed out."""
         waiting = [*self._reads, *self._reads_in_round]
         self._next_read_expiry_s = min((read.deadline_s for read in waiting if read.deadline_s > now), default=_NEVER_S)
-        count = len(self.node.peers)
+        count = len(self.node.engine.other_voters) + 1
         why = (
             f"master {self.node.name} could not confirm its leadership in time; check that at least {count // 2 + 1} "
             f"of the {count} masters are running and can reach each other"
@@ -490,12 +519,14 @@ class RaftLog:
 
     def status(self) -> LogStatus:
         if not self.node.is_running:
-            return LogStatus("stopped", 0, 0, 0, None)
+            return LogStatus("stopped" if self.node.removed_by is None else "removed", 0, 0, 0, None)
         engine = self.node.engine
         leader = engine.leader_name
         if not engine.is_leader and time.monotonic() - engine.leader_seen_at_s > 2 * self.node.timeouts_s[1]:
             leader = None  # the last known leader is unresponsive
-        role = ROLES[engine.role] if self.node.membership.is_member else "joining"
+        role = ROLES[engine.role] if engine.is_voter else "learner"
+        if not self.node.membership.is_member:
+            role = "joining"
         return LogStatus(role, self.node.journal.term, engine.commit_index, engine.applied_index, leader)
 
     def _not_leader(self) -> DfsError:

@@ -9,6 +9,9 @@ A master that lost its disk has lost its votes and the entries it acknowledged. 
 
 If all masters are empty, the cluster is new and all become members immediately. A copied data directory may be stale,
 so its master also loses membership; the copied log only shortens the catch-up.
+
+Once the membership has changed, "all other masters" are those of the configuration that the most up-to-date member
+reports. A learner skips stage 1: a committed entry names its disk, which proves that it has no votes to forget.
 """
 
 from __future__ import annotations
@@ -23,6 +26,7 @@ import msgspec
 
 from dfs.errors import StorageCorrupt
 from dfs.log import get_logger
+from dfs.raft.configuration import EPOCH_SHIFT, Configuration
 from dfs.raft.journal import replace_file, sync_directory
 from dfs.raft.records import RECOVERY_ADVICE
 
@@ -66,6 +70,7 @@ class _Answer:
     standing: PeerStatus
     log_end: tuple[int, int]  # term and index
     has_log: bool
+    configurations: tuple[Configuration, ...] = ()  # committed and latest; empty if the membership never changed
 
 
 class Membership:
@@ -77,6 +82,7 @@ class Membership:
     def __init__(self, directory: Path, name: str, peers: Collection[str], *, fsync: bool) -> None:
         self._marker = directory / MARKER
         self._directory, self._name, self._peers, self._fsync = directory, name, frozenset(peers), fsync
+        self._listed = self._peers  # the other masters in cluster.ini; `_peers` are those that must answer
         self.is_member = self._load()
         self.may_follow = self.is_member
         self.term = 0  # the highest term reported by any other master
@@ -87,6 +93,11 @@ class Membership:
         self.matched = (0, 0)  # (term, log index) up to which the log matches the leader of that term
         self.log_end = (0, 1)  # (term, log index) of the local log, which is not empty in a copied directory
         self._is_new_cluster = not self._peers
+        self.disk = ""  # the ID of the data directory
+        self.is_cluster_known = False  # a configuration exists, so the cluster is not new whatever cluster.ini says
+        self.configurations: tuple[Configuration, ...] = ()  # those of the most up-to-date member that has answered
+        self._configurations_end = (0, 0)  # the log position of that member
+        self._announced: dict[str, tuple[Configuration, ...]] = {}  # configurations in the current round, by peer
 
     def _load(self) -> bool:
         try:
@@ -128,12 +139,19 @@ class Membership:
         if self.is_member or now_s - self._queried_at_s < QUERY_INTERVAL_S:
             return None
         self._queried_at_s = now_s
-        if self._answers.keys() == self._peers or now_s - self._round_begun_s >= ROUND_TIMEOUT_S:
+        if self._answers.keys() >= self._peers or now_s - self._round_begun_s >= ROUND_TIMEOUT_S:
             self._warn_cannot_join(now_s)
             self._round_begun_s = now_s
             self._answers.clear()
+            self._announced.clear()
             self.round += 1
         return self.round
+
+    def announced(self, peer: str, number: int, committed: Configuration, latest: Configuration) -> None:
+        """Record the configurations that a peer sent ahead of its reply."""
+        if not self.is_member and number == self.round:
+            self._announced[peer] = committed, latest
+            self.is_cluster_known = True
 
     def answered(
         self,
@@ -147,19 +165,51 @@ class Membership:
         has_log: bool = False,
     ) -> bool:
         """Record a peer's reply to this joining master's query; return True if it may now start accepting entries."""
-        if self.is_member or number != self.round or peer not in self._peers:
+        if self.is_member or number != self.round or (peer not in self._peers and peer not in self._announced):
             return False
-        self._answers[peer] = _Answer(term, standing, (last_term, last_index), has_log)
+        answer = _Answer(term, standing, (last_term, last_index), has_log, self._announced.get(peer, ()))
+        self._answers[peer] = answer
         self.term = max(self.term, term)
         if standing is PeerStatus.LEADER and (self._goal is None or term > self._goal[0]):
             self._goal = (term, last_index)
-        if self.may_follow or self._answers.keys() != self._peers:
+        if self.may_follow:
+            return False
+        if standing >= PeerStatus.MEMBER and answer.log_end >= self._configurations_end:
+            self._use_configurations(answer)
+        if self.configurations:
+            self.may_follow = self._is_admitted_learner() or self._have_all_answered()
+            return self.may_follow
+        if not self._answers.keys() >= self._peers:
             return False
         if all(answer.standing <= PeerStatus.BLANK for answer in self._answers.values()):
             self._is_new_cluster = not self._has_logs
             return False
         self.may_follow = self._member_count() >= self._members_needed
         return self.may_follow
+
+    def _use_configurations(self, answer: _Answer) -> None:
+        self._configurations_end, self.configurations = answer.log_end, answer.configurations
+        names = {name for configuration in answer.configurations for name in configuration.replicas}
+        self._peers = frozenset(names - {self._name}) if answer.configurations else self._listed
+
+    def _is_admitted_learner(self) -> bool:
+        """Return whether the committed configuration names this very disk as a learner's."""
+        own = self.configurations[0].get(self._name)
+        return own is not None and not own.is_voter and own.disk == self.disk
+
+    def _have_all_answered(self) -> bool:
+        """Return whether this master is a voter that lost its disk, and all other masters have answered it."""
+        voting = [one for one in self.configurations if self._name in one.voters]
+        if not voting or not self._answers.keys() >= self._peers:
+            return False
+        own = voting[-1].get(self._name)
+        admitted = 0 if own is None else own.generation >> EPOCH_SHIFT
+        members = {peer for peer in self._peers if self._answers[peer].standing >= PeerStatus.MEMBER}
+        for peer in members:  # a peer that has yet to learn of the admission would then revert to the admitted disk
+            known = self._answers[peer].configurations
+            if (known[0].version if known else 0) < admitted:
+                return False
+        return all(2 * len(members.intersection(one.voters)) >= len(one.voters) for one in voting if one.voters[1:])
 
     @property
     def _has_logs(self) -> bool:
@@ -182,7 +232,7 @@ class Membership:
     @property
     def is_founder(self) -> bool:
         """Whether all masters have empty disks, so that the cluster is new and this master may vote immediately."""
-        return not self.is_member and self._is_new_cluster and not self.may_follow
+        return not self.is_member and self._is_new_cluster and not (self.may_follow or self.is_cluster_known)
 
     def is_caught_up(self, term: int, durable_index: int) -> bool:
         """Return whether the durable log has caught up far enough, in the current term, for this master to vote."""
@@ -197,7 +247,7 @@ class Membership:
         is_first, self._warned_at_s = self._warned_at_s < 0, now_s
         if is_first:
             return  # just started; the other masters may still be starting
-        if self._answers.keys() == self._peers and not self._member_count() and self._has_logs:
+        if self._answers.keys() >= self._peers and not self._member_count() and self._has_logs:
             ends = {peer: answer.log_end for peer, answer in self._answers.items()} | {self._name: self.log_end}
             longest = max(sorted(ends), key=ends.__getitem__)
             _log.error("only_copies", node=self._name, longest=longest, why=ONLY_COPIES.format(longest=longest))
@@ -208,7 +258,8 @@ class Membership:
             silent=",".join(sorted(self._peers - self._answers.keys())),
             empty=",".join(sorted(peer for peer, a in self._answers.items() if a.standing is PeerStatus.EMPTY)),
             why=f"this master's data directory is empty or a copy, so it cannot vote yet: all other masters must be "
-            f"reachable, and {self._members_needed} of them must have their original data directory",
+            f"reachable, and {self._members_needed} of them must have their original data directory. A new master "
+            "waits for `dfs admin add-master`",
         )
 
 

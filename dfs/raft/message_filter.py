@@ -4,7 +4,7 @@ The filter works around pysyncobj defects (listed in docs/internals/raft-simulat
 
 - messages from an older term, or replies about entries beyond the end of the local log;
 - an acknowledgement of entries that are not yet on the leader's own disk;
-- duplicate votes, or vote requests while a leader is active;
+- duplicate votes, votes of masters that are not voters, or vote requests while a leader is active;
 - entries that already match the local log, which the library would truncate;
 - a commit index that covers local entries not yet compared with the leader's.
 
@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import contextlib
 import time
+from collections import defaultdict
 from collections.abc import Callable
 from typing import Any, NoReturn, Protocol
 
@@ -28,10 +29,11 @@ from dfs.raft.engine import Engine, EngineStopped
 from dfs.raft.identity import Identity
 from dfs.raft.journal import INLINE_SYNC_S, disk_error
 from dfs.raft.membership import Membership, PeerStatus
+from dfs.raft.peers import Peers
 from dfs.raft.replicated_log import out_of_memory
 from dfs.raft.transport import RaftTransport
 
-_ALWAYS_HANDLED = (w.JoinQuery, w.JoinReply, w.Ping, w.Refused)  # handled even before this master has joined
+_ALWAYS_HANDLED = (w.JoinQuery, w.JoinConfiguration, w.JoinReply, w.Ping, w.Refused)  # even before joining
 _log = get_logger(__name__)
 
 
@@ -52,10 +54,11 @@ class MessageFilter:
     ) -> None:
         self._engine, self._transport, self._owner = engine, transport, owner
         self._membership, self._identity = membership, identity
-        self._introductions: dict[str, w.Life] = {}  # the introduction of each connected master
+        self.peers = Peers(engine, transport, membership, identity)
+        self._introductions = self.peers.introductions
         self._journal = engine.journal
         self._run, self._begun = membership.round, (engine.journal.term, engine.journal.last_index)
-        self._reset_floors: dict[str, int] = dict.fromkeys(transport.peers, 0)  # rejections up to this serial are stale
+        self._reset_floors: dict[str, int] = defaultdict(int)  # rejections up to this serial are stale
         self._held: list[tuple[str, w.AppendReply]] = []  # acknowledgements of entries not yet on the local disk
         self.levels: dict[str, int] = {}  # feature level that each connected master supports
         self.disk_levels: dict[str, int] = {}  # feature level of each follower's on-disk state
@@ -72,6 +75,7 @@ class MessageFilter:
             w.StaleTerm: lambda _peer, message: engine.adopt_term(message.term),
             w.TakeOver: self._take_over,
             w.JoinQuery: self._join_query,
+            w.JoinConfiguration: self._join_configuration,
             w.JoinReply: self._join_reply,
             w.AgeQuery: self._age_query,
             w.AgeReply: lambda _peer, message: owner.on_age_reply(message.number, message.commit_index),
@@ -83,7 +87,7 @@ class MessageFilter:
 
     def introduction(self) -> w.Life:
         """Return the first message for each connection, which identifies this master's process and disk."""
-        journal, identity = self._journal, self._identity
+        journal, identity, latest = self._journal, self._identity, self._engine.configurations.latest
         return w.Life(
             journal.term,
             journal.last_index,
@@ -94,6 +98,7 @@ class MessageFilter:
             identity.disks,
             self._run,
             self._begun,
+            latest if latest.version else None,
         )
 
     def refusal(self, peer: str, introduction: w.Life | None) -> tuple[w.Refusal, str] | None:
@@ -103,11 +108,18 @@ class MessageFilter:
             return w.Refusal.OTHER, (
                 f"the cluster's feature level is {common}, but master {peer} supports only {level}: upgrade that master"
             )
+        if refusal := self.peers.refusal(peer, introduction):
+            return refusal
         return None if introduction is None else self._identity.refusal(peer, introduction)
+
+    def refused(self, reason: w.Refusal, why: str) -> w.Refused:
+        return self.peers.refused(reason, why)
 
     def _refused(self, peer: str, message: w.Refused) -> None:
         """Handle a rejection by a peer. Stop if the local disk was rolled back; other reasons need an operator."""
         self._transport.refused_by(peer, message.text)
+        if message.reason == w.Refusal.REMOVED and message.configuration is not None:
+            self.peers.told_removed(message.configuration)
         if message.reason == w.Refusal.SET_BACK and self._membership.is_member:
             self._membership.leave()
             self._identity.reset_disk_id()
@@ -120,6 +132,7 @@ class MessageFilter:
         self.levels[peer] = LEVEL_FIRST if introduction is None else introduction.level
         if introduction is not None:
             self._introductions[peer] = introduction
+            self.peers.take_hint(introduction.configuration)
             self._identity.record_process(peer, introduction)
             if introduction.is_member:
                 with contextlib.suppress(EngineStopped):
@@ -137,6 +150,13 @@ class MessageFilter:
             except OSError as error:
                 self._engine.fail(disk_error(error, self._journal.directory.parent, "recording a master's disk ID"))
 
+    def update_peers(self) -> None:
+        """Apply the current configuration to the connections and the recorded disk IDs."""
+        try:
+            self.peers.update()
+        except OSError as error:
+            self._fail(disk_error(error, self._journal.directory.parent, "recording a master's disk ID"))
+
     def _drop_replaced(self) -> None:
         """While this master is joining, disconnect peers that run on a superseded disk, and discard their replies."""
         if self._membership.is_member:
@@ -150,6 +170,8 @@ class MessageFilter:
         self.levels.pop(peer, None)
         self.disk_levels.pop(peer, None)
         self._introductions.pop(peer, None)
+        for standings in self.peers.surveys.values():
+            standings.pop(peer, None)
         self._engine.peer_lost(peer)
         self._held = [(other, reply) for other, reply in self._held if other != peer]
 
@@ -293,6 +315,8 @@ class MessageFilter:
         is_possible = 1 <= message.next_index <= journal.last_index + 1
         if message.term != journal.term or not engine.is_leader or not is_possible:
             return  # from another term, or about entries that this leader never had
+        if not engine.is_replica(peer):
+            return
         if message.is_reset:
             if message.serial <= self._reset_floors[peer]:
                 return  # a retransmission is already in flight
@@ -309,7 +333,7 @@ class MessageFilter:
         """Pass to pysyncobj the follower acknowledgements that were held back until the leader's own fsync."""
         held, self._held = self._held, []
         for peer, message in held:
-            if message.term == self._journal.term and self._engine.is_leader:
+            if message.term == self._journal.term and self._engine.is_leader and self._engine.is_replica(peer):
                 if message.next_index - 1 > self._journal.durable_index:
                     self._held.append((peer, message))
                 else:
@@ -327,8 +351,12 @@ class MessageFilter:
         if message.is_forced or not self._has_active_leader():  # Raft thesis, 4.2.3
             self._engine.step(peer, message)
 
+    def _is_voter(self, peer: str) -> bool:
+        """Return whether a peer's replies count towards a quorum. This master answers non-voters' requests too."""
+        return peer in self._engine.other_voters
+
     def _vote(self, peer: str, message: w.Vote) -> None:
-        if message.term == self._journal.term and peer not in self._engine.voters:
+        if message.term == self._journal.term and self._is_voter(peer) and peer not in self._engine.voters:
             self._engine.voters.add(peer)
             self._engine.step(peer, message)
 
@@ -341,12 +369,12 @@ class MessageFilter:
         self._transport.put(peer, w.PreVoteReply(journal.term, message.round, is_granted), journal.vote_sequence)
 
     def _pre_vote_reply(self, peer: str, message: w.PreVoteReply) -> None:
-        if message.is_granted:
+        if message.is_granted and self._is_voter(peer):
             self._owner.prevote_granted(peer, message.round)
 
     def _take_over(self, peer: str, message: w.TakeOver) -> None:
         if message.term == self._journal.term and self._engine.leader_name == peer and not self._engine.is_leader:
-            self._engine.is_forced = self._engine.may_campaign = True
+            self._engine.is_forced = self._engine.may_campaign = self._engine.is_voter
 
     # --- joining ---------------------------------------------------------------------------------------------
 
@@ -359,6 +387,11 @@ class MessageFilter:
 
     def _join_query(self, peer: str, message: w.JoinQuery) -> None:
         journal, membership = self._journal, self._membership
+        committed, latest = self._engine.committed_configuration, self._engine.configurations.latest
+        if latest.version:
+            self.update_peers()  # first, so that an older disk ID from the configuration cannot replace this one later
+            announcement = w.JoinConfiguration(journal.term, message.round, committed, latest)
+            self._transport.put(peer, announcement, journal.sequence)
         self._record_disk(peer)  # before replying, so that the peer's previous disk is rejected from now on
         standing = PeerStatus.MEMBER
         if not membership.is_member:
@@ -371,8 +404,14 @@ class MessageFilter:
         reply = w.JoinReply(journal.term, message.round, standing, end, journal.last_term, end > 1)
         self._transport.put(peer, reply, journal.sequence)
 
+    def _join_configuration(self, peer: str, message: w.JoinConfiguration) -> None:
+        self._membership.announced(peer, message.round, message.committed, message.latest)
+        self.peers.take_hint(message.latest)
+
     def _join_reply(self, peer: str, message: w.JoinReply) -> None:
-        membership = self._membership
+        membership, known = self._membership, self._membership.configurations
+        if message.round in self.peers.surveys:
+            self.peers.surveys[message.round][peer] = message.standing
         try:
             standing = PeerStatus(message.standing)
         except ValueError:
@@ -382,6 +421,8 @@ class MessageFilter:
             peer, message.round, message.term, standing, message.last_index, message.last_term, has_log=message.has_log
         ):
             self._engine.adopt_term(membership.term)
+        if membership.configurations != known:
+            self.update_peers()
 
     # --- ReadIndex and staleness -----------------------------------------------------------------------------
 
@@ -395,7 +436,7 @@ class MessageFilter:
         self._transport.send_now(peer, w.ReadRoundReply(message.term, message.round))
 
     def _read_round_reply(self, peer: str, message: w.ReadRoundReply) -> None:
-        if message.term == self._journal.term and self._engine.is_leader:
+        if message.term == self._journal.term and self._engine.is_leader and self._is_voter(peer):
             self._engine.record_response(peer)
             self._owner.leadership_confirmed(peer, message.round)
 

@@ -22,12 +22,14 @@ from dfs.feature_level import LEVEL_FIRST
 from dfs.log import get_logger
 from dfs.net.auth import ClusterKey
 from dfs.raft.checkpoint import CheckpointDirectory
+from dfs.raft.configuration import FIRST_CHANGE, Configuration
 from dfs.raft.engine import LEADER, ROLES, Engine, EngineStopped
 from dfs.raft.identity import FILE as IDENTITY_FILE
 from dfs.raft.identity import Identity
 from dfs.raft.journal import Journal, disk_error, make_directory, sync_files
 from dfs.raft.membership import Membership
 from dfs.raft.message_filter import FilterOwner, MessageFilter
+from dfs.raft.offline import read_configuration
 from dfs.raft.records import handle_of, is_copy
 from dfs.raft.replicated_log import CheckpointFile, StateMachine, out_of_memory
 from dfs.raft.rounds import Round
@@ -66,11 +68,12 @@ class NodeListener(FilterOwner, Protocol):
     def turn_ended(self) -> None: ...  # deliver the results that the turn applied
     def timers_due(self, now_s: float) -> float: ...  # fail expired operations and return the next deadline
     def role_changed(self, old: int, new: int) -> None: ...  # fail pending operations if leadership was lost
+    def voters_changed(self) -> None: ...  # restart the ReadIndex round
     def halted(self, why: str, *, was_leader: bool) -> None: ...  # fail all operations, because the node is stopping
 
 
 class RaftNode:
-    """The Raft node of one master. `peers` maps the name of every master, including this one, to its Raft address.
+    """The Raft node of one master. `peers` maps each master in cluster.ini, including this one, to its Raft address.
 
     The components exist once `start` has run. `on_failure` is called once if the node stops permanently.
     """
@@ -91,7 +94,9 @@ class RaftNode:
         if name not in peers:
             raise errors.ConfigError(f"master {name!r} is not among the masters {', '.join(sorted(peers))}")
         self.name, self.peers = name, dict(peers)
-        self.is_solo = len(peers) == 1
+        self.is_solo = len(peers) == 1  # this master is the only voter
+        self.removed_by: Configuration | None = None  # the configuration that excludes this master
+        self._other_voters = tuple(peer for peer in peers if peer != name)
         self.is_running = False
         self.failure: DfsError | None = None
         self.engine: Engine
@@ -134,7 +139,7 @@ class RaftNode:
                 why = "its file system has no file handles"
                 _log.warning("copies_not_recognised", folder=str(self._directory), why=why)
             self.transport = RaftTransport(
-                name=self.name, peers=self.peers, key=self._key.raft_key, dead_after_s=2 * self.timeouts_s[1]
+                name=self.name, peers=self.peers, key=self._key, dead_after_s=2 * self.timeouts_s[1]
             )
             self.engine = Engine(
                 name=self.name,
@@ -149,6 +154,7 @@ class RaftNode:
                 on_failure=self._stop_failed,
             )
             self.filter = MessageFilter(self.engine, self.transport, self._user, self.membership, self.identity)
+            self._adopt_configuration()
             journal.attach(self.loop.call_soon_threadsafe, self._journal_synced, self._stop_failed)
             await self.transport.start(self.filter, journal, self.messages_handled)
         except OSError as error:
@@ -169,14 +175,60 @@ class RaftNode:
         identity = self.identity = Identity(
             self._directory, self.name, self.peers, is_member=membership.is_member, fsync=self._fsync
         )
-        identity.check_listed()
-        if not self.is_solo and is_copy(self._directory / "log", fsync=self._fsync):
+        try:
+            identity.check_listed()
+        except errors.ConfigError:
+            if read_configuration(self._directory).version < FIRST_CHANGE:  # otherwise the log overrides cluster.ini
+                raise
+        if is_copy(self._directory / "log", fsync=self._fsync) and not self._has_always_been_alone():
             for part in ("log", "checkpoints"):
                 if self._fsync and (self._directory / part).exists():
                     sync_files(self._directory / part)
             identity.reset_disk_id()
             membership.leave()  # before opening the journal, which would record the directory as an original
             _log.warning("folder_is_a_copy", folder=str(self._directory), why=COPY)
+        membership.disk = identity.disk
+
+    def _has_always_been_alone(self) -> bool:
+        """Return whether neither cluster.ini nor the log knows another master, from which a copy could catch up."""
+        return len(self.peers) == 1 and len(read_configuration(self._directory).members) <= 1
+
+    # --- configuration --------------------------------------------------------------------------------------
+
+    def _adopt_configuration(self) -> None:
+        """Apply the configuration found on disk, and follow its changes from now on."""
+        self.membership.is_cluster_known = self.engine.configurations.latest.version > 0
+        self._count_voters()
+        self.filter.peers.update()
+        self.filter.peers.on_removed = self._retire
+        self.engine.on_configuration = self._configuration_changed
+
+    def _configuration_changed(self) -> None:
+        self._count_voters()
+        self.loop.call_soon(self._update_peers)
+
+    def _count_voters(self) -> None:
+        engine = self.engine
+        self.is_solo = engine.is_voter and not engine.other_voters
+        if engine.other_voters != self._other_voters:
+            self._other_voters = engine.other_voters
+            self._prevote_round.resize(len(engine.other_voters))
+            self._user.voters_changed()
+
+    def _update_peers(self) -> None:
+        if self.is_running:
+            self.filter.update_peers()
+
+    def _retire(self, configuration: Configuration) -> None:
+        """Leave the Raft group after being removed from it. The process keeps running, to redirect clients."""
+        if not self.is_running:
+            return
+        self.removed_by = configuration
+        self._halt("this master was removed from the cluster")
+        why = "this master only redirects clients now; stop it, and delete its section from cluster.ini"
+        _log.warning("master_removed", node=self.name, masters=",".join(configuration.voters), why=why)
+        self.transport.close()
+        self.engine.stop()
 
     def _lock_directory(self) -> int:
         """Lock the directory, since two processes writing the same journal would corrupt it."""
@@ -205,7 +257,7 @@ class RaftNode:
         """Shut the node down. Like a kill, this is safe at any time."""
         if self._lock < 0:
             return
-        if self.is_leader and self.transport.connected:
+        if self.is_leader and self.transport.connected and not self.is_solo:
             await self._transfer_before_shutdown()
         self._halt("this master shut down")
         self.transport.close()
@@ -399,13 +451,16 @@ class RaftNode:
         is_ready = is_founder or membership.is_caught_up(journal.term, journal.durable_index)
         if is_ready and journal.durable == journal.sequence:
             try:
-                self.identity.record_listed()
+                self.filter.peers.update()  # a joining master adopts more of the configuration's disk IDs
+                if self.engine.configurations.latest.version < FIRST_CHANGE:
+                    self.identity.record_listed()
                 membership.admit()
                 self.identity.is_member = True
             except OSError as error:
                 self._stop_failed(disk_error(error, self._directory, "recording the membership"))
                 return
             _log.info("raft_member", node=self.name, is_new_cluster=is_founder, term=journal.term)
+            self._update_peers()
             self.engine.election_deadline_s = now + self.engine.random_timeout_s()
 
     # --- elections ------------------------------------------------------------------------------------------
@@ -415,6 +470,8 @@ class RaftNode:
         engine, journal = self.engine, self.journal
         engine.election_deadline_s = now + engine.random_timeout_s()
         engine.is_forced = False
+        if not engine.is_voter:
+            return
         number = self._prevote_round.begin()
         self.transport.broadcast(PreVote(journal.term, number, journal.term + 1, journal.last_index, journal.last_term))
         self._count_prevotes()
@@ -439,9 +496,10 @@ class RaftNode:
     def request_takeover(self, peer: str | None = None) -> bool:
         """Ask a follower (default: the most up-to-date) to take over; return False if it is not fully caught up."""
         engine, transport = self.engine, self.transport
-        if not engine.is_leader or not transport.connected:
+        voters = [name for name in transport.connected if name in engine.other_voters]
+        if not engine.is_leader or not voters:
             return False
-        chosen = max(transport.connected, key=engine.match_index) if peer is None else peer
+        chosen = max(voters, key=engine.match_index) if peer is None else peer
         if engine.match_index(chosen) != engine.journal.last_index:
             self.wake()  # a follower outside the quorum gets its entries only in a full turn
             return False
@@ -461,8 +519,8 @@ class RaftNode:
         """Transfer leadership to `target`, and return once this master follows it."""
         if target == self.name:
             return
-        if target not in self.transport.peers:
-            raise errors.InvalidArgument(f"there is no other master {target!r}")
+        if target not in self.engine.other_voters:
+            raise errors.InvalidArgument(f"there is no other master {target!r} that votes")
         if self.is_handing_over:
             raise Overloaded(f"master {self.name} is already transferring leadership; check `dfs admin masters`")
         timeout_s = min(timeout_s, HANDOVER_S)

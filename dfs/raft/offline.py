@@ -16,7 +16,8 @@ from itertools import zip_longest
 from pathlib import Path
 
 from dfs.errors import ConfigError, DfsError, NotFound, StorageCorrupt
-from dfs.raft.checkpoint import read_pieces, verify_checkpoint
+from dfs.raft.checkpoint import open_checkpoint, read_pieces, verify_checkpoint
+from dfs.raft.configuration import Configuration, ConfigurationHistory
 from dfs.raft.journal import disk_error
 from dfs.raft.records import SEGMENT_GLOB, Replay, parse_head
 from dfs.raft.replicated_log import StateMachine, apply_entry
@@ -48,6 +49,18 @@ def read_data_dir(data_dir: Path, machine: StateMachine) -> LogEnd:
         raise disk_error(error, directory, "reading the state") from error
 
 
+def read_configuration(directory: Path) -> Configuration:
+    """Return the latest configuration in a `raft` directory without changing it; version 0 if there is none."""
+    history, index, stored = ConfigurationHistory(Configuration(0, ())), 0, None
+    checkpoints = directory / "checkpoints"
+    if checkpoints.exists() and (found := sorted(checkpoints.glob("checkpoint-*.dfs"), key=str)):
+        head, pieces = open_checkpoint(found[-1])
+        pieces.close()
+        index, stored = head.index, head.configuration
+    history.load(index, stored, _read_log(directory / "log").entries if (directory / "log").exists() else ())
+    return history.latest
+
+
 @contextlib.contextmanager
 def _locked(directory: Path) -> Iterator[None]:
     """Prevent the master from starting while its directory is read. A copied directory may lack the lock file."""
@@ -65,7 +78,7 @@ def _locked(directory: Path) -> Iterator[None]:
 
 
 def _read_log(directory: Path) -> Replay:
-    contents = [(path, path.read_bytes()) for path in sorted(directory.glob(SEGMENT_GLOB))]
+    contents = [(path, path.read_bytes()) for path in sorted(directory.glob(SEGMENT_GLOB), key=str)]
     heads = [parse_head(data) for _, data in contents]
     replay = Replay()
     for (path, data), head, following in zip_longest(contents, heads, heads[1:]):

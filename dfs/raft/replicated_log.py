@@ -16,6 +16,8 @@ import msgspec
 
 from dfs.errors import DfsError, InternalError, StorageCorrupt, VersionMismatch
 from dfs.feature_level import LEVEL
+from dfs.raft.change_plan import MemberChange
+from dfs.raft.configuration import CONFIGURATION, Configuration
 
 
 class StateMachine(Protocol):
@@ -55,7 +57,10 @@ class IncrementalLoader(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class LogStatus:
-    """A node's Raft status. `role` is leader, follower, candidate, joining or stopped; `leader` is a name or None."""
+    """A node's Raft status. `leader` is a name or None.
+
+    `role` is leader, follower, candidate, joining, learner, removed or stopped.
+    """
 
     role: str
     term: int
@@ -125,6 +130,16 @@ class ReplicatedLog(Protocol):
     def disk_levels(self) -> Mapping[str, int]:
         """The feature level of each master's on-disk state, by name. Older versions refuse to start on that disk."""
 
+    @property
+    def configuration(self) -> Configuration | None:
+        """The masters according to the log, or None if the membership has never changed and cluster.ini applies."""
+
+    async def change_members(self, change: MemberChange, wait_s: float) -> str:
+        """Work on a membership change for about `wait_s`; return "" if it is complete, or else what it waits for.
+
+        The call is idempotent. Raise `NotLeader`, or the reason why the change is refused.
+        """
+
     def status(self) -> LogStatus: ...
 
     def staleness_s(self) -> float | None:
@@ -165,7 +180,7 @@ def apply_entry(machine: StateMachine, entry: bytes, index: int) -> list[Any] | 
     After any error the master must stop before applying anything else, since a command may be partially applied.
     """
     kind = entry[:1]
-    if kind == NOTHING:
+    if kind in (NOTHING, CONFIGURATION):
         return None
     if kind != COMMANDS:
         raise StorageCorrupt(

@@ -19,6 +19,11 @@ class Round:
         self.number = 0
         self.is_open = False
 
+    def resize(self, peer_count: int) -> None:
+        """Cancel the current request, because the voters have changed."""
+        self._quorum = (peer_count + 1) // 2 + 1
+        self.cancel()
+
     def begin(self) -> int:
         """Start counting replies to a new request, and return the number that they must carry."""
         self.number += 1

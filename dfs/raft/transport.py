@@ -1,7 +1,8 @@
 """The connections between masters: dialing, accepting, keepalives and routing of messages by master name.
 
-Of any two masters, the one with the greater name dials. A message is sent only after the journal records it depends on
-are durable. The listener binds only the configured address.
+Of any two masters, the one with the greater name dials. Once the membership has changed, the other one dials too after
+a delay, because it may be the only one that knows the address. A message is sent only after the journal records it
+depends on are durable. The listener binds only the configured address.
 """
 
 from __future__ import annotations
@@ -15,17 +16,21 @@ from dfs.clock import random_fraction
 from dfs.errors import AuthenticationFailed, ProtocolError
 from dfs.feature_level import LEVEL
 from dfs.log import get_logger
+from dfs.net.auth import ClusterKey
+from dfs.net.port import REVIEW_S
 from dfs.net.resolver import NAMES
 from dfs.net.sockets import NAME_WAIT_S, bind_error, name_error, resolve_listen_address, split_bind_address
 from dfs.raft.journal import Journal
-from dfs.raft.link import Link, LinkSession, pack_name
-from dfs.raft.wire import READ_INDEX_MESSAGES, Life, Ping, RaftMessage, Refused, encode_raft
+from dfs.raft.link import Link, LinkSession, TlsRequired, pack_name
+from dfs.raft.wire import READ_INDEX_MESSAGES, Life, Ping, RaftMessage, Refusal, encode_greeting, encode_raft
 
 if TYPE_CHECKING:
     from dfs.raft.message_filter import MessageFilter
 
 CONNECT_TIMEOUT_S = 0.5  # retries a lost SYN sooner than the kernel would
+TLS_HANDSHAKE_TIMEOUT_S = 1.5  # one more round trip, and the peer may have to create its certificate
 RETRY_MIN_S, RETRY_MAX_S = 0.05, 0.15  # between connection attempts
+SECOND_DIALER_DELAY_S = 0.2  # how long the master with the lesser name waits for the other one to dial
 REFUSED_RETRY_S = 2.0  # backoff after a rejection by either side or a bug, which need operator action
 HUNG_UP_MAX = 3  # this many consecutive connections closed without a message count as a rejection
 LOG_REPEAT_S = 60.0  # minimum interval between log lines about the same rejection
@@ -39,20 +44,25 @@ _log = get_logger(__name__)
 class RaftTransport:
     """The connections to the other masters, by name."""
 
-    def __init__(self, *, name: str, peers: Mapping[str, str], key: bytes, dead_after_s: float) -> None:
+    def __init__(self, *, name: str, peers: Mapping[str, str], key: ClusterKey, dead_after_s: float) -> None:
         self._name, self._address, self._key = name, peers[name], key
-        self._addresses = {peer: address for peer, address in peers.items() if peer != name}
-        self._members = frozenset(peers)
+        self.listed = {peer: address for peer, address in peers.items() if peer != name}  # from cluster.ini
+        self._addresses = dict(self.listed)
+        self._dials_all = False
+        self._tries_listed: set[str] = set()  # peers whose next attempt goes to the address in cluster.ini
         for member in peers:
             pack_name(member)
         self._dead_after_s = dead_after_s
         self._links: dict[str, Link] = {}
         self._pending_links: set[Link] = set()  # unauthenticated or not accepted
         self._dial_after_s: dict[str, float] = {}  # end of the backoff, by peer
+        self._dials_tls: dict[str, bool] = {}  # by peer, if the next attempt differs from the `encrypt` setting
+        self._review_at_s = 0.0
+        self._lost_heard_at_s: dict[str, float] = {}  # by peer: when its last closed connection delivered data
         self._hung_up: dict[str, int] = {}  # consecutive connections that a peer closed without a message
         self._logged_at_s: dict[tuple[str, str], float] = {}  # when each (peer, rejection) was last logged
         self._server: asyncio.Server | None = None
-        self._dialers: list[asyncio.Task[None]] = []
+        self._dialers: dict[str, asyncio.Task[None]] = {}
         self._missing: dict[str, asyncio.Event] = {}  # set while a peer that this master dials is disconnected
         self.filter: MessageFilter
         self._journal: Journal
@@ -81,15 +91,35 @@ class RaftTransport:
             self._server = await loop.create_server(self._accept, place.host, port)
         except OSError as error:
             raise bind_error(self._address, error) from None
-        for peer in self._addresses:
-            if self._name > peer:
+        self._update_dialers()
+
+    def set_peers(self, addresses: Mapping[str, str], *, dials_all: bool) -> None:
+        """Replace the masters to connect to. Established connections are kept."""
+        wanted = {peer: address for peer, address in addresses.items() if peer != self._name}
+        for peer, _ in self._addresses.items() - wanted.items():
+            self._dial_after_s.pop(peer, None)
+            self._hung_up.pop(peer, None)
+            self._tries_listed.discard(peer)
+        self._addresses, self._dials_all = wanted, dials_all
+        if self._server is not None and not self._is_closed:
+            self._update_dialers()
+
+    def _update_dialers(self) -> None:
+        wanted = [peer for peer in self._addresses if self._dials_all or self._name > peer]
+        for peer in [peer for peer in self._dialers if peer not in wanted]:
+            self._dialers.pop(peer).cancel()
+            del self._missing[peer]
+        for peer in wanted:
+            if peer not in self._dialers:
                 self._missing[peer] = asyncio.Event()
-                self._missing[peer].set()
-                self._dialers.append(loop.create_task(self._dial_forever(peer), name=f"raft-dial-{peer}"))
+                if peer not in self._links:
+                    self._missing[peer].set()
+                dialer = self._dial_forever(peer, self._missing[peer])
+                self._dialers[peer] = asyncio.get_running_loop().create_task(dialer, name=f"raft-dial-{peer}")
 
     def close(self) -> None:
         self._is_closed = True
-        for dialer in self._dialers:
+        for dialer in self._dialers.values():
             dialer.cancel()
         if self._server is not None:
             self._server.close()
@@ -101,8 +131,17 @@ class RaftTransport:
         for _ in range(CLOSING_TURNS):
             await asyncio.sleep(0)
 
+    @property
+    def _allows_plaintext(self) -> bool:
+        """Unlike the client port, allow plaintext while the level is unknown: this master may join an older cluster."""
+        return not (self._key.hellos.encrypt and self._key.hellos.is_tls_everywhere)
+
+    def new_session(self, wanted: str | None, binding: str) -> LinkSession:
+        keys = {number: keys.raft for number, keys in self._key.ring.refresh().for_nodes.items()}
+        return LinkSession(keys, self._name, None, wanted, binding=binding, accepts_plaintext=self._allows_plaintext)
+
     def _accept(self) -> Link:
-        link = Link(self, LinkSession(self._key, self._name, self._members, None))
+        link = Link(self, None)
         if len(self._pending_links) >= PENDING_LINKS_MAX:
             oldest = min(self._pending_links, key=lambda other: other.received_at_s)
             oldest.abort()
@@ -112,11 +151,13 @@ class RaftTransport:
             link.abort()
         return link
 
-    async def _dial_forever(self, peer: str) -> None:
+    async def _dial_forever(self, peer: str, missing: asyncio.Event) -> None:
         while not self._is_closed:
-            await self._missing[peer].wait()
+            await missing.wait()
+            if self._name < peer:
+                await asyncio.sleep(SECOND_DIALER_DELAY_S)
             try:
-                if time.monotonic() >= self._dial_after_s.get(peer, 0.0):
+                if missing.is_set() and time.monotonic() >= self._dial_after_s.get(peer, 0.0):
                     await self._dial(peer)
             except Exception:  # noqa: BLE001 - task entry point: if it ended, these two masters would never reconnect
                 _log.exception("raft_dial_failed", peer=peer)
@@ -124,23 +165,32 @@ class RaftTransport:
             await asyncio.sleep(RETRY_MIN_S + random_fraction() * (RETRY_MAX_S - RETRY_MIN_S))
 
     def _back_off(self, peer: str) -> None:
-        self._dial_after_s[peer] = time.monotonic() + REFUSED_RETRY_S
+        if peer in self._addresses:
+            self._dial_after_s[peer] = time.monotonic() + REFUSED_RETRY_S
+
+    def _next_address(self, peer: str) -> str:
+        """Alternate between the configuration's address and that in cluster.ini: either may be the outdated one."""
+        self._tries_listed ^= {peer}
+        address = self._addresses[peer]
+        return address if peer in self._tries_listed else self.listed.get(peer, address)
 
     async def _dial(self, peer: str) -> None:
         """Connect to a master and wait until the connection is accepted or fails. Retries rotate through its IPs."""
-        host, port = split_bind_address(self._addresses[peer])
+        address = self._next_address(peer)
+        host, port = split_bind_address(address)
         loop = asyncio.get_running_loop()
         try:
             place = (await NAMES.resolve_async(host, NAME_WAIT_S))[0]
         except (OSError, UnicodeError) as error:
             if self._is_new(peer, "name"):
-                _log.warning("raft_name_failed", peer=peer, reason=name_error(self._addresses[peer], error).message)
+                _log.warning("raft_name_failed", peer=peer, reason=name_error(address, error).message)
             return
-        link = Link(self, LinkSession(self._key, self._name, self._members, peer))
+        is_tls = self._dials_tls.get(peer, self._key.hellos.encrypt) or not self._allows_plaintext
+        link = Link(self, peer, dials_tls=is_tls)
         try:
             async with asyncio.timeout(CONNECT_TIMEOUT_S):
                 await loop.create_connection(lambda: link, place.host, port)
-            async with asyncio.timeout(CONNECT_TIMEOUT_S):
+            async with asyncio.timeout(TLS_HANDSHAKE_TIMEOUT_S if is_tls else CONNECT_TIMEOUT_S):
                 await link.settled.wait()
         except OSError:
             NAMES.failed(host, place)
@@ -148,6 +198,11 @@ class RaftTransport:
         finally:
             if not link.is_accepted:
                 link.abort()
+        self._dials_tls.pop(peer, None)
+        if isinstance(link.failure, TlsRequired):
+            self._dials_tls[peer] = True
+        elif is_tls and not link.is_encrypted:  # a release without TLS closes the connection
+            self._dials_tls[peer] = False
         self._hung_up[peer] = 0 if link.is_accepted else self._hung_up.get(peer, 0) + 1
         if self._hung_up[peer] >= HUNG_UP_MAX:
             self._back_off(peer)
@@ -161,7 +216,7 @@ class RaftTransport:
             link.abort()
         elif link.sends_introduction:
             self._pending_links.add(link)
-            link.queue(0, encode_raft(self.filter.introduction()))
+            link.queue(0, encode_greeting(self.filter.introduction()))
             link.flush(self.durable)
         else:
             self._check_introduction(link, None)
@@ -172,17 +227,26 @@ class RaftTransport:
             self._establish(link, introduction)
             return
         reason, why = refusal
+        if reason == Refusal.SET_BACK and self._heard_at_s(link.peer) > link.created_at_s:
+            link.abort()  # both masters dialed, and the other connection has overtaken this introduction
+            return
         self._pending_links.add(link)
         link.failure = AuthenticationFailed(why)
         self.link_refused(link, why)
         if introduction is not None:
-            link.queue(0, encode_raft(Refused(self._journal.term, reason, why)))
+            link.queue(0, encode_greeting(self.filter.refused(reason, why)))
             link.flush(self.durable)
         asyncio.get_running_loop().call_later(REFUSED_RETRY_S, link.abort)  # keeps the peer from redialing until then
 
+    def _heard_at_s(self, peer: str) -> float:
+        """Return when an accepted connection last delivered data from a peer."""
+        link = self._links.get(peer)
+        return self._lost_heard_at_s.get(peer, float("-inf")) if link is None else link.received_at_s
+
     def link_refused(self, link: Link, why: str) -> None:
         """Back off and log a warning after this master has rejected a peer."""
-        self._back_off(link.peer)
+        if link.is_dialed:  # a replaced machine that keeps calling must not stop this master from dialing its successor
+            self._back_off(link.peer)
         if self._is_new(link.peer, why):
             _log.warning("raft_link_refused", peer=link.peer, address=link.address, why=why)
 
@@ -193,9 +257,10 @@ class RaftTransport:
             _log.error("raft_refused", peer=peer, why=why)
         self.drop(peer)
 
-    def drop(self, peer: str) -> None:
-        if peer in self._links:
-            self._links[peer].abort()
+    def drop(self, peer: str, *, is_graceful: bool = False) -> None:
+        link = self._links.get(peer)
+        if link is not None:
+            (link.close if is_graceful else link.abort)()
 
     def _is_new(self, peer: str, why: str) -> bool:
         now = time.monotonic()
@@ -221,6 +286,7 @@ class RaftTransport:
         self._pending_links.discard(link)
         if self._links.get(link.peer) is link:
             del self._links[link.peer]
+            self._lost_heard_at_s[link.peer] = link.received_at_s
             if link.peer in self._missing:
                 self._missing[link.peer].set()
             _log.info("raft_link_down", peer=link.peer, address=link.address)
@@ -285,9 +351,20 @@ class RaftTransport:
         link = self._links.get(peer)
         return 0 if link is None else link.backlog
 
+    def _close_invalid(self) -> None:
+        """Close connections whose secret was dropped or that must now use TLS. The dialer reconnects."""
+        accepted = self._key.ring.refresh().for_nodes
+        for peer, link in list(self._links.items()):
+            if link.secret_number not in accepted or not (link.is_encrypted or self._allows_plaintext):
+                _log.info("raft_link_renewed", peer=peer, secret_number=link.secret_number, tls=link.is_encrypted)
+                link.abort()
+
     def check_links(self) -> None:
-        """Close unresponsive connections to other masters, and queue keepalives on idle ones."""
+        """Close unresponsive or invalid connections to other masters, and queue keepalives on idle ones."""
         now = time.monotonic()
+        if now >= self._review_at_s:
+            self._review_at_s = now + REVIEW_S
+            self._close_invalid()
         for peer, link in list(self._links.items()):
             if now - link.received_at_s > self._dead_after_s:
                 _log.warning("raft_link_silent", peer=peer, address=link.address, silent_s=now - link.received_at_s)

@@ -18,6 +18,7 @@ import msgspec
 
 from dfs.errors import ProtocolError
 from dfs.feature_level import LEVEL_FIRST
+from dfs.raft.configuration import Configuration
 
 
 class RaftMessage(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -168,7 +169,8 @@ class Life(RaftMessage, frozen=True, tag=17):
     `disk` is the ID of its data directory; a copy or a new disk gets a different one. `generation` counts the disks
     that this master is known to have had. `level` is the highest feature level it supports. `masters` maps the other
     masters to (generation, disk ID), with an empty ID if unknown. `run` is a random number generated at process start
-    (0 from older versions), and `begun` the (term, last log index) found on disk at that time.
+    (0 from older versions), and `begun` the (term, last log index) found on disk at that time. `configuration` is the
+    latest one in its log, once the membership has been changed.
     """
 
     last_index: int
@@ -179,6 +181,11 @@ class Life(RaftMessage, frozen=True, tag=17):
     masters: dict[str, tuple[int, str]]
     run: int = 0
     begun: tuple[int, int] = (0, 0)
+    configuration: Configuration | None = None
+
+    @property
+    def version(self) -> int:
+        return 0 if self.configuration is None else self.configuration.version
 
 
 class Refusal(enum.IntEnum):
@@ -186,6 +193,7 @@ class Refusal(enum.IntEnum):
 
     OTHER = 0
     SET_BACK = 1  # its disk was rolled back and has lost acknowledged state
+    REMOVED = 2  # it is not in the committed configuration
 
 
 class Refused(RaftMessage, frozen=True, tag=18):
@@ -193,6 +201,15 @@ class Refused(RaftMessage, frozen=True, tag=18):
 
     reason: int
     text: str
+    configuration: Configuration | None = None  # the sender's committed one, with `Refusal.REMOVED`
+
+
+class JoinConfiguration(RaftMessage, frozen=True, tag=19):
+    """The sender's configurations, sent before the `JoinReply` to the same `round` once the membership has changed."""
+
+    round: int
+    committed: Configuration
+    latest: Configuration
 
 
 READ_INDEX_MESSAGES: Final = (ReadRound, ReadRoundReply)  # sent for every unbatched read, so they get a fast path
@@ -207,6 +224,13 @@ _TAGS: Final = frozenset(kind.__struct_config__.tag for kind in _KINDS)
 
 def encode_raft(message: RaftMessage) -> bytes:
     return _ENCODER.encode(message)
+
+
+def encode_greeting(message: Life | Refused) -> bytes:
+    """Encode a message without its last field if that is None, as it is until the membership has changed."""
+    if message.configuration is not None:
+        return encode_raft(message)
+    return _ENCODER.encode((message.__struct_config__.tag, *msgspec.structs.astuple(message)[:-1]))
 
 
 SINGLE_MESSAGE_HEADER: Final = b"\xdd\0\0\0\x01"  # msgpack array header for a body with exactly one message

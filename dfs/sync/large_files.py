@@ -23,7 +23,7 @@ from dfs.client import DfsClient
 from dfs.client.attributes import attributes_of, set_local
 from dfs.client.local_files import FileRange, SourceFile, local_error, settle, take_over
 from dfs.errors import Conflict, DfsError, NotFound, Unsupported
-from dfs.net.parts import FileStatus
+from dfs.net.parts import CONTENT_XATTRS, FileStatus
 from dfs.sync.local_tree import time_ms
 from dfs.sync.lock import has_name
 from dfs.sync.plan import Entry, part_name
@@ -99,7 +99,8 @@ def upload_large(
     _check_unchanged(source, entry)
     with contextlib.suppress(NotFound):  # a replaced file keeps its extended attributes, as with `put`
         for name in client.listxattr(target):
-            client.setxattr(partial_file, name, client.getxattr(target, name))
+            if not name.startswith(CONTENT_XATTRS):  # these describe the old content
+                client.setxattr(partial_file, name, client.getxattr(target, name))
     set_remote_time(client, partial_file, source, entry)
     return client.rename(partial_file, target, overwrite=True)
 

@@ -30,7 +30,7 @@ class ClusterUnderTest:
 
     `settings` holds keys of the [cluster] section, such as {"dead_after": "2 s"}. Masters are named m1, m2, … and chunk
     servers c1, c2, … To run nodes elsewhere than on loopback, pass their addresses in `hosts` and command prefixes that
-    start them in `launchers`.
+    start them in `launchers`. With `has_metrics`, all nodes serve metrics.
     """
 
     def __init__(
@@ -44,13 +44,14 @@ class ClusterUnderTest:
         settings: Mapping[str, str] | None = None,
         hosts: Mapping[str, str] | None = None,
         launchers: Mapping[str, Sequence[str]] | None = None,
+        has_metrics: bool = False,
     ) -> None:
         self._owned = Path(tempfile.mkdtemp(prefix="dfs-test-")) if folder is None else None
         self.folder = (folder or self._owned or Path()) / "cluster"
         self.folder.mkdir(exist_ok=True)  # disks may be mounted in it
         self.config_path = self.folder / "cluster.ini"
         settings = {"chunk_size": f"{chunk_size} B", **(settings or {})}
-        text = cluster_ini(masters, chunk_servers, disks, settings, hosts or {})
+        text = cluster_ini(masters, chunk_servers, disks, settings, hosts or {}, has_metrics=has_metrics)
         self.config_path.write_text(text, encoding="utf-8")
         self.config = load_config(self.config_path)
         self.local = LocalCluster(self.config, launchers)
@@ -104,6 +105,7 @@ class ClusterUnderTest:
         environ = {
             **os.environ,
             "DFS_CONFIG": str(self.config_path),
+            "DFS_KEY_FILE": "",
             "DFS_SETTINGS": str(self.folder / "metadata.json"),
             "PYTHONFAULTHANDLER": "1",  # print a traceback if an extension module crashes
         }

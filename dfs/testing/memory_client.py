@@ -20,6 +20,7 @@ import msgspec
 from dfs import checksum, paths
 from dfs.client import FileChecksum
 from dfs.client.attributes import kept_time_us
+from dfs.client.rpc.connections import ClusterAccess
 from dfs.errors import (
     AlreadyExists,
     Conflict,
@@ -31,7 +32,7 @@ from dfs.errors import (
     NotFound,
     Unsupported,
 )
-from dfs.net.messages import DeleteReply, EmptyTrashReply, GetClusterStatusReply, ListDirectoriesReply
+from dfs.net.messages import DeleteReply, EmptyTrashReply, GetClusterStatusReply, ListDirectoriesReply, ScheduleStatus
 from dfs.net.parts import (
     FileStatus,
     Kind,
@@ -93,6 +94,14 @@ class MemoryQuotas:
         yield from ()
 
 
+class MemorySnapshots:
+    """A fake of `DfsClient.snapshots` that reports no schedules."""
+
+    def schedules(self, path: str = "/") -> Iterator[ScheduleStatus]:
+        paths.normalise(path)
+        yield from ()
+
+
 class MemoryClient(MemoryPacking):
     """An in-memory fake of `DfsClient`.
 
@@ -110,6 +119,8 @@ class MemoryClient(MemoryPacking):
         ]
         self.status_reply: GetClusterStatusReply | None = None
         self.quotas = MemoryQuotas()
+        self.snapshots = MemorySnapshots()
+        self.access = ClusterAccess("test", ("m1:7400", "m2:7400", "m3:7400"), Path("cluster.secret"))
         self.calls: list[str] = []
         self.inspection = MemoryInspection(self._files, self._servers, self._check)
         self._trash: list[_Trashed] = []

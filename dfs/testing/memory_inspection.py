@@ -10,7 +10,7 @@ from dfs import checksum
 from dfs.client.inspection import Finding, Findings, NodeAnswer
 from dfs.errors import ConnectionFailed, DfsError, NotFound
 from dfs.ids import ChunkHandle
-from dfs.net.messages import GetReportReply, SurveyFilesReply
+from dfs.net.messages import GetReportReply, SurveyFilesReply, TransportStatus
 from dfs.net.parts import HealingRules, ServerInfo, SurveyedChunk, SurveyedExtent, SurveyedFile
 
 NOW_MS = 1_700_000_600_000
@@ -38,8 +38,12 @@ class MemoryInspection:
     answers: Mapping[str, NodeAnswer | DfsError] = field(default_factory=dict)
     reply: GetReportReply = field(default_factory=lambda: GetReportReply(NOW_MS, 600.0, RULES, ()))
     page_size: int = 2
+    transports: Mapping[str, TransportStatus | DfsError] = field(default_factory=dict)  # by node name
     broken: DfsError | None = None  # raised by `survey` after its first page
     failure: DfsError | None = None  # raised by `report`
+
+    def members(self) -> None:
+        """Report no list of masters, so that cluster.ini applies."""
 
     def survey(
         self, path: str, *, with_tokens: bool = False, with_tails: bool = False, page_size: int = 0
@@ -86,6 +90,9 @@ class MemoryInspection:
         if self.failure is not None:
             raise self.failure
         return self.reply
+
+    def transport(self, nodes: Mapping[str, str], _timeout_s: float) -> dict[str, TransportStatus | DfsError]:
+        return {name: self.transports.get(name, TransportStatus(False, True, ((0, b""),), 0, ())) for name in nodes}
 
     def ping(self, addresses: Iterable[str], _timeout_s: float) -> list[NodeAnswer]:
         """Return the configured `answers`; all other addresses fail with `ConnectionFailed`."""

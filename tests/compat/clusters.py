@@ -15,15 +15,15 @@ from dfs.local.cluster import LocalCluster
 from dfs.local.ports import free_ports
 from dfs.system.file_handle import file_handle
 
-ADDRESS = re.compile(r"\b(127\.0\.0\.1):(\d+)")
+ADDRESS = re.compile(r"\b127\.0\.\d\.1:(\d+)")
 
 
-def give_free_ports(cluster_ini: Path) -> None:
-    """Replace each distinct loopback port in the file with a free one."""
+def give_free_ports(cluster_ini: Path, host: str = "127.0.0.1") -> None:
+    """Replace each distinct loopback address in the file with a free port of `host`."""
     text = cluster_ini.read_text(encoding="utf-8")
-    old = sorted({port for _, port in ADDRESS.findall(text)})
+    old = sorted(set(ADDRESS.findall(text)))
     new = dict(zip(old, free_ports(len(old)), strict=True))
-    cluster_ini.write_text(ADDRESS.sub(lambda match: f"{match[1]}:{new[match[2]]}", text), encoding="utf-8")
+    cluster_ini.write_text(ADDRESS.sub(lambda match: f"{host}:{new[match[1]]}", text), encoding="utf-8")
 
 
 def adopt_as_original(data: Path) -> None:

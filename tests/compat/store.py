@@ -1,4 +1,4 @@
-"""Archive the current on-disk formats: `python tests/compat/store.py v2` writes tests/data/compat/stored-v2.tar.xz.
+"""Archive the current on-disk formats: `python tests/compat/store.py v3` writes tests/data/compat/stored-v3.tar.xz.
 
 Run it manually for each release that changes an on-disk format, with that release's code. It fills a small cluster with
 a sample of every feature and saves two states. In `killed`, all processes were killed with SIGKILL while idle, the
@@ -28,6 +28,7 @@ from tests.compat.commands import ROOT, Commands
 from tests.compat.mounted import leave_folder
 from tests.compat.second_release import LOCKED, change_level2_features, lock_and_be_killed, store_level2_features
 from tests.compat.survey import locks, survey
+from tests.compat.third_release import change_masters_and_secret, level3_state, store_level3_features
 
 CONFIG = """\
 [cluster]
@@ -38,7 +39,9 @@ replication = 3
 chunk_size = 64 KiB
 disk_reserve = 1 MiB
 trash_keep = 3650 d
+compaction = no
 """
+HOST = "127.0.3.1"  # the Raft log stores the masters' addresses, which must not lead to another test's cluster later
 MASTER = "\n[master:m{0}]\naddress = 127.0.0.1:{0}\nraft_address = 127.0.0.1:1{0}\ndata_dir = data/m{0}\n"
 SERVER = "\n[chunk:c{0}]\naddress = 127.0.0.1:2{0}\ndata_dirs = data/c{0}{1}\nrack = r{2}\n"
 FILTERS = [
@@ -91,7 +94,7 @@ def store(archive: Path) -> None:
         place, kept = Path(folder), Path(folder, "kept")
         cluster_ini = place / "cluster.ini"
         cluster_ini.write_text(cluster_text())
-        give_free_ports(cluster_ini)
+        give_free_ports(cluster_ini, HOST)
         head = subprocess.run(["git", "rev-parse", "HEAD"], cwd=ROOT, capture_output=True, text=True, check=False)
         expected: dict[str, object] = {"commit": head.stdout.strip()}
         with Commands(cluster_ini) as dfs:
@@ -130,7 +133,10 @@ def leave(dfs: Commands, cluster_ini: Path, target: Path) -> dict[str, Any]:
     dfs.do("touch", *(f"{base}/{name}" for name in LOCKED))
 
     def look() -> None:
-        seen.update(survey(dfs))
+        append(dfs, f"{base}/log", 0, 20)  # the earlier tails may have been sealed by now
+        dfs.do("put", "-", f"{base}/unlinked", stdin=bytes(range(256)) * 100)
+        dfs.do("rm", "--skip-trash", f"{base}/unlinked")  # kept for the mount, which may have it open
+        seen.update(survey(dfs), level3=level3_state(dfs))
         lock_and_be_killed(dfs, base)  # last, because the locks expire after a minute
         seen["locks"] = locks(dfs, dfs.json("find", base))
 
@@ -168,6 +174,8 @@ def fill(dfs: Commands, source: Source, cluster_ini: Path) -> None:
     append(dfs, "/logs/both", 300, 400)
     append(dfs, "/logs/open", 0, 200)
     store_level2_features(cluster_ini)
+    change_masters_and_secret(dfs, cluster_ini)
+    store_level3_features(dfs, cluster_ini, "/killed-3")
 
 
 def change_in_place(dfs: Commands, source: Source, cluster_ini: Path) -> None:
@@ -217,6 +225,7 @@ def change_after_checkpoint(dfs: Commands, cluster_ini: Path) -> None:
     append(dfs, "/logs/both", 400, 450)
     append(dfs, "/logs/open", 200, 260)
     change_level2_features(cluster_ini)
+    store_level3_features(dfs, cluster_ini, "/clean-3")
 
 
 def append(dfs: Commands, path: str, first: int, last: int) -> None:

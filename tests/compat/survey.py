@@ -11,12 +11,13 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any
 
+from dfs.paths import to_local
 from dfs.testing.cluster import wait_until
 from tests.compat.commands import Commands
 
 PAGE = 500  # paths per command line
-KEPT = ("type", "mode", "uid", "gid", "link")  # attributes that only users change
-TIMES = ("mtime_us", "ctime_us")
+KEPT = ("type", "mode", "uid", "gid", "link", "link_count")  # attributes that only users change
+TIMES = ("mtime_us", "mtime_ns", "ctime_us")
 
 
 def survey(dfs: Commands) -> dict[str, Any]:
@@ -66,7 +67,7 @@ def _files(dfs: Commands, listed: dict[str, int], copy: Path) -> dict[str, Any]:
         entry = exact[path]
         found[path] = {
             "size": entry["size"],
-            "sha256": sha256((copy / path[1:]).read_bytes()),
+            "sha256": sha256((copy / to_local(path[1:])).read_bytes()),
             "replication": entry["replication"],
         }
         if listed[path] == entry["size"] and path in written:  # sealing an open tail changes the mtime
@@ -79,7 +80,7 @@ def _files(dfs: Commands, listed: dict[str, int], copy: Path) -> dict[str, Any]:
 def _pages(paths: list[str]) -> Iterator[list[str]]:
     """Yield batches of paths, with glob characters escaped."""
     for first in range(0, len(paths), PAGE):
-        yield [re.sub(r"([*?\[])", r"[\1]", path) for path in paths[first : first + PAGE]]
+        yield [re.sub(r"([*?\[])", r"[\1]", to_local(path)) for path in paths[first : first + PAGE]]
 
 
 def _written(dfs: Commands) -> dict[str, int]:

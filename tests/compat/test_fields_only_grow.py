@@ -93,7 +93,7 @@ def entry_of(thing: type) -> Entry | None:
         return Entry("numbers", tuple(f"{member.name} = {member.value}" for member in thing))
     if not issubclass(thing, msgspec.Struct):
         return None
-    is_base = issubclass(thing, Message) or not thing.__struct_fields__
+    is_base = (issubclass(thing, Message) and not vars(thing).get("type_code")) or not thing.__struct_fields__
     if is_base and any(child.__module__.startswith(SERIALIZED_PACKAGES) for child in thing.__subclasses__()):
         return None
     config, number = thing.__struct_config__, thing.type_code if issubclass(thing, Message) else 0
@@ -105,6 +105,8 @@ def entry_of(thing: type) -> Entry | None:
 
 def field_text(field: msgspec.structs.FieldInfo) -> str:
     text = f"{field.encode_name}: {type_text(field.type)}"
+    if isinstance(field.default, msgspec.Struct) and field.default == type(field.default)():
+        return f"{text} = {type(field.default).__name__}()"  # it may grow; its own entry lists its defaults
     if field.default is not msgspec.NODEFAULT:
         return f"{text} = {field.default!r}"
     if field.default_factory is not msgspec.NODEFAULT:

@@ -23,7 +23,7 @@ def test_archive_is_created_and_never_overwritten(tmp_path: Path) -> None:
         assert output is not None
         seen = json.load(output)
     assert {"./exported.jsonl", "./killed/cluster.ini", "./clean/cluster.ini"} <= names
-    assert seen["killed"]["counts"]["snapshot_count"] == 5
+    assert seen["killed"]["counts"]["snapshot_count"] == 7
     assert (len(seen["killed"]["quotas"]), len(seen["killed"]["trash"])) == (2, 7)
     assert seen["killed"]["servers"]["c5"] == "drained"
     with pytest.raises(SystemExit, match="must not change"):

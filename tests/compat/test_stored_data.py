@@ -21,24 +21,33 @@ from tests.compat.clusters import adopt_as_original, give_free_ports, running
 from tests.compat.commands import ROOT, Commands
 from tests.compat.mounted import check_later_program_can_take_over, check_programs_go_on, next_server
 from tests.compat.survey import differences, sha256, survey, tree, with_defaults
+from tests.compat.third_release import check_objects_and_key, follow_new_addresses, level3_state, restored_file_count
 
 ARCHIVES = sorted((ROOT / "tests" / "data" / "compat").glob("stored-*.tar.xz"))
+
+
+def unpack(archive: Path, state: str, place: Path) -> tuple[Path, dict[str, Any]]:
+    """Unpack one cluster of an archive; return its cluster.ini and its expected contents."""
+    with tarfile.open(archive) as tar:
+        members = (one for one in tar if one.name.startswith(f"./{state}") or one.name == "./expected.json")
+        tar.extraction_filter = lambda member, _: member  # trusted archive; the secret must keep its mode
+        tar.extractall(place, members)
+    give_free_ports(place / state / "cluster.ini")
+    adopt_as_original(place / state / "data")
+    return place / state / "cluster.ini", json.loads((place / "expected.json").read_text())[state]
 
 
 @pytest.mark.parametrize("state", ["killed", "clean"])
 @pytest.mark.parametrize("archive", ARCHIVES, ids=lambda archive: archive.name.partition(".")[0])
 def test_archived_cluster_opens_intact_and_is_writable(archive: Path, state: str, tmp_path: Path) -> None:
-    with tarfile.open(archive) as tar:
-        members = (one for one in tar if one.name.startswith(f"./{state}") or one.name == "./expected.json")
-        tar.extraction_filter = lambda member, _: member  # trusted archive; the secret must keep its mode
-        tar.extractall(tmp_path, members)
-    expected = json.loads((tmp_path / "expected.json").read_text())[state]
-    cluster_ini = tmp_path / state / "cluster.ini"
-    give_free_ports(cluster_ini)
-    adopt_as_original(tmp_path / state / "data")
+    cluster_ini, expected = unpack(archive, state, tmp_path)
+    level3 = expected.pop("level3", None)
     opened = expected.pop("opened", None)  # files open on a mount; absent from the first archive
     with Commands(cluster_ini) as dfs, running(cluster_ini), contextlib.ExitStack() as stack:
         config, base, left = load_config(cluster_ini), f"/{state}", tmp_path / state
+        if level3:
+            follow_new_addresses(dfs, cluster_ini)
+            del expected["counts"]["snapshot_count"]  # the schedules have become due
         folder = stack.enter_context(next_server(config, base, left)) if opened else None
         lost = differences(with_defaults(expected), survey(dfs))
         assert not lost, "\n".join(lost[:40])
@@ -46,8 +55,19 @@ def test_archived_cluster_opens_intact_and_is_writable(archive: Path, state: str
             check_programs_go_on(folder, base, **opened)
             check_later_program_can_take_over(config, left)
             check_undelete_is_intact(dfs, tmp_path)
+        if level3:
+            assert not differences(level3, level3_state(dfs))
+            check_objects_and_key(dfs, cluster_ini, f"{base}-3")
         check_old_files_can_be_changed(dfs, expected["files"])
         check_trash_snapshots_and_quotas(dfs)
+
+
+@pytest.mark.parametrize("archive", ARCHIVES[2:], ids=lambda archive: archive.name.partition(".")[0])
+def test_archived_backup_restores_the_masters(archive: Path, tmp_path: Path) -> None:
+    cluster_ini, expected = unpack(archive, "clean", tmp_path)
+    later = [path for path in expected["files"] if path.startswith("/clean/")]
+    with Commands(cluster_ini) as dfs:
+        assert restored_file_count(dfs, cluster_ini) == expected["counts"]["file_count"] - len(later)
 
 
 @pytest.fixture(scope="module")
@@ -93,9 +113,9 @@ def test_loss_of_any_level_2_feature_is_detected(second: dict[str, bytes], what:
 
 
 def test_second_archive_contains_inline_files(second: dict[str, bytes]) -> None:
-    records = [json.loads(line) for line in second["./exported.jsonl"].splitlines()]
-    inline = {record["chunk"] for record in records if record["type"] == "inline"}
-    chunks = {one["path"]: one["extents"][0][0] for one in records if one.get("tree") == "live" and one.get("extents")}
+    exported = [json.loads(line) for line in second["./exported.jsonl"].splitlines()]
+    inline = {record["chunk"] for record in exported if record["type"] == "inline"}
+    chunks = {one["path"]: one["extents"][0][0] for one in exported if one.get("tree") == "live" and one.get("extents")}
     for folder in ("/small", "/small/later"):  # before and after the checkpoint
         assert chunks[f"{folder}/copied"] in inline
         assert chunks[f"{folder}/moved"] not in inline
@@ -111,9 +131,16 @@ def test_archived_export_is_imported_completely(archive: Path) -> None:
     again = [*export_lines(state.dump(), cluster="fixture", log_index=1)]
     assert len(lines) > 100
     assert len(lines) == len(again)
-    for old, new in zip(map(json.loads, lines[1:-1]), map(json.loads, again[1:-1]), strict=True):
-        lost = differences(old, new)  # skips the header (time of the export) and the trailer (checksum)
+    for old, new in zip(records(lines), records(again), strict=True):
+        lost = differences(old, new)
         assert not lost or new["type"] == "writer", "only writer records may differ"
+
+
+def records(lines: list[bytes]) -> list[dict[str, Any]]:
+    """Return an export's records without the header, the trailer and the state of keys, which an import disables."""
+    found = [json.loads(line) for line in lines[1:-1]]
+    keys = [one | {"state": None, "changed_ms": None} for one in found if one["type"] == "key"]
+    return [one for one in found if one["type"] != "key"] + sorted(keys, key=lambda key: key["key_id"])
 
 
 def check_undelete_is_intact(dfs: Commands, place: Path) -> None:

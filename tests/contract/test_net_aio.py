@@ -18,6 +18,7 @@ from dfs.net import aio_channel, aio_server
 from dfs.net.aio_channel import WRITE_BUFFER_MAX, AioChannel, FrameConnection
 from dfs.net.aio_server import AioLimits, AioServer, DirectFuture, FastPath, RequestContext, _ServerConnection
 from dfs.net.auth import ClusterKey
+from dfs.net.caller import Caller
 from dfs.net.frames import FrameParser, encode_frame
 from dfs.net.messages import Done, ErrorReply, ListTrash, Message, Ping, Stat, decode, encode
 from dfs.net.session import NONCE_SIZE, Handshake, Role
@@ -147,7 +148,7 @@ async def _slow_path(message: Message, context: RequestContext) -> Message:
 def test_only_a_single_complete_request_takes_the_fast_path() -> None:
     taken: list[tuple[bytes, float]] = []
 
-    def take(header: bytes, wait_s: float, reply: Callable[[Message], None]) -> bool:
+    def take(header: bytes, wait_s: float, reply: Callable[[Message], None], _caller: Caller) -> bool:
         if header == encode(Stat("/odd")):
             return False
         taken.append((header, wait_s))
@@ -190,7 +191,7 @@ def test_only_a_single_complete_request_takes_the_fast_path() -> None:
 def test_close_answers_the_pending_fast_path_request() -> None:
     waiting: list[Callable[[Message], None]] = []
 
-    def take(_header: bytes, _wait_s: float, reply: Callable[[Message], None]) -> bool:
+    def take(_header: bytes, _wait_s: float, reply: Callable[[Message], None], _caller: Caller) -> bool:
         waiting.append(reply)
         return True
 

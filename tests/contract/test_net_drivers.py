@@ -428,12 +428,16 @@ def test_random_bytes_never_crash_or_hang_a_server(server: Server, connect: Conn
     assert_unharmed(server, connect)
 
 
-@pytest.mark.parametrize("sent", [0, 1, HELLO_SIZE - 1, HELLO_SIZE], ids="after_{}_bytes".format)
 @short_handshake_timeout
-def test_stalled_handshake_times_out(server: Server, connect: Connect, sent: int) -> None:
-    with raw(server.address) as sock:
-        sock.sendall(initiator(endpoint(sock), OTHER_KEY).start()[:sent])
-        assert len(read_to_end(sock)) == (ANSWER_SIZE if sent == HELLO_SIZE else 0)
+def test_stalled_handshake_times_out(server: Server, connect: Connect) -> None:
+    sizes = 0, 1, HELLO_SIZE - 1, HELLO_SIZE
+    assert len(sizes) <= HANDSHAKES_MAX, "only the timeout may close these connections"
+    with contextlib.ExitStack() as stack:
+        stalled = []
+        for sent in sizes:
+            stalled.append(sock := stack.enter_context(raw(server.address)))
+            sock.sendall(initiator(endpoint(sock), OTHER_KEY).start()[:sent])
+        assert [len(read_to_end(sock)) for sock in stalled] == [0, 0, 0, ANSWER_SIZE]
     assert_unharmed(server, connect)
 
 

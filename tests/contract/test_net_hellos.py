@@ -324,6 +324,15 @@ def test_fallback_to_the_old_hello_costs_one_extra_connection(old_servers: list[
             assert counting.connection_count == calls + 1
 
 
+@pytest.mark.parametrize("driver", [0, 1], ids=["to_old_blocking", "to_old_aio"])
+def test_client_with_encrypt_reaches_a_daemon_without_tls(old_servers: list[str], driver: int, ask: Ask) -> None:
+    key = ClusterKey.from_secret(SECRET, "demo", encrypt=True)
+    with relaying(old_servers[driver]) as (address, counting):
+        for calls in (1, 2):
+            assert ask(address, key) == Pong("n1", "old", "1")
+            assert counting.connection_count == calls + 2
+
+
 def test_rolled_back_daemon_is_still_reachable(old_servers: list[str], ask: Ask) -> None:
     key = new_key()
     with serving_blocking(new_key()) as address:

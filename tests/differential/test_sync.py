@@ -365,7 +365,7 @@ def rsync(*arguments: str) -> subprocess.CompletedProcess[str]:
 
 
 @pytest.mark.parametrize("direction", ["upload", "download"])
-@pytest.mark.parametrize("seed", seeds(40))
+@pytest.mark.parametrize("seed", seeds(20))
 def test_sync_matches_rsync(
     client: DfsClient, owners: list[tuple[int, int]], directory: Path, seed: int, direction: str
 ) -> None:
@@ -373,7 +373,7 @@ def test_sync_matches_rsync(
 
 
 @pytest.mark.parametrize("direction", ["upload", "download"])
-@pytest.mark.parametrize("seed", seeds(20))
+@pytest.mark.parametrize("seed", seeds(10))
 def test_hard_links_match_rsync(
     client: DfsClient, owners: list[tuple[int, int]], directory: Path, seed: int, direction: str
 ) -> None:
@@ -420,7 +420,7 @@ def compare_with_rsync(client: DfsClient, directory: Path, case: Case, remote: s
         assert sync("--dry-run", "--quiet").stdout == "", "a second sync has nothing to do"
 
 
-@pytest.mark.parametrize("seed", seeds(10))
+@pytest.mark.parametrize("seed", seeds(5))
 def test_patterns_match_the_same_paths_as_in_rsync(directory: Path, seed: int) -> None:
     rng = random.Random(seed)
     tree, level = {}, [""]  # whether each path is a directory

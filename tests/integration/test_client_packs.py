@@ -25,6 +25,7 @@ from dfs.errors import (
     NoQuorum,
     NotFound,
 )
+from dfs.feature_level import LEVEL
 from dfs.net.messages import LocateManyReply
 from dfs.net.parts import Kind
 from tests.support.in_process.cluster import MemoryCluster
@@ -289,6 +290,7 @@ def test_repack_reclaims_the_space_of_deleted_files(client: DfsClient, tmp_path:
 def test_repack_skips_concurrently_changed_files(
     client: DfsClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr("dfs.client.filesystem.LEVEL_COMPACTION", LEVEL + 1)  # as in a cluster that is not upgraded
     kept = thinned(client, tmp_path / "tree", "/busy", 10)
     full = sorted(name for name, data in kept.items() if data)
     changed, removed = full[0], full[1]

@@ -271,6 +271,17 @@ def test_abandoned_read_stops_its_threads(shared: MemoryCluster) -> None:
 # --- names and local files -----------------------------------------------------------------------------------------
 
 
+@pytest.mark.parametrize("start", [0, 5, 3 * CHUNK, 4 * CHUNK])
+def test_a_stream_in_memory_is_stored_from_its_position(shared: MemoryCluster, start: int) -> None:
+    data = content(3 * CHUNK)
+    source = io.BytesIO(data)
+    source.seek(start)
+    with shared.client() as client:
+        client.put(source, "/position", overwrite=True, progress=lambda _: source.truncate(1))
+        assert fetched(client, "/position") == data[start:]
+    assert source.tell() == max(start, len(data))
+
+
 def test_existing_name_is_refused_before_the_upload(shared: MemoryCluster) -> None:
     with shared.client() as client:
         client.put(io.BytesIO(b"old"), "/taken")
@@ -492,7 +503,8 @@ def test_located_chunks_are_read_without_masters(cluster: MemoryCluster, client:
 def test_a_get_whose_file_is_replaced_restarts_and_never_mixes(
     cluster: MemoryCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Pages of two extents force a second Locate, and the file is replaced before it."""
+    """Pages of two extents force a second Locate, and the file is replaced before it. No version is retained."""
+    monkeypatch.setattr("dfs.master.file_versions.VERSIONS_MAX", 0)
     monkeypatch.setattr("dfs.net.messages.LOCATE_EXTENTS_MAX", 2)
     old, new = content(5 * CHUNK), content(4 * CHUNK + 9)
     got: list[int] = []
@@ -513,6 +525,7 @@ def test_a_read_whose_file_is_replaced_fails_rather_than_mixes(
     cluster: MemoryCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("dfs.net.messages.LOCATE_EXTENTS_MAX", 2)
+    monkeypatch.setattr("dfs.master.file_versions.VERSIONS_MAX", 0)
     old = content(5 * CHUNK)
     with cluster.client(parallel=1) as client, cluster.client() as other:
         client.put(io.BytesIO(old), "/file")

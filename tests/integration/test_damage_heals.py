@@ -105,8 +105,11 @@ def test_damaged_replicas_are_replaced_and_never_served(cluster: ClusterUnderTes
         logs = "".join(cluster.log_of(name) for name in SERVERS)
         assert logs.count(" chunk_copied ") >= len(damaged)
         check_detection(logs, set(damaged.values()), {damaged[path] for path in read})
-        kept = [server.disks[0].quarantined_count for server in client.cluster_status().servers]
-        assert sum(kept) >= FLIPPED + TRUNCATED, "damaged replicas are quarantined"
+        wait_until(
+            lambda: not any(server.disks[0].quarantined_count for server in client.cluster_status().servers),
+            WAIT_S,
+            "the damaged replicas are deleted after the repair",
+        )
         check_bytes(client, files)
 
         def is_clean() -> bool:

@@ -42,6 +42,7 @@ from dfs.net import messages as m
 from dfs.net.auth import Rights
 from dfs.net.blocking import Channel, Received
 from dfs.net.frames import encode_frame
+from dfs.net.key_tokens import Grant
 from dfs.net.listener import Listener, ServeLimits, serve_forever
 from dfs.net.parts import LocatedExtent
 from dfs.testing.replicas import flip, path_of, put
@@ -285,10 +286,13 @@ def recording(server: LoopbackChunkServer, results: list[str], answers: list[Ans
     """Record a server's requests, and make the first server that is asked send the injected answer."""
     real_answer = server.service._answer
 
-    def answer(channel: Channel, received: Received) -> None:
+    def answer(channel: Channel, received: Received, partial: Grant | None = None) -> None:
         results.append(f"{server.path.name} {type(received.message).__name__}")
         given = answers.pop() if answers else None
-        (given or real_answer)(channel, received)
+        if given is None:
+            real_answer(channel, received, partial)
+        else:
+            given(channel, received)
 
     return answer
 

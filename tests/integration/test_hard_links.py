@@ -14,6 +14,7 @@ from dfs import paths
 from dfs.client import DfsClient
 from dfs.client.snapshots import ChangeKind
 from dfs.errors import AlreadyExists, IsADirectory, LimitExceeded, NotFound, Unsupported
+from dfs.feature_level import LEVEL
 from dfs.net import messages as m
 from dfs.sync.plan import PlanOptions
 from dfs.testing.cluster import ClusterUnderTest
@@ -145,7 +146,8 @@ def test_ln_stat_rm_and_mv(client: DfsClient, dfs: Dfs) -> None:
     assert b"in the trash until" in dfs("rm", "/a")
 
 
-def test_repack_moves_a_linked_file_once(client: DfsClient) -> None:
+def test_repack_moves_a_linked_file_once(client: DfsClient, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("dfs.client.filesystem.LEVEL_COMPACTION", LEVEL + 1)  # as in a cluster that is not upgraded
     data = {f"/pack/{number}": os.urandom(20_000) for number in range(10)}
     client.put_many(data, parents=True)
     for number in range(1, 10):

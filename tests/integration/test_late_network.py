@@ -1,9 +1,8 @@
-"""The four-host cluster of docs/admin/deploying.md recovers by itself when the network comes up after the daemons."""
+"""A cluster on four hosts recovers by itself when the network comes up after the daemons."""
 
 from __future__ import annotations
 
 import io
-import re
 import subprocess
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -14,6 +13,7 @@ from dfs.client import ClusterAccess, DfsClient
 from dfs.clock import Deadline
 from dfs.config import parse_config
 from dfs.local.cluster import LocalCluster
+from dfs.local.new_cluster import cluster_ini
 from dfs.net.auth import make_secret
 from dfs.testing.cluster import wait_until
 from tests.support.chaos.namespaces import Namespaces, is_permitted
@@ -32,12 +32,9 @@ def network() -> Iterator[Namespaces]:
 
 @pytest.fixture
 def cluster(network: Namespaces, tmp_path: Path) -> Iterator[LocalCluster]:
-    """The cluster of docs/admin/deploying.md, with one network namespace per host."""
-    readme = (Path(__file__).parents[2] / "docs" / "admin" / "deploying.md").read_text(encoding="utf-8")
-    found = re.search(r"```ini\n(.*?)```", readme, re.DOTALL)
-    assert found is not None
-    text = re.sub(r"(?m)^ +", "", found[1]).replace("/etc/dfs", str(tmp_path)).replace("/var/lib/dfs", str(tmp_path))
-    text = re.sub(r"10\.0\.0\.(\d)", lambda match: network.address(match[1]), text)
+    """A cluster as `dfs init` configures it, with one network namespace per host."""
+    hosts = [network.address(machine) for machine in MACHINES]
+    text = cluster_ini("dfs", hosts[:3], hosts, 3).replace("/var/lib/dfs", str(tmp_path))
     text = text.replace("[cluster]", "[cluster]\ndisk_reserve = 64 MiB", 1)
     (tmp_path / "cluster.ini").write_text(text)
     config = parse_config(text, tmp_path / "cluster.ini")

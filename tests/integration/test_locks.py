@@ -214,7 +214,7 @@ def test_lock_granted_during_a_lease_expiry_is_acquired_again(
     after_first_mutation(
         monkeypatch,
         m.LockFile,
-        lambda holder: holder._lose(holder.id, Conflict("lease expired before the grant arrived")),
+        lambda holder: holder.lose(holder.id, Conflict("lease expired before the grant arrived")),
     )
     with client.lock("/anew", timeout_s=10):
         assert len(client._ask(m.ListLocks(client._locks.id), m.ListLocksReply).locks) == 1

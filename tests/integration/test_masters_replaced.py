@@ -201,8 +201,9 @@ def test_export_and_import_round_trip(cluster: ClusterUnderTest, paths: list[str
 
 
 def stable(lines: list[bytes]) -> list[bytes]:
-    """Return the records that change only with the namespace: all but sessions, writers and the clock."""
-    return [line for line in lines[1:-1] if json.loads(line)["type"] not in {"session", "writer", "clock"}]
+    """Return the records that change only with the namespace."""
+    volatile = {"session", "writer", "clock", "history", "backups"}
+    return [line for line in lines[1:-1] if json.loads(line)["type"] not in volatile]
 
 
 def clock(lines: list[bytes]) -> int:

@@ -32,7 +32,7 @@ MAKE = """
     for i in $(seq $SIZE); do echo "int f$i(int x){return x+$i;}" > f$i.c; done
     printf 'all: $(patsubst %%.c,o/%%.o,$(wildcard *.c))\\n\\tcc -o program $^\\n' > Makefile
     printf 'o/%%.o: %%.c\\n\\tcc -c -o $@ $<\\n' >> Makefile
-    make -s -j4; ./program; touch main.c; make | grep -c -- -c; rm -r o
+    make -s -j4; ./program; touch main.c; make --no-print-directory | grep -c -- -c; rm -r o
 """
 RSYNC = """
     mkdir -p from/a/b; for i in $(seq $SIZE); do seq $i > from/a/$i; ln -s ../$i from/a/b/$i; done

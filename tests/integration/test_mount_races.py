@@ -23,18 +23,18 @@ __all__ = ["cluster", "here", "there"]  # fixtures
 
 
 def test_a_read_succeeds_during_a_rename_or_unlink(here: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
-    look, handles = here.client.open, {}
+    look, handles = here.client.open_range, {}
     changes = {"named": k.Rename("named", k.ROOT, "renamed", 0), "unnamed": k.Unlink("unnamed")}
     for name in changes:
         _, handles[name] = here.create(name)
         here.write(handles[name], b"abc")
         here.ask(k.Flush(handles[name]))
 
-    def delayed(path: str) -> Any:
+    def delayed(*arguments: Any, **options: Any) -> Any:
         here.ask(changes.pop(next(iter(changes))))
-        return look(path)
+        return look(*arguments, **options)
 
-    monkeypatch.setattr(here.client, "open", delayed)
+    monkeypatch.setattr(here.client, "open_range", delayed)
     for handle in handles.values():
         assert here.ask(k.Read(handle, 0, 100)) == b"abc"
     assert not changes
@@ -379,7 +379,7 @@ def test_readdir_survives_a_concurrent_write_and_delete(
 def test_truncation_removes_the_data_of_unanswered_commits(
     here: Machine, monkeypatch: pytest.MonkeyPatch, stored: bytes, cut: int
 ) -> None:
-    change = here.client._change
+    change = here.client._calls.call
 
     def lose_reply(*arguments: Any) -> Any:
         change(*arguments)
@@ -392,7 +392,7 @@ def test_truncation_removes_the_data_of_unanswered_commits(
         here.write(handle, b"a" * 20, 5)
         here.write(handle, b"a" * 20, 40)
         with monkeypatch.context() as patch:
-            patch.setattr(here.client, "_change", lose_reply)
+            patch.setattr(here.client._calls, "call", lose_reply)
             for _ in range(count):
                 with pytest.raises(errors.DeadlineExceeded):
                     here.ask(k.Flush(handle))

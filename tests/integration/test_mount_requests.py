@@ -45,6 +45,7 @@ class Machine:
         cluster: MemoryCluster,
         *,
         is_async: bool = False,
+        has_close_to_open: bool = True,
         features: k.Feature = k.WANTED,
         memory_size: int = 1 << 26,
         path: str = "/",
@@ -59,6 +60,7 @@ class Machine:
             memory_size=memory_size,
             notify=notify,
             is_async=is_async,
+            has_close_to_open=has_close_to_open,
             handover=self.handover,
             features=features,
         )
@@ -620,11 +622,12 @@ def test_an_oversized_xattr_gives_enospc(here: Machine) -> None:
 def test_small_files_need_few_requests(here: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
     calls: list[str] = []
 
-    def counted(kind: str, call: Any) -> None:
-        monkeypatch.setattr(here.client, kind, lambda *arguments: (calls.append(kind), call(*arguments))[1])
+    def counted(owner: Any, name: str) -> None:
+        call = getattr(owner, name)
+        monkeypatch.setattr(owner, name, lambda *arguments: (calls.append(name), call(*arguments))[1])
 
-    counted("_ask", here.client._ask)
-    counted("_change", here.client._change)
+    counted(here.client, "_ask")
+    counted(here.client.adapter, "_change")
     node = int.from_bytes(here.ask(k.MakeDirectory("frugal", 0o755, 0))[:8], "little")
     for number in range(50):
         here.ask(k.Lookup(f"f{number}"), node)
@@ -679,6 +682,7 @@ def test_a_partly_failed_commit_is_completed_by_the_next(here: Machine, monkeypa
         return write(*arguments)
 
     monkeypatch.setattr(here.client, "_write_region", once)
+    monkeypatch.setattr(here.client, "_may_join", lambda *_: False)
     monkeypatch.setattr(here.client, "_merge_regions", lambda *_: None)  # one call per region
     here.ask(k.SetAttributes(k.SET_SIZE | k.SET_HANDLE, handle, 8, 0, 0, 0, 0, 0))
     here.write(handle, b"a", 1)

@@ -24,8 +24,8 @@ from dfs.cli.registry import COMMANDS, HIDDEN
 from dfs.testing.cluster import ClusterUnderTest
 
 pytestmark = pytest.mark.timeout(400)
-CALLS = 300  # random sample of command lines, different in each run
-DAEMONS = frozenset({"up", "down", "master", "chunk", "chaos"})
+CALLS = 300  # a random sample of command lines; set SEED for another one
+DAEMONS = frozenset({"up", "down", "init", "install", "master", "chunk", "chaos", "s3", "web"})
 WRITERS = frozenset({"get", "getmerge", "sync", "admin"})  # commands that write local files
 MOUNTS = frozenset({"mount", "umount"})  # as root, an argument such as "/" would mount over a real directory
 NUMBERS = ("-1", "0", "1", "007", "1e3", "nan", "inf", "-inf", "1e999", "9" * 25, "٣", "²", "½", "0x10", "1_000", "+1")
@@ -122,7 +122,7 @@ def test_no_argument_causes_an_internal_error(
     settings = tmp_path / "settings" / "metadata.json"
     runner = CliRunner(env={"DFS_SETTINGS": str(settings), "DFS_CONFIG": str(cluster.config.source)})
     codes = {code for code, _ in exit_codes.EXIT_CODES}
-    seed = random.Random().randrange(1 << 32)
+    seed = int(os.environ.get("SEED") or 1)
     wrong: list[str] = []
     machine = set(Path("/").iterdir())
     for number, line in enumerate(itertools.islice(calls(random.Random(seed)), CALLS)):

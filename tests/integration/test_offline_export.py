@@ -8,14 +8,16 @@ from pathlib import Path
 
 import pytest
 
+from dfs.master.backup.offline_exports import REQUEST_FILE
 from dfs.testing.cluster import ClusterUnderTest, wait_until
 
 pytestmark = pytest.mark.timeout(240)
 
 
 def records(export: bytes) -> list[bytes]:
-    """Return an export's records without the header, trailer, sessions and writers."""
-    return [line for line in export.splitlines()[1:-1] if json.loads(line)["type"] not in {"session", "writer"}]
+    """Return an export's records without the header, trailer, and the records that change in an idle cluster."""
+    volatile = {"session", "writer", "backups", "history", "clock"}  # an export's own pin follows its checkpoint
+    return [line for line in export.splitlines()[1:-1] if json.loads(line)["type"] not in volatile]
 
 
 def contents(directory: Path) -> dict[Path, bytes]:
@@ -46,7 +48,9 @@ def test_offline_export_of_a_killed_leader_has_everything_acknowledged(tmp_path:
         saved = cluster.run_cli("admin", "export", "--folder", str(leader.data_dir), str(tmp_path / "state.jsonl"))
         assert saved.returncode == 0, saved.stderr
         assert records((tmp_path / "state.jsonl").read_bytes()) == records(running.stdout)
-        assert contents(leader.data_dir) == before, "the export does not modify the directory"
+        after = contents(leader.data_dir)
+        assert after.pop(leader.data_dir / REQUEST_FILE), "the export asks the master to pin its chunks"
+        assert after == before, "the export modifies nothing else"
         elsewhere = cluster.run_cli("admin", "export", "--folder", str(tmp_path))
         assert elsewhere.returncode == 3
         for master in cluster.config.masters:

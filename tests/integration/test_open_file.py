@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from dfs.checksum import BLOCK_SIZE
-from dfs.client import DfsClient, ReadRules, open_file, plan
+from dfs.client import DfsClient, ReadRules, plan
 from dfs.client.plan import Located
 from dfs.client.read import local_replicas as local_reads
 from dfs.client.read import readahead
@@ -22,7 +22,7 @@ from dfs.client.read.chunks import ReplicaReader
 from dfs.client.read.local_replicas import LocalReplica
 from dfs.client.read.requests import Asked
 from dfs.clock import Deadline
-from dfs.errors import ChunkNotFound, Conflict, ConnectionFailed, DeadlineExceeded, InvalidArgument, IsADirectory
+from dfs.errors import ChunkNotFound, ConnectionFailed, DeadlineExceeded, InvalidArgument, IsADirectory
 from dfs.net import blocking
 from dfs.net.blocking import Channel
 from dfs.net.messages import Locate, Message, encode
@@ -200,7 +200,7 @@ def test_open_file_keeps_reading_its_version(shared: MemoryCluster, monkeypatch:
 
 def test_cached_extent_pages_are_bounded(shared: MemoryCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("dfs.net.messages.LOCATE_EXTENTS_MAX", 3)
-    monkeypatch.setattr(open_file, "PAGES_MAX", 2)
+    monkeypatch.setattr("dfs.client.read.extent_table.CACHE_SIZE_MAX", 10_000)
     parts = [os.urandom(1000 + number) for number in range(20)]
     whole = b"".join(parts)
     with shared.client() as client:
@@ -209,10 +209,9 @@ def test_cached_extent_pages_are_bounded(shared: MemoryCluster, monkeypatch: pyt
         with client.open("/pages") as file:
             for offset in [0, len(whole) - 10, 5, 9000, 3, len(whole) - 1]:
                 assert file.read_at(offset, 2500) == whole[offset : offset + 2500]
-            assert len(file._table._pages) <= 2
             client.put(io.BytesIO(b"other"), "/pages", overwrite=True)
-            with pytest.raises(Conflict):
-                file.read_ranges([(offset, 1) for offset in range(0, len(whole), 1000)])
+            assert b"".join(file.read_ranges([(offset, 1) for offset in range(0, len(whole), 1000)])) == whole[::1000]
+            assert len(file._table) < 20
 
 
 def test_open_tail_is_read_as_of_open(shared: MemoryCluster) -> None:
@@ -258,7 +257,7 @@ def test_lost_replicas_are_located_again_once(cluster: MemoryCluster, monkeypatc
 
         with client.open("/moved") as file:
             assert file.read_at(10, 10) == data[10:20]
-            (located,) = file._table._pages[0]
+            located = file._table.find(0)
             located.replicas, located.first_until_s = (), 0.0  # all cached replica locations are gone
             monkeypatch.setattr(client._masters, "call", counted)
             for _ in range(5):

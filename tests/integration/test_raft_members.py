@@ -74,7 +74,7 @@ def test_single_master_rejects_a_config_without_a_possible_quorum() -> None:
         await group.start("m1", listed=["m1"])
         await group.propose(b"before")
         await group.crash()
-        with pytest.raises(ConfigError, match="export"):
+        with pytest.raises(ConfigError, match="add-master"):
             await group.start("m1")
         await group.start("m1", listed=["m1"])
         await group.propose(b"after")

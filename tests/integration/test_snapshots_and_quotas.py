@@ -15,7 +15,7 @@ from click.testing import CliRunner, Result
 from dfs.checksum import BLOCK_SIZE
 from dfs.cli.context import Cli
 from dfs.cli.group import cli
-from dfs.client import DfsClient, repacking
+from dfs.client import DfsClient, merging, repacking
 from dfs.errors import (
     AlreadyExists,
     Conflict,
@@ -26,7 +26,7 @@ from dfs.errors import (
     QuotaExceeded,
     ReadOnly,
 )
-from dfs.net.messages import GetClusterStatusReply
+from dfs.feature_level import LEVEL
 from dfs.net.parts import FileStatus
 from tests.support.in_process.cluster import MemoryCluster
 
@@ -105,8 +105,18 @@ def test_overwrite_of_a_stale_version_changes_nothing(client: DfsClient) -> None
     assert fetched(client, "/range/v") == b"First"
 
 
+@pytest.fixture
+def inline_merge(client: DfsClient, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make the client merge after each write, as in a cluster that is not upgraded."""
+    monkeypatch.setattr("dfs.client.filesystem.LEVEL_EXTENT_PAGES", LEVEL + 1)
+    monkeypatch.setattr(client._merge, "_skips", 0)
+    for name in ("MERGE_AT_COUNT", "MERGE_COUNT_MIN", "SEARCH_INTERVAL"):
+        monkeypatch.setattr(merging, name, 1)
+
+
+@pytest.mark.usefixtures("inline_merge")
 def test_fragmented_file_is_compacted_automatically(client: DfsClient, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(repacking, "MERGE_AT_COUNT", 8)
+    monkeypatch.setattr(merging, "MERGE_AT_COUNT", 8)
     expected = bytearray(content(4000))
     put(client, "/range/many", bytes(expected))
     counts = []
@@ -121,6 +131,7 @@ def test_fragmented_file_is_compacted_automatically(client: DfsClient, monkeypat
     assert fetched(client, "/range/many") == expected + b"." * 10
 
 
+@pytest.mark.usefixtures("inline_merge")
 def test_append_succeeds_when_the_following_compaction_fails(
     client: DfsClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -129,8 +140,7 @@ def test_append_succeeds_when_the_following_compaction_fails(
     def fail(*_: object) -> None:
         raise ConnectionFailed("no chunk server answers")
 
-    monkeypatch.setattr(repacking, "MERGE_AT_COUNT", 1)
-    monkeypatch.setattr(client, "cluster_status", fail)
+    monkeypatch.setattr(client._merge, "merge", fail)
     put(client, "/range/sure", b"one")
     assert client.append(b"two", "/range/sure").size == 6
     with client.open("/range/sure", "ab") as file:
@@ -139,20 +149,20 @@ def test_append_succeeds_when_the_following_compaction_fails(
     assert fetched(client, "/range/sure") == b"Onetwothree"
 
 
+@pytest.mark.usefixtures("inline_merge")
 def test_status_after_compaction_excludes_concurrent_changes(
     cluster: MemoryCluster, client: DfsClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Otherwise, a caller that relies on the returned version could overwrite data that it never saw."""
     put(client, "/range/told", b"one")
-    look = client.cluster_status
+    merge = client._merge.merge
 
-    def change_then_look() -> GetClusterStatusReply:
+    def change_then_merge(*arguments: Any) -> FileStatus:
         with cluster.client() as other:
-            other.write_at("/range/told", 6, b"other")
-        return look()
+            other.truncate("/range/told", 11)
+        return merge(*arguments)
 
-    monkeypatch.setattr(repacking, "MERGE_AT_COUNT", 1)
-    monkeypatch.setattr(client, "cluster_status", change_then_look)
+    monkeypatch.setattr(client._merge, "merge", change_then_merge)
     status = client.append(b"two", "/range/told")
     assert status.size == 6
     with pytest.raises(Conflict, match="changed"):
@@ -160,6 +170,7 @@ def test_status_after_compaction_excludes_concurrent_changes(
 
 
 def test_compaction_yields_to_a_concurrent_write(client: DfsClient, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("dfs.client.filesystem.LEVEL_COMPACTION", LEVEL + 1)  # as in a cluster that is not upgraded
     put(client, "/range/race", b"one")
     for word in (b"two", b"three"):
         client.append(io.BytesIO(word), "/range/race")
@@ -341,6 +352,7 @@ def test_interrupted_compaction_preserves_content(
     for number in range(40):
         expected[number * 20_000 : number * 20_000 + 7_000] = content(7_000, number)
         client.write_at("/interrupted", number * 20_000, bytes(expected[number * 20_000 : number * 20_000 + 7_000]))
+    monkeypatch.setattr("dfs.client.filesystem.LEVEL_COMPACTION", LEVEL + 1)  # as in a cluster that is not upgraded
     commit = client._calls.call
     for allowed in (0, 1, 1):  # commits to allow; the next chunk is stored but never committed
         left = [allowed]

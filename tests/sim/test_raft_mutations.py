@@ -2,7 +2,7 @@
 
 `KILLERS` maps each mutation to a seed that detects it. A change to the masters' timing or to the plans can invalidate a
 seed. The test then searches from seed 0, which is slow, so update the table with the output of
-`python -m tests.support.raft --mutation all --count 2000`.
+`python -m tests.support.raft --mutation all --count 2000`, with `--members` for the membership rules.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ import pytest
 
 from tests.support.raft import __main__ as simulate
 from tests.support.raft.mutations import MUTATIONS, run_mutated
+from tests.support.raft.plan import MEMBERS_FIRST
 from tests.support.raft.simulation import run
 
 SEARCHED = 2000  # every mutation must be detected within this many seeds
@@ -22,26 +23,26 @@ KILLERS = {
     "journal_not_synced": 0,
     "directories_not_synced": 0,
     "checkpoint_not_synced": 23,
-    "adopted_tail_not_synced": 43,
-    "records_without_crc": 763,
+    "adopted_tail_not_synced": 273,
+    "records_without_crc": 519,
     "truncation_not_recorded": 0,
     "messages_before_disk": 0,
     "own_disk_not_awaited": 2,
     "term_and_vote_in_memory": 0,
-    "vote_in_memory": 342,
-    "votes_counted_per_message": 160,
+    "vote_in_memory": 3_336,  # the first seed that is known to detect it; the fallback search would find none
+    "votes_counted_per_message": 29,
     "election_without_prevote": 2,
-    "votes_despite_live_leader": 18,
-    "stale_senders_not_answered": 48,
+    "votes_despite_live_leader": 3,
+    "stale_senders_not_answered": 24,
     "resent_entries_truncate": 1,
     "replies_without_term": 3,
-    "checkpoint_piece_commits": 18,
-    "mismatch_commits_the_tail": 3,
+    "checkpoint_piece_commits": 22,
+    "mismatch_commits_the_tail": 0,
     "leader_stays_without_quorum": 2,
     "read_without_round": 196,
-    "read_before_own_entry": 0,
+    "read_before_own_entry": 6,
     "waiters_not_failed": 1,
-    "resent_calls_run_again": 37,
+    "resent_calls_run_again": 9,
     "entries_after_checkpoint_dropped": 25,
     "older_checkpoint_installed": 129,
     "empty_master_votes": 82,
@@ -49,9 +50,28 @@ KILLERS = {
     "joining_disk_not_recorded": 2,
     "copy_keeps_its_vote": 2,
     "file_may_lack_a_master": 21,
-    "commit_mark_ahead": 0,
+    "commit_mark_ahead": 27,
     "sleep_not_counted": 32,
     "set_back_disk_accepted": 2,
+    "members_before_own_entry": 1_000_019,
+    "two_changes_at_once": 1_000_002,
+    "change_of_old_members": 1_000_000,
+    "members_when_applied": 1_000_000,
+    "members_kept_after_truncation": 1_000_009,
+    "members_not_in_checkpoint": 1_000_000,
+    "members_of_now_in_checkpoint": 1_000_001,
+    "file_beats_log": 1_000_000,
+    "learner_counts": 1_000_000,
+    "learner_campaigns": 1_000_003,
+    "strangers_votes_count": 1_000_000,
+    "round_of_old_members": 1_000_000,
+    "vote_before_catching_up": 1_000_000,
+    "change_without_quorum": 1_000_000,
+    "change_while_joining": 1_000_007,
+    "leader_removes_itself": 1_000_000,
+    "stranger_refused": 1_000_000,
+    "join_by_own_file": 1_000_015,
+    "reused_name_refused": 1_000_001,
 }
 
 
@@ -74,7 +94,8 @@ def test_every_mutation_has_a_detecting_seed() -> None:
 @pytest.mark.parametrize("name", KILLERS)
 @pytest.mark.timeout(900)
 def test_simulation_detects_mutation(name: str) -> None:
-    for seed in (KILLERS[name], *range(SEARCHED)):
+    first = MEMBERS_FIRST if KILLERS[name] >= MEMBERS_FIRST else 0
+    for seed in (KILLERS[name], *range(first, first + SEARCHED)):
         if run_mutated(name, seed).failure is not None:
             assert failure_of(seed) is None, "the same seed must pass without the mutation"
             return

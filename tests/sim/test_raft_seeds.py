@@ -11,7 +11,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.support.raft.plan import Plan
+from tests.support.raft.plan import MEMBERS_FIRST, Plan
 from tests.support.raft.simulation import run
 
 SEEDS = range(10)  # test_raft_mutations.py runs 20 others, and `make sim` any number
@@ -38,6 +38,18 @@ def test_seeds_keep_all_invariants_and_replay_exactly() -> None:
     assert len({one.digest for one in outcomes}) == len(SEEDS), "all runs differ"
     first, second = outcomes[REPLAYED], run(REPLAYED)
     assert (first.digest, first.steps, first.done) == (second.digest, second.steps, second.done)
+
+
+@pytest.mark.timeout(600)
+def test_seeds_with_membership_changes_keep_all_invariants() -> None:
+    """All seeds but the first two found bugs.
+
+    They were a false rollback, a refused restart, a change in a term not yet on disk, and a peer never dialed.
+    """
+    outcomes = [run(MEMBERS_FIRST + number) for number in (1, 13, 17, 122, 1363, 3440)]
+    assert [(one.seed, one.failure) for one in outcomes if one.failure] == []
+    assert all(any(one.faults.get(change) for one in outcomes) for change in ("add", "remove", "move"))
+    assert run(outcomes[0].seed).digest == outcomes[0].digest
 
 
 def test_plans_of_seeds_cover_both_sizes_and_every_fault() -> None:

@@ -330,12 +330,18 @@ def test_existing_directory_with_quotes_in_its_name_is_used(tmp_path: Path) -> N
 
 
 def test_unknown_keys_and_sections_are_warnings() -> None:
-    text = changed("name = dfs\n", "name = dfs\nencryption = tls\n") + "[gateway:g1]\naddress = 127.0.0.1:7500\n"
+    text = changed("name = dfs\n", "name = dfs\ncompression = zstd\n") + "[gateway:g1]\naddress = 127.0.0.1:7500\n"
     cluster = parse_config(text, SOURCE)
     assert [warning.partition(" is not known")[0] for warning in cluster.warnings] == [
         f"{SOURCE}: the section [gateway:g1]",
-        f"{SOURCE}: [cluster] encryption",
+        f"{SOURCE}: [cluster] compression",
     ]
+
+
+def test_encrypt_is_off_by_default_and_excludes_old_clients() -> None:
+    assert not parse_config(DEFAULT, SOURCE).encrypt
+    with pytest.raises(ConfigError, match="encrypt = yes refuses the clients that old_clients = yes allows"):
+        parse_config(changed("name = dfs\n", "name = dfs\nencrypt = yes\nold_clients = yes\n"), SOURCE)
 
 
 def test_unknown_node_error_lists_the_known_names() -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import asyncio
+import json
 import re
 import socket
 import threading
@@ -23,10 +24,10 @@ from dfs.config import parse_config
 from dfs.errors import ConfigError, NotFound
 from dfs.ids import ChunkHandle, new_server_id
 from dfs.log import get_logger, unexpected
-from dfs.master.metrics import MasterMetrics, healing_families
+from dfs.master.metrics import MasterMetrics, compaction_families, healing_families
 from dfs.metrics import BOUNDS_S, LABELS_MAX, OTHER, CountersByLabel, Histogram, HistogramsByLabel
 from dfs.net.auth import ClusterKey
-from dfs.net.messages import Heartbeat, Stat
+from dfs.net.messages import CompactionStatus, Heartbeat, SpaceUsage, Stat
 from dfs.net.metrics_port import (
     CONNECTIONS_MAX,
     REQUEST_SIZE_MAX,
@@ -35,6 +36,7 @@ from dfs.net.metrics_port import (
     open_metrics_port,
 )
 from dfs.net.parts import DiskReport, HealingStatus, ScrubStatus
+from dfs.s3.metrics import Counters
 from dfs.testing.cluster import wait_until
 from tests.support.doubles.memory_store import MemoryStore
 from tests.support.in_process.masters import MIB, FakeChunkServer, MasterTrio
@@ -253,7 +255,7 @@ def test_every_catch_all_handler_counts_the_error() -> None:
 
 
 def all_names() -> set[str]:
-    """Return the names of all metric families of masters and chunk servers."""
+    """Return the names of all metric families of masters, chunk servers and S3 gateways."""
     names: set[str] = set()
 
     async def collect() -> None:
@@ -264,6 +266,8 @@ def all_names() -> set[str]:
 
     asyncio.run(collect())
     names.update(family.name for family in healing_families(HealingStatus(eta_s=1.0, safe_eta_s=1.0)))
+    names.update(family.name for family in compaction_families(CompactionStatus("idle", SpaceUsage(1, 1, 1, 1))))
+    names.update(family.name for family in Counters.allocate(1).families())
     metrics, _, leader = chunk_metrics()
     disks = (DiskReport("/d", 1, 1, 1, "ok"),)
     leader.acknowledged = Acknowledged(0.0, "x:1", Heartbeat(new_server_id(), b"", 1, 1, 1, 1, disks))
@@ -289,6 +293,32 @@ def test_alert_rules_use_existing_metrics() -> None:
     assert len(used) > 10
     known = all_names() | OF_THE_LOG
     assert {re.sub(r"_(total|bucket|count|sum)$", "", name) for name in used} <= known
+
+
+def test_grafana_dashboard_uses_existing_metrics_and_labels() -> None:
+    dashboard = json.loads((ROOT / "deploy" / "grafana-dashboard.json").read_text(encoding="utf-8"))
+    targets = [target for panel in dashboard["panels"] for target in panel.get("targets", ())]
+    assert len(targets) > 20
+    known, reference = all_names(), (ROOT / "docs" / "reference" / "metrics.md").read_text(encoding="utf-8")
+    for target in targets:
+        used = re.findall(r'\b(dfs_\w+)(\{job="\$job")?', target["expr"])
+        assert used
+        labels = {"job", "instance", "le"}
+        for name, job in used:
+            family = re.sub(r"_(total|bucket|count)$", "", name)
+            assert family in known
+            assert job, f"{name} would mix clusters"
+            listed = name if name.endswith("_total") else family
+            row = re.search(rf"^\| `{listed}` \|(.*?)\| *(\w+)", reference, re.MULTILINE)
+            assert row, f"the suffix of {name} is wrong"
+            assert (row[2] == "Histogram") == name.endswith(("_bucket", "_count"))
+            labels |= set(re.findall(r"\w+", row[1]))
+        grouped = re.findall(r"\w+", " ".join(re.findall(r" by \((.*?)\)", target["expr"])))
+        selected, shown = (
+            re.findall(r'(\w+)(?:=|!~)"', target["expr"]),
+            re.findall(r"{{(\w+)}}", target["legendFormat"]),
+        )
+        assert {*grouped, *selected, *shown} <= labels
 
 
 # --- the port -----------------------------------------------------------------------------------------

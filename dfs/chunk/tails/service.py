@@ -25,6 +25,7 @@ from dfs.chunk.disk import Disk
 from dfs.chunk.heartbeat import LeaderConnection
 from dfs.chunk.identity import COPY_SUFFIX, TAIL_DIRECTORY, TAIL_SUFFIX, sync_directory
 from dfs.chunk.layout import CHUNK_SIZE_MAX, Footer
+from dfs.chunk.master_addresses import MasterAddresses
 from dfs.chunk.replicas import ChunkStore, Replica, checksums_of
 from dfs.chunk.streams import APPENDS_SIZE_MAX, ByteBudget
 from dfs.chunk.tails.log import (
@@ -44,7 +45,7 @@ from dfs.clock import Deadline
 from dfs.ids import ID_SIZE, ChunkHandle, ServerId, id_text
 from dfs.log import get_logger
 from dfs.net import messages as m
-from dfs.net.auth import ClusterKey, Rights
+from dfs.net.auth import ClusterKey
 from dfs.net.blocking import Channel, Received, expect
 from dfs.net.parts import HeldTail, RecordGroup
 from dfs.net.stream import BufferPool
@@ -64,19 +65,15 @@ TAIL_MESSAGES = (m.AppendRecords, m.CreateTail, m.FenceTail, m.PublishTail, m.Re
 
 T = TypeVar("T")
 log = get_logger(__name__)
-CheckToken = Callable[[bytes, ChunkHandle, Rights], None]
 
 
 class TailService:
     """Manages one server's tails, the chunks open for record append. `answer` runs in the connection's thread."""
 
-    def __init__(
-        self, disks: Sequence[Disk], store: ChunkStore, peers: PeerConnections, check_token: CheckToken
-    ) -> None:
+    def __init__(self, disks: Sequence[Disk], store: ChunkStore, peers: PeerConnections) -> None:
         """Chunks that are open for record append are stored in the `tails/` directory of each of the `disks`."""
         self._store = store
         self._peers = peers
-        self._check_token = check_token
         self._budget = ByteBudget("records", APPENDS_SIZE_MAX)
         self._buffers = BufferPool(m.GROUP_SIZE_MAX, BUFFERS_KEPT)
         self._lock = threading.Lock()
@@ -124,22 +121,16 @@ class TailService:
         """Execute a record append request whose payload has already passed its checksums."""
         match request:
             case m.AppendRecords():
-                self._check_token(request.token, request.handle, Rights.APPEND)
                 return self._opened(request.handle).append(request, data), None
             case m.ReplicateRecords():
-                self._check_token(request.token, request.handle, Rights.APPEND)
                 return m.ReplicateRecordsReply(self._opened(request.handle).replicate(request, data)), None
             case m.ReadTail():
-                self._check_token(request.token, request.handle, Rights.READ)
                 return self._read(request)
             case m.CreateTail():
-                self._check_token(request.token, request.handle, Rights.SEAL)
                 return self._create(request), None
             case m.FenceTail():
-                self._check_token(request.token, request.handle, Rights.SEAL)
                 return self._fence(request.handle), None
             case m.PublishTail():
-                self._check_token(request.token, request.handle, Rights.SEAL)
                 return self._publish(request.handle, request.length), None
             case _:
                 raise errors.ProtocolError(f"{type(request).__name__} is not a record append request")
@@ -569,7 +560,9 @@ REPORT_INTERVAL_S = 3.0  # only reclaiming the space of sealed tails depends on 
 class TailReports:
     """Reports this server's record append chunks (tails) to the leader. `run` is the thread's main loop."""
 
-    def __init__(self, tails: TailService, server_id: ServerId, masters: Sequence[str], key: ClusterKey) -> None:
+    def __init__(
+        self, tails: TailService, server_id: ServerId, masters: MasterAddresses | Sequence[str], key: ClusterKey
+    ) -> None:
         self._tails = tails
         self._server_id = server_id
         self._leader = LeaderConnection(masters, key)

@@ -48,9 +48,11 @@ class Compactor:
         freed = 0
         try:
             volumes.restore_ballast()
+            volumes.retire_if_wasteful()
             while (volume := volumes.compaction_candidate()) is not None:
                 before, live = volume.end, volume.live
                 self._compact(volumes, volume)
+                volumes.restore_ballast()
                 freed += before - live
                 log.info("volume_compacted", volume=volume.path, freed=before - live, moved=live)
         except (DfsError, OSError) as error:
@@ -66,14 +68,14 @@ class Compactor:
             with opened_fd(volume.path, os.O_RDONLY) as fd:
                 needed += _unlisted(volumes, volume, fd, needed)
                 # Check first: a half-moved volume takes priority and would block the compactions that free space.
-                volumes.disk.check_free(sum(header.size for header in needed if header.kind is RecordKind.REPLICA))
+                volumes.check_room_to_move(sum(header.size for header in needed if header.kind is RecordKind.REPLICA))
                 for group in _groups(needed):
                     self._move(volumes, volume, fd, group)
         elif volumes.disk.is_usable():
             for header in volumes.held_by(volume):
                 self._report_corrupt(volumes, volume, header, f"its volume {volume.path} vanished")
         if not volumes.remove(volume):
-            raise InternalError(f"volume {volume.path} was not removed: it has live replicas missing from its index")
+            raise InternalError(f"volume {volume.path} was kept: a replica in it could not be moved or quarantined")
 
     def _move(self, volumes: VolumeSet, volume: Volume, fd: int, headers: Iterable[RecordHeader]) -> None:
         records: list[tuple[RecordHeader, bytes]] = []

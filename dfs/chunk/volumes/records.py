@@ -8,6 +8,7 @@ docs/internals/chunk-format.md.
 
 from __future__ import annotations
 
+import contextlib
 import enum
 import errno
 import os
@@ -19,7 +20,7 @@ from typing import NamedTuple
 
 from dfs.checksum import Buffer, combine_blocks, crc32c, first_bad_block
 from dfs.chunk.descriptors import opened_fd
-from dfs.chunk.layout import CHUNK_SIZE_MAX, decode_footer, file_size
+from dfs.chunk.layout import CHUNK_SIZE_MAX, MAGIC, TRAILER_SIZE, decode_footer, file_size, trailer_fields
 from dfs.chunk.writeback import PAGE_SIZE
 from dfs.errors import ChunkCorrupt, VersionMismatch
 from dfs.ids import ChunkHandle
@@ -166,12 +167,14 @@ log = get_logger(__name__)
 class ScannedVolume:
     """The records found in a volume file, from its index file or by scanning it.
 
-    `headers` lists the valid records in order, and `damaged` the corrupt ones with a reason. `bad_pages` holds the
-    offsets of unreadable pages. `end` is the end of the last valid record, or the file size if bad pages follow it.
+    `headers` lists the valid records in order, and `damaged` the corrupt ones with a reason. `torn` lists the corrupt
+    records after `end`, which is the end of the last valid record, or the file size if bad pages follow it. `bad_pages`
+    holds the offsets of unreadable pages.
     """
 
     headers: list[RecordHeader] = field(default_factory=list)
     damaged: list[tuple[RecordHeader, str]] = field(default_factory=list)
+    torn: list[tuple[RecordHeader, str]] = field(default_factory=list)
     end: int = 0
     has_index: bool = False
     bad_pages: list[int] = field(default_factory=list)
@@ -220,10 +223,10 @@ def _scan_skipping_bad_pages(fd: int, size: int, name: VolumeName) -> ScannedVol
         os.close(copy)
 
 
-def read_skipping_bad_pages(fd: int, start: int, size: int) -> tuple[bytes, list[int]]:
+def read_skipping_bad_pages(fd: int, start: int, size: int, *, gives_up: bool = True) -> tuple[bytes, list[int]]:
     """Read a range with zeros in place of unreadable pages, and return the data and the offsets of those pages.
 
-    Raise `OSError` after BAD_PAGES_MAX bad pages, because each one can stall the drive for many seconds.
+    With `gives_up`, raise `OSError` after BAD_PAGES_MAX bad pages, because each can stall the drive for seconds.
     """
     data, bad_pages, position, step = bytearray(), list[int](), start, SEARCH_WINDOW
     while position < start + size:
@@ -231,7 +234,7 @@ def read_skipping_bad_pages(fd: int, start: int, size: int) -> tuple[bytes, list
         try:
             data += os.pread(fd, length, position)
         except OSError as error:
-            if error.errno != errno.EIO or len(bad_pages) == BAD_PAGES_MAX:
+            if error.errno != errno.EIO or (gives_up and len(bad_pages) == BAD_PAGES_MAX):
                 raise
             if step > PAGE_SIZE:
                 step = PAGE_SIZE
@@ -245,14 +248,14 @@ def read_skipping_bad_pages(fd: int, start: int, size: int) -> tuple[bytes, list
 def scan_volume(fd: int, size: int, name: VolumeName, bad_pages: Sequence[int] = ()) -> ScannedVolume:
     """Read a volume file record by record and verify every block checksum.
 
-    A corrupt record that is followed by a valid one is listed in `damaged`. Corruption at the end is a torn write that
-    was never acknowledged, and is excluded from `end`, unless that region has `bad_pages`, which torn writes do not
-    cause.
+    A corrupt record that is followed by a valid one is listed in `damaged`. Corruption at the end is usually a torn
+    write, and is excluded from `end`, unless that region has `bad_pages`, which torn writes do not cause. It can also
+    be damage to an acknowledged replica, so its records are listed in `torn`.
     """
     found = ScannedVolume(bad_pages=list(bad_pages))
     torn: list[tuple[RecordHeader, str]] = []  # corrupt records not yet followed by a valid one
-    for header in _records_found(fd, size, name):
-        reason = record_corruption(os.pread(fd, header.size - HEADER_SIZE, header.start), header)
+    for header, fault in _records_found(fd, size, name):
+        reason = fault or record_corruption(os.pread(fd, header.size - HEADER_SIZE, header.start), header)
         if reason:
             torn.append((header, reason))
             continue
@@ -264,24 +267,46 @@ def scan_volume(fd: int, size: int, name: VolumeName, bad_pages: Sequence[int] =
         found.damaged += torn
         found.end = size
     elif torn or not _is_zero(fd, found.end, size):  # older versions zero-filled ahead of the records
+        found.torn = torn
         lost = ",".join(header.handle.hex() for header, _ in torn)
         log.warning("volume_end_torn", volume=name.text, end=found.end, size=size, records=lost)
     return found
 
 
-def _records_found(fd: int, size: int, name: VolumeName) -> Iterator[RecordHeader]:
+def _records_found(fd: int, size: int, name: VolumeName) -> Iterator[tuple[RecordHeader, str]]:
+    """Yield each record, with a description of the fault if its header is corrupt and had to be rebuilt."""
     position = 0
     while position < size:
         header = decode_header(os.pread(fd, HEADER_SIZE, position), name.salt, position)
         if header is not None:
-            yield header
+            yield header, ""
             position += header.size
             continue
         following = _next_header(fd, position + 1, size, name)
+        for rebuilt in _headerless_records(os.pread(fd, (following or size) - position, position), position):
+            yield rebuilt, "the record's header is corrupt"
         if following is None:
             return
         log.error("volume_damaged", volume=name.text, offset=position, size=following - position)
         position = following
+
+
+def _headerless_records(gap: bytes, offset: int) -> list[RecordHeader]:
+    """Find the replicas in a part of a volume that starts at `offset` and has no valid header, by their trailers.
+
+    The search runs backwards and skips the data of each replica that it finds.
+    """
+    found: list[RecordHeader] = []
+    limit = len(gap)
+    while (start := gap.rfind(MAGIC, 0, limit)) >= 0:
+        limit, end = start, start + TRAILER_SIZE
+        with contextlib.suppress(ChunkCorrupt, VersionMismatch, struct.error):
+            handle, length = trailer_fields(gap[start:end])
+            if length > 0 and (first := end - file_size(length) - HEADER_SIZE) >= 0:
+                footer = decode_footer(gap[first + HEADER_SIZE + length : end], length, handle)
+                found.append(RecordHeader(RecordKind.REPLICA, offset + first, handle, length, footer.crc))
+                limit = first
+    return found[::-1]
 
 
 def _is_zero(fd: int, start: int, end: int) -> bool:

@@ -20,7 +20,7 @@ from typing import NamedTuple
 
 from dfs.checksum import BLOCK_SIZE, Buffer, EdgeChecksumCache
 from dfs.chunk.descriptors import DescriptorCache, OpenFile, opened_fd, path_exists
-from dfs.chunk.disk import Ballast, Disk
+from dfs.chunk.disk import BALLAST_SIZE, Ballast, Disk
 from dfs.chunk.group_commit import GroupCommit
 from dfs.chunk.identity import sync_directory
 from dfs.chunk.layout import Footer, decode_footer, file_size
@@ -48,6 +48,8 @@ VOLUME_CHUNK_MAX = 256 * 1024  # largest chunk stored in a volume; above this, a
 VOLUME_SIZE = 64 * 1024 * 1024  # size at which a volume is full; startup normally scans only one volume per disk
 BATCH_SIZE_MAX = 8 * 1024 * 1024  # bytes in one group commit
 GARBAGE_SHARE = 0.5  # garbage fraction at which a full volume is compacted
+NEARLY_FULL_GARBAGE_SHARE = 1 / 16  # the same, while the disk is nearly full
+OPEN_WASTE_MIN = 8 * 1024 * 1024  # garbage at which the volume that is open for appending is compacted too
 OPEN_VOLUMES_MAX = 64  # per disk: 4 GiB of small chunks can be read without opening a file
 WHOLE_SIZE_MAX = 16 * 1024  # replicas up to this size are read together with their footer, in one system call
 DELETIONS_MAX = 10_000  # in one group commit
@@ -72,6 +74,7 @@ class Volume:
     replica_count: int = 0
     is_full: bool = False
     has_outdated: bool = False  # contains a superseded record without a tombstone, so must be compacted first
+    is_pinned: bool = False  # a damaged record could not be quarantined: leave the file as it is until the next startup
     has_bad_sector: bool = False  # has unreadable sectors, which the drive can remap once the volume is removed
     tombstones: Counter[int] = field(default_factory=Counter)  # tombstone count by target volume number
     headers: list[bytes] = field(default_factory=list)  # encoded headers, kept until the index is written
@@ -80,10 +83,13 @@ class Volume:
     def index_path(self) -> Path:
         return self.path.with_suffix(_INDEX)
 
-    @property
-    def is_worth_compacting(self) -> bool:
-        is_bad = self.has_outdated or self.has_bad_sector
-        return self.is_full and (is_bad or self.end - self.live >= GARBAGE_SHARE * self.end)
+    def is_worth_compacting(self, live_max: int) -> bool:
+        return self.is_full and (self.has_outdated or self.has_bad_sector or self.is_wasteful(live_max))
+
+    def is_wasteful(self, live_max: int) -> bool:
+        """Whether it has enough garbage to be compacted. With fewer than `live_max` live bytes, less is enough."""
+        share = NEARLY_FULL_GARBAGE_SHARE if self.live < live_max else GARBAGE_SHARE
+        return self.end - self.live >= share * self.end
 
 
 class RecordLocation(NamedTuple):
@@ -144,6 +150,7 @@ class VolumeSet:
         self._last_number = 0  # highest volume number allocated; numbers are never reused
         self._files: DescriptorCache[OpenFile] = DescriptorCache(OPEN_VOLUMES_MAX)
         self._ballast = Ballast(disk)
+        self._ballast_size = BALLAST_SIZE  # wanted; grows to cover the compaction of the largest volume
         self._group_commit: GroupCommit[_Write] = GroupCommit(self._commit, batch_size_max=BATCH_SIZE_MAX)
         disk.location_key = self._location_key
 
@@ -172,12 +179,16 @@ class VolumeSet:
             volume.end, volume.is_full, volume.has_bad_sector = scan.end, scan.has_index, bool(scan.bad_pages)
             self._volumes[name.number] = volume
             self._last_number = name.number
+            self._ballast_size = max(self._ballast_size, _ballast_for(volume))
+            kept = [self._copy_to_quarantine(volume, *record) for record in (*scan.damaged, *scan.torn)]
+            volume.is_pinned = not all(kept)
             scans.append((volume, scan))
-        if scans:
+        if scans and not scans[-1][0].is_pinned:
             self._resume(*scans[-1])
         replicas = self._resolve(scans)
         for volume, scan in scans:
-            self._finish_scanned(volume, scan)
+            if not volume.is_pinned:
+                self._finish_scanned(volume, scan)
         return replicas
 
     def _read(self, volume: Volume) -> ScannedVolume:
@@ -253,12 +264,7 @@ class VolumeSet:
         return replicas
 
     def _finish_scanned(self, volume: Volume, scan: ScannedVolume) -> None:
-        """Quarantine the corrupt records that the startup scan found in a volume file.
-
-        A volume that no longer accepts appends also gets an index file, which omits those records.
-        """
-        for header, reason in scan.damaged:
-            self._copy_to_quarantine(volume, header, reason)
+        """Write the index file of a scanned volume that no longer accepts appends. It omits the corrupt records."""
         is_active = self._active is not None and self._active[0] is volume
         if is_active and (volume.has_outdated or scan.damaged or scan.bad_pages):
             self._retire()
@@ -353,17 +359,21 @@ class VolumeSet:
 
     def _commit(self, batch: list[_Write]) -> None:
         """Append a batch of replicas and tombstones with one fsync. They take effect only after the fsync."""
-        self._append_with_ballast(
-            partial(self._append_all, batch), are_deletions=not any(write.body for write in batch)
-        )
+        if not any(write.body for write in batch):
+            self._with_ballast(partial(self._append_all, batch))
+            return
+        self._append_all(batch)
+        if self._active is not None and (wanted := _ballast_for(self._active[0])) > self._ballast_size:
+            self._ballast_size = wanted  # grown with the volume, because the disk may fill at any moment
+            self._ballast.restore(wanted)
 
-    def _append_with_ballast(self, append: Callable[[], None], *, are_deletions: bool) -> None:
-        """Call `append`. If tombstones do not fit on a full disk, shrink the preallocated ballast file and retry."""
+    def _with_ballast(self, write: Callable[[], None], size: int = 0) -> None:
+        """Call `write`, which writes `size` bytes of replicas. While the disk is full, shrink the ballast and retry."""
         while True:
             try:
-                append()
+                write()
             except DiskFull:
-                if not are_deletions or not self._ballast.release():
+                if not self._ballast.release(size):
                     raise
             else:
                 return
@@ -503,10 +513,23 @@ class VolumeSet:
     # --- compaction (dfs.chunk.volumes.compaction decides when) -----------------------------------------------------
 
     def compaction_candidate(self) -> Volume | None:
-        """Return the volume file that should be compacted next, or None if none qualifies."""
+        """Return the volume file that should be compacted next, or None if none qualifies. May raise `OSError`."""
+        live_max = self._early_live_max()
         with self._lock:
-            worth = [volume for volume in self._volumes.values() if volume.is_worth_compacting]
+            worth = [volume for volume in self._volumes.values() if volume.is_worth_compacting(live_max)]
             return max(worth, key=self._urgency, default=None)
+
+    def _early_live_max(self) -> int:
+        """Return how many live bytes a volume may have to be compacted early; 0 unless the disk is nearly full.
+
+        This counts only space that no writer can take, because a half-moved volume blocks all other compactions.
+        """
+        if not self.disk.is_nearly_full():
+            return 0
+        return self.disk.free_for_volumes() + self._spare_ballast()
+
+    def _spare_ballast(self) -> int:
+        return max(0, self._ballast.size() - BALLAST_SIZE)
 
     def _urgency(self, volume: Volume) -> tuple[bool, bool, int, int]:
         """Return a volume file's compaction priority; the greatest goes first. The caller holds the lock.
@@ -519,10 +542,23 @@ class VolumeSet:
         return volume.has_outdated, is_empty, -tombstones if is_empty else 0, volume.end - volume.live
 
     def restore_ballast(self) -> None:
-        """Regrow the ballast file, which reserves space for writing tombstones on a full disk."""
+        """Regrow the ballast file, which reserves space for tombstones and compaction on a full disk."""
         with self._group_commit.paused():
             if not self._is_closed:
-                self._ballast.restore()
+                self._ballast.restore(self._ballast_size)
+
+    def check_room_to_move(self, size: int) -> None:
+        """Raise `DiskFull` unless `size` bytes fit, using `disk_reserve` and the ballast. May raise `OSError`."""
+        if (free := self.disk.free_with_reserve() + self._spare_ballast()) < size:
+            raise DiskFull(f"disk {self.disk.path} has {free} free bytes, {size} are needed; free up space on it")
+
+    def retire_if_wasteful(self) -> None:
+        """Close the volume that is open for appending if compacting it would free enough space."""
+        waste_min, live_max = BALLAST_SIZE if self.disk.is_nearly_full() else OPEN_WASTE_MIN, self._early_live_max()
+        with self._group_commit.paused():
+            volume = None if self._active is None else self._active[0]
+            if volume is not None and volume.is_wasteful(live_max) and volume.end - volume.live >= waste_min:
+                self._retire()
 
     def headers(self, volume: Volume) -> list[RecordHeader]:
         """Return the record headers of a full volume file; raise like `read_volume`."""
@@ -541,9 +577,9 @@ class VolumeSet:
 
     def move(self, source: Volume, records: Sequence[tuple[RecordHeader, bytes]]) -> None:
         """Durably copy the still needed `records` from the volume file `source` to the one open for appending."""
-        are_deletions = all(header.kind is RecordKind.TOMBSTONE for header, _ in records)
+        size = sum(header.size for header, _ in records if header.kind is RecordKind.REPLICA)
         with self._group_commit.paused():
-            self._append_with_ballast(partial(self._move, source, records), are_deletions=are_deletions)
+            self._with_ballast(partial(self._move, source, records), size)
 
     def _move(self, source: Volume, records: Sequence[tuple[RecordHeader, bytes]]) -> None:
         self._check_usable()
@@ -603,31 +639,45 @@ class VolumeSet:
                 self._discount(location)
                 location.volume.has_outdated = True
 
-    def copy_to_quarantine(self, handle: ChunkHandle, reason: str) -> None:
-        """Copy a corrupt replica to the quarantine. The caller removes the replica with `delete`."""
-        location = self._locations.get(handle)
-        if location is None:
-            return
-        self._copy_to_quarantine(location.volume, _header_at(handle, location), reason)
-        if location.volume.has_bad_sector:
-            with self._group_commit.paused():
-                if self._active is not None and self._active[0] is location.volume:
-                    self._retire()  # with an index, startup does not have to scan the bad sectors
+    def copy_to_quarantine(self, handle: ChunkHandle, reason: str) -> bool:
+        """Copy a corrupt replica to the quarantine; return whether the caller may now remove it with `delete`."""
+        with self._group_commit.paused():  # compaction must not move the record meanwhile
+            location = self._locations.get(handle)
+            if location is None:
+                return True
+            is_kept = self._copy_to_quarantine(location.volume, _header_at(handle, location), reason)
+            if location.volume.has_bad_sector and self._active is not None and self._active[0] is location.volume:
+                self._retire()  # with an index, startup does not have to scan the bad sectors
+        return is_kept
 
-    def _copy_to_quarantine(self, volume: Volume, header: RecordHeader, reason: str) -> None:
-        temporary = self.disk.temporary / id_text(header.handle)
+    def _copy_to_quarantine(self, volume: Volume, header: RecordHeader, reason: str) -> bool:
+        """Copy what can be read of a record to the quarantine; return False if the record is still the only copy."""
+        temporary, data = self.disk.temporary / id_text(header.handle), b""
         try:
             with opened_fd(volume.path, os.O_RDONLY) as fd:
-                data, bad_pages = read_skipping_bad_pages(fd, header.start, header.size - HEADER_SIZE)
+                data, bad_pages = read_skipping_bad_pages(fd, header.start, header.size - HEADER_SIZE, gives_up=False)
             volume.has_bad_sector = volume.has_bad_sector or bool(bad_pages)
-            self._write_private(temporary, data)
+            if not data.strip(b"\0") and bad_pages:
+                log.warning("damaged_replica_not_kept", handle=header.handle, reason="no part of it can be read")
+                return True
+            self._write_using_ballast(temporary, data)
+            if self.disk.quarantine(temporary, reason):
+                return True
         except OSError as error:
-            volume.has_bad_sector = volume.has_bad_sector or error.errno == errno.EIO
-            log.warning("damaged_replica_not_kept", handle=header.handle, reason=error.strerror or str(error))
-            with contextlib.suppress(OSError):  # the next startup empties tmp/
-                temporary.unlink(missing_ok=True)
-            return
-        self.disk.quarantine(temporary, reason)
+            if isinstance(error, FileNotFoundError) and not data:
+                return True  # the volume has vanished
+            log.error("replica_not_quarantined", handle=header.handle, reason=error.strerror or str(error))
+        with contextlib.suppress(OSError):  # the next startup empties tmp/
+            temporary.unlink(missing_ok=True)
+        return False
+
+    def _write_using_ballast(self, path: Path, data: bytes) -> None:
+        while True:
+            try:
+                return self._write_private(path, data)
+            except OSError as error:
+                if error.errno not in (errno.ENOSPC, errno.EDQUOT) or not self._ballast.release(len(data)):
+                    raise
 
     def close(self) -> None:
         """Close all files. Nothing needs to be flushed."""
@@ -645,6 +695,12 @@ class VolumeSet:
             yield
         except OSError as error:
             raise self.disk.handle_error(error, operation) from None
+
+
+def _ballast_for(volume: Volume) -> int:
+    """Return the ballast size that covers the live records of a volume at the time when it qualifies for compaction."""
+    steps = int(volume.end * (1 - GARBAGE_SHARE)) // BALLAST_SIZE
+    return BALLAST_SIZE + (steps + bool(steps)) * BALLAST_SIZE
 
 
 def _header_at(handle: ChunkHandle, location: RecordLocation) -> RecordHeader:

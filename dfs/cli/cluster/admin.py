@@ -17,8 +17,12 @@ import click
 from msgspec.structs import asdict
 
 from dfs.cli import output
+from dfs.cli.cluster.admin_backup import admin_backup, admin_restore
+from dfs.cli.cluster.admin_members import MEMBER_COMMANDS, ini_lines
 from dfs.cli.cluster.admin_report import admin_report
+from dfs.cli.cluster.admin_rollback import admin_accept_rollback
 from dfs.cli.cluster.admin_servers import SERVER_COMMANDS
+from dfs.cli.cluster.encryption import plaintext_connection_lines
 from dfs.cli.context import Cli
 from dfs.cli.exit_codes import EXIT_FAILED, LocalError, exit_code_of
 from dfs.cli.group import Command, SubcommandGroup, json_option, pass_cli
@@ -26,9 +30,10 @@ from dfs.cli.operands import REMOTE
 from dfs.cli.transfer.targets import check_target, is_stdout
 from dfs.client.admin import MasterAnswer
 from dfs.client.local_files import is_special, local_error, replacing
-from dfs.clock import Deadline
-from dfs.config import MasterConfig, load_config
+from dfs.clock import SYSTEM_CLOCK, Deadline
+from dfs.config import MasterConfig
 from dfs.errors import ConfigError, DfsError, InvalidArgument, ProtocolError, Unsupported, VersionMismatch
+from dfs.feature_level import LEVEL_TLS
 from dfs.net.messages import FinishUpgradeReply
 
 DATA_DIR: Final = click.Path(file_okay=False, path_type=Path)
@@ -43,7 +48,14 @@ def admin_command() -> None:
     """Administer the cluster: leadership, checkpoints, backups, chunk servers and upgrades."""
 
 
-for _subcommand in (*SERVER_COMMANDS, admin_report):
+for _subcommand in (
+    *SERVER_COMMANDS,
+    *MEMBER_COMMANDS,
+    admin_accept_rollback,
+    admin_backup,
+    admin_restore,
+    admin_report,
+):
     admin_command.add_command(_subcommand)
 
 
@@ -92,31 +104,39 @@ def admin_seal(cli: Cli, path: str, discard: bool, gives_up: bool, is_forced: bo
 @json_option
 @pass_cli
 def admin_repack(cli: Cli, path: str, as_json: bool) -> None:
-    """Reclaim space by repacking small files in half-empty chunks under DIRECTORY.
+    """Reclaim the dead bytes in the chunks of the files under DIRECTORY now.
 
-    `put -r` packs small files into shared chunks, and a chunk uses space until its last file is deleted. Repacking
-    preserves content, timestamps and replication, and skips files that change concurrently. It is safe to interrupt and
-    run again.
+    A chunk keeps deleted, overwritten and truncated data until it is rewritten. The leader does that in the background;
+    this command does it at once and without a rate limit. It preserves content, timestamps and replication, and skips
+    data that changes concurrently. It is safe to interrupt and run again.
     """
     report = cli.client.repack(cli.resolve(path))
     if as_json:
         output.print_json(output.fields(report, "file_count size chunk_count conflict_count"))
     elif not report.chunk_count:
-        output.line("nothing to do: no chunk is half empty")
+        output.line("nothing to do: no chunk has enough dead bytes")
     else:
         moved = f"{output.count_text(report.file_count, 'file')} ({output.size_text(report.size)})"
         left = f"; skipped {report.conflict_count} that changed concurrently" if report.conflict_count else ""
-        output.line(f"moved {moved} out of {output.count_text(report.chunk_count, 'half-empty chunk')}{left}")
+        output.line(f"moved {moved} out of {output.count_text(report.chunk_count, 'partly used chunk')}{left}")
 
 
 @admin_command.command("masters", cls=Command)
+@click.option("--ini", "as_ini", is_flag=True, help="Print the current [master:NAME] sections for cluster.ini.")
 @json_option
 @pass_cli
-def admin_masters(cli: Cli, as_json: bool) -> None:
+def admin_masters(cli: Cli, as_ini: bool, as_json: bool) -> None:
     """Show each master's role, replication lag and last checkpoint.
 
     Exits with 1 if a master is unreachable or there is no leader.
     """
+    if as_ini and as_json:
+        raise click.UsageError("specify --ini or --json, not both")
+    if as_ini:
+        if (masters := cli.client.admin.members()) is None:
+            raise DfsError("no master reported the list of masters; see `dfs admin masters`")
+        output.lines(ini_lines(masters, cli.client_config()))
+        return
     nodes = _nodes(cli)
     answers = sorted(cli.client.admin.masters(), key=lambda answer: (_name(answer, nodes), answer.address))
     lead = max((a.status.commit for a in answers if a.status is not None and a.status.role == "leader"), default=None)
@@ -140,17 +160,17 @@ def admin_masters(cli: Cli, as_json: bool) -> None:
 
 def _nodes(cli: Cli) -> dict[str, MasterConfig]:
     """Return the masters in cluster.ini, keyed by client address; empty if there is no cluster.ini."""
-    path = cli.find_config()
-    return {} if path is None else {master.address: master for master in load_config(path).masters}
+    config = cli.client_config()
+    return {} if config is None else {master.address: master for master in config.masters}
 
 
 def _name(answer: MasterAnswer, nodes: dict[str, MasterConfig]) -> str:
-    node = nodes.get(answer.address)
+    node = answer.member or nodes.get(answer.address)
     return answer.name or (node.name if node is not None else answer.address)
 
 
 def _master_json(answer: MasterAnswer, nodes: dict[str, MasterConfig], lead: int | None) -> dict[str, Any]:
-    status, node = answer.status, nodes.get(answer.address)
+    status, node = answer.status, answer.member or nodes.get(answer.address)
     where = {"address": answer.address, "raft_address": None if node is None else node.raft_address}
     if status is None:
         assert answer.error is not None, "an answer has either a status or an error"
@@ -254,8 +274,9 @@ def admin_export(cli: Cli, file: str, force: bool, data_dir: Path | None) -> Non
 
     FILE defaults to `-` (stdout). The export contains the namespace, extents, chunk map, servers, trash and sessions,
     but no chunk data. Its last line has record counts and a checksum. The leader keeps serving requests during the
-    export.
+    export, and keeps the chunks that it references for export_keep.
     """
+    from dfs.master.backup.offline_exports import request_pin
     from dfs.master.export import export_lines
     from dfs.master.raft_state import MasterState
     from dfs.raft.checkpoint import read_pieces, verify_checkpoint
@@ -284,6 +305,10 @@ def admin_export(cli: Cli, file: str, force: bool, data_dir: Path | None) -> Non
             state = MasterState()
             index = read_data_dir(data_dir, state).index
             pieces = state.dump()
+            try:
+                request_pin(state, data_dir, SYSTEM_CLOCK.wall_ms())
+            except DfsError as error:
+                click.echo(f"dfs: {cli.command}: warning: the export will not be pinned: {error.message}", err=True)
         count = size = 0
         target = stack.enter_context(_export_target(file))
         for line in export_lines(pieces, cluster=cli.access()[0].cluster, log_index=index):
@@ -324,6 +349,8 @@ def admin_import(cli: Cli, file: str, names: tuple[str, ...]) -> None:
     Import the same FILE for every master before starting any of them. If the masters are on different machines, run the
     command on each with --name. Nothing is written unless FILE is complete and valid and every data directory is empty.
     """
+    from dfs.cli.cluster.key import disabled_keys_notice
+    from dfs.master.backup.offline_exports import request_pin
     from dfs.master.export import check_empty, install, load_export
 
     config = cli.cluster_config()
@@ -342,7 +369,9 @@ def admin_import(cli: Cli, file: str, names: tuple[str, ...]) -> None:
         raise local_error(error, "read", file) from None
     for master in masters:
         size = install(state, master.data_dir, master.name)
+        request_pin(state, master.data_dir, state.clock_ms)
         output.line(f"{master.name}: {output.size_text(size)} in {output.display(str(master.data_dir))}")
+    output.lines(disabled_keys_notice(state.keys))
     others = [master.name for master in config.masters if master not in masters]
     if others:
         output.line(f"import the same file for {', '.join(others)} before starting any master")
@@ -364,6 +393,8 @@ def admin_finish_upgrade(cli: Cli, is_plan: bool, as_json: bool) -> None:
     admin = cli.client.admin
     try:
         reply = before = admin.finish_upgrade(is_plan=True)
+        if not as_json and not before.missing and before.level < LEVEL_TLS <= before.newest:
+            output.lines(plaintext_connection_lines(cli.client, cli.client_config()))
         if not is_plan and not _is_finished(before):
             if not as_json and not before.missing:
                 output.line(f"raising the feature level from {before.level} to {before.newest}; {IRREVERSIBLE}")

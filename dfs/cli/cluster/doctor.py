@@ -16,6 +16,7 @@ import click
 
 from dfs import __version__
 from dfs.cli import exit_codes, output
+from dfs.cli.cluster.encryption import diagnose_encryption
 from dfs.cli.cluster.status import ask_masters, is_intentionally_offline, local_log_reasons
 from dfs.cli.context import Cli, default_config
 from dfs.cli.group import command, json_option, pass_cli
@@ -23,13 +24,17 @@ from dfs.client import DfsClient
 from dfs.clock import Deadline
 from dfs.config import BYTE_ORDER_MARKS, ClusterConfig, load_config
 from dfs.errors import ConfigError, DfsError
+from dfs.local.backup_findings import diagnose_backup
 from dfs.local.cluster import LocalCluster
 from dfs.local.cluster_findings import diagnose_cluster, diagnose_masters, diagnose_nodes, outdated_config_finding
 from dfs.local.findings import Finding, Level, fail, ok, warn
 from dfs.local.machine import inspect_machine, is_writable_by_others
 from dfs.local.machine_findings import diagnose_config, diagnose_machine, diagnose_secret
+from dfs.local.schedule_findings import diagnose_schedules
 from dfs.local.state_findings import diagnose_empty_masters, diagnose_state
+from dfs.members import differences, with_members
 from dfs.net.auth import ClusterKey
+from dfs.net.messages import KeyRights
 from dfs.net.parts import MasterStatus
 from dfs.net.stream import SocketStream
 
@@ -53,8 +58,7 @@ def doctor_command(cli: Cli, quiet: bool, strict: bool, offline: bool, as_json: 
     """
     findings: list[dict[str, Any]] = []
     for finding in _run_checks(cli, offline=offline):
-        texts = {"why": finding.why or None, "todo": finding.todo or None}
-        findings.append({"level": finding.level.value, **output.fields(finding, "topic where what"), **texts})
+        findings.append(finding.as_json())
         if not as_json and not (quiet and finding.level is Level.OK):
             _show(finding)
     found = Counter(finding["level"] for finding in findings)
@@ -82,6 +86,9 @@ def _show(finding: Finding) -> None:
 
 def _run_checks(cli: Cli, *, offline: bool) -> Iterator[Finding]:
     """Yield the result of each check in dependency order, skipping checks that an earlier failure makes impossible."""
+    if (key_file := cli.find_key_file()) is not None:
+        yield from _check_access_key(cli, str(key_file), offline=offline)
+        return
     config: ClusterConfig | None = None
     path = cli.find_config()
     try:
@@ -112,6 +119,20 @@ def _run_checks(cli: Cli, *, offline: bool) -> Iterator[Finding]:
         yield from _check_cluster(cli, config)
 
 
+def _check_access_key(cli: Cli, where: str, *, offline: bool) -> Iterator[Finding]:
+    """Check a user's key file and whether the cluster accepts it. All other checks need the cluster secret."""
+    try:
+        access = cli.access()[0]
+        yield ok("key", where, f"a valid key file for cluster {access.cluster!r}; nodes are not checked with a key")
+        if not offline:
+            key = cli.client.keys.own()
+            yield ok(
+                "key", key.name, f"accepted by the cluster: {', '.join(KeyRights(key.rights).names)} in {key.root}"
+            )
+    except DfsError as error:
+        yield fail("key", where, error.message, "commands cannot use the cluster", "ask the cluster's administrator")
+
+
 def _unstarted() -> ClusterConfig | None:
     """Load the default cluster.ini, which a failed `dfs up` leaves behind; return None if it is missing or invalid."""
     try:
@@ -133,6 +154,7 @@ def _unstarted_finding(config: ClusterConfig) -> Finding:
 def _check_secret(cli: Cli, config: ClusterConfig | None) -> Iterator[Finding]:
     if config is None:
         access = cli.access()[0]
+        assert access.secret_file is not None, "an access key is checked separately"
         path, name = access.secret_file, access.cluster
     else:
         path, name = config.secret_file, config.name
@@ -160,6 +182,12 @@ def _check_cluster(cli: Cli, config: ClusterConfig | None) -> Iterator[Finding]:
     log_reasons = local_log_reasons(config)
     rafts: dict[str, DfsError | None] = {}
     if config is not None:
+        members = client.inspection.members()
+        if found := differences(config, members):
+            why = "`dfs admin restore` and a master that has lost its data directory start from this file"
+            todo = "replace the [master:NAME] sections on every machine; `dfs admin masters --ini` prints them"
+            yield warn("config", str(config.source), f"out of date: it {'; it '.join(found)}", why, todo)
+        config = with_members(config, members)
         nodes = {node.name: node.address for node in config.nodes.values()}
         pongs = client.inspection.ping(nodes.values(), NODE_TIMEOUT_S)
         names, excused = {master.name for master in config.masters}, _intentionally_offline(client, masters)
@@ -181,11 +209,15 @@ def _check_cluster(cli: Cli, config: ClusterConfig | None) -> Iterator[Finding]:
             return
     try:
         status, report = client.cluster_status(), client.inspection.report()
+        schedules = [*client.snapshots.schedules()]
     except DfsError as error:
         yield fail("servers", "leader", error.message, "the chunk servers cannot be checked", "try again")
         return
     yield from diagnose_cluster(status, report, config, log_reasons)
+    yield from diagnose_backup(status.backup)
     yield from diagnose_state(masters, asked_ms, status, config)
+    yield from diagnose_schedules(schedules, asked_ms[0])
+    yield from diagnose_encryption(client, config, status)
 
 
 def _intentionally_offline(client: DfsClient, masters: Sequence[MasterStatus]) -> frozenset[str]:

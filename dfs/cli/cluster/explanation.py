@@ -92,6 +92,8 @@ def explain_directory(status: FileStatus, totals: Totals, endangered: Sequence[s
     if count := totals.problems[Problem.MISSING]:
         it = "it" if count == 1 else "them"
         lines.append(f"{count_text(count, 'chunk')} cannot be read now: no live server has {it}.")
+    if count := totals.problems[Problem.DAMAGED]:
+        lines.append(f"{count_text(count, 'chunk has', 'chunks have')} only damaged replicas; good blocks can be read.")
     if count := totals.problems[Problem.UNDER_REPLICATED]:
         lines.append(f"{count_text(count, 'chunk is', 'chunks are')} readable but under-replicated.")
     if count := totals.problems[Problem.MISPLACED]:
@@ -131,6 +133,8 @@ def _placement_text(group: Group) -> str:
         return f"{each}stored inline on every master"
     if Problem.MISSING in verdict.problems:
         return f"{each}NO live replica of {goal}"
+    if Problem.DAMAGED in verdict.problems:
+        return f"{each}DAMAGED: no intact replica of {goal}"
     if good < goal:
         return f"{each}{good} of {goal} replicas can be read"
     racks = len({replica.server.rack for replica in verdict.replicas if replica.is_good})
@@ -141,7 +145,8 @@ def _replica_lines(verdict: ChunkVerdict, facts: Facts) -> Iterator[str]:
     for replica in verdict.replicas:
         server = facts.servers.get(replica.server.server_id)
         condition = "no longer registered" if server is None else _condition(server, facts)
-        yield f"{replica.server.name} (rack {replica.server.rack}, {replica.server.address}) is {condition}"
+        damage = "; its replica is damaged" if replica.state == "corrupt" else ""
+        yield f"{replica.server.name} (rack {replica.server.rack}, {replica.server.address}) is {condition}{damage}"
 
 
 def _condition(server: ServerStatus, facts: Facts) -> str:
@@ -176,7 +181,7 @@ def explain_chunk(verdict: ChunkVerdict, replication: int, facts: Facts) -> Iter
     if chunk.is_inline:
         yield "Next: the masters move it to chunk servers when they need the space for newer small files."
         return
-    if Problem.MISSING in verdict.problems:
+    if not verdict.good_count:
         yield from _explain_missing(verdict)
         return
     if verdict.good_count < chunk.goal:
@@ -216,9 +221,18 @@ def _progress(facts: Facts) -> Iterator[str]:
 def _explain_missing(verdict: ChunkVerdict) -> Iterator[str]:
     corrupt = [replica.server.name for replica in verdict.replicas if replica.state == "corrupt"]
     if corrupt:
-        yield f"The replicas on {_listed(corrupt)} are corrupt."
+        yield (
+            f"The replicas on {_listed(corrupt)} are corrupt. They are kept, and each 64 KiB block can be read as long "
+            "as one of them has it intact."
+        )
+        yield (
+            "Next: the chunk is rebuilt from their good blocks. If it stays damaged, some block is corrupt in every "
+            "replica; restore the file from a backup."
+        )
     dead = [replica.server.name for replica in verdict.replicas if replica.state == "dead"]
-    if dead:
+    if dead and corrupt:
+        yield f"Start {_listed(dead, 'or')}, which may have the missing blocks."
+    elif dead:
         why = f"This data cannot be read or replicated until {_listed(dead, 'or')} comes back"
         todo = "Start that server, or move its disks to another machine and use the same server name."
         yield f"{why}: no other server has it. {todo}"
@@ -229,7 +243,7 @@ def _explain_missing(verdict: ChunkVerdict) -> Iterator[str]:
 
 def _explain_under_replicated(verdict: ChunkVerdict, facts: Facts) -> Iterator[str]:
     chunk = verdict.chunk
-    holders = {replica.server.server_id for replica in verdict.replicas}
+    holders = {replica.server.server_id for replica in verdict.replicas if replica.state != "corrupt"}
     dead = [
         server
         for replica in verdict.replicas
@@ -238,7 +252,9 @@ def _explain_under_replicated(verdict: ChunkVerdict, facts: Facts) -> Iterator[s
     ]
     short = chunk.goal - verdict.good_count
     never = short - len(dead)
-    if never > 0:
+    if corrupt := [replica.server.name for replica in verdict.replicas if replica.state == "corrupt"]:
+        yield f"The damaged data on {_listed(corrupt)} is kept until the chunk has been repaired."
+    elif never > 0:
         why = "too few servers were available at write time, a replica was lost, or setrep raised the replication"
         yield f"{count_text(never, 'replica has', 'replicas have')} no server (of {chunk.goal} wanted): {why}."
     candidates = [

@@ -6,7 +6,7 @@ Results are streamed, so checking millions of files needs memory for only one pa
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, Final
 
 import click
@@ -30,7 +30,7 @@ RAISED_GOAL: Final = (
 
 
 @command("fsck")
-@click.argument("path", default="/", type=REMOTE)
+@click.argument("path", required=False, type=REMOTE)
 @click.option("-files", "--files", "with_files", is_flag=True, help="Print every file, not only those with problems.")
 @click.option("-blocks", "--blocks", "with_blocks", is_flag=True, help="Print the chunks of each printed file.")
 @click.option(
@@ -44,7 +44,7 @@ RAISED_GOAL: Final = (
 @pass_cli
 def fsck_command(
     cli: Cli,
-    path: str,
+    path: str | None,
     with_files: bool,
     with_blocks: bool,
     with_locations: bool,
@@ -54,16 +54,17 @@ def fsck_command(
 ) -> None:
     """Check the replication health of the files under PATH (default: /).
 
-    Lists chunks that are missing (no valid live replica, so the data is unreadable), corrupt (with --verify),
-    under-replicated, or misplaced (all replicas in one rack of several), then prints a summary. Without --verify, only
-    the masters are queried. Files may change or be deleted during the check. A chunk that is open for appends is
-    counted, but verified only once it is sealed. With --snapshots, each snapshot is checked as a separate directory, so
-    shared chunks are counted again.
+    Lists chunks that are missing (no live replica, so the data is unreadable), damaged (only corrupt replicas, whose
+    good blocks stay readable), corrupt (a replica failed its checksums), under-replicated, or misplaced (all replicas
+    in one rack of several), then prints a summary. Without --verify, only the masters are queried, so only known
+    corruption is listed. Files may change or be deleted during the check. A chunk that is open for appends is counted,
+    but verified only once it is sealed. With --snapshots, each snapshot is checked as a separate directory, so shared
+    chunks are counted again.
 
-    Exit codes: 0 healthy, 1 NOT healthy but all data is readable, 7 NOT healthy and some data is unreadable. A chunk
-    that is only misplaced counts as healthy.
+    Exit codes: 0 healthy, 1 NOT healthy but all data is readable, 7 NOT healthy and some chunk is missing or
+    damaged. A chunk that is only misplaced counts as healthy.
     """
-    found = expand(cli, path)
+    found = expand(cli, cli.root if path is None else path)
     if len(found) > 1:
         raise InvalidArgument(f"the pattern {path!r} matches {len(found)} paths; fsck checks one tree at a time")
     root = found[0].path
@@ -107,7 +108,7 @@ class _Printer:
             if self._files or (self._chunks and problems):
                 part = f", from chunk {file.first_extent} on" if file.first_extent else ""
                 size, chunks = count_text(file.size, "byte"), count_text(file.extent_count, "chunk")
-                words = ", ".join(problems) or "OK"
+                words = ", ".join(problem.value for problem in problems) or "OK"
                 output.line(f"{shown} {size}, replication {file.replication}, {chunks}{part}: {words}")
             for number, extent in enumerate(file.extents, file.first_extent):
                 verdict = verdicts[extent.chunk]
@@ -144,14 +145,17 @@ class _Printer:
             ("Files with problems", totals.bad_files),
             ("Size", f"{output.size_text(totals.size)} ({totals.size} B)"),
             ("Chunks", f"{totals.chunk_count} ({average:.2f} live replicas on average)"),
-            ("Missing chunks", totals.problems[Problem.MISSING]),
+            ("Missing chunks", totals.missing_count),
+            *([("Damaged chunks", damaged)] if (damaged := totals.problems[Problem.DAMAGED]) else []),
             ("Under-replicated chunks", totals.problems[Problem.UNDER_REPLICATED]),
             ("Misplaced chunks", totals.problems[Problem.MISPLACED]),
             ("Corrupt replicas", verified if is_verified else "not looked for (--verify does)"),
         ):
             output.line(f"{label + ':':<{_LABEL_WIDTH}}{value}")
         output.line()
-        output.line(f"{output.display(self._root)} is {health}{'' if totals.is_readable else ': bytes cannot be read'}")
+        loss = ": some blocks may be unreadable" if damaged else ""
+        loss = ": bytes cannot be read" if totals.problems[Problem.MISSING] else loss
+        output.line(f"{output.display(self._root)} is {health}{loss}")
 
 
 class _JsonPrinter(_Printer):
@@ -168,7 +172,8 @@ class _JsonPrinter(_Printer):
             if self._files or problems:
                 facts = output.fields(file, "size replication version extent_count first_extent")
                 chunks = list(self._chunks_json(file, verdicts))
-                self._array.add({"path": full_path(tree, file), **facts, "problems": problems, "chunks": chunks})
+                names = _problem_names(problems)
+                self._array.add({"path": full_path(tree, file), **facts, "problems": names, "chunks": chunks})
 
     def _chunks_json(self, file: SurveyedFile, verdicts: Sequence[ChunkVerdict]) -> Iterator[dict[str, Any]]:
         for number, extent in enumerate(file.extents, file.first_extent):
@@ -182,7 +187,7 @@ class _JsonPrinter(_Printer):
                     "crc": f"{verdict.chunk.crc:08x}",
                     **output.fields(verdict.chunk, "is_open is_inline goal"),
                     "live": verdict.good_count,
-                    "problems": [problem.value for problem in verdict.problems],
+                    "problems": _problem_names(verdict.problems),
                     "replicas": [
                         {"server": one.server.name, **output.fields(one.server, "address rack"), "state": one.state}
                         for one in verdict.replicas
@@ -200,6 +205,7 @@ class _JsonPrinter(_Printer):
             **output.fields(totals, "is_healthy is_readable directory_count file_count size chunk_count replica_count"),
             "bad_file_count": totals.bad_files,
             **{f"{problem.name.lower()}_chunks": count for problem, count in totals.problems.items()},
+            "missing_chunks": totals.missing_count,
             "is_verified": is_verified,
             "verified_replicas": totals.verified_count,
             "unasked_replicas": totals.unasked_count,
@@ -223,7 +229,15 @@ def _lacks_only_raised_goal(file: SurveyedFile, verdicts: Sequence[ChunkVerdict]
     )
 
 
-def _problems(file: SurveyedFile, verdicts: Sequence[ChunkVerdict]) -> list[str]:
+def _problems(file: SurveyedFile, verdicts: Sequence[ChunkVerdict]) -> list[Problem]:
     """Return the problems of a file's chunks, most severe first."""
     found = {problem for extent in file.extents for problem in verdicts[extent.chunk].problems}
+    return [problem for problem in Problem if problem in found]
+
+
+def _problem_names(problems: Iterable[Problem]) -> list[str]:
+    """Return the names of problems for JSON. Scripts detect data loss by "missing", so "damaged" implies it."""
+    found = set(problems)
+    if Problem.DAMAGED in found:
+        found.add(Problem.MISSING)
     return [problem.value for problem in Problem if problem in found]

@@ -23,7 +23,9 @@ from dfs.local.cluster import LocalCluster
 from dfs.local.health import check_state, describe_disks
 from dfs.net.parts import NewAttributes
 
-WAIT: Final = "Seconds to wait for the cluster to become healthy (default 60)."
+WAIT: Final = (
+    "Seconds to wait for the cluster to become healthy, or for a loading master to make progress (default 60)."
+)
 GRACE: Final = "Seconds to wait between SIGTERM and SIGKILL (default 10)."
 NEXT_STEPS: Final = """\
 
@@ -33,6 +35,7 @@ next steps:
   dfs get /FILE copy   download a file
   dfs mount ~/files    mount the cluster for use by any program
   dfs status           show the health of masters and chunk servers
+  dfs web              serve a dashboard and a file browser
   dfs down             stop the cluster; the data stays on disk"""
 
 
@@ -74,6 +77,9 @@ def up_command(cli: Cli, wait_s: float) -> None:
     output.lines(f"  {text}" for text in failed)
     output.line(f"  configuration  {output.for_terminal(str(config.source))}")
     output.line(f"  logs           {output.for_terminal(str(config.run_dir))}")
+    if (key_file := cli.find_key_file()) is not None:
+        way = "`dfs logout`" if str(key_file) == cli.settings.key_file else "unsetting DFS_KEY_FILE"
+        output.line(f"  access key     {output.for_terminal(str(key_file))} (in use until {way})")
     output.line(NEXT_STEPS)
 
 
@@ -86,7 +92,7 @@ def chown_root(client: DfsClient, uid: int, gid: int) -> None:
 
 def _config_to_start(cli: Cli) -> tuple[Path, bool]:
     """Return the cluster.ini to start and whether this call created it."""
-    found = cli.find_config()
+    found = cli.find_node_config()
     is_chosen = cli.config is not None or str(found) == (cli.environ.get("DFS_CONFIG") or cli.settings.config)
     if found is not None and found == system_config() and not is_chosen:
         raise LocalError(
@@ -140,7 +146,7 @@ def _remember(cli: Cli, path: Path) -> None:
 def _start(local: LocalCluster, wait_s: float) -> list[str]:
     before = local.pids()
     try:
-        return local.up(wait_s)
+        return local.up(wait_s, lambda text: click.echo(f"dfs: up: {text}", err=True))
     except DfsError as error:
         first, _, rest = error.message.partition("\n")
         for text in rest.splitlines():  # the final log lines of daemons that exited

@@ -10,17 +10,28 @@ import click
 from msgspec.structs import asdict
 
 from dfs.cli import exit_codes, output
+from dfs.cli.cluster.admin_backup import backup_json
 from dfs.cli.cluster.admin_servers import balance_json, done_text, eta_json
+from dfs.cli.cluster.compaction import compaction_json, compaction_lines
+from dfs.cli.cluster.encryption import Encryption
 from dfs.cli.context import Cli
 from dfs.cli.group import command, json_option, pass_cli
 from dfs.cli.output import count_text, duration_text, fields, size_text, table
 from dfs.client import DfsClient
 from dfs.clock import SYSTEM_CLOCK
-from dfs.config import ClusterConfig, load_config, way_to_start
+from dfs.config import ClusterConfig, way_to_start
 from dfs.errors import DfsError, NoQuorum
 from dfs.local import state_findings
+from dfs.local.backup_findings import backup_text
 from dfs.local.cluster import LocalCluster
-from dfs.local.cluster_findings import CLUSTER_TIME, SkewedClock, full_text, leaderless_masters, skewed_clocks
+from dfs.local.cluster_findings import (
+    CLUSTER_TIME,
+    SkewedClock,
+    full_text,
+    leaderless_masters,
+    lost_count,
+    skewed_clocks,
+)
 from dfs.local.findings import group_by_message
 from dfs.net.messages import GetClusterStatusReply
 from dfs.net.parts import HealingStatus, MasterStatus, ServerStatus
@@ -37,14 +48,19 @@ def status_command(cli: Cli, as_json: bool) -> None:
 
     Without a quorum, shows the masters that respond. Exit codes: 0 healthy, 1 degraded, 4 unreachable.
     """
-    path = cli.find_config()
-    health = Health.ask(cli.client, None if path is None else load_config(path))
+    health = Health.ask(cli.client, cli.client_config())
+    encryption = None
+    if health.cluster is not None and not cli.client.access.uses_key:
+        down = [master.address for master in health.unresponsive]
+        encryption = Encryption.ask(cli.client, health.config, health.cluster, down)
     if as_json:
-        output.print_json(health.as_json())
+        output.print_json({**health.as_json(), "encryption": encryption.as_json() if encryption else None})
     else:
         first, *rest = health.lines()
         output.line(first.replace(health.verdict, output.coloured(health.verdict, _COLOUR[health.verdict]), 1))
         output.lines(rest)
+        if encryption is not None:
+            output.line(f"encryption: {encryption.text}")
         if health.verdict == "unreachable" and (hint := cli.system_cluster_hint()):
             output.line(hint)
     raise click.exceptions.Exit(health.exit_code)
@@ -91,6 +107,7 @@ class Health:
     clocks: Sequence[SkewedClock]
     config: ClusterConfig | None
     log_reasons: Mapping[str, str]
+    asked_ms: tuple[int, int]  # when the query of the masters began and ended
 
     @classmethod
     def ask(cls, client: DfsClient, config: ClusterConfig | None) -> Health:
@@ -108,7 +125,7 @@ class Health:
         if cluster is not None and not any(master.role == "leader" for master in masters):  # a leader was just elected
             masters, unresponsive, asked_ms = ask_masters(client, config)
         clocks = skewed_clocks(masters, asked_ms, () if cluster is None else cluster.servers)
-        return cls(masters, unresponsive, cluster, error, clocks, config, log_reasons)
+        return cls(masters, unresponsive, cluster, error, clocks, config, log_reasons, asked_ms)
 
     @property
     def problems(self) -> list[str]:
@@ -123,6 +140,8 @@ class Health:
         return list(self._find_problems())
 
     def _find_problems(self) -> Iterator[str]:
+        if self.cluster is not None and self.cluster.rollback is not None:
+            yield state_findings.rollback_text(self.cluster.rollback)
         if self.cluster is not None and state_findings.is_state_missing(self.cluster):
             yield state_findings.missing_state_text(self.cluster)
         yield from self._find_master_problems()
@@ -142,8 +161,10 @@ class Health:
         if full := full_text(self.cluster, self.config):
             yield full
         space = self.cluster.space
-        if space.missing:
-            yield f"{count_text(space.missing, 'chunk')} without any live replica"
+        if lost := lost_count(self.cluster):
+            yield f"{count_text(lost, 'chunk')} without any live replica"
+        if damaged := self.cluster.healing.salvage_count:
+            yield f"{count_text(damaged, 'chunk')} with only damaged replicas"
         if space.under_replicated_live:
             yield f"{count_text(space.under_replicated_live, 'chunk')} under-replicated"
         if space.single:
@@ -159,6 +180,8 @@ class Health:
         for master in self.masters:
             if master.role in ("joining", "stopped"):
                 yield f"master {master.name} is {master.role}, without a vote"
+            elif master.role == "learner":
+                yield f"master {master.name} is being added and has no vote yet"
         for name in leaderless_masters(self.masters):
             yield f"master {name} has no contact with a leader"
 
@@ -180,7 +203,7 @@ class Health:
             subject = count_text(len(missing), "chunk server of cluster.ini is", "chunk servers of cluster.ini are")
             names = ", ".join(missing[:NAMES_MAX]) + (", …" if len(missing) > NAMES_MAX else "")
             found.append(f"servers: {subject} not in the cluster: {names}; start them, or remove them from cluster.ini")
-        if self.cluster.stray_count and not state_findings.is_state_missing(self.cluster):
+        if self.cluster.stray_count and not (self.cluster.rollback or state_findings.is_state_missing(self.cluster)):
             found.append(
                 f"strays: {state_findings.stray_replicas_text(self.cluster)}: {state_findings.STRAY_REPLICAS_HINT}"
             )
@@ -215,6 +238,8 @@ class Health:
         yield f"{self.verdict}{': ' + '; '.join(problems) if problems else ''}"
         yield from group_by_message(self.reasons)
         sections = self.config.masters if self.config is not None else ()
+        if self.cluster is not None and self.cluster.rollback is not None:
+            yield f"no replica is deleted; {state_findings.ROLLBACK_HINT}"
         if self.cluster is not None and state_findings.is_state_missing(self.cluster):
             yield state_findings.recovery_text(sections)
         if self.cluster is None and (text := state_findings.empty_masters_text(self.masters, sections)):
@@ -263,7 +288,10 @@ class Health:
                 for server in self.cluster.servers
             ],
             "space": asdict(self.cluster.space),
+            "backup": backup_json(self.cluster.backup),
+            "compaction": compaction_json(self.cluster.compaction),
             "healing": healing_json(self.cluster.healing),
+            "rollback": None if self.cluster.rollback is None else asdict(self.cluster.rollback),
             **fields(self.cluster, "replication chunk_size level stray_count"),
             "error": None,
         }
@@ -277,6 +305,8 @@ def ask_masters(
     begun_ms = SYSTEM_CLOCK.wall_ms()
     answers = client.master_statuses()
     asked_ms = begun_ms, SYSTEM_CLOCK.wall_ms()
+    if (members := client.inspection.members()) is not None and members.version:
+        names = {member.address: member.name for member in members.members}
     masters = [answer for answer in answers if isinstance(answer, MasterStatus)]
     unresponsive = [
         UnresponsiveMaster(names.get(answer[0], answer[0]), *answer)
@@ -316,14 +346,17 @@ def _cluster_lines(cluster: GetClusterStatusReply) -> Iterator[str]:
     )
     yield (
         f"{count_text(space.chunk_count, 'chunk')}, {size_text(space.chunk_stored_size)} with replicas;"
-        f" {space.under_replicated_live} under-replicated, {space.missing} missing,"
+        f" {space.under_replicated_live} under-replicated, {lost_count(cluster)} missing,"
         f" {count_text(space.garbage_count, 'chunk')} of garbage"
     )
+    if cluster.backup.state:
+        yield f"metadata backup: {backup_text(cluster.backup)}"
     if space.unclaimed_count:
         yield (
             f"{count_text(space.unclaimed_count, 'chunk')}, {size_text(space.unclaimed_stored_size)},"
             " of unfinished puts: chunks of interrupted uploads are removed within minutes"
         )
+    yield from compaction_lines(cluster.compaction)
     yield from healing_lines(cluster.healing)
 
 
@@ -370,6 +403,11 @@ def healing_lines(healing: HealingStatus) -> Iterator[str]:
         )
         if one:
             yield f"repair: chunks with one live replica: {done_text(healing.safe_eta_s)}"
+    if healing.damaged_count:
+        yield (
+            f"repair: {count_text(healing.damaged_count, 'chunk')} with a damaged replica, {healing.salvage_count}"
+            " without an intact one; good blocks stay readable, and `dfs fsck` lists the files"
+        )
     if healing.blocked_count:
         yield f"repair: {count_text(healing.blocked_count, 'chunk')} cannot be copied: {healing.blocked_reason}"
     if healing.deferred_count:

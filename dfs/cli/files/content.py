@@ -54,10 +54,10 @@ def concat_command(cli: Cli, paths: tuple[str, ...], keep: bool) -> None:
 @click.argument("paths", nargs=-1, required=True, type=REMOTE)
 @pass_cli
 def compact_command(cli: Cli, paths: tuple[str, ...]) -> None:
-    """Defragment PATHS by merging runs of small extents into full chunks.
+    """Compact PATHS now: merge their small extents, and reclaim overwritten or truncated data.
 
-    Many small appends or overwrites fragment a file. The client reads and rewrites these extents; the content does not
-    change.
+    The leader also does this in the background, once a file is fragmented enough. The content and the timestamps do not
+    change, holes stay holes, and data that snapshots or copies share stays shared.
     """
     failures = cli.failures()
     for operand in operands(cli, paths, failures):

@@ -20,23 +20,26 @@ from dfs.errors import DirectoryNotEmpty, NotADirectory
 def pwd_command(cli: Cli, as_json: bool) -> None:
     """Print the remote current directory, against which relative paths are resolved."""
     if as_json:
-        output.print_json({"path": cli.settings.cwd})
+        output.print_json({"path": cli.cwd})
     else:
-        output.line(output.display(cli.settings.cwd))
+        output.line(output.display(cli.cwd))
 
 
 @command("cd")
-@click.argument("path", default="/", type=REMOTE_DIRECTORY)
+@click.argument("path", required=False, type=REMOTE_DIRECTORY)
 @pass_cli
-def cd_command(cli: Cli, path: str) -> None:
-    """Change the remote current directory to PATH (default: /); `-` selects the previous one.
+def cd_command(cli: Cli, path: str | None) -> None:
+    """Change the remote current directory to PATH; `-` selects the previous one.
 
+    The default is /, or the directory of your access key.
     The directory is saved in your settings and applies to all later commands, in every terminal.
     """
     from dfs.net.parts import Kind
 
     settings = cli.settings
-    if path == "-":
+    if path is None:
+        target = cli.root
+    elif path == "-":
         target = settings.previous_cwd
     else:
         found = expand(cli, path)
@@ -45,7 +48,7 @@ def cd_command(cli: Cli, path: str) -> None:
         target = found[0].path
     if target != "/" and cli.client.stat(target).kind is not Kind.DIRECTORY:
         raise NotADirectory(f"{target!r} is a file, not a directory")
-    settings.previous_cwd, settings.cwd = settings.cwd, target
+    settings.previous_cwd, settings.cwd = cli.cwd, target
     cli.save_settings()
     if path == "-":
         output.line(output.display(target))

@@ -78,7 +78,7 @@ def _print_one(quota: QuotaStatus, as_json: bool) -> None:
 @pass_cli
 def quota_ls(cli: Cli, directory: str | None, effective: bool, human: bool, as_json: bool) -> None:
     """List the quotas and usage of DIRECTORY (default: /) and its subdirectories."""
-    path = cli.resolve(directory) if directory is not None else "/"
+    path = cli.resolve(directory) if directory is not None else cli.root
     found = cli.client.quotas.effective(path) if effective else cli.client.quotas.list(path)
     if as_json:
         output.print_json_array(map(quota_json, found))

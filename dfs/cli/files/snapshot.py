@@ -10,6 +10,7 @@ from msgspec.structs import asdict
 
 from dfs.cli import output
 from dfs.cli.context import Cli
+from dfs.cli.files.schedule import schedule_command
 from dfs.cli.group import Command, SubcommandGroup, human_option, json_option, pass_cli
 from dfs.cli.operands import REMOTE
 from dfs.client.snapshots import Change, ChangeKind
@@ -21,11 +22,14 @@ _SIGNS: Final = {ChangeKind.CREATED: "+", ChangeKind.DELETED: "-", ChangeKind.MO
 
 @click.group("snapshot", cls=SubcommandGroup, default="ls")
 def snapshot_command() -> None:
-    """Create, list, compare and restore directory snapshots.
+    """Create, schedule, list, compare and restore directory snapshots.
 
     A snapshot is created instantly and uses no space until the directory changes. Its contents are available read-only
     under DIRECTORY/.snapshot/NAME.
     """
+
+
+snapshot_command.add_command(schedule_command)
 
 
 def _name_for_now(prefix: str) -> str:
@@ -59,7 +63,7 @@ def snapshot_create(cli: Cli, directory: str, name: str | None, as_json: bool) -
 @pass_cli
 def snapshot_ls(cli: Cli, directory: str | None, human: bool, as_json: bool) -> None:
     """List the snapshots of DIRECTORY (default: /) and its subdirectories."""
-    found = cli.client.snapshots.list(cli.resolve(directory) if directory is not None else "/")
+    found = cli.client.snapshots.list(cli.resolve(directory) if directory is not None else cli.root)
     if as_json:
         output.print_json_array(map(_snapshot_json, found))
         return

@@ -74,7 +74,7 @@ def trash_ls(cli: Cli, path: str | None, human: bool, as_json: bool) -> None:
         if paths.is_below(entry.path, root) or paths.is_below(root, entry.path)
     )
     if as_json:
-        output.print_json_array(map(_entry_json, entries))
+        output.print_json_array(map(trash_entry_json, entries))
         return
     rows = [
         (
@@ -93,7 +93,7 @@ def trash_ls(cli: Cli, path: str | None, human: bool, as_json: bool) -> None:
         output.line("the trash is empty" if root == "/" else f"nothing from {output.display(root)} is in the trash")
 
 
-def _entry_json(entry: TrashEntry) -> dict[str, Any]:
+def trash_entry_json(entry: TrashEntry) -> dict[str, Any]:
     times = {"deleted": output.utc_time(entry.deleted_ms), "expires": output.utc_time(entry.expires_ms)}
     return {
         **output.fields(entry, "trash_id path size deleted_ms expires_ms"),

@@ -9,12 +9,14 @@ import click
 
 from dfs import paths as path_rules
 from dfs.cli import output
+from dfs.cli.cluster.compaction import usage_json
 from dfs.cli.context import Cli
 from dfs.cli.files.quota import HEADER, columns, quota_json
 from dfs.cli.group import command, human_option, json_option, pass_cli, stale_option
 from dfs.cli.operands import REMOTE, Operand, statuses
 from dfs.cli.output import count_text
 from dfs.client.servers import room
+from dfs.net.messages import CompactionStatus, GetClusterStatusReply
 from dfs.net.parts import FileStatus, Kind, QuotaStatus, SpaceStatus
 
 DEPTH_MAX: Final = 100  # upper bound of `du --max-depth`
@@ -84,22 +86,22 @@ def du_command(
 @json_option
 @pass_cli
 def df_command(cli: Cli, path: str | None, human: bool, inodes: bool, as_json: bool) -> None:
-    """Show the cluster's capacity and a breakdown of its disk usage."""
+    """Show the cluster's capacity and a breakdown of its disk usage.
+
+    The rows below "chunks" say what the stored bytes are used for. They come from a survey by the leader, which may be
+    some minutes old in a large cluster.
+    """
     if path is not None:
         cli.client.stat(cli.resolve(path))  # the path does not affect the result, but it must exist
     status = cli.client.cluster_status()
+    if status.compaction.is_usage_stale and not inodes:
+        cli.client.admin.survey_space()
+        status = cli.client.cluster_status()
     alive = [server for server in status.servers if server.state != "dead"]
     capacity, free = room(alive)
     space = status.space
     if as_json:
-        sizes = (
-            "live_size trash_size chunk_stored_size snapshot_size garbage_stored_size unclaimed_stored_size inline_size"
-        )
-        counts = "file_count directory_count trash_count chunk_count snapshot_count garbage_count unclaimed_count"
-        counts += " inline_count unlinked_count unlinked_size inode_count inode_limit"
-        disks = {"capacity": capacity, "used": capacity - free, "free": free}
-        cluster = output.fields(status, "replication chunk_size")
-        output.print_json({**disks, **output.fields(space, f"{sizes} {counts}"), **cluster})
+        output.print_json(df_json(status))
         return
     if inodes:
         output.lines(output.table(_inode_rows(space), right=(0, 1, 2, 3)))
@@ -127,11 +129,48 @@ def df_command(cli: Cli, path: str | None, human: bool, inodes: bool, as_json: b
         *([("unlinked", space.unlinked_size, unlinked)] if space.unlinked_count else []),
         ("snapshots", space.snapshot_size, f"{snapshots}; what they share with files takes no space"),
         ("chunks", space.chunk_stored_size, f"{chunks} with all replicas, of files, trash and snapshots"),
+        *_usage_rows(status.compaction),
         ("inline", space.inline_size, f"{inline} in the masters' state, not on these disks yet"),
         ("garbage", space.garbage_stored_size, f"{garbage} being removed from the disks"),
+        *_garbage_rows(space.garbage_stored_size, status.backup.pinned_size),
         ("unfinished", space.unclaimed_stored_size, f"{kept} of active uploads, or interrupted ones awaiting cleanup"),
     )
     output.lines(output.table([(label, size(value), text) for label, value, text in what_fills_them], right=(1,)))
+
+
+def df_json(status: GetClusterStatusReply) -> dict[str, Any]:
+    capacity, free = room(server for server in status.servers if server.state != "dead")
+    sizes = "live_size trash_size chunk_stored_size snapshot_size garbage_stored_size unclaimed_stored_size inline_size"
+    counts = "file_count directory_count trash_count chunk_count snapshot_count garbage_count unclaimed_count"
+    counts += " inline_count unlinked_count unlinked_size inode_count inode_limit"
+    disks = {"capacity": capacity, "used": capacity - free, "free": free}
+    cluster = output.fields(status, "replication chunk_size")
+    usage = {**usage_json(status.compaction), "pinned_stored_size": status.backup.pinned_size}
+    return {**disks, **output.fields(status.space, f"{sizes} {counts}"), **usage, **cluster}
+
+
+def _usage_rows(compaction: CompactionStatus) -> list[tuple[str, int, str]]:
+    """Return the parts of the row "chunks"; none before the leader's first survey."""
+    usage = compaction.usage
+    if usage is None:
+        return []
+    age = f" (as of {output.duration_text(compaction.usage_age_s)} ago)" if compaction.is_usage_stale else ""
+    reclaimed = "`dfs admin repack /`" if compaction.state == "off" else "compaction"
+    return [
+        ("  live", usage.live_stored_size, f"used by files{age}"),
+        ("  in trash", usage.trash_stored_size, "used only by deleted files"),
+        ("  in snapshots", usage.snapshot_stored_size, "used only by snapshots"),
+        ("  dead", usage.dead_stored_size, f"overwritten or deleted data in partly used chunks, for {reclaimed}"),
+    ]
+
+
+def _garbage_rows(size: int, pinned: int) -> list[tuple[str, int, str]]:
+    """Return the parts of the row "garbage"; none if it is all pending."""
+    rows = [
+        ("  pending", size - pinned, "deleted after garbage_grace, or sooner on a full server"),
+        ("  pinned", pinned, "kept for the newest metadata backup or a recent export"),
+    ]
+    return rows if pinned else []
 
 
 def _inode_rows(space: SpaceStatus) -> list[tuple[str, ...]]:

@@ -118,10 +118,14 @@ class ReplicaReader:
         reading.deadline = Deadline.after(self._timeout_s)
         rounds = 0
         while True:
+            reading.check_covered()
             reading.stall_s = self.stall_s(rounds)
+            before = reading.left
             is_retryable = self._read_round(reading)
             if not reading.left:
                 return
+            if reading.verified and reading.left < before:
+                continue  # a replica that failed at an earlier corrupt block may have the next one
             if not is_retryable:
                 raise _unreadable(reading, path)
             rounds += 1

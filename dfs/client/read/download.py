@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 import time
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import BinaryIO
@@ -13,22 +13,23 @@ from msgspec import structs
 
 from dfs import errors
 from dfs.checksum import BLOCK_SIZE, combine, crc32c
-from dfs.client.appender import TailSource
 from dfs.client.local_files import NewFile, check_absent, is_special, local_error, open_special
-from dfs.client.open_file import DfsFile, ExtentTable
+from dfs.client.open_file import DfsFile
 from dfs.client.parallel import Cancellation, Meter, in_order
-from dfs.client.plan import Located, ReadPlan, clip_range, pick, plan_reads
+from dfs.client.plan import MOVES_MAX, ExtentMoved, Located, ReadPlan, clip_range, located_in, pick, plan_reads
 from dfs.client.read.chunks import ReplicaReader
+from dfs.client.read.extent_table import ExtentTable
 from dfs.client.read.local_replicas import PIECE_SIZE as MEMORY_PIECE_SIZE
 from dfs.client.read.local_replicas import pieces_in_memory
 from dfs.client.read.requests import BlockReading, InPieces, IntoMemory, inline_content
+from dfs.client.read.versions import WHOLE_FILE, FileVersion
 from dfs.client.rpc.connections import ChannelPool
 from dfs.client.rpc.masters import Masters
 from dfs.clock import Deadline
 from dfs.errors import DfsError
 from dfs.net import messages as m
 from dfs.net.frames import PAYLOAD_SIZE_MAX
-from dfs.net.parts import FileStatus, Kind, LocatedExtent, ServerInfo
+from dfs.net.parts import FileStatus, LocatedExtent
 from dfs.net.stream import BufferPool
 
 STREAM_PIECE_SIZE = 4 * 1024 * 1024  # bytes of one piece that `read` yields
@@ -54,110 +55,6 @@ class FileChecksum:
     size: int
 
 
-class _Version:
-    """One version of a file being read: its extents, and the appended records that were committed when it was opened.
-
-    Lookups raise `Conflict` once the file has been replaced or modified. Appends do not cause a conflict.
-    """
-
-    def __init__(
-        self, masters: Masters, pool: ChannelPool, path: str, timeout_s: float, *, stale_ms: int = 0, version: int = 0
-    ) -> None:
-        """Look up the file's chunk locations.
-
-        If `version` is nonzero, the file must not have changed since that version, except by appends.
-        """
-        self._masters = masters
-        self._pool = pool
-        self._timeout_s = timeout_s
-        self._stale_ms = stale_ms
-        self._number = version
-        self.path = path
-        deadline = Deadline.after(timeout_s)
-        while True:
-            self.first = self.page(0, deadline)
-            self.status: FileStatus = self.first.status
-            self.tail: TailSource | None = None
-            if not self.first.tail:
-                break
-            self.tail = TailSource(pool, self.first.tail[0], self.first.servers, timeout_s)
-            try:
-                size = self.tail.committed()
-            except DfsError as error:
-                self.seal_tail(error, deadline)
-                continue
-            self.status = structs.replace(self.status, size=size, stored_size=size * self.status.replication)
-            break
-        self._number = self.status.version
-        if self.status.kind is Kind.DIRECTORY:
-            raise errors.IsADirectory(f"{path!r} is a directory; only files have content")
-
-    def seal_tail(self, error: DfsError, deadline: Deadline) -> None:
-        """Ask the leader to seal the file's unreadable open chunk; raise `error` if a retry cannot help."""
-        if self.tail is None or (error.retry is errors.Retry.NEVER or deadline.has_passed):
-            raise error
-        self._stale_ms = 0
-        if not isinstance(error, errors.TokenExpired):
-            self._masters.call(m.CloseTail(self.path, self.tail.handle), m.Done, deadline)
-
-    def again(self, error: DfsError) -> _Version:
-        """Seal the file's unreadable open chunk and look up the file again, so that any replica can serve that data."""
-        self.seal_tail(error, Deadline.after(self._timeout_s))
-        return _Version(self._masters, self._pool, self.path, self._timeout_s, version=self.status.version)
-
-    def pages(self) -> Iterator[tuple[int, m.LocateReply]]:
-        """Yield the file's extent list in pages, as (index of the first extent, page), without caching them."""
-        index, page = 0, self.first
-        while True:
-            yield index, page
-            if not page.has_more:
-                return
-            if not page.extents:
-                raise errors.ProtocolError(
-                    "a master returned an incomplete extent list for the file; check that it runs this version of dfs"
-                )
-            index += len(page.extents)
-            page = self.page(index)
-
-    def tasks(self, start: int, end: int, piece_size: int) -> Iterator[Task]:
-        """Yield the reads that cover the file range [`start`, `end`), in order."""
-        base = self.tail.base if self.tail is not None else end
-        yield from self._sealed_tasks(start, min(end, base), piece_size)
-        for position in range(max(start, base), end, STREAM_PIECE_SIZE):
-            yield range(position, min(end, position + STREAM_PIECE_SIZE))
-
-    def _sealed_tasks(self, start: int, end: int, piece_size: int) -> Iterator[ReadPlan]:
-        if start >= end:
-            return
-        for index, page in self.pages():
-            yield from plan_reads(page, index, start=start, end=end, piece_size=piece_size)
-            if page.first_offset + sum(extent.length for extent in page.extents) >= end:
-                return
-
-    def relocate(self, plan: ReadPlan, deadline: Deadline) -> tuple[LocatedExtent, tuple[ServerInfo, ...]]:
-        """Return a chunk's current replicas and a new access token. Only the leader knows which servers are alive."""
-        self._stale_ms = 0
-        page = self.page(plan.extent_index, deadline)
-        if not page.extents or page.extents[0].handle != plan.extent.handle:
-            raise errors.ProtocolError(
-                f"a master returned a different chunk for extent {plan.extent_index} of the same file version"
-            )
-        return page.extents[0], pick(page.servers, page.extents[0].replicas)
-
-    def page(self, index: int, deadline: Deadline | None = None) -> m.LocateReply:
-        """Return the page of extents that starts with extent number `index`."""
-        deadline = deadline or Deadline.after(self._timeout_s)
-        if self._stale_ms:
-            try:
-                message = m.Locate(self.path, index, self._number, self._stale_ms, takes_inline=True, knows_holes=True)
-                return self._masters.call_any(message, m.LocateReply, deadline)
-            except errors.Conflict:  # this master lags behind the one that reported the version
-                if not self._number:
-                    raise
-        message = m.Locate(self.path, index, self._number, takes_inline=True, knows_holes=True)
-        return self._masters.call(message, m.LocateReply, deadline)
-
-
 @dataclass(frozen=True, slots=True)
 class Download:
     """Downloads files. Keeps no state between calls."""
@@ -181,9 +78,9 @@ class Download:
     ) -> FileStatus:
         """Download to a local file, which appears atomically, or to a stream."""
         _check_range(offset, length)
-        meter = Meter(progress)
+        meter, wanted = Meter(progress), _wanted(offset, length)
         if not isinstance(target, Path):
-            version = self._open(path)
+            version = self._open(path, wanted)
             for piece in self.stream(version, *clip_range(version.status.size, offset, length)):
                 _write_stream(target, piece)
                 meter.advance(len(piece))
@@ -193,7 +90,7 @@ class Download:
         elif is_special(target):
             with open_special(target, buffering=0) as stream:
                 return self.get(path, stream, offset=offset, length=length, progress=progress)
-        version = self._open(path)
+        version = self._open(path, wanted)
         file = NewFile(target)
         try:
             for restarts_left in range(RESTARTS_MAX, -1, -1):
@@ -204,32 +101,54 @@ class Download:
                     if not restarts_left:
                         raise _changed(path, error) from None
                     meter.restart()
-                    version = self._open(path)
+                    version = self._open(path, wanted)
             file.publish(overwrite=overwrite)
         finally:
             file.close()
         return version.status
 
-    def extents(self, path: str) -> tuple[FileStatus, list[LocatedExtent]]:
-        """Return a file's status and all extents of that version."""
-        version = self._open(path)
-        return version.status, [extent for _, page in version.pages() for extent in page.extents]
+    def extents(self, path: str, *, with_tail: bool = True) -> tuple[FileStatus, list[LocatedExtent]]:
+        """Return a file's status and all extents of that version. `with_tail`: the size includes an open tail."""
+        version = self._version(path).open(with_tail=with_tail)
+        found, size = [], version.sealed_size
+        for page, start in version.pages(0, size):
+            for located in located_in(page):  # after compaction, an extent may reach into the previous page
+                extent, length = located.extent, min(located.end, size) - max(located.offset, start)
+                if 0 < length < extent.length:
+                    skipped = 0 if is_hole(extent) else max(0, start - located.offset)
+                    extent = structs.replace(extent, chunk_offset=extent.chunk_offset + skipped, length=length)
+                if length > 0:
+                    found.append(extent)
+        return version.status, found
 
     def read(self, path: str, *, offset: int, length: int | None) -> Iterator[memoryview]:
         """Locate the file now, and yield its bytes in order."""
         _check_range(offset, length)
-        version = self._open(path)
+        version = self._open(path, _wanted(offset, length))
         start, end = clip_range(version.status.size, offset, length)
         return self.stream(version, start, end)
 
-    def open(self, path: str) -> DfsFile:
-        """Open the current version of a file for reading."""
-        version = self._open(path)
+    def open(self, path: str, wanted: range = WHOLE_FILE, count: int = 0, *, retain: bool = True) -> DfsFile:
+        """Open the current version of a file for reading. The arguments are those of `FileVersion` and its `open`."""
+        version = self._version(path, retain=retain).open(wanted, count)
+        return self._file(version, ExtentTable(located_in(version.first) if version.first else [], version.page))
+
+    def assume(self, path: str, status: FileStatus, cached: list[Located]) -> DfsFile:
+        """Open the version of `status`, of which some extents are known, without a request."""
+        version = self._version(path, retain=False).assume(status)
+        return self._file(version, ExtentTable(cached, version.page))
+
+    def successor(self, file: DfsFile, path: str, status: FileStatus, written: Iterable[range]) -> DfsFile:
+        """Open the version of `status`, which differs from `file` only in the ranges `written`, without a request."""
+        version = self._version(path, retain=False).assume(status)
+        return self._file(version, file._table.successor(written, version.page))
+
+    def _file(self, version: FileVersion, table: ExtentTable) -> DfsFile:
         return DfsFile(
             version.status,
-            ExtentTable(version.first, version.page),
+            table,
             self._reader,
-            sealed_size=version.status.size if version.tail is None else version.tail.base,
+            sealed_size=version.sealed_size,
             stream=lambda start, end: self.stream(version, start, end),
             relocate=version.relocate,
             parallel=self._parallel,
@@ -252,27 +171,30 @@ class Download:
                 nonlocal crc
                 crc = crc32c(data, crc)
 
-            self._read(version, task, InPieces(task, add), cancellation)
+            self._read_pieces(version, task, add, cancellation)
             return crc, task.length
 
         try:
-            tasks = version.tasks(0, version.status.size, PAYLOAD_SIZE_MAX)
+            tasks = _tasks(version, 0, version.status.size, PAYLOAD_SIZE_MAX)
             for crc, size in in_order(part, tasks, cancellation, workers=self._parallel, window=2 * self._parallel):
                 total = combine(total, crc, size)
         except errors.Conflict as error:
             raise _changed(path, error) from None
         return FileChecksum("crc32c", f"{total:08x}", version.status.size)
 
-    def _open(self, path: str) -> _Version:
-        return _Version(self._masters, self._pool, path, self._timeout_s, stale_ms=self._stale_ms)
+    def _version(self, path: str, *, retain: bool = True) -> FileVersion:
+        return FileVersion(self._masters, self._pool, path, self._timeout_s, self._stale_ms, retain)
+
+    def _open(self, path: str, wanted: range = WHOLE_FILE) -> FileVersion:
+        return self._version(path).open(wanted)
 
     def status(self, path: str) -> FileStatus:
         """Return a file's status; the size includes the committed records in the chunk still open for appends."""
-        return self._open(path).status
+        return self._version(path, retain=False).open(range(0)).status
 
     def follow(self, path: str, offset: int, pause_s: float) -> Iterator[bytes]:
         """Yield the content from `offset`, then appended data indefinitely; raise `Conflict` on replacement."""
-        version = self._open(path)
+        version = self._version(path, retain=False).open(_wanted(offset, None))
         while True:
             size = version.status.size
             if offset > size:
@@ -283,9 +205,9 @@ class Download:
             for record in self._new_records(version, offset, pause_s):
                 offset += len(record)
                 yield record
-            version = _Version(self._masters, self._pool, path, self._timeout_s, version=version.status.version)
+            version = version.newer(_wanted(offset, None))
 
-    def _new_records(self, version: _Version, offset: int, pause_s: float) -> Iterator[bytes]:
+    def _new_records(self, version: FileVersion, offset: int, pause_s: float) -> Iterator[bytes]:
         """Yield records as they are committed to the file's open chunk, until that chunk is sealed or stays idle."""
         if version.tail is None:
             time.sleep(pause_s)
@@ -302,7 +224,7 @@ class Download:
                 offset += len(record)
                 yield bytes(record)
 
-    def _tail_bytes(self, version: _Version, wanted: range) -> bytes:
+    def _tail_bytes(self, version: FileVersion, wanted: range) -> bytes:
         """Return a byte range from the chunk that was open for appends, even if that chunk has since been sealed."""
         pieces: list[bytes] = []
         position, end = wanted.start, wanted.stop
@@ -315,21 +237,41 @@ class Download:
                         f"the appended data of {version.path!r} ends before byte {end}, which was already committed"
                     )
             except DfsError as error:
-                pieces += map(bytes, self.stream(version.again(error), position, end))
+                version.seal_tail(error, Deadline.after(self._timeout_s))  # then any replica can serve the data
+                pieces += map(bytes, self.stream(version.newer(range(position, end)), position, end))
                 break
             pieces.append(piece)
             position += len(piece)
         return b"".join(pieces)
 
     def _read(
-        self, version: _Version, plan: ReadPlan, destination: IntoMemory | InPieces, cancellation: Cancellation
+        self, version: FileVersion, plan: ReadPlan, destination: IntoMemory | InPieces, cancellation: Cancellation
     ) -> None:
         reading = BlockReading(plan, cancellation, destination)
         self._reader.read(reading, relocate=version.relocate, path=version.path)
 
-    def _fill(self, version: _Version, file: NewFile, start: int, end: int, meter: Meter) -> None:
+    def _read_pieces(
+        self, version: FileVersion, plan: ReadPlan, take: Callable[[memoryview, int], None], cancellation: Cancellation
+    ) -> None:
+        """Pass each byte of a read to `take(data, file offset)` once and in order, even if its extent moves."""
+        position = plan.file_offset
+
+        def advance(data: memoryview, _offset: int = 0) -> None:
+            nonlocal position
+            take(data, position)
+            position += len(data)
+
+        try:
+            self._read(version, plan, InPieces(plan, advance), cancellation)
+        except ExtentMoved:
+            for piece in self.stream(version, position, plan.file_offset + plan.length):
+                cancellation.check()
+                advance(piece)
+
+    def _fill(self, version: FileVersion, file: NewFile, start: int, end: int, meter: Meter) -> None:
         cancellation = Cancellation()
-        has_holes = version.status.hole_size > 0 or any(map(is_hole, version.first.extents))  # old masters report 0
+        known = version.first.extents if version.first else ()
+        has_holes = version.status.hole_size > 0 or any(map(is_hole, known))  # old masters report 0
         file.reserve(end - start, has_holes=has_holes)
 
         def write(data: memoryview, offset: int) -> None:
@@ -343,43 +285,48 @@ class Download:
             if is_hole(task.extent):
                 meter.advance(task.length)  # the range is already zero in the new file and stays sparse
             else:
-                self._read(version, task, InPieces(task, write), cancellation)
+                self._read_pieces(version, task, write, cancellation)
             return task.length
 
-        tasks = version.tasks(start, end, PAYLOAD_SIZE_MAX)
+        tasks = _tasks(version, start, end, PAYLOAD_SIZE_MAX)
         done = sum(in_order(part, tasks, cancellation, workers=self._parallel, window=2 * self._parallel))
         _check_complete(version, done, end - start)
 
-    def stream(self, version: _Version, start: int, end: int) -> Iterator[memoryview]:
+    def stream(self, version: FileVersion, start: int, end: int) -> Iterator[memoryview]:
         """Yield a file range in order, from the local page cache or with readahead. The caller may keep the buffers."""
-        done = 0
-        try:
-            if (small := self._small_chunk(version)) is not None and start < end:
-                piece = memoryview(bytearray(end - start))
-                offset = small.extent.chunk_offset + start
-                self._reader.read_range(small, offset, piece, relocate=version.relocate, path=version.path)
-                yield piece
-                return
-            for piece in self._pieces(version, version.tasks(start, end, STREAM_PIECE_SIZE)):
-                done += len(piece)
-                yield piece
-                del piece  # the buffer is reused once the caller drops it too
-        except errors.Conflict as error:
-            raise _changed(version.path, error) from None
-        _check_complete(version, done, end - start)
+        position, moves = start, 0
+        while position < end:
+            try:
+                for piece in self._stream_located(version, position, end):
+                    position, moves = position + len(piece), 0
+                    yield piece
+                    del piece  # the buffer is reused once the caller drops it too
+                break
+            except errors.Conflict as error:
+                moves += 1
+                if not isinstance(error, ExtentMoved) or moves > MOVES_MAX:
+                    raise _changed(version.path, error) from None
+        _check_complete(version, position - start, end - start)
+
+    def _stream_located(self, version: FileVersion, start: int, end: int) -> Iterable[memoryview]:
+        if (small := self._small_chunk(version)) is None:
+            return self._pieces(version, _tasks(version, start, end, STREAM_PIECE_SIZE))
+        piece, offset = memoryview(bytearray(end - start)), small.extent.chunk_offset + start
+        self._reader.read_range(small, offset, piece, relocate=version.relocate, path=version.path)
+        return (piece,)
 
     @staticmethod
-    def _small_chunk(version: _Version) -> Located | None:
+    def _small_chunk(version: FileVersion) -> Located | None:
         """Return the extent of a file that lies entirely in one small chunk, else None."""
         page = version.first
-        if len(page.extents) != 1 or page.has_more or version.tail is not None:
+        if page is None or len(page.extents) != 1 or page.has_more or version.tail is not None:
             return None
         (extent,) = page.extents
         if extent.chunk_length > m.STORE_SIZE_MAX or extent.length != version.status.size:
             return None
         return Located(0, 0, extent, pick(page.servers, extent.replicas))
 
-    def _pieces(self, version: _Version, tasks: Iterator[Task]) -> Iterator[memoryview]:
+    def _pieces(self, version: FileVersion, tasks: Iterator[Task]) -> Iterator[memoryview]:
         buffers = BufferPool(STREAM_PIECE_SIZE + BLOCK_SIZE, STREAM_BUFFERS)
         cancellation = Cancellation()
 
@@ -418,6 +365,19 @@ class Download:
         return None
 
 
+def _wanted(offset: int, length: int | None) -> range:
+    return WHOLE_FILE[offset:][:length]
+
+
+def _tasks(version: FileVersion, start: int, end: int, piece_size: int) -> Iterator[Task]:
+    """Yield the reads that cover the file range [`start`, `end`), in order."""
+    sealed_end = min(end, version.sealed_size)
+    for page, position in version.pages(start, sealed_end):
+        yield from plan_reads(page, page.first_extent, start=position, end=sealed_end, piece_size=piece_size)
+    for position in range(max(start, sealed_end), end, STREAM_PIECE_SIZE):
+        yield range(position, min(end, position + STREAM_PIECE_SIZE))
+
+
 def _write_stream(target: BinaryIO, piece: memoryview) -> None:
     try:
         while piece:
@@ -440,7 +400,7 @@ def _check_range(offset: int, length: int | None) -> None:
         raise errors.InvalidArgument(f"offset {offset} and length {length} must not be negative")
 
 
-def _check_complete(version: _Version, done: int, wanted: int) -> None:
+def _check_complete(version: FileVersion, done: int, wanted: int) -> None:
     if done != wanted:
         raise errors.ProtocolError(
             f"the extents of {version.path!r} cover {done} of {wanted} bytes; the metadata is inconsistent: "

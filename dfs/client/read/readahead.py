@@ -12,20 +12,18 @@ from __future__ import annotations
 import io
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from dfs.checksum import BLOCK_SIZE, CRC_SIZE, block_count, first_bad_block
 from dfs.client.parallel import Cancellation
-from dfs.client.plan import Located, Relocate
+from dfs.client.plan import MOVES_MAX, ExtentMoved, Located, Relocate
 from dfs.client.read.chunks import ReplicaReader
+from dfs.client.read.extent_table import ExtentTable
 from dfs.client.read.requests import Asked, BlockReading, IntoMemory, check_blocks, corrupt
 from dfs.clock import Deadline
 from dfs.errors import DeadlineExceeded, DfsError
 from dfs.net.blocking import expect
 from dfs.net.messages import ReadChunkReply
-
-if TYPE_CHECKING:
-    from dfs.client.open_file import ExtentTable
 
 ANSWER_SIZE_MIN: Final = 1024 * 1024  # initial request size in bytes; many readers need only the start of a file
 ANSWER_SIZE_MAX: Final = 8 * 1024 * 1024  # maximum request size, about the capacity of the socket buffers
@@ -124,12 +122,15 @@ class ReadAhead:
     def close(self) -> None:
         """Abandon outstanding requests. Idempotent."""
         self._reader.ahead.discard(self)
+        self._abandon()
+        if (close := getattr(self._tail, "close", None)) is not None:
+            close()
+
+    def _abandon(self) -> None:
         for answer in (self._answer, self._next):
             if answer is not None:
                 answer.abandon()
         self._answer = self._next = None
-        if (close := getattr(self._tail, "close", None)) is not None:
-            close()
 
     def _take(self, length: int) -> bytes | None:
         """Return the next `length` bytes if they are whole checksum blocks of the current reply.
@@ -140,6 +141,15 @@ class ReadAhead:
             self._tail = self._tail or self._stream(self.position, self._end)
             self._rest = next(self._tail)
             return None
+        for _ in range(MOVES_MAX):
+            try:
+                return self._take_sealed(length)
+            except ExtentMoved:
+                self._abandon()
+                self._table.fetch(self.position)
+        return self._take_sealed(length)
+
+    def _take_sealed(self, length: int) -> bytes | None:
         answer = self._current_reply()
         extent, at = answer.located.extent, answer.position
         wanted = extent.chunk_offset + self.position - answer.located.offset
@@ -170,7 +180,6 @@ class ReadAhead:
     def _ask(self, position: int) -> _Answer:
         """Request the blocks from file offset `position`, unless they are available without the network."""
         located = self._table.find(position)
-        assert located is not None, "extents end before the sealed size"
         extent = located.extent
         chunk_position = extent.chunk_offset + position - located.offset
         start = chunk_position - chunk_position % BLOCK_SIZE

@@ -6,6 +6,7 @@ A read tracks the bytes it has verified, so that after a failure another replica
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from itertools import pairwise
 from typing import NamedTuple
 
 from dfs.checksum import (
@@ -24,11 +25,11 @@ from dfs.client.parallel import Cancellation
 from dfs.client.plan import ReadPlan
 from dfs.client.read.local_replicas import LocalReplica
 from dfs.clock import NOW, Deadline
-from dfs.errors import ChunkCorrupt, DfsError, ProtocolError, StaleReplica
+from dfs.errors import ChunkCorrupt, Conflict, DfsError, ProtocolError, StaleReplica
 from dfs.ids import id_text
 from dfs.net import messages as m
 from dfs.net.blocking import Channel, expect
-from dfs.net.parts import LocatedExtent, ServerInfo
+from dfs.net.parts import CRC_HIDDEN, LocatedExtent, ServerInfo
 
 PIECE_SIZE = 1024 * 1024  # bytes received and verified at a time; the measured optimum, and a bound on memory
 LOCAL_PIECE_SIZE = 256 * 1024  # the same for local reads; verified while still in the CPU cache
@@ -94,8 +95,11 @@ def check_chunk(extent: LocatedExtent, address: str, length: int, crc: int) -> N
 
 
 def check_sums(extent: LocatedExtent, address: str, checksums: Buffer) -> None:
-    """Raise `StaleReplica` unless the block checksums combine to the chunk's CRC."""
-    if combine_blocks(checksums, extent.chunk_length) != extent.chunk_crc:
+    """Raise `StaleReplica` unless the block checksums combine to the chunk's CRC.
+
+    If the CRC is hidden from an access key, the server has compared it with the token instead.
+    """
+    if extent.chunk_crc != CRC_HIDDEN and combine_blocks(checksums, extent.chunk_length) != extent.chunk_crc:
         raise StaleReplica(
             f"the replica of chunk {id_text(extent.handle)} at {address} has block checksums that do not match "
             "the CRC in the chunk map"
@@ -164,6 +168,13 @@ class _ChunkRead:
         """Whether the extent is a hole, which reads as zeros and has no replicas."""
         return not any(self.extent.handle)
 
+    def check_covered(self) -> None:
+        """Raise unless the token covers the planned bytes. An access key receives zeros outside its extent."""
+        plan, extent = self.plan, self.extent
+        start = plan.chunk_offset - extent.chunk_offset
+        if extent.chunk_crc == CRC_HIDDEN and not 0 <= start <= extent.length - plan.length:
+            raise Conflict(f"the file no longer uses the same bytes of chunk {id_text(extent.handle)}")
+
 
 class BlockReading(_ChunkRead):
     """A read of whole checksum blocks of one chunk, delivered in order to a destination."""
@@ -204,7 +215,10 @@ class BlockReading(_ChunkRead):
             first = (position - start) // BLOCK_SIZE * CRC_SIZE
             bad = first_bad_block(view, reply.checksums[first : first + block_count(size) * CRC_SIZE])
             if bad is not None:
-                raise corrupt(self.extent, channel.address, position + bad * BLOCK_SIZE)
+                if bad:
+                    self._destination.accept(position, view[: bad * BLOCK_SIZE])
+                    self._position += bad * BLOCK_SIZE
+                raise corrupt(self.extent, channel.address, self._position)
             self._destination.accept(position, view)
             self._position += size
 
@@ -297,9 +311,20 @@ class RangeReading(_ChunkRead):
             stop = listed + block_count(end - start) * CRC_SIZE
             edges = reply.edges[number * EDGES_SIZE : (number + 1) * EDGES_SIZE]
             part_reply = m.ReadRangesReply(reply.chunk_length, reply.chunk_crc, reply.checksums[listed:stop], edges)
-            check_range(self.extent, channel.address, part.offset, part.view, part_reply)
+            try:
+                check_range(self.extent, channel.address, part.offset, part.view, part_reply)
+            except ChunkCorrupt:
+                self._split_next()
+                raise
             listed = stop
             self._done += 1
+
+    def _split_next(self) -> None:
+        """Split the next range at block boundaries, so that each of its blocks can come from a different replica."""
+        offset, view = self._slices[self._done]
+        cuts = (0, *range(BLOCK_SIZE - offset % BLOCK_SIZE, len(view), BLOCK_SIZE), len(view))
+        blocks = (Slice(offset + start, view[start:end]) for start, end in pairwise(cuts))
+        self._slices = (*self._slices[: self._done], *blocks, *self._slices[self._done + 1 :])
 
     def read_inline(self) -> None:
         content = inline_content(self.extent)

@@ -1,7 +1,8 @@
 """Cluster discovery, shared by the command line and `DfsClient.connect`.
 
-The search order is: an explicit cluster.ini, DFS_CONFIG, cluster.ini in the current directory, the user's settings (a
-cluster.ini, or master addresses with a secret file), and the system-wide cluster.ini.
+The search order is: an explicit key file or cluster.ini, DFS_KEY_FILE, DFS_CONFIG, the key file of `dfs login`,
+cluster.ini in the current directory, the user's settings (a cluster.ini, or master addresses with a secret file), and
+the system-wide cluster.ini.
 """
 
 from __future__ import annotations
@@ -20,10 +21,24 @@ if TYPE_CHECKING:
     from dfs.client.rpc.connections import ClusterAccess
 
 TIMEOUT_S: Final = 30.0  # default call timeout when there is no cluster.ini
+KEY_FILE_VARIABLE: Final = "DFS_KEY_FILE"
 NO_CLUSTER: Final = (
     "no cluster is known; start one on this machine with `dfs up`, or name one with --config FILE, DFS_CONFIG,"
-    " a cluster.ini in this directory, or `dfs config config FILE`"
+    " a cluster.ini in this directory, or `dfs config config FILE`; with a key file, run `dfs login FILE`"
 )
+
+
+def find_key_file(named: str | None, config: str | None, environ: Mapping[str, str], settings: Settings) -> Path | None:
+    """Return the key file to use, or None to use the cluster secret. `named` and `config` are explicit choices."""
+    if named is not None and config:
+        raise ConfigError("both a key file and a cluster.ini were given; give only one")
+    if named == "":  # probably an unset shell variable; falling back could select the cluster secret
+        raise ConfigError("the path of the key file is empty")
+    if config:
+        return None
+    if explicit := named or environ.get(KEY_FILE_VARIABLE):
+        return Path(explicit).expanduser()
+    return configured_path(settings.key_file) if settings.key_file and not environ.get("DFS_CONFIG") else None
 
 
 def find_config(named: str | None, environ: Mapping[str, str], settings: Settings) -> Path | None:
@@ -64,11 +79,19 @@ def no_cluster() -> ConfigError:
     return ConfigError(f"{NO_CLUSTER}{more}")
 
 
-def find_access(config: Path | None, settings: Settings, settings_path: Path) -> tuple[ClusterAccess, float]:
-    """Return the access parameters and default timeout from `config`, or from the settings if it is None."""
+def find_access(
+    named_config: str | None,
+    named_key_file: str | None,
+    environ: Mapping[str, str],
+    settings: Settings,
+    settings_path: Path,
+) -> tuple[ClusterAccess, float]:
+    """Return the access parameters and default timeout of the first cluster in the search order."""
     from dfs.client.rpc.connections import ClusterAccess  # noqa: PLC0415 - avoids importing the network code
 
-    if config is not None:
+    if (key_file := find_key_file(named_key_file, named_config, environ, settings)) is not None:
+        return ClusterAccess.from_key_file(key_file), TIMEOUT_S
+    if (config := find_config(named_config, environ, settings)) is not None:
         found = configuration.load_config(config)
         return ClusterAccess.from_config(found), found.client_timeout_s
     if settings.masters and settings.cluster and settings.secret_file:

@@ -17,9 +17,20 @@ from pathlib import Path
 from dfs.client.plan import MASTERS_MAX
 from dfs.clock import NOW, SYSTEM_CLOCK, Clock, Deadline
 from dfs.config import ClusterConfig
-from dfs.errors import ConfigError, ConnectionFailed, DeadlineExceeded, DfsError, InvalidArgument, ProtocolError
+from dfs.errors import (
+    AuthenticationFailed,
+    ConfigError,
+    ConnectionFailed,
+    DeadlineExceeded,
+    DfsError,
+    InvalidArgument,
+    ProtocolError,
+    TokenInvalid,
+)
+from dfs.net.access_key import AccessKey
 from dfs.net.auth import ClusterKey
 from dfs.net.blocking import Channel
+from dfs.net.key_file import KeyFile
 from dfs.net.messages import ErrorReply, Message
 
 CONNECT_TIMEOUT_S = 2.0  # for a chunk server; short, because other replicas exist
@@ -32,8 +43,10 @@ FRESH_S = 0.25  # a connection used this recently is not checked; the request it
 class ChannelPool:
     """A thread-safe connection pool. Connections for bulk data and those for other requests are pooled separately."""
 
-    def __init__(self, key: ClusterKey, clock: Clock = SYSTEM_CLOCK) -> None:
+    def __init__(self, key: ClusterKey, clock: Clock = SYSTEM_CLOCK, *, key_file: Path | None = None) -> None:
+        """If the access key in `key` is refused, the pool looks for a newer generation of it in `key_file`."""
         self._key = key
+        self._key_file = key_file
         self._clock = clock
         self._lock = threading.Lock()
         self._idle: dict[tuple[str, bool], list[tuple[float, Channel]]] = {}
@@ -59,7 +72,17 @@ class ChannelPool:
 
     def take(self, address: str, deadline: Deadline, *, bulk: bool = False) -> Channel:
         """Borrow a connection for exclusive use. Return it with `give`, or close it after an error."""
-        return self.take_idle(address, bulk=bulk) or Channel.connect(address, self._key, deadline, bulk=bulk)
+        return self.take_idle(address, bulk=bulk) or self._connect(address, deadline, bulk)
+
+    def _connect(self, address: str, deadline: Deadline, bulk: bool) -> Channel:
+        key = self._key
+        try:
+            return Channel.connect(address, key, deadline, bulk=bulk)
+        except (AuthenticationFailed, TokenInvalid):
+            if (rotated := _rotated(key.access_key, self._key_file)) is None:
+                raise
+        self._key = key = ClusterKey.from_access_key(rotated)
+        return Channel.connect(address, key, deadline, bulk=bulk)
 
     def close(self) -> None:
         """Close the idle connections. Borrowed connections are closed when they are returned."""
@@ -121,6 +144,17 @@ class ChannelPool:
         return taken
 
 
+def _rotated(key: AccessKey | None, key_file: Path | None) -> AccessKey | None:
+    """Return the key in `key_file` if it is a newer generation of `key`. A client never changes to another key."""
+    if key is None or key_file is None:
+        return None
+    try:
+        found = KeyFile.load(key_file).key
+    except ConfigError:
+        return None
+    return found if (found.cluster, found.id) == (key.cluster, key.id) and found.generation > key.generation else None
+
+
 next_request_id = itertools.count(1).__next__
 
 
@@ -156,19 +190,29 @@ def stalled(error: DfsError, address: str, stall_s: float) -> DfsError:
 
 @dataclass(frozen=True, slots=True)
 class ClusterAccess:
-    """The parameters for connecting to a cluster: its name, its masters and the path of its secret file.
+    """The parameters for connecting to a cluster: its name, its masters and one credential.
 
     `masters` lists the client addresses (host:port) of some or all masters; one reachable master is enough.
     `old_clients` is the setting of that name in cluster.ini. With it, uploads store holes as zeros, because format 1
     clients cannot read sparse files.
+
+    The credential is `secret_file` (the cluster secret), `key_file` (an access key; see `from_key_file`) or `key` (an
+    access key in memory, which cannot be pickled). `root` is the directory to which the access key is confined. After
+    a key is rotated, a running client reads the new secret from `key_file`.
     """
 
     cluster: str
     masters: tuple[str, ...]
-    secret_file: Path
+    secret_file: Path | None = None
     old_clients: bool = False
+    key_file: Path | None = None
+    key: AccessKey | None = None
+    root: str = "/"
+    encrypt: bool = False  # dial TLS first; without it, TLS is used once a node refuses plaintext
 
     def __post_init__(self) -> None:
+        if (self.secret_file is None) == (self.key_file is None and self.key is None):
+            raise ConfigError(f"give either secret_file, or key_file or key, for cluster {self.cluster!r}")
         if not self.masters:
             raise ConfigError(f"no master address of cluster {self.cluster!r} is known; give at least one host:port")
         if len(self.masters) > MASTERS_MAX:
@@ -178,7 +222,30 @@ class ClusterAccess:
     def from_config(cls, config: ClusterConfig) -> ClusterAccess:
         """Return the access parameters from a parsed cluster.ini."""
         addresses = tuple(master.address for master in config.masters)
-        return cls(config.name, addresses, config.secret_file, config.old_clients)
+        return cls(config.name, addresses, config.secret_file, config.old_clients, encrypt=config.encrypt)
+
+    @classmethod
+    def from_key_file(cls, path: str | os.PathLike[str]) -> ClusterAccess:
+        """Return the access parameters from a key file; raise `ConfigError` if it is invalid or has expired."""
+        key_file = Path(path).absolute()
+        found = KeyFile.load(key_file)
+        return cls(found.key.cluster, found.masters, key_file=key_file, root=found.root)
+
+    @property
+    def uses_key(self) -> bool:
+        """Whether the credential is an access key and not the cluster secret."""
+        return self.secret_file is None
+
+    def load_key(self) -> ClusterKey:
+        """Read the credential and return the keys for opening connections; raise `ConfigError`."""
+        if self.secret_file is not None:
+            return ClusterKey.load(self.secret_file, self.cluster, encrypt=self.encrypt)
+        key = KeyFile.load(self.key_file).key if self.key is None and self.key_file is not None else self.key
+        assert key is not None
+        if key.cluster != self.cluster:
+            where = f" in {self.key_file}" if self.key_file else ""
+            raise ConfigError(f"the access key{where} belongs to cluster {key.cluster!r}, not to {self.cluster!r}")
+        return ClusterKey.from_access_key(key)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

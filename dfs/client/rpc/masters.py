@@ -16,13 +16,16 @@ import threading
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import NamedTuple, TypeVar
 
-from dfs.client.plan import MASTERS_MAX, MasterRound, attempt_timeout_s, backoff_s
+from dfs.client.plan import MasterRound, attempt_timeout_s, backoff_s
 from dfs.client.rpc.connections import ChannelPool, ForkGuard, exchange, next_request_id, receive_answer, send_call
+from dfs.client.rpc.master_addresses import MasterAddresses
 from dfs.clock import Deadline, boot_s, random_fraction
 from dfs.config import way_to_start
 from dfs.errors import (
+    AuthenticationFailed,
     ConnectionFailed,
     DeadlineExceeded,
     DfsError,
@@ -31,9 +34,12 @@ from dfs.errors import (
     NotLeader,
     Retry,
     SessionExpired,
+    Unsupported,
 )
+from dfs.feature_level import LEVEL_ATTRIBUTES
 from dfs.ids import SessionId, new_session_id
 from dfs.log import get_logger
+from dfs.members import hinted_masters
 from dfs.net import messages as m
 from dfs.net.blocking import Channel, expect
 from dfs.net.parts import CallId
@@ -45,6 +51,8 @@ CONNECT_TIMEOUT_S = 1.0  # for the first connection and handshake; doubles in th
 RESEND_WITHIN_S = 600.0  # a mutation is not resent after this time, which is far below any session_expiry
 UNRESPONSIVE_S = 2.0  # an unresponsive master is skipped for this long, unless all are unresponsive
 UNREACHABLE_GRACE_S = 5.0  # keep retrying for this long when all masters refuse connections, as during a restart
+REFRESH_S = 10.0  # how often a client in use asks the leader for the current masters
+FALLBACK_AFTER_S = 3.0  # without a leader for this long, former addresses are tried too
 BRIEF_MAX = 80  # characters per master in an error message
 NO_LEADER = "has no leader"  # summary of a NotLeader or NoQuorum reply
 RESOLVED_HINT_KEY = "leader"  # detail of a NotLeader error: the leader's client address
@@ -88,6 +96,12 @@ class _CallAttempts:
         return "; ".join(f"{address}: {text}" for address, text in self.last_results.items())
 
     @property
+    def needs_fallback(self) -> bool:
+        """Whether the addresses in use may be wrong: no master has replied, or none has led for a while."""
+        is_late = time.monotonic() - self.started_s > FALLBACK_AFTER_S
+        return self.retryable_error is None and (is_late or not self.answered)
+
+    @property
     def leaderless(self) -> bool:
         """Whether at least one master replied, and the latest reply of each said that there is no leader."""
         results = [self.last_results.get(address) for address in self.answered]
@@ -105,7 +119,9 @@ class Masters:
         *,
         attempt_timeout_s: float = ATTEMPT_TIMEOUT_S,
         unreachable_grace_s: float = UNREACHABLE_GRACE_S,
+        file: Path | None = None,
     ) -> None:
+        """With a `file`, track changes of the masters' addresses and remember them there."""
         self._cluster = cluster
         self._configured = addresses
         self._pool = pool
@@ -113,7 +129,9 @@ class Masters:
         self._unreachable_grace_s = unreachable_grace_s
         self._owner = ForkGuard()  # check before locking: a forked child inherits locks held by other threads
         self._lock = threading.Lock()
-        self._known = tuple(dict.fromkeys(addresses))  # replaced, never mutated
+        self.known = MasterAddresses(addresses, file)
+        self._refresh_at_s = float("inf") if file is None else time.monotonic() + REFRESH_S
+        self._has_refreshed = False
         self._leader: str | None = None
         self._turn = 0  # round-robin counter of `call_any`
         self._unresponsive_until_s: dict[str, float] = {}
@@ -121,8 +139,26 @@ class Masters:
 
     @property
     def addresses(self) -> tuple[str, ...]:
-        """All known master addresses, the configured ones first."""
-        return self._known
+        """The addresses of the current masters, as far as they are known."""
+        return self.known.current
+
+    def refresh(self) -> None:
+        """Ask the leader for the current masters, if a connection to it is idle. A failure is ignored."""
+        address = self._leader
+        with contextlib.suppress(DfsError):
+            if address is None or (channel := self._pool.take_idle(address)) is None:
+                return
+            self._refresh_at_s = time.monotonic() + REFRESH_S
+            with self._pool.lent(address, channel):
+                reply = exchange(channel, m.GetMasterStatus(), Deadline.after(OPINION_TIMEOUT_S))
+            if isinstance(reply, m.GetMasterStatusReply):
+                self.known.learn(reply.masters, is_leader=reply.master.role == "leader")
+                self._has_refreshed = True
+
+    def close(self) -> None:
+        """Check the masters' addresses at least once, so that short-lived clients also follow changes."""
+        if not self._has_refreshed:
+            self.refresh()
 
     def ask(self, address: str, message: m.Message, reply: type[T], deadline: Deadline) -> T:
         """Send one request to the master at `address`, whether or not it is the leader."""
@@ -151,8 +187,9 @@ class Masters:
         self._owner.check()
         with self._lock:
             self._turn += 1
-            shift = self._turn % len(self._known)
-            order = self._known[shift:] + self._known[:shift]
+            known = self.addresses
+            shift = self._turn % len(known)
+            order = known[shift:] + known[:shift]
         unresponsive = self._unresponsive()
         for address in order:
             if address in unresponsive:
@@ -179,12 +216,16 @@ class Masters:
         An `ErrorReply` is returned, not raised.
         """
         self._owner.check()
+        if time.monotonic() >= self._refresh_at_s:
+            self.refresh()
         asked = self._ask_leader(message, deadline)
         if isinstance(asked, m.Message):
             return asked, False
         history = _CallAttempts(asked)
         while True:
             final = self._ask_round(message, deadline, history, is_patient=is_patient)
+            if final is None and history.needs_fallback and (others := self.known.fallback()):
+                final = self._ask_round(message, deadline, history, is_patient=is_patient, others=others)
             if final is not None:
                 return final, history.is_uncertain
             history.retries += 1
@@ -224,13 +265,20 @@ class Masters:
     # --- one round --------------------------------------------------------------------------------------
 
     def _ask_round(
-        self, message: m.Message, deadline: Deadline, history: _CallAttempts, *, is_patient: bool
+        self,
+        message: m.Message,
+        deadline: Deadline,
+        history: _CallAttempts,
+        *,
+        is_patient: bool,
+        others: tuple[str, ...] = (),
     ) -> m.Message | None:
-        """Try each master at most once; return the final reply, or None if another round is needed."""
+        """Try each master, or each of `others`, at most once; return the final reply, or None to try again."""
+        known = others or self.addresses
         if history.asked is not None:
-            order = MasterRound(self._known, history.asked.address, ())
+            order = MasterRound(known, history.asked.address, ())
         else:
-            order = MasterRound(self._known, self._leader, self._unresponsive() if self._unresponsive_until_s else ())
+            order = MasterRound(known, self._leader, self._unresponsive() if self._unresponsive_until_s else ())
         while (address := order.next()) is not None and (history.asked is not None or not deadline.has_passed):
             is_old = boot_s() - history.started_boot_s > RESEND_WITHIN_S  # a resend this late could be applied twice
             if is_old and history.is_uncertain and isinstance(message, m.Mutation):
@@ -343,6 +391,11 @@ class Masters:
             with self._lock:
                 self._leader = address
                 self._unresponsive_until_s.pop(address, None)
+            self._add_addresses((address,))
+
+    def _add_addresses(self, addresses: tuple[str, ...]) -> None:
+        if self.known.add(addresses) and self.known.file is not None:
+            self._refresh_at_s, self._has_refreshed = 0.0, False
 
     def _forget_leader(self, address: str) -> None:
         with self._lock:
@@ -359,14 +412,11 @@ class Masters:
     def _follow(self, error: DfsError, address: str, order: MasterRound) -> None:
         """Follow the leader hint in a follower's error."""
         self._forget_leader(address)
+        self._add_addresses(hinted_masters(error))
         hint = error.details.get(RESOLVED_HINT_KEY, "")
         if not hint or hint == address:
             return
-        with self._lock:
-            if hint not in self._known:
-                if len(self._known) >= MASTERS_MAX:
-                    return
-                self._known = (*self._known, hint)
+        self._add_addresses((hint,))
         order.hint(hint)
 
     # --- failing a call -------------------------------------------------------------------------------------
@@ -415,7 +465,7 @@ class Masters:
 
     @property
     def _quorum_advice(self) -> str:
-        count = len(self._configured)
+        count = len(self.known.members.members if self.known.members else self._configured)
         return f"start masters until {count // 2 + 1} of {count} are running and can reach each other"
 
 
@@ -490,6 +540,10 @@ class Calls:
                     "check before retrying",
                     may_have_happened="yes",
                 )
+        if was_resent and isinstance(answer, m.ErrorReply) and answer.code == AuthenticationFailed.code:
+            # The masters refuse an invalid access key before they look up the reply to an earlier attempt.
+            text = f"{answer.text}; an earlier attempt of the call may have been applied"
+            raise AuthenticationFailed(text, may_have_happened="yes")
         return expect(answer, reply)
 
     def _call_once(self, build: Callable[[CallId], m.Mutation], deadline: Deadline) -> tuple[m.Message, Session, bool]:
@@ -535,6 +589,11 @@ class Caller:
         if self._known_level < level:
             self._known_level = self._ask(m.GetClusterStatus(), m.GetClusterStatusReply).level
         return self._known_level >= level
+
+    def _require_attributes(self) -> None:
+        """Raise `Unsupported` at feature level 1, where masters ignore attributes and preconditions."""
+        if not self._has_feature_level(LEVEL_ATTRIBUTES):
+            raise Unsupported("the cluster's feature level is too low for this; run `dfs admin finish-upgrade`")
 
     def _ask(self, message: m.Message, reply: type[T]) -> T:
         return self._masters.call(message, reply, Deadline.after(self._timeout_s))

@@ -18,6 +18,8 @@ from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
+from msgspec.structs import replace
+
 from dfs.client.parallel import begin
 from dfs.client.plan import ServerHealth
 from dfs.client.rpc.connections import ForkGuard
@@ -127,7 +129,7 @@ class ChunkReserve:
         asked_s = boot_s()
         reply: m.AllocateReply | None = None
         for excluded in dict.fromkeys(tuple(servers[: m.EXCLUDE_MAX]) for servers in exclusions if servers):
-            request = m.Allocate(wanted.count, wanted.replication, excluded, is_kept=True, first=wanted.first)
+            request = replace(wanted, exclude=excluded)
             with contextlib.suppress(NotEnoughServers):
                 reply = self.masters.call(request, m.AllocateReply, deadline, is_patient=False)
                 break
@@ -145,7 +147,7 @@ class ChunkReserve:
                     "a master returned an invalid replication chain; check that it runs this version of dfs"
                 )
             chain = tuple(servers[index] for index in chunk.chain)
-            targets.append(WriteTarget(chunk.handle, chunk.token, chain, *times))
+            targets.append(WriteTarget(chunk.handle, chunk.token, chain, *times, chunk.receipt))
         return reply.chunk_size, targets
 
 
@@ -155,7 +157,7 @@ class Keeper:
     def __init__(self, masters: Masters) -> None:
         self._masters = masters
         self._changed = threading.Condition()
-        self._uploads: dict[ChunkHandle, Allocator] = {}  # by their first chunk
+        self._uploads: dict[ChunkHandle, tuple[WriteTarget, Allocator]] = {}  # by their first chunk
         self._is_running = False
 
     def add(self, first: WriteTarget, upload: Allocator) -> None:
@@ -166,7 +168,7 @@ class Keeper:
                     threading.Thread(target=self._send_keepalives, args=(every_s,), name="dfs-keep-writes", daemon=True)
                 )
                 self._is_running = True
-            self._uploads[first.handle] = upload
+            self._uploads[first.handle] = first, upload
 
     def remove(self, first: ChunkHandle) -> None:
         with self._changed:
@@ -181,23 +183,23 @@ class Keeper:
                     if self._changed.wait_for(lambda: not self._uploads, every_s):
                         self._is_running = False
                         return
-                    uploads = [*self._uploads.items()]
+                    uploads = [*self._uploads.values()]
                 deadline = Deadline.after(every_s)
                 for first, upload in uploads:
-                    if first in self._uploads:
+                    if first.handle in self._uploads:
                         self._send_keepalive(first, upload, deadline)
         except BaseException:
             self._is_running = False  # the next upload starts another thread
             raise
 
-    def _send_keepalive(self, first: ChunkHandle, upload: Allocator, deadline: Deadline) -> None:
+    def _send_keepalive(self, first: WriteTarget, upload: Allocator, deadline: Deadline) -> None:
         try:
-            self._masters.call(m.KeepWrites(first), m.Done, deadline)
+            self._masters.call(m.KeepWrites(first.handle, first.receipt), m.Done, deadline)
         except Conflict as error:
             upload.lost = error
-            self.remove(first)
+            self.remove(first.handle)
         except DfsError as error:  # the next keepalive may succeed
-            log.info("put_not_kept", first=first, code=error.code, reason=error.message)
+            log.info("put_not_kept", first=first.handle, code=error.code, reason=error.message)
 
 
 class Allocator:
@@ -265,8 +267,9 @@ class Allocator:
                 return target
         count = self._batch if self._expected is None else max(1, min(self._batch, self._expected - self._asked))
         self._batch = min(BATCH_MAX, self._batch * 2)
-        first = self._first.handle if self._first is not None else ChunkHandle(b"")
-        wanted = m.Allocate(count, self._replication, is_kept=True, first=first)
+        wanted = m.Allocate(count, self._replication, is_kept=True)
+        if self._first is not None:
+            wanted = replace(wanted, first=self._first.handle, receipt=self._first.receipt)
         # Servers that failed this chunk are the last resort.
         exclusions = [*failed, *(excluded - set(failed))], [*failed]
         self._chunk_size, targets = self._reserve.allocate(wanted, exclusions, deadline)
@@ -308,6 +311,6 @@ class Allocator:
         self._reserve.keeper.remove(first.handle)
         if is_abandoned and self._is_long:  # ask the masters to free the uncommitted chunks
             with contextlib.suppress(DfsError):
-                message = m.AbandonWrites(first.handle)
+                message = m.AbandonWrites(first.handle, first.receipt)
                 deadline = Deadline.after(min(ABANDON_TIMEOUT_S, self._timeout_s))
                 self._reserve.masters.call(message, m.Done, deadline, is_patient=False)

@@ -49,6 +49,7 @@ class WriteTarget:
     fresh_until_s: float = math.inf  # both times use `boot_s`, because allocations also age during system suspend
     commit_until_s: float = math.inf  # an uncommitted chunk is garbage after this time
     keep_within_s: int = 0  # as in AllocateReply
+    receipt: bytes = b""  # as in AllocatedChunk
 
     def is_on(self, servers: Collection[ServerId]) -> bool:
         """Return whether one of `servers` is in this chunk's replication chain."""
@@ -133,7 +134,7 @@ class ChunkWriter:
                 channel.send(last, finish, payload=data)
                 servers = expect(channel.receive(finish).message, m.WriteChunkReply).servers
                 _check_servers(servers, target)
-        return NewChunk(target.handle, source.length, last.crc, servers)
+        return NewChunk(target.handle, source.length, last.crc, servers, receipt=target.receipt)
 
     def _write_fan_out(self, target: WriteTarget, source: ChunkSource, cancellation: Cancellation) -> NewChunk:
         request, data = _in_one_message(target, (), source)
@@ -160,7 +161,8 @@ class ChunkWriter:
             stack.pop_all()
         for server, channel in zip(target.chain, channels, strict=True):
             self._pool.give(server.address, channel, bulk=True)
-        return NewChunk(target.handle, len(data), request.crc, tuple(server.server_id for server in target.chain))
+        servers = tuple(server.server_id for server in target.chain)
+        return NewChunk(target.handle, len(data), request.crc, servers, receipt=target.receipt)
 
     def _patience_s(self, usual_s: float) -> float:
         return patience_s(usual_s, self._timeout_s)

@@ -61,6 +61,21 @@ class _Part:
     pieces: Callable[[], Iterator[memoryview]]
 
 
+@dataclass(frozen=True, slots=True)
+class _MemoryFile:
+    """Content that is already in memory, and is sent without being copied."""
+
+    data: memoryview
+
+    @property
+    def size(self) -> int:
+        return len(self.data)
+
+    def pieces(self, offset: int, length: int) -> Iterator[memoryview]:
+        chunk = self.data[offset : offset + length]
+        return (chunk[start : start + PIECE_SIZE] for start in range(0, length, PIECE_SIZE))
+
+
 class Upload(Caller):
     """Uploads files. Thread-safe; the preallocated chunks are the only state kept between calls."""
 
@@ -129,6 +144,10 @@ class Upload(Caller):
         self._check(commit, size, replication, is_looked_up=False)
         return Allocator(self._reserve, replication, self._timeout_s)
 
+    def require_attributes(self) -> None:
+        """Raise `Unsupported` at feature level 1, where masters ignore attributes and preconditions."""
+        self._require_attributes()
+
     def finish(self, commit: Commit, chunks: tuple[NewChunk, ...], holes: Sequence[range] = ()) -> FileStatus:
         """Commit stored chunks with `holes` between their data, using `commit` as the template of the request."""
         extents = extents_around(holes, [chunk.length for chunk in chunks])
@@ -164,12 +183,15 @@ class Upload(Caller):
         """Store `data`, the content of several small files, as one chunk; `name` describes it in error messages."""
         if len(data) <= self._reserve.inline_size_max(replication):
             return _inline_chunk(bytes(data))
-
-        def pieces() -> Iterator[memoryview]:
-            return (data[start : start + PIECE_SIZE] for start in range(0, len(data), PIECE_SIZE))
-
+        part = _Part(0, len(data), partial(_MemoryFile(data).pieces, 0, len(data)))
         with self._allocator(replication) as allocator:
-            return self.store_part(_Part(0, len(data), pieces), name, allocator, lambda _sent: None, cancellation)
+            return self.store_part(part, name, allocator, lambda _sent: None, cancellation)
+
+    def store_small_file(self, data: memoryview, name: str, replication: int) -> NewChunk:
+        """Like `store_pack`, for a whole file of a mount at feature level 3, which has a higher inline limit."""
+        if len(data) <= m.INLINE_FILE_SIZE_MAX and self._reserve.inline_size_max(replication):
+            return _inline_chunk(bytes(data))
+        return self.store_pack(data, name, replication, Cancellation())
 
     def _store_refused(self, chunk: NewChunk, replication: int) -> NewChunk:
         """Store a small chunk on chunk servers after the masters refused to hold its data inline."""
@@ -251,6 +273,12 @@ class Upload(Caller):
                 meter.advance(sum(map(len, holes)))
                 data = FileData(opened, holes) if holes else opened
                 parts, window = _file_parts(data, allocator, path), 2 * self._parallel
+            elif type(opened) is io.BytesIO:
+                memory = _MemoryFile(memoryview(opened.getvalue())[opened.tell() :])  # `getvalue` does not copy
+                opened.seek(memory.size, io.SEEK_CUR)
+                if memory.size and memory.size > min(CHECK_FIRST_SIZE, allocator.chunk_size()):
+                    check(memory.size)
+                parts, window = _file_parts(memory, allocator, path), 2 * self._parallel
             else:  # a stream's chunks are buffered in memory, so do not read ahead
                 parts, window = _stream_parts(opened, allocator, path, check), self._parallel
             chunks = tuple(in_order(store, parts, cancellation, workers=self._parallel, window=window))
@@ -398,7 +426,7 @@ def _inline_chunk(content: bytes) -> NewChunk:
     return NewChunk(ChunkHandle(b""), len(content), crc32c(content), (), content)
 
 
-def _file_parts(file: SourceFile | FileData, allocator: Allocator, path: str) -> Iterator[_Part]:
+def _file_parts(file: SourceFile | FileData | _MemoryFile, allocator: Allocator, path: str) -> Iterator[_Part]:
     if not file.size:
         return
     chunk_size = allocator.chunk_size()

@@ -98,11 +98,21 @@ class ReplicationMonitor:
                 survey.take(row)
             busy_s += self.clock.monotonic() - begun_s
             await asyncio.sleep(0)
+        self._count_damaged(survey)
         self.survey = survey
         self._not_before_s = self.clock.monotonic() + PAUSE_FACTOR * busy_s
         if self._is_scan_due(survey, in_progress):
             await self._scan(survey)
         return survey
+
+    def _count_damaged(self, survey: Survey) -> None:
+        """Keep a server from counting as drained while a chunk has nothing better than its damaged replica."""
+        for server in survey.server_set if self._view.damaged else ():
+            for handle in () if server.is_staying else self._view.damaged.handles_on(server.server_id):
+                if (chunk := self._state.chunk(handle)) is not None and not (chunk.servers or chunk.is_inline):
+                    left = survey.left.setdefault(server.server_id, [0, 0])
+                    left[0] += 1
+                    left[1] += chunk.length
 
     def _is_scan_due(self, survey: Survey, in_progress: Collection[ChunkHandle]) -> bool:
         if self.clock.monotonic() < self._scan_not_before_s:

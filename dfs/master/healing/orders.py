@@ -41,6 +41,7 @@ class Healing:
         self.trims = SurplusReplicas()
         self.repairs = CopyMeter()
         self.moves = CopyMeter()
+        self.damaged_count = self.salvage_count = 0  # as in HealingStatus
         self.is_settled = False  # balancing cannot move anything more, although utilization still differs
         self.move_sources: dict[
             ChunkHandle, ServerId
@@ -234,6 +235,7 @@ class SurplusReplicas:
 
     def __init__(self) -> None:
         self._due_s: dict[ServerId, dict[ChunkHandle, float]] = {}
+        self._servers: dict[ChunkHandle, tuple[ServerId, ...]] = {}
 
     def __len__(self) -> int:
         return sum(map(len, self._due_s.values()))
@@ -255,7 +257,8 @@ class SurplusReplicas:
 
     def add(self, server_id: ServerId, handle: ChunkHandle, due_s: float) -> None:
         handles = self._due_s.setdefault(server_id, {})
-        handles.pop(handle, None)
+        if handles.pop(handle, None) is None:
+            self._servers[handle] = (*self._servers.get(handle, ()), server_id)
         handles[handle] = due_s  # reinsert to keep the dict ordered by due time
 
     def holds(self, server_id: ServerId, handle: ChunkHandle) -> bool:
@@ -263,7 +266,7 @@ class SurplusReplicas:
 
     def servers_of(self, handle: ChunkHandle) -> set[ServerId]:
         """Return the servers on which a replica of this chunk awaits deletion."""
-        return {server_id for server_id, handles in self._due_s.items() if handle in handles}
+        return set(self._servers.get(handle, ()))
 
     def is_due(self, server_id: ServerId, handle: ChunkHandle, now_s: float) -> bool:
         due_s = self._due_s.get(server_id, {}).get(handle)
@@ -271,11 +274,16 @@ class SurplusReplicas:
 
     def drop(self, server_id: ServerId, handle: ChunkHandle) -> None:
         handles = self._due_s.get(server_id)
-        if handles is not None and handles.pop(handle, None) is not None and not handles:
+        if handles is None or handles.pop(handle, None) is None:
+            return
+        if not handles:
             del self._due_s[server_id]
+        if rest := tuple(other for other in self._servers.pop(handle) if other != server_id):
+            self._servers[handle] = rest
 
     def drop_server(self, server_id: ServerId) -> None:
-        self._due_s.pop(server_id, None)
+        for handle in list(self._due_s.get(server_id, ())):
+            self.drop(server_id, handle)
 
 
 class CopyMeter:

@@ -2,17 +2,23 @@
 
 As in GFS (SOSP 2003, section 4.2), placement prefers servers with free space, limits bursts of creations on one server,
 and spreads replicas across racks. Unlike GFS, it uses a continuous weight instead of a threshold, so that a new, empty
-server is not flooded.
+server is not flooded. In a large cluster, each chunk chooses among a random sample of the servers (`RackIndex`), so
+that the cost of placement does not grow with their number.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import TypeVar
 
 from dfs.ids import ServerId
 
 REPLICAS_MIN_AUTOMATIC = 2
+SCAN_MAX = 32  # up to this many eligible servers, all of them are candidates for every chunk
+SAMPLE_SIZE = 12  # candidates per chunk in a larger cluster, plus one for each replica
+
+ItemT = TypeVar("ItemT")
 
 
 @dataclass(slots=True)
@@ -34,7 +40,48 @@ class Candidate:
 
     def without_promised(self) -> Candidate:
         """Return a copy whose free space (`room`) excludes the bytes of chunks allocated but not yet written."""
-        return replace(self, room=self.room - self.promised, promised=0)
+        return Candidate(self.server_id, self.rack, self.room - self.promised, 0, self.load)
+
+
+class RackIndex:
+    """The servers that may receive chunks, grouped by rack, for sampling in constant time."""
+
+    def __init__(self, servers: Iterable[tuple[ServerId, str]]) -> None:
+        """`servers` yields (server, rack)."""
+        self._servers = list(servers)
+        racks: dict[str, list[ServerId]] = {}
+        for server_id, rack in self._servers:
+            racks.setdefault(rack, []).append(server_id)
+        self._racks = list(racks.values())
+
+    @property
+    def is_large(self) -> bool:
+        return len(self._servers) > SCAN_MAX
+
+    def __len__(self) -> int:
+        return len(self._servers)
+
+    @property
+    def rack_count(self) -> int:
+        return len(self._racks)
+
+    def sample(self, replication: int, rand: Callable[[], float]) -> list[ServerId]:
+        """Return random servers among which `replication` replicas can be spread over as many racks as among all."""
+        drawn = dict(_draw(self._servers, SAMPLE_SIZE + replication, rand))
+        found = list(drawn)
+        if len(set(drawn.values())) < replication:  # few racks, or a few of them hold most servers
+            for rack in _draw(self._racks, replication, rand):
+                found += _draw(rack, -(-replication // len(self._racks)) + 1, rand)
+        return list(dict.fromkeys(found))
+
+
+def _draw(items: Sequence[ItemT], count: int, rand: Callable[[], float]) -> list[ItemT]:
+    """Return up to `count` distinct random items, in O(count) steps (Floyd's algorithm)."""
+    chosen: dict[int, None] = {}
+    for top in range(max(0, len(items) - count), len(items)):
+        index = int(rand() * (top + 1))
+        chosen[top if index in chosen else index] = None
+    return [items[index] for index in chosen]
 
 
 def replicas_needed(configured: int, replication: int, server_count: int) -> int:

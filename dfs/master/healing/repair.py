@@ -8,7 +8,7 @@ is an argument.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 
 from dfs.ids import ChunkHandle, ServerId
@@ -63,12 +63,10 @@ class CopyLoad:
     incoming: Counter[ServerId] = field(default_factory=Counter)
     incoming_size: Counter[ServerId] = field(default_factory=Counter)
     outgoing: Counter[ServerId] = field(default_factory=Counter)
-
-    @property
-    def total(self) -> int:
-        return self.incoming.total()
+    total: int = 0
 
     def add(self, target: ServerId, source: ServerId, size: int) -> None:
+        self.total += 1
         self.incoming[target] += 1
         self.incoming_size[target] += size
         self.outgoing[source] += 1
@@ -151,10 +149,9 @@ def _target(
     racks = Counter(member.rack for member in assessment.kept)
     eligible_servers = [
         server
-        for server in server_set.eligible_servers
+        for server in _considered(candidate, len(racks) + 1, server_set, rand)
         if server.server_id not in chunk.servers
         and _has_capacity(server, candidate, load, is_urgent=assessment.is_urgent)
-        and candidate.target in (None, server.server_id)
         and not (candidate.work is Work.SPREAD and server.rack in racks)
     ]
     fresh = [
@@ -163,6 +160,17 @@ def _target(
     responsive = [server for server in fresh if server.is_responsive] or fresh
     chosen = choose_server([_candidate(server, load) for server in responsive], racks, chunk.length, rand)
     return None if chosen is None else server_set[chosen]
+
+
+def _considered(
+    candidate: CopyCandidate, rack_count: int, server_set: ServerSet, rand: Callable[[], float]
+) -> Sequence[ServerSnapshot]:
+    """Return the servers to choose a target from. In a large cluster this is a sample that spans `rack_count` racks."""
+    if candidate.target is not None:
+        return server_set.members_of((candidate.target,))
+    if server_set.eligible_index.is_large:
+        return server_set.members_of(server_set.eligible_index.sample(rack_count, rand))
+    return server_set.eligible_servers
 
 
 def _candidate(server: ServerSnapshot, load: CopyLoad) -> Candidate:

@@ -11,13 +11,15 @@ servers are equally slow, and avoiding all of them would not help.
 from __future__ import annotations
 
 import enum
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from statistics import median
 
 from dfs.feature_level import LEVEL_FIRST
 from dfs.ids import ChunkHandle, ServerId
+from dfs.master.healing.damage import DamagedReplicas
 from dfs.master.healing.garbage import Unclaimed
+from dfs.master.healing.placement import RackIndex
 from dfs.master.state.views import RegisteredServer
 from dfs.net.messages import Heartbeat
 from dfs.net.parts import DiskReport, ScrubStatus
@@ -135,7 +137,10 @@ class ClusterView:
         self._dead_after_s = dead_after_s
         self.began_s = 0.0  # when this leadership began
         self.unclaimed = Unclaimed()
+        self.damaged = DamagedReplicas()
+        self.may_delete: Callable[[], bool] = lambda: True  # false while the masters may have gone back in time
         self._servers: dict[ServerId, ServerView] = {}
+        self._by_address: dict[str, ServerId] = {}  # the server that registered last at each address
         self._last_liveness: dict[ServerId, Liveness] = {}
         self._slow: frozenset[ServerId] = frozenset()
 
@@ -143,7 +148,9 @@ class ClusterView:
         """Forget all heartbeat information about the chunk servers after a leadership change."""
         self.began_s = now_s
         self.unclaimed.clear()
+        self.damaged.clear()
         self._servers.clear()
+        self._by_address.clear()
         self._last_liveness.clear()
         self._slow = frozenset()
 
@@ -183,9 +190,10 @@ class ClusterView:
         level: int = LEVEL_FIRST,
     ) -> None:
         """Register a server or a new incarnation of it, and mark any other server at its address as replaced."""
-        for other in self._servers.values():
-            if other.address == address and other.server_id != server_id:
-                other.is_replaced = True
+        other = self._servers.get(self._by_address.get(address, server_id))
+        if other is not None and other.address == address and other.server_id != server_id:
+            other.is_replaced = True
+        self._by_address[address] = server_id
         old = self._servers.get(server_id)
         if old is not None and old.incarnation == incarnation and old.address == address:
             old.last_seen_s = now_s
@@ -320,6 +328,7 @@ class ServerSet:
     def __init__(self, members: Iterable[ServerSnapshot]) -> None:
         self._members = {member.server_id: member for member in members}
         self.eligible_servers = tuple(member for member in self._members.values() if member.room > 0)
+        self.eligible_index = RackIndex((member.server_id, member.rack) for member in self.eligible_servers)
         self.staying_count = sum(member.is_staying for member in self._members.values())
         self.racks_with_room = frozenset(member.rack for member in self.eligible_servers)
         self.unknown = tuple(member for member in self._members.values() if not member.is_known)

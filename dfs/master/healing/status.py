@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
+from dfs.ids import ServerId
 from dfs.master.healing.balance import plan_balance, spread_of
 from dfs.master.healing.monitor import ReplicationMonitor
 from dfs.master.healing.orders import UNKNOWN_S
@@ -36,6 +39,8 @@ def healing_status(state: MasterState, monitor: ReplicationMonitor) -> HealingSt
         surplus_count=survey.surplus_count,
         misplaced_count=survey.misplaced_count,
         is_surveyed=True,
+        damaged_count=healing.damaged_count,
+        salvage_count=healing.salvage_count,
         balance=balance_status(state, monitor),
     )
 
@@ -61,7 +66,13 @@ def balance_status(state: MasterState, monitor: ReplicationMonitor) -> BalanceSt
     return BalanceStatus(shown, threshold, spread, left, round(meter.rate(now_s)), meter.eta_s(left, now_s))
 
 
-def server_mode(state: MasterState, server: RegisteredServer, survey: Survey | None, wall_ms: int) -> str:
+def server_mode(
+    state: MasterState,
+    server: RegisteredServer,
+    survey: Survey | None,
+    wall_ms: int,
+    backups_depend_on: Callable[[ServerId], bool],
+) -> str:
     """Return a server's administrative mode: "draining", "drained", "maintenance", or "" for none."""
     if server.is_leaving:
         is_drained = (
@@ -72,6 +83,7 @@ def server_mode(state: MasterState, server: RegisteredServer, survey: Survey | N
             and all(it.is_verified for it in survey.server_set if it.availability is Availability.PRESENT)
             and server.server_id not in survey.left
             and not any(server.server_id in tail.servers for tail in state.tails.all())  # open tails are not repaired
+            and not backups_depend_on(server.server_id)
         )
         return "drained" if is_drained else "draining"
     return "maintenance" if wall_ms < server.maintenance_until_ms else ""

@@ -133,6 +133,11 @@ class Survey:
     left: dict[ServerId, list[int]] = field(default_factory=dict)  # leaving server -> [chunks, bytes] that need it
     counts: Counter[Bucket] = field(default_factory=Counter)  # number of chunks per bucket
     wanted: dict[tuple[tuple[ServerId, ...], int], Bucket] = field(default_factory=dict)
+    _quiet_racks: dict[ServerId, str] = field(init=False)  # of the present servers that balancing takes nothing from
+
+    def __post_init__(self) -> None:
+        present = (server for server in self.server_set if server.availability is Availability.PRESENT)
+        self._quiet_racks = {it.server_id: it.rack for it in present if it.server_id not in self.flows}
 
     @property
     def is_repairing(self) -> bool:
@@ -141,10 +146,14 @@ class Survey:
 
     def take(self, row: ReplicaSet) -> None:
         """Add to the totals a group of chunks that have the same servers and replication factor."""
-        assessment = assess(row.servers, row.goal, self.server_set)
         self.chunk_count += row.count
         for server_id in row.servers:
             self.stored[server_id] += row.size
+        if len(row.servers) == row.goal:  # fast path: in a large cluster, nearly every chunk is a set of its own
+            racks = set(map(self._quiet_racks.get, row.servers))
+            if None not in racks and (len(racks) > 1 or row.goal == 1 or self.server_set.racks_with_room <= racks):
+                return
+        assessment = assess(row.servers, row.goal, self.server_set)
         if len(assessment.kept) < min(row.goal, self.server_set.staying_count):
             for member in self.server_set.members_of(row.servers):
                 if not member.is_staying:

@@ -33,6 +33,7 @@ PLANNED_PER_SLICE = 100  # chunks planned between two yields to the event loop: 
 PLANNED_MAX = 2_000  # chunks examined per task run
 STUCK_MAX = 200  # move on to the next bucket after this many consecutive chunks find no target
 REFILLED_MAX = 300  # chunks examined during the heartbeat of a server that is running out of copy orders
+REFILLS_MAX = 5  # per heartbeat interval in a large cluster: any heartbeat can cause one, and each reads all servers
 SWEPT_PER_SLICE = 200  # orders or unlisted replicas checked between two yields to the event loop: about 3 ms
 TRIMS_PER_RUN = 500  # surplus replicas unlisted per run
 UNSEEN_BEATS_MAX = 5  # heartbeats before an order counts as lost; normally the next heartbeat lists it
@@ -119,6 +120,7 @@ class RepairTask:
         self._healing, self._clock = monitor.healing, monitor.clock
         self._unseen_max_s = max(UNSEEN_MAX_S, UNSEEN_BEATS_MAX * self.interval_s)
         self._was_waiting = False
+        self._refill_after_s = 0.0
         self._lock = asyncio.Lock()
         self._healing.plan_more = self.refill
 
@@ -127,8 +129,11 @@ class RepairTask:
 
         If no copies are queued or in progress, look for under-replicated chunks immediately.
         """
-        if self._lock.locked():
+        now_s, survey = self._clock.monotonic(), self._monitor.survey
+        if self._lock.locked() or now_s < self._refill_after_s:
             return
+        if survey is not None and survey.server_set.eligible_index.is_large:
+            self._refill_after_s = now_s + self.interval_s / REFILLS_MAX
         if self._monitor.waiting(Work.COPY):
             if not self._scheduler.lock.locked():
                 await self._scheduler.order(Work.COPY, seen_max=REFILLED_MAX)
@@ -346,13 +351,18 @@ class ReplacedServersTask:
 class Removal:
     """Removes chunk servers from the replicated state, for administrators and for `ReplacedServersTask`."""
 
-    def __init__(self, state: MasterState, leadership: Leadership, is_dead: Callable[[RegisteredServer], bool]) -> None:
+    def __init__(
+        self, state: MasterState, view: ClusterView, leadership: Leadership, is_dead: Callable[[RegisteredServer], bool]
+    ) -> None:
+        self._damaged = view.damaged
         self._state, self._leadership, self._is_dead = state, leadership, is_dead
         self._lock = asyncio.Lock()  # concurrent removals would each count on the other server's replicas
 
     def sole_replica_count(self, server_id: ServerId) -> int:
-        """Count the chunks that have their only registered replica on this server."""
-        return sum(row.count for row in self._state.chunks.sets_on(server_id) if len(row.servers) == 1)
+        """Count the chunks that have their only registered replica on this server, or a damaged one and no other."""
+        chunks = map(self._state.chunk, self._damaged.handles_on(server_id))
+        damaged = sum(chunk is not None and not (chunk.servers or chunk.is_inline) for chunk in chunks)
+        return damaged + sum(row.count for row in self._state.chunks.sets_on(server_id) if len(row.servers) == 1)
 
     async def forget(self, server_id: ServerId, *, is_forced: bool) -> tuple[int, int]:
         """Remove a chunk server; return (replicas dropped from the chunk map, sealed and unsealed chunks lost).

@@ -39,12 +39,12 @@ def commit_together(parts: StateParts, command: m.CommitTogether) -> m.CommitMan
     for index, file in enumerate(command.files):
         modification_us(parts, file.mtime_ms, file.attributes)
         resolved = resolve_file(parts, command, file.path, file.version, is_costly=index in costly)
-        attributes_at(resolved, replication, file.attributes)
+        attributes_at(parts, resolved, replication, file.attributes)
         if resolved.aliases and resolved.node is not None and not resolved.breaks_link:
             if resolved.node.inode in updated:
                 raise InvalidArgument(f"{shown(file.path)} is a hard link to another file in the same request")
             updated.add(resolved.node.inode)
-            require_extents(resolved, len(file.extents))
+            require_extents(parts, resolved, len(file.extents))
         above = "/" + "/".join(file.path.split("/")[1 : len(resolved.chain)])
         names = int(resolved.node is None)
         for name in resolved.missing:

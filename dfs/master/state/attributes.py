@@ -15,7 +15,7 @@ import msgspec
 
 from dfs import acl
 from dfs.errors import AlreadyExists, InvalidArgument, LimitExceeded, NoAttribute
-from dfs.net.parts import NewAttributes
+from dfs.net.parts import CONTENT_XATTRS, NewAttributes
 
 PLAIN_MAX: Final = 65_536  # interned combinations; exceeding this costs only memory
 PERMISSIONS: Final = 0o7777  # the mode bits that chmod can change
@@ -77,6 +77,14 @@ def with_replication(old: Attributes, replication: int) -> Attributes:
     if old.replication == replication:
         return old
     return make_attributes(old.mode, old.uid, old.gid, replication, old.link, old.xattrs)
+
+
+def without_content_xattrs(old: Attributes) -> Attributes:
+    """Return `old` without the extended attributes that describe one version of the content, such as an ETag."""
+    if not old.xattrs:
+        return old
+    kept = tuple(xattr for xattr in old.xattrs if not xattr[0].startswith(CONTENT_XATTRS))
+    return old if kept == old.xattrs else make_attributes(old.mode, old.uid, old.gid, old.replication, old.link, kept)
 
 
 def changed(old: Attributes, new: NewAttributes | None) -> Attributes:
@@ -156,7 +164,10 @@ def without_nanoseconds(command: CommandT) -> CommandT:
 
 def xattrs_size(xattrs: Iterable[tuple[str, bytes]]) -> int:
     """Return the total size of the names and values, in bytes."""
-    return sum(len(name.encode("utf-8", "surrogatepass")) + len(value) for name, value in xattrs)
+    size = 0
+    for name, value in xattrs:  # a listing calls this for every object, and a generator is slower
+        size += len(value) + len(name if name.isascii() else name.encode("utf-8", "surrogatepass"))
+    return size
 
 
 def _changed_xattrs(old: Iterable[tuple[str, bytes]], new: NewAttributes) -> tuple[tuple[str, bytes], ...]:

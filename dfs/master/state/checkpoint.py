@@ -24,24 +24,30 @@ from dfs.ids import ID_SIZE, ChunkHandle, ServerId
 from dfs.master.state import checkpoint_rows as dumped
 from dfs.master.state import extents
 from dfs.master.state.attributes import DIRECTORY_MODE, FILE_MODE, make_attributes, xattrs_size
+from dfs.master.state.backups import Backups
 from dfs.master.state.chunkmap import FREE_STEP_MAX
 from dfs.master.state.commands import UPGRADE, refuse_unknown
+from dfs.master.state.extent_pages import PageRows
 from dfs.master.state.index_build import IndexBuild
 from dfs.master.state.inline import on_servers
-from dfs.master.state.locks import Lock, LockKey
 from dfs.master.state.nodes import NANOSECONDS, Directory, File, Node, account, time_us
 from dfs.master.state.parts import StateParts
 from dfs.master.state.quotas import Quota
 from dfs.master.state.restore import Frame, Restore
+from dfs.master.state.schedules import Schedule
 from dfs.master.state.sessions import WRITER_ID_MAX, Session
+from dfs.master.state.shared_runs import RunDecoder, RunEncoder
 from dfs.master.state.sharing import share
 from dfs.master.state.tails import AppenderRecord, TailRecord
 from dfs.master.state.trash import Trashed
 from dfs.master.state.unlinked import Expired, Unlinked
 from dfs.master.state.views import GarbageChunk, RegisteredServer
+from dfs.net.lock_ranges import Lock, LockKey
+from dfs.net.messages import SCHEDULE_PERIODS, KeyRecord
 from dfs.paths import check_name
 
 PIECE_SIZE = 256 * 1024  # a piece ends once it reaches this many bytes; one row (a file's extents) can add 7 MiB
+RUN_SIZE = 1024  # a run of shared entries counts as this many bytes, plus one per entry, to bound a piece's load time
 KEY_TABLES = 16
 INCREMENTAL_COPY_NAME = "separation"  # name of the root row of an incremental copy; part of the format
 DAMAGED = "the checkpoint is damaged or has an unsupported format"
@@ -81,9 +87,11 @@ def dump(parts: StateParts) -> Iterator[bytes]:
     tables: list[tuple[type[dumped.Table], Iterator[tuple[int, dumped.Row]]]] = [
         (dumped.Servers, ((128, dumped.ServerRow(s.server_id, s.name, s.address, s.rack)) for s in servers)),
         (dumped.Chunks, _chunk_rows(parts)),
+        (PageRows, parts.chunks.pages.rows()),
         (dumped.GarbageRows, ((80 + 18 * len(item.servers), dumped.GarbageRow(*item)) for item in garbage)),
         (dumped.TrashRows, ((32 + len(e.path), dumped.TrashRow(i, e.path, e.deleted_ms)) for i, e in trash.items())),
         (dumped.SnapshotRows, _snapshot_rows(parts)),
+        (dumped.ScheduleRows, _schedule_rows(parts)),
         (dumped.QuotaRows, ((32 + len(path), dumped.QuotaRow(path, *quota)) for path, quota in quotas)),
         (dumped.UnlinkedRows, _unlinked_rows(parts)),
         (nodes, _node_rows(parts, trees)),
@@ -92,10 +100,14 @@ def dump(parts: StateParts) -> Iterator[bytes]:
         (dumped.AppenderRows, _appender_rows(parts)),
         (dumped.ServerModes, _mode_rows(parts)),
         (dumped.WriterRows, ((16, dumped.WriterRow(*row)) for row in parts.writers.rows())),
+        (dumped.BackupRows, iter([(1024, parts.backups)] if parts.backups != Backups() else [])),
+        (dumped.HistoryRows, ((48, row) for row in parts.history.rows())),
+        (dumped.HoldRows, ((32, row) for row in parts.holds.rows())),
         (dumped.InlineRows, ((24 + len(row[1]), dumped.InlineRow(*row)) for row in parts.chunks.inline.items())),
         (dumped.Clocks, iter(clocks)),
         (dumped.HolderRows, ((32, dumped.HolderRow(*row)) for row in parts.locks.holders())),
         (dumped.LockRows, _lock_rows(parts)),
+        (dumped.KeyRows, ((160 + len(key.root), key) for key in parts.keys)),
         (dumped.IndexRows, ((16 + len(block), dumped.IndexRow(first, block)) for first, block in blocks)),
         (dumped.Progress, _progress_rows(parts)),
         (dumped.PendingRows, _pending_rows(parts)),
@@ -130,6 +142,11 @@ def _snapshot_rows(parts: StateParts) -> Iterator[tuple[int, dumped.Row]]:
             yield 48 + len(path) + len(name), row
 
 
+def _schedule_rows(parts: StateParts) -> Iterator[tuple[int, dumped.Row]]:
+    for one in parts.schedules:
+        yield 48 + 32 * len(one.names), dumped.ScheduleRow(one.inode, one.period, one.keep, one.due_ms, one.names)
+
+
 def _unlinked_rows(parts: StateParts) -> Iterator[tuple[int, dumped.Row]]:
     for number, entry in parts.unlinked.items():
         yield 32 + len(entry.path), dumped.UnlinkedRow(number, entry.path, entry.until_ms)
@@ -155,15 +172,18 @@ def _pending_rows(parts: StateParts) -> Iterator[tuple[int, dumped.Row]]:
 
 def _node_rows(parts: StateParts, trees: Iterable[Node]) -> Iterator[tuple[int, dumped.Row]]:
     shared: dict[int, int] = {}  # id() of a shared entry table -> row number of the first directory that uses it
-    count = 0
+    count, runs = 0, RunEncoder(parts.sharing.counts)
 
     def rows(tree: Node, row_name: str = "", size: int = 0) -> Iterator[tuple[int, dumped.Row]]:
         nonlocal count
-        stack: list[Iterator[tuple[str, Node]]] = [iter([(row_name, tree)])]
+        stack: list[Iterator[tuple[str, Node] | dumped.SharedRun]] = [iter([(row_name, tree)])]
         while stack:
             found = next(stack[-1], None)
             if found is None:
                 stack.pop()
+                continue
+            if isinstance(found, dumped.SharedRun):
+                yield RUN_SIZE + found.count, dumped.shared_row(len(stack) - 1, found)
                 continue
             name, node = found
             depth, attrs, mtime_ms = len(stack) - 1, node.attributes, node.mtime_us // 1000
@@ -174,7 +194,7 @@ def _node_rows(parts: StateParts, trees: Iterable[Node]) -> Iterator[tuple[int, 
                 first = shared.setdefault(id(node.entries), count) if node.entries.sharers > 1 else count
                 content, default = (0 if first == count else first, 0, 0 if depth else size, b""), DIRECTORY_MODE
                 if first == count:
-                    stack.append(node.entries.items())
+                    stack.append(runs.entries(node, count))
             row_size = 64 + len(name) + len(content[3])
             row = dumped.NodeRow(depth, name, node.inode, mtime_ms, *content)
             if parts.level < LEVEL_ATTRIBUTES:
@@ -291,6 +311,7 @@ class Loader:
         self.directories: list[Directory] = []  # in row order; later rows refer to them by number
         self.stack: list[Directory] = []
         self.last_names: list[str] = []
+        self.runs = RunDecoder(self.parts.sharing.counts)
 
     def take(self, data: bytes) -> None:
         """Load the next segment of the checkpoint."""
@@ -325,6 +346,7 @@ class Loader:
             _require(self.trees >= 1 and self.trashed_count == len(self.trash_rows), "a tree is missing")
             self._finish_snapshots()
             self._finish_inodes()
+            self.parts.chunks.pages.finish_restore()
             unused = self.parts.chunks.unused_count
             _require(not unused, f"{unused} chunks are not referenced by any file")
             self.parts.moves.forget(self.parts.now_us, self.parts.namespace.next_id)
@@ -335,6 +357,7 @@ class Loader:
         for keys in self.keys:
             keys.clear()
             yield
+        yield from self.runs.free_in_steps(FREE_STEP_MAX)
         while self.directories:
             del self.directories[-FREE_STEP_MAX:]
             yield
@@ -375,6 +398,10 @@ class Loader:
         check_name(row.name)
         self.snapshot_rows.append(row)
 
+    def _take_schedule(self, row: dumped.ScheduleRow) -> None:
+        _require(row.period in SCHEDULE_PERIODS and row.keep > 0, "invalid snapshot schedule")
+        self.parts.schedules.add(Schedule(row.inode, row.period, row.keep, row.due_ms, row.snapshots))
+
     def _take_quota(self, row: dumped.QuotaRow) -> None:
         _require(row.names >= 0 and row.stored_size >= 0, "a quota is negative")
         self.parts.quotas.set(row.path, Quota(row.names, row.stored_size))
@@ -401,6 +428,16 @@ class Loader:
         )
         self.parts.writers.restore(row.writer, row.floor_ms, row.life, is_imported=row.is_imported)
 
+    def _take_backups(self, row: Backups) -> None:
+        row.check_invariants()
+        self.parts.backups = row
+
+    def _take_history(self, row: dumped.HistoryRow) -> None:
+        self.parts.history.restore(row)
+
+    def _take_hold(self, row: dumped.HoldRow) -> None:
+        self.parts.holds.add(row)
+
     def _take_inline(self, row: dumped.InlineRow) -> None:
         _require(bool(row.content), "an inline chunk is empty")
         self.parts.chunks.restore_content(self.keys[row.handle[0] % KEY_TABLES][row.handle], row.content)
@@ -414,12 +451,16 @@ class Loader:
         self.parts.now_us = row.next_us - 1
 
     def _take_holder(self, row: dumped.HolderRow) -> None:
-        _require(len(row.holder) == ID_SIZE, "invalid lock holder ID")
+        _require(len(row.holder) in (ID_SIZE, 2 * ID_SIZE), "invalid lock holder ID")
         self.parts.locks.restore_holder(row.holder, row.silent_ms)
 
     def _take_lock(self, row: dumped.LockRow) -> None:
         lock = Lock(row.start, row.end, row.holder, row.owner, row.is_exclusive, row.pid)
         self.parts.locks.restore(LockKey(row.inode, row.is_flock), lock)
+
+    def _take_key(self, key: KeyRecord) -> None:
+        _require(len(key.key_id) == ID_SIZE and self.parts.keys.get(key.key_id) is None, "invalid access key ID")
+        self.parts.keys.put(key)
 
     def _take_unlinked(self, row: dumped.UnlinkedRow) -> None:
         self.unlinked_rows.append(row)
@@ -452,6 +493,20 @@ class Loader:
 
     def _take_level_1_node(self, row: dumped.NodeRow) -> None:
         self._take_node(dumped.FullNodeRow(row))
+
+    def _take_level_3_node(self, full: dumped.InodeRow) -> None:
+        if full.shared is None:
+            self._take_node(full)
+            return
+        _require(0 < full.node.depth <= len(self.stack), "shared entries have no parent directory")
+        _require(0 < full.shared.source <= len(self.directories), "shared entries refer to a later directory")
+        self._close(full.node.depth)
+        source = self.directories[full.shared.source - 1]
+        is_open = source in self.stack  # its last entry is then the unfinished directory that contains this one
+        stop = full.shared.start + full.shared.count
+        _require(not is_open or stop < len(source.entries), "a directory shares an entry for its ancestor")
+        self.runs.append(self.stack[-1], source, full.shared)
+        self.last_names[-1] = self.stack[-1].entries.last_name()
 
     def _take_node(self, full: dumped.FullNodeRow) -> None:
         row = full.node
@@ -526,7 +581,7 @@ class Loader:
         _require(0 < row.inode < self.parts.namespace.next_id, "inode number out of range")
         if not row.replication:
             return self._directory(full)
-        is_whole = len(row.extents) == ID_SIZE or len(row.extents) % extents.RECORD.size == 0
+        is_whole = len(row.extents) in (ID_SIZE, extents.PAGED.size) or len(row.extents) % extents.RECORD.size == 0
         _require(is_whole, "an extent list is truncated")
         packed, size, chunks = row.extents, row.size, self.parts.chunks
         try:
@@ -534,7 +589,7 @@ class Loader:
                 packed = handle = self.keys[packed[0] % KEY_TABLES][ChunkHandle(packed)]
                 length = chunks.reference(handle, row.replication)
                 size = length if length == size else size
-            else:
+            elif not extents.is_paged(packed):
                 for handle in extents.handles(packed):
                     chunks.reference(handle, row.replication)
         except KeyError:
@@ -546,7 +601,10 @@ class Loader:
         self.parts.has_links |= bool(full.link)
         mtime_us = time_us(row.mtime_ms, full.mtime_rest_us)
         file = File(row.inode, version, mtime_us, full.ctime_us or mtime_us, attributes, size, packed)
-        file.hole_size = extents.hole_size(packed)
+        if extents.is_paged(packed):
+            file.hole_size = chunks.pages.restore_reference(packed, size, row.replication)
+        else:
+            file.hole_size = extents.hole_size(packed)
         return file
 
     def _directory(self, full: dumped.FullNodeRow) -> Directory:
@@ -604,23 +662,29 @@ class Loader:
 _TAKERS: dict[type[dumped.Table], Callable[[Loader, Any], None]] = {  # in checkpoint order
     dumped.Servers: Loader._take_server,
     dumped.Chunks: Loader._take_chunk,
+    PageRows: lambda loader, row: loader.parts.chunks.pages.restore(row, loader.parts.chunks),
     dumped.GarbageRows: Loader._take_garbage,
     dumped.TrashRows: Loader._take_trash,
     dumped.SnapshotRows: Loader._take_snapshot,
+    dumped.ScheduleRows: Loader._take_schedule,
     dumped.QuotaRows: Loader._take_quota,
     dumped.UnlinkedRows: Loader._take_unlinked,
     dumped.Nodes: Loader._take_level_1_node,
     dumped.FullNodes: Loader._take_node,
-    dumped.InodeNodes: Loader._take_node,
+    dumped.InodeNodes: Loader._take_level_3_node,
     dumped.Sessions: Loader._take_session,
     dumped.TailRows: Loader._take_tail,
     dumped.AppenderRows: Loader._take_appender,
     dumped.ServerModes: Loader._take_mode,
     dumped.WriterRows: Loader._take_writer,
+    dumped.BackupRows: Loader._take_backups,
+    dumped.HistoryRows: Loader._take_history,
+    dumped.HoldRows: Loader._take_hold,
     dumped.InlineRows: Loader._take_inline,
     dumped.Clocks: Loader._take_clock,
     dumped.HolderRows: Loader._take_holder,
     dumped.LockRows: Loader._take_lock,
+    dumped.KeyRows: Loader._take_key,
     dumped.IndexRows: Loader._take_index,
     dumped.Progress: Loader._take_progress,
     dumped.PendingRows: Loader._take_pending,

@@ -11,7 +11,10 @@ from typing import TypeAlias
 import msgspec
 
 from dfs.ids import ChunkHandle, ServerId, SessionId
+from dfs.master.state.backups import Backups
 from dfs.master.state.commands import BALANCE_AUTOMATIC, ORPHAN_GRACE_MS
+from dfs.master.state.extent_pages import PageRow, PageRows
+from dfs.net.messages import KeyRecord
 
 
 class Start(msgspec.Struct, frozen=True, array_like=True, tag=0):
@@ -116,11 +119,25 @@ class FullNodes(msgspec.Struct, frozen=True, array_like=True, tag=15):
     rows: list[FullNodeRow]
 
 
+class SharedRun(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """Consecutive entries that a directory shares with another one (dfs.master.state.shared_runs)."""
+
+    source: int  # the number of the other directory's row, counted from 1 across all trees
+    start: int  # the index of the first entry in that directory
+    count: int
+
+
 class InodeRow(FullNodeRow, frozen=True, array_like=True, gc=False):
     """A file or directory as stored from feature level 3 on, which adds a nanosecond mtime and the link count."""
 
     mtime_rest_ns: int = 0
     extra_links: int = 0  # the link count minus 1
+    shared: SharedRun | None = None  # if set, the row stands for these entries, and only its `depth` is used
+
+
+def shared_row(depth: int, run: SharedRun) -> InodeRow:
+    """Return the row for a run of shared entries at `depth`."""
+    return InodeRow(NodeRow(depth, "", 0, 0), shared=run)
 
 
 class InodeNodes(msgspec.Struct, frozen=True, array_like=True, tag=20):
@@ -248,6 +265,20 @@ class SnapshotRows(msgspec.Struct, frozen=True, array_like=True, tag=9):
     rows: list[SnapshotRow]  # sorted by directory and name
 
 
+class ScheduleRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A snapshot schedule; the fields of `Schedule`."""
+
+    inode: int
+    period: str
+    keep: int
+    due_ms: int
+    snapshots: list[str]
+
+
+class ScheduleRows(msgspec.Struct, frozen=True, array_like=True, tag=117):
+    rows: list[ScheduleRow]  # in the order of their creation; absent before LEVEL_SCHEDULES
+
+
 class QuotaRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The quota of a directory."""
 
@@ -298,6 +329,10 @@ class AppenderRows(msgspec.Struct, frozen=True, array_like=True, tag=13):
     rows: list[AppenderRow]  # the record append history of each file
 
 
+class BackupRows(msgspec.Struct, frozen=True, array_like=True, tag=114):
+    rows: list[Backups]  # one row; absent until a backup is staged or an export is pinned
+
+
 class WriterRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The time before which an upload's uncommitted chunks are abandoned. Writer ID 0 covers uploads without a row."""
 
@@ -309,6 +344,33 @@ class WriterRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 class WriterRows(msgspec.Struct, frozen=True, array_like=True, tag=14):
     rows: list[WriterRow]  # see dfs.master.state.sessions; absent before LEVEL_WRITERS
+
+
+class HistoryRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The last mark of an epoch. In the row of epoch 0, `time_ms` is the floor and the rest is the rollback."""
+
+    epoch: int
+    count: int
+    time_ms: int
+    witness: str = ""
+    lost_ms: int = 0
+    detected_ms: int = 0
+
+
+class HistoryRows(msgspec.Struct, frozen=True, array_like=True, tag=113):
+    rows: list[HistoryRow]  # see dfs.master.state.history; absent before LEVEL_HISTORY
+
+
+class HoldRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """Background compaction skips the versions of a file up to `version`. Inode 0 stands for every file."""
+
+    inode: int
+    version: int
+    until_ms: int
+
+
+class HoldRows(msgspec.Struct, frozen=True, array_like=True, tag=116):
+    rows: list[HoldRow]  # see dfs.master.state.holds; absent before LEVEL_COMPACTION
 
 
 class InlineRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -333,6 +395,10 @@ class HolderRows(msgspec.Struct, frozen=True, array_like=True, tag=18):
     rows: list[HolderRow]  # least recently renewed first; absent before LEVEL_LOCKS
 
 
+class KeyRows(msgspec.Struct, frozen=True, array_like=True, tag=119):
+    rows: list[KeyRecord]  # in the order of their last change; absent before LEVEL_KEYS
+
+
 class LockRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A `flock` or `fcntl` lock on a byte range."""
 
@@ -353,21 +419,27 @@ class LockRows(msgspec.Struct, frozen=True, array_like=True, tag=19):
 Row: TypeAlias = (
     ServerRow
     | ChunkRow
+    | PageRow
     | GarbageRow
     | NodeRow
     | FullNodeRow
     | ClockRow
     | TrashRow
     | SnapshotRow
+    | ScheduleRow
     | QuotaRow
     | SessionRow
     | TailRow
     | AppenderRow
     | ModeRow
     | WriterRow
+    | Backups
+    | HistoryRow
+    | HoldRow
     | InlineRow
     | HolderRow
     | LockRow
+    | KeyRecord
     | UnlinkedRow
     | IndexRow
     | ProgressRow
@@ -376,21 +448,27 @@ Row: TypeAlias = (
 Table: TypeAlias = (
     Servers
     | Chunks
+    | PageRows
     | GarbageRows
     | Nodes
     | FullNodes
     | Clocks
     | TrashRows
     | SnapshotRows
+    | ScheduleRows
     | QuotaRows
     | Sessions
     | TailRows
     | AppenderRows
     | ServerModes
     | WriterRows
+    | BackupRows
+    | HistoryRows
+    | HoldRows
     | InlineRows
     | HolderRows
     | LockRows
+    | KeyRows
     | InodeNodes
     | UnlinkedRows
     | IndexRows

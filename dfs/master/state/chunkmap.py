@@ -11,7 +11,7 @@ Unlike GFS (SOSP 2003, section 2.6.1), replica locations are part of the replica
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import islice
 from typing import TypeVar
 
@@ -19,6 +19,7 @@ import msgspec
 
 from dfs.ids import ChunkHandle, ServerId, id_text
 from dfs.master.state import extents
+from dfs.master.state.extent_pages import PageTable
 from dfs.master.state.inline import INLINE, InlineTable, is_inline, on_servers
 from dfs.master.state.views import ChunkView, GarbageChunk
 from dfs.net.frames import PAYLOAD_SIZE_MAX
@@ -76,6 +77,8 @@ class ChunkMap:
         self._garbage_counts: Counter[ServerId] = Counter()
         self.garbage_stored_size = 0
         self.inline = InlineTable()
+        self.pages = PageTable()
+        self.on_release: Callable[[ChunkHandle], None] | None = None  # called before a chunk leaves the map
 
     # --- reads
 
@@ -124,6 +127,11 @@ class ChunkMap:
         for shard in self._shards:
             yield [handle for handle, chunk in shard.items() if server_id in chunk.replicas.servers]
 
+    def replicas_on(self, servers: Collection[ServerId]) -> Iterator[list[tuple[ServerId, ChunkHandle]]]:
+        """Yield (server, chunk) for the registered replicas on a set of servers, one shard at a time."""
+        for shard in self._shards:
+            yield [(it, handle) for handle, chunk in shard.items() for it in chunk.replicas.servers if it in servers]
+
     def chunks(self) -> Iterator[tuple[ChunkHandle, Chunk]]:
         for shard in self._shards:
             yield from shard.items()
@@ -136,8 +144,24 @@ class ChunkMap:
         for handle, item in islice(self._garbage.items(), start_at, None):
             yield GarbageChunk(handle, item.length, item.servers, item.since_ms)
 
+    def garbage_since(self, since_ms: int) -> Iterator[GarbageChunk]:
+        """Yield the garbage released at or after `since_ms`, newest first. The rules of `garbage` apply."""
+        for handle, item in reversed(self._garbage.items()):
+            if item.since_ms < since_ms:
+                return
+            yield GarbageChunk(handle, item.length, item.servers, item.since_ms)
+
+    def garbage_of(self, handle: ChunkHandle) -> GarbageChunk | None:
+        item = self._garbage.get(handle)
+        return None if item is None else GarbageChunk(handle, item.length, item.servers, item.since_ms)
+
     def garbage_handles(self) -> list[ChunkHandle]:
         return list(self._garbage)
+
+    def garbage_servers(self, handle: ChunkHandle) -> tuple[ServerId, ...]:
+        """Return the servers that may still hold a replica of a garbage chunk."""
+        item = self._garbage.get(handle)
+        return () if item is None else item.servers
 
     def is_garbage_on(self, handle: ChunkHandle, server_id: ServerId) -> bool:
         item = self._garbage.get(handle)
@@ -234,13 +258,25 @@ class ChunkMap:
         return chunk.length
 
     def reference_file(self, packed: bytes, replication: int) -> None:
-        """Add a reference for each extent of a file, with a fast path for the common single-chunk file."""
+        """Add the references of a file's extent list, with a fast path for the common single-chunk file."""
         chunk = self._shards[packed[0]].get(ChunkHandle(packed)) if packed else None
         if chunk is not None and chunk.replicas.goal == replication and not self._by_factor and chunk.reference_count:
             chunk.reference_count += 1
             return
+        if extents.is_paged(packed):
+            self.pages.reference(packed, replication)
+            return
         for handle in extents.handles(packed):
             self.reference(handle, replication)
+
+    def change_file_replication(self, packed: bytes, old: int, new: int) -> None:
+        """Update the references of an extent list after its file's replication factor changed from `old` to `new`."""
+        if extents.is_paged(packed):
+            self.pages.reference(packed, new)
+            self.pages.reference(packed, old, -1)
+            return
+        for handle in extents.handles(packed):
+            self.change_replication(handle, old, new)
 
     def dereference(self, handle: ChunkHandle, replication: int, now_ms: int) -> None:
         """Drop a reference. Dropping the last one turns the chunk into garbage."""
@@ -248,6 +284,8 @@ class ChunkMap:
         chunk = shard[handle]
         self._recount(handle, chunk, replication, -1)
         if chunk.reference_count == 0:
+            if self.on_release is not None:
+                self.on_release(handle)
             self._leave(chunk.replicas, chunk.length)
             del shard[handle]
             self._count -= 1
@@ -373,6 +411,7 @@ class ChunkMap:
             for _ in range(min(FREE_STEP_MAX, len(self._garbage))):
                 self._garbage.popitem()
             yield
+        yield from self.pages.free_in_steps(FREE_STEP_MAX)
         yield from self.inline.free_in_steps(FREE_STEP_MAX)
 
     def check_invariants(self, expected: dict[ChunkHandle, dict[int, int]]) -> None:

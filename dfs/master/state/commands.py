@@ -20,7 +20,9 @@ import msgspec
 from dfs.errors import ProtocolError, VersionMismatch
 from dfs.feature_level import LEVEL
 from dfs.ids import ChunkHandle, ServerId
+from dfs.master.state.backups import Pin
 from dfs.net import messages as m
+from dfs.net.caller import Caller
 from dfs.net.parts import AppenderState, Part
 
 ORPHAN_GRACE_MS = 24 * 60 * 60 * 1000  # the default until a leader proposes its configured value
@@ -134,9 +136,15 @@ class SetBalance(m.Message, frozen=True, array_like=True):
 
 @m.message(0x080A)
 class RaiseLevel(m.Message, frozen=True, array_like=True):
-    """Raise the feature level after all nodes support it. The level never decreases."""
+    """Raise the feature level after all nodes support it. The level never decreases.
+
+    The step to feature level 3 starts the compactor, so it also protects what the leader knows nothing of: it pins the
+    chunks of earlier exports for `export_keep_ms`, and holds the files that clients may have open for `hold_ms`.
+    """
 
     level: int
+    export_keep_ms: int = 0
+    hold_ms: int = 0
 
 
 @m.message(0x080C)
@@ -157,6 +165,74 @@ class GiveUpWrites(m.Message, frozen=True, array_like=True):
     writers: tuple[int, ...]
     horizon_ms: int = 0
     living: tuple[int, ...] = ()
+
+
+@m.message(0x0842)
+class HoldFile(m.Message, frozen=True, array_like=True):
+    """Exempt a version of a file from background compaction until `until_ms` (dfs.master.state.holds). Reply: Done."""
+
+    inode: int
+    version: int
+    until_ms: int
+
+
+@m.message(0x0872)
+class StageBackup(m.Message, frozen=True, array_like=True):
+    """Pin the chunks of a backup before any chunk server publishes it. The previous backup stays pinned."""
+
+    backup: m.BackupFile
+    allocated_max_ms: int
+
+
+@m.message(0x0873)
+class FinishBackup(m.Message, frozen=True, array_like=True):
+    """Make the staged backup the newest, and unpin all earlier ones. Fails with `Conflict` if it is not staged."""
+
+    backup: m.BackupFile
+    allocated_max_ms: int
+
+
+@m.message(0x0874)
+class DropBackup(m.Message, frozen=True, array_like=True):
+    """Unpin and retire the newest backup, because backups were disabled."""
+
+
+@m.message(0x0875)
+class PinExport(m.Message, frozen=True, array_like=True):
+    """Keep the chunks that an export references."""
+
+    pin: Pin
+
+
+@m.message(0x0876)
+class UnpinExports(m.Message, frozen=True, array_like=True):
+    """Release the pins of exports that expire at or before `until_ms`."""
+
+    until_ms: int
+
+
+@m.message(0x08D0)
+class AddMark(m.Message, frozen=True, array_like=True):
+    """Add a mark to the epoch with this ID, which begins a new epoch unless it is the current one. Reply: Done."""
+
+    epoch: int
+
+
+@m.message(0x08D1)
+class RecordRollback(m.Message, frozen=True, array_like=True):
+    """Record that chunk server `server` has a mark from `lost_ms` that the history lacks. Reply: Done.
+
+    As after an import, the state starts a new incarnation, `life`, so that unknown chunks are foreign and are kept.
+    """
+
+    server: str
+    lost_ms: int
+    life: int
+
+
+@m.message(0x08D2)
+class ClearRollback(m.Message, frozen=True, array_like=True):
+    """Accept the current state: marks from before now no longer count as evidence of a rollback. Reply: Done."""
 
 
 class InlineMove(Part, frozen=True, array_like=True, gc=False):
@@ -230,11 +306,40 @@ class ExpireLocks(m.Message, frozen=True, array_like=True):
     limit: int
 
 
+@m.message(0x08C0)
+class RevokeDelegations(m.Message, frozen=True, array_like=True):
+    """Revoke all delegations of `delegate` and fence it, unless it has returned `delegation`. Reply: Done."""
+
+    delegate: bytes
+    delegation: m.Delegation
+
+
 @m.message(0x0821)
 class PinInodes(m.Message, frozen=True, array_like=True):
     """Renew the lease that all mounts share, and keep these deleted but open files until it ends. Reply: Done."""
 
     inodes: tuple[int, ...]
+
+
+@m.message(0x0877)
+class AsKey(m.Message, frozen=True, array_like=True):
+    """Apply the log entry `entry` on behalf of an access key, if the key is valid and authorized at that point.
+
+    `is_trash_full` means that the key has reached its limit of trash, which only the leader counts.
+    """
+
+    key_id: bytes
+    generation: int
+    secret_number: int
+    entry: bytes
+    is_trash_full: bool = False
+
+
+def as_caller(caller: Caller, command: m.Message, *, is_trash_full: bool = False) -> m.Message:
+    """Return what the leader must propose so that `command` is applied with the rights of `caller`."""
+    if caller.is_node:
+        return command
+    return AsKey(caller.key_id, caller.generation, caller.secret_number, encode_command(0, command), is_trash_full)
 
 
 class Envelope(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):

@@ -7,6 +7,7 @@ Each handler validates first and then modifies the state, so a handler that rais
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from copy import copy
 from typing import NamedTuple
 
 from dfs.errors import (
@@ -20,13 +21,16 @@ from dfs.errors import (
     NotFound,
     Overloaded,
 )
-from dfs.feature_level import LEVEL_ATTRIBUTES, LEVEL_HOLES
+from dfs.feature_level import LEVEL_ATTRIBUTES, LEVEL_HOLES, LEVEL_KEPT_RANGES, LEVEL_OBJECTS
 from dfs.ids import ID_SIZE, ChunkHandle, ServerId, allocated_ms, id_text
+from dfs.master.state import extent_tree, file_extents
 from dfs.master.state import extents as packing
-from dfs.master.state.attributes import Attributes, changed, new_file, with_replication
+from dfs.master.state.attributes import Attributes, changed, new_file, with_replication, without_content_xattrs
 from dfs.master.state.chunkmap import CHUNK_LENGTH_MAX
 from dfs.master.state.detached import is_detached
+from dfs.master.state.extent_tree import PAGE_MAX, Piece
 from dfs.master.state.extents import Packable
+from dfs.master.state.implicit_directories import mark_implicit, require_root
 from dfs.master.state.inline import CONTENT_SIZE_MAX, MEMORY_MAX
 from dfs.master.state.level1_errors import stored_text
 from dfs.master.state.namespace import ResolvedPath, files_below
@@ -43,7 +47,16 @@ from dfs.master.state.tree_commands import (
     stat_reply,
 )
 from dfs.net import messages as m
-from dfs.net.parts import HOLE_NUMBER, FileFailure, NewAttributes, NewChunk, NewExtent, PackedFile
+from dfs.net.parts import (
+    HOLE_NUMBER,
+    KEPT_EXTENTS_MAX,
+    KEPT_NUMBER,
+    FileFailure,
+    NewAttributes,
+    NewChunk,
+    NewExtent,
+    PackedFile,
+)
 from dfs.paths import is_below, shown
 
 LINKED_NAMES_MAX = 4_000  # hard links that one command updates, which takes about 0.2 s
@@ -71,9 +84,9 @@ def commit_file(parts: StateParts, command: m.CommitFile) -> m.StatReply:
     mtime_us = modification_us(parts, command.mtime_ms, command.attributes)
     resolved = resolve_file(parts, command, command.path, command.version)
     content = check_content(parts, command.chunks, command.extents)
-    attributes = attributes_at(resolved, replication, command.attributes)
+    attributes = attributes_at(parts, resolved, replication, command.attributes)
     _require_room_for(parts, resolved, content.size * replication)
-    require_extents(resolved, len(content.extents))
+    require_extents(parts, resolved, len(content.extents))
     packed = _pack(content.extents, content.lengths)
     file = File(
         0, 0, mtime_us, parts.changed_us(mtime_us), attributes, content.size, packed, rest_ns(command.attributes)
@@ -82,7 +95,16 @@ def commit_file(parts: StateParts, command: m.CommitFile) -> m.StatReply:
     if len(file.extents) == ID_SIZE:
         file.size = command.chunks[0].length  # share the chunk map's int object, which saves 32 bytes per file
     add_chunks(parts, command.chunks, content, replication)
+    file_extents.page_if_long(parts, file)
+    return put_file(parts, resolved, file, is_object=command.root_depth is not None)
+
+
+def put_file(parts: StateParts, resolved: ResolvedPath, file: File, *, is_object: bool) -> m.StatReply:
+    """Create or replace a validated file. The directories that are created for an object are implicit."""
+    existing_depth = len(resolved.chain)
     parts.namespace.put(resolved, file, parts.now_us)
+    if is_object:
+        mark_implicit(resolved.chain[existing_depth:])
     return stat_reply(resolved)
 
 
@@ -110,9 +132,9 @@ def commit_many(parts: StateParts, command: m.CommitMany | m.CommitTogether) -> 
             if resolved.node is not None and _is_repack(parts, command, packed):
                 mtime_us, goal = resolved.node.mtime_us, resolved.node.attributes.replication
                 mtime_rest_ns = resolved.node.mtime_rest_ns
-            require_extents(resolved, len(extents))
+            require_extents(parts, resolved, len(extents))
             size = sum(length for _, _, length in extents)
-            attributes = attributes_at(resolved, goal, packed.attributes)
+            attributes = attributes_at(parts, resolved, goal, packed.attributes)
             if not isinstance(command, m.CommitTogether):  # checked as a group: one file may shrink to fit another
                 _require_room_for(parts, resolved, size * goal)
             packed_extents = _pack(extents, content.lengths)
@@ -124,6 +146,7 @@ def commit_many(parts: StateParts, command: m.CommitMany | m.CommitTogether) -> 
         for handle, _, _ in extents:
             if handle != packing.HOLE:
                 parts.chunks.reference(handle, goal)
+        file_extents.page_if_long(parts, file)
         parts.namespace.put(resolved, file, parts.now_us)
     for chunk in command.chunks:
         parts.chunks.dereference(chunk.handle, replication, parts.clock_ms)
@@ -157,7 +180,7 @@ def _too_many_links(path: str) -> LimitExceeded:
 def costly_files(parts: StateParts, command: m.CommitMany | m.CommitTogether) -> set[int]:
     """Return the indexes of the files in a multi-file commit that exceed its limit on hard link updates."""
     files = command.files if parts.namespace.has_hard_links else ()
-    return _beyond_link_budget((_live_node(parts, file.path), len(file.extents)) for file in files)
+    return _beyond_link_budget((_live_node(parts, file.path), min(len(file.extents), PAGE_MAX)) for file in files)
 
 
 def _unshare_parents(parts: StateParts, command: m.CommitMany | m.CommitTogether, costly: set[int]) -> None:
@@ -191,7 +214,7 @@ def _live_node(parts: StateParts, path: str) -> Node | None:
 
 def resolve_file(
     parts: StateParts,
-    command: m.CommitFile | m.CommitMany | m.CommitTogether,
+    command: m.CommitFile | m.CommitMany | m.CommitTogether | m.ComposeFile,
     path: str,
     version: int = 0,
     *,
@@ -206,7 +229,10 @@ def resolve_file(
     resolved, so it cannot be updated in place. If it is replaced, the old name is kept like a deleted but open file,
     and the link count drops when that entry expires.
     """
-    resolved = parts.namespace.locate(path, parents=command.parents, with_aliases=not is_costly)
+    if (root_depth := getattr(command, "root_depth", None)) is not None:
+        require_root(parts, path, root_depth)
+    parents = isinstance(command, m.ComposeFile) or command.parents
+    resolved = parts.namespace.locate(path, parents=parents, with_aliases=not is_costly)
     old = resolved.node
     if isinstance(old, Directory):
         raise IsADirectory(f"{shown(path)} is a directory")
@@ -216,7 +242,7 @@ def resolve_file(
         if old is not None:
             raise AlreadyExists(f"{shown(path)} already exists")
     elif version:
-        if old is None or old.version != version:
+        if old is None or not file_extents.has_version(old, version):
             raise Conflict(f"{shown(path)} changed: it no longer has version {version}")
     elif old is not None and not command.overwrite:
         raise AlreadyExists(f"{shown(path)} already exists; use overwrite to replace it")
@@ -227,11 +253,14 @@ def resolve_file(
     return resolved
 
 
-def attributes_at(resolved: ResolvedPath, replication: int, new: NewAttributes | None) -> Attributes:
+def attributes_at(parts: StateParts, resolved: ResolvedPath, replication: int, new: NewAttributes | None) -> Attributes:
     """Return the attributes for a new or replaced file. A replaced file keeps those that `new` does not set."""
     if resolved.node is None:
         return new_file(replication, new)
-    return changed(with_replication(resolved.node.attributes, replication), new)
+    old = resolved.node.attributes
+    return changed(
+        with_replication(without_content_xattrs(old) if parts.level >= LEVEL_OBJECTS else old, replication), new
+    )
 
 
 def _require_room_for(parts: StateParts, resolved: ResolvedPath, stored_size: int) -> None:
@@ -243,24 +272,29 @@ def _require_room_for(parts: StateParts, resolved: ResolvedPath, stored_size: in
     parts.require_room(len(resolved.missing) + (resolved.node is None), stored_size - replaced_size, resolved)
 
 
-def extents_max(file: File | None) -> int:
-    """Return the maximum number of extents for a file. Hard links lower it, because each references every chunk."""
-    return packing.EXTENTS_MAX // (1 if file is None else file.link_count)
-
-
-def require_extents(resolved: ResolvedPath, count: int) -> None:
-    """Raise `LimitExceeded` if new content with `count` extents is too much for a file with hard links."""
+def require_extents(parts: StateParts, resolved: ResolvedPath, count: int) -> None:
+    """Raise `LimitExceeded` unless the file at a path may be created or replaced with `count` extents."""
     file = resolved.node
-    if resolved.aliases and not resolved.breaks_link and isinstance(file, File) and count > extents_max(file):
-        raise _too_many(resolved.path, count, file)
+    file_extents.require_room(parts, resolved.path, file if isinstance(file, File) else None, count)
 
 
-def _written(parts: StateParts, mtime_ns: int, file: File, size: int, packed: bytes = b"", holes: int = 0) -> File:
-    """Return `file` with new extents, which add `holes` bytes of holes, and with the mtime `mtime_ns` (0: now)."""
-    mtime_us, rest = divmod(mtime_ns, 1000) if mtime_ns else (parts.now_us, 0)
-    return File(
-        0, 0, mtime_us, parts.now_us, file.attributes, size, packed, NANOSECONDS[rest], 1, file.hole_size + holes
-    )
+def _write(
+    parts: StateParts,
+    resolved: ResolvedPath,
+    span: tuple[int, int],
+    pieces: Sequence[Piece],
+    mtime_ns: int = 0,
+    *,
+    keeps_times: bool = False,
+) -> None:
+    """Give a file a new version in which `pieces` replace the byte range `span`. An `mtime_ns` of 0 means now."""
+    assert isinstance(resolved.node, File), "cannot set the content of a directory"
+    content = copy(resolved.node)
+    file_extents.replace_range(parts, content, *span, pieces)
+    if not keeps_times:
+        content.mtime_us, rest = divmod(mtime_ns, 1000) if mtime_ns else (parts.now_us, 0)
+        content.mtime_rest_ns, content.ctime_us = NANOSECONDS[rest], parts.now_us
+    parts.namespace.set_content(resolved, content)  # `replace_range` has released what it removed
 
 
 def _check_time(command: m.AppendExtents | m.Truncate | m.WriteRange) -> None:
@@ -285,23 +319,22 @@ def append_extents(parts: StateParts, command: m.AppendExtents) -> m.StatReply:
     replication, size = attributes.replication, content.size
     holes = packing.holes_in(content.extents)
     held = 0 if file is None else packing.count(file.extents)
-    if held + len(content.extents) > extents_max(file):
+    if file_extents.exceeds_file_limit(parts, held + len(content.extents)):
         raise LimitExceeded(
-            f"{shown(command.path)} has {held} extents and would exceed the limit of {extents_max(file)}; "
+            f"{shown(command.path)} has {held} extents and would exceed the limit of {packing.EXTENTS_MAX}; "
             "merge them with `dfs compact`, or append larger blocks"
         )
+    require_extents(parts, resolved, held + len(content.extents))
     parts.require_room(int(file is None), size * replication, resolved)
     if file is None:
         packed = _pack(content.extents, content.lengths)
         file = File(0, 0, parts.now_us, parts.now_us, attributes, size, packed, hole_size=holes)
         add_chunks(parts, command.chunks, content, replication)
+        file_extents.page_if_long(parts, file)
         parts.namespace.create_file(resolved, file, parts.now_us)
     elif content.extents:
-        joined = packing.expand(file.extents, file.size) + packing.pack(content.extents, file.size)
-        packed = joined if file.size else _pack(content.extents, content.lengths)
-        add_chunks(parts, command.chunks, content, replication)
-        # The new extent list takes over the old list's chunk references, so the old content is not released.
-        parts.namespace.set_content(resolved, _written(parts, command.mtime_ns, file, file.size + size, packed, holes))
+        add_unreferenced(parts, command.chunks)
+        _write(parts, resolved, (file.size, file.size), content.extents, command.mtime_ns)
     return stat_reply(resolved)
 
 
@@ -328,8 +361,7 @@ def set_replication(parts: StateParts, command: m.SetReplication) -> m.SetReplic
             parts.quotas.check_directory(path, inner, 0, inner.size * command.replication - inner.stored_size)
     parts.sharing.unshare_subtree(node)
     for file in files_below(node):
-        for handle in packing.handles(file.extents):
-            parts.chunks.change_replication(handle, file.replication, command.replication)
+        parts.chunks.change_file_replication(file.extents, file.replication, command.replication)
     parts.namespace.set_replication(resolved, command.replication)
     for one in linked:
         parts.namespace.changed(one)
@@ -340,7 +372,7 @@ def _locate_linked(parts: StateParts, directory: ResolvedPath) -> list[ResolvedP
     """Resolve one path for each hard-linked file below `directory`, so that each inode is handled once."""
     assert directory.node is not None, "the path does not exist"
     inodes = {file.inode: file for file in files_below(directory.node) if file.link_count > 1}
-    if _beyond_link_budget((file, packing.count(file.extents)) for file in inodes.values()):
+    if _beyond_link_budget((file, packing.weight(file.extents)) for file in inodes.values()):
         raise _too_many_links(directory.path)
     names = (
         next(path for path in parts.namespace.paths_of(inode) if is_below(path, directory.path)) for inode in inodes
@@ -464,6 +496,12 @@ def add_chunks(parts: StateParts, chunks: Sequence[NewChunk], content: Content, 
         add(chunk.handle, chunk.length, chunk.crc, chunk.servers, replication, count, chunk.content)
 
 
+def add_unreferenced(parts: StateParts, chunks: Sequence[NewChunk]) -> None:
+    """Add validated chunks to the chunk map. The same command must go on to reference each of them."""
+    for chunk in chunks:
+        parts.chunks.add(chunk.handle, chunk.length, chunk.crc, chunk.servers, content=chunk.content)
+
+
 def truncate(parts: StateParts, command: m.Truncate) -> m.StatReply:
     """Shorten a file, or extend it with a hole. Truncated content is released immediately."""
     resolved, file = _existing_file(parts, command.path)
@@ -477,30 +515,25 @@ def truncate(parts: StateParts, command: m.Truncate) -> m.StatReply:
             "negative, and extending a file requires feature level 2"
         )
     if command.size < file.size:
-        split = packing.split(file.extents, file.size, command.size, file.size)
-        middle = [] if split.before is None else [split.before]
-        _replace(parts, resolved, split, middle, _written(parts, command.mtime_ns, file, command.size))
+        _write(parts, resolved, (command.size, file.size), (), command.mtime_ns)
     return stat_reply(resolved)
 
 
 def _require_version(command: m.Truncate | m.WriteRange, file: File) -> None:
-    if command.version not in (0, file.version):
+    if command.version and not file_extents.has_version(file, command.version):
         raise Conflict(f"{shown(command.path)} changed: expected version {command.version}, found {file.version}")
 
 
 def _extend_with_hole(parts: StateParts, command: m.Truncate, resolved: ResolvedPath, file: File) -> m.StatReply:
-    if packing.count(file.extents) >= extents_max(file):
-        raise _too_many(command.path, extents_max(file) + 1, file)
+    file_extents.require_room(parts, command.path, file, packing.count(file.extents) + 1)
     gap = command.size - file.size
     parts.require_room(0, gap * file.replication, resolved)
-    records = packing.expand(file.extents, file.size) + packing.pack([(packing.HOLE, 0, gap)], file.size)
-    # The new extent list takes over the old list's chunk references, so the old content is not released.
-    parts.namespace.set_content(resolved, _written(parts, command.mtime_ns, file, command.size, records, gap))
+    _write(parts, resolved, (file.size, file.size), [(packing.HOLE, 0, gap)], command.mtime_ns)
     return stat_reply(resolved)
 
 
 def write_range(parts: StateParts, command: m.WriteRange) -> m.StatReply:
-    """Overwrite a byte range with new extents. O(log extents + replaced extents), plus one copy of the list."""
+    """Overwrite a byte range with new extents. O(log extents + new extents) for a paged list."""
     resolved, file = _existing_file(parts, command.path)
     _require_version(command, file)
     _check_time(command)
@@ -510,33 +543,46 @@ def write_range(parts: StateParts, command: m.WriteRange) -> m.StatReply:
             f"cannot write to {shown(command.path)} ({file.size} bytes) at offset {command.offset}: the offset must "
             "not be negative, and writing past the end requires feature level 2"
         )
-    content = check_content(parts, command.chunks, command.extents)
-    length = content.size
+    pieces, length = _written_pieces(parts, command, file)
     stop = min(command.offset + length, file.size)
     size = max(command.offset + length, file.size)
     if command.is_same_content and (not command.version or size > file.size):
         raise InvalidArgument("merging extents requires an expected version and a range within the file")
-    if not content.extents:
+    if not pieces:
         return stat_reply(resolved)
-    split = packing.split(file.extents, file.size, command.offset - gap, stop)
-    holes = [(packing.HOLE, 0, gap)] if gap else []
-    middle = [
-        *([split.before] if split.before else []),
-        *holes,
-        *content.extents,
-        *([split.after] if split.after else []),
-    ]
-    count = (len(split.head) + len(split.tail)) // packing.RECORD.size + len(middle)
-    if count > extents_max(file):
-        raise _too_many(command.path, count, file)
+    span, new = (command.offset - gap, stop), [*([(packing.HOLE, 0, gap)] if gap else []), *pieces]
+    count = file_extents.count_after(parts.chunks, file, *span, extent_tree.count_of(new))
+    file_extents.require_room(parts, command.path, file, count)
     parts.require_room(0, (size - file.size) * file.replication, resolved)
-    add_chunks(parts, command.chunks, content, file.replication)
-    if command.is_same_content:
-        new = File(0, 0, file.mtime_us, file.ctime_us, file.attributes, size, b"", file.mtime_rest_ns)
-    else:
-        new = _written(parts, command.mtime_ns, file, size)
-    _replace(parts, resolved, split, middle, new)
+    add_unreferenced(parts, command.chunks)
+    _write(parts, resolved, span, new, command.mtime_ns, keeps_times=command.is_same_content)
     return stat_reply(resolved)
+
+
+def _written_pieces(parts: StateParts, command: m.WriteRange, file: File) -> tuple[Sequence[Piece], int]:
+    """Validate the extents of a write, and return its pieces and its length.
+
+    A kept extent stands for the file's current bytes at that offset, and for a hole beyond the end of the file.
+    """
+    kept = [extent for extent in command.extents if extent.chunk == KEPT_NUMBER]
+    if not kept or parts.level < LEVEL_KEPT_RANGES:
+        content = check_content(parts, command.chunks, command.extents)
+        return content.extents, content.size
+    if len(kept) > KEPT_EXTENTS_MAX:
+        raise LimitExceeded(f"request keeps {len(kept)} ranges, the limit is {KEPT_EXTENTS_MAX}; split it")
+    as_holes = [NewExtent(HOLE_NUMBER, e.offset, e.length) if e.chunk == KEPT_NUMBER else e for e in command.extents]
+    content, root = check_content(parts, command.chunks, as_holes), parts.chunks.pages.root(file.extents, file.size)
+    pieces: list[Piece] = []
+    start = command.offset
+    for extent, checked in zip(command.extents, content.extents, strict=True):
+        stop = start + extent.length
+        if extent.chunk != KEPT_NUMBER:
+            pieces.append(checked)
+        else:
+            pieces += extent_tree.cut(root, start, stop)
+            pieces += [(packing.HOLE, 0, stop - max(start, file.size))] if stop > file.size else []
+        start = stop
+    return pieces, content.size
 
 
 def concat(parts: StateParts, command: m.Concat) -> m.StatReply:
@@ -544,8 +590,12 @@ def concat(parts: StateParts, command: m.Concat) -> m.StatReply:
     resolved, file = _existing_file(parts, command.target)
     sources = _concat_sources(parts, command)
     held = packing.count(file.extents) + sum(packing.count(source.extents) for _, source in sources)
-    if held > extents_max(file):
-        raise _too_many(command.target, held, file)
+    file_extents.require_room(parts, command.target, file, held)
+    if (flat := sum(packing.weight(source.extents) for _, source in sources)) > packing.EXTENTS_MAX:
+        raise LimitExceeded(
+            f"the sources have {flat} extents to convert from an earlier feature level, more than the limit of "
+            f"{packing.EXTENTS_MAX} per command; concatenate fewer files at a time"
+        )
     inodes = {file.inode, *(source.inode for _, source in sources)}
     if parts.is_indexed and not command.keep_sources and len(inodes) <= len(sources):
         raise InvalidArgument("concat cannot remove sources that are hard links to each other or to the target")
@@ -556,16 +606,9 @@ def concat(parts: StateParts, command: m.Concat) -> m.StatReply:
         growth += [Growth(found, -1, -stored_size_of(source)) for found, source in sources]
     parts.quotas.check(growth)
     parts.require_total(0, sum(item.stored_size for item in growth))
-    packed, size = [packing.expand(file.extents, file.size)], file.size
-    for _, source in sources:
-        packed.append(packing.shifted(source.extents, source.size, size))
-        size += source.size
-        for handle in packing.handles(source.extents):
-            parts.chunks.reference(handle, file.replication)
     if added:
-        content = File(0, 0, parts.now_us, parts.now_us, file.attributes, size, _shortest_form(parts, b"".join(packed)))
-        content.hole_size = file.hole_size + sum(source.hole_size for _, source in sources)
-        parts.namespace.set_content(resolved, content)  # the new extent list takes over the old references
+        pieces = [piece for _, source in sources for piece in file_extents.pieces_of(parts.chunks, source)]
+        _write(parts, resolved, (file.size, file.size), pieces)
     if not command.keep_sources:
         for found, _ in sources:
             parts.namespace.discard(found, parts.now_us)
@@ -589,45 +632,3 @@ def _existing_file(parts: StateParts, path: str, *, with_aliases: bool = True) -
         raise IsADirectory(f"{shown(path)} is a directory; only files have content")
     require_content(path, node)
     return resolved, node
-
-
-def _end(split: packing.Split) -> int:
-    """Return the file offset at which the whole extents before the replaced range (`split.head`) end."""
-    return packing.end(split.head) if split.head else 0
-
-
-def _replace(
-    parts: StateParts, resolved: ResolvedPath, split: packing.Split, middle: Sequence[Packable], content: File
-) -> None:
-    """Replace the extents `split.removed` of a file with `middle`, and take the size and times from `content`.
-
-    Extents that are only partly overwritten keep a reference to their chunk. The others are released.
-    """
-    file = resolved.node
-    assert isinstance(file, File), "cannot set the content of a directory"
-    for left in (split.before, split.after):
-        if left is not None and left.handle != packing.HOLE:
-            parts.chunks.reference(left.handle, file.replication)
-    content.extents = _shortest_form(parts, split.head + packing.pack(middle, _end(split)) + split.tail)
-    content.hole_size = file.hole_size + packing.holes_in(middle) - packing.holes_in(split.removed)
-    old = parts.namespace.set_content(resolved, content)
-    if split.removed:
-        old.extents = packing.pack(split.removed)
-        old.size = packing.end(old.extents)
-        parts.release(old)
-
-
-def _shortest_form(parts: StateParts, records: bytes) -> bytes:
-    """Return `records`, or just the chunk handle if they are a single extent that covers a whole chunk."""
-    if len(records) == packing.RECORD.size:
-        handle, offset, end = packing.RECORD.unpack(records)
-        chunk = parts.chunks.view(ChunkHandle(handle))
-        if chunk is not None and not offset and end == chunk.length:
-            return bytes(handle)
-    return records
-
-
-def _too_many(path: str, count: int, file: File) -> LimitExceeded:
-    return LimitExceeded(
-        f"{shown(path)} would have {count} extents, the limit is {extents_max(file)}; merge them with `dfs compact`"
-    )

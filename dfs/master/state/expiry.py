@@ -5,10 +5,8 @@ Each entry of the unlinked list is first removed from the inode index, and its c
 
 from __future__ import annotations
 
-from contextlib import suppress
 from typing import Final
 
-from dfs.errors import Overloaded
 from dfs.master.state.detached import detached_name, unlinked_path
 from dfs.master.state.file_walk import entries_after
 from dfs.master.state.inodes import DETACHED
@@ -24,13 +22,12 @@ _NAME_COST: Final = 10  # resolving a path counts as this many rows
 def expire_step(namespace: Namespace, released: ReleaseQueue, now_us: int) -> None:
     """Release a bounded number of deleted files whose lease has ended. The inode index must be complete."""
     unlinked, budget = namespace.unlinked, STEP_MAX
-    with suppress(Overloaded):  # a directory is still being unshared; a later step continues
-        while budget > 0 and (number := unlinked.next_due()) is not None:
-            budget -= _expire(namespace, number, released, now_us)
-        while budget > 0 and unlinked.expired:
-            budget = _continue(namespace, unlinked.expired[0], budget)
-            if budget > 0:
-                released.append(unlinked.expired.popleft().node)
+    while budget > 0 and (number := unlinked.next_due()) is not None:
+        budget -= _expire(namespace, number, released, now_us)
+    while budget > 0 and unlinked.expired:
+        budget = _continue(namespace, unlinked.expired[0], budget)
+        if budget > 0:
+            released.append(unlinked.expired.popleft().node)
 
 
 def _expire(namespace: Namespace, number: int, released: ReleaseQueue, now_us: int) -> int:
@@ -73,17 +70,11 @@ def _continue(namespace: Namespace, tree: Expired, budget: int) -> int:
 
 
 def _remove_row(namespace: Namespace, parent: int, name: str, node: Node) -> int:
-    """Remove one name from the inode index and update the file's link count; return the work budget used.
-
-    Raise `Overloaded`, without removing the name, if copy-on-write of another link's directory is still in progress.
-    """
+    """Remove one name from the inode index and update the file's link count; return the work budget used."""
     assert namespace.index is not None, "the unlinked list requires the inode index (feature level 3)"
-    if not isinstance(node, File) or node.link_count == 1:
-        namespace.index.remove(node.inode, parent, name)
-        return 1
-    if (path := namespace.path_of(node.inode)) is not None:
-        namespace.locate_known(path)
     namespace.index.remove(node.inode, parent, name)
+    if not isinstance(node, File) or node.link_count == 1:
+        return 1
     if (path := namespace.path_of(node.inode)) is None:
         return _NAME_COST
     survivor = namespace.force(path)

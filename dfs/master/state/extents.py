@@ -1,11 +1,14 @@
 """The packed extent list of a file: an immutable bytes object, shared by files with the same content.
 
-A list has one of three forms:
+A list has one of four forms:
 
 - Empty, for an empty file.
 - A single chunk handle, for a file that is exactly one chunk. This is by far the most common form, and it takes no
   extra memory because the object is the chunk map's own key.
 - `RECORD`s in file order. Each stores the file offset at which its extent *ends*, so no lookup has to sum lengths.
+- `PAGED`, a reference to a tree of pages (dfs.master.state.file_extents). The other three forms are *flat*.
+
+Only `count`, `weight`, `is_paged` and `layout_version` accept a paged list.
 
 A record with the handle `HOLE` has no chunk and reads as zeros.
 """
@@ -20,9 +23,10 @@ from dfs.ids import ID_SIZE, ChunkHandle
 from dfs.master.state.views import Extent
 
 EMPTY = b""
-EXTENTS_MAX = 262_144  # per file: 7 MiB when packed, or 16 TiB of data in 64 MiB chunks
+EXTENTS_MAX = 262_144  # per flat list: 7 MiB when packed, or 16 TiB of data in 64 MiB chunks
 HOLE = ChunkHandle(bytes(ID_SIZE))  # never allocated to a chunk
 RECORD = struct.Struct("<16sIQ")  # handle, offset in the chunk, end offset in the file
+PAGED = struct.Struct("<QQQ")  # number of the root page, extent count, layout version
 Packable: TypeAlias = tuple[ChunkHandle, int, int]  # handle, offset in the chunk, length; an `Extent` qualifies
 _END = struct.Struct("<Q")
 
@@ -39,7 +43,26 @@ def pack(extents: Sequence[Packable], start: int = 0) -> bytes:
 
 
 def count(packed: bytes) -> int:
-    return 1 if len(packed) == ID_SIZE else len(packed) // RECORD.size
+    if len(packed) == ID_SIZE:
+        return 1
+    return int(PAGED.unpack(packed)[1]) if len(packed) == PAGED.size else len(packed) // RECORD.size
+
+
+def is_paged(packed: bytes) -> bool:
+    return len(packed) == PAGED.size
+
+
+def weight(packed: bytes) -> int:
+    """Return the number of references that change when a list is copied or released."""
+    return 1 if is_paged(packed) else count(packed)
+
+
+def layout_version(packed: bytes) -> int:
+    """Return the ID that a list got when compaction last changed its extents but not the file's version, or 0.
+
+    Clients that page by extent index see it as the file's version (dfs.master.file_versions).
+    """
+    return int(PAGED.unpack(packed)[2]) if is_paged(packed) else 0
 
 
 def expand(packed: bytes, size: int) -> bytes:
@@ -144,11 +167,3 @@ def split(packed: bytes, size: int, start: int, stop: int) -> Split:
         offset = 0 if edge.handle == HOLE else edge.chunk_offset + edge.length - kept
         after = Extent(edge.handle, offset, kept)
     return Split(packed[: first * RECORD.size], before, removed, after, packed[last * RECORD.size :])
-
-
-def shifted(packed: bytes, size: int, start: int) -> bytes:
-    """Return the records of a `size`-byte file, shifted to begin at offset `start` of another file."""
-    records = bytearray()
-    for handle, offset, stop in RECORD.iter_unpack(expand(packed, size)):
-        records += RECORD.pack(handle, offset, start + stop)
-    return bytes(records)

@@ -12,6 +12,8 @@ from dataclasses import dataclass, field
 from typing import NamedTuple, TypeVar
 
 from dfs.master.state import extents
+from dfs.master.state.extent_pages import PageTable
+from dfs.master.state.extent_tree import window
 from dfs.master.state.nodes import Directory, File, Node, node_below
 from dfs.master.state.views import Extent
 
@@ -41,7 +43,7 @@ class WalkPage:
     has_more: bool = False
 
 
-def walk_page(root: Node, after: str, extents_told: int, limit: int) -> WalkPage:
+def walk_page(root: Node, after: str, extents_told: int, limit: int, pages: PageTable) -> WalkPage:
     """Return the page that follows the path `after`, with up to `limit` entries and extents but at least one of each.
 
     If `extents_told` is positive, the page starts by continuing the file `after` from that extent index.
@@ -60,7 +62,7 @@ def walk_page(root: Node, after: str, extents_told: int, limit: int) -> WalkPage
             return
         total = extents.count(node.extents)
         count = min(total - first_extent, max(1, room))
-        found = extents.window(node.extents, node.size, first_extent, count)[1] if count > 0 else ()
+        found = window(pages.root(node.extents, node.size), first_extent, count)[1] if count > 0 else ()
         page.files.append(FoundFile(path, node, total, first_extent, found))
         room -= len(found)
         if first_extent + len(found) < total:
@@ -86,23 +88,23 @@ def entries_after(root: Directory, after: str) -> Iterator[tuple[str, Node]]:
 
     The tree must not change during iteration.
     """
-    return walk_after(root, after, _entries_in)
+    return walk_after(root, after, entries_in)
 
 
 def walk_after(
-    root: Directory, after: str, entries_in: Callable[[Directory, str], Iterator[tuple[str, FoundT]]]
+    root: Directory, after: str, children: Callable[[Directory, str], Iterator[tuple[str, FoundT]]]
 ) -> Iterator[tuple[str, FoundT]]:
-    """Like `entries_after`, but visit only what `entries_in(directory, after_name)` yields for each directory."""
+    """Like `entries_after`, but visit only what `children(directory, after_name)` yields for each directory."""
     levels: list[tuple[str, Iterator[tuple[str, FoundT]]]] = []  # stack of the remaining entries at each depth
     directory, prefix = root, ""
     for name in after.split("/") if after else ():
-        levels.append((prefix, entries_in(directory, name)))
+        levels.append((prefix, children(directory, name)))
         child = directory.entries.get(name)
         if not isinstance(child, Directory):
             break  # the cursor is a file or was removed: resume with its successor
         directory, prefix = child, f"{prefix}{name}/"
     else:
-        levels.append((prefix, entries_in(directory, "")))  # the cursor is a directory: resume with its entries
+        levels.append((prefix, children(directory, "")))  # the cursor is a directory: resume with its entries
     while levels:
         prefix, entries = levels[-1]
         entry = next(entries, None)
@@ -112,10 +114,11 @@ def walk_after(
         name, node = entry
         yield prefix + name, node
         if isinstance(node, Directory):
-            levels.append((f"{prefix}{name}/", entries_in(node, "")))
+            levels.append((f"{prefix}{name}/", children(node, "")))
 
 
-def _entries_in(directory: Directory, name: str) -> Iterator[tuple[str, Node]]:
+def entries_in(directory: Directory, name: str) -> Iterator[tuple[str, Node]]:
+    """Yield the entries of a directory whose names sort after `name`."""
     size, has_more = _PEEK, True
     while has_more:
         entries, has_more = directory.entries.page(name, size)

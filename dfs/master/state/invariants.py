@@ -8,15 +8,15 @@ from collections.abc import Iterable, Iterator
 from dfs.ids import ChunkHandle
 from dfs.master.state import extents
 from dfs.master.state.detached import detached_name, trash_path, unlinked_path
-from dfs.master.state.extents import hole_size
 from dfs.master.state.inline import on_servers
 from dfs.master.state.inodes import DETACHED, RETIRED, InodeIndex
 from dfs.master.state.namespace import walk
 from dfs.master.state.nodes import Directory, EntryTable, File, Node, account
 from dfs.master.state.parts import StateParts
+from dfs.master.state.share_counts import ShareCounts
 from dfs.paths import ROOT, join
 
-Contents = dict[tuple[int, int], tuple[int, bytes]]  # (inode, version) -> (size, extents)
+Contents = dict[tuple[int, int], tuple[int, int]]  # (inode, version) -> (size, hole size)
 
 
 def check_invariants(parts: StateParts) -> None:
@@ -38,11 +38,16 @@ def check_invariants(parts: StateParts) -> None:
         assert parts.restore or isinstance(parts.namespace.find(path), Directory), f"{path} has a quota but is a file"
         assert min(quota) >= 0, f"{path} has the quota {quota}"
         assert any(quota), f"{path} has an empty quota"
+    parts.backups.check_invariants()
     parts.trash.check_invariants()
     parts.unlinked.check_invariants()
     parts.snapshots.check_invariants()
+    _check_schedules(parts)
+    parts.history.check_invariants()
+    parts.holds.check_invariants()
     parts.sessions.check_invariants()
     parts.locks.check_invariants()
+    parts.keys.check_invariants()
     for pending in parts.sharing.pending_copies.values():
         assert pending.table.sharers > 1, "an unshared entry table is being copied"
         names = [name for name, _ in pending.made.entries.items()]
@@ -54,6 +59,13 @@ def check_invariants(parts: StateParts) -> None:
     _check_chunks(parts)
     if parts.namespace.index is not None:
         _check_index(parts, parts.namespace.index)
+
+
+def _check_schedules(parts: StateParts) -> None:
+    for schedule in parts.schedules:
+        snapshot_dir = parts.snapshots.snapshot_dir(parts.namespace.path_of(schedule.inode) or "")
+        missing = set(schedule.names).difference(snapshot_dir.created_ms if snapshot_dir is not None else ())
+        assert not missing, f"the schedule of inode {schedule.inode} lists snapshots that do not exist: {missing}"
 
 
 def _detached_trees(parts: StateParts) -> Iterator[tuple[str, Node]]:
@@ -99,13 +111,26 @@ def _check_chunks(parts: StateParts) -> None:
     trashed = (entry.node for _, entry in parts.trash.items())
     snapshots = (root for _, _, _, root in parts.snapshots.roots())
     copies = (pending.made for pending in parts.sharing.pending_copies.values())
+    roots: list[tuple[bytes, int]] = []
+    lists = [(f"page {p.number}", p.records, p.size, p.replication) for p in parts.chunks.pages.values() if p.records]
     for file in _files_once(
-        [parts.namespace.root, *trashed, *parts.unlinked_trees(), *snapshots, *copies, *parts.released]
+        [parts.namespace.root, *trashed, *parts.unlinked_trees(), *snapshots, *copies, *parts.released],
+        parts.sharing.counts,
     ):
-        _check_content(parts, file)
-        for handle in extents.handles(file.extents):
+        if extents.is_paged(file.extents):
+            roots.append((file.extents, file.replication))
+            root = parts.chunks.pages.root(file.extents, file.size)
+            assert (root.size, root.count) == (file.size, extents.count(file.extents)), f"inode {file.inode}: bad root"
+            is_released = any(node is file for node in parts.released)  # such a record has no hole size
+            assert is_released or file.hole_size == root.hole_size, f"inode {file.inode}: wrong hole size"
+        else:
+            lists.append((f"inode {file.inode}", file.extents, file.size, file.replication))
+    parts.chunks.pages.check_invariants(roots)
+    for owner, packed, size, replication in lists:
+        _check_content(parts, owner, packed, size)
+        for handle in extents.handles(packed):
             levels = expected.setdefault(handle, {})
-            levels[file.replication] = levels.get(file.replication, 0) + 1
+            levels[replication] = levels.get(replication, 0) + 1
     parts.chunks.check_invariants(expected)
     for handle, chunk in parts.chunks.chunks():
         assert all(server in parts.servers for server in on_servers(chunk.replicas.servers)), (
@@ -113,36 +138,46 @@ def _check_chunks(parts: StateParts) -> None:
         )
 
 
-def _files_once(trees: Iterable[Node]) -> Iterator[File]:
-    """Yield all files, visiting directories shared with snapshots once, and assert their reference counts."""
+def _files_once(trees: Iterable[Node], counts: ShareCounts) -> Iterator[File]:
+    """Yield each file record once, and assert the reference counts of all tables, blocks and nodes."""
     tables: dict[int, tuple[EntryTable[Node], int]] = {}
+    holders: Counter[int] = Counter()  # by id() of a block or node
     stack = list(trees)
     while stack:
         node = stack.pop()
+        holders[id(node)] += 1
+        if holders[id(node)] > 1:
+            continue
         if isinstance(node, File):
             yield node
             continue
         _, count = tables.get(id(node.entries), (node.entries, 0))
         tables[id(node.entries)] = node.entries, count + 1
-        if not count:
-            stack.extend(node.entries.nodes())
+        for _, block in node.entries.blocks() if not count and len(node.entries) else ():
+            holders[id(block)] += 1
+            is_counted = node.entries.may_share or not any(item in counts for item in (block, *block))
+            assert is_counted, f"directory {node.inode} shares entries without counting them"
+            if holders[id(block)] == 1:
+                stack.extend(block)
     for table, count in tables.values():
         assert table.sharers == count, f"a table counts {table.sharers} sharers, but {count} directories use it"
+    shared = {key: count for key, count in holders.items() if count > 1}
+    assert dict(counts.items()) == shared, "the reference counts of shared blocks and nodes are wrong"
 
 
-def _check_content(parts: StateParts, file: File) -> None:
-    """Assert that a file's extents lie within their chunks and add up to its size."""
-    _, found = extents.window(file.extents, file.size, 0, extents.EXTENTS_MAX)
+def _check_content(parts: StateParts, owner: str, packed: bytes, size: int) -> None:
+    """Assert that the extents of a flat list lie within their chunks and add up to its size."""
+    _, found = extents.window(packed, size, 0, extents.EXTENTS_MAX)
     total = 0
     for handle, offset, length in found:
         total += length
         if handle == extents.HOLE:
-            assert offset == 0 < length, f"inode {file.inode}: a hole [{offset}, +{length})"
+            assert offset == 0 < length, f"{owner}: a hole [{offset}, +{length})"
             continue
         chunk = parts.chunks.view(handle)
-        assert chunk is not None, f"inode {file.inode} uses unknown chunk {handle.hex()}"
-        assert 0 <= offset < offset + length <= chunk.length, f"inode {file.inode}: an extent is not within its chunk"
-    assert total == file.size, f"inode {file.inode}: size {file.size}, its extents add up to {total}"
+        assert chunk is not None, f"{owner} uses unknown chunk {handle.hex()}"
+        assert 0 <= offset < offset + length <= chunk.length, f"{owner}: an extent is not within its chunk"
+    assert total == size, f"{owner}: size {size}, its extents add up to {total}"
 
 
 def _check_tree(root: Directory, next_id: int, seen: Contents, path: str = ROOT) -> None:
@@ -170,13 +205,16 @@ def _check_file(path: str, file: File, next_id: int, seen: Contents) -> None:
     """Raise AssertionError unless a file's fields are valid and its (inode, version) identifies its content.
 
     Several files can have one inode: a file and its snapshots, or a restored file and the original that was moved away.
-    If their versions are equal too, their content must be equal.
+    If their versions are equal too, their content must be equal. Compaction may have moved it to other chunks.
     """
     assert 0 < file.inode < next_id, f"{path}: inode {file.inode}, the counter is at {next_id}"
     assert 0 < file.version < next_id, f"{path}: version {file.version} of inode {file.inode}, next {next_id}"
     assert file.replication >= 1, f"{path}: replication {file.replication}"
     assert (file.size == 0) == (file.extents == b""), f"{path}: size {file.size} with {len(file.extents)} B of extents"
-    assert file.hole_size == hole_size(file.extents), f"{path}: hole size {file.hole_size} does not match its extents"
-    content = (file.size, file.extents)
+    if not extents.is_paged(file.extents):
+        assert file.hole_size == extents.hole_size(file.extents), (
+            f"{path}: hole size {file.hole_size} does not match its extents"
+        )
+    content = (file.size, file.hole_size)
     known = seen.setdefault((file.inode, file.version), content)
     assert known == content, f"{path}: version {file.version} of inode {file.inode} has two contents"

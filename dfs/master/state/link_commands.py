@@ -44,7 +44,7 @@ def link(parts: StateParts, command: m.Link) -> m.StatReply:
     if is_same_file(parts, file, target.node):
         return stat_reply(target)
     count = len(source.aliases) + 1 + (not is_nameless)
-    if count > m.LINKS_MAX or count * extents.count(file.extents) > extents.EXTENTS_MAX:
+    if count > m.LINKS_MAX or count * extents.weight(file.extents) > extents.EXTENTS_MAX:
         raise errors.LimitExceeded(
             f"{shown(command.source)} cannot have {count} hard links: the limit is {m.LINKS_MAX} links, and "
             f"{extents.EXTENTS_MAX} extents summed over all links",
@@ -130,7 +130,4 @@ def _pin(parts: StateParts, path: str) -> None:
     if node is entry.node:
         parts.unlinked.extend(number)
         return
-    try:
-        namespace.take_out(path, parts.now_us)
-    except errors.Overloaded:  # its directory is still being unshared; the next report takes it out
-        parts.unlinked.extend(number)
+    namespace.take_out(path, parts.now_us)

@@ -5,12 +5,12 @@ Each handler validates first and then modifies the state, so a handler that rais
 
 from __future__ import annotations
 
-from dfs.errors import InvalidArgument
+from dfs.errors import InvalidArgument, Overloaded
 from dfs.ids import ID_SIZE
 from dfs.master.state.commands import ExpireLocks
-from dfs.master.state.locks import Lock, LockKey
 from dfs.master.state.parts import StateParts
 from dfs.net import messages as m
+from dfs.net.lock_ranges import Lock, LockKey
 from dfs.net.parts import LOCK_END, FileLock
 
 OWNER_MAX = (1 << 64) - 1
@@ -22,8 +22,9 @@ def lock_file(parts: StateParts, command: m.LockFile) -> m.LockReply:
     As on Linux, a blocked `flock` conversion releases the old lock. Otherwise two owners that both upgrade a shared
     lock would deadlock.
     """
-    key, wanted = _checked(command.holder, command.lock)
-    parts.locks.require_room(key)
+    key, wanted = checked(parts, command.holder, command.lock)
+    require_undelegated(parts, key)
+    parts.locks.require_room(key, command.holder)
     parts.locks.renew_lease(command.holder, is_new=command.is_new)
     blocker = parts.locks.blocker(key, wanted)
     if blocker is None:
@@ -34,9 +35,11 @@ def lock_file(parts: StateParts, command: m.LockFile) -> m.LockReply:
 
 
 def unlock_file(parts: StateParts, command: m.UnlockFile) -> m.Done:
-    key, given = _checked(command.holder, command.lock)
+    key, given = checked(parts, command.holder, command.lock)
+    if (delegation := parts.locks.delegation(key)) is not None and delegation.holder == command.holder:
+        raise InvalidArgument("a delegation cannot be unlocked; it must be returned")
     if parts.locks.would_split(key, given):
-        parts.locks.require_room(key)
+        parts.locks.require_room(key, command.holder)
     parts.locks.renew_lease(command.holder, is_new=False)
     parts.locks.release(key, given)
     return m.Done()
@@ -60,13 +63,20 @@ def expire_locks(parts: StateParts, command: ExpireLocks) -> m.Done:
 
 
 def get_lock(parts: StateParts, query: m.GetLock) -> m.LockReply:
-    key, wanted = _checked(query.holder, query.lock)
+    key, wanted = checked(parts, query.holder, query.lock)
+    require_undelegated(parts, key)
     return _reply(key, parts.locks.blocker(key, wanted))
 
 
-def _checked(holder: bytes, lock: FileLock) -> tuple[LockKey, Lock]:
+def require_undelegated(parts: StateParts, key: LockKey) -> None:
+    """Raise `Overloaded` if a mount manages these locks. The client retries, and the leader recalls the delegation."""
+    if parts.locks.delegation(key) is not None:
+        raise Overloaded(f"the locks of inode {key.inode} are being recalled from a mount; try again")
+
+
+def checked(parts: StateParts, holder: bytes, lock: FileLock) -> tuple[LockKey, Lock]:
     """Validate a requested lock and convert it to the lock table's form; raise `InvalidArgument`."""
-    if len(holder) != ID_SIZE:
+    if len(holder) != ID_SIZE and parts.keys.get(holder[:-ID_SIZE]) is None:
         raise InvalidArgument(f"lock holder ID must be {ID_SIZE} bytes, got {len(holder)}")
     if not 0 <= lock.start < lock.end <= LOCK_END or min(lock.inode, lock.owner, lock.pid) < 0:
         raise InvalidArgument(f"invalid lock on bytes [{lock.start}, {lock.end}) of inode {lock.inode}")

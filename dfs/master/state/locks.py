@@ -4,6 +4,7 @@ Locks are keyed by inode, so they follow a renamed file, and unlocked files cost
 mount or a library user) with a lease; its locks are released when the lease expires. An *owner* is a number that the
 holder assigns to a process or an open file. As on a local Linux file system, whole-file locks (`flock`) and byte-range
 locks (`fcntl`) do not conflict with each other.
+The holder ID of a client with an access key is prefixed with the key's ID, so no other key can use it.
 
 Leases age only while a leader is serving: each `ExpireLocks` command carries the time that the leader measured. Neither
 an outage of the masters nor a change of their clocks can therefore expire or extend a lease.
@@ -11,43 +12,23 @@ an outage of the masters nor a change of their clocks can therefore expire or ex
 
 from __future__ import annotations
 
-from collections import OrderedDict
+from collections import Counter, OrderedDict
 from collections.abc import Iterator
-from typing import Final, NamedTuple
+from typing import Final
 
 import msgspec
 
 from dfs.errors import Conflict, LimitExceeded
-from dfs.ids import id_text
+from dfs.ids import ID_SIZE, id_text
+from dfs.master.state.keys import KEY_SHARE
+from dfs.net.lock_ranges import Lock, LockKey, first_conflict, with_lock, without_range
 
 LOCKS_MAX: Final = 100_000  # per cluster; about 250 bytes each
 LOCKS_OF_FILE_MAX: Final = 5_000  # each lock command scans all locks of the file, which then takes about 1 ms
 HOLDERS_MAX: Final = 100_000
-
-
-class LockKey(NamedTuple):
-    """The key of a lock list: an inode and a lock type, `flock` or `fcntl`."""
-
-    inode: int
-    is_flock: bool
-
-
-class Lock(NamedTuple):
-    """A lock on bytes [start, end) of a file. `pid` is informational: it helps users find the locking process."""
-
-    start: int
-    end: int
-    holder: bytes
-    owner: int
-    is_exclusive: bool
-    pid: int
-
-    def is_of(self, other: Lock) -> bool:
-        """Whether both locks have the same owner."""
-        return self.owner == other.owner and self.holder == other.holder
-
-    def overlaps(self, other: Lock) -> bool:
-        return self.start < other.end and other.start < self.end
+KEY_LOCKS_MAX: Final = LOCKS_MAX // KEY_SHARE
+KEY_HOLDERS_MAX: Final = HOLDERS_MAX // KEY_SHARE
+DELEGATED: Final = -1  # the PID of an entry that is a delegation (dfs.master.state.delegations)
 
 
 class Holder(msgspec.Struct, gc=False):
@@ -65,6 +46,8 @@ class LockTable:
         self._holders: OrderedDict[bytes, Holder] = OrderedDict()  # least recently renewed first
         self._count = 0
         self._served_ms = 0  # the lease clock
+        self._key_holders: Counter[bytes] = Counter()  # by access key ID
+        self._key_locks: Counter[bytes] = Counter()
 
     def __len__(self) -> int:
         return self._count
@@ -75,6 +58,9 @@ class LockTable:
 
     # --- holders
 
+    def has_holder(self, holder: bytes) -> bool:
+        return holder in self._holders
+
     def renew_lease(self, holder: bytes, *, is_new: bool) -> None:
         """Renew a holder's lease, or start one if `is_new`. Raise `Conflict` if the lease has expired."""
         known = self._holders.get(holder)
@@ -84,17 +70,26 @@ class LockTable:
             return
         if not is_new:
             raise Conflict(
-                f"the locks of client {id_text(holder)} are lost: its lease expired, and other clients may have "
-                "acquired them"
+                f"the locks of client {id_text(holder[-ID_SIZE:])} are lost: its lease expired, and other clients "
+                "may have acquired them"
             )
         if len(self._holders) >= HOLDERS_MAX:
             raise LimitExceeded(f"the limit of {HOLDERS_MAX} clients with locks is reached; close or share clients")
-        self._holders[holder] = Holder(self._served_ms)
+        if self._key_holders[holder[:-ID_SIZE]] >= KEY_HOLDERS_MAX:
+            raise LimitExceeded(f"this access key has {KEY_HOLDERS_MAX} clients with locks, its limit; close some")
+        self.restore_holder(holder, 0)
 
     def forget(self, *holders: bytes) -> None:
         gone = {holder: self._holders.pop(holder) for holder in holders if holder in self._holders}
         for key in {key for known in gone.values() for key in known.keys}:
             self._put(key, [lock for lock in self._locks[key] if lock.holder not in gone])
+        for holder in gone:
+            _count_for_key(self._key_holders, holder, -1)
+
+    def forget_key(self, key_id: bytes) -> None:
+        """Release the locks of all clients of an access key."""
+        if key_id in self._key_holders:
+            self.forget(*(holder for holder in self._holders if holder[:-ID_SIZE] == key_id))
 
     def expire(self, idle_ms: int, passed_ms: int, limit: int) -> int:
         """Age leases, and release the locks of up to `limit` clients idle for `idle_ms`.
@@ -120,13 +115,20 @@ class LockTable:
 
     def blocker(self, key: LockKey, wanted: Lock) -> Lock | None:
         """Return the first lock of another owner that conflicts with `wanted`, if any."""
-        for lock in self._locks.get(key, ()):
-            if lock.overlaps(wanted) and (lock.is_exclusive or wanted.is_exclusive) and not lock.is_of(wanted):
-                return lock
-        return None
+        return first_conflict(self._locks.get(key, ()), wanted)
 
-    def require_room(self, key: LockKey) -> None:
-        """Raise `LimitExceeded` if the cluster or the file has reached its limit of locks."""
+    def is_locked(self, key: LockKey) -> bool:
+        return key in self._locks
+
+    def delegation(self, key: LockKey) -> Lock | None:
+        """Return the entry of a file's delegation, if it has one. It is then the only entry."""
+        locks = self._locks.get(key)
+        return locks[0] if locks and locks[0].pid == DELEGATED else None
+
+    def require_room(self, key: LockKey, holder: bytes) -> None:
+        """Raise `LimitExceeded` if the holder's access key, the cluster or the file has reached its limit of locks."""
+        if self._key_locks[holder[:-ID_SIZE]] >= KEY_LOCKS_MAX:
+            raise LimitExceeded(f"this access key has {KEY_LOCKS_MAX} locks, its limit; close some locked files")
         if self._count >= LOCKS_MAX:
             raise LimitExceeded(f"the cluster has reached its limit of {LOCKS_MAX} locks; close some locked files")
         if len(self._locks.get(key, ())) >= LOCKS_OF_FILE_MAX:
@@ -139,39 +141,22 @@ class LockTable:
 
     def take(self, key: LockKey, new: Lock) -> None:
         """Add a lock that has no conflict. It replaces the owner's locks in its range and merges with adjacent ones."""
-        found, start, end = [], new.start, new.end
-        for lock in self._without(key, new):
-            is_alike = lock.is_of(new) and lock.is_exclusive == new.is_exclusive
-            if is_alike and lock.end == new.start:
-                start = lock.start
-            elif is_alike and lock.start == new.end:
-                end = lock.end
-            else:
-                found.append(lock)
-        found.append(new._replace(start=start, end=end))
-        found.sort()
-        self._put(key, found)
+        self._put(key, with_lock(self._locks.get(key, ()), new))
         self._holders[new.holder].keys.add(key)
 
     def release(self, key: LockKey, given: Lock) -> None:
         """Unlock a range. The owner keeps any locked bytes outside it."""
-        self._put(key, sorted(self._without(key, given)))
+        self._put(key, without_range(self._locks.get(key, ()), given))
         if not any(lock.holder == given.holder for lock in self._locks.get(key, ())):
             self._holders[given.holder].keys.discard(key)
 
-    def _without(self, key: LockKey, given: Lock) -> Iterator[Lock]:
-        """Yield a file's locks of one type, with the byte range of `given` removed from the locks of the same owner."""
-        for lock in self._locks.get(key, ()):
-            if not lock.is_of(given) or not lock.overlaps(given):
-                yield lock
-                continue
-            if lock.start < given.start:
-                yield lock._replace(end=given.start)
-            if given.end < lock.end:
-                yield lock._replace(start=given.end)
-
     def _put(self, key: LockKey, locks: list[Lock]) -> None:
-        self._count += len(locks) - len(self._locks.pop(key, ()))
+        old = self._locks.pop(key, [])
+        self._count += len(locks) - len(old)
+        if self._key_holders:
+            before, after = set(old), set(locks)
+            for lock in before ^ after:
+                _count_for_key(self._key_locks, lock.holder, 1 if lock in after else -1)
         if locks:
             self._locks[key] = locks
 
@@ -183,6 +168,7 @@ class LockTable:
 
     def restore_holder(self, holder: bytes, silent_ms: int) -> None:
         self._holders[holder] = Holder(self._served_ms - silent_ms)
+        _count_for_key(self._key_holders, holder, 1)
 
     def locks(self) -> Iterator[tuple[LockKey, Lock]]:
         """Yield (key, lock) sorted by key, for a checkpoint. `restore` loads them."""
@@ -194,6 +180,7 @@ class LockTable:
         self._locks.setdefault(key, []).append(lock)
         self._holders[lock.holder].keys.add(key)
         self._count += 1
+        _count_for_key(self._key_locks, lock.holder, 1)
 
     def check_invariants(self) -> None:
         """Raise AssertionError if the table is inconsistent or two locks conflict."""
@@ -203,11 +190,26 @@ class LockTable:
             assert locks == sorted(locks), f"the locks of {key} are out of order"
             for number, lock in enumerate(locks):
                 assert lock.start < lock.end, f"{lock} is empty"
+                assert lock.pid != DELEGATED or len(locks) == 1, f"{key} has a delegation and other entries"
                 keys[lock.holder].add(key)
                 for other in locks[:number]:
                     is_double = other.overlaps(lock) and (other.is_of(lock) or other.is_exclusive or lock.is_exclusive)
                     assert not is_double, f"{other} conflicts with {lock}"
         assert keys == {holder: known.keys for holder, known in self._holders.items()}, "the holder index is wrong"
         assert self._count == sum(map(len, self._locks.values())), f"the lock counter, {self._count}, is wrong"
+        for counter, holders in (
+            (self._key_holders, self._holders),
+            (self._key_locks, (one.holder for _, one in self.locks())),
+        ):
+            counted = Counter(key_id for holder in holders if (key_id := holder[:-ID_SIZE]))
+            assert dict(counter) == dict(counted), "the counts of an access key's locks are wrong"
         renewals = [known.renewed_ms for known in self._holders.values()]
         assert renewals == sorted(renewals), "holders are not ordered by last renewal"
+
+
+def _count_for_key(counter: Counter[bytes], holder: bytes, change: int) -> None:
+    """Add `change` to the count of the holder's access key, if it has one."""
+    if key_id := holder[:-ID_SIZE]:
+        counter[key_id] += change
+        if not counter[key_id]:
+            del counter[key_id]

@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from itertools import islice
 
 from dfs.errors import InvalidName, NotADirectory, NotFound, ReadOnly
-from dfs.master.state.attributes import DIRECTORY_MODE, plain, with_replication
+from dfs.master.state.attributes import DIRECTORY_MODE, plain, with_replication, without_content_xattrs
 from dfs.master.state.detached import (
     TRASH_MARK,
     components,
@@ -99,8 +99,8 @@ def descend(root: Directory, parts: Sequence[str], path: str) -> Node:
 class Namespace:
     """The live directory tree, the trash, and the deleted files that may still be open (the unlinked list).
 
-    The methods that modify them assume that the caller has validated the operation. `sharing` copies a directory's
-    entry table before a change if a snapshot shares the table.
+    The methods that modify them assume that the caller has validated the operation. `sharing` clones the entry
+    tables and nodes on a path before a change if a snapshot shares them.
     """
 
     def __init__(self, sharing: Sharing) -> None:
@@ -138,7 +138,7 @@ class Namespace:
                 for name in (*resolved.missing, resolved.name):
                     check_canonical(name)
         elif with_aliases:
-            self._add_aliases(resolved, self.sharing.unshare_within_budget, self.check_alias)
+            self._add_aliases(resolved, self.sharing.unshare, self.check_alias)
         return resolved
 
     def locate_known(self, path: str) -> ResolvedPath:
@@ -147,7 +147,7 @@ class Namespace:
         The path is not validated: earlier feature levels accepted names and path lengths that `locate` refuses.
         """
         resolved = self._walk(path, components(path), False, self.sharing.unshare)
-        return self._add_aliases(resolved, self.sharing.unshare_within_budget)
+        return self._add_aliases(resolved, self.sharing.unshare)
 
     def force(self, path: str, *, parents: bool = False) -> ResolvedPath:
         """Resolve a valid path for writing. Unlike `locate` this never fails, however much copy-on-write it takes."""
@@ -235,9 +235,12 @@ class Namespace:
                 node = entry.node
             else:
                 directory = node
-                if unshare is not None and directory.entries.sharers > 1:
-                    unshare(directory)
-                node = directory.entries.get(name)
+                if unshare is None:
+                    node = directory.entries.get(name)
+                else:
+                    if directory.entries.sharers > 1:
+                        unshare(directory)
+                    node = directory.entries.own(name, self.sharing.clone)
             chain.append(directory)
             if adopt is not None and node is not None:
                 adopt(directory, name, node)
@@ -391,11 +394,8 @@ class Namespace:
         return self._index_detached(unlinked_path(self.unlinked.add(former_path, node)), node)
 
     def take_out(self, path: str, now_us: int) -> None:
-        """Split a node that is still in use off from its deleted tree, so that the rest of the tree can be freed.
-
-        Raise `Overloaded` if copy-on-write of its directory is still in progress.
-        """
-        resolved = self._walk(path, components(path), False, self.sharing.unshare_within_budget)
+        """Split a node that is still in use off from its deleted tree, so that the rest of the tree can be freed."""
+        resolved = self._walk(path, components(path), False, self.sharing.unshare)
         self.tails.move(path, self.keep_unlinked(self.former_path(path), self.unlink(resolved, now_us)))
 
     def move_to_trash(self, resolved: ResolvedPath, now_us: int, now_ms: int) -> int:
@@ -467,8 +467,13 @@ class Namespace:
     def set_content(self, resolved: ResolvedPath, content: File) -> File:
         """Replace a file's extents, attributes and times with those of `content`, keeping its inode.
 
-        Return a detached file that holds the old content.
+        Return a detached file that holds the old content. The attributes that describe the old content are dropped.
         """
+        if self.index is not None:
+            content.attributes = without_content_xattrs(content.attributes)
+        return self._replace_content(resolved, content)
+
+    def _replace_content(self, resolved: ResolvedPath, content: File) -> File:
         file = resolved.node
         assert isinstance(file, File), "cannot set the content of a directory"
         old = File(file.inode, file.version, file.mtime_us, file.ctime_us, file.attributes, file.size, file.extents)
@@ -487,7 +492,7 @@ class Namespace:
         if resolved.node is None:
             self.create_file(resolved, file, now_us)
         else:
-            self.sharing.release(self.set_content(resolved, file))
+            self.sharing.release(self._replace_content(resolved, file))
 
     def set_replication(self, resolved: ResolvedPath, replication: int) -> None:
         """Set the replication factor of all files at or below a path, and update the stored size totals."""

@@ -6,7 +6,8 @@ An entry table is compact at any size, from empty to millions of entries. Names 
 UTF-8 byte order, in blocks of at most `BLOCK_MAX`. A block's names form one bytes object, delimited and enclosed by NUL
 bytes, so a name costs its length plus one byte and is found by `bytes.find`. A block's nodes form a parallel tuple,
 which the garbage collector stops tracking if it holds only files. There is no hash table and no separate sorted index,
-a listing page costs O(page size), and all masters iterate in the same order.
+a listing page costs O(page size), and all masters iterate in the same order. Block boundaries depend on a master's
+history, so no result may depend on them.
 """
 
 from __future__ import annotations
@@ -15,12 +16,13 @@ import re
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
-from itertools import islice
+from itertools import filterfalse, islice
 from typing import Generic, TypeAlias, TypeGuard, TypeVar
 
 import msgspec
 
 from dfs.master.state.attributes import DIRECTORY, Attributes
+from dfs.master.state.share_counts import ShareCounts
 
 NodeT = TypeVar("NodeT")
 FoundT = TypeVar("FoundT")
@@ -38,18 +40,30 @@ class EntryTable(Generic[NodeT]):
 
     There is always at least one block, and a block is empty only if it is the only one. `sharers` is the number of
     directories, live or in snapshots, that share these entries copy-on-write (dfs.master.state.sharing).
+
+    Different tables can share blocks and nodes as well. Only a node that `own` returned may be modified or removed.
     """
 
-    __slots__ = ("_count", "_names", "_nodes", "sharers")
+    __slots__ = ("_count", "_names", "_nodes", "_shares", "sharers")
 
     def __init__(self) -> None:
         self.sharers = 1
         self._count = 0
         self._names: list[bytes] = [_NUL]
         self._nodes: list[tuple[NodeT, ...]] = [()]
+        self._shares: ShareCounts | None = None  # None until the table first shares a block or node
 
     def __len__(self) -> int:
         return self._count
+
+    @property
+    def may_share(self) -> bool:
+        """Whether other tables may contain some of these nodes. Differs between masters; only for fast paths."""
+        return self._shares is not None
+
+    def shares(self, item: NodeT | tuple[NodeT, ...]) -> bool:
+        """Whether a block of this table is also in another table, or a node of this table also in another block."""
+        return self._shares is not None and item in self._shares
 
     def _block(self, key: bytes) -> int:
         """Return the index of the block for `key`: the last block whose first name is not greater than it."""
@@ -63,6 +77,28 @@ class EntryTable(Generic[NodeT]):
         names = self._names[block]
         offset = names.find(_NUL + key + _NUL)
         return None if offset < 0 else self._nodes[block][names.count(_NUL, 0, offset)]
+
+    def own(self, name: str, clone: Callable[[NodeT], NodeT]) -> NodeT | None:
+        """Like `get`, but first replace a node that another table also contains with `clone(node)`."""
+        key = name.encode("utf-8", "surrogatepass")
+        block = self._block(key) if len(self._names) > 1 else 0
+        names, nodes, shares = self._names[block], self._nodes[block], self._shares
+        offset = names.find(_NUL + key + _NUL)
+        if offset < 0:
+            return None
+        index = names.count(_NUL, 0, offset)
+        node = nodes[index]
+        if shares is not None and (nodes in shares or node in shares):
+            self._leave_block(nodes)
+            shares.drop(node)
+            node = clone(node)
+            self._nodes[block] = (*nodes[:index], node, *nodes[index + 1 :])
+        return node
+
+    def _leave_block(self, nodes: tuple[NodeT, ...]) -> None:
+        """Prepare to replace a block with a copy. If another table keeps the block, its nodes gain a holder."""
+        if self._shares is not None and self._shares.drop(nodes):
+            self._shares.add(nodes)
 
     def add(self, name: str, node: NodeT) -> None:
         """Add an entry. The name must not exist."""
@@ -82,6 +118,8 @@ class EntryTable(Generic[NodeT]):
             index = bisect_left(known, key, 1, len(known) - 1)
             known.insert(index, key)
             names, nodes = _NUL.join(known), (*nodes[: index - 1], node, *nodes[index - 1 :])
+        if self._shares is not None:
+            self._leave_block(self._nodes[block])
         self._names[block], self._nodes[block] = names, nodes
         if len(nodes) > BLOCK_MAX:
             self._split(block)
@@ -101,6 +139,7 @@ class EntryTable(Generic[NodeT]):
         start = names.index(_NUL + key + _NUL)
         index, stop = names.count(_NUL, 0, start), start + 1 + len(key)
         self._count -= 1
+        self._leave_block(nodes)
         if len(nodes) == 1 and len(self._names) > 1:
             del self._names[block], self._nodes[block]
         else:
@@ -109,11 +148,15 @@ class EntryTable(Generic[NodeT]):
 
     def items(self) -> Iterator[tuple[str, NodeT]]:
         for names, nodes in zip(self._names, self._nodes, strict=True):
-            yield from zip(_decode_names(names), nodes, strict=True)
+            yield from zip(decode_names(names), nodes, strict=True)
 
     def nodes(self) -> Iterator[NodeT]:
         for nodes in self._nodes:
             yield from nodes
+
+    def blocks(self) -> Iterator[tuple[bytes, tuple[NodeT, ...]]]:
+        """Yield the encoded names (see `decode_names`) and the nodes of each block."""
+        return zip(self._names, self._nodes, strict=True)
 
     def joined_names(self) -> bytes:
         """Return all names in order, each preceded by a NUL byte."""
@@ -127,7 +170,7 @@ class EntryTable(Generic[NodeT]):
         first = self._block(after.encode("utf-8", "surrogatepass")) if after else 0
         for names, nodes in zip(self._names[first:], self._nodes[first:], strict=True):
             if any(map(is_wanted, nodes)):
-                entries = zip(_decode_names(names), nodes, strict=True)
+                entries = zip(decode_names(names), nodes, strict=True)
                 yield from ((name, node) for name, node in entries if is_wanted(node) and name > after)
 
     def has_name_over(self, size: int) -> bool:
@@ -143,7 +186,7 @@ class EntryTable(Generic[NodeT]):
         start = bisect_right(known, key, 1, len(known) - 1) - 1
         found: list[tuple[str, NodeT]] = []
         for number in range(block, len(self._names)):
-            entries = zip(_decode_names(self._names[number]), self._nodes[number], strict=True)
+            entries = zip(decode_names(self._names[number]), self._nodes[number], strict=True)
             found += islice(entries, start, start + limit + 1 - len(found))
             start = 0
             if len(found) > limit:
@@ -152,13 +195,25 @@ class EntryTable(Generic[NodeT]):
         return found, False
 
     def free_in_steps(self) -> Iterator[tuple[NodeT, ...]]:
-        """Remove all directory entries, one block at a time from the end, and yield the nodes of each block."""
+        """Remove all entries, one block at a time from the end, and yield the nodes that no other table contains."""
         while len(self._names) > 1:
             self._names.pop()
-            yield self._nodes.pop()
+            yield self._release_block(self._nodes.pop())
         nodes = self._nodes[0]
         self._names, self._nodes, self._count = [_NUL], [()], 0
-        yield nodes
+        yield self._release_block(nodes)
+
+    def release(self) -> list[NodeT]:
+        """Give up all entries of a table that is no longer used; return the nodes that no other table contains."""
+        freed: list[NodeT] = []
+        for nodes in self._nodes:
+            freed += self._release_block(nodes)
+        return freed
+
+    def _release_block(self, nodes: tuple[NodeT, ...]) -> tuple[NodeT, ...]:
+        if self._shares is None:
+            return nodes
+        return () if self._shares.drop(nodes) else tuple(filterfalse(self._shares.drop, nodes))
 
     def last_name(self) -> str:
         """Return the last name, or "" if the table is empty."""
@@ -173,14 +228,49 @@ class EntryTable(Generic[NodeT]):
         made._nodes = [tuple([clone(node) for node in nodes]) for nodes in self._nodes]
         return made
 
+    def forked(self, shares: ShareCounts) -> EntryTable[NodeT]:
+        """Return a table that shares all blocks with this one, copy-on-write. Takes 5 ms per million entries."""
+        made: EntryTable[NodeT] = EntryTable()
+        if self._count:
+            made._count, made._names, made._nodes = self._count, self._names.copy(), self._nodes.copy()
+            made._shares = self._shares = shares
+            shares.add(self._nodes)
+        return made
+
+    def append_shared(
+        self, source: EntryTable[NodeT], block: int, start: int, stop: int, shares: ShareCounts
+    ) -> tuple[bytes, tuple[NodeT, ...]]:
+        """Append the entries `start:stop` of a block of `source`, sharing their nodes, and return them as a block.
+
+        Raise ValueError unless they sort after all present names.
+        """
+        names, nodes = source._names[block], source._nodes[block]
+        is_whole = not start and stop >= len(nodes)
+        if not is_whole:
+            names, nodes = _NUL.join([b"", *names[1:-1].split(_NUL)[start:stop], b""]), nodes[start:stop]
+        last_names, last_nodes = self._names[-1], self._nodes[-1]
+        if names[1 : names.index(_NUL, 1)] <= last_names[last_names.rfind(_NUL, 0, -1) + 1 : -1]:
+            raise ValueError("directory entries are out of order")
+        self._shares = source._shares = shares
+        shares.add((nodes,) if is_whole else nodes)
+        if not last_nodes:
+            self._names[-1], self._nodes[-1] = names, nodes
+        elif is_whole or last_nodes in shares or len(last_nodes) + len(nodes) > BLOCK_MAX:
+            self._names.append(names)
+            self._nodes.append(nodes)
+        else:
+            self._names[-1], self._nodes[-1] = last_names + names[1:], last_nodes + nodes
+        self._count += len(nodes)
+        return names, nodes
+
     def check_invariants(self) -> None:
         """Raise AssertionError if the blocks are malformed or unsorted."""
         assert len(self._names) == len(self._nodes) >= 1, "block lists differ in length"
-        names = [name for block in self._names for name in _decode_names(block)]
+        names = [name for block in self._names for name in decode_names(block)]
         assert len(names) == self._count, f"{len(names)} names are stored, the counter is {self._count}"
         assert names == sorted(set(names)), "names are not strictly ascending"
         for block, nodes in zip(self._names, self._nodes, strict=True):
-            count = len(list(_decode_names(block)))
+            count = len(list(decode_names(block)))
             assert block.startswith(_NUL), f"a block begins with {block[:1]!r}"
             assert block.endswith(_NUL), f"a block of directory entries has an invalid terminator: {block[-1:]!r}"
             assert count or len(self._names) == 1, "one of several blocks is empty"
@@ -188,7 +278,8 @@ class EntryTable(Generic[NodeT]):
             assert count == len(nodes), "a block has different numbers of names and nodes"
 
 
-def _decode_names(names: bytes) -> list[str]:
+def decode_names(names: bytes) -> list[str]:
+    """Return the names of a block of directory entries."""
     return names[1:-1].decode("utf-8", "surrogatepass").split("\0") if len(names) > 1 else []
 
 

@@ -14,19 +14,24 @@ from dfs.errors import (
 )
 from dfs.feature_level import LEVEL_ATTRIBUTES, LEVEL_FIRST, LEVEL_INODES, LEVEL_WRITERS
 from dfs.ids import ChunkHandle
+from dfs.master.state.backups import Backups
 from dfs.master.state.chunkmap import FREE_STEP_MAX, ChunkMap
 from dfs.master.state.commands import BALANCE_AUTOMATIC, ORPHAN_GRACE_MS
 from dfs.master.state.detached import is_detached
 from dfs.master.state.expiry import expire_step
 from dfs.master.state.extents import EXTENTS_MAX
+from dfs.master.state.history import History
+from dfs.master.state.holds import HoldTable
 from dfs.master.state.index_build import IndexBuild
 from dfs.master.state.inodes import InodeIndex
+from dfs.master.state.keys import KeyTable
 from dfs.master.state.locks import LockTable
 from dfs.master.state.moves import MoveLog
 from dfs.master.state.namespace import Namespace, ResolvedPath
 from dfs.master.state.nodes import Directory, File, Node, node_below, stored_size_of, time_us
 from dfs.master.state.quotas import QuotaTable, growths
 from dfs.master.state.restore import Restore, RestoreStep
+from dfs.master.state.schedules import ScheduleTable
 from dfs.master.state.server_registry import ServerRegistry
 from dfs.master.state.sessions import SessionTable, WriterTable
 from dfs.master.state.sharing import Sharing
@@ -38,7 +43,7 @@ from dfs.paths import ROOT, SNAPSHOTS_MARK, shown, split
 NODES_MAX = 20_000_000  # files and directories in the namespace and trash; about 8 GB of memory on each master
 SIZE_TOTAL_MAX = 1 << 59  # stored bytes plus trash bytes; keeps every sum within 64 bits
 SUBTREE_MAX = 25_000  # files and directories per `cp -r` or `setrep -R` command, which then takes at most 0.25 s
-SUBTREE_EXTENTS_MAX = EXTENTS_MAX  # extents per such command; high enough to copy the largest possible file
+SUBTREE_EXTENTS_MAX = EXTENTS_MAX  # flat extents per such command; enough to copy the longest flat list
 TIME_MAX_MS = 253_402_300_799_999  # the end of the year 9999
 
 
@@ -63,6 +68,7 @@ class StateParts:
         self.namespace = Namespace(self.sharing)
         self.has_links = False  # until a symbolic link exists, path resolution skips looking for links
         self.snapshots = SnapshotTable()
+        self.schedules = ScheduleTable()
         self.servers = ServerRegistry()
         self.sessions = SessionTable()
         self.tails = self.namespace.tails
@@ -72,7 +78,11 @@ class StateParts:
         self.index_build: IndexBuild | None = None
         self._restore: Restore | None = None  # at most one is in progress
         self.writers = WriterTable()
+        self.backups = Backups()
+        self.history = History()
+        self.holds = HoldTable()
         self.locks = LockTable()
+        self.keys = KeyTable()
         self.moves = MoveLog()  # the only table that is not checkpointed
 
     @property
@@ -90,7 +100,6 @@ class StateParts:
         was allocated before the cutoff in the state that it has applied, and no later command can commit such a chunk.
         """
         self.clock_ms = max(self.clock_ms, now_ms)
-        self.sharing.copied = 0
         self.born_ms = self.born_ms or self.clock_ms
         self.horizon_ms = max(self.horizon_ms, self.clock_ms - self.orphan_grace_ms)
 
@@ -114,6 +123,7 @@ class StateParts:
         """Enable the behaviour of a feature level. A lower level than the current one is ignored."""
         self.level = self.sessions.level = max(self.level, level)
         if self.level >= LEVEL_INODES and self.namespace.index is None:
+            self.sharing.share_nodes()
             self.namespace.index = InodeIndex()
             self.index_build = IndexBuild(self.namespace)
 
@@ -227,6 +237,8 @@ class StateParts:
             expire_step(self.namespace, self.released, self.now_us)
         if self.released:
             self.released.step(self.chunks, self.clock_ms, self.sharing.leave)
+        if self.chunks.pages.has_pending:
+            self.chunks.pages.step(self.chunks, self.clock_ms)
 
     def continue_restore(self, restore: Restore) -> None:
         """Do one step of a snapshot restore. After the last, drop the quotas of directories that no longer exist."""
@@ -248,7 +260,7 @@ class StateParts:
 
     @property
     def has_steps(self) -> bool:
-        is_busy = self.restore is not None or self.index_build is not None
+        is_busy = self.restore is not None or self.index_build is not None or self.chunks.pages.has_pending
         return is_busy or self._can_expire or bool(self.released) or self.sharing.is_pending
 
     def release(self, node: Node) -> None:
@@ -282,7 +294,7 @@ class StateParts:
             if isinstance(node, Directory):
                 for block in node.entries.free_in_steps():
                     stack.extend(child for child in block if isinstance(child, Directory))
-                    budget -= len(block)
+                    budget -= len(block) or 1
                     if budget <= 0:
                         budget = FREE_STEP_MAX
                         yield

@@ -11,7 +11,6 @@ symbolic link or through a hard link (`Restore.check`). The command validates ev
 
 from __future__ import annotations
 
-from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -67,9 +66,8 @@ class RestoreStep:
 
     def run(self) -> bool:
         """Continue until the step's budget is used; return whether the restore is complete."""
-        with suppress(Overloaded):  # a large directory is being unshared; a later step continues
-            while self._restore.stack and self._budget > 0:
-                self._continue(self._restore.stack[-1])
+        while self._restore.stack and self._budget > 0:
+            self._continue(self._restore.stack[-1])
         return not self._restore.stack
 
     def _continue(self, frame: Frame) -> None:
@@ -122,7 +120,7 @@ class RestoreStep:
             namespace.link(resolved, made, self._now_us)
             self._restore.stack.append(Frame(relative))
         elif wanted is not None:
-            self._budget -= extents.count(wanted.extents)
+            self._budget -= extents.weight(wanted.extents)
             self._restore_file(resolved, wanted)
 
     def _restore_file(self, resolved: ResolvedPath, wanted: File) -> None:

@@ -8,9 +8,13 @@ from __future__ import annotations
 from dataclasses import replace
 
 from dfs.errors import Conflict, InvalidArgument, NotFound
+from dfs.feature_level import LEVEL_COMPACTION
 from dfs.ids import ServerId, id_text
 from dfs.master.state import commands
+from dfs.master.state.backup_commands import pin_export
+from dfs.master.state.backups import Pin
 from dfs.master.state.content_commands import check_replication
+from dfs.master.state.holds import hold_all
 from dfs.master.state.parts import TIME_MAX_MS, StateParts
 from dfs.master.state.sessions import ALL_WRITERS, WRITER_ID_MAX, WRITERS_MAX
 from dfs.master.state.views import RegisteredServer
@@ -161,5 +165,10 @@ def set_options(parts: StateParts, command: commands.SetOptions) -> Done:
 
 
 def raise_level(parts: StateParts, command: commands.RaiseLevel) -> Done:
+    starts_compaction = parts.level < LEVEL_COMPACTION <= command.level
     parts.raise_level(command.level)
+    if starts_compaction and command.export_keep_ms:
+        pin_export(parts, commands.PinExport(Pin(0, parts.clock_ms, parts.clock_ms + command.export_keep_ms)))
+    if starts_compaction and command.hold_ms:
+        hold_all(parts, parts.clock_ms + command.hold_ms)
     return Done()

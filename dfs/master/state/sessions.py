@@ -1,6 +1,7 @@
 """Client sessions, which make retried calls idempotent, and the writer table, which fences abandoned uploads.
 
 A session stores the result of each call until the client acknowledges it. A retry receives the stored result.
+The session IDs of an access key are prefixed with the key's ID, so no other caller can reach its sessions.
 
 A chunk handle encodes the ID of its upload (its *writer*) and the incarnation of the replicated state that allocated it
 (`life`; see dfs.ids). Masters that lost their disks or started from an import have a new incarnation, and never abandon
@@ -22,6 +23,7 @@ import msgspec
 from dfs.errors import InvalidArgument, Overloaded, SessionExpired
 from dfs.feature_level import LEVEL_ATTRIBUTES, LEVEL_FIRST
 from dfs.ids import ID_SIZE, ChunkHandle, SessionId, allocated_ms, id_text, writer_of
+from dfs.master.state.keys import KEY_SHARE
 from dfs.net import messages as m
 from dfs.net.parts import CallId
 
@@ -33,6 +35,7 @@ _RESULT_SIZE = 512  # nominal bytes per result
 _FAILURE_SIZE = 512  # nominal bytes per failed file in a CommitManyReply
 _LEVEL_1_FIELDS = 11  # fields of a FileStatus at feature level 1
 _MANY = m.CommitManyReply.type_code.to_bytes(_TYPE_SIZE, "big")
+_FILES = m.CommitFilesReply.type_code.to_bytes(_TYPE_SIZE, "big")
 
 
 @dataclass(slots=True, eq=False)
@@ -51,8 +54,26 @@ class SessionTable(OrderedDict[SessionId, Session]):
         super().__init__()
         self.level = LEVEL_FIRST  # the state's feature level
         self._sessions_max = sessions_max
+        self._of_keys: dict[bytes, OrderedDict[SessionId, None]] = {}  # by key ID, least recently used first
 
-    def begin(self, call: CallId, now_ms: int) -> m.Message | None:
+    def __setitem__(self, session_id: SessionId, session: Session) -> None:
+        super().__setitem__(session_id, session)
+        if key_id := session_id[:-ID_SIZE]:
+            self._of_keys.setdefault(key_id, OrderedDict())[session_id] = None
+
+    def _drop(self, session_id: SessionId) -> None:
+        del self[session_id]
+        if key_id := session_id[:-ID_SIZE]:
+            del self._of_keys[key_id][session_id]
+            if not self._of_keys[key_id]:
+                del self._of_keys[key_id]
+
+    def forget_key(self, key_id: bytes) -> None:
+        """Drop all sessions of an access key."""
+        for session_id in self._of_keys.pop(key_id, ()):
+            del self[session_id]
+
+    def begin(self, call: CallId, now_ms: int, key_id: bytes = b"") -> m.Message | None:
         """Start a call: return the stored result if the call is a retry, or None if it must be applied.
 
         A new session must start with sequence number 1. An error raised here is not stored as the call's result:
@@ -64,15 +85,18 @@ class SessionTable(OrderedDict[SessionId, Session]):
                 f"unacknowledged {call.first_unacked}): the session ID must be {ID_SIZE} bytes, and the first "
                 "unacknowledged number must be between 1 and the sequence number"
             )
-        session = self.get(call.session)
+        session_id = SessionId(key_id + call.session) if key_id else call.session
+        session = self.get(session_id)
         if session is None:
-            session = self._open(call, now_ms)
+            session = self._open(call, now_ms, key_id)
         elif call.sequence < session.first_unacked:
             raise SessionExpired(
                 f"call {call.sequence} of session {id_text(call.session)} was already acknowledged "
                 f"(first unacknowledged: {session.first_unacked}), so its result has been discarded"
             )
-        self.move_to_end(call.session)
+        self.move_to_end(session_id)
+        if key_id:
+            self._of_keys[key_id].move_to_end(session_id)
         session.last_used_ms = now_ms
         known = session.results.get(call.sequence)
         if known is None and call.sequence > call.first_unacked:  # the oldest outstanding call is never refused
@@ -80,12 +104,14 @@ class SessionTable(OrderedDict[SessionId, Session]):
         _acknowledge(session, call.first_unacked)
         return None if known is None else _decode_result(known)
 
-    def _open(self, call: CallId, now_ms: int) -> Session:
+    def _open(self, call: CallId, now_ms: int, key_id: bytes) -> Session:
         if call.sequence != 1:
             raise SessionExpired(
                 f"session {id_text(call.session)} is unknown and may have expired; check whether its last call took "
                 "effect, then start a new session"
             )
+        if key_id:
+            self._make_room_for_key(key_id, now_ms)
         if len(self) >= self._sessions_max:
             self.expire(IDLE_KEPT_MS, 1, now_ms)
         if len(self) >= self._sessions_max:
@@ -93,13 +119,30 @@ class SessionTable(OrderedDict[SessionId, Session]):
                 f"the masters have reached their limit of {self._sessions_max} client sessions; retry after idle "
                 "sessions have expired, and reuse one client per program"
             )
-        session = self[call.session] = Session(1, now_ms, {})
+        session = self[SessionId(key_id + call.session)] = Session(1, now_ms, {})
         return session
 
-    def finish(self, call: CallId, result: m.Message) -> m.Message:
+    def _make_room_for_key(self, key_id: bytes, now_ms: int) -> None:
+        """Limit a key to one share of the table, and reserve one share for nodes, which must be able to revoke keys."""
+        own, share = self._of_keys.get(key_id, ()), self._sessions_max // KEY_SHARE
+        if len(own) >= share:
+            oldest = next(iter(own))
+            if now_ms - self[oldest].last_used_ms < IDLE_KEPT_MS:
+                raise Overloaded(
+                    f"this access key has reached its limit of {share} client sessions; retry after idle sessions have "
+                    "expired, and reuse one client per program"
+                )
+            self._drop(oldest)
+        elif len(self) >= self._sessions_max - share:
+            if not self.has_idle(IDLE_KEPT_MS, now_ms):
+                raise Overloaded("the masters have no more client sessions for access keys; try again later")
+            self.expire(IDLE_KEPT_MS, 1, now_ms)
+
+    def finish(self, call: CallId, result: m.Message, key_id: bytes = b"") -> m.Message:
         """Store the result of a call started with `begin`; return it exactly as a retry would receive it."""
         early = _level_1_status(result) if self.level < LEVEL_ATTRIBUTES and isinstance(result, m.StatReply) else None
-        self[call.session].results[call.sequence] = encode_result(result) if early is None else early
+        session = self[SessionId(key_id + call.session) if key_id else call.session]
+        session.results[call.sequence] = encode_result(result) if early is None else early
         return result if early is None else _decode_result(early)
 
     def has_idle(self, idle_ms: int, now_ms: int) -> bool:
@@ -109,11 +152,14 @@ class SessionTable(OrderedDict[SessionId, Session]):
     def expire(self, idle_ms: int, limit: int, now_ms: int) -> None:
         """Drop up to `limit` sessions that have been idle for `idle_ms`, least recently used first."""
         while limit > 0 and self.has_idle(idle_ms, now_ms):
-            self.popitem(last=False)
+            self._drop(next(iter(self)))
             limit -= 1
 
     def check_invariants(self) -> None:
         assert len(self) <= self._sessions_max, f"{len(self)} sessions exceed the limit"
+        of_keys = sorted((known for known in self if known[:-ID_SIZE]), key=lambda known: known[:-ID_SIZE])
+        indexed = [known for _, own in sorted(self._of_keys.items()) for known in own]
+        assert of_keys == indexed, "the index of the sessions of access keys is wrong"
         times = [session.last_used_ms for session in self.values()]
         assert times == sorted(times), "sessions are not in the order of their last use"
         for session_id, session in self.items():
@@ -147,6 +193,8 @@ def _size_of(result: bytes) -> int:
 
     Feature level 1 uses the real size instead, so its error text is frozen (dfs.master.state.level1_errors).
     """
+    if result.startswith(_FILES):
+        return _RESULT_SIZE * m.COMMIT_FILES_MAX
     reply = _decode_result(result) if result.startswith(_MANY) else None
     return _RESULT_SIZE + (_FAILURE_SIZE * len(reply.failures) if isinstance(reply, m.CommitManyReply) else 0)
 

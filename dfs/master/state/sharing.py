@@ -1,19 +1,25 @@
 """Copy-on-write sharing of subtrees, which makes a snapshot O(1) and defers copying until a directory changes.
 
-The unit of sharing is a directory's entry table with all its nodes. `EntryTable.sharers` counts the directories that
-use a table. Only `Namespace.locate`, for the directories on a path, and `Sharing.unshare_subtree` unshare tables, and
-only nodes reached through them may be modified. Sharing does not affect the final result of any command, and
-checkpoints preserve it. See docs/guide/snapshots.md.
+A snapshot shares the entry table of its directory; `EntryTable.sharers` counts the directories that use a table. The
+first change gives the directory its own table. From feature level 3 on, that table still shares its blocks and nodes
+with the old one, and a node is cloned only when it is about to change. A node holds its references, to chunks or to an
+entry table, once, however many tables contain it. At lower levels the new table gets a clone of every node.
+
+Only `Namespace.locate`, for the nodes on a path, and `Sharing.unshare_subtree` unshare nodes, and only nodes reached
+through them may be modified. Checkpoints preserve which tables and nodes are shared (dfs.master.state.shared_runs). No
+result depends on which blocks are shared. See docs/guide/snapshots.md.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 
 from dfs.errors import Overloaded
 from dfs.master.state.nodes import Directory, EntryTable, File, Node
+from dfs.master.state.share_counts import ShareCounts
 
+# Below feature level 3 only:
 IMMEDIATE_COPY_MAX = 50_000  # entries of the largest table that is copied within one command, which takes 35 ms
 STEP_MAX = 10_000  # entries of a larger table that are copied after each command, which takes 20 ms
 
@@ -65,6 +71,42 @@ class IncrementalCopy:
         return len(self.made.entries) == len(self.table)
 
 
+class Visited:
+    """Finds the files of several trees, each shared record once, in O(distinct nodes + blocks)."""
+
+    def __init__(self) -> None:
+        self._seen: dict[int, object] = {}  # shared objects by id(); holding them keeps their ids unique
+
+    def files(self, tree: Node) -> Iterator[list[File]]:
+        """Yield, one block at a time, the files of a tree that no earlier call has yielded. A list may be empty.
+
+        Commands may be applied between blocks. Files that they change can then be missed or repeated.
+        """
+        if isinstance(tree, File):
+            yield [tree]
+            return
+        stack = [tree]
+        while stack:
+            table = stack.pop().entries
+            if table.sharers > 1 and not self._is_new(table):
+                yield []
+                continue
+            for _, block in list(table.blocks()):
+                nodes = block
+                if table.may_share:
+                    is_new = not table.shares(block) or self._is_new(block)
+                    nodes = (
+                        tuple(node for node in block if not table.shares(node) or self._is_new(node)) if is_new else ()
+                    )
+                stack += [node for node in nodes if isinstance(node, Directory)]
+                yield [node for node in nodes if isinstance(node, File)]
+
+    def _is_new(self, item: object) -> bool:
+        is_new = id(item) not in self._seen
+        self._seen[id(item)] = item
+        return is_new
+
+
 class Sharing:
     """Copy-on-write for directories shared with snapshots.
 
@@ -75,7 +117,15 @@ class Sharing:
         self._reference = reference
         self.release = release
         self.pending_copies: dict[int, IncrementalCopy] = {}  # by id() of the source table, oldest first
-        self.copied = 0  # entries that `unshare` has copied for the current command
+        self.counts = ShareCounts()
+        self.shares_nodes = False  # true from feature level 3 on
+
+    def share_nodes(self) -> None:
+        """Share unchanged nodes from now on, and discard the incremental copies, which are no longer needed."""
+        self.shares_nodes = True
+        for pending in self.pending_copies.values():
+            self.release(pending.made)
+        self.pending_copies.clear()
 
     @property
     def is_pending(self) -> bool:
@@ -83,12 +133,14 @@ class Sharing:
         return any(not pending.is_complete for pending in self.pending_copies.values())
 
     def unshare(self, directory: Directory) -> None:
-        """Give a directory a private copy of the entries that it shares with snapshots. Subdirectories stay shared.
+        """Give a directory its own entry table, if it shares one with snapshots. Subdirectories stay shared.
 
-        More than `IMMEDIATE_COPY_MAX` entries are copied in steps; raise `Overloaded` until that is done.
+        Below feature level 3, more than `IMMEDIATE_COPY_MAX` entries are copied in steps; raise `Overloaded` until that
+        is done.
         """
         table = directory.entries
-        if table.sharers == 1:
+        if table.sharers == 1 or self.shares_nodes:
+            self.unshare_now(directory)
             return
         pending = self.pending_copies.get(id(table))
         if pending is None and len(table) > IMMEDIATE_COPY_MAX:
@@ -96,7 +148,6 @@ class Sharing:
             self.pending_copies[id(table)] = pending
         if pending is None:
             directory.entries = table.mapped(self.clone)
-            self.copied += len(table)
         elif pending.is_complete:
             directory.entries = pending.made.entries
             del self.pending_copies[id(table)]
@@ -107,31 +158,22 @@ class Sharing:
             )
         self.leave(table)
 
-    def unshare_within_budget(self, directory: Directory) -> None:
-        """Copy a directory's shared entries like `unshare`, but raise `Overloaded` at the per-command copy limit.
-
-        A retry of the command continues the work.
-        """
-        if self.copied >= 2 * IMMEDIATE_COPY_MAX:
-            raise Overloaded(
-                "the directories of a file's hard links are being copied for their first change since a snapshot; "
-                "try again in a moment"
-            )
-        self.unshare(directory)
-
     def unshare_subtree(self, node: Node) -> None:
-        """Give every directory in a subtree a private copy of the entries that it shares with snapshots. O(nodes)."""
+        """Clone every table and node in a subtree that is shared with a snapshot. O(nodes)."""
         stack = [node]
         while stack:
             node = stack.pop()
             if isinstance(node, Directory):
                 self.unshare_now(node)
+                if node.entries.may_share:
+                    for name, _ in list(node.entries.items()):
+                        node.entries.own(name, self.clone)
                 stack.extend(node.entries.nodes())
 
     def unshare_now(self, directory: Directory) -> None:
-        """Copy the shared entries of a directory of any size in one step, for work that cannot be retried."""
+        """Give a directory of any size its own entry table in one step, for work that cannot be retried."""
         if (table := directory.entries).sharers > 1:
-            directory.entries = table.mapped(self.clone)
+            directory.entries = table.forked(self.counts) if self.shares_nodes else table.mapped(self.clone)
             self.leave(table)
 
     def leave(self, table: EntryTable[Node]) -> None:

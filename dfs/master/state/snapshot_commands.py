@@ -3,7 +3,7 @@
 Each handler validates first and then modifies the state, so a handler that raises `DfsError` has changed nothing.
 
 Creating and removing a snapshot is O(depth) for a directory of any size, because subtrees are shared, not copied. The
-first later change to a live path copies the directories on that path. For restore, see `dfs.master.state.restore`.
+first later change to a live path copies the nodes on that path. For restore, see `dfs.master.state.restore`.
 """
 
 from __future__ import annotations
@@ -36,18 +36,17 @@ from dfs.paths import SNAPSHOTS, check_name, join, shown, split
 
 
 def create_snapshot(parts: StateParts, command: m.CreateSnapshot) -> m.SnapshotReply:
-    directory = _directory(parts, command.path)
-    _check_new(parts, command.path, command.name, directory)
-    _add(parts, command.path, command.name, directory)
+    directory = live_directory(parts, command.path)
+    check_new_snapshot(parts, command.path, command.name, directory)
+    add_snapshot(parts, command.path, command.name, directory)
     return m.SnapshotReply(parts.snapshots.status(command.path, command.name))
 
 
 def remove_snapshot(parts: StateParts, command: m.RemoveSnapshot) -> m.SnapshotReply:
-    directory = _directory(parts, command.path)
+    directory = live_directory(parts, command.path)
     parts.snapshots.get(command.path, command.name)
     reply = m.SnapshotReply(parts.snapshots.status(command.path, command.name))
-    parts.release(parts.snapshots.remove(command.path, command.name, parts.clock_ms))
-    _report(parts, directory)
+    drop_snapshot(parts, command.path, command.name, directory)
     return reply
 
 
@@ -57,21 +56,22 @@ def restore_snapshot(parts: StateParts, command: m.RestoreSnapshot) -> m.StatRep
         parts.require_index()
     if parts.restore is not None:
         raise Overloaded(f"{shown(parts.restore.path)} is being restored from a snapshot; try again in a moment")
-    _directory(parts, command.path)
+    live_directory(parts, command.path)
     directory = parts.namespace.locate(command.path).node  # may raise Overloaded, so it must precede any change
-    assert isinstance(directory, Directory), "checked by _directory"
+    assert isinstance(directory, Directory), "checked by live_directory"
     root = parts.snapshots.get(command.path, command.name)
     path = join(command.path, command.inner) if command.inner else command.path
     inner = split(path, has_escapes=parts.level >= LEVEL_INODES)[len(split(command.path)) :]
     source = descend(root, inner, join(command.path, f"{SNAPSHOTS}/{command.name}/{command.inner}"))
     if command.safety_name:
-        _check_new(parts, command.path, command.safety_name, directory)
-        _check_small(directory, inner[:-1] if command.inner else None, path)
+        check_new_snapshot(parts, command.path, command.safety_name, directory)
+        if not parts.sharing.shares_nodes:
+            _check_small(directory, inner[:-1] if command.inner else None, path)
     _check_restorable(parts, command, path, source)
     if parts.level >= LEVEL_INODES:
         parts.namespace.locate(path, parents=True)  # may raise, so it must precede any change
     if command.safety_name:
-        _add(parts, command.path, command.safety_name, directory)
+        add_snapshot(parts, command.path, command.safety_name, directory)
     if parts.level >= LEVEL_INODES:
         origin = join(join(command.path, SNAPSHOTS), command.name)
         return _begin_restore(parts, Restore(path, join(origin, command.inner) if command.inner else origin), source)
@@ -97,7 +97,7 @@ def _begin_restore(parts: StateParts, restore: Restore, source: Node) -> m.StatR
     return m.StatReply(replace(status, inode=node.inode))
 
 
-def _directory(parts: StateParts, path: str) -> Directory:
+def live_directory(parts: StateParts, path: str) -> Directory:
     """Return the live directory at a path, for reading only: no copy-on-write is done."""
     parts.namespace.check_changeable(path)
     node = parts.namespace.find(path)
@@ -106,8 +106,8 @@ def _directory(parts: StateParts, path: str) -> Directory:
     return node
 
 
-def _check_new(parts: StateParts, path: str, name: str, directory: Directory) -> None:
-    """Check that a snapshot with this name can be created."""
+def check_new_snapshot(parts: StateParts, path: str, name: str, directory: Directory, replaced: int = 0) -> None:
+    """Check that a snapshot with this name can be created by a command that also removes `replaced` snapshots."""
     check_name(name, has_escapes=parts.level >= LEVEL_INODES)
     if name == SNAPSHOTS:
         raise InvalidName(f"a snapshot cannot be named {name!r}")
@@ -116,16 +116,22 @@ def _check_new(parts: StateParts, path: str, name: str, directory: Directory) ->
         raise AlreadyExists(f"{shown(path)} has a snapshot {shown(name)} already; choose another name, or remove it")
     if parts.level >= LEVEL_NAMES:
         check_names(join(join(path, SNAPSHOTS), name), directory)
-    if parts.snapshots.count >= SNAPSHOTS_MAX:
+    if parts.snapshots.count - replaced >= SNAPSHOTS_MAX:
         raise LimitExceeded(f"the cluster has reached its limit of {SNAPSHOTS_MAX} snapshots; remove some")
     if parts.snapshots.stored_size + directory.stored_size > SIZE_TOTAL_MAX:
         raise LimitExceeded(f"snapshots would exceed their total limit of {SIZE_TOTAL_MAX} bytes; remove some")
 
 
-def _add(parts: StateParts, path: str, name: str, directory: Directory) -> None:
+def add_snapshot(parts: StateParts, path: str, name: str, directory: Directory) -> None:
     if parts.snapshots.snapshot_dir(path) is None:
         parts.snapshots.create_snapshot_dir(path, parts.namespace.allocate_id(), parts.clock_ms)
     parts.snapshots.add(path, name, share(directory), parts.clock_ms)
+    _report(parts, directory)
+
+
+def drop_snapshot(parts: StateParts, path: str, name: str, directory: Directory) -> None:
+    parts.release(parts.snapshots.remove(path, name, parts.clock_ms))
+    parts.schedules.forget_snapshot(directory.inode, name)
     _report(parts, directory)
 
 

@@ -29,8 +29,8 @@ def statuses_of(entries: Iterable[tuple[str, Node]], *, with_xattrs: bool = Fals
     for path, node in entries:
         attrs, time_us = node.attributes, node.mtime_us
         xattrs = attrs.xattrs
-        if xattrs and not with_xattrs:
-            xattrs = tuple(xattr for xattr in xattrs if xattr[0].startswith(SYSTEM_XATTRS))
+        if xattrs and not with_xattrs and not (len(xattrs) == 1 and xattrs[0][0].startswith(SYSTEM_XATTRS)):
+            xattrs = tuple([xattr for xattr in xattrs if xattr[0].startswith(SYSTEM_XATTRS)])
         if isinstance(node, File):
             size, goal = node.size, attrs.replication
             status = FileStatus(

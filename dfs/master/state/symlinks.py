@@ -10,20 +10,23 @@ from typing import Final
 
 from dfs.errors import LinkLoop, NotFound
 from dfs.feature_level import LEVEL_INODES
+from dfs.master.state.confinement import OutsideRoot
 from dfs.master.state.nodes import Directory, File, Node
 from dfs.master.state.parts import StateParts
-from dfs.paths import ROOT, SNAPSHOTS, decode_name, join, parent, shown
+from dfs.paths import ROOT, SNAPSHOTS, decode_name, is_below, join, parent, shown
 
 LINKS_MAX: Final = 40  # per path resolution, as in Linux
 
 _UNNORMALIZED = frozenset({"", ".", ".."})  # components allowed in a link target but not in a normalized path
 
 
-def follow(parts: StateParts, path: str, is_followed: bool = True) -> str:
+def follow(parts: StateParts, path: str, is_followed: bool = True, root: str = ROOT) -> str:
     """Resolve the symbolic links in a normalized path. A link in the last component is followed if `is_followed`.
 
     A path that is not normalized, or that has no link, is returned unchanged; the handler reports any error in it.
     Raise `LinkLoop`, `NotFound` or `Overloaded` (the path leads through a tree that is being restored).
+
+    Raise `OutsideRoot` before looking up a name that is neither below the directory `root` nor on the way to it.
     """
     names, current, count = path.split("/")[:0:-1], ROOT, 0
     found: Node | None = parts.namespace.root
@@ -37,6 +40,8 @@ def follow(parts: StateParts, path: str, is_followed: bool = True) -> str:
             current = parent(current)
             found = parts.find(current)
             continue
+        if root != ROOT and not (is_below(join(current, name), root) or is_below(root, join(current, name))):
+            raise OutsideRoot(path)
         if parts.restore is not None:
             parts.restore.check(join(current, name), is_shallow=True)
         child = _child(parts, current, found, name)
@@ -55,6 +60,8 @@ def follow(parts: StateParts, path: str, is_followed: bool = True) -> str:
         if child is None and ".." in names:
             raise NotFound(f"{shown(path)} does not exist: there is no {shown(join(current, name))}")
         current, found = join(current, name), child
+    if not is_below(current, root):
+        raise OutsideRoot(path)
     return current if count else path
 
 

@@ -5,14 +5,15 @@ Each handler validates first and then modifies the state, so a handler that rais
 
 from __future__ import annotations
 
+from copy import copy
+
 from dfs.errors import ChunkExists, Conflict, InvalidArgument, IsADirectory, LimitExceeded
 from dfs.feature_level import LEVEL_INODES
 from dfs.ids import ID_SIZE, allocated_ms, id_text
-from dfs.master.state import extents
+from dfs.master.state import extents, file_extents
 from dfs.master.state.attributes import new_file
 from dfs.master.state.chunkmap import CHUNK_LENGTH_MAX
 from dfs.master.state.commands import BeginTail, CommitTail, ForgetAppenders
-from dfs.master.state.content_commands import extents_max
 from dfs.master.state.nodes import Directory, File
 from dfs.master.state.parts import StateParts
 from dfs.master.state.tails import TailRecord
@@ -42,10 +43,12 @@ def begin_tail(parts: StateParts, command: BeginTail) -> Done:
     if parts.tails.at(path) is not None:
         raise Conflict(f"{shown(path)} already has an open tail chunk; append to that one")
     _check_handle(parts, command)
-    if file is not None and extents.count(file.extents) >= extents_max(file):
+    count = 1 if file is None else extents.count(file.extents) + 1
+    if file_extents.exceeds_file_limit(parts, count):
         raise LimitExceeded(
-            f"{shown(path)} has reached the limit of {extents_max(file)} extents; merge them with `dfs compact`"
+            f"{shown(path)} has reached the limit of {extents.EXTENTS_MAX} extents; merge them with `dfs compact`"
         )
+    file_extents.require_room(parts, path, file, count)
     replication = parts.replication if file is None else file.replication
     attributes = new_file(replication, NewAttributes(creator=command.creator))
     reserved = command.size_max * replication if command.reserves else 0
@@ -93,15 +96,10 @@ def commit_tail(parts: StateParts, command: CommitTail) -> Done:
     if command.length:
         before = file.version
         parts.chunks.add(command.handle, command.length, command.crc, command.servers)
-        parts.chunks.reference(command.handle, file.replication)
-        if file.size:
-            added = extents.pack([Extent(command.handle, 0, command.length)], file.size)
-            packed = extents.expand(file.extents, file.size) + added
-        else:
-            packed = command.handle  # the single-chunk form
-        size = file.size + command.length
-        # The new extent list takes over the old list's chunk references, so the old content is not released.
-        content = File(0, 0, parts.now_us, parts.now_us, file.attributes, size, packed, hole_size=file.hole_size)
+        content = copy(file)
+        added = [Extent(command.handle, 0, command.length)]
+        file_extents.replace_range(parts, content, file.size, file.size, added, is_record_append=True)
+        content.mtime_us, content.mtime_rest_ns, content.ctime_us = parts.now_us, 0, parts.now_us
         if parts.level >= LEVEL_INODES:
             content.mtime_us, content.mtime_rest_ns = _time_of_last_record(parts, command, tail, file)
         parts.namespace.set_content(resolved, content)

@@ -32,12 +32,15 @@ IDLE_HISTORIES_MAX = 10_000  # files without appenders whose prefix versions are
 # These commands do not read, move or replace an existing file's content, or change what a tail reserves.
 _NO_SEAL_NEEDED = (
     m.CreateFile,
+    m.CreateKey,
     m.CreateTemporary,
     m.EmptyTrash,
     m.MakeDirectory,
+    m.PutDirectory,
     m.RemoveDirectory,
     m.RemoveSnapshot,
     m.SetQuota,
+    m.SetSchedule,
     m.Touch,
     m.Undelete,
 )
@@ -190,6 +193,10 @@ class TailTable:
 
     # --- appenders
 
+    @property
+    def appender_count(self) -> int:
+        return self._appender_count
+
     def seeds(self, inode: int) -> tuple[AppenderState, ...]:
         """Return the per-client deduplication state with which the file's next record-append chunk must start."""
         history = self.histories.get(inode)
@@ -297,8 +304,8 @@ class TailTable:
         assert len(idle) <= IDLE_HISTORIES_MAX, f"{len(idle)} histories without appenders exceed the limit"
 
 
-def named_paths(command: m.Mutation) -> Iterator[str]:
-    """Yield every absolute path in a mutation's fields, including the `path` of nested structs."""
+def named_paths(command: m.Message) -> Iterator[str]:
+    """Yield every absolute path in a request's fields, including the `path` of nested structs."""
     for name in command.__struct_fields__:
         value = getattr(command, name)
         for item in value if isinstance(value, tuple) else (value,):

@@ -13,6 +13,7 @@ from dfs.master.state.inodes import DETACHED
 from dfs.master.state.nodes import Directory, EntryTable, File, Node, account, count_nodes
 from dfs.net.parts import Kind, TrashEntry
 
+_SHARED_PER_NODE = 16  # skipping this many entries that a snapshot shares takes as long as freeing one node
 RELEASE_STEP_MAX = 2_000  # extents and nodes released after each command: a few milliseconds
 
 
@@ -148,7 +149,13 @@ class ReleaseQueue(list[Node]):
                 if node.entries.sharers > 1:
                     leave(node.entries)  # another tree still uses these entries
                 else:
-                    self.extend(node.entries.nodes())
+                    freed = node.entries.release()
+                    self.extend(freed)
+                    budget -= (len(node.entries) - len(freed)) // _SHARED_PER_NODE
+                budget -= 1
+                continue
+            if extents.is_paged(node.extents):
+                chunks.pages.reference(node.extents, node.replication, -1)
                 budget -= 1
                 continue
             rest, last = extents.split_last(node.extents, budget)

@@ -10,6 +10,7 @@ from dfs.feature_level import LEVEL_EMPTY_TARGETS, LEVEL_INODES, LEVEL_NAMES
 from dfs.master.state import extents
 from dfs.master.state.attributes import DIRECTORY_MODE, changed, creator_of, make_attributes, new_file
 from dfs.master.state.detached import is_detached
+from dfs.master.state.file_extents import has_version
 from dfs.master.state.namespace import ResolvedPath, files_below
 from dfs.master.state.nodes import NANOSECONDS, Directory, File, Node, count_nodes, stored_size_of, time_us
 from dfs.master.state.parts import SUBTREE_EXTENTS_MAX, SUBTREE_MAX, TIME_MAX_MS, StateParts
@@ -244,7 +245,7 @@ def require_expected(path: str, node: Node, inode: int, version: int) -> None:
     """Raise `Conflict` unless a node has the expected inode and version. An expected value of 0 matches anything."""
     if inode not in (0, node.inode):
         raise errors.Conflict(f"{shown(path)} was replaced: expected inode {inode}, found {node.inode}")
-    if version not in (0, node.version if isinstance(node, File) else 0):
+    if version and not (isinstance(node, File) and has_version(node, version)):
         raise errors.Conflict(f"{shown(path)} changed: it no longer has version {version}")
 
 
@@ -255,7 +256,7 @@ def check_subtree(node: Node, path: str) -> None:
             f"{shown(path)} has {node.file_count} files and {node.directory_count} directories, more than the limit "
             f"of {SUBTREE_MAX} per command; run the command on each subdirectory"
         )
-    count = sum(extents.count(file.extents) for file in files_below(node))
+    count = sum(extents.weight(file.extents) for file in files_below(node))
     if count > SUBTREE_EXTENTS_MAX:
         raise errors.LimitExceeded(
             f"{shown(path)} has {count} extents, more than the limit of {SUBTREE_EXTENTS_MAX} per command; "

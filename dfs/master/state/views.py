@@ -36,6 +36,7 @@ class ExtentsView(NamedTuple):
     first_offset: int
     extents: tuple[Extent, ...]
     has_more: bool
+    first_extent: int = -1  # the index of the first extent, if the window was selected by byte range
 
 
 class ChunkView(NamedTuple):

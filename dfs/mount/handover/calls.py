@@ -44,10 +44,10 @@ class _Call:
 class _Operation:
     """A context in which a thread's calls are recorded. `pending`: recorded calls that were not replayed yet."""
 
-    __slots__ = ("_is_resent", "_journal", "_outer", "key", "pending", "sent", "slots")
+    __slots__ = ("_is_resent", "_journal", "_outer", "is_retained", "key", "pending", "sent", "slots")
 
-    def __init__(self, journal: CallJournal, key: int, *, is_resent: bool) -> None:
-        self._journal, self.key, self._is_resent = journal, key, is_resent
+    def __init__(self, journal: CallJournal, key: int, *, is_resent: bool, is_retained: bool) -> None:
+        self._journal, self.key, self._is_resent, self.is_retained = journal, key, is_resent, is_retained
         self._outer: _Operation | None = None
         self.pending: list[_Call] = []
         self.sent: list[_Call] = []
@@ -130,12 +130,13 @@ class CallJournal:
     def _current(self) -> _Operation | None:
         return getattr(self._local, "operation", None)
 
-    def recording(self, key: int, *, is_resent: bool = False) -> AbstractContextManager[int]:
+    def recording(self, key: int, *, is_resent: bool = False, is_retained: bool = False) -> AbstractContextManager[int]:
         """Record this thread's calls for the operation `key` until the block ends.
 
-        With `is_resent`, yield how many earlier daemons started the operation.
+        With `is_resent`, yield how many earlier daemons started the operation. With `is_retained`, the records stay
+        until `forget`.
         """
-        return _Operation(self, key, is_resent=is_resent)
+        return _Operation(self, key, is_resent=is_resent, is_retained=is_retained)
 
     @contextmanager
     def unrecorded(self) -> Iterator[None]:
@@ -166,7 +167,7 @@ class CallJournal:
     def end(self, operation: _Operation, outer: _Operation | None) -> None:
         """Drop the records of a finished operation. Keep those of a commit with an unanswered call for a replay."""
         is_unanswered, self._local.operation = self.is_unanswered, outer
-        if operation.key & COMMIT and is_unanswered:
+        if operation.is_retained or (operation.key & COMMIT and is_unanswered):
             self._pending[operation.key] = operation.sent + operation.pending
         else:
             self._records.drop(reversed(operation.slots))  # replies first: a call without one is merely resent

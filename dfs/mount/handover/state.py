@@ -16,11 +16,14 @@ import msgspec
 
 from dfs.checksum import Buffer
 from dfs.mount import protocol as k
+from dfs.mount.access_key import OwnerMap
 from dfs.mount.dirty_ranges import DirtyRanges
 from dfs.mount.handover.calls import COMMIT, CallJournal
 from dfs.mount.handover.records import Record, Records, make_memory
 from dfs.mount.truncation import Layout
-from dfs.net.parts import FileStatus, Kind, NewAttributes
+from dfs.net.lock_ranges import Lock
+from dfs.net.messages import Delegation
+from dfs.net.parts import FileLock, FileStatus, Kind, NewAttributes
 
 # Record kinds; 1, 2 and 13 belong to the call journal. The key is a node ID or a handle.
 FOLDER: Final = 3
@@ -36,6 +39,7 @@ LOCKS: Final = 14  # the mount's lock holder ID
 ABSENT: Final = 15  # a long-lived negative dentry of the directory `key`
 LOCK_OWNER: Final = 16  # an owner that has locked through the handle `key`
 REFUSAL: Final = 17  # a request of the thread `key` that failed with ESTALE; extra: the request that ended its retry
+DELEGATION: Final = 18  # the key is its number
 _CHANGES: Final = (WRITTEN, CUT, WHOLE, APPENDED, SENDING)
 
 RUN_SIZE: Final = 64 * 1024  # spare bytes in a record, so that small sequential writes can extend it
@@ -52,6 +56,7 @@ class FolderNote(msgspec.Struct, array_like=True):
     # Earlier releases did not record them. Only a kernel with HAS_RESEND allows a handover, and it has the others too.
     features: int = k.WANTED.value
     has_inodes: bool = False  # the cluster accepts inode paths
+    owners: OwnerMap | None = None  # for a mount with an access key
 
 
 class Orphan(msgspec.Struct, array_like=True):
@@ -97,6 +102,17 @@ class LockOwnerNote(msgspec.Struct, array_like=True):
     is_flock: bool
 
 
+class DelegationNote(msgspec.Struct, array_like=True):
+    """A lock delegation, and the `locks` that are held under it (dfs.mount.delegations)."""
+
+    delegate: bytes
+    delegation: Delegation
+    locks: tuple[Lock, ...] = ()
+    returned: tuple[Lock, ...] | None = None  # the locks at the time when the mount began to return it
+    unlocks: tuple[FileLock, ...] = ()  # since then
+    has_dirty_data: bool = False  # data that was written under a lock may have outlived the last unlock
+
+
 class FileState(msgspec.Struct, array_like=True):
     """The persistent fields of `dfs.mount.content.Content`. Only earlier releases set `is_deleted` and `located`."""
 
@@ -110,6 +126,9 @@ class FileState(msgspec.Struct, array_like=True):
     emptied: Layout | None = None
     is_cut_refused: bool = False
     mtime_rest_ns: int = 0
+    pack: tuple[int, int] | None = (
+        None  # the key of the call that commits the frozen ranges, and the file's index in it
+    )
 
 
 class RecoveredFile(NamedTuple):
@@ -314,6 +333,17 @@ class HandoverState:
         """Record that an owner locks through a handle; return the slot."""
         return self.records.put(LOCK_OWNER, handle, 0, _encode(owner))
 
+    def delegations(self) -> Iterator[tuple[int, DelegationNote]]:
+        """Yield the lock delegations with their slots."""
+        return ((record.slot, _decode_delegation(record.body)) for record in self._latest(DELEGATION))
+
+    def save_delegation(self, note: DelegationNote, before: int | None) -> int:
+        """Record a delegation, replacing the record in the slot `before`; return the new slot."""
+        slot = self.records.put(DELEGATION, note.delegation.number, 0, _encode(note))
+        if before is not None:
+            self.records.drop([before])
+        return slot
+
     def nodes(self) -> Iterator[tuple[Record, NodeNote]]:
         """Yield the nodes that the kernel references."""
         return ((record, _decode_node(record.body)) for record in self._latest(NODE))
@@ -417,4 +447,5 @@ _decode_folder: Final = msgspec.msgpack.Decoder(FolderNote).decode
 _decode_node: Final = msgspec.msgpack.Decoder(NodeNote).decode
 _decode_handle: Final = msgspec.msgpack.Decoder(HandleNote).decode
 _decode_lock_owner: Final = msgspec.msgpack.Decoder(LockOwnerNote).decode
+_decode_delegation: Final = msgspec.msgpack.Decoder(DelegationNote).decode
 _decode_state: Final = msgspec.msgpack.Decoder(FileState).decode

@@ -87,7 +87,7 @@ class ReadChunkReply(Message, frozen=True, array_like=True):
 class VerifyReplica(Message, frozen=True, array_like=True):
     """Verify a replica's checksums, for example after a reader found a mismatch. Reply: VerifyReplicaReply.
 
-    The server quarantines a corrupt replica and reports it to the leader.
+    The server quarantines a corrupt replica, reports it to the leader, and keeps serving its good blocks.
     """
 
     handle: ChunkHandle

@@ -13,7 +13,11 @@ from typing import Final
 
 from dfs.ids import ChunkHandle, ServerId
 from dfs.net import parts as p
+from dfs.net.messages.backups import BackupStatus
 from dfs.net.messages.base import Message, Mutation, message
+from dfs.net.messages.compaction import CompactionStatus
+from dfs.net.messages.members import MemberList
+from dfs.net.messages.repair import RollbackStatus
 
 # --- reads
 
@@ -33,6 +37,7 @@ class GetMasterStatus(Message, frozen=True, array_like=True):
 class GetMasterStatusReply(Message, frozen=True, array_like=True):
     master: p.MasterStatus
     cluster: str
+    masters: MemberList | None = None  # as far as this master knows; None from older masters
 
 
 @message(0x0102)
@@ -50,6 +55,9 @@ class GetClusterStatusReply(Message, frozen=True, array_like=True):
     level: int = 1  # the feature level of the replicated state
     stray_count: int = 0  # chunks that servers report, but that were allocated by another incarnation of the state
     is_imported: bool = False  # the state was imported from an export, so stray chunks are expected
+    backup: BackupStatus = BackupStatus()
+    compaction: CompactionStatus = CompactionStatus()
+    rollback: RollbackStatus | None = None  # the masters went back in time, so no replica is deleted
 
 
 @message(0x0105)
@@ -168,9 +176,11 @@ class ListDirectoryReply(Message, frozen=True, array_like=True):
 
 @message(0x0114)
 class Locate(Message, frozen=True, array_like=True):
-    """Return the extents and replica locations of a file, starting at extent number `first_extent`.
+    """Return the extents and replica locations of a file, for a byte range or from an extent index.
 
-    If `version` is not 0, the call fails with `Conflict` unless the file has that version.
+    From feature level 3 on, an `offset` of 0 or more selects the extents that overlap [`offset`, +`length`), and
+    further ones up to `count` in all. Otherwise the reply starts at extent number `first_extent`. If `version` is not
+    0, the call fails with `Conflict` unless the file has that version.
     """
 
     path: str
@@ -179,6 +189,11 @@ class Locate(Message, frozen=True, array_like=True):
     stale_ms: int = 0  # as in Stat
     takes_inline: bool = False  # the client accepts inline data; otherwise the leader first moves it to chunk servers
     knows_holes: bool = False  # the client supports holes; otherwise a file with holes fails with `Unsupported`
+    offset: int = -1
+    length: int = 0
+    count: int = 0
+    retain: bool = False  # keep this version of a long file available after the file changes
+    takes_retained: bool = False  # answer from a retained `version` instead of failing with `Conflict`
 
 
 @message(0x0115)
@@ -189,6 +204,7 @@ class LocateReply(Message, frozen=True, array_like=True):
     servers: tuple[p.ServerInfo, ...]
     has_more: bool
     tail: tuple[p.LocatedTail, ...] = ()  # the open tail, if any, in every page; it follows the file's last extent
+    first_extent: int = -1  # the index of `extents[0]`; -1 if the request's byte range was ignored
 
 
 @message(0x0116)
@@ -203,6 +219,7 @@ class Allocate(Message, frozen=True, array_like=True):
     exclude: tuple[ServerId, ...] = ()
     is_kept: bool = False  # the client will send KeepWrites, and the upload is abandoned if it stops
     first: ChunkHandle = ChunkHandle(b"")  # the first chunk of this upload; if empty, each chunk is its own upload
+    receipt: bytes = b""  # of `first`, from an access key
 
 
 @message(0x0117)
@@ -228,6 +245,7 @@ class ListTrash(Message, frozen=True, array_like=True):
 class ListTrashReply(Message, frozen=True, array_like=True):
     entries: tuple[p.TrashEntry, ...]
     has_more: bool
+    after: int = 0  # if not 0, the `after` of the next page; a page for an access key may be empty
 
 
 # --- namespace and file mutations
@@ -322,6 +340,7 @@ class CommitFile(Mutation, frozen=True, array_like=True):
     mtime_ms: int = 0  # 0 = now
     attributes: p.NewAttributes | None = None  # a replaced file keeps the attributes that are not given
     version: int = 0  # if not 0, replace the file only if it exists with this version (else `Conflict`)
+    root_depth: int | None = None  # confines the request to an object tree (dfs.net.messages.objects)
 
 
 @message(0x0207)
@@ -678,6 +697,7 @@ class KeepWrites(Message, frozen=True, array_like=True):
     """
 
     first: ChunkHandle
+    receipt: bytes = b""  # of `first`, from an access key
 
 
 @message(0x0181)
@@ -685,3 +705,4 @@ class AbandonWrites(Message, frozen=True, array_like=True):
     """End the upload that started with chunk `first`, so that its uncommitted chunks can be deleted. Reply: Done."""
 
     first: ChunkHandle
+    receipt: bytes = b""  # of `first`, from an access key

@@ -14,6 +14,7 @@ from dfs.errors import DfsError, from_code
 from dfs.ids import ChunkHandle, ServerId
 from dfs.net import parts as p
 from dfs.net.messages.base import Message, message, unsupported_from_level_1
+from dfs.net.messages.repair import DeleteDamaged, HistoryMark
 
 # --- chunk servers to the leader
 
@@ -68,6 +69,9 @@ class Heartbeat(Message, frozen=True, array_like=True):
     scrub: p.ScrubStatus = p.ScrubStatus()
     unexpected_count: int = 0  # unexpected exceptions logged since the daemon started
     clock_ms: int = 0  # the server's wall-clock time; 0 from older servers
+    damaged: tuple[ChunkHandle, ...] = ()  # newly damaged replicas; all of them again after a registration
+    damaged_removed: tuple[ChunkHandle, ...] = ()  # with `damaged`, at most DAMAGE_CHANGES_MAX
+    mark: HistoryMark | None = None  # the last mark that any leader sent to this server
 
 
 @message(0x0303)
@@ -85,6 +89,10 @@ class HeartbeatReply(Message, frozen=True, array_like=True):
     copy_rate_max: int = 0  # the limit for non-urgent copies in bytes per second; 0 = unlimited
     level: int = 1  # the cluster's feature level; the server writes no newer format to disk
     clock_ms: int = 0  # the cluster time, against which tokens expire; 0 from older leaders
+    revoked: tuple[tuple[bytes, int], ...] = ()  # recently revoked or rotated access keys: ID, lowest valid generation
+    damaged_orders: tuple[DeleteDamaged, ...] = ()
+    mark: HistoryMark | None = None  # for the server to store and to present in later heartbeats
+    masters: tuple[str, ...] = ()  # the client addresses of all masters, once the membership has changed
 
 
 @message(0x0304)

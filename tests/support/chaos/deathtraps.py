@@ -1,4 +1,4 @@
-"""Crash points for chunk servers: SIGKILL the server immediately before or after a named step.
+"""Crash points for daemons: SIGKILL the server immediately before or after a named step.
 
 Usage: `python -m tests.support.chaos.deathtraps DIRECTORY dfs chunk --name c1`. A crash point is armed by a file in
 DIRECTORY. The first server to reach the step deletes the file and dies, so each crash point fires once.
@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import inspect
 import os
 import signal
 from collections.abc import Callable
@@ -22,6 +23,8 @@ from dfs.chunk.tails.log import TailFile
 from dfs.chunk.tails.open_tail import OpenTail
 from dfs.chunk.tails.service import TailService
 from dfs.chunk.volumes.volumes import VolumeSet
+from dfs.master.compaction.compactor import Compactor
+from dfs.master.compaction.mover import Mover
 from tests.support.chaos.wrapping import run_dfs, words_before, wrapped
 
 _STEPS: dict[str, tuple[type, str]] = {
@@ -36,9 +39,13 @@ _STEPS: dict[str, tuple[type, str]] = {
     "records synced": (TailFile, "append"),
     "tail fenced": (TailService, "_fence"),
     "tail published": (TailService, "_publish"),
-    "copy made": (Replicator, "_copy_from"),
+    "copy made": (Replicator, "_store_copy"),
     "copy received": (Replicator, "_fetch"),
     "replica read": (ChunkService, "_read"),
+    "state surveyed": (Compactor, "_survey"),
+    "live bytes copied": (Mover, "_copy"),
+    "extents relocated": (Mover, "_relocate"),
+    "job committed": (Mover, "_commit"),
 }
 WRITE = ("chunk taken", "piece written", "chunk published")
 SMALL_WRITE = ("small chunk taken", "small chunk synced")
@@ -87,7 +94,14 @@ def _trapped(crash_points: CrashPoints, step: str, method: Callable[..., Any]) -
         crash_points.crash_if_armed("after", step)
         return result
 
-    return work
+    @functools.wraps(method)
+    async def work_async(*given: Any, **named: Any) -> Any:
+        crash_points.crash_if_armed("before", step)
+        result = await method(*given, **named)
+        crash_points.crash_if_armed("after", step)
+        return result
+
+    return work_async if inspect.iscoroutinefunction(method) else work
 
 
 def main() -> None:

@@ -49,6 +49,7 @@ _BY_MEANS: dict[str, dict[Action, tuple[Target, ...]]] = {
         Action.WRONG_CLOCK: (Target.FOLLOWER, Target.SERVER),
     },
     "mounts": {},  # tests.support.chaos.mounts kills their daemons on its own schedule
+    "delegations": {},  # as does tests.support.chaos.databases
 }
 MEANS = tuple(_BY_MEANS)
 

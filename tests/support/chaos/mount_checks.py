@@ -14,7 +14,7 @@ from collections.abc import Collection, Iterator, Sequence
 
 from dfs.chaos.verdict import Guarantee, RunLog
 from dfs.formatting import count_text
-from tests.support.chaos.mount_history import PENDING, WRITERS, Operation, mount_of, token_of
+from tests.support.chaos.mount_history import ASYNC_MOUNT, PENDING, WRITERS, Operation, mount_of, token_of
 
 IDENTITY = "mounts: a descriptor stays on its own file"
 VISIBILITY = "mounts: fsynced and closed writes are durable and visible"
@@ -58,6 +58,20 @@ def _guarantee(name: str, checked: str, violations: Iterator[str]) -> Guarantee:
     return Guarantee(name, checked, (*found[:VIOLATIONS_SHOWN], *more))
 
 
+def _is_commit(one: Operation) -> bool:
+    is_durable = one.name == "fsync" or (one.name == "close" and one.mount != ASYNC_MOUNT)
+    return is_durable and bool(one.sequence) and not one.error
+
+
+def _kept_paths(one: Operation) -> set[str]:
+    """Return the names that an operation has created and that nothing removes."""
+    if one.error:
+        return set()
+    if one.name == "create batch":
+        return set(one.entries)
+    return {one.path} if one.name.endswith(" to kept") else set()
+
+
 def _remote_writers(read: Operation) -> list[int]:
     return [writer for writer in range(WRITERS) if mount_of(writer) != read.mount]
 
@@ -75,7 +89,7 @@ class _Checker:
         for one in self._operations:
             if one.name == "write":
                 self._writes[one.subject, one.writer].append(one)
-            elif one.name in ("fsync", "close") and one.sequence and not one.error:
+            elif _is_commit(one):
                 self._commits[one.subject, one.writer].append(one)
             elif one.name == "remove directory":
                 self._removed_s.setdefault(one.subject, one.begun_s)
@@ -129,8 +143,8 @@ class _Checker:
                     yield f"{self._describe(read)}: {found}, but not write {sequence}, whose {reason}"
         final_paths = {one.path for one in self._operations if one.writer < 0}
         for one in self._operations:
-            if one.name.endswith(" to kept") and not one.error and one.path not in final_paths:
-                yield f"{self._describe(one)} succeeded, but the name does not exist at the end"
+            for path in sorted(_kept_paths(one) - final_paths):
+                yield f"{self._describe(one)} succeeded, but {path} does not exist at the end"
 
     def directories(self) -> Iterator[str]:
         """Calls relative to a directory descriptor see and change that directory only.

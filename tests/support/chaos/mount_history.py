@@ -14,6 +14,7 @@ from pathlib import Path
 import msgspec
 
 MOUNTS = ("mount1", "mount2")
+ASYNC_MOUNT = "mount2"  # has close=async, so only fsync commits
 WRITERS = 4  # writer n uses mount n % 2, so the slots of the two mounts alternate in each file
 STRIDES = (128, 4096, 40_960)  # distance between blocks: all in one page, one page each, spread over two chunks
 MARKER = "id"  # the symbolic link in each workload directory whose target identifies the directory
@@ -47,7 +48,7 @@ class Operation(msgspec.Struct, kw_only=True):
     content: Content | None = None  # the result of a read; None if the header or the size is wrong
     sample: str = ""  # the size and first bytes of a read whose `content` is None
     directory: int = 0  # the ID found in the marker
-    entries: tuple[str, ...] = ()  # the result of a listing
+    entries: tuple[str, ...] = ()  # the result of a listing, or the paths of a batch
 
     @property
     def mount(self) -> str:

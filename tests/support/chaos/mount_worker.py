@@ -39,6 +39,7 @@ from tests.support.chaos.mount_history import (
 FILES, STAGING, KEPT = "files", "staging", "kept"  # these directories must exist, and are never renamed
 DIRECTORY_PATHS = ("p", "q")
 FILE_PATHS = (f"{FILES}/a", f"{FILES}/b", "p/a", "q/a")
+BATCH_FILES = 3
 OPEN_FILES_MAX = 3  # per writer; the first stays open for the whole run, long after it has lost its name
 
 
@@ -72,6 +73,7 @@ class Writer:
             self._open_directory: 1,
             self._use_directory: 12,
             self._replace_file: 6,
+            self._create_batch: 1,
             self._change_file_name: 5,
             self._swap_directories: 1.5,
             self._replace_directory: 0.5,
@@ -213,14 +215,30 @@ class Writer:
         """Create a complete file under a private name, then rename it over a shared one."""
         staged = self._unique(STAGING)
         with self._record("create", path=staged) as operation:
-            fd = os.open(self._root / staged, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o644)
+            self._create(staged, is_synced=True)
+        if not operation.error:
+            self._rename(staged, self._rng.choice(FILE_PATHS))
+
+    def _create_batch(self) -> None:
+        """Create files without fsync, then sync their directory. With close=async, they are committed in a pack."""
+        paths = tuple(self._unique(KEPT) for _ in range(BATCH_FILES))
+        with self._record("create batch", path=KEPT, entries=paths):
+            for path in paths:
+                self._create(path, is_synced=False)
+            fd = os.open(self._root / KEPT, os.O_RDONLY | os.O_DIRECTORY)
             try:
-                _write_all(fd, new_file(next(self._numbers), self._rng.choice(STRIDES)), 0)
                 os.fsync(fd)
             finally:
                 os.close(fd)
-        if not operation.error:
-            self._rename(staged, self._rng.choice(FILE_PATHS))
+
+    def _create(self, path: str, *, is_synced: bool) -> None:
+        fd = os.open(self._root / path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o644)
+        try:
+            _write_all(fd, new_file(next(self._numbers), self._rng.choice(STRIDES)), 0)
+            if is_synced:
+                os.fsync(fd)
+        finally:
+            os.close(fd)
 
     def _change_file_name(self) -> None:
         """Rename, link or delete a shared file. Names in `KEPT` are never removed, so the final read checks them."""

@@ -29,7 +29,7 @@ from dfs.mount import device
 from dfs.net.parts import Kind
 from dfs.testing.cluster import ClusterUnderTest, wait_until
 from tests.support.chaos.mount_checks import KILL_MOUNT, check_mounts, count_calls
-from tests.support.chaos.mount_history import MARKER, MOUNTS, WRITERS, Operation, load, mount_of, parse
+from tests.support.chaos.mount_history import ASYNC_MOUNT, MARKER, MOUNTS, WRITERS, Operation, load, mount_of, parse
 from tests.support.chaos.mount_worker import FILES, KEPT, STAGING
 
 REQUIREMENTS = "root and FUSE"
@@ -75,14 +75,23 @@ def stop_workers(workers: Collection[subprocess.Popen[bytes]]) -> None:
             assert worker.wait(WAIT_S) == 0, f"a mount worker exited with status {worker.returncode}"
 
 
-class _Mount:
+class Mount:
     """One mount. `process` is its supervisor, which restarts the daemon."""
 
-    def __init__(self, cluster: ClusterUnderTest, point: Path, launcher: Sequence[str]) -> None:
+    def __init__(
+        self,
+        cluster: ClusterUnderTest,
+        point: Path,
+        launcher: Sequence[str],
+        key_file: Path | None = None,
+        root: str = ROOT,
+        options: str = OPTIONS,
+    ) -> None:
         self.point, self.log = point, point.with_suffix(".log")
         point.mkdir()
-        command = [*launcher, sys.executable, "-P", "-m", "dfs", "mount", "--foreground", "--path", ROOT, "-o", OPTIONS]
-        environ = {**os.environ, "DFS_CONFIG": str(cluster.config_path)}
+        command = [*launcher, sys.executable, "-P", "-m", "dfs", "mount", "--foreground", "--path", root, "-o", options]
+        credential = {"DFS_KEY_FILE": str(key_file)} if key_file else {"DFS_CONFIG": str(cluster.config_path)}
+        environ = os.environ | credential
         with self.log.open("ab") as log:
             self.process = subprocess.Popen(
                 [*command, str(point)], env=environ, stdin=subprocess.DEVNULL, stdout=log, stderr=log
@@ -108,23 +117,23 @@ class _Mount:
 
         wait_until(is_started, WAIT_S, f"a daemon serves {self.point}")
 
-    def _kill_daemon(self) -> None:
+    def signal_daemon(self, number: signal.Signals) -> None:
         for pid in self._daemon_pids()[-1:]:
             mark = ProcessIdentity.of(pid)
             with contextlib.suppress(FileNotFoundError, ProcessLookupError):
                 if mark and os.fsencode(self.point) in Path(f"/proc/{pid}/cmdline").read_bytes():  # else a reused pid
-                    mark.send(signal.SIGKILL)
+                    mark.send(number)
 
     def crash(self) -> None:
         """Kill the daemon and wait for its successor."""
         count = len(self._daemon_pids())
-        self._kill_daemon()
+        self.signal_daemon(signal.SIGKILL)
         self.wait_started(count + 1)
 
     def abort(self) -> None:
         """Kill the supervisor and the daemon and unmount. This releases processes that are blocked on the mount."""
         self.process.kill()
-        self._kill_daemon()
+        self.signal_daemon(signal.SIGKILL)
         self.process.wait()
         with contextlib.suppress(DfsError, OSError):  # already unmounted
             device.detach(self.point)
@@ -136,9 +145,17 @@ class MountClients:
     `directory` receives the mount points, logs and histories. `launcher` is a command prefix for `dfs mount`.
     """
 
-    def __init__(self, cluster: ClusterUnderTest, directory: Path, seed: int, launcher: Sequence[str]) -> None:
+    def __init__(
+        self,
+        cluster: ClusterUnderTest,
+        directory: Path,
+        seed: int,
+        launcher: Sequence[str],
+        key_file: Path | None = None,
+    ) -> None:
         self._cluster, self._directory, self._seed, self._launcher = cluster, directory, seed, launcher
-        self._mounts: list[_Mount] = []
+        self._key_file = key_file
+        self._mounts: list[Mount] = []
         self._workers: list[subprocess.Popen[bytes]] = []
         self._kills: list[tuple[str, float, float]] = []  # mount, time of the kill, time of the restart
         self._stop = Event()
@@ -152,7 +169,9 @@ class MountClients:
         with contextlib.ExitStack() as stack:
             stack.callback(self._kill_all)
             for name in MOUNTS:
-                self._mounts.append(_Mount(self._cluster, self._directory / name, self._launcher))
+                options = f"{OPTIONS},close=async" if name == ASYNC_MOUNT else OPTIONS
+                point = self._directory / name
+                self._mounts.append(Mount(self._cluster, point, self._launcher, self._key_file, options=options))
             for name, mount in zip(MOUNTS, self._mounts, strict=True):
                 mount.wait_started()
                 self._workers.append(start_worker(mount.point, name, self._history(name), self._seed, THINK_S))
@@ -212,7 +231,8 @@ class MountClients:
 
 def _final_read(client: DfsClient, operations: Collection[Operation]) -> Iterator[Operation]:
     """Read every file and directory of the workload with the library, which shares no cache with the mounts."""
-    incomplete = {one.path for one in operations if one.name == "create" and one.error}
+    failed = [one for one in operations if one.name in ("create", "create batch") and one.error]
+    incomplete = {path for one in failed for path in one.entries or (one.path,)}
     pending = [""]
     while pending:
         directory = pending.pop()

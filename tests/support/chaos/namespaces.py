@@ -11,7 +11,7 @@ import itertools
 import os
 import random
 import socket
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from types import TracebackType
 
 from dfs.chaos.journal import run_subprocess
@@ -68,6 +68,20 @@ class Namespaces:
     def launcher(self, name: str) -> tuple[str, ...]:
         """Return the command prefix that runs a process in the node's namespace."""
         return ("/usr/bin/env", "ip", "netns", "exec", self._namespace(name))
+
+    def network_launcher(self, name: str) -> tuple[str, ...]:
+        """Like `launcher`, but without a private mount namespace, so that the process can mount a file system."""
+        return ("/usr/bin/env", "nsenter", f"--net=/run/netns/{self._namespace(name)}")
+
+    @contextlib.contextmanager
+    def unplugged(self, name: str) -> Iterator[None]:
+        """Drop all packets of a node during the block, regardless of `heal`."""
+        outer = f"d{self._tag}-{self._number[name]}"
+        _ip("link", "set", outer, "nomaster")
+        try:
+            yield
+        finally:
+            _ip("link", "set", outer, "master", self.bridge)
 
     def cut(self, sender: str, receiver: str) -> None:
         """Drop all packets from `sender` to `receiver` until `heal` is called."""

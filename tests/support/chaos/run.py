@@ -26,19 +26,24 @@ from dfs.chaos.report import About, Report, lines, write
 from dfs.chaos.run import ChaosRun, Monitor
 from dfs.chaos.scenario import Fault, plan_faults
 from dfs.chaos.session import conclude
+from dfs.client import ClusterAccess, DfsClient
 from dfs.clock import SYSTEM_CLOCK
 from dfs.testing.cluster import ClusterUnderTest
-from tests.support.chaos import clocks, faults, mounts, namespaces, sabotage, small_disks
+from tests.support.chaos import clocks, databases, faults, mounts, namespaces, sabotage, small_disks
 from tests.support.chaos.clocks import Clocks
 from tests.support.chaos.faults import Means
 from tests.support.chaos.namespaces import Namespaces
+from tests.support.chaos.overwrites import Overwrites
 from tests.support.chaos.sabotage import SMALL_PAGES, launcher
 from tests.support.chaos.small_disks import SmallDisks
 
 NODES = ("m1", "m2", "m3", "c1", "c2", "c3", "c4")
 CHUNK_SIZE = 128 * 1024  # bytes; the workload's largest files have three chunks
 SETTINGS = {"replicas_min": "2"}  # the next fault could hit a sole replica, and reads would then fail legitimately
+SETTINGS |= {"compaction_interval": "500 ms", "compaction_min_gain": "1 B"}  # keep the compactor busy
+SETTINGS |= {"backup_interval": "20 s"}  # few leaders last the minute before the first backup
 CALL_TIMEOUT_S = 8.0
+ROOT = "/chaos"  # the directory of the library clients
 LOAD = Load(think_s=0.01, copy_s=0.1, record_size=1000)
 LASTS_S, PAUSE_S = (0.5, 4.0), (0.5, 3.0)  # duration of a fault and of the pause after it: a fault is usually active
 KEPT = Path("build")  # receives the reports and logs of failed runs
@@ -71,19 +76,24 @@ def run_chaos(
     load: Load = LOAD,
     keep: Path | None = None,
     skipped: Sequence[str] = (),
+    security: str = "",
+    pause_max_s: float = PAUSE_S[1],
 ) -> Report:
     """Run one seed on a new cluster. `means` selects the optional fault categories in `faults.MEANS`.
 
     Faults in `plan` that do not fit in `duration_s` plus `late_s` are skipped. `without` names a safety mechanism to
     disable (see tests.support.chaos.sabotage), to show that the checks notice. If the run is not clean, the report and
     the daemon logs are saved in `keep`. `skipped` describes the omitted categories, for the report.
+    `security` is empty for plaintext, "tls", or "keys" for TLS and clients that have only an access key.
     """
     if plan is None:
         kinds = faults.kinds(("processes", *means))
-        plan = plan_faults(seed, duration_s, kinds.values(), LASTS_S, pause_s=PAUSE_S)
+        plan = plan_faults(seed, duration_s, kinds.values(), LASTS_S, pause_s=(PAUSE_S[0], pause_max_s))
     with contextlib.ExitStack() as stack:
         directory = directory or Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="dfs-chaos-")))
-        cluster, injectors = _set_up(stack, directory, means, without)
+        cluster, injectors = _set_up(stack, directory, means, without, is_encrypted=bool(security))
+        key_file = _make_key(cluster, directory / "chaos.key", ROOT) if security == "keys" else None
+        access = cluster.access if key_file is None else ClusterAccess.from_key_file(key_file)
         config, begun_ms = cluster.config, SYSTEM_CLOCK.wall_ms()
         head = Head(f"seed-{seed}", config.name, (), str(config.source), begun_ms)
         journal = Journal.begin(directory / "undo", head)  # stays empty, as the cluster does not outlive this process
@@ -92,17 +102,37 @@ def run_chaos(
         run = UnrestrictedRun(
             nodes, plan, duration_s, len(nodes), journal=journal, say=lambda _at_s, _words: None, late_s=late_s
         )
-        about = About(head.run_id, config.name, True, seed, begun_ms, __version__, f"make chaos SEED={seed} MINUTES=1")
-        clients = Clients(lambda: cluster.client(timeout_s=CALL_TIMEOUT_S), "/chaos", seed, duration_s, load)
+        command = f"make chaos SEED={seed} MINUTES=1" + (f" ARGS=--{security}" if security else "")
+        about = About(head.run_id, config.name, True, seed, begun_ms, __version__, command)
+        clients = Clients(lambda: DfsClient(access, timeout_s=CALL_TIMEOUT_S), ROOT, seed, duration_s, load)
         mounted = None
         if "mounts" in means:
             prefix = launcher(without) if without == sabotage.MOUNT_COMMIT else ()
-            mounted = stack.enter_context(mounts.MountClients(cluster, directory / "mounts", seed, prefix))
-        with Monitor(config) as monitor, clients:
+            mount_key = key_file and _make_key(cluster, directory / "mounts.key", mounts.ROOT)
+            mounted = stack.enter_context(mounts.MountClients(cluster, directory / "mounts", seed, prefix, mount_key))
+        sql = None
+        if "delegations" in means:
+            sql = databases.Databases(
+                cluster,
+                directory / "databases",
+                seed,
+                network=injectors.network,
+                key_file=key_file and _make_key(cluster, directory / "databases.key", databases.ROOT),
+            )
+            stack.enter_context(sql)
+        overwrites = Overwrites(lambda: cluster.client(timeout_s=CALL_TIMEOUT_S), seed)
+        with Monitor(config) as monitor, clients, overwrites:
             run_log = run.perform(clients, monitor)
             run_log.skipped += skipped
             operations = mounted.finish(run_log) if mounted else []
+            overwrites.finish()
+            if sql:
+                sql.finish()
             report = conclude(about, clients, run_log, faults.LOSES_QUORUM)
+        master_logs = [cluster.log_of(master.name) for master in config.masters]
+        report = overwrites.added_to(report, master_logs)
+        if sql:
+            report = sql.added_to(report, master_logs)
         if mounted:
             report = mounts.with_mount_checks(report, operations, run_log, faults.LOSES_QUORUM)
         if keep is not None and report.outcome != "clean":
@@ -111,16 +141,20 @@ def run_chaos(
                 (keep / f"{name}.log").write_text(cluster.log_of(name), encoding="utf-8")
             if mounted:
                 mounted.save(keep)
+            if sql:
+                sql.save(keep)
         return report
 
 
 def _set_up(
-    stack: contextlib.ExitStack, directory: Path, means: Collection[str], without: str
+    stack: contextlib.ExitStack, directory: Path, means: Collection[str], without: str, *, is_encrypted: bool
 ) -> tuple[ClusterUnderTest, Means]:
     """Start a cluster that supports these fault categories, and register its cleanup with `stack`."""
     injectors = Means()
     if "network" in means:
-        injectors.network = stack.enter_context(Namespaces(NODES))
+        injectors.network = stack.enter_context(
+            Namespaces((*NODES, *(databases.HOSTS if "delegations" in means else ())))
+        )
     if "disks" in means:
         injectors.disks = stack.enter_context(SmallDisks([directory / "cluster" / name for name in NODES]))
     if "clocks" in means:
@@ -135,9 +169,16 @@ def _set_up(
         words = injectors.network.launcher(name) if injectors.network else ()
         launchers[name] = (*words, *(injectors.clocks.launcher(name) if injectors.clocks else ()), *launcher(*actions))
     hosts = {name: injectors.network.address(name) for name in NODES} if injectors.network else None
-    settings = SETTINGS | (mounts.SETTINGS if "mounts" in means else {})
+    settings = SETTINGS | (mounts.SETTINGS if "mounts" in means else {}) | ({"encrypt": "yes"} if is_encrypted else {})
     cluster = ClusterUnderTest(directory, chunk_size=CHUNK_SIZE, settings=settings, hosts=hosts, launchers=launchers)
     return stack.enter_context(cluster), injectors
+
+
+def _make_key(cluster: ClusterUnderTest, path: Path, root: str) -> Path:
+    """Create an access key with all rights in `root`, and return its key file."""
+    with cluster.client() as client:
+        client.keys.key_file(client.keys.create(path.stem, root, "read,list,write")).write(path)
+    return path
 
 
 def select_means(disabled: Collection[str]) -> tuple[list[str], list[str]]:
@@ -147,6 +188,7 @@ def select_means(disabled: Collection[str]) -> tuple[list[str], list[str]]:
         "disks": (small_disks.is_permitted, "root, loop devices and ext4"),
         "clocks": (clocks.is_possible, "a C compiler and the GNU C library"),
         "mounts": (mounts.is_permitted, mounts.REQUIREMENTS),
+        "delegations": (mounts.is_permitted, mounts.REQUIREMENTS),
     }
     found = [mean for mean, (is_possible, _) in needs.items() if mean not in disabled and is_possible()]
     return found, [
@@ -162,16 +204,27 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument("--seed", type=int, default=1, help="the first seed")
     parser.add_argument("--seconds", type=float, default=30.0, help="duration of each run")
     parser.add_argument("--minutes", type=float, default=0.0, help="keep running further seeds for this long")
+    parser.add_argument("--pause", type=float, default=PAUSE_S[1], help="longest pause between two faults, in seconds")
     parser.add_argument("--processes-only", action="store_true", help="skip network, disk and clock faults")
     parser.add_argument("--no-mounts", action="store_true", help="use only library clients")
+    for name, text in (("tls", "set encrypt = yes"), ("keys", "set encrypt = yes, and give clients only access keys")):
+        parser.add_argument(f"--{name}", dest="security", action="store_const", const=name, default="", help=text)
     parser.add_argument("--json", type=Path, help="append each report to this file as a JSON line")
     given = parser.parse_args(arguments)
     disabled = ["network", "disks", "clocks"] if given.processes_only else []
-    means, skipped = select_means([*disabled, "mounts"] if given.no_mounts else disabled)
+    means, skipped = select_means([*disabled, "mounts", "delegations"] if given.no_mounts else disabled)
     end_s, seed, is_clean = time.monotonic() + 60 * given.minutes, given.seed, True
     while True:
         kept = KEPT / f"chaos-{seed}"
-        report = run_chaos(seed, given.seconds, means=means, keep=kept, skipped=skipped)
+        report = run_chaos(
+            seed,
+            given.seconds,
+            means=means,
+            keep=kept,
+            skipped=skipped,
+            security=given.security,
+            pause_max_s=given.pause,
+        )
         print("\n".join(lines(report)), flush=True)
         if report.outcome != "clean":
             print(f"the report and the logs of all daemons are in {kept}", flush=True)

@@ -17,17 +17,21 @@ from collections.abc import Callable
 from typing import Any
 from unittest import mock
 
+from msgspec.structs import replace
+
 from dfs.chunk.tails.open_tail import OpenTail
 from dfs.client.read import local_replicas as local_reads
 from dfs.client.read import requests as read_requests
 from dfs.clock import Deadline
 from dfs.errors import DfsError
+from dfs.master.file_versions import FileVersions
 from dfs.master.proposals import ReadIndexQueue
 from dfs.master.raft_state import MasterState
 from dfs.master.service import MasterService
 from dfs.master.state.views import ExtentsView
 from dfs.mount.content import Content
 from dfs.net.aio_server import DirectFuture, RequestContext
+from dfs.net.caller import Caller
 from dfs.net.messages import Locate, Message
 from dfs.raft import journal
 from tests.support.chaos.wrapping import run_dfs, words_before, wrapped
@@ -66,10 +70,10 @@ def _read_barrier() -> contextlib.AbstractContextManager[Any]:
     wait = ReadIndexQueue.wait
 
     def answer(
-        self: ReadIndexQueue, message: Message, read: Callable[[Any], Message], deadline: Deadline
+        self: ReadIndexQueue, message: Message, read: Callable[[Any], Message], deadline: Deadline, caller: Caller
     ) -> DirectFuture:
         if not hasattr(message, "stale_ms"):
-            return wait(self, message, read, deadline)
+            return wait(self, message, read, deadline, caller)
         known = DirectFuture()
         try:
             known.set_result(read(message))
@@ -104,18 +108,18 @@ def _sealing_fence() -> contextlib.AbstractContextManager[Any]:
 
 def _version_pin() -> contextlib.AbstractContextManager[Any]:
     """Serve later Locate pages after a delay, ignoring the file version that the reader started with."""
-    extents, handle = MasterState.extents, MasterService.handle
+    find, handle = FileVersions.find, MasterService.handle
 
-    def unpinned(self: MasterState, path: str, first_extent: int, count: int, _version: int) -> ExtentsView:
-        return extents(self, path, first_extent, count, 0)
+    def unpinned(self: FileVersions, message: Locate) -> ExtentsView:
+        return find(self, replace(message, version=0))
 
     async def locate_late(self: MasterService, message: Message, context: RequestContext) -> Message:
-        if isinstance(message, Locate) and message.first_extent:
+        if isinstance(message, Locate) and message.version:
             await asyncio.sleep(PAGE_PAUSE_S)
         return await handle(self, message, context)
 
     stack = contextlib.ExitStack()
-    stack.enter_context(mock.patch.object(MasterState, "extents", unpinned))
+    stack.enter_context(mock.patch.object(FileVersions, "find", unpinned))
     stack.enter_context(mock.patch.object(MasterService, "handle", locate_late))
     return stack
 
@@ -128,12 +132,7 @@ def _mount_commit() -> contextlib.AbstractContextManager[Any]:
 
 def _small_pages() -> contextlib.AbstractContextManager[Any]:
     """Return one extent per Locate page, so that small files have several pages. This is not a bug."""
-    extents = MasterState.extents
-
-    def only_one(self: MasterState, path: str, first_extent: int, _count: int, version: int) -> ExtentsView:
-        return extents(self, path, first_extent, 1, version)
-
-    return mock.patch.object(MasterState, "extents", only_one)
+    return mock.patch("dfs.net.messages.LOCATE_EXTENTS_MAX", 1)
 
 
 _SAFETIES: dict[str, Callable[[], contextlib.AbstractContextManager[Any]]] = {

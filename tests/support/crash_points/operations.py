@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import io
 import tempfile
+from contextlib import AbstractContextManager
 from pathlib import Path
+from unittest import mock
 
-from dfs.client import DfsClient
+from dfs.client import DfsClient, filesystem
 from dfs.client.packs import PackEvents, PackItem
 from dfs.errors import DfsError
+from dfs.feature_level import LEVEL
 from dfs.net.parts import NewAttributes
 from tests.support.crash_points.world import CHUNK_SIZE, RECORD_SIZE, Operation, Scope
 
@@ -89,8 +92,19 @@ class _RollOver:
                 self.acknowledged += RECORD_SIZE
 
 
+def _in_client() -> AbstractContextManager[object]:
+    """Compact as below feature level 3, where the client takes all the steps."""
+    return mock.patch.object(filesystem, "LEVEL_COMPACTION", LEVEL + 1)
+
+
+def _compact(client: DfsClient, directory: str) -> None:
+    with _in_client():
+        client.compact(f"{directory}/a")
+
+
 def _repack(client: DfsClient, directory: str) -> None:
-    report = client.repack(directory)
+    with _in_client():
+        report = client.repack(directory)
     assert report.file_count + report.conflict_count, "the repack must have files to move"
 
 
@@ -115,7 +129,7 @@ OPERATIONS: dict[str, Operation] = {
     "set-attributes": Operation(_one, lambda c, d: c.set_attributes(f"{d}/a", NewAttributes(mode=0o600, uid=7))),
     "create-exclusive": Operation(_nothing, lambda c, d: c.create_file(f"{d}/a")),
     "symlink": Operation(_one, lambda c, d: c.symlink("a", f"{d}/b")),
-    "compact": Operation(_many_extents, lambda c, d: c.compact(f"{d}/a"), is_visible=False),
+    "compact": Operation(_many_extents, _compact, is_visible=False),
     "concat": Operation(_tree, lambda c, d: c.concat(f"{d}/t/a", [f"{d}/t/b", f"{d}/t/d/c"])),
     "copy": Operation(_one, lambda c, d: c.copy(f"{d}/a", f"{d}/b")),
     "copy-tree": Operation(_tree, lambda c, d: c.copy(f"{d}/t", f"{d}/u", recursive=True)),

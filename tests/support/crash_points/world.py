@@ -128,6 +128,10 @@ class _SteppedChannel:
         if self._steps.send(self._channel, lambda: self._channel.send(*args, **kwargs)):
             self._is_answer_lost = True
 
+    def wait_readable(self, deadline: Deadline) -> bool:
+        """Return at once if `receive` will raise. The reply that `ask` has dropped would never arrive."""
+        return self._is_answer_lost or self._steps.is_dead or self._channel.wait_readable(deadline)
+
     def receive(self, deadline: Deadline) -> Any:
         self._check(deadline)
         return self._channel.receive(deadline)

@@ -16,6 +16,7 @@ from typing import Any
 
 from dfs.errors import DfsError, DiskFailed, InvalidArgument, NoQuorum, NotLeader, OutcomeUnknown
 from dfs.feature_level import LEVEL
+from dfs.raft.change_plan import MemberChange
 from dfs.raft.checkpoint import CheckpointDirectory, CheckpointHead, write_checkpoint
 from dfs.raft.replicated_log import CheckpointFile, LogStatus, StateMachine, Waiter
 
@@ -256,6 +257,13 @@ class MemoryLog:
     @property
     def disk_levels(self) -> Mapping[str, int]:
         return {name: self._group.running[name].machine.level for name in self._group.reachable()}
+
+    @property
+    def configuration(self) -> None:
+        return None
+
+    async def change_members(self, change: MemberChange, wait_s: float) -> str:
+        raise NotImplementedError(f"the in-memory log has fixed masters, so it cannot do {change} in {wait_s} s")
 
     def staleness_s(self) -> float | None:
         return 0.0 if self._is_leader else self.age_s

@@ -54,7 +54,7 @@ class MemoryStore:
         self._held: dict[ChunkHandle, tuple[Replica, int, Footer]] = {}
         self._being_written: set[ChunkHandle] = set()
 
-    def create(self, handle: ChunkHandle) -> MemoryReplicaWriter:
+    def create(self, handle: ChunkHandle, *, uses_reserve: bool = False) -> MemoryReplicaWriter:
         with self._lock:
             if handle in self._held or handle in self._being_written:
                 raise ChunkExists(f"chunk {id_text(handle)} already exists on this server; retry with a new handle")
@@ -106,6 +106,12 @@ class MemoryStore:
         with self._lock:
             entry = self._held.get(handle)
         return entry[0] if entry else None
+
+    def damaged_files(self, handle: ChunkHandle) -> list[Path]:
+        return []  # this store has no quarantine
+
+    def delete_damaged(self, handle: ChunkHandle, *, is_replaced: bool) -> None:
+        pass
 
     def handles(self) -> list[ChunkHandle]:
         with self._lock:

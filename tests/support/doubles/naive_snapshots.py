@@ -236,7 +236,8 @@ class NaiveWholeState(NaiveState):
         then, tree = self._inside(snapshot_dir[command.name].tree, inner)
         if command.safety_name:
             self._check_new(command.path, command.safety_name)
-            self._check_small(command.path, inner)
+            if self.level < 3:
+                self._check_small(command.path, inner)
         if any(is_below(known, path) and (inner or known != path) for known in self.snapshots):
             raise errors.HasSnapshots(path)
         now = self._look(path, parents=True)

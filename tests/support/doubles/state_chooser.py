@@ -19,9 +19,11 @@ from dfs.master.state.commands import (
     ForgetAppenders,
     PinInodes,
 )
+from dfs.master.state.schedule_commands import RunSchedule
 from dfs.net import messages as m
 from dfs.net import parts
 from dfs.paths import at_inode, join
+from tests.support.doubles.feature_chooser import HOUR_MS, FeatureChooser
 from tests.support.doubles.naive_attributes import PRESENT, NaiveDirectory
 from tests.support.doubles.naive_state import NaiveFile
 from tests.support.doubles.state_commands import (
@@ -62,6 +64,7 @@ class StateChooser(Chooser):
     def __init__(self, rng: Random, state: MasterState) -> None:
         super().__init__(rng, model_view(state), present=PRESENT)
         self.state = state
+        self.features = FeatureChooser(self, state)
         self.inodes: list[int] = [1]  # every inode seen so far, including deleted and released ones
 
     def mixed(self) -> tuple[Callable[[parts.CallId], m.Message] | m.Message, SessionId, int, str]:
@@ -69,13 +72,17 @@ class StateChooser(Chooser):
         self.model = model_view(self.state)
         seen = [status.inode for status in self.state.list_tree("/", "", 1000)[0]]
         self.inodes = list(dict.fromkeys(self.inodes + seen))
-        what, *rest = self.step()
+        what, session, passed_ms, extra = self.step()
         choice = self.rng.random()
-        if choice < 0.25:
+        if choice < 0.17:
             what = self.tail()
-        elif choice < 0.55 and self.state.level >= LEVEL_INODES:
+        elif choice < 0.37 and self.state.level >= LEVEL_INODES:
             what = self.link_command()
-        return what, *rest
+        elif choice < 0.65 and self.state.level >= LEVEL_INODES:
+            what = self.features.command()
+        if isinstance(what, RunSchedule) and self.flag():
+            passed_ms = HOUR_MS
+        return what, session, passed_ms, extra
 
     def path(self, *, fresh: bool = False) -> str:
         rng = self.rng

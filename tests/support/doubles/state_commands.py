@@ -439,6 +439,9 @@ def _nest_rows(rows: list[list[Any]]) -> list[Any]:
         if is_copy:
             continue
         del stack[depth + 1 :]
+        if isinstance(fields[-1], list) and len(fields[-1]) > 9 and (run := fields[-1][9]):  # shared entries
+            stack[depth] += directories[run[0] - 1][run[1] : run[1] + run[2]]
+            continue
         children: list[Any] = []
         if not fields[4]:
             children = directories[fields[3] - 1] if fields[3] else children

@@ -14,7 +14,7 @@ import os
 import random
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
-from types import TracebackType
+from types import SimpleNamespace, TracebackType
 from typing import Self
 
 from tests.support.doubles.virtual_loop import Machine, MachineDied, current_machine
@@ -283,6 +283,9 @@ class VirtualPath:
     def glob(self, pattern: str) -> Iterator[VirtualPath]:
         names = sorted(self.disk.directory(str(self)).live)
         return iter([self / name for name in names if fnmatch.fnmatchcase(name, pattern)])
+
+    def stat(self) -> SimpleNamespace:
+        return SimpleNamespace(st_size=len(self.disk.inode(self).live))
 
     def read_bytes(self) -> bytes:
         return bytes(self.disk.inode(self).live)

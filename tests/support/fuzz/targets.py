@@ -42,6 +42,9 @@ from dfs.raft.records import Kind, Replay, encode_head, encode_record, parse_hea
 from dfs.raft.wire import Ping, RequestVote, decode_body, encode_raft, join_bodies
 from dfs.system.syscalls import memfd_create
 from tests.support.fuzz.file_targets import FILE_TARGETS, Target
+from tests.support.fuzz.key_targets import KEY_TARGETS
+from tests.support.fuzz.s3_targets import S3_TARGETS
+from tests.support.fuzz.tls_targets import TLS_TARGETS
 
 HANDLE = ChunkHandle(bytes(range(16)))
 SERVER = ServerId(b"s" * 16)
@@ -286,6 +289,9 @@ TARGETS: dict[str, Target] = {
     "mount_request": Target(_mount_request, _mount_samples()),
     "settings": Target(_settings, (b'{"cwd": "/", "masters": ["h:1"], "replication": 2}',)),
     **FILE_TARGETS,
+    **KEY_TARGETS,
+    **TLS_TARGETS,
+    **S3_TARGETS,
 }
 
 

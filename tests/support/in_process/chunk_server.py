@@ -44,10 +44,12 @@ class LoopbackChunkServer:
         self._thread = threading.Thread(target=self._serve, daemon=True)
         self._thread.start()
         self._door: threading.Thread | None = None
+        self._listeners = [self.listener]
 
     def open_local_socket(self) -> None:
         """Start accepting local clients on the Unix socket."""
-        arguments = (LocalListener.open(self.store.server_id), KEY, self.service.local.handle, LIMITS, self._stop)
+        self._listeners.append(LocalListener.open(self.store.server_id))
+        arguments = (self._listeners[-1], KEY, self.service.local.handle, LIMITS, self._stop)
         self._door = threading.Thread(target=serve_forever, args=arguments, daemon=True)
         self._door.start()
 
@@ -55,7 +57,7 @@ class LoopbackChunkServer:
         return measure_space(path) if self.free is None else Space(10**9, self.free)
 
     def _serve(self) -> None:
-        serve_forever(self.listener, KEY, self._handle, LIMITS, self._stop)
+        serve_forever(self.listener, KEY, self._handle, LIMITS, self._stop, gate=self.service.gate)
 
     def _handle(self, channel: Channel) -> None:
         self.connections += 1
@@ -67,7 +69,8 @@ class LoopbackChunkServer:
 
     def close(self) -> None:
         self._stop.set()
-        self.listener.close()
+        for listener in self._listeners:
+            listener.close()
         self._thread.join(20)
         if self._door is not None:
             self._door.join(20)

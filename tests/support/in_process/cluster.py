@@ -83,6 +83,7 @@ class MemoryChunkServer:
         """Start listening. A restarted server keeps its address."""
         self.address = self.address or f"127.0.0.1:{free_ports(1)[0]}"  # the port is not reused while stopped
         listener = Listener.bind(self.address)
+        self._listeners = [listener]
         self.service = ChunkService(
             store=self.store,
             key=self._key,
@@ -94,6 +95,7 @@ class MemoryChunkServer:
         self._thread = threading.Thread(
             target=serve_forever,
             args=(listener, self._key, self._handle, LIMITS, self._stop),
+            kwargs={"gate": self.service.gate},
             name=self.name,
             daemon=True,
         )
@@ -102,6 +104,7 @@ class MemoryChunkServer:
     def open_local_socket(self) -> None:
         """Serve short-circuit local reads to clients in this process, as the daemon does on its machine."""
         door = LocalListener.open(self.store.server_id)
+        self._listeners.append(door)
         self._door = threading.Thread(
             target=serve_forever, args=(door, self._key, self.service.local.handle, LIMITS, self._stop), daemon=True
         )
@@ -114,6 +117,8 @@ class MemoryChunkServer:
     def stop(self) -> None:
         """Close the port and all connections."""
         self._stop.set()
+        for listener in self._listeners:
+            listener.close()  # otherwise its thread notices the stop only after the accept timeout
         self._thread.join()
         if self._door is not None:
             self._door.join()
@@ -208,7 +213,10 @@ class MemoryCluster:
 
     async def _open_port(self, master: MemoryMaster) -> None:
         address = self.config.master(master.name).address
-        master.server = await AioServer.start(address, self.key, master.service.handle, allowed=master.service.allowed)
+        service = master.service
+        master.server = await AioServer.start(
+            address, self.key, service.handle, allowed=service.allowed, gate=service.access_control.gate
+        )
 
     # --- test controls --------------------------------------------------------------------------------
 

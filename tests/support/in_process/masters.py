@@ -18,6 +18,7 @@ from dfs.master.raft_state import MasterState
 from dfs.master.service import MasterService
 from dfs.net.aio_server import RequestContext
 from dfs.net.auth import ClusterKey
+from dfs.net.caller import NODE
 from dfs.net.messages import (
     Allocate,
     AllocateReply,
@@ -109,7 +110,7 @@ class MasterTrio:
     async def ask(self, message: Message, *, to: str | None = None, timeout_s: float = 30.0) -> Message:
         """Send a request to a master, by default the leader. An `ErrorReply` is raised, as a channel would do."""
         service = self.leader if to is None else self.services[to]
-        reply = await service.handle(message, RequestContext("test:1", 1, Deadline.after(timeout_s)))
+        reply = await service.handle(message, RequestContext("test:1", 1, Deadline.after(timeout_s), NODE))
         if isinstance(reply, ErrorReply):
             raise reply.error()
         return reply

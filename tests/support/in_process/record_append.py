@@ -37,6 +37,7 @@ from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import PutServer
 from dfs.master.tails import TailCoordinator
 from dfs.net.auth import ClusterKey
+from dfs.net.caller import NODE
 from dfs.net.messages import (
     Allocate,
     AllocateReply,
@@ -142,7 +143,7 @@ class SimServer:
     def start(self) -> None:
         """Start or restart from the data on disk."""
         peers = cast(PeerConnections, SimPeers(self._world, self.name))
-        self.service = TailService(self.store.data_disks, self.store, peers, lambda *_: None)
+        self.service = TailService(self.store.data_disks, self.store, peers)
         self.is_up = True
 
     def has_open(self, file: tail_log.TailFile) -> bool:
@@ -368,7 +369,7 @@ class TailWorld:
         if self._is_sealing:
             return None  # no nested event loops: during a seal, the appender keeps its current tail
         coordinator = self.rng.choice(self.coordinators)
-        return self._on_loop(coordinator.open(OpenTail(PATH, True, broken), DEADLINE))
+        return self._on_loop(coordinator.open(OpenTail(PATH, True, broken), DEADLINE, NODE))
 
     def seal(self, handle: ChunkHandle) -> None:
         """Have a random master try to seal a tail."""

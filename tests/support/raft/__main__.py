@@ -1,5 +1,6 @@
 """Run the Raft simulation: `python -m tests.support.raft --seed 17` or `--count 2000 [--first 0]`.
 
+`--members` selects the seeds with membership changes.
 `--mutation NAME` (or `all`) disables a safety mechanism and runs seeds until one detects it.
 """
 
@@ -14,6 +15,7 @@ import time
 from concurrent.futures import ProcessPoolExecutor
 
 from tests.support.raft.mutations import MUTATIONS, run_mutated
+from tests.support.raft.plan import MEMBERS_FIRST
 from tests.support.raft.simulation import Outcome, run
 
 SEEDS_PER_TASK = 8  # seeds passed to a worker process at a time
@@ -26,10 +28,12 @@ def main(arguments: list[str] | None = None) -> int:
     parser.add_argument("--first", type=int, default=0, help="first seed")
     parser.add_argument("--jobs", type=int, default=os.cpu_count() or 1, help="number of worker processes")
     parser.add_argument("--mutation", choices=[*MUTATIONS, "all"], help="safety mechanism to disable (or each in turn)")
+    parser.add_argument("--members", action="store_true", help=f"add {MEMBERS_FIRST} to --first: change the membership")
     options = parser.parse_args(arguments)
     if options.seed is not None:
         return replay(options.seed, options.mutation)
-    seeds, jobs = range(options.first, options.first + options.count), max(1, options.jobs)
+    first = options.first + (MEMBERS_FIRST if options.members else 0)
+    seeds, jobs = range(first, first + options.count), max(1, options.jobs)
     if options.mutation is None:
         return run_many(seeds, jobs)
     names = list(MUTATIONS) if options.mutation == "all" else [options.mutation]

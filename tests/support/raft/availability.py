@@ -32,9 +32,9 @@ async def check_availability(
 async def _check_follower_reconnect(
     world: RaftWorld, longest_s: float, processes: Callable[[], list[Incarnation]]
 ) -> None:
-    leader = await _leader(processes)
+    leader = await stable_leader(processes)
     follower = next(process for process in processes() if process is not leader)
-    _isolate(world, follower)
+    isolate(world, follower)
     await asyncio.sleep(4 * longest_s)
     term, is_leader = leader.engine.journal.term, leader.log.is_leader
     world.net.heal()
@@ -48,16 +48,16 @@ async def _check_follower_reconnect(
 async def _check_leader_steps_down(
     world: RaftWorld, longest_s: float, processes: Callable[[], list[Incarnation]]
 ) -> None:
-    leader = await _leader(processes)
-    _isolate(world, leader)
+    leader = await stable_leader(processes)
+    isolate(world, leader)
     await asyncio.sleep(3 * longest_s)
     if leader.log.is_leader:
         raise InvariantViolation(f"{leader.host.name} did not step down after {3 * longest_s:.2f} s of partition")
-    await _leader(processes)
+    await stable_leader(processes)
     world.net.heal()
 
 
-async def _leader(processes: Callable[[], list[Incarnation]]) -> Incarnation:
+async def stable_leader(processes: Callable[[], list[Incarnation]]) -> Incarnation:
     """Wait until there is one stable leader and all journals are fsynced, and return the leader."""
     for _ in range(int(RECOVERY_TIMEOUT_S / 0.1)):
         leaders = [process for process in processes() if process.log.is_leader]
@@ -74,7 +74,7 @@ def _is_quiet(process: Incarnation) -> bool:
     return process.engine.journal.durable == process.engine.journal.sequence
 
 
-def _isolate(world: RaftWorld, process: Incarnation) -> None:
+def isolate(world: RaftWorld, process: Incarnation) -> None:
     for other in world.hosts:
         if other != process.host.name:
             world.net.block(other, process.host.name)

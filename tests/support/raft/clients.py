@@ -83,7 +83,7 @@ class Client:
         history = self._history
         begun = history.next_event()
         request = self._read(key) if name == "read" else self._mutation(key, name, argument)
-        result = await self._retry(request, timeout_s)
+        result = await self.retry(request, timeout_s)
         if result is UNKNOWN:
             self.unknown += 1
             self._session = b""
@@ -96,7 +96,7 @@ class Client:
         )
         return result
 
-    async def _retry(self, request: Request, timeout_s: float) -> Any:
+    async def retry(self, request: Request, timeout_s: float) -> Any:
         """Retry a request on the masters until one returns a result or the deadline passes."""
         loop, rng = self._world.loop, self._rng
         deadline_s = loop.time() + timeout_s

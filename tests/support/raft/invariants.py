@@ -9,7 +9,9 @@ import bisect
 import hashlib
 from collections.abc import Callable, Iterable
 
+from dfs.raft.configuration import Configuration
 from dfs.raft.engine import LEADER
+from tests.support.raft.configurations import ConfigurationModel
 from tests.support.raft.world import Incarnation, RaftWorld
 
 AGE_EVERY = 16  # steps between checks of the staleness bound
@@ -36,15 +38,22 @@ class InvariantChecker:
         self.stored: dict[tuple[str, int], int] = {}  # (computer, term): highest log index ever on its disk
         self.on_vote: Callable[[Incarnation], None] = lambda _incarnation: None
         self.on_commit: Callable[[Incarnation], None] = lambda _incarnation: None
+        self.configurations = ConfigurationModel(world, self.committed)
+        self.on_configuration: Callable[[Incarnation, Configuration], None] = lambda _leader, _configuration: None
 
     def check_step(self, process: Incarnation) -> None:
         if not process.log.node.is_running:
+            self._check_removal(process)
             return
         engine = process.engine
         journal = engine.journal
+        process.host.has_joined = process.log.node.membership.is_member
         if journal.sequence != process.seen_sequence:
             process.seen_sequence = journal.sequence
             self._check_entries(process)
+            process.host.highest_index = max(process.host.highest_index, journal.last_index)
+            if self.configurations.entries:
+                self._check_configuration(process)
         if journal.vote is not None and (journal.term, journal.vote) != process.seen_vote:
             process.seen_vote = (journal.term, journal.vote)
             process.new_votes.append((journal.vote_sequence, journal.term, journal.vote))
@@ -55,6 +64,8 @@ class InvariantChecker:
         while process.new_votes and process.new_votes[0][0] <= journal.durable:
             _, term, candidate = process.new_votes.popleft()
             self._check_vote(process, term, candidate)
+        if engine.role == LEADER and process.log.node.is_solo and journal.durable < journal.vote_sequence:
+            return  # a single voter elects itself before its vote is on disk, but sends nothing until then
         if engine.role == LEADER and journal.term != process.led_term:
             self._check_leader(process)
         elif process.log._proposals and engine.role != LEADER:
@@ -63,6 +74,8 @@ class InvariantChecker:
             self._check_commits(process)
         if self._world.loop.steps % AGE_EVERY == 0:
             self._check_age(process)
+            if process.log._preferred and self.configurations.entries:
+                self._check_read_quorum(process)
         applied = engine.applied_index
         if applied != process.seen_applied:
             if applied < process.seen_applied:
@@ -82,6 +95,10 @@ class InvariantChecker:
             if seen.get(index) == term:
                 break
             seen[index] = term
+            if self.configurations.is_new(command, index, term):
+                for rule in self.configurations.broken_rules(process, index):
+                    raise InvariantViolation(f"{process.host.name} {rule}")
+                self.on_configuration(process, self.configurations.entries[index, term])
             if term != last_term:
                 last_term = term
                 process.new_ends.append((journal.sequence, index, term))
@@ -97,6 +114,28 @@ class InvariantChecker:
                 raise InvariantViolation(
                     f"{process.host.name}: entry {index} of term {term} differs from another master's"
                 )
+
+    def _check_configuration(self, process: Incarnation) -> None:
+        """Check that the configuration in effect is a function of the master's checkpoint and log."""
+        wanted, actual = self.configurations.of(process)[1], process.engine.configurations.latest
+        if (wanted.version or actual.version) and wanted != actual:
+            raise InvariantViolation(
+                f"{process.host.name} uses configuration {actual.version}, but its log has {wanted.version}"
+            )
+
+    def _check_read_quorum(self, process: Incarnation) -> None:
+        """Check that the masters that last confirmed a leader's reads are a quorum of its voters."""
+        name, voters = process.host.name, self.configurations.of(process)[1].voters
+        confirmed = {name, *process.log._preferred}
+        if 2 * len(confirmed.intersection(voters)) <= len(voters):
+            raise InvariantViolation(f"{name} serves reads confirmed by {sorted(confirmed)}, of the voters {voters}")
+
+    def _check_removal(self, process: Incarnation) -> None:
+        """Check that a master stops as removed only if it is."""
+        node = process.log.node
+        member = None if node.removed_by is None else self.configurations.last_committed.get(node.name)
+        if member is not None and member.disk == node.identity.disk and not process.host.is_replaced:
+            raise InvariantViolation(f"{node.name} considers itself removed, but is a member")
 
     def _check_vote(self, process: Incarnation, term: int, candidate: str) -> None:
         """Check that a master votes once per term, across restarts."""
@@ -114,8 +153,11 @@ class InvariantChecker:
         first = self.leaders.setdefault(term, process.host.computer)
         if first != process.host.computer:
             raise InvariantViolation(f"two leaders in term {term}: {first} and {process.host.computer}")
-        voters = [voter for voter in self._world.hosts if self.votes.get((term, voter)) == name]
-        if 2 * len(voters) <= len(self._world.hosts):
+        electorate = self.configurations.of(process)[1].voters
+        voters = [voter for voter in electorate if self.votes.get((term, voter)) == name]
+        if name not in electorate:
+            raise InvariantViolation(f"{name} leads term {term}, but the voters are {', '.join(electorate)}")
+        if 2 * len(voters) <= len(electorate):
             raise InvariantViolation(f"{name} leads term {term} with durable votes from only {', '.join(voters)}")
         for index, (command, entry_term) in self.committed.items():
             if (
@@ -148,8 +190,9 @@ class InvariantChecker:
             self.committed_at.append((self._world.loop.now_s, commit))
         term = journal.term
         if process.engine.role == LEADER and journal.term_at(commit) == term:
-            holders = [host for host in self._world.hosts if self.stored.get((host, term), 0) >= commit]
-            if 2 * len(holders) <= len(self._world.hosts):
+            voters = self.configurations.of(process)[1].voters
+            holders = [host for host in voters if self.stored.get((host, term), 0) >= commit]
+            if 2 * len(holders) <= len(voters):
                 raise InvariantViolation(f"{name} commits {index} of term {term}, durable on only {', '.join(holders)}")
         process.seen_commit = commit
         if process.engine.role == LEADER:

@@ -14,19 +14,25 @@ from typing import Any
 
 from dfs.errors import NotLeader
 from dfs.master.raft_state import MasterState
-from dfs.raft import checkpoint, membership, records
+from dfs.raft import change_plan, checkpoint, library_storage, membership, records
 from dfs.raft import engine as raft_engine
 from dfs.raft import journal as raft_journal
 from dfs.raft import node as raft_node
-from dfs.raft.checkpoint import CheckpointDirectory
+from dfs.raft.change_plan import PeerReport
+from dfs.raft.checkpoint import CheckpointDirectory, CheckpointHead
+from dfs.raft.configuration import ConfigurationHistory
 from dfs.raft.engine import Engine
 from dfs.raft.identity import Identity
 from dfs.raft.journal import Journal
+from dfs.raft.library_storage import LibraryCheckpoints
 from dfs.raft.log import RaftLog
 from dfs.raft.membership import Membership
 from dfs.raft.message_filter import MessageFilter
 from dfs.raft.node import RaftNode
+from dfs.raft.peers import Peers
+from dfs.raft.reconfiguration import Reconfiguration
 from dfs.raft.records import Kind
+from dfs.raft.rounds import Round
 from dfs.raft.transport import RaftTransport
 from dfs.raft.wire import Append, AppendPiece, AppendReply, Vote
 from tests.support.doubles.virtual_disk import VirtualOs
@@ -333,6 +339,170 @@ def _sleep_not_counted() -> list[Change]:
 @_mutation("tracking the log positions of other masters")
 def _set_back_disk_accepted() -> list[Change]:
     return [(MessageFilter, "_record_position", _ignore)]
+
+
+# --- membership changes -------------------------------------------------------------------------------------------
+
+
+@_mutation("delaying a change until the leader has committed an entry of its own term")
+def _members_before_own_entry() -> list[Change]:
+    return [(Reconfiguration, "_is_own_term_committed", lambda _self: True)]
+
+
+@_mutation("delaying a change until the previous one is committed")
+def _two_changes_at_once() -> list[Change]:
+    return [(Reconfiguration, "_is_latest_committed", lambda _self: True)]
+
+
+@_mutation("checking that no other change was appended while the masters were queried")
+def _change_of_old_members() -> list[Change]:
+    survey, current = Reconfiguration._survey, Reconfiguration._current
+
+    async def remember(self: Any) -> Any:
+        before = current(self)
+        reports = await survey(self)
+        self.before = before
+        return reports
+
+    return [
+        (Reconfiguration, "_survey", remember),
+        (Reconfiguration, "_current", lambda self: self.before),
+        (Reconfiguration, "_is_unchanged", lambda self, _term, _before: self._may_append()),
+    ]
+
+
+@_mutation("using a configuration as soon as it is in the log")
+def _members_when_applied() -> list[Change]:
+    use, apply = Engine.use_configuration, Engine._SyncObj__doApplyCommand
+
+    def use_if_committed(engine: Engine) -> None:
+        if engine.configurations.latest_index <= engine.commit_index:
+            use(engine)
+
+    def apply_and_use(engine: Engine, command: bytes) -> Any:
+        use_if_committed(engine)
+        return apply(engine, command)
+
+    return [(Engine, "use_configuration", use_if_committed), (Engine, "_SyncObj__doApplyCommand", apply_and_use)]
+
+
+@_mutation("reverting a configuration whose entry is truncated")
+def _members_kept_after_truncation() -> list[Change]:
+    return [(ConfigurationHistory, "truncate", _ignore)]
+
+
+@_mutation("the configuration in checkpoints")
+def _members_not_in_checkpoint() -> list[Change]:
+    return [(library_storage, "CheckpointHead", lambda previous, last, _members: CheckpointHead(previous, last))]
+
+
+@_mutation("storing the configuration as of a checkpoint's last entry, rather than the latest")
+def _members_of_now_in_checkpoint() -> list[Change]:
+    def serialize(self: LibraryCheckpoints, data: Any, _index: int) -> None:
+        _, last, previous, _ = data
+        latest = self._engine.configurations.latest
+        self._engine.checkpoint_begun(last[1])
+        self.writer.start(CheckpointHead(previous, last, latest if latest.version else None), self._engine.machine.dump)
+
+    return [(LibraryCheckpoints, "serialize", serialize)]
+
+
+@_mutation("preferring the log to cluster.ini after a restart")
+def _file_beats_log() -> list[Change]:
+    load = ConfigurationHistory.load
+
+    def load_checkpoint_only(history: ConfigurationHistory, index: int, stored: Any, _entries: Any) -> None:
+        load(history, index, stored, ())
+
+    return [(ConfigurationHistory, "load", load_checkpoint_only), (Identity, "check_listed", _ignore)]
+
+
+@_mutation("excluding learners from the commit quorum")
+def _learner_counts() -> list[Change]:
+    use = Engine.use_configuration
+
+    def count_all(engine: Any) -> None:
+        use(engine)
+        engine._SyncObj__otherNodes = engine._SyncObj__otherNodes | engine._SyncObj__readonlyNodes
+
+    return [(Engine, "use_configuration", count_all)]
+
+
+@_mutation("keeping learners from campaigning")
+def _learner_campaigns() -> list[Change]:
+    return [(Engine, "is_voter", property(lambda _engine: True, _ignore))]
+
+
+@_mutation("ignoring the votes and ReadIndex replies of masters that are not voters")
+def _strangers_votes_count() -> list[Change]:
+    return [(MessageFilter, "_is_voter", lambda _filter, _peer: True)]
+
+
+@_mutation("resizing the ReadIndex and pre-vote quorums")
+def _round_of_old_members() -> list[Change]:
+    return [(Round, "resize", _ignore)]
+
+
+@_mutation("catching up before a learner gets its vote")
+def _vote_before_catching_up() -> list[Change]:
+    add = change_plan._add
+
+    def add_at_once(current: Any, change: Any, member: Any, peers: Any) -> Any:
+        report = peers.get(change.name)
+        is_bound = member is not None and report is not None and report.disk == member.disk
+        return add(current, change, member, peers | {change.name: PeerReport(report.disk)} if is_bound else peers)
+
+    return [(change_plan, "_add", add_at_once)]
+
+
+@_mutation("refusing a change that would lose the quorum")
+def _change_without_quorum() -> list[Change]:
+    check = change_plan.check_quorum
+
+    def assume_running(wanted: Any, peers: Any, doing: str) -> Any:
+        return check(wanted, dict.fromkeys(wanted.voters, PeerReport("")) | peers, doing)
+
+    return [(change_plan, "check_quorum", assume_running)]
+
+
+@_mutation("delaying a change while a voter is joining")
+def _change_while_joining() -> list[Change]:
+    check = change_plan.check_quorum
+
+    def check_connected(wanted: Any, peers: Any, doing: str) -> Any:
+        return check(wanted, {name: PeerReport(one.disk) for name, one in peers.items()}, doing)
+
+    return [(change_plan, "check_quorum", check_connected)]
+
+
+@_mutation("transferring leadership before the leader is removed")
+def _leader_removes_itself() -> list[Change]:
+    remove = change_plan._remove
+    return [(change_plan, "_remove", lambda current, member, _leader, peers: remove(current, member, "", peers))]
+
+
+@_mutation("accepting and dialing the masters of a peer's newer configuration")
+def _stranger_refused() -> list[Change]:
+    def is_stranger(peers: Peers, peer: str, _introduction: Any) -> bool:
+        return peer not in peers._transport.peers
+
+    return [(Peers, "_is_stranger", is_stranger), (Peers, "take_hint", _ignore)]
+
+
+@_mutation("joining by the other masters' configuration instead of cluster.ini")
+def _join_by_own_file() -> list[Change]:
+    use = Membership._use_configurations
+
+    def keep_listed(self: Membership, answer: Any) -> None:
+        use(self, answer)
+        self._peers = self._peers | self._listed
+
+    return [(Membership, "_use_configurations", keep_listed)]
+
+
+@_mutation("adopting the disk of a master whose name is reused")
+def _reused_name_refused() -> list[Change]:
+    return [(Identity, "adopt_disks", lambda _identity, _members: set())]
 
 
 def run_mutated(mutation: str, seed: int) -> Outcome:

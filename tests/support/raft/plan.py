@@ -15,6 +15,11 @@ from tests.support.raft.mistakes import MISTAKES
 from tests.support.raft.world import RaftLimits
 
 MISTAKE_SHARE = 0.25  # share of seeds with operator errors; most Raft bugs are found without them
+MEMBERS_FIRST = 1_000_000  # seeds from this one on change the membership
+MEMBER_FAULTS = (
+    "kill_at_change", "isolate_at_change", "long_absence", "wrong_file", "move", "wipe", "copy", "put_back",
+    "old_machine",
+)  # fmt: skip
 FAULTS = (
     "kill", "power", "power_in_write", "power_all", "power_at_vote", "power_at_commit", "wipe", "isolate",
     "isolate_leader", "depose", "one_way", "split", "pause", "pause_leader", "clock", "wall_clock", "disk_full",
@@ -43,12 +48,18 @@ class Plan:
     checks_availability: bool
     limits: RaftLimits
 
+    @property
+    def changes_members(self) -> bool:
+        return self.seed >= MEMBERS_FIRST
+
     @classmethod
     def of(cls, seed: int) -> Plan:
         rng = random.Random(f"{seed} plan")
         profile = rng.choice(("mixed", "mixed", *_PROFILES))
         plan = _mixed(seed, rng)
         plan = replace(_PROFILES[profile](plan, rng), profile=profile) if profile in _PROFILES else plan
+        if plan.changes_members:
+            return _with_member_changes(plan, rng)
         return _mistaken(plan, rng) if rng.random() < MISTAKE_SHARE else plan
 
 
@@ -182,6 +193,20 @@ def _mistaken(plan: Plan, rng: random.Random) -> Plan:
         ),
         fault_gap_s=rng.choice((0.15, 0.3)),
         think_s=min(plan.think_s, 0.01),
+    )
+
+
+def _with_member_changes(plan: Plan, rng: random.Random) -> Plan:
+    """Keep a profile's faults, but leave enough time between them for changes to complete."""
+    own = [fault for fault in MEMBER_FAULTS if rng.random() < 0.6]
+    return replace(
+        plan,
+        size=rng.choice((1, 2, 3, 3, 4, 5)),
+        duration_s=rng.uniform(4.0, 7.0),
+        faults=(*rng.sample(plan.faults, min(4, len(plan.faults))), *own),
+        fault_gap_s=rng.choice((0.15, 0.3, 0.6)),
+        clients=min(plan.clients, 2),
+        think_s=max(plan.think_s, 0.05),
     )
 
 

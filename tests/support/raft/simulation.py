@@ -26,7 +26,7 @@ from tests.support.raft.mistakes import MISTAKES, OperatorErrors
 from tests.support.raft.plan import Plan
 from tests.support.raft.world import Incarnation, MasterHost, RaftWorld
 
-_NO_MACHINE = Context()  # for callbacks that belong to no machine
+NO_MACHINE = Context()  # for callbacks that belong to no machine
 RUNS_PER_COLLECTION = 16  # runs between garbage collections
 RESTORED_S = 4.0  # virtual; long enough for an election that must not happen
 SETTLE_S = 30.0  # virtual; the masters must recover within this time after all faults end
@@ -48,7 +48,11 @@ class Outcome:
 
 def run(seed: int, *, trace_line: Callable[[str], None] | None = None, plan: Plan | None = None) -> Outcome:
     """Simulate one seed, passing each line of the trace to `trace_line`."""
-    simulation = RaftSimulation(plan or Plan.of(seed), trace_line or (lambda _line: None))
+    from tests.support.raft.members import MembershipSimulation  # it extends this module
+
+    plan = plan or Plan.of(seed)
+    kind = MembershipSimulation if plan.changes_members else RaftSimulation
+    simulation = kind(plan, trace_line or (lambda _line: None))
     with _quiet(), simulation.world.installed():
         return simulation.run()
 
@@ -156,7 +160,7 @@ class RaftSimulation:
         loop, plan = self.world.loop, self.plan
         for host in self.world.hosts.values():
             loop.create_task(self._start(host))
-        workers = [loop.create_task(client.work_until(plan.duration_s, plan.think_s)) for client in self._clients]
+        workers = self._start_workers()
         while loop.time() < plan.duration_s:
             await asyncio.sleep(self._rng.expovariate(1.0) * plan.fault_gap_s)
             self._check()
@@ -164,6 +168,14 @@ class RaftSimulation:
         await self._heal_all()
         for worker in workers:
             await worker
+        await self._finish()
+
+    def _start_workers(self) -> list[asyncio.Task[None]]:
+        loop, plan = self.world.loop, self.plan
+        return [loop.create_task(client.work_until(plan.duration_s, plan.think_s)) for client in self._clients]
+
+    async def _finish(self) -> None:
+        plan = self.plan
         await self._settle()
         if plan.checks_availability:
             await check_availability(self.world, self.plan.limits.election_timeout_s, self._processes)
@@ -225,7 +237,7 @@ class RaftSimulation:
         # After a triggered power loss, restart while earlier messages are still in transit.
         longest_s = 0.1 if self._is_trapped else 1.0
         delay_s = 0.1 if self._is_healing else self._rng.uniform(0.02, longest_s)
-        self.world.loop.call_later(delay_s, self._restart, host, context=_NO_MACHINE)
+        self.world.loop.call_later(delay_s, self._restart, host, context=NO_MACHINE)
 
     def _restart(self, host: MasterHost) -> None:
         self.world.loop.create_task(self._start(host))
@@ -259,15 +271,20 @@ class RaftSimulation:
             await asyncio.sleep(0.1)
         self.checker.check_end(self._processes())
 
+    def _wanted(self) -> tuple[str, ...]:
+        """Return the masters that must converge."""
+        return tuple(self.world.hosts)
+
     def _processes(self) -> list[Incarnation]:
-        return [
-            host.process for host in self.world.hosts.values() if host.process is not None and host.process.is_started
-        ]
+        hosts = (self.world.hosts[name] for name in self._wanted())
+        return [host.process for host in hosts if host.process is not None and host.process.is_started]
 
     def _have_all_caught_up(self) -> bool:
         processes = self._processes()
         ends = {(process.engine.applied_index, process.engine.journal.last_index) for process in processes}
-        return len(processes) == self.plan.size and len(ends) == 1 and len(set(next(iter(ends)))) == 1
+        if self.plan.changes_members and not all(process.host.has_joined for process in processes):
+            return False
+        return len(processes) == len(self._wanted()) and len(ends) == 1 and len(set(next(iter(ends)))) == 1
 
     def _positions(self) -> str:
         logs = [(process, process.engine.journal) for process in self._processes()]
@@ -313,7 +330,7 @@ class RaftSimulation:
         if self._traps.get(event, 0) > 0:
             self._traps[event] -= 1
             delay_s = self._rng.choice((0.0, 0.001, 0.01))
-            self.world.loop.call_later(delay_s, self._die_trapped, process, context=_NO_MACHINE)
+            self.world.loop.call_later(delay_s, self._die_trapped, process, context=NO_MACHINE)
 
     def _die_trapped(self, process: Incarnation) -> None:
         if process.host.process is process and not self._is_healing:
@@ -339,7 +356,7 @@ class RaftSimulation:
         for process in self._processes():
             if process.log.is_leader:
                 followers = [host for host in hosts if host is not process.host]
-                lonely = [process.host, *self._rng.sample(followers, (len(hosts) - 3) // 2)]
+                lonely = [process.host, *self._rng.sample(followers, max(0, len(hosts) - 3) // 2)]
                 self._trace(f"{', '.join(host.name for host in lonely)} (leader first) are partitioned")
                 self._partition(lonely, hosts)
                 goal = process.engine.commit_index + self._rng.choice((3, 12, 20))

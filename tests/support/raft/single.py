@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from dfs.errors import DfsError
+from dfs.net.auth import ClusterKey
 from dfs.raft.checkpoint import CheckpointDirectory
 from dfs.raft.engine import Engine
 from dfs.raft.identity import Identity
@@ -47,7 +48,7 @@ class Recorder(RaftTransport):
 
     def __init__(self, name: str, peers: list[str]) -> None:
         addresses = dict.fromkeys([name, *peers], "127.0.0.1:1")
-        super().__init__(name=name, peers=addresses, key=b"k" * 32, dead_after_s=9)
+        super().__init__(name=name, peers=addresses, key=ClusterKey.from_secret(b"k" * 32, "demo"), dead_after_s=9)
         self.sent: list[tuple[str, RaftMessage]] = []
         self.needed: list[int] = []  # the journal record that each message depends on
         self.waiting: dict[str, int] = {}  # bytes, by peer

@@ -25,7 +25,7 @@ from dfs.master.raft_state import MasterState
 from dfs.master.state import checkpoint
 from dfs.net.auth import ClusterKey
 from dfs.raft import checkpoint as raft_checkpoint
-from dfs.raft import engine, identity, link, membership, message_filter, node, records, transport
+from dfs.raft import engine, identity, link, membership, message_filter, node, reconfiguration, records, transport
 from dfs.raft import journal as raft_journal
 from dfs.raft import log as raft_log
 from dfs.raft.checkpoint import CheckpointHead, CheckpointWriter, write_checkpoint
@@ -65,7 +65,7 @@ class MasterHost:
     """One computer, whose disk persists across restarts of its master. `process` is the current process.
 
     `name` identifies the master and `computer` the machine, since a replaced machine may run next to its replacement.
-    `listed` holds the masters in its cluster.ini; empty means all.
+    `file` holds the Raft addresses in its cluster.ini, of which `listed` keeps only some; empty means all.
     """
 
     def __init__(self, world: RaftWorld, name: str, *, computer: str = "") -> None:
@@ -76,6 +76,9 @@ class MasterHost:
         self.directory_count = 0  # incremented whenever the data directory is replaced
         self.use_disk(VirtualDisk(self.rng))
         self.listed: frozenset[str] = frozenset()
+        self.file: dict[str, str] | None = None  # None: the masters with which the cluster started
+        self.has_joined = False  # it has been seen as a member since it last lost its state
+        self.highest_index = 0  # the highest log index that it has ever held
         self.wall_ahead_ms = 0
         self.slowness = self.rng.choice((0.2, 1.0, 1.0, 5.0))  # of the disk
         self.process: Incarnation | None = None
@@ -93,10 +96,14 @@ class MasterHost:
         self.disk.put_back(files)
 
     @property
+    def raft_address(self) -> str:
+        return f"{self.address}:{RAFT_PORT}"
+
+    @property
     def peers(self) -> dict[str, str]:
         """The Raft addresses in this host's cluster.ini."""
-        own = {self.name: f"{self.address}:{RAFT_PORT}"}
-        others = self._world.peers.items()
+        own = {self.name: self.raft_address}
+        others = (self._world.peers if self.file is None else self.file).items()
         return {name: address for name, address in others if not self.listed or name in self.listed} | own
 
     async def start(self) -> bool:
@@ -204,6 +211,16 @@ class RaftWorld:
         self._rng = random.Random(f"{seed} outside")
         self._echo_rng = random.Random(f"{seed} echo")
 
+    def add_host(self, name: str) -> MasterHost:
+        host = self.hosts[name] = self.computers[name] = MasterHost(self, name)
+        self.net.name_host(host.address, name)
+        return host
+
+    def move(self, host: MasterHost) -> None:
+        """Give a stopped host an address that it has never had."""
+        host.address = f"10.{int(host.address.split('.')[1]) + 1}.0.{host.name[1:]}"
+        self.net.name_host(host.address, host.name)
+
     def switch_on_replaced(self, name: str, disk: VirtualDisk) -> MasterHost:
         """Return a master's replaced machine with its old disk, as a separate computer with its own address."""
         computer = f"old {name}"
@@ -246,6 +263,7 @@ class RaftWorld:
         return [
             (node, "time", time),
             (raft_log, "time", time),
+            (reconfiguration, "time", time),
             (raft_log, "boot_s", self._boot_s),
             (node, "os", system),
             (node, "fcntl", SimpleNamespace(flock=lambda *_: None, LOCK_EX=0, LOCK_NB=0)),

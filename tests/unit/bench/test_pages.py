@@ -9,6 +9,7 @@ from xml.etree import ElementTree as ET
 import pytest
 
 from bench import everyday, page
+from bench.aims import RELAXED
 from bench.figures import Figure, Key, Machine, Report
 from bench.network import Network
 from bench.rounds import PAGE
@@ -16,6 +17,7 @@ from bench.rounds import PAGE
 MACHINE = Machine(2, "a processor", 8 << 30, "6.1.0", "ext4", "3.11.2")
 OWN = Figure("everyday", Key(everyday.UNTAR, "dfs"), "files", (2_001.0, 3_004.0, 400.0))
 PEER = Figure("everyday", Key(everyday.UNTAR, "peer"), "files", (1_000.5, 2_000.0, 400.0))
+ASYNC = Figure("everyday", Key(everyday.UNTAR, RELAXED), "files", (4_002.0, 6_000.0, 800.0))
 
 
 def report(*figures: Figure) -> Report:
@@ -27,8 +29,15 @@ def test_row_shows_medians_ranges_and_the_median_of_per_round_ratios() -> None:
     assert "| 2,000 files/s (400 to 3,000) | 1,000 files/s (400 to 2,000) | **1.50** (1.00 to 2.00) |" in text
 
 
-def test_only_the_mount_is_compared_with_the_peer() -> None:
-    compared = {key.workload for key in page.required_keys(PAGE, Network()) if key.subject == "peer"}
+def test_relaxed_options_have_their_own_table() -> None:
+    text = page.page(report(OWN, ASYNC, PEER), "chart.svg")
+    assert "| Job | dfs with `close=async,nocto` | Ratio to OtherFS 1.0 |" in text
+    assert "| 4,000 files/s (800 to 6,000) | **3.00** (2.00 to 4.00) |" in text
+
+
+@pytest.mark.parametrize("subject", ["peer", RELAXED])
+def test_only_the_mount_is_compared_with_the_peer_and_with_relaxed_options(subject: str) -> None:
+    compared = {key.workload for key in page.required_keys(PAGE, Network()) if key.subject == subject}
     assert compared == {job.workload for job in everyday.JOBS}
 
 
@@ -44,11 +53,13 @@ def test_page_without_a_peer_has_no_chart(tmp_path: Path) -> None:
 def test_chart_is_linked_and_reproducible(tmp_path: Path) -> None:
     pytest.importorskip("matplotlib")
     for name in ("first", "second"):
-        page.write(report(OWN, PEER), tmp_path / f"{name}.md")
+        page.write(report(OWN, ASYNC, PEER), tmp_path / f"{name}.md")
     assert "](first.svg)" in (tmp_path / "first.md").read_text(encoding="utf-8")
     chart = (tmp_path / "first.svg").read_bytes()
     assert chart == (tmp_path / "second.svg").read_bytes()
-    assert "OtherFS 1.0" in "".join(ET.fromstring(chart).itertext())
+    text = "".join(ET.fromstring(chart).itertext())
+    assert "OtherFS 1.0" in text
+    assert "close=async,nocto" in text
 
 
 def test_invalid_report_leaves_the_page_unchanged(tmp_path: Path) -> None:

@@ -94,6 +94,19 @@ def test_committed_write_must_be_visible_to_a_later_open(commit: str, reader: in
     assert violated(*committed, read(4, reader, (FILE, 0), opened_s=2.2)) == [], "the open overlaps the commit"
 
 
+@pytest.mark.parametrize(("commit", "expected"), [("fsync", [VISIBILITY]), ("close", [])])
+def test_only_fsync_commits_on_the_asynchronous_mount(commit: str, expected: list[str]) -> None:
+    history = call("write", 1, REMOTE, sequence=5), call(commit, 2, REMOTE, sequence=5)
+    assert violated(*history, read(4, FINAL, (FILE, 0), opened_s=3)) == expected
+
+
+def test_lost_or_empty_file_of_a_batch_is_found() -> None:
+    batch, final = call("create batch", 1, entries=("kept/1",)), {"writer": FINAL, "path": "kept/1"}
+    assert violated(batch) == [VISIBILITY]
+    assert violated(batch, call("read", 2, **final, content=parse(b""))) == [IDENTITY]
+    assert violated(batch, call("read", 2, **final, content=parse(new_file(FILE, STRIDES[0])))) == []
+
+
 def test_uncommitted_write_must_be_visible_only_on_its_own_mount() -> None:
     assert violated(WRITE, read(3, REMOTE, (FILE, 0), opened_s=2)) == []
     assert violated(WRITE, read(3, LOCAL, (FILE, 0))) == [VISIBILITY]

@@ -468,7 +468,7 @@ def test_writes_beyond_the_stream_limit_are_rejected(
 # --- corruption ---------------------------------------------------------------------------------------------
 
 
-def test_corrupt_replica_reported_by_a_reader_is_never_served_again(
+def test_corrupt_replica_reported_by_a_reader_is_quarantined(
     servers: list[LoopbackChunkServer], channel: Channel
 ) -> None:
     handle = write(channel, servers, os.urandom(5 * BLOCK_SIZE))  # too large for a volume
@@ -479,8 +479,7 @@ def test_corrupt_replica_reported_by_a_reader_is_never_served_again(
         file.seek(BLOCK_SIZE + 1)
         file.write(b"damage")
     assert not expect(channel.call(verify, soon()), VerifyReplicaReply).is_good
-    with pytest.raises(ChunkNotFound):
-        read(channel, handle, 0, BLOCK_SIZE)
+    read(channel, handle, 0, BLOCK_SIZE)  # its good blocks are still served
     assert servers[0].store.changes.batch(10).removed == (handle,)
 
 

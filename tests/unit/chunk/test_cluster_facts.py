@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import pytest
 
+from dfs.chunk.admission import Admission
 from dfs.chunk.heartbeat import REPLY_AGE_MAX_S, ClusterFacts
-from dfs.chunk.service import ChunkService
-from dfs.errors import ChunkNotFound, TokenExpired
-from dfs.ids import ChunkHandle, new_server_id
+from dfs.errors import TokenExpired
+from dfs.ids import ChunkHandle
 from dfs.net.auth import ClusterKey, Rights, sign_token
+from dfs.net.caller import NODE
 from dfs.net.messages import HeartbeatReply, VerifyReplica
 from dfs.testing.clock import FakeClock
-from tests.support.doubles.memory_store import MemoryStore
 
 KEY = ClusterKey.from_secret(b"0" * 64, "test")
 HANDLE = ChunkHandle(bytes(range(16)))
@@ -30,24 +30,18 @@ class Server:
     def __init__(self, off_s: float) -> None:
         self.clock = FakeClock(wall_ms=NOW_MS + round(off_s * 1000))
         self.cluster = ClusterFacts(self.clock, self.clock.monotonic)
-        self.service = ChunkService(
-            store=MemoryStore(new_server_id(), 1000),
-            key=KEY,
-            name="c1",
-            address="127.0.0.1:1",
-            clock=self.clock,
-            cluster=self.cluster,
-        )
+        self.admission = Admission(KEY, "127.0.0.1:1", self.cluster)
 
     def update(self, clock_ms: int) -> None:
         self.cluster.update(heartbeat_reply(clock_ms), self.cluster.request_time_s())
 
     def is_expired(self, expires_ms: int) -> bool:
-        """Request a missing replica with the given token expiry, and return whether the token was rejected."""
-        token = sign_token(KEY, HANDLE, Rights.READ, expires_ms)
-        with pytest.raises((ChunkNotFound, TokenExpired)) as caught:
-            self.service._reply(VerifyReplica(HANDLE, token))
-        return caught.type is TokenExpired
+        """Return whether a token with the given expiry is rejected."""
+        try:
+            self.admission.check(NODE, VerifyReplica(HANDLE, sign_token(KEY, HANDLE, Rights.READ, expires_ms)))
+        except TokenExpired:
+            return True
+        return False
 
 
 @pytest.mark.parametrize("off_s", [5 * 3600.0, -5 * 3600.0, 400 * DAY_S, -400 * DAY_S])

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -17,6 +18,8 @@ from dfs.chunk.volumes.records import HEADER_SIZE
 from dfs.errors import DiskFull
 from dfs.ids import ChunkHandle
 from dfs.testing.replicas import content, flip, put, record_size, small_volumes, volumes_of
+
+RESERVE = 1 << 30
 
 
 @pytest.fixture(autouse=True)
@@ -132,7 +135,7 @@ def test_full_disk_compacts_a_volume_with_tombstones_for_another(
 ) -> None:
     """The tombstones must be moved while their target volume exists. With no space, the target is removed first."""
     if not has_ballast:
-        monkeypatch.setattr(Ballast, "restore", lambda _ballast: None)
+        monkeypatch.setattr(Ballast, "restore", lambda _ballast, _wanted: None)
     with small_volumes(tmp_path / "a") as store:
         first = fill(store, 8)
         put(store, bytes(100))
@@ -200,7 +203,7 @@ def test_compaction_does_not_apply_a_failed_deletion(tmp_path: Path, monkeypatch
     with small_volumes(tmp_path / "a", fsync=True) as store:
         handles = fill(store, 10)
         with monkeypatch.context() as patch:
-            patch.setattr(Ballast, "release", lambda _ballast: False)
+            patch.setattr(Ballast, "release", lambda _ballast, _size: False)
             for call in ("fdatasync", "ftruncate"):
                 patch.setattr(os, call, full)
             with pytest.raises(DiskFull):
@@ -212,3 +215,44 @@ def test_compaction_does_not_apply_a_failed_deletion(tmp_path: Path, monkeypatch
         store.compactor.run_once()
         assert not second.exists()
         assert len(content(store, handles[0])) == 1000
+
+
+@pytest.mark.parametrize("count", [48, 30], ids=["full volume", "volume open for appending"])
+def test_ballast_lets_a_full_disk_compact_half_a_volume(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, count: int
+) -> None:
+    with small_volumes(tmp_path / "a", volume_size=8 << 20) as store:
+        handles = [put(store, bytes([number]) * 200_000).handle for number in range(count)]
+        first = volumes_of(tmp_path / "a")[0]
+        fill_disk(monkeypatch)
+        monkeypatch.setattr(store.data_disks[0], "_probe", lambda _path: Space(10**9, 0))
+        for number, handle in enumerate(handles):
+            if number % 5 > 1:
+                store.delete(handle)
+        store.compactor.run_once()
+        assert not first.exists()
+        assert len(store.handles()) == sum(number % 5 <= 1 for number in range(count))
+        assert all(map(store.verify, store.handles()))
+
+
+@pytest.mark.parametrize("count", [48, 30], ids=["full volume", "volume open for appending"])
+@pytest.mark.parametrize(
+    ("free", "is_compacted"),
+    [(10**10, False), (RESERVE + (50 << 20), True), (RESERVE, True), (0, False)],
+    ids=["enough space", "no room for a chunk", "only the reserve", "no room for the live records"],
+)
+def test_nearly_full_disk_reclaims_a_small_share_of_garbage(tmp_path: Path, count, free, is_compacted) -> None:
+    space = [Space(10**11, 10**10)]
+    store = FileStore(
+        [tmp_path], "test", disk_reserve=RESERVE, fsync=False, probe=lambda _path: space[0], volume_size=8 << 20
+    )
+    with closing(store):
+        handles = [put(store, bytes([number]) * 200_000).handle for number in range(count)]
+        first, space[0] = volumes_of(tmp_path)[0], Space(10**11, free)
+        for handle in handles[::5]:
+            store.delete(handle)
+        assert bool(store.compactor.run_once()) == is_compacted
+        assert first.exists() != is_compacted
+        assert store.compactor.run_once() == 0
+        assert store.handles() == sorted(set(handles) - set(handles[::5]))
+        assert all(map(store.verify, store.handles()))

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from dfs.chunk import disk_watch as disk_watch_module
-from dfs.chunk.disk_watch import CLEANUP_EVERY, PROBE_EVERY_S, PROBES_KEPT, UPTIME_MIN_S, DiskMonitor
+from dfs.chunk.disk_watch import PROBE_EVERY_S, PROBES_KEPT, RESCAN_EVERY, UPTIME_MIN_S, DiskMonitor
 from dfs.chunk.identity import IDENTITY_FILE, MOVED_FILE
 from dfs.chunk.store import FileStore
 from dfs.testing.clock import FakeClock
@@ -147,6 +147,7 @@ def test_different_disk_at_the_same_path_is_ignored(
     if not is_foreign:
         (disks[1] / IDENTITY_FILE).write_bytes(b"?")
     watch.run_once()
+    assert list(watch._refusals) == [store.data_disks[1]], "the monitor examined the disk and refused it"
     store.close()
 
 
@@ -154,6 +155,7 @@ def test_failed_disk_that_stays_mounted_causes_no_restart(store: FileStore, cloc
     watch = DiskMonitor(store.data_disks, clock=clock, on_return=lambda: pytest.fail("it was never away"))
     sync.errno = errno.EIO
     watch.run_once()
+    assert [disk.state for disk in store.disks()] == ["failed", "failed"]
     clock.advance(UPTIME_MIN_S)
     watch.run_once()
 
@@ -173,12 +175,12 @@ def test_hung_probe_is_reported_before_it_returns(
     assert seen[:3] == [0, 10_000, 15_000]
 
 
-def test_quarantines_are_cleaned_up_periodically(
+def test_quarantines_are_rescanned_periodically(
     store: FileStore, watch: DiskMonitor, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cleaned: list[Path] = []
-    monkeypatch.setattr("dfs.chunk.disk.Disk.clean_quarantine", lambda disk: cleaned.append(disk.path))
-    for _ in range(CLEANUP_EVERY + 1):
+    monkeypatch.setattr("dfs.chunk.disk.Disk.scan_quarantine", lambda disk: cleaned.append(disk.path))
+    for _ in range(RESCAN_EVERY + 1):
         watch.run_once()
     assert len(cleaned) == 2 * 2
 

@@ -10,7 +10,6 @@ from pathlib import Path
 
 import pytest
 
-from dfs.chunk import disk as disk_module
 from dfs.chunk.disk import Disk
 from dfs.chunk.replicas import Replica, Space
 from dfs.chunk.store import FileStore
@@ -121,11 +120,7 @@ def test_duplicates_on_a_returning_disk_are_deleted_in_batches(tmp_path: Path, m
         assert store.handles() == [], "no deleted replica reappeared"
 
 
-def test_duplicates_on_a_returning_disk_do_not_evict_quarantined_files(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """A quarantined replica may be all that remains of a file."""
-    monkeypatch.setattr(disk_module, "QUARANTINE_FILES_MAX", 3)
+def test_large_duplicates_on_a_returning_disk_wait_in_the_quarantine(tmp_path: Path) -> None:
     disks = [tmp_path / "a", tmp_path / "b"]
     with closing(FileStore(disks, "test", disk_reserve=0, fsync=False)) as store:
         handles = [put(store, bytes(300_000)).handle for _ in range(8)]
@@ -139,6 +134,9 @@ def test_duplicates_on_a_returning_disk_do_not_evict_quarantined_files(
         assert store.handles() == sorted(handles)
         assert all(content(store, handle) == bytes(300_000) for handle in handles)
         assert len(stored_in(disks[0]) + stored_in(disks[1])) == len(handles)
+        assert len(quarantined(disks[0]) + quarantined(disks[1])) == len(handles) + 2
+        for handle in handles:
+            store.delete_damaged(handle, is_replaced=True)
     assert [quarantined(disk) for disk in disks] == [["the last copy.0"]] * 2
 
 

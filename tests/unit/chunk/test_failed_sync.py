@@ -105,7 +105,7 @@ def simulate_kill(store: FileStore) -> None:
 
 def tails_on(directory: Path) -> tuple[FileStore, TailService]:
     store = store_on(directory, volume_chunk_max=0)
-    return store, TailService(store.data_disks, store, cast(PeerConnections, None), lambda *_: None)
+    return store, TailService(store.data_disks, store, cast(PeerConnections, None))
 
 
 def append(tails: TailService, number: int) -> None:

@@ -12,7 +12,6 @@ from pathlib import Path
 import pytest
 
 from dfs.checksum import BLOCK_SIZE, block_checksums
-from dfs.chunk import disk as quarantine_module
 from dfs.chunk.identity import NEW_DISK_FILE
 from dfs.chunk.layout import file_size
 from dfs.chunk.replicas import Space
@@ -119,7 +118,7 @@ def test_truncated_file_is_quarantined_at_startup(tmp_path: Path, kept: int) -> 
     with opened(tmp_path / "a") as store:
         assert store.handles() == [good]
         assert quarantined(tmp_path / "a") == [f"{id_text(bad)}.0"]
-        with pytest.raises(ChunkNotFound):
+        with pytest.raises(ChunkCorrupt, match="is damaged"):
             store.open(bad)
 
 
@@ -134,14 +133,13 @@ def test_flipped_bit_in_list_or_trailer_is_found_at_start(tmp_path: Path, from_e
 
 
 @pytest.mark.parametrize("offset", [0, BLOCK_SIZE, len(DATA) - 1])
-def test_flipped_bit_in_the_data_is_found_by_verify_and_never_served_again(tmp_path: Path, offset: int) -> None:
+def test_flipped_bit_in_the_data_is_found_by_verify_and_quarantined(tmp_path: Path, offset: int) -> None:
     with opened(tmp_path / "a") as store:
         bad = put(store).handle
         store.changes.acknowledge(store.changes.batch(10))
         flip(path_of(tmp_path / "a", bad), offset)
         assert not store.verify(bad)
-        with pytest.raises(ChunkNotFound):
-            store.open(bad)
+        assert store.replica(bad) is None
         assert store.changes.batch(10).removed == (bad,)
         assert quarantined(tmp_path / "a") == [f"{id_text(bad)}.0"]
     with opened(tmp_path / "a") as store:
@@ -172,15 +170,6 @@ def test_misnamed_and_unrecognized_files_are_quarantined(tmp_path: Path) -> None
         assert quarantined(tmp_path / "a") == sorted(
             ["README.0", "link.0", f"{id_text(good)}.0", f"{id_text(other)}.0"]
         )
-
-
-def test_quarantine_is_bounded_and_evicts_the_oldest(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(quarantine_module, "QUARANTINE_FILES_MAX", 3)
-    with opened(tmp_path / "a") as store:
-        handles = [put(store).handle for _ in range(5)]
-        for handle in handles:
-            store.quarantine(handle, "test")
-        assert quarantined(tmp_path / "a") == sorted(f"{id_text(handle)}.0" for handle in handles[2:])
 
 
 def test_same_chunk_on_two_disks_is_kept_once(tmp_path: Path) -> None:

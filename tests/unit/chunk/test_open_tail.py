@@ -191,7 +191,7 @@ def disk_at(path: Path, free: int = 10**9) -> Disk:
 
 def service_on(*disks: Disk) -> TailService:
     store = MemoryStore(ServerId(bytes(16)), 1 << 40)
-    return TailService(disks, store, cast(PeerConnections, None), lambda *_: None)
+    return TailService(disks, store, cast(PeerConnections, None))
 
 
 def create(service: TailService) -> ChunkHandle:

@@ -126,8 +126,8 @@ def test_quarantine_tolerates_concurrently_removed_files(
             raise FileNotFoundError(errno.ENOENT, "another thread was faster")
         return lstat(path)
 
-    monkeypatch.setattr("dfs.chunk.disk.QUARANTINE_FILES_MAX", 1)
     monkeypatch.setattr(Path, "lstat", looked)
+    store.data_disks[0].scan_quarantine()
     assert not store.verify(handle)
     assert not path_of(tmp_path / "disk", handle).exists()
 

@@ -316,7 +316,7 @@ def test_many_reads_of_one_bad_sector_count_once(opened: Callable[..., FileStore
 
 
 def tails_on(store: FileStore) -> TailService:
-    return TailService(store.data_disks, store, cast(PeerConnections, None), lambda *_: None)
+    return TailService(store.data_disks, store, cast(PeerConnections, None))
 
 
 def test_unreadable_tail_is_excluded_from_sealing_and_its_disk_survives(

@@ -19,7 +19,7 @@ import pytest
 from dfs.checksum import block_checksums, crc32c
 from dfs.chunk.replicas import Space
 from dfs.chunk.store import FileStore
-from dfs.errors import ChunkCorrupt, ChunkNotFound, DfsError
+from dfs.errors import ChunkNotFound, DfsError
 from dfs.ids import ChunkHandle, new_chunk_handle
 
 SMALL_MAX = 1000  # largest chunk stored in a volume
@@ -203,5 +203,4 @@ def test_verify_detects_corruption_injected_by_the_model(tmp_path: Path) -> None
             put(store, handle, bytes(size))
             corrupt(store, handle)
             assert not store.verify(handle)
-            with pytest.raises((ChunkNotFound, ChunkCorrupt)):
-                store.open(handle)
+            assert store.replica(handle) is None

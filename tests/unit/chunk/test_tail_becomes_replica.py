@@ -51,7 +51,7 @@ class Server:
 
     def __init__(self, directory: Path, volume_chunk_max: int = 0, probe: SpaceProbe = measure_space) -> None:
         self.store = FileStore([directory], "test", disk_reserve=0, volume_chunk_max=volume_chunk_max, probe=probe)
-        self.tails = TailService(self.store.data_disks, self.store, cast(PeerConnections, None), lambda *_: None)
+        self.tails = TailService(self.store.data_disks, self.store, cast(PeerConnections, None))
 
     def fill(self) -> None:
         self.tails.reply(CreateTail(HANDLE, b"", (), 0, 1 << 22, 1 << 20, (), is_head=True), b"")

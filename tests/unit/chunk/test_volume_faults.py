@@ -11,7 +11,8 @@ from pathlib import Path
 import pytest
 
 from dfs.checksum import block_checksums, crc32c
-from dfs.chunk.disk import BALLAST_NAME, BALLAST_SIZE, STEP_SIZE, Quarantine
+from dfs.chunk.disk import BALLAST_NAME, BALLAST_SIZE, STEP_SIZE
+from dfs.chunk.quarantine import Quarantine
 from dfs.chunk.store import FileStore
 from dfs.chunk.volumes.records import HEADER_SIZE
 from dfs.errors import ChunkNotFound, DfsError, DiskFull

@@ -23,7 +23,7 @@ from dfs.chunk.store import FileStore
 from dfs.chunk.volumes.records import HEADER_SIZE
 from dfs.chunk.volumes.volumes import VolumeSet
 from dfs.clock import SYSTEM_CLOCK
-from dfs.errors import ChunkCorrupt, ChunkNotFound, DfsError, DiskFailed, DiskFull
+from dfs.errors import ChunkNotFound, DfsError, DiskFailed, DiskFull
 from dfs.ids import ChunkHandle, new_chunk_handle
 from dfs.testing.cluster import wait_until
 from dfs.testing.replicas import (
@@ -108,8 +108,7 @@ def test_full_volume_is_loaded_from_its_index_alone(tmp_path: Path) -> None:
     with small_volumes(tmp_path / "a") as store:
         assert store.handles() == sorted(handles)  # startup did not read the data
         assert not store.verify(handles[0])
-        with pytest.raises(ChunkNotFound):
-            store.open(handles[0])
+        assert store.replica(handles[0]) is None
         assert store.changes.batch(10).removed == (handles[0],)
         assert quarantined(tmp_path / "a") == [f"{handles[0].hex()}.0"]
     with small_volumes(tmp_path / "a") as store:
@@ -148,7 +147,7 @@ def test_torn_write_at_any_offset_is_truncated_to_whole_records(tmp_path: Path, 
             volumes.append([(after, b"after", encode_footer(after.handle, 5, after.crc, block_checksums(b"after")))])
         with volume_set(tmp_path / "a") as (_, found):
             assert [replica.handle for replica in found] == [*handles[:intact], after.handle]
-        assert quarantined(tmp_path / "a") == []
+        assert {name[:32] for name in quarantined(tmp_path / "a")} <= {handles[2].hex()}
 
 
 @contextmanager
@@ -170,9 +169,7 @@ def test_corruption_in_the_middle_loses_only_that_record(tmp_path: Path, locatio
         location
     ]
     flip(volumes_of(tmp_path / "a")[0], record_size(300) + offset)
-    aside = (
-        [] if location == "header" else [f"{handles[1].hex()}.0"]
-    )  # without its header, the record is unidentifiable
+    aside = [f"{handles[1].hex()}.0"]
     for _ in range(3):
         with small_volumes(tmp_path / "a") as store:
             assert store.handles() == sorted([handles[0], handles[2]])
@@ -454,8 +451,7 @@ def test_compaction_quarantines_a_corrupt_record_instead_of_moving_it(tmp_path: 
         assert store.handles() == [handles[1]]
         assert store.changes.batch(100).removed == (handles[0],)
         assert quarantined(tmp_path / "a") == [f"{handles[0].hex()}.0"]
-        with pytest.raises((ChunkNotFound, ChunkCorrupt)):
-            store.open(handles[0])
+        assert store.replica(handles[0]) is None
 
 
 @pytest.mark.parametrize("is_removed", [False, True])

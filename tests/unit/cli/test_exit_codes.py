@@ -430,7 +430,8 @@ def test_global_options_may_precede_the_subcommand(client: MemoryClient, run: Ru
     [
         ("dfs trash ", {"empty", "ls"}),
         ("dfs admin de", {"decommission"}),
-        ("dfs snapshot ", {"create", "diff", "ls", "restore", "rm"}),
+        ("dfs snapshot ", {"create", "diff", "ls", "restore", "rm", "schedule"}),
+        ("dfs snapshot schedule ", {"ls", "rm", "set"}),
         ("dfs admin maintenance o", {"on", "off"}),
         ("dfs help sn", {"snapshot"}),
         ("dfs help quota s", {"set"}),

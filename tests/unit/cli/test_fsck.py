@@ -68,7 +68,7 @@ HANDLE = ChunkHandle(bytes(16))
         ("1r1! 2r1! 3r2!", "missing: 0 of 3 replicas (c1 is dead, c2 is dead, c3 is dead)"),
         ("", "missing: 0 of 3 replicas (no server is registered for it)"),
         ("1r1 2r2 3r2x", "corrupt, under-replicated: 2 of 3 replicas (c1, c2; c3 has a corrupt one)"),
-        ("1r1x 2r2x", "missing, corrupt: 0 of 3 replicas (c1 has a corrupt one, c2 has a corrupt one)"),
+        ("1r1x 2r2x", "damaged, corrupt: 0 of 3 replicas (c1 has a corrupt one, c2 has a corrupt one)"),
         ("1r1 2r2 3r2-", "under-replicated: 2 of 3 replicas (c1, c2; c3 does not have it)"),
         ("1r1 2r2 3r2?", "OK"),
     ],

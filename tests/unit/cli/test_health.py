@@ -178,7 +178,7 @@ def test_many_chunks_newer_than_an_imported_export_are_identified(client: Memory
     change_cluster(client, stray_count=1204, is_imported=True, space={"file_count": 9, "chunk_count": 8})
     result = run("status")
     assert result.exit_code == 0
-    assert "strays: keeping 1204 replicas written after the imported export" in result.output
+    assert "strays: keeping 1204 replicas from after an import" in result.output
     check_state(
         parse_config(DEFAULT_CONFIG.read_text("utf-8"), Path("/srv/cluster.ini")), cast(DfsClient, client), wait_s=0.0
     )

@@ -463,7 +463,7 @@ def test_repack_says_what_it_moved(client: MemoryClient, run: Run) -> None:
     assert "nothing to do" in run("admin", "repack", "/thin").stdout
     client.repacked = RepackReport(17, 2048, 3, 1)
     told = run("admin", "repack", "/thin").stdout
-    assert told == "moved 17 files (2.0 KiB) out of 3 half-empty chunks; skipped 1 that changed concurrently\n"
+    assert told == "moved 17 files (2.0 KiB) out of 3 partly used chunks; skipped 1 that changed concurrently\n"
     facts = {"file_count": 17, "size": 2048, "chunk_count": 3, "conflict_count": 1}
     assert json.loads(run("admin", "repack", "/thin", "--json").stdout) == facts
     assert run("admin", "repack", "/none").exit_code == 3

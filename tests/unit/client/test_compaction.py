@@ -7,8 +7,7 @@ import itertools
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dfs.client.repacking import Merge, is_fragmented, plan_merges
-from dfs.net.parts import FileStatus, Kind
+from dfs.client.repacking import Merge, plan_merges
 
 CHUNK = 100
 
@@ -56,12 +55,3 @@ def test_merge_leaves_no_mergeable_neighbors(lengths: list[int]) -> None:
     assert sum(after) == sum(lengths)
     small = [left <= CHUNK // 2 and right <= CHUNK // 2 for left, right in itertools.pairwise(after)]
     assert not any(small)
-
-
-def test_files_of_many_small_extents_are_fragmented_and_others_are_not() -> None:
-    def status(size: int, count: int) -> FileStatus:
-        return FileStatus("/f", Kind.FILE, size, size, 0, 2, 2, 1, count)
-
-    assert is_fragmented(status(1025 * 4096, 1025))
-    assert not is_fragmented(status(4096, 1))
-    assert not is_fragmented(status(2000 * (64 << 20), 2000))

@@ -10,10 +10,11 @@ from pathlib import Path
 import pytest
 
 from dfs.checksum import block_checksums, crc32c
-from dfs.client.open_file import DfsFile, ExtentTable
-from dfs.client.plan import ServerHealth
+from dfs.client.open_file import DfsFile
+from dfs.client.plan import ServerHealth, located_in
 from dfs.client.read import local_replicas as local_reads
 from dfs.client.read.chunks import ReplicaReader
+from dfs.client.read.extent_table import ExtentTable
 from dfs.client.read.local_replicas import LocalReplica, LocalReplicas, SharedFd, drop_files
 from dfs.client.rpc.connections import ChannelPool
 from dfs.clock import Deadline
@@ -105,8 +106,11 @@ def test_cleanup_starts_once_threads_are_available(local: LocalReplicas, monkeyp
         start(thread)
 
     monkeypatch.setattr(threading.Thread, "start", refused)
+    monkeypatch.setattr(LocalReplicas, "_open_channels", lambda _: {SERVER.server_id})  # the server is running
     found(local)
+    assert not local.holders()
     found(local)
+    assert local.holders() == {SERVER.server_id}
     monkeypatch.setattr(local_reads, "IDLE_S", 0.0)
     wait_until(lambda: not local.holders(), Deadline.after(WAIT_S))
 
@@ -142,7 +146,9 @@ def test_an_open_file_is_not_shared_with_a_forked_child(local: LocalReplicas) ->
     """The child must not wait for a lock that another thread held at the fork."""
     status = FileStatus("/f", Kind.FILE, len(DATA), len(DATA), 0, 1, 1, 1, 1)
     reader = ReplicaReader(ChannelPool(KEY), ServerHealth(), local, WAIT_S)
-    table = ExtentTable(LocateReply(status, 0, (EXTENT,), (SERVER,), False), lambda _: pytest.fail("one page is all"))
+    table = ExtentTable(
+        located_in(LocateReply(status, 0, (EXTENT,), (SERVER,), False)), lambda *_: pytest.fail("one page is all")
+    )
     file = DfsFile(
         status,
         table,

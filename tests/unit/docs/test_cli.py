@@ -16,7 +16,7 @@ MAN_PAGE = DOCUMENT.parent / "dfs.1"
 WIDTH = 98
 MAN_WIDTH = 76  # the text width of `man` in an 80-column terminal
 _BLOCK = re.compile(r"```text\n(Usage: dfs.*?)\n```", re.DOTALL)
-_USAGE = re.compile(r"Usage: dfs((?: [a-z][a-z-]*)+)")
+_USAGE = re.compile(r"Usage: dfs((?: [a-z][a-z0-9-]*)+)")
 
 
 def usage(*words: str, width: int = WIDTH) -> str:
@@ -35,14 +35,14 @@ def commands_of(block: str) -> list[tuple[str, ...]]:
     return [tuple(match.split()) for match in _USAGE.findall(block)]
 
 
-def every_command() -> set[tuple[str, ...]]:
+def every_command(group: click.Group = cli, *above: str) -> set[tuple[str, ...]]:
     found: set[tuple[str, ...]] = set()
     root = click.Context(cli)
-    for name in COMMANDS:
-        command = cli.get_command(root, name)
-        found.add((name,))
+    for name in group.list_commands(root) if above else COMMANDS:
+        command = group.get_command(root, name)
+        found.add((*above, name))
         if isinstance(command, click.Group):
-            found |= {(name, inner) for inner in command.list_commands(root)}
+            found |= every_command(command, *above, name)
     return found
 
 

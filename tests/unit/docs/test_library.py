@@ -13,8 +13,10 @@ from dfs.client.admin import ClusterAdmin, HandOver, MasterAnswer
 from dfs.client.appender import Appender
 from dfs.client.attributes import AttributeCalls
 from dfs.client.inspection import Inspection, NodeAnswer
+from dfs.client.keys import Keys
 from dfs.client.locks import LockCalls
 from dfs.client.namespace import NamespaceCalls
+from dfs.client.objects import FileRange, KeyPage, ObjectTree
 from dfs.client.open_file import DfsFile
 from dfs.client.packs import PackEvents, PackItem
 from dfs.client.quotas import Quotas
@@ -26,6 +28,7 @@ from dfs.client.transactions import Transaction
 from dfs.client.unpacking import UnpackEvents, UnpackItem
 from dfs.client.writer import DfsWriter
 from dfs.errors import ERRORS, DfsError
+from dfs.net.messages import KeyRecord, ScheduleStatus
 from dfs.net.parts import FileStatus, MasterStatus, NewAttributes, QuotaStatus, SnapshotStatus, TrashEntry
 
 DOCUMENT = Path(__file__).parents[3] / "docs" / "reference" / "library.md"
@@ -33,12 +36,16 @@ BEGIN, END = "<!-- reference: generated -->\n", "<!-- end of reference -->"
 CLASSES: dict[str, tuple[type, ...]] = {
     "Connect": (ClusterAccess, ReadRules),
     "Files and directories": (DfsClient, NamespaceCalls, LockCalls, AttributeCalls, NewAttributes),
-    "Objects returned by the client": (DfsFile, DfsWriter, Transaction, Appender, Snapshots, Quotas),
+    "Objects returned by the client": (DfsFile, DfsWriter, Transaction, Appender, Snapshots, Quotas, ObjectTree),
     "Argument and result types": (
         *(FileStatus, FileChecksum, TrashEntry, SnapshotStatus, Change, QuotaStatus, ReadCounts, RepackReport),
+        *(ScheduleStatus, KeyPage, FileRange),
         *(PackItem, PackEvents, UnpackItem, UnpackEvents),
     ),
-    "For administrators": (ClusterAdmin, ServerAdmin, Inspection, MasterStatus, MasterAnswer, HandOver, NodeAnswer),
+    "For administrators": (
+        *(ClusterAdmin, ServerAdmin, Inspection, Keys),
+        *(MasterStatus, MasterAnswer, HandOver, NodeAnswer, KeyRecord),
+    ),
 }
 
 

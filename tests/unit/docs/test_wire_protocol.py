@@ -38,6 +38,7 @@ RANGES = {
     0x02: "Client to master: mutations",
     0x03: "Chunk server to leader",
     0x04: "To a chunk server",
+    0x07: "Added at feature level 3",
     0x08: "In the replicated log only; rejected at every port",
 }
 

@@ -47,6 +47,7 @@ def config_of(hosts: str = "ABC", racks: str = "1123", *, masters: str = "MNO", 
     def address(letter: str) -> str:
         return f"127.0.0.1:{next(ports)}" if letter == "." else f"10.0.0.{ord(letter)}:{next(ports)}"
 
+    settings = {"encrypt": "yes", **settings}
     lines = ["[cluster]", "name = t", "secret_file = s", "run_dir = r", *(f"{k} = {v}" for k, v in settings.items())]
     for number, letter in enumerate(masters, 1):
         lines += [f"[master:m{number}]", f"address = {address(letter)}", f"raft_address = {address(letter)}"]
@@ -64,6 +65,12 @@ def problems(findings: Iterable[Finding]) -> list[str]:
 
 
 # --- configuration ------------------------------------------------------------------------------------
+
+
+def test_plaintext_is_a_warning_only_off_loopback() -> None:
+    assert problems(diagnose_config(config_of("....", "1122", masters="...", encrypt="no"))) == []
+    found = problems(diagnose_config(config_of("ABCD", "1122", encrypt="no")))
+    assert found == ["WARN tls: traffic between machines is not encrypted"]
 
 
 def test_good_layout_has_no_warnings() -> None:

@@ -12,6 +12,7 @@ from dfs.errors import InvalidArgument, NotFound, NotLeader
 from dfs.ids import ChunkHandle
 from dfs.master.state import extents
 from dfs.master.state.attributes import FILE_MODE, plain
+from dfs.master.state.extent_pages import PageTable
 from dfs.master.state.file_walk import PATHS_SIZE_MAX, WalkPage, walk_page
 from dfs.master.state.nodes import Directory, File, Node
 from dfs.master.state.views import Extent
@@ -52,10 +53,10 @@ def naive_walk(node: Node, path: str = "") -> Iterator[tuple[str, Node]]:
 
 
 def pages(root: Node, limit: int) -> Iterator[WalkPage]:
-    page = walk_page(root, "", 0, limit)
+    page = walk_page(root, "", 0, limit, PageTable())
     yield page
     while page.has_more:
-        page = walk_page(root, page.after, page.extents_told, limit)
+        page = walk_page(root, page.after, page.extents_told, limit, PageTable())
         yield page
 
 
@@ -94,12 +95,12 @@ def test_pages_of_any_size_match_a_plain_walk(shape: Shape, limit: int) -> None:
 @settings(max_examples=40, deadline=None)
 @given(SHAPES, SHAPES, st.integers(1, 6))
 def test_walk_continues_and_terminates_in_a_modified_tree(before: Shape, after: Shape, limit: int) -> None:
-    first = walk_page(tree_of(before), "", 0, limit)
+    first = walk_page(tree_of(before), "", 0, limit, PageTable())
     seen = [found.path for found in first.files]
     other = tree_of(after)
     page, rounds = first, 0
     while page.has_more:
-        page = walk_page(other, page.after, page.extents_told, limit)
+        page = walk_page(other, page.after, page.extents_told, limit, PageTable())
         seen += [found.path for found in page.files]
         rounds += 1
         assert rounds < 500

@@ -91,6 +91,27 @@ def test_only_garbage_past_its_grace_is_planned_and_only_for_live_known_servers(
     assert plan_garbage(items, {}, {A, B}, collect_until_ms=30, start_at=0).orders == {}
 
 
+def test_server_under_pressure_deletes_young_garbage_oldest_first_until_its_shortfall_is_covered() -> None:
+    items = [chunk(number, 10 * number, A, B) for number in range(1, 7)]
+    queues = {A: DeleteOrders(), B: DeleteOrders()}
+
+    def plan(shortfall: int, pinned: int = 0) -> dict[ServerId, list[int]]:
+        orders = plan_garbage(
+            items,
+            queues,
+            {A, B},
+            collect_until_ms=10,
+            start_at=0,
+            pressure=garbage.Pressure({A: shortfall, B: 0}, {A: 50, B: 50}),
+            is_pinned=lambda found, _: found == handle(pinned),
+        ).orders
+        return {server: [found[-1] for found in handles] for server, handles in orders.items()}
+
+    assert plan(3) == {A: [1, 2, 3], B: [1]}
+    assert plan(3, pinned=2) == {A: [1, 3, 4], B: [1]}
+    assert plan(100) == {A: [1, 2, 3, 4, 5], B: [1]}, "the newest garbage keeps the minimum grace period"
+
+
 def test_plan_skips_orders_that_do_not_fit_the_queue() -> None:
     queue = DeleteOrders()
     for number in range(ORDERS_WAITING_MAX - 1):

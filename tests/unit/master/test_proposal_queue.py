@@ -28,6 +28,7 @@ from dfs.master.proposals import ProposalQueue
 from dfs.master.raft_state import MasterState
 from dfs.master.tails import TailCoordinator
 from dfs.net.aio_server import DirectFuture
+from dfs.net.caller import NODE
 from dfs.net.messages import Done, ErrorReply, Message, Mutation, Touch
 from dfs.net.parts import CallId
 from dfs.raft.replicated_log import Waiter
@@ -63,7 +64,7 @@ class FakeTails:
         self.sealed = asyncio.Event()
         self.asked: list[Mutation] = []
 
-    async def propose_sealed(self, command: Mutation, deadline: Deadline) -> Message:
+    async def propose_sealed(self, command: Mutation, deadline: Deadline, *_: object) -> Message:
         self.asked.append(command)
         await self.sealed.wait()
         deadline.check("sealing")
@@ -84,7 +85,7 @@ class Changes:
     def ask(self, path: str = "/a", *, seconds: float = WAIT_S, sequence: int = 0) -> DirectFuture:
         self._sequence = sequence or self._sequence + 1
         call = CallId(self._session, self._sequence, self._sequence)
-        return self.queue.wait(Touch(call, path), Deadline.after(seconds))
+        return self.queue.wait(Touch(call, path), Deadline.after(seconds), NODE)
 
 
 def run(test: Callable[[Changes], Any]) -> None:

@@ -15,6 +15,7 @@ from dfs.master.leadership import BARRIER_TIMEOUT_S, Leadership
 from dfs.master.meter import MasterMeter
 from dfs.master.proposals import ReadIndexQueue
 from dfs.net.aio_server import DirectFuture
+from dfs.net.caller import NODE
 from dfs.net.messages import Done, ErrorReply, Message, Stat, encode
 from dfs.raft.replicated_log import Waiter
 
@@ -53,18 +54,18 @@ class Reads:
     def __init__(self) -> None:
         self.leadership = FakeLeadership()
         self.meter = MasterMeter()
-        self.queue = ReadIndexQueue(cast(Leadership, self.leadership), self.meter, lambda message: message)
+        self.queue = ReadIndexQueue(cast(Leadership, self.leadership), self.meter, lambda message, _: message)
         self.changes = 0
         self.seen: list[tuple[str, int]] = []
 
     def ask(self, path: str, *, stale_ms: int = 0, seconds: float = WAIT_S) -> DirectFuture:
-        return self.queue.wait(Stat(path, stale_ms), self._read, Deadline.after(seconds))
+        return self.queue.wait(Stat(path, stale_ms), self._read, Deadline.after(seconds), NODE)
 
     def ask_fast_path(self, header: bytes, wait_s: float = WAIT_S) -> list[Message] | None:
         """Send a read on the fast path; return the list that will hold the reply, or None if the path declines it."""
         answers: list[Message] = []
         way = self.queue.fast_path(Stat, self._read, lambda message: not message.stale_ms)
-        return answers if way(header, wait_s, answers.append) else None
+        return answers if way(header, wait_s, answers.append, NODE) else None
 
     def _read(self, message: Stat) -> Message:
         if message.path == "/gone":

@@ -29,6 +29,7 @@ from dfs.feature_level import LEVEL
 from dfs.ids import ChunkHandle, ServerId, new_session_id
 from dfs.master.state.commands import RaiseLevel
 from dfs.net.auth import Rights, check_token
+from dfs.net.caller import NODE
 from dfs.net.messages import (
     LIST_LIMIT_MAX,
     Allocate,
@@ -626,6 +627,6 @@ def test_older_client_never_gets_a_concurrently_committed_inline_chunk() -> None
         assert isinstance(await coming, StatReply)
         assert isinstance(await asked, NotEnoughServers), "the chunk must move to a chunk server, and there is none"
         way = trio.leader.fast_paths[Locate.type_code]
-        assert not way(encode(Locate("/f")), 1.0, lambda _: None)
+        assert not way(encode(Locate("/f")), 1.0, lambda _: None, NODE)
 
     run(test())

@@ -51,6 +51,26 @@ def test_everything_is_invalidated_when_the_feed_fails(
     assert not nodes.is_tracked(1e12)
 
 
+@pytest.mark.parametrize(
+    ("inodes", "is_paused"), [((), False), (((8, "name", 9),), True), (((8, "name", 9), (0, "", 2)), False)]
+)
+def test_only_unrelated_changes_delay_the_next_poll(
+    monkeypatch: pytest.MonkeyPatch, inodes: tuple[tuple[int, str, int], ...], is_paused: bool
+) -> None:
+    nodes = Nodes(FileStatus("/", Kind.DIRECTORY, 0, 0, 0, 1, 0, 0, 0))
+    nodes.refer(nodes.root, "name", FileStatus("name", Kind.FILE, 0, 0, 0, 2, 0, 0, 0))
+    client: Any = Masters(m.FollowChangesReply(7, 1, (), False, inodes), ConnectionFailed("the end of the test"))
+    following, pauses = feed.ChangeFeed(client, nodes, lambda _parts: None), list[float]()
+
+    def wait(pause_s: float) -> None:
+        pauses.append(pause_s)
+        following.close()
+
+    monkeypatch.setattr(following._has_ended, "wait", wait)
+    following._run()
+    assert pauses == [feed.UNAFFECTED_PAUSE_S if is_paused else feed.RETRY_S]
+
+
 @pytest.mark.parametrize("path", ["/all", "/all/projects"])
 def test_a_move_of_the_mounted_directory_is_a_gap_before_feature_level_3(path: str) -> None:
     nodes = Nodes(FileStatus("/all/projects", Kind.DIRECTORY, 0, 0, 0, 1, 0, 0, 0))

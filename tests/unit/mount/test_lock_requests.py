@@ -11,6 +11,8 @@ import pytest
 from dfs.client.locks import LockHolder
 from dfs.errors import ConnectionFailed
 from dfs.mount import protocol as k
+from dfs.mount.delegations import DelegatingHolder
+from dfs.mount.handover.state import HandoverState
 from dfs.mount.locks import LockRequests
 from dfs.mount.nodes import Nodes
 from dfs.net import messages as m
@@ -52,7 +54,11 @@ def test_an_unlock_during_an_outage_is_sent_later(monkeypatch: pytest.MonkeyPatc
     nobody: Any = None
     holder, told = LockHolder(nobody, nobody, 1), list[object]()
     nodes = Nodes(FileStatus("/", Kind.DIRECTORY, 0, 0, 0, 1, 0, 0, 0))
-    requests = LockRequests(holder, nodes, lambda _: None, dict.fromkeys((k.Flush, k.Release), lambda *_: ()))
+    client: Any = SimpleNamespace(
+        lock_holder=holder, delegations=SimpleNamespace(), adapter=SimpleNamespace(has_inodes=True)
+    )
+    delegating = DelegatingHolder(client, HandoverState(), nobody)
+    requests = LockRequests(delegating, nodes, lambda _: None, dict.fromkeys((k.Flush, k.Release), lambda *_: ()))
     monkeypatch.setattr(holder, "_start_renewer", lambda: None)
     monkeypatch.setattr(holder, "_change", lambda *_: m.LockReply())
     requests.handlers[k.SetLock](HEADER, k.SetLock(1, OWNER, 0, 9, k.EXCLUSIVE, 5, False, False))

@@ -101,6 +101,13 @@ sys.exit(Supervisor(serve, lambda _held: [*sys.argv[2:]], held).run())
 """
 
 
+def test_handover_omits_default_options_which_an_older_release_may_not_know(tmp_path: Path) -> None:
+    access, options = ClusterAccess("none", ("127.0.0.1:1",), tmp_path / "secret"), MountOptions(is_async=True)
+    text = Task(access, "/", tmp_path, options, None).to_text(Held(3, 4))
+    assert json.loads(text)["options"] == {"is_async": True}
+    assert Task.from_text(text)[0].options == options
+
+
 def test_upgrade_requires_a_successful_trial_run(tmp_path: Path) -> None:
     secret = tmp_path / "secret"
     secret.write_text("x" * 64)

@@ -325,7 +325,7 @@ def test_hello_format_cannot_be_changed_in_transit() -> None:
             feed(first, reply)
 
 
-# --- fields reserved for later releases
+# --- unknown secrets and access keys
 
 
 def changed(hello: bytes, field: str) -> bytes:
@@ -336,9 +336,9 @@ def changed(hello: bytes, field: str) -> bytes:
 @pytest.mark.parametrize(
     ("field", "words"),
     [
-        ("secret number", "with secret number 3, but this side knows only secret number 0 of the cluster; upgrade"),
-        ("key id", "with an access key, but this side knows only secret number 0 of the cluster; upgrade"),
-        ("generation", "with an access key, but this side knows only secret number 0 of the cluster; upgrade"),
+        ("secret number", "with secret number 3, which this node lacks or has dropped"),
+        ("key id", "an access key that is invalid or sent without TLS"),
+        ("generation", "an access key that is invalid or sent without TLS"),
     ],
 )
 def test_acceptor_proves_its_own_key_before_rejecting_an_unknown_one(field: str, words: str) -> None:
@@ -355,7 +355,7 @@ def test_acceptor_proves_its_own_key_before_rejecting_an_unknown_one(field: str,
 @pytest.mark.parametrize("field", ["secret number", "key id"])
 def test_initiator_refuses_an_acceptor_with_a_key_it_does_not_know(field: str) -> None:
     first = initiator()
-    with pytest.raises(AuthenticationFailed, match=r"this side knows only secret number 0 .* upgrade"):
+    with pytest.raises(AuthenticationFailed, match="does not accept secret number 0"):
         feed(first, changed(feed(acceptor(), first.start()), field))
 
 

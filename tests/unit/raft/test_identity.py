@@ -47,7 +47,7 @@ def test_config_may_add_masters_while_the_old_ones_are_a_quorum(
         with pytest.raises(ConfigError, match="lacks"):
             identity(tmp_path, *names[:had]).check_listed()
     else:
-        with pytest.raises(ConfigError, match="dfs admin import" if had == 1 else "two at most"):
+        with pytest.raises(ConfigError, match="dfs admin add-master" if had == 1 else "two at most"):
             again.check_listed()
 
 

@@ -14,6 +14,7 @@ from hypothesis import strategies as st
 
 from dfs.errors import AuthenticationFailed, ConfigError, DfsError, FrameTooLarge, ProtocolError, VersionMismatch
 from dfs.local.ports import free_ports
+from dfs.net.auth import ClusterKey
 from dfs.net.resolver import ResolvedAddress, Resolver
 from dfs.raft import transport as raft_transport
 from dfs.raft.link import FRAME_SIZE_MAX, INTRODUCES, LinkSession, pack_name
@@ -32,6 +33,7 @@ from dfs.raft.wire import (
 )
 
 KEY = b"k" * 32
+CLUSTER_KEY = ClusterKey.from_secret(KEY, "demo")
 MEMBERS = frozenset(("m1", "m2", "m3"))
 
 
@@ -39,7 +41,7 @@ def pair(
     *, key: bytes = KEY, other_key: bytes = KEY, own: str = "m2", wanted: str = "m1", acceptor: str = "m1"
 ) -> tuple[LinkSession, LinkSession]:
     """Return a dialer and an acceptor."""
-    return LinkSession(key, own, MEMBERS, wanted), LinkSession(other_key, acceptor, MEMBERS, None)
+    return LinkSession({0: key}, own, MEMBERS, wanted), LinkSession({0: other_key}, acceptor, MEMBERS, None)
 
 
 def connect(dialer: LinkSession, acceptor: LinkSession) -> None:
@@ -194,7 +196,7 @@ def test_dialer_survives_an_unexpected_exception(monkeypatch: pytest.MonkeyPatch
 
         monkeypatch.setattr(loop, "create_connection", create_connection)
         peers = {"a": "127.0.0.1:1", "b": "127.0.0.1:0"}
-        transport = raft_transport.RaftTransport(name="b", peers=peers, key=KEY, dead_after_s=9.0)
+        transport = raft_transport.RaftTransport(name="b", peers=peers, key=CLUSTER_KEY, dead_after_s=9.0)
         await transport.start(cast(Any, None), cast(Any, None), lambda: None)
         try:
             async with asyncio.timeout(20):
@@ -225,7 +227,7 @@ def test_dialer_tries_each_address_of_a_host(monkeypatch: pytest.MonkeyPatch) ->
 
         monkeypatch.setattr(loop, "create_connection", create_connection)
         peers = {"a": "node1:1", "b": "127.0.0.1:0"}
-        transport = raft_transport.RaftTransport(name="b", peers=peers, key=KEY, dead_after_s=9.0)
+        transport = raft_transport.RaftTransport(name="b", peers=peers, key=CLUSTER_KEY, dead_after_s=9.0)
         await transport.start(cast(Any, None), cast(Any, None), lambda: None)
         try:
             async with asyncio.timeout(20):
@@ -280,6 +282,9 @@ class Listener:
             else None
         )
 
+    def refused(self, reason: Refusal, why: str) -> Refused:
+        return Refused(0, reason, why)
+
     def link_made(self, _peer: str, _introduction: Life | None) -> None:
         self.made += 1
 
@@ -304,14 +309,14 @@ def test_rejected_peer_gets_the_reason_and_backs_off(
         peers = {name: f"127.0.0.1:{port}" for name, port in zip("ab", free_ports(2), strict=True)}
         transports = []
         for listener, name in ((good, names["good"]), (refused, names["refused"])):
-            transport = raft_transport.RaftTransport(name=name, peers=peers, key=KEY, dead_after_s=1000.0)
+            transport = raft_transport.RaftTransport(name=name, peers=peers, key=CLUSTER_KEY, dead_after_s=1000.0)
             await transport.start(cast(Any, listener), cast(Any, listener), lambda: None)
             listener.transport = transport
             transports.append(transport)
         async with asyncio.timeout(60):
             await refused.is_notified.wait()
-        for transport, name in zip(transports, ("refused", "good"), strict=True):
-            assert transport._dial_after_s[names[name]] > time.monotonic() + 500
+        waits_s = [max(transport._dial_after_s.values(), default=0.0) - time.monotonic() for transport in transports]
+        assert [wait_s > 500 for wait_s in waits_s] == [dialer == "good", True], "a rejected call delays no dialing"
         assert transports[0].connected == ()
         for transport in transports:
             transport.close()

@@ -4,7 +4,17 @@ from __future__ import annotations
 
 import pytest
 
-from dfs.master.state import expiry, index_build, inodes, restore, sharing
+from dfs.master.state import (
+    expiry,
+    extent_pages,
+    extent_tree,
+    file_extents,
+    index_build,
+    inodes,
+    nodes,
+    restore,
+    sharing,
+)
 
 
 @pytest.fixture
@@ -14,5 +24,16 @@ def tiny_steps(monkeypatch):
         monkeypatch.setattr(module, "STEP_MAX", 1)
     monkeypatch.setattr(sharing, "IMMEDIATE_COPY_MAX", 2)
     monkeypatch.setattr(index_build, "_PAGE", 2)
+    monkeypatch.setattr(nodes, "BLOCK_MAX", 2)
     monkeypatch.setattr(restore, "_PAGE", 2)
     monkeypatch.setattr(inodes, "BLOCK_SIZE_MAX", 40)
+
+
+@pytest.fixture
+def tiny_pages(monkeypatch):
+    """Make the page trees of extent lists deep, and background steps short."""
+    for module in (extent_tree, extent_pages):
+        monkeypatch.setattr(module, "PAGE_MAX", 4)
+        monkeypatch.setattr(module, "PAGE_MIN", 2)
+    monkeypatch.setattr(file_extents, "PAGE_MAX", 4)
+    monkeypatch.setattr(extent_pages.PageTable.step, "__defaults__", (6,))

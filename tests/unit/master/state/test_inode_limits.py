@@ -10,9 +10,10 @@ from dfs.ids import ChunkHandle
 from dfs.master.raft_state import MasterState
 from dfs.master.state import content_commands, extents, index_build, restore, sharing
 from dfs.master.state.commands import BeginTail, CommitTail, ExpireLocks, ExpireTrash, RaiseLevel
+from dfs.master.state.extent_tree import PAGE_MAX
 from dfs.master.state.inodes import InodeIndex
 from dfs.net import messages as m
-from dfs.net.parts import HOLE_NUMBER, CallId, NewExtent, PackedFile
+from dfs.net.parts import HOLE_NUMBER, NewExtent, PackedFile
 from dfs.paths import at_inode, decode_name
 from tests.support.in_process.single_master import SERVERS, Master
 
@@ -175,27 +176,28 @@ def test_commands_that_update_too_many_links_are_refused(monkeypatch):
 
 
 @pytest.mark.parametrize("way", ["write", "expiry"])
-def test_directories_of_many_links_are_unshared_over_several_commands(way, monkeypatch):
+def test_change_to_many_links_after_a_snapshot_clones_only_their_paths(way, monkeypatch):
     master = Master()
     master.keep_open()
     master.put("/gone/f")
     for number in range(12):
-        master.put(f"/backups/{number}/other")
+        for other in range(5):
+            master.put(f"/backups/{number}/other{other}")
         master.do(m.Link, "/gone/f", f"/backups/{number}/f")
     master.do(m.CreateSnapshot, "/backups", "s")
     master.put("/backups/new")
     master.do(m.Delete, "/gone", True, True)
-    monkeypatch.setattr(sharing, "IMMEDIATE_COPY_MAX", 2)
-    clones = count_calls(monkeypatch, sharing.Sharing, "clone")
+    master.reloads, clones = False, count_calls(monkeypatch, sharing.Sharing, "clone")
     if way == "write":
-        assert master.apply(m.Truncate(CallId(b"o" * 16, 1, 1), "/backups/0/f", 1)).code == Overloaded.code
+        master.do(m.Truncate, "/backups/0/f", 1)
     else:
         master.apply(ExpireLocks(m.HOLDER_LEASE_MS, 60_000, 1))
-    assert len(clones) <= 6
+    assert len(clones) == 2 * 12
     master.reloads = True
     master.do(m.Truncate, "/backups/0/f", 1)
     master.serve(60)
     assert (master.stat("/backups/11/f").size, master.stat("/backups/11/f").link_count) == (1, 12)
+    assert master.stat("/backups/.snapshot/s/11/f").link_count == 13
 
 
 def test_migration_step_counts_the_entries_of_renumbered_directories(monkeypatch):
@@ -230,14 +232,14 @@ def test_keep_open_and_stat_by_inode_do_not_resolve_every_link(monkeypatch):
 def test_hole_size_is_maintained_without_scanning_the_file(monkeypatch):
     master = Master()
     chunks, (data,) = master.content(3)
-    master.do(m.CommitFile, "/f", chunks, (NewExtent(HOLE_NUMBER, 0, 100), data) * 50, 1)
-    scanned, scan = [0], extents.hole_size
+    master.do(m.CommitFile, "/f", chunks, (NewExtent(HOLE_NUMBER, 0, 100), data) * 500, 1)
+    scanned = [0]
     monkeypatch.setattr(master.state, "check_invariants", lambda: None)
     monkeypatch.setattr(extents, "RECORD", Counting(extents.RECORD, scanned))
-    assert master.do(m.WriteRange, "/f", 10, *master.content(5)).hole_size == 4995
-    assert master.do(m.Truncate, "/f", 6150).hole_size == master.stat("/f").hole_size == 5995
-    assert scanned[0] < 20
-    assert scan(master.state._parts.find("/f").extents) == 5995
+    assert master.do(m.WriteRange, "/f", 10, *master.content(5)).hole_size == 49_995
+    assert master.do(m.Truncate, "/f", 52_500).hole_size == master.stat("/f").hole_size == 50_995
+    assert scanned[0] < 2 * PAGE_MAX
+    type(master.state).check_invariants(master.state)
 
 
 class Counting:

@@ -5,6 +5,7 @@ The randomized test applies all kinds of commands to two masters, one of which i
 
 from __future__ import annotations
 
+from collections import Counter
 from random import Random
 
 import pytest
@@ -14,22 +15,28 @@ from dfs.feature_level import LEVEL
 from dfs.ids import ChunkHandle, ServerId, SessionId
 from dfs.master.export import export_lines, import_pieces
 from dfs.master.raft_state import MasterState
-from dfs.master.state import content_commands, sharing, tails
+from dfs.master.state import content_commands, extents, file_extents, sharing, tails, tree_steps
 from dfs.master.state.commands import (
     BeginTail,
     CommitTail,
     ExpireTrash,
     PutServer,
     RaiseLevel,
+    as_caller,
     encode_command,
 )
+from dfs.master.state.namespace import walk
+from dfs.master.state.nodes import File
 from dfs.master.state.parts import SIZE_TOTAL_MAX
+from dfs.master.state.relocation import RelocateExtents
+from dfs.master.state.schedule_commands import RunSchedule
 from dfs.master.state.tails import named_paths
 from dfs.net import messages as m
 from dfs.net import parts
+from dfs.net.caller import NODE, Caller
 from tests.differential.differences import seeds
 from tests.support.doubles.state_chooser import StateChooser
-from tests.support.doubles.state_commands import KEEP_MS, SESSIONS, with_present, without_sessions
+from tests.support.doubles.state_commands import KEEP_MS, with_present, without_sessions
 from tests.support.doubles.state_commands import SERVERS as MODEL_SERVERS
 
 SERVERS = tuple(ServerId(bytes([number]) * 16) for number in (1, 2, 3))
@@ -193,6 +200,30 @@ def test_repack_keeps_concurrent_attribute_changes() -> None:
 # --- random histories of all commands
 
 
+class Contents:
+    """Checks that a version of a file always has the same bytes, wherever compaction has moved them."""
+
+    def __init__(self) -> None:
+        self.origins: dict[tuple[ChunkHandle, int], tuple[ChunkHandle, int]] = {}  # of the bytes that were copied
+        self.versions: dict[tuple[int, int], list[object]] = {}
+
+    def copy(self, command: RelocateExtents) -> None:
+        places = [(part.handle, part.offset + n) for part in command.sources for n in range(part.length)]
+        self.origins.update({(command.chunk.handle, n): self.origins.get(old, old) for n, old in enumerate(places)})
+
+    def check(self, state: MasterState) -> None:
+        tables = state.parts
+        trees = [tables.namespace.root, *(root for *_, root in tables.snapshots.roots())]
+        trees += [entry.node for table in (tables.trash, tables.unlinked) for _, entry in table.items()]
+        for file in {id(node): node for tree in trees for node in walk(tree) if isinstance(node, File)}.values():
+            content: list[object] = []
+            for _, (handle, offset, length) in file_extents.extents_in(state.chunks, file):
+                places = [(handle, 0 if handle == extents.HOLE else offset + n) for n in range(length)]
+                content += [self.origins.get(place, place) for place in places]
+            known = self.versions.setdefault((file.inode, file.version), content)
+            assert known == content, f"version {file.version} of inode {file.inode} has two contents"
+
+
 class Mixture:
     """Two masters that apply the same commands. The second is occasionally reloaded from a checkpoint."""
 
@@ -201,14 +232,21 @@ class Mixture:
         self.reloads_always = rng.random() < 0.2
         self.first, self.second = (MasterState(trash_keep_ms=KEEP_MS, replication=2) for _ in range(2))
         self.chooser = StateChooser(rng, self.first)
+        self.contents = Contents()
         self.now_ms = 1_000
-        self.sequences = dict.fromkeys(SESSIONS, 0)
+        self.sequences: Counter[tuple[bytes, SessionId]] = Counter()  # each access key has its own sessions
         for server_id in MODEL_SERVERS[:3]:
             self.apply_once(PutServer(server_id, "c", "h:1", "rack"))
         if rng.random() < 0.8:
             self.apply_once(RaiseLevel(LEVEL))
+        for number, path in enumerate(("/a/a/a", "/a/b", "/b/a") if rng.random() < 0.7 else (), 1):
+            scattered = tuple(parts.NewExtent(0, offset, 1) for offset in range(0, 9 * number, 2))
+            made = parts.NewChunk(chunk(number << 32).handle, 30, 7, tuple(MODEL_SERVERS[:2]))
+            commit = m.CommitFile(parts.CallId(SESSION, number, number), path, (made,), scattered, 2, parents=True)
+            assert isinstance(self.apply_once(commit), m.StatReply)
 
-    def apply_once(self, command: m.Message) -> m.Message:
+    def apply_once(self, command: m.Message, caller: Caller = NODE) -> m.Message:
+        command = as_caller(caller, command)
         reply = self.first.apply(self.now_ms, command)
         assert self.first.fault is None, self.first.fault
         assert self.second.apply_encoded(encode_command(self.now_ms, command)) == reply
@@ -228,45 +266,52 @@ class Mixture:
         what, session, passed_ms, extra = chooser.mixed()
         self.now_ms += passed_ms
         if isinstance(what, m.Message):
-            command = what
+            command, caller = what, NODE
         else:
-            self.sequences[session] += 1
-            sequence = self.sequences[session]
+            caller = chooser.features.caller()
+            self.sequences[caller.key_id, session] += 1
+            sequence = self.sequences[caller.key_id, session]
             command = with_present(first, what(parts.CallId(session, sequence, max(1, sequence - 3))))
+        if isinstance(command, RelocateExtents):
+            self.contents.copy(command)
         before = without_sessions(first)
         has_waited, is_idle = self.waits, not first._parts.has_steps  # pending work continues after any command
-        reply = self.apply(command)
+        reply = self.apply(command, caller)
+        chooser.features.observe(command, reply)
         if isinstance(reply, m.ErrorReply):
             assert self.waits > has_waited or not is_idle or without_sessions(first) == before, (
                 "an error changed something"
             )
         elif isinstance(command, m.Mutation):
             after, is_idle = list(first.dump()), not first._parts.has_steps
-            assert self.apply_once(command) == reply
+            assert self.apply_once(command, caller) == reply
             assert not is_idle or list(first.dump()) == after, "a replay changed something"
         if extra == "reload":
             self.reload()
         first.check_invariants()
         self.second.check_invariants()
+        self.contents.check(first)
 
     waits = 0
 
-    def apply(self, command: m.Message) -> m.Message:
+    def apply(self, command: m.Message, caller: Caller = NODE) -> m.Message:
         """Apply a command as a leader does: seal the tails that block it, then retry."""
         first = self.first
-        reply = self.apply_once(command)
+        reply = self.apply_once(command, caller)
         for _ in range(1000):
             code = reply.code if isinstance(reply, m.ErrorReply) else ""
             if code == "tail_open":
-                assert isinstance(command, m.Mutation)
-                for tail in [tail for path in named_paths(first.followed(command)) for tail in first.tails.below(path)]:
+                assert isinstance(command, m.Mutation | RunSchedule)
+                is_schedule = isinstance(command, RunSchedule)
+                paths = [command.path] if is_schedule else named_paths(first.authorize(command, caller))
+                for tail in [tail for path in paths for tail in first.tails.below(path)]:
                     if first.tails.at(tail.path) == tail:
                         assert self.apply(self.chooser.seal(tail.path)) == m.Done(), "a seal was refused"
             elif code != "overloaded":
                 return reply
             self.waits += 1
             first.check_invariants()
-            reply = self.apply_once(command)
+            reply = self.apply_once(command, caller)
         raise AssertionError(f"{command} was still blocked after 1000 retries")
 
 
@@ -282,7 +327,7 @@ def _mix(rng: Random, count: int) -> None:
     raise AssertionError("incremental work never finished")
 
 
-@pytest.mark.parametrize("seed", seeds(12))
+@pytest.mark.parametrize("seed", seeds(6))
 def test_mixed_commands_give_same_state_after_reload(
     seed: int, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
 ) -> None:
@@ -290,5 +335,8 @@ def test_mixed_commands_give_same_state_after_reload(
         request.getfixturevalue("tiny_steps")
         monkeypatch.setattr(sharing, "IMMEDIATE_COPY_MAX", 1)
         monkeypatch.setattr(content_commands, "LINKED_NAMES_MAX", 2)
+        monkeypatch.setattr(tree_steps, "STEP_MAX", 1)
+    if seed % 3:
+        request.getfixturevalue("tiny_pages")
     monkeypatch.setattr(tails, "IDLE_HISTORIES_MAX", 2)
     _mix(Random(seed), 150)

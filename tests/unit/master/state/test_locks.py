@@ -184,11 +184,9 @@ def test_hypothesis_histories_match_model(rng: Random, count: int) -> None:
 
 WRONG: dict[str, Callable[[pytest.MonkeyPatch], None]] = {
     "unlock drops the whole lock": lambda patch: patch.setattr(
-        LockTable,
-        "_without",
-        lambda table, key, given: (
-            lock for lock in table._locks.get(key, ()) if not (lock.is_of(given) and lock.overlaps(given))
-        ),
+        locks,
+        "without_range",
+        lambda held, given: [lock for lock in held if not (lock.is_of(given) and lock.overlaps(given))],
     ),
     "renewal is ignored": lambda patch: patch.setattr(
         LockTable,

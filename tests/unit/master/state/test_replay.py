@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import itertools
 import sys
+from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 from random import Random
@@ -27,12 +28,16 @@ from dfs.ids import ChunkHandle, SessionId
 from dfs.master import raft_state
 from dfs.master.raft_state import MasterState
 from dfs.master.state import commands
+from dfs.master.state.backups import Pin
+from dfs.master.state.relocation import ChunkRange, RelocateExtents, SurveyedHolder
+from dfs.master.state.schedule_commands import RunSchedule
 from dfs.net import messages as m
 from dfs.net import parts
+from dfs.net.caller import NODE, Caller
 from dfs.net.parts import AppenderState, CallId
 from tests.support.doubles.naive_snapshots import NaiveWholeState
 from tests.support.doubles.state_chooser import StateChooser
-from tests.support.doubles.state_commands import KEEP_MS, SERVERS, SESSIONS, Chooser, with_present
+from tests.support.doubles.state_commands import KEEP_MS, SERVERS, SESSIONS, Chooser, with_present, without_sessions
 
 FILES = {level: Path(__file__).parents[3] / "data" / f"log_level_{level}.msgpack" for level in (1, 2, 3)}
 LOGS, STEPS = 8, 100
@@ -63,9 +68,9 @@ def test_recorded_log_replays_to_identical_state(level: int) -> None:
                 done.add(type(command))
         assert state.fault is None
         state.check_invariants()
-    assert done == {kind for kind in raft_state._HANDLERS if raft_state.SINCE.get(kind, 1) <= level}, (
-        "a command never succeeds in the recorded logs"
-    )
+    assert done - {commands.AsKey} == {
+        kind for kind in raft_state._HANDLERS if raft_state.SINCE.get(kind, 1) <= level
+    }, "a command never succeeds in the recorded logs"
 
 
 # --- recording
@@ -119,6 +124,7 @@ def _history(seed: int, level: int) -> Iterator[tuple[int, m.Message]]:
     yield now_ms, commands.ForgetServer(SERVERS[3])
     yield from ((now_ms, command) for command in (_about_clients(calls) if level > 1 else ()))
     yield from ((now_ms, command) for command in (_about_inodes(calls) if level > 2 else ()))
+    yield from ((now_ms, command) for command in (_about_keys(calls) if level > 2 else ()))
     for passed_ms in (10, 10**6, 10**9):
         yield now_ms + passed_ms, commands.ForgetAppenders(10**5, 2)
         yield now_ms + passed_ms, commands.ExpireTrash(3)
@@ -162,6 +168,119 @@ def _about_inodes(calls: Iterator[CallId]) -> Iterator[m.Message]:
         yield commands.ExpireLocks(m.HOLDER_LEASE_MS, 40_000, 1)
 
 
+def _about_keys(calls: Iterator[CallId]) -> Iterator[m.Message]:
+    """Yield commands that manage an access key, and commands of that key, some of which are denied."""
+    caller, setuid = Caller(b"k" * 16, 1), parts.NewAttributes(mode=0o4755)
+    own = (CallId(SessionId(b"t" * 16), number, number) for number in itertools.count(1))
+    yield m.CreateKey(next(calls), caller.key_id, "k", "/keyed", sum(m.KeyRights), owner=(5, 6))
+    yield m.CreateFile(next(calls), "/keyed/program", setuid)
+    for command in (
+        m.Copy(next(own), "/keyed/program", "/keyed/copy"),
+        m.Truncate(next(own), "/keyed/program", 9),
+        m.CreateFile(next(own), "/keyed/out", link=b"../kept"),
+        m.Touch(next(own), "/keyed/out/denied"),
+        m.Delete(next(own), "/keyed", recursive=True),
+        m.Delete(next(own), "/keyed/copy"),
+    ):
+        yield commands.as_caller(caller, command)
+    yield m.RotateKey(next(calls), "k")
+    yield commands.as_caller(caller, m.Touch(next(own), "/keyed/denied"))
+    yield m.RevokeKey(next(calls), "k")
+
+
+def _feature_history() -> Iterator[tuple[int, m.Message]]:
+    """Yield (time, command) for the other commands of level 3. Each must succeed and change the state."""
+    state, now_ms = MasterState(), 1_000
+    calls = (CallId(SESSIONS[0], number, number) for number in itertools.count(1))
+    setup = [commands.PutServer(server_id, "c", "h:1", "") for server_id in SERVERS[:3]]
+    upgrade = [m.Touch(next(calls), "/old"), commands.RaiseLevel(2), commands.RaiseLevel(3, 5_000, 5_000)]
+    setup += upgrade
+    groups = _about_objects(calls), _about_compaction(state, calls), _about_trees(state, calls), _about_recovery(state)
+    for command in itertools.chain(setup, *groups, _about_delegations(calls), _about_batches(calls)):
+        now_ms += 3_600_000 * isinstance(command, RunSchedule)
+        before = without_sessions(state)
+        reply = state.apply(now_ms, command)
+        assert not isinstance(reply, m.ErrorReply), f"{command} returned {reply}"
+        assert not getattr(reply, "failures", ()), f"{command} returned {reply}"
+        assert command in setup or without_sessions(state) != before, f"{command} had no effect"
+        yield now_ms, command
+
+
+def _chunk(number: int, length: int) -> parts.NewChunk:
+    return parts.NewChunk(ChunkHandle(number.to_bytes(16, "big")), length, 7, tuple(SERVERS[:2]))
+
+
+def _about_objects(calls: Iterator[CallId]) -> Iterator[m.Message]:
+    """Yield the commands of a multipart upload whose extent list needs pages, and deletions that prune directories."""
+    yield m.PutDirectory(next(calls), "/bucket", 0)
+    yield m.PutDirectory(next(calls), "/bucket/implicit/explicit", 1)
+    scattered = tuple(parts.NewExtent(0, 2 * number, 1) for number in range(100))
+    for number, path in enumerate(("/bucket/parts/1", "/bucket/deep/er/file"), 1):
+        yield m.CommitFile(next(calls), path, (_chunk(number, 200),), scattered, 2, parents=True, root_depth=1)
+    ranges = m.FileRange("/bucket/parts/1", 0, 0, 100), m.FileRange("/bucket/deep/er/file", 0, 10, 80)
+    yield m.ComposeFile(next(calls), "/bucket/new/whole", 1, ranges, removed="/bucket/parts")
+    entries = m.DeletedEntry("/bucket/deep/er/file"), m.DeletedEntry("/bucket/implicit/explicit", is_directory=True)
+    yield m.DeleteMany(next(calls), entries, 1)
+
+
+def _about_compaction(state: MasterState, calls: Iterator[CallId]) -> Iterator[m.Message]:
+    """Yield a relocation in two commands, for a file that changed after a snapshot and has a hard link."""
+    path, old = "/bucket/new/whole", "/bucket/.snapshot/s/new/whole"
+    yield m.CreateSnapshot(next(calls), "/bucket", "s")
+    yield m.Link(next(calls), path, "/bucket/link")
+    yield m.Truncate(next(calls), path, 170)
+    written = parts.NewExtent(0, 0, 1), parts.NewExtent(parts.KEPT_NUMBER, 0, 150), parts.NewExtent(0, 1, 1)
+    yield m.WriteRange(next(calls), path, 5, (_chunk(4, 2),), written)
+    sources = tuple(ChunkRange(_chunk(1, 200).handle, 2 * number, 1) for number in range(100))
+    for is_new, found in ((True, path), (False, old)):
+        status = state.stat(found)
+        holder = SurveyedHolder(status.inode, "" if is_new else old, status.ctime_us, ((0, status.size),))
+        yield RelocateExtents(_chunk(3, 100), is_new, sources, (holder,))
+
+
+def _about_trees(state: MasterState, calls: Iterator[CallId]) -> Iterator[m.Message]:
+    """Yield tree steps, and a schedule whose third snapshot expires the first."""
+    yield m.CopyStep(next(calls), "/bucket", "/copied", 0)
+    yield m.SetReplicationStep(next(calls), "/copied", 1, 0)
+    yield m.SetSchedule(next(calls), "/copied", 2, 1, 1)
+    for period in ("hourly", "daily", "weekly", "hourly", "hourly"):
+        yield RunSchedule(state.stat("/copied").inode, period, "/copied")
+
+
+def _about_recovery(state: MasterState) -> Iterator[m.Message]:
+    """Yield commands for backups, the pins of exports, and the detection of a rollback."""
+    now_ms = state.parts.clock_ms
+    for taken_ms in (now_ms - 1, now_ms):
+        backup = m.BackupFile(taken_ms, state.parts.writers.life, 100, 7)
+        yield commands.StageBackup(backup, now_ms)
+        yield commands.FinishBackup(backup, now_ms)
+    for until_ms in (now_ms + 1, now_ms + 2):
+        yield commands.PinExport(Pin(now_ms, now_ms, until_ms))
+    yield commands.UnpinExports(now_ms + 1)
+    yield commands.DropBackup()
+    yield from (commands.AddMark(epoch) for epoch in (5, 5, 6))
+    yield commands.RecordRollback("c1", now_ms + 5, 9)
+    yield commands.ClearRollback()
+    yield commands.HoldFile(2, 3, now_ms + 5)
+
+
+def _about_delegations(calls: Iterator[CallId]) -> Iterator[m.Message]:
+    """Yield commands for a delegation that is returned with a lock, a fenced mutation, and a revocation."""
+    delegate, returned, revoked = b"d" * 16, m.Delegation(9, False, 1), m.Delegation(9, True, 2)
+    yield m.AcquireDelegation(next(calls), delegate, returned, True)
+    yield m.AcquireDelegation(next(calls), delegate, revoked)
+    yield m.Touch(msgspec.structs.replace(next(calls), fence=delegate), "/fenced")
+    held = parts.FileLock(9, 1, False, True, 0, 100)
+    yield m.ReturnDelegation(next(calls), delegate, returned, (held,), b"h" * 16, True)
+    yield commands.RevokeDelegations(delegate, revoked)
+
+
+def _about_batches(calls: Iterator[CallId]) -> Iterator[m.Message]:
+    """Yield a commit of two files that share a chunk."""
+    files = (parts.PackedFile(f"/packed{n}", (parts.NewExtent(0, 5 * n, 5),)) for n in range(2))
+    yield m.CommitFiles(next(calls), (_chunk(900, 10),), tuple(files), 2)
+
+
 def _mixed_history(seed: int, level: int) -> Iterator[tuple[int, m.Message]]:
     """Yield (time, command) for random commands of all kinds, starting at the previous level and upgrading midway."""
     state, now_ms = MasterState(), 1_000
@@ -172,22 +291,27 @@ def _mixed_history(seed: int, level: int) -> Iterator[tuple[int, m.Message]]:
         4: commands.RaiseLevel(level - 1),
         STEPS // 2: commands.RaiseLevel(level),
     }
-    calls = (CallId(SESSIONS[0], number, number) for number in itertools.count(1))
+    sequences: Counter[bytes] = Counter()  # each access key has its own sessions
     for number in range(2 * STEPS):
         make, _, passed_ms, _ = chooser.mixed()
-        command = fixed.get(number, make)
+        command, caller = fixed.get(number, make), NODE
         if not isinstance(command, m.Message):
-            command = with_present(state, command(next(calls)))
+            caller = chooser.features.caller()
+            sequences[caller.key_id] += 1
+            sequence = sequences[caller.key_id]
+            command = with_present(state, command(CallId(SESSIONS[0], sequence, sequence)))
         if len(m.encode(command)) <= ENTRY_MAX:
             now_ms += passed_ms
-            state.apply(now_ms, command)
-            yield now_ms, command
+            entry = commands.as_caller(caller, command)
+            chooser.features.observe(command, state.apply(now_ms, entry))
+            yield now_ms, entry
 
 
 def _write(level: int) -> None:
     logs = []
     histories = [_history(seed, level) for seed in range(LOGS)]
     histories += [_mixed_history(seed, level) for seed in range(LOGS // 2 if level > 2 else 0)]
+    histories += [_feature_history()] if level > 2 else []
     for history in histories:
         state, log = MasterState(), []
         for now_ms, command in history:

@@ -1,0 +1,175 @@
+"""Store many small files in a real cluster of three masters and three chunk servers, restart it, and verify a sample.
+
+Run `python -m bench.many_files FILES`. The files have distinct content, and are stored with `put_many`, 1,000 per
+directory. A second process changes one file every 50 ms; a stall is the latency of its slowest change. The restart
+follows a checkpoint on every master, and lasts until the cluster is healthy and has answered a read.
+"""
+
+from __future__ import annotations
+
+import argparse
+import io
+import json
+import multiprocessing
+import os
+import random
+import sys
+import tempfile
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from multiprocessing.connection import Connection
+from pathlib import Path
+from typing import Final
+
+from bench.signals import exit_on_signals
+from dfs.client import ClusterAccess, DfsClient
+from dfs.client.packs import HeldItem
+from dfs.config import MIB
+from dfs.errors import DfsError
+from dfs.testing.cluster import ClusterUnderTest
+
+PER_DIRECTORY: Final = 1_000
+FILE_SIZE: Final = 100  # bytes
+SAMPLE: Final = 1_000  # files that are read back
+PROBE_INTERVAL_S: Final = 0.05
+REPORT_EVERY: Final = 250_000  # files
+TIMEOUT_S: Final = 600.0
+
+
+def path_of(number: int) -> str:
+    return f"/files/{number // PER_DIRECTORY:05d}/{number:08d}.dat"
+
+
+def content_of(number: int) -> bytes:
+    return b"%0*d" % (FILE_SIZE, number)
+
+
+def note(text: str) -> None:
+    print(text, file=sys.stderr, flush=True)
+
+
+def items(count: int) -> Iterator[HeldItem]:
+    label, begun_s = Path("generated"), time.monotonic()
+    for number in range(count):
+        if number and number % REPORT_EVERY == 0:
+            note(f"{number:,} files after {time.monotonic() - begun_s:.0f} s")
+        yield HeldItem(label, path_of(number), content_of(number))
+
+
+def probe(access: ClusterAccess, parent: Connection) -> None:
+    """Change a file repeatedly. Answer each message with the slowest change since the last one."""
+    with DfsClient(access, timeout_s=TIMEOUT_S) as client:
+        slowest_s = 0.0
+        while True:
+            begun_s = time.monotonic()
+            client.touch("/probe")
+            slowest_s = max(slowest_s, time.monotonic() - begun_s)
+            if parent.poll(PROBE_INTERVAL_S):
+                parent.send(slowest_s)
+                slowest_s = 0.0
+                parent.recv()
+
+
+class Run:
+    """One run of the benchmark. `figures` collects the results by name."""
+
+    def __init__(self, cluster: ClusterUnderTest, count: int) -> None:
+        self.cluster, self.count = cluster, count
+        self.figures: dict[str, float] = {"files": count}
+
+    def masters(self) -> list[Path]:
+        pids = self.cluster.local.pids()
+        return [Path("/proc") / str(pids[master.name]) for master in self.cluster.config.masters]
+
+    def memory(self) -> int:
+        """Return the resident memory of the largest master, in bytes."""
+        pages = max(int((master / "statm").read_text().split()[1]) for master in self.masters())
+        return pages * os.sysconf("SC_PAGE_SIZE")
+
+    def cpu_s(self) -> float:
+        """Return the CPU time of the busiest master, excluding its child processes."""
+        fields = ((master / "stat").read_text().rpartition(")")[2].split() for master in self.masters())
+        return max(int(one[11]) + int(one[12]) for one in fields) / os.sysconf("SC_CLK_TCK")
+
+    @contextmanager
+    def phase(self, name: str, prober: Connection) -> Iterator[None]:
+        """Record the duration of a block, and the longest stall during it."""
+        note(f"{name} ...")
+        prober.send(None)
+        prober.recv()
+        begun_s = time.monotonic()
+        yield
+        self.figures[f"{name}_s"] = time.monotonic() - begun_s
+        prober.send(None)
+        self.figures[f"{name}_stall_s"] = prober.recv()
+
+    def fill(self, client: DfsClient, prober: Connection) -> None:
+        empty, figures, idle_s, own_s = self.memory(), self.figures, self.cpu_s(), time.process_time()
+        with self.phase("fill", prober):
+            client.put_many(items(self.count), parents=True)
+        figures["fill_files_per_s"] = self.count / figures["fill_s"]
+        figures["fill_master_cpu_s"], figures["fill_client_cpu_s"] = self.cpu_s() - idle_s, time.process_time() - own_s
+        figures["master_memory_mib"] = self.memory() / MIB
+        figures["master_bytes_per_file"] = (self.memory() - empty) / self.count
+        with self.phase("snapshot_and_change", prober):
+            client.snapshots.create("/files", "before-restart")
+            client.touch(path_of(0))
+        with self.phase("three_checkpoints", prober):
+            for master in self.cluster.config.masters:
+                figures["checkpoint_mib"] = client.admin.write_checkpoint(master.address).size / MIB
+
+    def restart(self) -> None:
+        note("restart ...")
+        self.cluster.local.down()
+        begun_s = time.monotonic()
+        self.cluster.local.up(report=note)
+        with self.cluster.client(timeout_s=TIMEOUT_S) as client:
+            found = client.stat("/files").file_count
+            self.figures["restart_s"], self.figures["restart_master_cpu_s"] = time.monotonic() - begun_s, self.cpu_s()
+            self.figures["restart_master_memory_mib"] = self.memory() / MIB
+            if found != self.count:
+                sys.exit(f"FAILED: {found} of {self.count} files exist after the restart")
+            sample = {0, self.count - 1, *random.Random().sample(range(self.count), min(SAMPLE, self.count))}
+            for number in sample:
+                client.get(path_of(number), content := io.BytesIO())
+                if content.getvalue() != content_of(number):
+                    sys.exit(f"FAILED: {path_of(number)} has the wrong content")
+            self.figures["files_verified"] = len(sample)
+
+
+def measure(folder: Path, count: int) -> dict[str, float]:
+    with ClusterUnderTest(folder, chunk_servers=3, chunk_size=64 * MIB) as cluster:
+        run, (prober, other_end) = Run(cluster, count), multiprocessing.Pipe()
+        process = multiprocessing.get_context("spawn").Process(target=probe, args=(cluster.access, other_end))
+        process.start()
+        other_end.close()
+        try:
+            with cluster.client(timeout_s=TIMEOUT_S) as client:
+                run.fill(client, prober)
+        finally:
+            process.kill()
+            process.join()
+            note(f"measured so far: {json.dumps(run.figures)}")
+        run.restart()
+        return run.figures
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(prog="python -m bench.many_files", description=__doc__)
+    parser.add_argument("files", type=int, help="number of files")
+    parser.add_argument("--directory", type=Path, help="where to create the cluster (default: a temporary directory)")
+    given = parser.parse_args()
+    if given.files < 1:
+        parser.error("the number of files must be at least 1")
+    exit_on_signals()
+    try:
+        with tempfile.TemporaryDirectory(prefix="dfs-bench-", dir=given.directory) as folder:
+            figures = measure(Path(folder), given.files)
+    except (DfsError, OSError, EOFError) as error:
+        sys.exit(f"FAILED: {error!r}")
+    print(json.dumps({name: round(value, 2) for name, value in figures.items()}, indent=2))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,192 @@
+"""Authorization of a chunk server's requests: one table of rules, and the limits and revocation of access keys.
+
+`Admission.check` runs before a request is dispatched or its payload is read. A request without a rule is refused, for
+nodes as well as for keys.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Any, Final
+
+from dfs.chunk.backups import BACKUP_MESSAGES
+from dfs.chunk.heartbeat import ClusterFacts
+from dfs.chunk.streams import APPENDS_SIZE_MAX, RANGES_MEMORY_MAX, READS_MAX, STREAMS_MAX, ByteBudget, Slots
+from dfs.errors import InvalidArgument, Overloaded, ProtocolError, TokenExpired, TokenInvalid
+from dfs.ids import ID_SIZE, ChunkHandle, id_text
+from dfs.net import messages as m
+from dfs.net.auth import ClusterKey, Rights, check_token, joint_handle, token_rights
+from dfs.net.caller import Caller, KeyGate
+from dfs.net.key_tokens import KEY_TOKEN_LIFETIME_S, KEY_TOKEN_PREFIX, Grant, Operation, check_key_token
+from dfs.net.listener import CONNECTIONS_MAX
+
+KEY_CONNECTIONS_MAX: Final = CONNECTIONS_MAX // 4  # of one access key
+ALL_KEYS_CONNECTIONS_MAX: Final = CONNECTIONS_MAX * 3 // 4  # the rest is reserved for nodes
+KEY_SHARE: Final = 2  # one key may use 1/KEY_SHARE of the concurrent reads, concurrent writes and buffer memory
+REVOKED_KEEP_MS: Final = round(2 * KEY_TOKEN_LIFETIME_S * 1000)
+KEY_VERIFICATIONS_MAX: Final = 1  # concurrent VerifyReplica requests of one key; each reads a whole replica
+
+
+@dataclass(frozen=True, slots=True)
+class Rule:
+    """What a request needs."""
+
+    node: Rights | None  # the right of a node's token; None if the request has no token
+    key: Operation | None = None  # the operation of a key's token; None if only nodes may send a request with a token
+    forwarded: Operation | None = None  # the operation of a key's token that a node may pass along a chain
+
+
+RULES: Final[dict[type[m.Message], Rule]] = {
+    m.Ping: Rule(None),
+    m.ReadChunk: Rule(Rights.READ, Operation.READ),
+    m.ReadRanges: Rule(Rights.READ, Operation.READ),
+    m.VerifyReplica: Rule(Rights.READ, Operation.READ),
+    m.WriteChunk: Rule(Rights.WRITE, Operation.WRITE, forwarded=Operation.WRITE),  # includes WriteData and FinishChunk
+    m.StoreChunk: Rule(Rights.WRITE, Operation.WRITE, forwarded=Operation.WRITE),
+    m.AppendRecords: Rule(Rights.APPEND, Operation.APPEND),
+    m.ReadTail: Rule(Rights.READ, Operation.READ_TAIL),
+    m.ReplicateRecords: Rule(Rights.APPEND, forwarded=Operation.APPEND),
+    m.StoreMany: Rule(Rights.WRITE),
+    **dict.fromkeys(BACKUP_MESSAGES, Rule(Rights.SEAL)),
+    m.CreateTail: Rule(Rights.SEAL),
+    m.FenceTail: Rule(Rights.SEAL),
+    m.PublishTail: Rule(Rights.SEAL),
+    m.OpenReplica: Rule(Rights.READ),
+}
+
+
+def handle_of(request: Any) -> ChunkHandle:
+    """Return the handle that the token of a request covers."""
+    if isinstance(request, m.StoreMany):
+        return joint_handle(chunk.handle for chunk in request.chunks)
+    handle: ChunkHandle = m.BACKUPS_HANDLE if isinstance(request, BACKUP_MESSAGES) else request.handle
+    return handle
+
+
+class _KeyShare:
+    """One access key's share of the server's concurrency and memory limits."""
+
+    def __init__(self) -> None:
+        self.users = 0  # requests that hold or wait for a part of the share
+        self.reads = Slots("chunk reads for this access key", READS_MAX // KEY_SHARE)
+        self.writes = Slots("chunk writes for this access key", STREAMS_MAX // KEY_SHARE)
+        self.verifications = Slots("verifications for this access key", KEY_VERIFICATIONS_MAX)
+        self.ranges = ByteBudget("ranges being read for this access key", RANGES_MEMORY_MAX // KEY_SHARE)
+        self.records = ByteBudget("records for this access key", APPENDS_SIZE_MAX // KEY_SHARE)
+
+    def needed_by(self, request: m.Message, payload_size: int) -> list[contextlib.AbstractContextManager[None]]:
+        match request:
+            case m.ReadChunk():
+                return [self.reads]
+            case m.ReadRanges():
+                return [self.reads, self.ranges.reserved(min(max(0, sum(request.lengths)), m.RANGES_SIZE_MAX))]
+            case m.VerifyReplica():
+                return [self.verifications]
+            case m.WriteChunk() | m.StoreChunk():
+                return [self.writes]
+            case m.AppendRecords():
+                return [self.records.reserved(payload_size)]
+            case _:
+                return []
+
+
+class Admission:
+    """Decides which connections and requests a chunk server accepts. Thread-safe."""
+
+    def __init__(self, key: ClusterKey, address: str, cluster: ClusterFacts) -> None:
+        """`address` is the server's own address, as the masters list it in replication chains."""
+        self._key, self._address, self._cluster = key, address, cluster
+        self._lock = threading.Lock()
+        self._shares: dict[bytes, _KeyShare] = {}  # by key ID; only for keys with requests in progress
+        self.gate = KeyGate(self._admit_connection)
+        self._revoked: dict[bytes, tuple[int, int]] = {}  # by key ID: lowest valid generation, and when to forget it
+        cluster.on_reply = self._update_revoked
+
+    def _update_revoked(self, reply: m.HeartbeatReply) -> None:
+        """Apply the revocations in a heartbeat reply, and close the connections of those keys.
+
+        An entry is kept until all tokens issued before it have expired, so a deposed leader cannot undo a revocation.
+        """
+        now_ms = self._cluster.now_ms()
+        revoked = {key_id: entry for key_id, entry in self._revoked.items() if entry[1] > now_ms}
+        for key_id, generation in reply.revoked:
+            revoked[key_id] = max(generation, revoked.get(key_id, (0,))[0]), now_ms + REVOKED_KEEP_MS
+        self._revoked = revoked
+        if revoked:
+            self.gate.close(self._is_revoked)
+
+    def _is_revoked(self, caller: Caller) -> bool:
+        return caller.generation < self._revoked.get(caller.key_id, (0,))[0]
+
+    def _check_not_revoked(self, caller: Caller) -> None:
+        if self._is_revoked(caller):
+            raise TokenInvalid("the access key was revoked or rotated; ask the administrator for a new key file")
+
+    def _admit_connection(self, caller: Caller, own: int, total: int) -> None:
+        self._check_not_revoked(caller)
+        if own >= KEY_CONNECTIONS_MAX:
+            raise Overloaded(f"this access key has reached its limit of {KEY_CONNECTIONS_MAX} connections per server")
+        if total >= ALL_KEYS_CONNECTIONS_MAX:
+            raise Overloaded(f"this chunk server has reached its limit of {total} connections for access keys")
+
+    def check(self, caller: Caller | None, request: Any) -> Grant | None:
+        """Raise unless `caller` may send `request`. Return the request's token if it was issued to an access key."""
+        rule = RULES.get(type(request))
+        if rule is None or caller is None:
+            raise ProtocolError(f"a chunk server does not accept {type(request).__name__}; check the address")
+        if rule.node is None:
+            return None
+        handle, token = handle_of(request), request.token
+        if len(handle) != ID_SIZE:
+            raise InvalidArgument(f"chunk handle must be {ID_SIZE} bytes, got {len(handle)}")
+        if caller.key_id:
+            grant = self._check_key(caller, request, rule)
+        elif rule.forwarded is not None and token.startswith(KEY_TOKEN_PREFIX):
+            # The head of the chain checked revocation. A batch of records may also contain those of other clients.
+            grant = check_key_token(self._key, token, handle, rule.forwarded, self._cluster.now_ms())
+        else:
+            check_token(self._key, token, handle, rule.node, self._cluster.now_ms())
+            return None
+        if rule.key is Operation.WRITE and (strangers := {self._address, *request.chain} - {*grant.addresses()}):
+            raise TokenInvalid(f"chunk {id_text(handle)} was not allocated on {min(strangers)!r}")
+        return grant
+
+    def may_use_reserve(self, request: m.WriteChunk | m.StoreChunk) -> bool:
+        """Whether an admitted write is the compactor's, which must be able to run on a full disk."""
+        if request.token.startswith(KEY_TOKEN_PREFIX):
+            return False
+        return bool(token_rights(self._key, request.token, request.handle) & int(Rights.RESERVE))
+
+    def _check_key(self, caller: Caller, request: Any, rule: Rule) -> Grant:
+        if rule.key is None or getattr(request, "is_copy", False):
+            raise TokenInvalid(f"this {type(request).__name__} request needs the cluster secret, not an access key")
+        self._check_not_revoked(caller)
+        grant = check_key_token(self._key, request.token, request.handle, rule.key, self._cluster.now_ms())
+        if grant.key_id != caller.key_id:
+            raise TokenInvalid(f"the access token for chunk {id_text(request.handle)} belongs to another access key")
+        if grant.generation != caller.generation:  # the client has read a rotated key, and can get a new token
+            raise TokenExpired(f"the access token for chunk {id_text(request.handle)} is from before a key rotation")
+        return grant
+
+    @contextlib.contextmanager
+    def share(self, grant: Grant, request: m.Message, payload_size: int) -> Iterator[None]:
+        """Count a request against its key's share of this server; raise `Overloaded` if the share stays exhausted.
+
+        A forwarded write counts too, so that stalled writes of one key cannot fill the servers further down a chain.
+        """
+        with self._lock:
+            share = self._shares.get(grant.key_id) or self._shares.setdefault(grant.key_id, _KeyShare())
+            share.users += 1
+        try:
+            with contextlib.ExitStack() as stack:
+                for limit in share.needed_by(request, payload_size):
+                    stack.enter_context(limit)
+                yield
+        finally:
+            with self._lock:
+                share.users -= 1
+                if not share.users:
+                    del self._shares[grant.key_id]

@@ -1,0 +1,68 @@
+"""The last history mark that a leader sent to this chunk server, stored so that it survives a restart.
+
+The server presents the mark in every heartbeat. Masters whose history lacks it have gone back in time
+(dfs.master.rollback). Leaders send marks only from feature level 3 on.
+"""
+
+from __future__ import annotations
+
+import os
+import threading
+from collections.abc import Callable, Iterable
+from pathlib import Path
+
+import msgspec
+
+from dfs.chunk.descriptors import opened_fd
+from dfs.log import get_logger
+from dfs.net.messages import HistoryMark
+from dfs.system.file_handle import write_at
+
+MARK_FILE = "mark.json"
+FILE_SIZE = 128  # bytes, padded with spaces: overwriting one sector is atomic and works on a full disk
+SAVE_EVERY_S = 1.0
+
+log = get_logger(__name__)
+
+
+class MarkFiles:
+    """Holds `mark`, and saves it in each data directory from its own thread, so that no heartbeat waits for a disk."""
+
+    def __init__(self, directories: Callable[[], Iterable[Path]] = tuple, *, fsync: bool = True) -> None:
+        """Load the newest mark from `directories`."""
+        self._directories, self._fsync = directories, fsync
+        marks = (_load(directory / MARK_FILE) for directory in directories())
+        self.mark: HistoryMark | None = max(filter(None, marks), key=lambda mark: mark.time_ms, default=None)
+        self._saved = self.mark
+
+    def save(self) -> None:
+        """Write the mark if it has changed. Never raises."""
+        mark = self.mark
+        if mark == self._saved:
+            return
+        for directory in self._directories():
+            try:
+                with opened_fd(directory / MARK_FILE, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW) as fd:
+                    write_at(fd, msgspec.json.encode(mark).ljust(FILE_SIZE), 0)
+                    if self._fsync:
+                        os.fdatasync(fd)
+                self._saved = mark
+            except OSError as error:  # other code detects a full or broken disk
+                log.debug("mark_not_saved", folder=directory, reason=error)
+
+    def run(self, stop: threading.Event) -> None:
+        """Save the mark periodically, and once more when `stop` is set."""
+        while not stop.wait(SAVE_EVERY_S):
+            self.save()
+        self.save()
+
+
+def _load(path: Path) -> HistoryMark | None:
+    try:
+        with path.open("rb") as file:
+            return msgspec.json.decode(file.read(FILE_SIZE), type=HistoryMark)
+    except FileNotFoundError:
+        return None
+    except (OSError, msgspec.MsgspecError, ValueError) as error:
+        log.warning("mark_unreadable", path=path, reason=error)
+        return None

@@ -1,0 +1,88 @@
+"""Rebuild a chunk block by block from replicas of which none is intact.
+
+Each block is taken from the first replica that has it with the right checksum. The caller verifies the result against
+the chunk's CRC before it publishes the new replica.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Callable, Iterable, Iterator
+from pathlib import Path
+
+from dfs import errors
+from dfs.checksum import BLOCK_SIZE, block_checksums
+from dfs.chunk.descriptors import opened_fd
+from dfs.chunk.disk import read_open_footer
+from dfs.chunk.layout import Footer
+from dfs.chunk.replicas import checksums_of
+from dfs.ids import id_text
+from dfs.net.parts import CopyReplica
+
+# (offset, size) -> the block as stored and its stored checksum, or b"" if the replica has lost its checksum list.
+BlockSource = Callable[[int, int], tuple[bytes, bytes]]
+
+
+def good_blocks(order: CopyReplica, sources: Iterable[BlockSource]) -> Iterator[tuple[bytes, bytes]]:
+    """Yield each block of a chunk with its checksum; raise `ChunkCorrupt` at a block that no source has intact."""
+    usable = list(sources)
+    for offset in range(0, order.length, BLOCK_SIZE):
+        block = _good_block(usable, offset, min(BLOCK_SIZE, order.length - offset))
+        if block is None:
+            raise errors.ChunkCorrupt(
+                f"no reachable replica of chunk {id_text(order.handle)} has an intact block at offset {offset}; "
+                "the damaged replicas are kept"
+            )
+        yield block
+
+
+def _good_block(sources: list[BlockSource], offset: int, size: int) -> tuple[bytes, bytes] | None:
+    """Return one block and its checksum. A source that fails for another reason than a bad sector is dropped."""
+    found: dict[bytes, bytes] = {}  # actual checksum -> data
+    expected = b""
+    for source in tuple(sources):
+        try:
+            data, stored = source(offset, size)
+        except errors.DiskFailed:
+            continue
+        except errors.DfsError:
+            sources.remove(source)
+            continue
+        expected = expected or stored
+        if len(data) == size:
+            found.setdefault(block_checksums(data), data)
+        if expected in found:
+            return found[expected], expected
+    if found and not expected:  # no replica has a checksum list, so only the chunk's CRC can verify the block
+        checksum = next(iter(found))
+        return found[checksum], checksum
+    return None
+
+
+@contextlib.contextmanager
+def file_sources(paths: Iterable[Path], order: CopyReplica) -> Iterator[list[BlockSource]]:
+    """Open this server's damaged replicas of a chunk. They may be truncated or lack a valid checksum list."""
+    with contextlib.ExitStack() as stack:
+        sources = []
+        for path in paths:
+            try:
+                fd = stack.enter_context(opened_fd(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK))
+            except OSError:
+                continue
+            footer = None
+            with contextlib.suppress(OSError, errors.DfsError):
+                footer = read_open_footer(fd, order.handle)[0]
+            if footer is None or (footer.length, footer.crc) == (order.length, order.crc):
+                sources.append(_file_source(fd, footer))
+        yield sources
+
+
+def _file_source(fd: int, footer: Footer | None) -> BlockSource:
+    def read(offset: int, size: int) -> tuple[bytes, bytes]:
+        data = b""
+        with contextlib.suppress(OSError):  # a bad sector; the checksum is still of use
+            data = os.pread(fd, size, offset)
+        return data, b"" if footer is None else checksums_of(footer, offset, size)
+
+    return read

@@ -1,0 +1,286 @@
+"""The command `key`, which creates, lists, rotates and revokes access keys."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+import secrets
+import sys
+import tempfile
+from collections.abc import Iterable
+from datetime import datetime
+from pathlib import Path
+from typing import Any, Final
+
+import click
+
+from dfs.cli import output
+from dfs.cli.cluster.encryption import check_keys_are_usable
+from dfs.cli.context import Cli
+from dfs.cli.exit_codes import LocalError, TargetExists, describe
+from dfs.cli.group import Command, SubcommandGroup, json_option, pass_cli
+from dfs.cli.operands import REMOTE
+from dfs.cli.owners import group_number, user_number
+from dfs.client.keys import parse_rights
+from dfs.clock import SYSTEM_CLOCK
+from dfs.errors import DfsError, InvalidArgument, NotFound
+from dfs.formatting import shell_quote
+from dfs.net.access_key import KEY_ID_SIZE
+from dfs.net.messages import KeyRecord, KeyRights, KeyState
+from dfs.net.parts import TIME_MS_MAX
+
+_DURATION: Final = re.compile(r"(\d{1,12}) ?(s|min|h|d|w|y)")
+_UNITS_S: Final = {"s": 1, "min": 60, "h": 3600, "d": 86_400, "w": 7 * 86_400, "y": 365 * 86_400}
+
+
+class Expiry(click.ParamType):  # type: ignore[type-arg]
+    """A duration from now, an ISO 8601 date or time, or `never`, as milliseconds since 1970 (0: never)."""
+
+    name = "when"
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
+        text, now_ms = str(value).strip(), SYSTEM_CLOCK.wall_ms()
+        if text == "never":
+            return 0
+        try:
+            if match := _DURATION.fullmatch(text):
+                time_ms = now_ms + 1000 * int(match[1]) * _UNITS_S[match[2]]
+            else:
+                time_ms = round(datetime.fromisoformat(text).timestamp() * 1000)
+        except (ValueError, OverflowError):
+            forms = f"a number with a unit ({', '.join(_UNITS_S)}), 2030-01-31, 2030-01-31T12:00Z or never"
+            self.fail(f"{value!r} is not an expiry time; use {forms}", param, ctx)
+        if not now_ms < time_ms <= TIME_MS_MAX:
+            self.fail(f"{value!r} is in the past or after the year 9999", param, ctx)
+        return time_ms
+
+
+def _rights(_ctx: click.Context, _param: click.Parameter, value: str) -> list[str]:
+    try:
+        return parse_rights(value).names
+    except InvalidArgument as error:
+        raise click.BadParameter(error.message) from None
+
+
+def _owner(_ctx: click.Context, _param: click.Parameter, value: str | None) -> tuple[int, int] | None:
+    if value is None:
+        return None
+    user, _, group = value.partition(":")
+    uid, login_gid = user_number(user)
+    gid = group_number(group) if group else login_gid
+    if gid is None:
+        raise click.BadParameter("a numeric user needs a group; use UID:GID")
+    return uid, gid
+
+
+_expires_option: Final = click.option(
+    "--expires",
+    "expires_ms",
+    type=Expiry(),
+    metavar="WHEN",
+    help="Expiry: a duration such as 12h or 90d, a local date or time such as 2030-01-31, or never.",
+)
+_output_option: Final = click.option(
+    "-o", "--output", "file", metavar="FILE", help="Write the key file to FILE with mode 0600, instead of to stdout."
+)
+_force_option: Final = click.option("-f", "--force", is_flag=True, help="Replace FILE if it exists.")
+
+
+@click.group("key", cls=SubcommandGroup, default="ls")
+def key_command() -> None:
+    """Manage access keys, which give a user rights on one directory.
+
+    These commands need the cluster secret. A user needs only the key file: `dfs login FILE`.
+    """
+
+
+@key_command.command("create", cls=Command)
+@click.argument("name")
+@click.option("--path", "directory", required=True, type=REMOTE, help="The key's directory; created if missing.")
+@click.option(
+    "--rights",
+    required=True,
+    callback=_rights,
+    metavar="RIGHTS",
+    help="Comma-separated: read (contents), list (names), append (add without replacing), write (any change).",
+)
+@_expires_option
+@click.option("--owner", callback=_owner, metavar="USER[:GROUP]", help="The owner of all entries that the key creates.")
+@_output_option
+@_force_option
+@click.option("--env", "as_env", is_flag=True, help="Print the S3 credentials as shell commands, not the key file.")
+@json_option
+@pass_cli
+def key_create(
+    cli: Cli,
+    name: str,
+    directory: str,
+    rights: list[str],
+    expires_ms: int | None,
+    owner: tuple[int, int] | None,
+    file: str | None,
+    force: bool,
+    as_env: bool,
+    as_json: bool,
+) -> None:
+    """Create the access key NAME and output its key file, which contains the secret.
+
+    If the key file cannot be written, the key is revoked. --json also prints the key's S3 credentials.
+    """
+    target, path = _checked_target(file, force=force), cli.resolve(directory)
+    check_keys_are_usable(cli.client, cli.client_config())
+    keys, key_id = cli.client.keys, secrets.token_bytes(KEY_ID_SIZE)
+    try:
+        key = keys.create(name, path, rights, expires_ms=expires_ms or 0, owner=owner, key_id=key_id)
+    except (DfsError, KeyboardInterrupt) as error:
+        if not isinstance(error, DfsError) or error.may_have_happened:
+            _undo_create(cli, name, key_id)
+        raise
+    try:
+        _save(cli, key, target, force=force, as_json=as_json and not as_env, as_env=as_env)
+    except BaseException:
+        _undo_create(cli, name, key_id)
+        raise
+    if not as_env:
+        _report(key, "created", target, as_json=as_json)
+
+
+def _undo_create(cli: Cli, name: str, key_id: bytes) -> None:
+    """Revoke a key whose secret nobody has received, if it exists."""
+    try:
+        with contextlib.suppress(NotFound):
+            cli.client.keys.revoke(name, key_id=key_id)
+    except DfsError:
+        click.echo(f"dfs: key: {name} may exist without a key file; run: dfs key revoke {shell_quote(name)}", err=True)
+
+
+@key_command.command("rotate", cls=Command)
+@click.argument("name")
+@_expires_option
+@_output_option
+@_force_option
+@json_option
+@pass_cli
+def key_rotate(cli: Cli, name: str, expires_ms: int | None, file: str | None, force: bool, as_json: bool) -> None:
+    """Replace the secret of the key NAME and output the new key file. The old secret stops working at once.
+
+    The directory, the rights and, without --expires, the expiry time stay the same. This also enables a key that an
+    import or a restore from backup has disabled.
+    """
+    target = _checked_target(file, force=force)
+    key = cli.client.keys.rotate(name, expires_ms=expires_ms)
+    try:
+        _save(cli, key, target, force=force, as_json=as_json)
+    except (DfsError, OSError) as error:
+        raise LocalError(f"{describe(error)}; the old secret is already invalid, so rotate the key again") from None
+    _report(key, "rotated", target, as_json=as_json)
+
+
+@key_command.command("revoke", cls=Command)
+@click.argument("name")
+@json_option
+@pass_cli
+def key_revoke(cli: Cli, name: str, as_json: bool) -> None:
+    """Invalidate the key NAME permanently, close its connections and release its locks. Its files are kept."""
+    key = cli.client.keys.revoke(name)
+    if as_json:
+        output.print_json(key_json(key))
+    else:
+        output.line(f"revoked access key {key.name}")
+
+
+@key_command.command("ls", cls=Command)
+@click.option("-a", "--all", "with_revoked", is_flag=True, help="Include revoked keys.")
+@json_option
+@pass_cli
+def key_ls(cli: Cli, with_revoked: bool, as_json: bool) -> None:
+    """List the access keys."""
+    keys = [key for key in cli.client.keys.list() if with_revoked or key.state is not KeyState.REVOKED]
+    if as_json:
+        output.print_json_array(map(key_json, keys))
+        return
+    rows = [
+        (
+            key.name,
+            key.status(SYSTEM_CLOCK.wall_ms()),
+            ",".join(KeyRights(key.rights).names),
+            "{}:{}".format(*key.owner) if key.owner else "-",
+            output.local_time(key.expires_ms) if key.expires_ms else "never",
+            output.display(key.root),
+        )
+        for key in keys
+    ]
+    table = output.table([("NAME", "STATUS", "RIGHTS", "OWNER", "EXPIRES", "DIRECTORY"), *rows])
+    output.lines(table if rows else ["there are no access keys"])
+    output.lines(disabled_keys_notice(keys))
+
+
+def disabled_keys(keys: Iterable[KeyRecord]) -> list[str]:
+    return sorted(key.name for key in keys if key.state is KeyState.DISABLED)
+
+
+def disabled_keys_notice(keys: Iterable[KeyRecord]) -> list[str]:
+    """Return the line that explains the keys disabled by an import or a restore, if there are any."""
+    count = len(disabled_keys(keys))
+    why = "imported or restored metadata may predate a revocation"
+    text = f"{output.count_text(count, 'access key')} disabled, because {why}; `dfs key rotate NAME` enables a key"
+    return [text] if count else []
+
+
+def key_json(key: KeyRecord) -> dict[str, Any]:
+    return {
+        "name": key.name,
+        "id": key.key_id.hex(),
+        "status": key.status(SYSTEM_CLOCK.wall_ms()),
+        "path": key.root,
+        "rights": KeyRights(key.rights).names,
+        "uid": key.owner[0] if key.owner else None,
+        "gid": key.owner[1] if key.owner else None,
+        **output.fields(key, "generation secret_number created_ms changed_ms"),
+        "expires_ms": key.expires_ms or None,
+    }
+
+
+def _checked_target(file: str | None, *, force: bool) -> Path | None:
+    """Return where to write a key file (None: stdout). Fail before the key is changed if that cannot work."""
+    if file is None or file == "-":
+        return None
+    target = Path(file)
+    if target.is_dir():
+        raise LocalError(f"{file} is a directory; give the name of the key file")
+    if os.path.lexists(target) and not force:
+        raise TargetExists(file)
+    if target.exists() and not target.is_file():
+        raise LocalError(f"{file} is not a regular file; omit --output to print the key file")
+    try:
+        tempfile.TemporaryFile(dir=target.parent).close()
+    except OSError as error:
+        raise LocalError(f"the key file {file} cannot be written: {error.strerror}") from None
+    return target
+
+
+def _save(cli: Cli, key: KeyRecord, target: Path | None, *, force: bool, as_json: bool, as_env: bool = False) -> None:
+    """Write the key file, and with `as_json` or `as_env` print the key with its secret."""
+    key_file = cli.client.keys.key_file(key)
+    if target is not None:
+        key_file.write(target, overwrite=force)
+    s3 = {"access_key_id": key.key_id.hex().upper(), "secret_access_key": key_file.key.secret.hex()}
+    if as_env:
+        output.lines([f"export AWS_{name.upper()}={value}" for name, value in s3.items()])
+    elif as_json:
+        where = {"key_file": key_file.to_text()} if target is None else {"output": str(target)}
+        output.print_json({**key_json(key), **s3, **where})
+    elif target is None:
+        sys.stdout.write(key_file.to_text())
+    sys.stdout.flush()
+
+
+def _report(key: KeyRecord, verb: str, target: Path | None, *, as_json: bool) -> None:
+    if as_json or target is None:
+        return
+    until = f" until {output.local_time(key.expires_ms)}" if key.expires_ms else ""
+    output.line(
+        f"{verb} access key {key.name}: {', '.join(KeyRights(key.rights).names)} on {output.display(key.root)}{until}"
+    )
+    output.line(f"give the key file to its user, who runs: dfs login {shell_quote(str(target))}")

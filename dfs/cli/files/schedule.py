@@ -1,0 +1,103 @@
+"""The `snapshot schedule` command."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import click
+
+from dfs.cli import output
+from dfs.cli.context import Cli
+from dfs.cli.group import Command, SubcommandGroup, json_option, pass_cli
+from dfs.cli.operands import REMOTE
+from dfs.net.messages import SCHEDULE_KEEP_MAX, ScheduleStatus
+
+
+@click.group("schedule", cls=SubcommandGroup, default="ls")
+def schedule_command() -> None:
+    """Take hourly, daily or weekly snapshots automatically, and remove the old ones.
+
+    The leader takes a snapshot at the start of each hour, day or week in UTC. A schedule follows its directory through
+    renames, and removes only the snapshots that it took.
+    """
+
+
+def _keep_option(period: str) -> Callable[[Callable[..., None]], Callable[..., None]]:
+    text = f"Keep the newest N {period} snapshots; 0 stops taking them."
+    return click.option(f"--{period}", type=click.IntRange(0, SCHEDULE_KEEP_MAX), metavar="N", help=text)
+
+
+@schedule_command.command("set", cls=Command)
+@click.argument("directory", type=REMOTE)
+@_keep_option("hourly")
+@_keep_option("daily")
+@_keep_option("weekly")
+@json_option
+@pass_cli
+def schedule_set(
+    cli: Cli, directory: str, hourly: int | None, daily: int | None, weekly: int | None, as_json: bool
+) -> None:
+    """Create or change the snapshot schedules of DIRECTORY. Periods that are not given stay unchanged.
+
+    A new schedule takes its first snapshot within seconds. A lower N takes effect with the next snapshot.
+    """
+    if hourly is None and daily is None and weekly is None:
+        raise click.UsageError("specify at least one of --hourly, --daily and --weekly")
+    path = cli.resolve(directory)
+    _print(cli.client.snapshots.set_schedule(path, hourly=hourly, daily=daily, weekly=weekly), as_json)
+
+
+@schedule_command.command("ls", cls=Command)
+@click.argument("directory", required=False, type=REMOTE)
+@json_option
+@pass_cli
+def schedule_ls(cli: Cli, directory: str | None, as_json: bool) -> None:
+    """List the snapshot schedules of DIRECTORY (default: /) and its subdirectories, and why any is failing."""
+    _print([*cli.client.snapshots.schedules(cli.resolve(directory) if directory is not None else cli.root)], as_json)
+
+
+@schedule_command.command("rm", cls=Command)
+@click.argument("directory", type=REMOTE)
+@json_option
+@pass_cli
+def schedule_rm(cli: Cli, directory: str, as_json: bool) -> None:
+    """Remove the snapshot schedules of DIRECTORY. Their snapshots stay until `dfs snapshot rm` removes them."""
+    removed = cli.client.snapshots.remove_schedule(cli.resolve(directory))
+    if as_json:
+        output.print_json_array(map(_schedule_json, removed))
+        return
+    for one in removed:
+        kept = output.count_text(one.snapshot_count, "snapshot")
+        output.line(f"removed the {one.period} schedule of {output.display(one.directory)}; kept {kept}")
+
+
+def _schedule_json(schedule: ScheduleStatus) -> dict[str, Any]:
+    return {
+        **output.fields(schedule, "directory period keep snapshot_count due_ms"),
+        "due": output.utc_time(schedule.due_ms),
+        "newest": schedule.newest or None,
+        "error": schedule.error or None,
+    }
+
+
+def _print(schedules: Sequence[ScheduleStatus], as_json: bool) -> None:
+    if as_json:
+        output.print_json_array(map(_schedule_json, schedules))
+        return
+    rows = [
+        (
+            one.period,
+            str(one.keep),
+            str(one.snapshot_count),
+            one.newest or "-",
+            "failing" if one.error else output.local_time(one.due_ms),
+            output.display(one.directory),
+        )
+        for one in schedules
+    ]
+    table = output.table([("PERIOD", "KEEP", "KEPT", "NEWEST", "NEXT", "DIRECTORY"), *rows], right=(1, 2))
+    output.lines(table if rows else ["there are no snapshot schedules"])
+    for one in schedules:
+        if one.error:
+            output.line(f"{output.display(one.directory)} ({one.period}): {output.escape_controls(one.error)}")

@@ -1,0 +1,89 @@
+"""The `s3` command, which runs the S3 gateway in the foreground."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import Final
+
+import click
+
+from dfs import log
+from dfs.cli.context import Cli
+from dfs.cli.group import command, pass_cli
+from dfs.cli.listen_options import listen_options
+from dfs.config import parse_duration
+from dfs.errors import ConfigError, NotADirectory
+from dfs.formatting import shell_quote
+
+WORKERS_DEFAULT_MAX: Final = 4
+WORKERS_MAX: Final = 256
+
+
+@command("s3")
+@listen_options("127.0.0.1:9000")
+@click.option("--root", metavar="DIR", default="/", show_default=True, help="The directory that holds the buckets.")
+@click.option(
+    "--workers",
+    type=click.IntRange(1, WORKERS_MAX),
+    metavar="N",
+    help="Worker processes.  [default: one per CPU, at most 4]",
+)
+@click.option("--skip-trash", is_flag=True, help="Delete objects permanently instead of moving them to the trash.")
+@click.option(
+    "--upload-expiry",
+    metavar="DURATION",
+    default="7 d",
+    show_default=True,
+    help="Delete a multipart upload that gets no new part for this long.",
+)
+@click.option("--metrics", metavar="HOST:PORT", help="Serve Prometheus metrics at this address.")
+@pass_cli
+def s3_command(
+    cli: Cli,
+    listen: str,
+    certificate: Path | None,
+    private_key: Path | None,
+    plain: bool,
+    root: str,
+    workers: int | None,
+    skip_trash: bool,
+    upload_expiry: str,
+    metrics: str | None,
+) -> None:
+    """Serve the cluster's files to S3 clients until SIGTERM.
+
+    Buckets are the directories in DIR, and objects are the files below them. `dfs key create` prints the credentials
+    for clients. The gateway needs the cluster secret and keeps no state, so any number of gateways can run.
+    """
+    from dfs.http.server import ServerOptions
+    from dfs.net.parts import Kind
+    from dfs.s3 import daemon
+    from dfs.s3.context import Settings
+
+    if (expiry_s := parse_duration(upload_expiry)) < 1:
+        raise ConfigError(f"--upload-expiry must be at least 1 s, got {upload_expiry!r}")
+    client = cli.client
+    if client.access.uses_key:
+        raise ConfigError("the gateway needs the cluster secret to verify signatures; run it with --config CLUSTER_INI")
+    directory = client.realpath(cli.resolve(root))
+    if client.stat(directory).kind is not Kind.DIRECTORY:
+        raise NotADirectory(f"{root!r} is a file; --root must be a directory")
+    client.objects(directory)  # fails if the cluster's feature level is too low
+    options = ServerOptions(
+        role="s3",
+        address=listen,
+        workers=workers or min(WORKERS_DEFAULT_MAX, os.cpu_count() or 1),
+        certificate=certificate,
+        private_key=private_key,
+        allows_plaintext=plain,
+    )
+
+    def announce(url: str) -> None:
+        scope = f"--path {shell_quote(directory)} --rights read,list,write --env"
+        click.echo(f"serving {directory} to S3 clients at {url}")
+        click.echo(f"create credentials with: dfs key create NAME {scope}")
+
+    log.configure("s3", "supervisor", "info", None)
+    settings = Settings(directory, skip_trash)
+    daemon.run(client, settings, options, metrics_address=metrics, upload_expiry_s=expiry_s, on_ready=announce)

@@ -1,0 +1,105 @@
+"""The client API for access keys."""
+
+from __future__ import annotations
+
+import builtins
+import secrets
+import time
+from collections.abc import Iterable
+from typing import Final
+
+from dfs import paths
+from dfs.client.attributes import creator
+from dfs.client.rpc.masters import Caller, Calls, Masters
+from dfs.clock import Deadline
+from dfs.errors import InvalidArgument, Unsupported
+from dfs.feature_level import LEVEL_KEYS
+from dfs.net import messages as m
+from dfs.net.access_key import KEY_ID_SIZE
+from dfs.net.auth import ClusterKey
+from dfs.net.key_file import KeyFile
+
+NEW_CLUSTER_POLL_S: Final = 0.1  # polling interval while a new cluster raises its feature level
+
+
+def parse_rights(rights: str | Iterable[str]) -> m.KeyRights:
+    """Convert names of rights, or a comma-separated string of them, to flags; raise `InvalidArgument`."""
+    found = m.KeyRights(0)
+    for name in rights.split(",") if isinstance(rights, str) else rights:
+        right = m.KeyRights.__members__.get(name.strip().upper())
+        if right is None:
+            raise InvalidArgument(f"unknown right {name!r}; the rights are read, list, append and write")
+        found |= right
+    return found
+
+
+class Keys(Caller):
+    """Access keys, available as `DfsClient.keys`. All methods except `own` need the cluster secret."""
+
+    def __init__(self, masters: Masters, calls: Calls, timeout_s: float, secret: ClusterKey) -> None:
+        super().__init__(masters, calls, timeout_s)
+        self._secret = secret
+
+    def create(
+        self,
+        name: str,
+        path: paths.AnyPath,
+        rights: str | Iterable[str],
+        *,
+        expires_ms: int = 0,
+        owner: tuple[int, int] | None = None,
+        key_id: bytes = b"",
+    ) -> m.KeyRecord:
+        """Create a key for a directory, and the directory if it is missing. `key_file` returns the key's credential.
+
+        `rights` are any of "read", "list", "append" and "write". `expires_ms` is in milliseconds since 1970 (0: never).
+        With `owner`, a UID and GID, the key creates all entries as that user. `key_id` defaults to 16 random bytes.
+        """
+        fields = key_id or secrets.token_bytes(KEY_ID_SIZE), name, paths.normalise(path), int(parse_rights(rights))
+        number, own_ids = self._secret.number, creator().creator
+        deadline = Deadline.after(self._timeout_s)
+        while True:
+            try:
+                return self._change(
+                    lambda call: m.CreateKey(call, *fields, number, expires_ms, owner, own_ids), m.KeyReply
+                ).key
+            except Unsupported:  # a new cluster reports the newest feature level shortly before it reaches it
+                if deadline.has_passed or self._ask(m.GetClusterStatus(), m.GetClusterStatusReply).level < LEVEL_KEYS:
+                    raise
+            time.sleep(NEW_CLUSTER_POLL_S)
+
+    def rotate(self, name: str, *, expires_ms: int | None = None) -> m.KeyRecord:
+        """Replace a key's secret, which invalidates the old one. `expires_ms` None keeps the expiry time.
+
+        This also enables a key that an import or a restore from backup has disabled.
+        """
+        number = self._secret.number
+        return self._change(lambda call: m.RotateKey(call, name, number, expires_ms), m.KeyReply).key
+
+    def revoke(self, name: str, *, key_id: bytes = b"") -> m.KeyRecord:
+        """Invalidate a key permanently and release its locks. With `key_id`, only if the key has that ID."""
+        return self._change(lambda call: m.RevokeKey(call, name, key_id), m.KeyReply).key
+
+    def list(self) -> builtins.list[m.KeyRecord]:
+        """Return all keys, including revoked ones, sorted by name and creation time."""
+        found: builtins.list[m.KeyRecord] = []
+        while True:
+            reply = self._ask(m.ListKeys(found[-1].key_id if found else b""), m.ListKeysReply)
+            found += reply.keys
+            if not reply.has_more:
+                return sorted(found, key=lambda key: (key.name, key.created_ms))
+
+    def get(self, key_id: bytes) -> m.KeyRecord:
+        """Return the key with this ID, even if it is no longer valid; raise `NotFound`."""
+        if len(key_id) != KEY_ID_SIZE:
+            raise InvalidArgument(f"the ID of an access key must be {KEY_ID_SIZE} bytes, got {len(key_id)}")
+        return self._ask(m.GetKey(key_id), m.KeyReply).key
+
+    def own(self) -> m.KeyRecord:
+        """Return the key that this client uses; raise `NotFound` if it uses the cluster secret."""
+        return self._ask(m.GetKey(), m.KeyReply).key
+
+    def key_file(self, key: m.KeyRecord) -> KeyFile:
+        """Derive a key's secret and return its key file. `KeyFile.write` saves it."""
+        credential = self._secret.derive_access_key(key.key_id, key.generation, key.secret_number)
+        return KeyFile(credential, self._masters.addresses, key.root, key.name, key.expires_ms)

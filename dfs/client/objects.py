@@ -1,0 +1,242 @@
+"""A directory tree as a flat store of objects with keys, for programs such as the S3 gateway."""
+
+from __future__ import annotations
+
+import io
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from stat import S_ISDIR, S_ISREG
+from typing import TYPE_CHECKING
+
+from dfs import paths
+from dfs.checksum import Buffer
+from dfs.client.open_file import DfsFile
+from dfs.client.write.upload import NO_CALL
+from dfs.client.writer import DfsWriter
+from dfs.errors import (
+    AccessDenied,
+    DfsError,
+    InvalidArgument,
+    InvalidName,
+    IsADirectory,
+    LinkLoop,
+    NotADirectory,
+    NotFound,
+    Unsupported,
+)
+from dfs.feature_level import LEVEL_OBJECTS
+from dfs.key_order import start_after
+from dfs.net import messages as m
+from dfs.net.messages import ABSENT, FileRange
+from dfs.net.parts import FileFailure, FileStatus, NewAttributes
+
+if TYPE_CHECKING:
+    from dfs.client.filesystem import DfsClient
+
+__all__ = ["ABSENT", "FileRange", "KeyPage", "ObjectTree"]
+
+
+@dataclass(frozen=True, slots=True)
+class KeyPage:
+    """A page of a listing: (key, status) of objects, and common prefixes. Both are sorted."""
+
+    objects: list[tuple[str, FileStatus]]
+    prefixes: list[str]
+    has_more: bool
+
+    @property
+    def last(self) -> str:
+        """The greatest key or prefix, after which the next page starts."""
+        return max([self.objects[-1][0] if self.objects else "", *self.prefixes[-1:]])
+
+
+class ObjectTree:
+    """The files below the directory `root`, addressed by key; see `DfsClient.objects`. It needs feature level 3.
+
+    A key is a normalized relative path; one that ends with a slash is a directory. No call follows a symbolic link or
+    creates `root`. Other missing directories are created as needed, and are removed with their last entry.
+
+    `version` is the precondition of a write: 0 for none, `ABSENT` if the key must not exist (else `AlreadyExists`), or
+    the version of the file to replace (else `Conflict`).
+    """
+
+    def __init__(self, client: DfsClient, root: str) -> None:
+        self._client, self.root, self._depth = client, root, len(paths.split(root))
+        if not client._has_feature_level(LEVEL_OBJECTS):
+            raise Unsupported(
+                f"objects require feature level {LEVEL_OBJECTS}; upgrade all nodes, then run `dfs admin finish-upgrade`"
+            )
+
+    def path_of(self, key: str) -> str:
+        """Return the path of a key; raise `InvalidName` if the key is not normalized."""
+        path = paths.join(self.root, key.removesuffix("/"))
+        if not key or len(paths.split(path)) == self._depth:
+            raise InvalidName(f"{key!r} is not a valid key")
+        return path
+
+    def stat(self, key: str) -> FileStatus:
+        """Return the status of a regular file, or of a directory if the key ends with a slash; raise `NotFound`."""
+        path, client = self.path_of(key), self._client
+        try:
+            reply = client._look(m.Stat(path, client._stale_ms, is_itself=True), m.StatReply)
+        except (NotADirectory, LinkLoop):
+            raise _missing(path) from None
+        is_kind = S_ISDIR if key.endswith("/") else S_ISREG
+        if reply.status.path != path or not is_kind(reply.status.mode):
+            raise _missing(path)
+        return client._download.status(path) if reply.is_open else reply.status
+
+    def open(self, key: str) -> DfsFile:
+        """Open a regular file for reading; raise `NotFound`."""
+        path = self.path_of(key)
+        try:
+            file = self._client._download.open(path)
+        except (NotADirectory, IsADirectory, LinkLoop, InvalidArgument):  # the last: a device or a FIFO
+            raise _missing(path) from None
+        if file.status.path != path or key.endswith("/"):
+            file.close()
+            raise _missing(path)
+        return file
+
+    def list_keys(
+        self, prefix: str = "", *, after: str = "", delimiter: str = "", limit: int = 1000, hidden: str = ""
+    ) -> KeyPage:
+        """Return up to `limit` keys that begin with `prefix` and sort after `after`, in the order of their UTF-8 bytes.
+
+        Regular files are listed, and directories that are empty or were stored with `put`. The keys that contain
+        `delimiter` after the prefix are reported once, as their common prefix. Entries named `hidden` are skipped.
+        """
+        above = prefix[: prefix.rfind("/") + 1]  # the masters list the deepest directory that the prefix names
+        start = _relative(start_after(after, prefix, delimiter), above)
+        try:
+            path = self.path_of(above) if above else self.root
+        except InvalidName:
+            return KeyPage([], [], False)
+        if "\0" in prefix or (hidden and hidden in above.split("/")):
+            return KeyPage([], [], False)
+        objects: list[tuple[str, FileStatus]] = []
+        prefixes: list[str] = []
+        while start is not None and (room := limit + 1 - len(objects) - len(prefixes)) > 0:
+            count, stale_ms = min(room, m.OBJECTS_PAGE_MAX), self._client._stale_ms
+            request = m.ListObjects(path, self._depth, prefix[len(above) :], start, delimiter, count, hidden, stale_ms)
+            reply = self._client._look(request, m.ListObjectsReply)
+            objects += [(above + entry.path, entry) for entry in reply.entries]
+            prefixes += [above + common for common in reply.prefixes]
+            start = reply.next
+        page = KeyPage(objects, prefixes, len(objects) + len(prefixes) > limit)
+        if page.has_more:  # drop the entry that was fetched to find this out
+            (prefixes if prefixes and prefixes[-1] == page.last else objects).pop()
+        return page
+
+    def put(
+        self, key: str, content: Buffer, *, attributes: NewAttributes | None = None, version: int = 0
+    ) -> FileStatus:
+        """Store bytes atomically. A key that ends with a slash creates a directory, and takes no content."""
+        client = self._client
+        if not key.endswith("/"):
+            return client._upload.store(
+                io.BytesIO(content), self._commit(key, attributes, version), client._replication
+            )
+        if len(content):
+            raise InvalidArgument(f"{key!r} ends with a slash, so it is a directory and cannot have content")
+        fields = self.path_of(key), self._depth, version != ABSENT, client._new_attributes(attributes)
+        return client._change(lambda call: m.PutDirectory(call, *fields), m.StatReply).status
+
+    def create(self, key: str, *, version: int = 0, buffer_size: int = 0) -> DfsWriter:
+        """Return a writer for a file. Closing it stores nothing; call its `commit` afterwards.
+
+        A nonzero `buffer_size` bounds the writer's memory in bytes, by making its chunks smaller.
+        """
+        upload, commit = self._client._upload, self._commit(key, None, version)
+        return DfsWriter(upload, commit, commit.replication, mode="wb", waits=True, buffer_size=buffer_size)
+
+    def compose(
+        self,
+        key: str,
+        ranges: Sequence[FileRange],
+        *,
+        attributes: NewAttributes | None = None,
+        version: int = 0,
+        removed: str = "",
+    ) -> FileStatus:
+        """Make a file of up to 10,000 ranges of other files, atomically and without transferring data.
+
+        The ranges have full paths and may lie outside the tree. Raise `Conflict` if a source has another version than
+        its range names. The directory with the full path `removed`, if given, is deleted permanently in the same step.
+        """
+        commit = self._commit(key, attributes, version)
+        fields = commit.path, self._depth, tuple(ranges), commit.replication, commit.overwrite, commit.attributes
+        return self._client._change(
+            lambda call: m.ComposeFile(call, *fields, commit.version, removed), m.StatReply
+        ).status
+
+    def delete_many(self, keys: Iterable[str] | Mapping[str, int], *, skip_trash: bool = False) -> dict[str, DfsError]:
+        """Delete keys in batches, and return the error of each that failed. A mapping gives the expected versions.
+
+        Files go to the trash unless `skip_trash` is set. A directory is removed as soon as it is empty.
+        """
+        versions = list((keys if isinstance(keys, Mapping) else dict.fromkeys(keys, 0)).items())
+        failures: dict[str, DfsError] = {}
+        for first in range(0, len(versions), m.DELETE_ENTRIES_MAX):
+            failures |= self._delete_batch(versions[first : first + m.DELETE_ENTRIES_MAX], skip_trash=skip_trash)
+        return failures
+
+    def remove(self, *, hidden: str = "") -> None:
+        """Permanently delete the root, atomically, if it has no files and no directories that were stored with `put`.
+
+        Otherwise raise `DirectoryNotEmpty`. Directories named `hidden` are deleted with their contents.
+        """
+        for failure in self._delete((m.DeletedEntry(self.root, is_directory=True),), skip_trash=True, hidden=hidden):
+            raise _error_of(failure)
+
+    def _delete_batch(self, batch: list[tuple[str, int]], *, skip_trash: bool) -> dict[str, DfsError]:
+        try:
+            entries = tuple(m.DeletedEntry(self.path_of(key), version, key.endswith("/")) for key, version in batch)
+            return {batch[it.index][0]: _error_of(it) for it in self._delete(entries, skip_trash=skip_trash)}
+        except (AccessDenied, InvalidName) as error:  # one key has caused the refusal of the whole request
+            if len(batch) == 1:
+                return {batch[0][0]: error}
+        failures: dict[str, DfsError] = {}
+        for entry in batch:
+            failures |= self._delete_batch([entry], skip_trash=skip_trash)
+        return failures
+
+    def _delete(
+        self, entries: tuple[m.DeletedEntry, ...], *, skip_trash: bool, hidden: str = ""
+    ) -> tuple[FileFailure, ...]:
+        return self._client._change(
+            lambda call: m.DeleteMany(call, entries, self._depth, skip_trash, hidden), m.CommitManyReply
+        ).failures
+
+    def _commit(self, key: str, attributes: NewAttributes | None, version: int) -> m.CommitFile:
+        if key.endswith("/"):
+            raise InvalidArgument(f"{key!r} ends with a slash, so it is a directory and cannot have content")
+        new, replication = self._client._new_attributes(attributes), self._client._replication
+        return m.CommitFile(
+            NO_CALL,
+            self.path_of(key),
+            (),
+            (),
+            replication,
+            version != ABSENT,
+            True,
+            0,
+            new,
+            max(0, version),
+            self._depth,
+        )
+
+
+def _relative(start: str | None, above: str) -> str | None:
+    """Return where a listing of the directory key `above` starts, or None if `start` follows all of its keys."""
+    if start is None or start.startswith(above):
+        return start and start[len(above) :]
+    return "" if start < above else None
+
+
+def _error_of(failure: FileFailure) -> DfsError:
+    return m.ErrorReply(failure.code, failure.text).error()
+
+
+def _missing(path: str) -> NotFound:
+    return NotFound(f"{paths.shown(path)} does not exist as an object")

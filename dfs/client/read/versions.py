@@ -1,0 +1,164 @@
+"""Locate the extents of one version of a file by byte range.
+
+Masters below feature level 3 ignore the range and answer by extent index. The client then pages forward from the
+nearest extent whose index it knows.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from typing import Final
+
+from msgspec import structs
+
+from dfs import errors
+from dfs.client.appender import TailSource
+from dfs.client.plan import ExtentMoved, ReadPlan, located_in
+from dfs.client.rpc.connections import ChannelPool
+from dfs.client.rpc.masters import Masters
+from dfs.clock import Deadline
+from dfs.errors import DfsError
+from dfs.net import messages as m
+from dfs.net.parts import FileStatus, Kind, LocatedExtent, ServerInfo
+
+WHOLE_FILE: Final = range(1 << 62)
+
+
+@dataclass(slots=True, eq=False)
+class FileVersion:
+    """One version of a file being read: its extents, and the appended records that were committed when it was opened.
+
+    With `retain`, the leader keeps the version available while the file changes. Lookups raise `Conflict` once it is no
+    longer available. Record appends do not cause a conflict. Call `open` or `assume` before any other method.
+    """
+
+    masters: Masters
+    pool: ChannelPool
+    path: str
+    timeout_s: float
+    stale_ms: int = 0
+    retain: bool = True
+    status: FileStatus = field(init=False)  # the size includes the tail
+    first: m.LocateReply | None = None  # the reply to `open`, until one of its extents has moved
+    tail: TailSource | None = None
+    _number: int = 0
+    _page_starts: list[tuple[int, int]] = field(default_factory=lambda: [(0, 0)])  # (offset, index), sorted
+
+    def open(
+        self, wanted: range = WHOLE_FILE, count: int = 0, *, since: int = 0, with_tail: bool = True
+    ) -> FileVersion:
+        """Look up the current version, with the extents of the byte range `wanted` and at least `count` in all.
+
+        If `since` is nonzero, the file must not have changed since that version, except by record appends.
+        """
+        deadline = Deadline.after(self.timeout_s)
+        while True:
+            self.first = self._ask(
+                m.Locate(self.path, 0, since, offset=wanted.start, length=len(wanted), count=count), deadline
+            )
+            self.status, self.tail = self.first.status, None
+            if not self.first.tail or not with_tail:
+                break
+            self.tail = TailSource(self.pool, self.first.tail[0], self.first.servers, self.timeout_s)
+            try:
+                size = self.tail.committed()
+            except DfsError as error:
+                self.seal_tail(error, deadline)
+                continue
+            self.status = structs.replace(self.status, size=size, stored_size=size * self.status.replication)
+            break
+        if self.status.kind is Kind.DIRECTORY:
+            raise errors.IsADirectory(f"{self.path!r} is a directory; only files have content")
+        return self.assume(self.status)
+
+    def assume(self, status: FileStatus) -> FileVersion:
+        """Read the version of `status`, without asking the masters."""
+        self.status, self._number = status, status.version
+        return self
+
+    def newer(self, wanted: range = WHOLE_FILE) -> FileVersion:
+        """Look up the file again; raise `Conflict` if it has changed other than by record appends."""
+        return FileVersion(self.masters, self.pool, self.path, self.timeout_s, retain=self.retain).open(
+            wanted, since=self._number
+        )
+
+    @property
+    def sealed_size(self) -> int:
+        return self.status.size if self.tail is None else self.tail.base
+
+    def seal_tail(self, error: DfsError, deadline: Deadline) -> None:
+        """Ask the leader to seal the file's unreadable open chunk; raise `error` if a retry cannot help."""
+        if self.tail is None or (error.retry is errors.Retry.NEVER or deadline.has_passed):
+            raise error
+        self.stale_ms = 0
+        if not isinstance(error, errors.TokenExpired):
+            self.masters.call(m.CloseTail(self.path, self.tail.handle), m.Done, deadline)
+
+    def pages(self, start: int, end: int) -> Iterator[tuple[m.LocateReply, int]]:
+        """Yield the replies that cover the sealed range [`start`, `end`), each with the offset from which to use it.
+
+        A reply may begin before that offset, and the last one may end after `end`.
+        """
+        while start < end:
+            page = self.first
+            if page is None or not page.first_offset <= start < _end_of(page):
+                page = self.page(start, length=end - start)
+            yield page, start
+            start = _end_of(page)
+
+    def relocate(self, plan: ReadPlan, deadline: Deadline) -> tuple[LocatedExtent, tuple[ServerInfo, ...]]:
+        """Return a chunk's current replicas and a new access token. Only the leader knows which servers are alive.
+
+        Raise `ExtentMoved` if compaction has replaced the extent.
+        """
+        self.stale_ms, old = 0, plan.extent
+        offset = plan.file_offset - (plan.chunk_offset - old.chunk_offset)
+        for located in located_in(self.page(offset, deadline=deadline)):
+            new = located.extent
+            is_same = (new.handle, new.chunk_offset, new.length) == (old.handle, old.chunk_offset, old.length)
+            if is_same and located.offset == offset:
+                return new, located.replicas
+        self.first = None
+        raise ExtentMoved(
+            f"the data at offset {offset} of {self.path!r} has moved to another chunk", offset=str(offset)
+        )
+
+    def page(self, offset: int, count: int = 0, *, length: int = 0, deadline: Deadline | None = None) -> m.LocateReply:
+        """Return consecutive extents that include the one at `offset`, which must be below `sealed_size`."""
+        deadline = deadline or Deadline.after(self.timeout_s)
+        while True:
+            start, index = self._page_starts[bisect_right(self._page_starts, offset, key=lambda pair: pair[0]) - 1]
+            message = m.Locate(
+                self.path, index, self._number, offset=offset, length=length, count=count, takes_retained=self.retain
+            )
+            page = self._ask(message, deadline)
+            if page.first_offset <= offset < _end_of(page):
+                return page
+            if page.first_offset != start or not page.extents or not page.has_more:
+                raise errors.ProtocolError(
+                    f"a master returned the wrong part of the file's extent list for offset {offset} of "
+                    f"{self.path!r}; check that it runs this version of dfs, and see `dfs fsck`"
+                )
+
+    def _ask(self, message: m.Locate, deadline: Deadline) -> m.LocateReply:
+        page = self._call(structs.replace(message, takes_inline=True, knows_holes=True, retain=self.retain), deadline)
+        if page.first_extent >= 0:
+            return page
+        if page.has_more:
+            self._page_starts = sorted({*self._page_starts, (_end_of(page), message.first_extent + len(page.extents))})
+        return structs.replace(page, first_extent=message.first_extent)
+
+    def _call(self, message: m.Locate, deadline: Deadline) -> m.LocateReply:
+        if self.stale_ms:
+            try:
+                return self.masters.call_any(structs.replace(message, stale_ms=self.stale_ms), m.LocateReply, deadline)
+            except errors.Conflict:  # this master lags behind the one that reported the version
+                if not message.version:
+                    raise
+        return self.masters.call(message, m.LocateReply, deadline)
+
+
+def _end_of(page: m.LocateReply) -> int:
+    return page.first_offset + sum([extent.length for extent in page.extents])

@@ -1,0 +1,65 @@
+"""Copy a tree of any size, or set its replication factor.
+
+A tree that fits in one Raft command is handled atomically. A larger one takes several (dfs.net.messages.tree_steps).
+"""
+
+from __future__ import annotations
+
+import contextlib
+import secrets
+from collections.abc import Callable
+from typing import Final
+
+from dfs import paths
+from dfs.client.rpc.masters import Caller
+from dfs.errors import DfsError, LimitExceeded
+from dfs.feature_level import LEVEL_TREE_STEPS
+from dfs.net import messages as m
+from dfs.net.parts import CallId, FileStatus, Kind
+
+DRAFT_PREFIX: Final = ".dfs-cp-"
+
+
+class TreeCalls(Caller):
+    """The recursive operations behind `DfsClient.copy` and `DfsClient.set_replication`. Paths are normalized."""
+
+    def _copy(self, source: str, target: str, *, recursive: bool, overwrite: bool) -> FileStatus:
+        try:
+            return self._change(lambda call: m.Copy(call, source, target, recursive, overwrite), m.StatReply).status
+        except LimitExceeded:
+            if not recursive or (root := self._large_tree(source)) is None:
+                raise
+        draft = paths.join(paths.parent(target), DRAFT_PREFIX + secrets.token_hex(4))
+        try:
+            self._in_steps(lambda call, after: m.CopyStep(call, source, draft, root.inode, after))
+            return self._change(lambda call: m.Rename(call, draft, target), m.StatReply).status
+        except BaseException:
+            with contextlib.suppress(DfsError):
+                self._change(lambda call: m.Delete(call, draft, recursive=True, skip_trash=True), m.DeleteReply)
+            raise
+
+    def _set_replication(self, path: str, replication: int, *, recursive: bool) -> int:
+        try:
+            reply = self._change(
+                lambda call: m.SetReplication(call, path, replication, recursive), m.SetReplicationReply
+            )
+        except LimitExceeded:
+            if not recursive or (root := self._large_tree(path)) is None:
+                raise
+            return self._in_steps(lambda call, after: m.SetReplicationStep(call, path, replication, root.inode, after))
+        return reply.file_count
+
+    def _large_tree(self, path: str) -> FileStatus | None:
+        """Return the status of a directory that one command refused, or None if it cannot be handled in steps."""
+        if not self._has_feature_level(LEVEL_TREE_STEPS):
+            return None
+        status = self._ask(m.Stat(path), m.StatReply).status
+        return status if status.kind is Kind.DIRECTORY else None
+
+    def _in_steps(self, build: Callable[[CallId, str], m.Mutation]) -> int:
+        """Send steps until the tree is done; return its number of files."""
+        file_count, reply = 0, m.TreeStepReply(0, "", True)
+        while reply.has_more:
+            reply = self._change(lambda call: build(call, reply.after), m.TreeStepReply)  # noqa: B023 - called at once
+            file_count += reply.file_count
+        return file_count

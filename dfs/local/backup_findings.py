@@ -1,0 +1,47 @@
+"""Describe the newest metadata backup for `dfs status` and `dfs doctor`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from dfs.formatting import duration_text, size_text
+from dfs.local.findings import Finding, ok, warn
+from dfs.net.messages import BackupStatus
+
+_RISK = "if all masters lose their disks, only the files in the newest metadata backup can be recovered"
+
+
+def backup_text(status: BackupStatus) -> str:
+    """Return the age, size and location of the newest backup, or why there is none."""
+    if status.state == "off":
+        return "disabled (backup_interval = 0 s)"
+    if not status.state:
+        return "not available below feature level 3"
+    if status.newest is None:
+        text = "none yet" if status.state != "empty" else "none; no file has been created"
+        text += "; the first is taken within a minute" if status.state == "waiting" and not status.error else ""
+    else:
+        where = f" on {', '.join(status.servers)}" if status.servers else ""
+        text = f"taken {duration_text(status.age_s)} ago, {size_text(status.newest.size)}{where}"
+    if status.state == "overdue":
+        text = f"overdue: {text}"
+    if _lacks_copies(status):
+        text += f"; {len(status.servers)} of {status.copies_wanted} copies are available"
+    if status.pinned_size:
+        text += f"; {size_text(status.pinned_size)} of garbage is pinned by the backup or an export"
+    return f"{text}; the last attempt failed: {status.error}" if status.error else text
+
+
+def diagnose_backup(status: BackupStatus) -> Iterator[Finding]:
+    text = backup_text(status)
+    if status.state == "off":
+        yield warn("backup", "metadata", text, _RISK, "set backup_interval, or run `dfs admin export` regularly")
+    elif status.state == "overdue" or status.error or _lacks_copies(status):
+        todo = "start stopped chunk servers and free space on full disks; `dfs admin backup` retries now"
+        yield warn("backup", "metadata", text, _RISK, todo)
+    elif status.state:  # otherwise the unfinished upgrade is reported
+        yield ok("backup", "metadata", text)
+
+
+def _lacks_copies(status: BackupStatus) -> bool:
+    return status.newest is not None and len(status.servers) < status.copies_wanted

@@ -1,0 +1,222 @@
+"""The stage of a master that every request passes once the cluster has access keys.
+
+For a key, it checks the key, the rights and the limits before the request costs a log entry, and redacts the reply. The
+decisive check is `MasterState.authorize`, which the handlers call when they read or apply. For keys and nodes alike, it
+records changes and denials in the audit log.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Awaitable, Callable
+from typing import Final, TypeAlias
+
+from msgspec.structs import replace
+
+from dfs.clock import Clock
+from dfs.errors import AuthenticationFailed, DfsError, InternalError, OutcomeUnknown, Overloaded
+from dfs.master.audit import DENIALS, AuditLog
+from dfs.master.key_feeds import KeyFeeds
+from dfs.master.key_grants import KeyGrants
+from dfs.master.key_limits import KeyLimits
+from dfs.master.key_replies import redacted
+from dfs.master.leadership import Leadership
+from dfs.master.raft_state import MasterState
+from dfs.master.state.authorization import check_request, is_known, valid_key
+from dfs.net import messages as m
+from dfs.net.aio_server import CONNECTIONS_MAX, DirectFuture, RequestContext
+from dfs.net.caller import Caller, KeyGate
+from dfs.net.parts import CallId
+
+KEY_CONNECTIONS_MAX: Final = CONNECTIONS_MAX // 4  # per key and master
+KEYS_CONNECTIONS_MAX: Final = CONNECTIONS_MAX * 3 // 4  # for all keys; the rest is reserved for nodes
+KEY_REQUESTS_MAX: Final = 2048  # requests of one key in progress, including long polls of the change feed
+KEY_STALE_MAX_MS: Final = 1000  # a follower must not serve a revoked key for longer
+SWEEP_EVERY_S: Final = 0.25  # interval for closing the connections of keys that are no longer valid
+
+_UNAUDITED: Final[frozenset[type[m.Message]]] = frozenset(  # unless denied; reads are not audited either
+    {
+        *(m.Ping, m.GetMasterStatus, m.GetReport, m.SurveyFiles, m.SurveySpace, m.FollowChanges, m.ReadCheckpoint),
+        *(m.RegisterServer, m.Heartbeat, m.ChunkReport, m.TailReport, m.GetStatistics),
+        *(m.Allocate, m.KeepWrites, m.AbandonWrites, m.CloseTail, m.KeepOpen, m.LockFile, m.UnlockFile, m.KeepLocks),
+        *(m.AcquireDelegation, m.ReturnDelegation, m.FollowRecalls),
+    }
+)
+
+Dispatch: TypeAlias = Callable[[m.Message, RequestContext], Awaitable[m.Message]]
+Finish: TypeAlias = Callable[[m.Message], m.Message]
+
+
+class AccessControl:
+    """Admits the connections and requests of access keys at one master. Not thread-safe."""
+
+    def __init__(
+        self,
+        state: MasterState,
+        leadership: Leadership,
+        clock: Clock,
+        *,
+        grants: KeyGrants,
+        limits: KeyLimits,
+        audit: AuditLog,
+        dispatch: Dispatch,
+        reads: frozenset[type[m.Message]],
+    ) -> None:
+        """`dispatch` serves an admitted request. `reads` are the request types that only read the state."""
+        self._state, self._leadership, self._clock = state, leadership, clock
+        self._grants, self._limits, self._audit, self._dispatch = grants, limits, audit, dispatch
+        self._unaudited = _UNAUDITED | reads
+        self._in_progress: Counter[bytes] = Counter()  # requests by key ID
+        self._applied: dict[
+            CallId, m.Message | None
+        ] = {}  # audited calls in progress, with resolved paths once applied
+        self.gate = KeyGate(self._admit_connection)
+        self.feeds = KeyFeeds(state, leadership, clock)
+
+    def valid_key(self, caller: Caller) -> m.KeyRecord:
+        """Return the record of a key; raise `AuthenticationFailed` if it is not valid now."""
+        return valid_key(self._state.keys, caller, max(self._clock.wall_ms(), self._state.clock_ms))
+
+    # --- connections ------------------------------------------------------------------------------------
+
+    def _admit_connection(self, caller: Caller, own: int, total: int) -> None:
+        if (error := self._refusal(caller)) is not None:
+            self._record(caller, "", None, m.ErrorReply.of(error))
+            raise error
+        if own >= KEY_CONNECTIONS_MAX:
+            raise Overloaded(f"this access key has {KEY_CONNECTIONS_MAX} connections to the master, its limit")
+        if total >= KEYS_CONNECTIONS_MAX:
+            raise Overloaded(f"access keys have {KEYS_CONNECTIONS_MAX} connections to the master, their limit")
+
+    def _refusal(self, caller: Caller) -> AuthenticationFailed | None:
+        """Return why a key may not be connected. A key that is newer than this master's state may be."""
+        try:
+            if is_known(self._state.keys, caller):
+                self.valid_key(caller)
+        except AuthenticationFailed as error:
+            return error
+        return None
+
+    def sweep(self) -> None:
+        """Close the connections of keys that were revoked or rotated or have expired, and do periodic cleanup."""
+        if invalid := {caller for caller in self.gate.callers() if self._refusal(caller) is not None}:
+            self.gate.close(invalid.__contains__)
+        self.feeds.drop_idle()
+        self._audit.flush_denials()
+
+    async def sweep_forever(self) -> None:
+        while True:
+            await asyncio.sleep(SWEEP_EVERY_S)
+            self.sweep()
+
+    # --- requests ---------------------------------------------------------------------------------------
+
+    def handle(self, request: m.Message, context: RequestContext) -> Awaitable[m.Message]:
+        """Return an awaitable for the reply to a request. A `DfsError` may be raised or be an `ErrorReply`."""
+        if context.caller.is_node:
+            if type(request) in self._unaudited:
+                return self._dispatch(request, context)
+            self._expect(request)
+            return _then(self._dispatch(request, context), lambda reply: self._audited(request, context, reply))
+        if not is_known(self._state.keys, context.caller):
+            return self._handle_after_barrier(request, context)
+        return self._handle_key(request, context)
+
+    async def _handle_after_barrier(self, request: m.Message, context: RequestContext) -> m.Message:
+        await self._leadership.barrier(context.deadline)
+        return await self._handle_key(request, context)
+
+    def _handle_key(self, request: m.Message, context: RequestContext) -> Awaitable[m.Message]:
+        caller, key = context.caller, None
+        try:
+            key = self.valid_key(caller)
+            admitted = self._admit(key, caller, request)
+        except DfsError as error:
+            refusal, refused = m.ErrorReply.of(error), DirectFuture()
+            refused.set_result(self._audited(request, context, refusal if key is None else redacted(key, refusal)))
+            return refused
+
+        def finish(reply: m.Message) -> m.Message:
+            self._in_progress[key.key_id] -= 1
+            if not self._in_progress[key.key_id]:
+                del self._in_progress[key.key_id]
+            self._limits.record(key, request, reply)
+            reply = self._audited(request, context, reply)
+            return self._grants.restrict(caller, redacted(key, reply), key.expires_ms)
+
+        self._expect(request)
+        answer = self._dispatch(admitted, context)
+        self._in_progress[key.key_id] += 1
+        return _then(answer, finish)
+
+    def _admit(self, key: m.KeyRecord, caller: Caller, request: m.Message) -> m.Message:
+        """Do the checks that need no log entry, and return the request to serve."""
+        if self._in_progress[key.key_id] >= KEY_REQUESTS_MAX:
+            raise Overloaded(f"access key {key.name!r} has {KEY_REQUESTS_MAX} requests in progress, its limit")
+        if not isinstance(request, m.Mutation) or request.call.sequence > 1:  # a first call creates its session
+            check_request(key, request)
+        request = self._grants.admit(caller, request)
+        self._limits.admit(key, request)
+        if getattr(request, "stale_ms", 0) > KEY_STALE_MAX_MS:
+            return replace(request, stale_ms=KEY_STALE_MAX_MS)
+        return request
+
+    # --- audit ------------------------------------------------------------------------------------------
+
+    def record_change(self, command: m.Message | None) -> None:
+        """Note an applied command, whose paths are resolved. None means that the whole state was replaced."""
+        if self.feeds:
+            self.feeds.record(command)
+        if self._applied and isinstance(command, m.Mutation) and command.call in self._applied:
+            self._applied[command.call] = command
+
+    def _expect(self, request: m.Message) -> None:
+        if isinstance(request, m.Mutation) and type(request) not in self._unaudited:
+            self._applied.setdefault(request.call, None)
+
+    def _audited(self, request: m.Message, context: RequestContext, reply: m.Message) -> m.Message:
+        if type(request) not in self._unaudited or (isinstance(reply, m.ErrorReply) and reply.code in DENIALS):
+            applied = self._applied.pop(request.call, None) if isinstance(request, m.Mutation) else None
+            self._record(context.caller, context.peer, applied or request, reply)
+        return reply
+
+    def _record(self, caller: Caller, peer: str, request: m.Message | None, reply: m.Message) -> None:
+        key = self._state.keys.get(caller.key_id)
+        self._audit.record(caller, None if key is None else key.name, peer, request, reply)
+
+
+def _then(answer: Awaitable[m.Message], finish: Finish) -> Awaitable[m.Message]:
+    """Pass the outcome of a request through `finish`, exactly once. A `DfsError` becomes an `ErrorReply`."""
+    if not isinstance(answer, DirectFuture):
+        return _await_then(answer, finish)
+    finished = DirectFuture()
+
+    def on_done(_: DirectFuture) -> None:
+        try:
+            try:
+                reply = answer.result()
+            except DfsError as error:
+                reply = m.ErrorReply.of(error)
+            except Exception:
+                finish(m.ErrorReply(InternalError.code, ""))
+                raise
+            reply = finish(reply)
+        except Exception as error:  # noqa: BLE001 - a bug, which the RPC server logs
+            finished.fail(error)
+        else:
+            finished.set_result(reply)
+
+    answer.then(on_done)
+    return finished
+
+
+async def _await_then(answer: Awaitable[m.Message], finish: Finish) -> m.Message:
+    try:
+        reply = await answer
+    except DfsError as error:
+        reply = m.ErrorReply.of(error)
+    except BaseException:  # cancelled at its deadline, or a bug
+        finish(m.ErrorReply(OutcomeUnknown.code, ""))
+        raise
+    return finish(reply)

@@ -1,0 +1,172 @@
+"""The audit log: one JSON line for each change and each denial that this master has answered.
+
+A background thread writes the file, so a slow or full disk delays no request. docs/admin/security.md describes the
+format.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import threading
+from collections import Counter, deque
+from datetime import UTC, datetime
+from itertools import pairwise
+from pathlib import Path
+from typing import Any, Final
+
+import msgspec
+
+from dfs.clock import Clock
+from dfs.errors import AccessDenied, AuthenticationFailed, NoQuorum, NotLeader, Overloaded, SessionExpired, TokenInvalid
+from dfs.log import get_logger
+from dfs.master.state.tails import named_paths
+from dfs.net import messages as m
+from dfs.net.caller import Caller
+from dfs.paths import INODE_MARK
+
+FILE_NAME: Final = "audit.jsonl"
+FILE_SIZE_MAX: Final = 64 * 1024 * 1024  # bytes before the file is rotated
+FILES_KEPT: Final = 8  # rotated files
+QUEUED_SIZE_MAX: Final = 32 * 1024 * 1024  # bytes that wait for the disk; further lines are counted and dropped
+FLUSH_EVERY_S: Final = 0.2
+DENIALS_PER_SECOND_MAX: Final = 100  # lines per key; further denials are counted
+DENIED_PATHS_MAX: Final = 10  # paths in the line of a denial
+TEXT_MAX: Final = 4096  # characters of a path or reason
+
+DENIALS: Final = frozenset(error.code for error in (AccessDenied, AuthenticationFailed, TokenInvalid))
+_RETRIED: Final = frozenset(error.code for error in (NotLeader, NoQuorum, Overloaded, SessionExpired))  # no effect
+_ENCODER: Final = msgspec.json.Encoder()
+
+log = get_logger(__name__)
+
+
+class AuditFile:
+    """Appends lines to a rotated file in `directory`, from a thread that starts with the first line."""
+
+    def __init__(self, directory: Path) -> None:
+        self.path = directory / FILE_NAME
+        self._lines: deque[bytes] = deque()
+        self._lock = threading.Lock()
+        self._queued_size = self._lost = 0
+        self._stop = threading.Event()
+        self._thread: threading.Thread | None = None
+        self._is_failing = False
+
+    def write(self, line: bytes) -> None:
+        with self._lock:
+            if self._queued_size >= QUEUED_SIZE_MAX:
+                self._lost += 1
+                return
+            self._lines.append(line)
+            self._queued_size += len(line)
+        if self._thread is None:
+            self._thread = threading.Thread(target=self._run, name="audit", daemon=True)
+            self._thread.start()
+
+    def close(self) -> None:
+        """Write the queued lines and stop the thread."""
+        self._stop.set()
+        if self._thread is not None:
+            self._thread.join()
+
+    def _run(self) -> None:
+        while not self._stop.wait(FLUSH_EVERY_S):
+            self.flush()
+        self.flush()
+
+    def flush(self) -> None:
+        """Append the queued lines. If that fails, they stay queued."""
+        with self._lock:
+            lines, lost = list(self._lines), self._lost
+        if not lines:
+            return
+        data = b"".join(lines)
+        try:
+            self._append(data + (_ENCODER.encode({"outcome": "lost", "count": lost}) + b"\n" if lost else b""))
+        except OSError as error:
+            if not self._is_failing:
+                log.error("audit_log_not_written", path=self.path, reason=error.strerror)
+            self._is_failing = True
+            return
+        self._is_failing = False
+        with self._lock:
+            for _ in lines:
+                self._lines.popleft()
+            self._queued_size -= len(data)
+            self._lost -= lost
+
+    def _append(self, data: bytes) -> None:
+        with contextlib.suppress(FileNotFoundError):
+            if self.path.stat().st_size >= FILE_SIZE_MAX:
+                self._rotate()
+        fd = os.open(self.path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        try:
+            size, rest = os.fstat(fd).st_size, memoryview(data)
+            try:
+                while rest:
+                    rest = rest[os.write(fd, rest) :]
+            except OSError:
+                os.ftruncate(fd, size)  # leave no partial line
+                raise
+        finally:
+            os.close(fd)
+
+    def _rotate(self) -> None:
+        names = [self.path, *(self.path.with_name(f"{FILE_NAME}.{number}") for number in range(1, FILES_KEPT + 1))]
+        for newer, older in reversed(list(pairwise(names))):
+            with contextlib.suppress(FileNotFoundError):
+                newer.replace(older)
+
+
+class AuditLog:
+    """Formats audit records and limits the rate of denials. Not thread-safe."""
+
+    def __init__(self, file: AuditFile | None, clock: Clock) -> None:
+        """Without a `file`, nothing is recorded."""
+        self._file, self._clock = file, clock
+        self._second = 0
+        self._denials: Counter[tuple[Caller, str | None]] = Counter()  # in the current second, by key and key name
+
+    def record(
+        self, caller: Caller, name: str | None, peer: str, request: m.Message | None, reply: m.Message | None
+    ) -> None:
+        """Record the outcome of a request of the key `name`. Without a request, the key's connection was refused."""
+        code = reply.code if isinstance(reply, m.ErrorReply) else "ok"
+        if self._file is None or code in _RETRIED:
+            return
+        paths = [] if request is None else list(named_paths(request))
+        record = {"peer": peer, "request": "Connect" if request is None else type(request).__name__}
+        more: dict[str, Any] = {}
+        if isinstance(request, m.Mutation):
+            more["call"] = f"{request.call.session.hex()[:32]}:{request.call.sequence}"
+        if hasattr(request, "name"):  # of a key, snapshot or server
+            more["name"] = str(getattr(request, "name", ""))[:TEXT_MAX]
+        if isinstance(reply, m.ErrorReply) and code in DENIALS:
+            self.flush_denials()
+            self._denials[caller, name] += 1
+            if self._denials[caller, name] > DENIALS_PER_SECOND_MAX:
+                return
+            code, more["reason"], paths = "denied", reply.text[:TEXT_MAX], paths[:DENIED_PATHS_MAX]
+        elif isinstance(reply, m.CommitManyReply) and reply.failures:
+            more["failed"] = [failure.index for failure in reply.failures]
+        elif isinstance(reply, m.KeyReply):
+            more["target"] = {"key_id": reply.key.key_id.hex(), "rights": m.KeyRights(reply.key.rights).names}
+        shown = [path[:TEXT_MAX].replace(INODE_MARK, "inode:", 1) for path in paths]
+        self._write(caller, name, {**record, "paths": shown, "outcome": code, **more})
+
+    def flush_denials(self) -> None:
+        """Once a second has ended, record how many of its denials were omitted."""
+        if (second := int(self._clock.monotonic())) == self._second:
+            return
+        for (caller, name), count in self._denials.items():
+            if count > DENIALS_PER_SECOND_MAX:
+                self._write(caller, name, {"outcome": "denied", "count": count - DENIALS_PER_SECOND_MAX})
+        self._second = second
+        self._denials.clear()
+
+    def _write(self, caller: Caller, name: str | None, fields: dict[str, Any]) -> None:
+        assert self._file is not None, "there is no audit file"
+        time = datetime.fromtimestamp(self._clock.wall_ms() / 1000, UTC).isoformat(timespec="milliseconds")
+        record = {"time": time.replace("+00:00", "Z"), "key": name, "key_id": caller.key_id.hex() or None, **fields}
+        self._file.write(_ENCODER.encode(record) + b"\n")

@@ -1,0 +1,423 @@
+"""Take metadata backups on the leader, and pin the chunks of backups and exports (docs/internals/backup.md).
+
+A backup is a Raft checkpoint, which a forked child writes; the event loop only forwards the file to chunk servers. The
+steps are ordered so that after a crash at any point, the newest backup that a restore can find is complete and pinned:
+hold new garbage, write the checkpoint, write the drafts, `StageBackup`, publish, `FinishBackup`, delete the old backup.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from itertools import islice
+from typing import Final
+
+from dfs.errors import Conflict, DfsError, DiskFailed, NotEnoughServers, Overloaded, Unsupported
+from dfs.feature_level import LEVEL_BACKUPS
+from dfs.ids import ServerId
+from dfs.log import get_logger
+from dfs.master.backup import schedule
+from dfs.master.backup.copies import BackupCopies, file_crc
+from dfs.master.backup.pins import SLICE_SIZE, GarbageUsage, allocation_times
+from dfs.master.backup.schedule import Reason, Server
+from dfs.master.healing.garbage import shortfall
+from dfs.master.healing.servers import ClusterView, Liveness, replaced_servers, room_of
+from dfs.master.leadership import Leadership
+from dfs.master.raft_state import MasterState
+from dfs.master.reports import Reports
+from dfs.master.state.backups import Pin
+from dfs.master.state.commands import DropBackup, FinishBackup, PinExport, StageBackup, UnpinExports
+from dfs.net import messages as m
+from dfs.net.aio_server import RequestContext
+from dfs.net.auth import ClusterKey
+from dfs.raft.checkpoint import WRITE_TIMEOUT_S, verify_checkpoint
+from dfs.raft.replicated_log import ReplicatedLog
+
+OVERDUE_MARGIN_S: Final = 300.0  # a backup is overdue this long after two intervals
+SERVERS_TRIED_MAX: Final = 32  # per backup
+USAGE_PAUSE_FACTOR: Final = 10  # the pause between two scans of the garbage, in multiples of the last scan's duration
+FULL_BEFORE_UNPIN_S: Final = 10.0  # lets heartbeats show freed space before an export loses its pin
+ERRORS_SHOWN_MAX: Final = 5
+
+log = get_logger(__name__)
+
+
+class BackupCoordinator:
+    """The leader's backup task, and the handlers for backups and exports. Call `reset` when leadership changes."""
+
+    name = "backup"
+    interval_s = 0.5
+
+    def __init__(
+        self,
+        state: MasterState,
+        view: ClusterView,
+        reports: Reports,
+        leadership: Leadership,
+        replicated: ReplicatedLog,
+        key: ClusterKey,
+    ) -> None:
+        self._state, self._view, self._log = state, view, replicated
+        self._pins, self._history = reports.pins, reports.history
+        self._leadership, self._config, self._clock = leadership, leadership.config, leadership.clock
+        self._copies = BackupCopies(key, self._clock)
+        self._lock = asyncio.Lock()  # one backup or inventory check at a time
+        self.reset()
+
+    def reset(self) -> None:
+        self._copies.reset()
+        self._usage, self._usage_due_s = GarbageUsage(), 0.0
+        self._waiting_since_s: float | None = None  # since when this incarnation has had files but no backup
+        self._exports_block_since_s: float | None = None
+        self._last_attempt: tuple[float, float] | None = None  # end time and duration
+        self._error = ""
+
+    # --- requests -------------------------------------------------------------------------------------
+
+    async def take_now(self, _message: m.TakeBackup, context: RequestContext) -> m.Message:
+        await self._leadership.barrier(context.deadline)
+        if self._state.level < LEVEL_BACKUPS:
+            raise Unsupported("metadata backups need feature level 3; run `dfs admin finish-upgrade`")
+        if not self._config.backup_interval_s:
+            raise Conflict("metadata backups are disabled; set backup_interval in cluster.ini and restart the masters")
+        if self._state.is_untouched:
+            raise Conflict("there is nothing to back up: no file has been created")
+        if self._history.is_held:
+            raise Conflict("backups are suspended because the masters went back in time; see `dfs status`")
+        if not (self._state.life and self._has_heard_from_all() and self._history.may_delete):
+            raise Overloaded("the new leader is not ready to take a backup; try again in a moment")
+        async with self._lock:
+            try:
+                await self._take(Reason(f"requested by {context.peer}"))
+            except NotEnoughServers as error:
+                raise Conflict(error.message) from None  # unlike NotEnoughServers, the client does not retry this
+            await self._check_copies()
+        return m.TakeBackupReply(self.status())
+
+    async def checkpoint(
+        self,
+        message: m.WriteCheckpoint,
+        context: RequestContext,
+        write: Callable[[m.WriteCheckpoint, RequestContext], Awaitable[m.Message]],
+    ) -> m.Message:
+        """Have `write` write a checkpoint. If it is for an export (`is_current`), pin its chunks for `export_keep`."""
+        if message.is_current:
+            await self._leadership.barrier(context.deadline)
+        if not message.is_current or self._state.level < LEVEL_BACKUPS or not self._config.export_keep_s:
+            return await write(message, context)
+        async with self._holding() as (since_ms, propose):
+            reply = await write(message, context)
+            until_ms = self._now_ms() + round(1000 * self._config.export_keep_s)
+            await propose(PinExport(Pin(since_ms, await self._allocated_max_ms(), until_ms)))
+        return reply
+
+    async def keep_export(self, message: m.KeepExport, context: RequestContext) -> m.Message:
+        await self._leadership.barrier(context.deadline)
+        until_ms = min(message.exported_ms, self._now_ms()) + round(1000 * self._config.export_keep_s)
+        pin = Pin(message.since_ms, message.allocated_max_ms, until_ms)
+        if (
+            self._state.level >= LEVEL_BACKUPS
+            and until_ms > self._now_ms()
+            and pin not in self._state.backups.export_pins
+        ):
+            await self._leadership.propose_or_raise(PinExport(pin))
+        return m.Done()
+
+    def depends_on(self, server_id: ServerId) -> bool:
+        """Whether the newest backup or a pinned export would lose a copy that it needs if a draining server left.
+
+        Backups and garbage are not re-replicated, so the server waits for the next backup or for the end of the pin.
+        """
+        table, usage, servers = self._state.backups, self._usage, self._servers()
+        if not any(table.pins()):
+            return False
+        staying = _staying(servers)
+        if table.newest is not None:
+            wanted = max(1, min(schedule.copies_wanted(servers, self._config.replication), len(staying)))
+            if len(staying.intersection(self._copies.holders(table.newest))) < wanted:
+                return True
+        if usage.staying != staying:
+            usage = GarbageUsage()  # the last count does not apply
+        uncounted = list(islice(self._state.chunks.garbage_since(usage.measured_ms), SLICE_SIZE))
+        recent = GarbageUsage(staying=staying)
+        recent.add(uncounted, table, 0)
+        return len(uncounted) == SLICE_SIZE or server_id in usage.needed | recent.needed
+
+    def status(self) -> m.BackupStatus:
+        state, config, servers = self._state, self._config, self._servers()
+        newest, holders = state.backups.newest, self._copies.holders(state.backups.newest)
+        if newest is not None:
+            age_s = max(0.0, (self._now_ms() - newest.taken_ms) / 1000)
+        else:
+            age_s = 0.0 if self._waiting_since_s is None else self._clock.monotonic() - self._waiting_since_s
+        if state.is_untouched:
+            word = "empty"
+        elif state.level < LEVEL_BACKUPS:
+            word = ""
+        elif not config.backup_interval_s:
+            word = "off"
+        elif age_s > (0 if newest is None else 2 * config.backup_interval_s) + OVERDUE_MARGIN_S:
+            word = "overdue"
+        else:
+            word = "waiting" if newest is None else "ok"
+        others = (it for it in self._copies.known_backups() if it.incarnation != state.life and it != newest)
+        return m.BackupStatus(
+            word,
+            newest,
+            age_s,
+            config.backup_interval_s,
+            tuple(sorted(server.name for server in servers if server.is_live and server.server_id in holders)),
+            schedule.copies_wanted(servers, config.replication) if self._is_inventory_complete(servers) else 0,
+            min(self._usage.pinned_size, state.chunks.garbage_stored_size),
+            self._error,
+            max(others, key=lambda backup: backup.taken_ms, default=None),
+        )
+
+    # --- the background task --------------------------------------------------------------------------
+
+    async def run_once(self) -> None:
+        async with self._lock:
+            await self._check_copies()
+            if self._state.level < LEVEL_BACKUPS or not self._history.may_delete:
+                return  # masters that went back in time must not supersede the backup of their newer state
+            await self._measure_garbage()
+            servers = self._servers()
+            is_known = self._has_heard_from_all()
+            config = self._config
+            full = schedule.blocking_servers(servers, config.replication, config.chunk_size) if is_known else []
+            await self._unpin_exports(full)
+            if not config.backup_interval_s:
+                if self._state.backups.pin is not None:
+                    await self._leadership.propose_or_raise(DropBackup())
+            elif is_known and (reason := self._reason(servers, full)) is not None and self._may_start(reason):
+                await self._take(reason)
+
+    def _reason(self, servers: Sequence[Server], full: Sequence[Server]) -> Reason | None:
+        state, config, now_s = self._state, self._config, self._clock.monotonic()
+        newest = state.backups.newest
+        if state.is_untouched or not state.life:
+            return None
+        if state.backups.staged is not None:
+            return Reason("the last backup was interrupted", is_urgent=True)
+        if self._exports_block_since_s is not None and not self._is_newer_than_exports():
+            return Reason("the cluster is full and an export pins space", is_urgent=True)
+        if newest is None or newest.incarnation != state.life:
+            self._waiting_since_s = now_s if self._waiting_since_s is None else self._waiting_since_s
+            if now_s - self._waiting_since_s >= min(schedule.FIRST_DELAY_S, config.backup_interval_s):
+                return Reason("first backup", is_urgent=True)
+        elif self._now_ms() - newest.taken_ms >= 1000 * config.backup_interval_s:
+            return Reason("backup_interval has passed", is_urgent=True)
+        if newest is None:
+            return None
+        wanted, holders = schedule.copies_wanted(servers, config.replication), self._copies.holders(newest)
+        early = schedule.early_reason(servers, self._usage, full, config.chunk_size, newest.size * wanted)
+        if (early is None or not early.is_urgent) and self._is_inventory_complete(servers):
+            count = sum(it.server_id in holders and it.is_live and it.is_staying for it in servers)
+            if count < min(wanted, sum(server.accepts_backups for server in servers)):
+                return Reason("copies of the backup are lost or damaged", is_urgent=count < schedule.COPIES_DURABLE)
+        return early
+
+    def _may_start(self, reason: Reason) -> bool:
+        if self._last_attempt is None:
+            return True
+        ended_s, duration_s = self._last_attempt
+        pause_s = (Reason(reason.text) if self._error else reason).pause_s(duration_s)
+        return self._clock.monotonic() - ended_s >= min(pause_s, max(duration_s, self._config.backup_interval_s))
+
+    async def _check_copies(self) -> None:
+        views = {server: self._view.get(server.server_id) for server in self._servers() if server.is_reachable}
+        processes = {server: seen.incarnation for server, seen in views.items() if seen is not None}
+        table = self._state.backups
+        await self._copies.check(processes, table.newest, lambda it: self._history.may_delete and table.is_obsolete(it))
+
+    async def _measure_garbage(self) -> None:
+        """Recount the garbage on each server, unless that would take too large a share of the leader's time."""
+        begun_s, table, usage = self._clock.monotonic(), self._state.backups, GarbageUsage()
+        if begun_s < self._usage_due_s:
+            return
+        if any(table.pins()):
+            chunks, until_ms = self._state.chunks, self._now_ms() - round(1000 * self._config.garbage_grace_s)
+            handles = iter(chunks.garbage_handles())
+            usage.staying, usage.measured_ms = _staying(self._servers()), self._state.clock_ms
+            while batch := list(islice(handles, SLICE_SIZE)):
+                usage.add(filter(None, map(chunks.garbage_of, batch)), table, until_ms)
+                await asyncio.sleep(0)
+        now_s = self._clock.monotonic()
+        self._usage, self._usage_due_s = usage, now_s + USAGE_PAUSE_FACTOR * (now_s - begun_s)
+
+    async def _unpin_exports(self, full: Sequence[Server]) -> None:
+        """Release the pins of expired exports, and the oldest pin if exports keep the cluster full.
+
+        An export keeps its pin while it is the newest copy of the metadata.
+        """
+        pins, now_s = self._state.backups.export_pins, self._clock.monotonic()
+        if not pins or not schedule.exports_block_writes(self._usage, full, self._config.chunk_size):
+            self._exports_block_since_s = None
+        elif self._exports_block_since_s is None:
+            self._exports_block_since_s = now_s
+        if not pins:
+            return
+        until_ms, since_s = min(pin.until_ms for pin in pins), self._exports_block_since_s
+        if not self._config.export_keep_s:
+            await self._leadership.propose_or_raise(UnpinExports(max(pin.until_ms for pin in pins)))
+        elif until_ms <= self._now_ms():
+            await self._leadership.propose_or_raise(UnpinExports(self._now_ms()))
+        elif since_s is not None and now_s - since_s >= FULL_BEFORE_UNPIN_S and self._is_newer_than_exports():
+            await self._leadership.propose_or_raise(UnpinExports(until_ms))
+            log.warning("export_unpinned", reason="the cluster is full", action="export again after space is freed")
+        else:
+            return
+        self._usage, self._usage_due_s = GarbageUsage(), 0.0
+
+    def _is_newer_than_exports(self) -> bool:
+        """Whether a durable backup is newer than every pinned export."""
+        table = self._state.backups
+        return table.newest is not None and all(pin.since_ms < table.newest.taken_ms for pin in table.export_pins)
+
+    # --- taking a backup ------------------------------------------------------------------------------
+
+    async def _take(self, reason: Reason) -> None:
+        begun_s = self._clock.monotonic()
+        try:
+            backup, servers = await self._store()
+        except DfsError as error:
+            self._error = error.message
+            raise
+        finally:
+            now_s = self._clock.monotonic()
+            self._last_attempt = now_s, now_s - begun_s
+        self._copies.record_published(servers, backup)
+        self._error, self._waiting_since_s = "", None
+        self._usage, self._usage_due_s = GarbageUsage(export=self._usage.export), 0.0
+        names, duration_s = [server.name for server in servers], round(now_s - begun_s, 3)
+        log.info("backup_taken", backup=backup.id, size=backup.size, servers=names, s=duration_s, reason=reason.text)
+
+    async def _store(self) -> tuple[m.BackupFile, list[Server]]:
+        state, servers, errors = self._state, self._servers(), list[str]()
+        wanted = schedule.copies_wanted(servers, self._config.replication)
+        needed = min(wanted, schedule.COPIES_DURABLE)
+        _require_copies([server for server in servers if server.accepts_backups], needed, errors)
+        async with self._holding() as (taken_ms, propose):
+            life, is_imported = state.life, state.is_imported
+            checkpoint = await self._log.write_checkpoint(WRITE_TIMEOUT_S)
+            with contextlib.ExitStack() as stack:
+                try:
+                    fd = stack.enter_context(checkpoint.path.open("rb")).fileno()  # survives checkpoint rotation
+                    allocated_max_ms = await self._allocated_max_ms()
+                    await asyncio.to_thread(verify_checkpoint, checkpoint.path)
+                except OSError as error:
+                    if isinstance(error, DfsError):
+                        raise
+                    raise DiskFailed(f"the leader cannot read {checkpoint.path}: {error.strerror}") from None
+                crc = await asyncio.to_thread(file_crc, fd)
+                backup = m.BackupFile(taken_ms, life, checkpoint.size, crc, is_imported)
+                written = await self._write_drafts(backup, fd, wanted, errors)
+            _require_copies(written, needed, errors)
+            await propose(StageBackup(backup, allocated_max_ms))
+        published = await _on_each(written, lambda server: self._copies.publish(server, backup), errors)
+        _require_copies(published, needed, errors)
+        await self._leadership.propose_or_raise(FinishBackup(backup, allocated_max_ms))
+        return backup, published
+
+    async def _write_drafts(self, backup: m.BackupFile, fd: int, wanted: int, errors: list[str]) -> list[Server]:
+        """Write the backup to `wanted` servers, replacing those that fail; return the servers that have it."""
+        untried, holders = self._servers(), self._copies.holders(self._state.backups.newest)
+        written: list[Server] = []
+        while len(errors) < SERVERS_TRIED_MAX and (
+            targets := schedule.choose_targets(untried, holders, written, wanted - len(written))
+        ):
+            untried = [server for server in untried if server not in targets]
+            written += await _on_each(targets, lambda server: self._copies.write(server, backup, fd), errors)
+        return written
+
+    @contextlib.asynccontextmanager
+    async def _holding(self) -> AsyncIterator[tuple[int, Callable[[m.Message], Awaitable[None]]]]:
+        """Keep new garbage during the block. Yield its start time, and a function that proposes the lasting pin.
+
+        Only this leader knows of the hold, so the pin is refused if another master may have led in the meantime.
+        """
+        term = self._leadership.status().term
+
+        async def propose(command: m.Message) -> None:
+            if self._leadership.status().term != term:
+                raise Overloaded("the leader changed while it was writing a checkpoint; try again")
+            await self._leadership.propose_or_raise(command)
+
+        await propose(UnpinExports(0))  # any command advances the state clock, here past all existing garbage
+        with self._pins.hold() as since_ms:
+            yield since_ms, propose
+
+    async def _allocated_max_ms(self) -> int:
+        latest_ms = 0
+        for time_ms in allocation_times(self._state):
+            latest_ms = max(latest_ms, time_ms)
+            await asyncio.sleep(0)
+        return latest_ms
+
+    # --- the servers ----------------------------------------------------------------------------------
+
+    def _servers(self) -> list[Server]:
+        view, now_s, registered = self._view, self._clock.monotonic(), self._state.servers()
+        replaced, servers = replaced_servers(registered, view), []
+        for server in registered:
+            seen, liveness = view.get(server.server_id), view.liveness(server.server_id, now_s)
+            is_heard = seen is not None and seen.has_heartbeat and liveness is Liveness.ALIVE
+            room = 0 if seen is None else room_of(seen)
+            servers.append(
+                Server(
+                    server.server_id,
+                    server.name,
+                    server.address,
+                    server.rack,
+                    is_live=liveness is not Liveness.DEAD and server.server_id not in replaced,
+                    is_staying=not server.is_leaving and server.server_id not in replaced,
+                    is_reachable=is_heard and seen is not None and seen.level >= LEVEL_BACKUPS,
+                    room=room,
+                    shortfall=shortfall(seen.capacity, seen.free, room, self._config.chunk_size) if seen else 0,
+                )
+            )
+        return servers
+
+    def _has_heard_from_all(self) -> bool:
+        """Whether every server has sent this leader a heartbeat, or has had the time to."""
+        views = (self._view.get(server.server_id) for server in self._state.servers())
+        is_new = self._view.is_new_leader(self._clock.monotonic())
+        return not is_new or all(seen is not None and seen.has_heartbeat for seen in views)
+
+    def _is_inventory_complete(self, servers: Sequence[Server]) -> bool:
+        is_listed = all(self._copies.is_listed(server.server_id) for server in servers if server.is_reachable)
+        return is_listed and self._has_heard_from_all()
+
+    def _now_ms(self) -> int:
+        return max(self._clock.wall_ms(), self._state.clock_ms)
+
+
+def _staying(servers: Sequence[Server]) -> frozenset[ServerId]:
+    return frozenset(server.server_id for server in servers if server.is_live and server.is_staying)
+
+
+async def _on_each(
+    servers: Sequence[Server], call: Callable[[Server], Awaitable[None]], errors: list[str]
+) -> list[Server]:
+    """Call every server concurrently; return those that succeeded, and append the others' errors to `errors`."""
+
+    async def attempt(server: Server) -> bool:
+        try:
+            await call(server)
+        except DfsError as error:
+            errors.append(f"{server.name}: {error.message}")
+            log.warning("backup_copy_failed", server=server.name, code=error.code, reason=error.message)
+            return False
+        return True
+
+    results = await asyncio.gather(*map(attempt, servers))
+    return [server for server, is_done in zip(servers, results, strict=True) if is_done]
+
+
+def _require_copies(servers: Sequence[Server], needed: int, errors: Sequence[str]) -> None:
+    if len(servers) < needed:
+        why = "; ".join(errors[:ERRORS_SHOWN_MAX]) or "the others are down, draining or run an older version"
+        raise NotEnoughServers(
+            f"a metadata backup needs {needed} chunk servers, but {len(servers)} can store it: {why}"
+        )

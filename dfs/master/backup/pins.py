@@ -1,0 +1,92 @@
+"""Decide which garbage chunks a metadata backup or an export still references, and account for their size."""
+
+from __future__ import annotations
+
+import contextlib
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, field
+from typing import Final
+
+from dfs.ids import ChunkHandle, ServerId, allocated_ms
+from dfs.master.raft_state import MasterState
+from dfs.master.state.backups import Backups
+from dfs.master.state.views import GarbageChunk
+
+SLICE_SIZE: Final = 2000  # chunks examined between two yields to the event loop: a few milliseconds
+
+
+class Pins:
+    """The replicated pins, and this leader's temporary holds for checkpoints whose pin is not committed yet."""
+
+    def __init__(self, state: MasterState) -> None:
+        self._state = state
+        self._holds_ms: list[int] = []
+
+    def covers(self, handle: ChunkHandle, released_ms: int) -> bool:
+        """Whether a garbage chunk that lost its last reference at `released_ms` must be kept."""
+        if self._holds_ms and released_ms >= min(self._holds_ms):
+            return True
+        return any(pin.covers(handle, released_ms) for pin in self._state.backups.pins())
+
+    def is_pinned(self, handle: ChunkHandle) -> bool:
+        item = self._state.chunks.garbage_of(handle)
+        return item is not None and self.covers(handle, item.since_ms)
+
+    @contextlib.contextmanager
+    def hold(self) -> Iterator[int]:
+        """Keep every chunk that is released during the block; yield the state clock at its start."""
+        since_ms = self._state.clock_ms
+        self._holds_ms.append(since_ms)
+        try:
+            yield since_ms
+        finally:
+            self._holds_ms.remove(since_ms)
+
+
+def allocation_times(state: MasterState) -> Iterator[int]:
+    """Yield the latest allocation time of each batch of tails, chunks and garbage. Commands may run between batches.
+
+    A clock cannot replace this scan, because a leader with a fast clock may have allocated the handles. A handle only
+    moves from tail to chunk to garbage, which is the order of the scan, so a held chunk cannot be missed.
+    """
+    yield max((allocated_ms(tail.handle) for tail in state.tails.all()), default=0)
+    for handles in state.chunks.handles():
+        yield from _latest(handles)
+    yield from _latest(state.chunks.garbage_handles())
+
+
+def _latest(handles: list[ChunkHandle]) -> Iterator[int]:
+    for start in range(0, len(handles), SLICE_SIZE):
+        yield max(map(allocated_ms, handles[start : start + SLICE_SIZE]))
+
+
+@dataclass(slots=True)
+class GarbageUsage:
+    """The bytes of garbage on each server, by what keeps them."""
+
+    pending: Counter[ServerId] = field(default_factory=Counter)  # only the grace period
+    backup: Counter[ServerId] = field(default_factory=Counter)  # the backup, and no export
+    expired: Counter[ServerId] = field(default_factory=Counter)  # the part of `backup` whose grace period has ended
+    export: Counter[ServerId] = field(default_factory=Counter)
+    needed: set[ServerId] = field(default_factory=set)  # the holders of pinned chunks that no staying server has
+    staying: frozenset[ServerId] = frozenset()  # the live servers that were not draining
+    measured_ms: int = 0  # the state clock when the count began
+
+    @property
+    def pinned_size(self) -> int:
+        return self.backup.total() + self.export.total()
+
+    def add(self, garbage: Iterable[GarbageChunk], table: Backups, collect_until_ms: int) -> None:
+        for item in garbage:
+            if any(pin.covers(item.handle, item.since_ms) for pin in table.export_pins):
+                counters = [self.export]
+            elif table.pin is not None and table.pin.covers(item.handle, item.since_ms):
+                counters = [self.backup, self.expired] if item.since_ms <= collect_until_ms else [self.backup]
+            else:
+                counters = [self.pending]
+            if counters[0] is not self.pending and self.staying.isdisjoint(item.servers):
+                self.needed.update(item.servers)
+            for counter in counters:
+                for server_id in item.servers:
+                    counter[server_id] += item.length

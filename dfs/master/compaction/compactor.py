@@ -1,0 +1,335 @@
+"""The leader's compactor: it schedules surveys, runs their jobs at a limited rate, and serves runs on request."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+from typing import Final, TypeAlias
+
+import msgspec
+
+from dfs import paths
+from dfs.errors import DfsError, InvalidArgument, NotADirectory, Overloaded, ReadOnly, Unsupported
+from dfs.feature_level import LEVEL_COMPACTION
+from dfs.ids import ID_SIZE, ChunkHandle
+from dfs.log import get_logger
+from dfs.master.children import Child, fork_state, start_worker
+from dfs.master.compaction.mover import Mover, Unreadable
+from dfs.master.compaction.plan import Job, Options, Planner
+from dfs.master.compaction.survey import Survey
+from dfs.master.leadership import Leadership
+from dfs.master.raft_state import MasterState
+from dfs.master.state.nodes import File
+from dfs.net import messages as m
+from dfs.net.aio_server import RequestContext
+from dfs.net.caller import NODE, Caller
+from dfs.net.messages import CompactionStatus, SpaceUsage
+from dfs.net.parts import SpaceStatus
+
+WORKER: Final = "dfs.client.compaction_worker"
+SURVEY_DUTY: Final = 0.05  # largest share of one CPU that background surveys use
+SURVEY_TIMEOUT_S: Final = 3600.0
+QUICK_SURVEY_S: Final = 2.0  # `df` waits this long for current figures
+POLL_S: Final = 1.0  # longest wait of a `Compact` request
+ABANDONED_AFTER_S: Final = 60.0  # a run on request stops if its client has not polled for this long
+RUNS_MAX: Final = 64  # runs on request; a finished one is kept while there is room, in case its reply was lost
+PASSES_MAX: Final = 16  # of one run on request
+UNREADABLE_S: Final = 600.0  # how long a chunk that could not be read is left alone
+UNREADABLE_MAX: Final = 10_000
+HOLDS_RECHECK_MS: Final = 3_600_000  # an unchanged state is surveyed this often, because holds expire
+COPIED_PATHS_MAX: Final = 10_000  # sources of copies remembered during a pass; with more, the pass ends
+FULL_SIZE_MIN: Final = 256 * 1024  # a full cluster uses chunks of a quarter of the disk reserve, but at least this
+
+Select: TypeAlias = Callable[[Planner], list[Job]]
+
+log = get_logger(__name__)
+
+
+class Summary(msgspec.Struct, frozen=True, array_like=True):
+    """The first frame from the forked child. One frame for each job follows."""
+
+    usage: SpaceUsage
+    size: int
+    chunk_count: int
+    is_partial: bool
+    cpu_s: float
+
+
+@dataclass(slots=True)
+class Run:
+    """The progress of a background pass, or of a run on request, which has a `polled_s`."""
+
+    polled_s: float | None = None
+    size: int = 0
+    chunk_count: int = 0
+    file_count: int = 0
+    conflict_count: int = 0
+    moved: set[int] = field(default_factory=set)  # inodes, until the run ends
+    skipped: set[int] = field(default_factory=set)
+    task: asyncio.Task[DfsError | None] | None = None
+    caller: Caller = NODE
+
+
+class Compactor:
+    """One pass runs at a time. A run on request interrupts a background pass. Not thread-safe."""
+
+    name = "compaction"
+
+    def __init__(self, state: MasterState, leadership: Leadership, mover: Mover) -> None:
+        self._state, self._leadership, self._mover = state, leadership, mover
+        self._config, self._clock = leadership.config, leadership.clock
+        self.interval_s = self._config.compaction_interval_s
+        self._lock = asyncio.Lock()
+        self._runs: dict[bytes, Run] = {}
+        self._unreadable: dict[ChunkHandle, float] = {}
+        self._copied: set[str] | None = None  # during a pass: the paths whose content has got another holder
+        self._usage: SpaceUsage | None = None
+        self._surveyed: object = None  # `_fingerprint` at the last survey
+        self._settled: object = None  # the same, at the last background pass that found nothing to do
+        self._surveyed_s = self._survey_duration_s = self._due_s = 0.0
+        self._is_surveying = False
+        self._left_size = self._copied_size = self._chunk_count = 0
+        self._error = ""
+
+    # --- status
+
+    def status(self, space: SpaceStatus) -> CompactionStatus:
+        if self._state.level < LEVEL_COMPACTION:
+            return CompactionStatus()
+        mode = "running" if self._left_size else "idle" if self._config.compaction else "off"
+        age_s = -1.0 if self._usage is None else self._clock.monotonic() - self._surveyed_s
+        is_stale = self._surveyed != self._fingerprint(space)
+        totals = self._left_size, self._copied_size, self._chunk_count, self._state.chunks.pages.extent_count
+        return CompactionStatus(mode, self._usage, age_s, is_stale, *totals, self._error)
+
+    def _fingerprint(self, space: SpaceStatus | None = None) -> object:
+        """Return a value that changes whenever the result of a survey may."""
+        space, parts = space or self._state.space(None), self._state.parts
+        names = space.inode_count, space.trash_count, space.snapshot_count, space.unlinked_count
+        return parts.namespace.next_id, names, space.chunk_count, space.chunk_stored_size
+
+    def record_change(self, command: m.Message | None) -> None:
+        """Note copies that are made during a pass. Its plan does not repoint them, so it would duplicate their data."""
+        if self._copied is None or len(self._copied) > COPIED_PATHS_MAX:
+            return
+        match command:
+            case m.Copy(source=path) | m.RestoreSnapshot(path=path):
+                self._copied.add(path)
+            case m.Concat(sources=sources):
+                self._copied.update(sources)
+            case m.ComposeFile(ranges=ranges):
+                self._copied.update(source.path for source in ranges)
+
+    # --- requests
+
+    async def survey_space(self, _message: m.SurveySpace, context: RequestContext) -> m.Message:
+        await self._require(context)
+        if (
+            self._survey_duration_s < QUICK_SURVEY_S
+            and not self._is_surveying
+            and self._surveyed != self._fingerprint()
+        ):
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(min(QUICK_SURVEY_S, context.deadline.remaining_s() / 2)):
+                    await self._survey(lambda _planner: [])
+        return m.Done()
+
+    async def compact(self, message: m.Compact, context: RequestContext) -> m.Message:
+        await self._require(context)
+        run = self._runs.get(message.run) or self._start(message, context.caller)
+        if run.caller != context.caller:
+            raise InvalidArgument("the ID of this compaction run is already in use")
+        assert run.task is not None
+        run.polled_s = self._clock.monotonic()
+        await asyncio.wait([run.task], timeout=min(POLL_S, context.deadline.remaining_s() / 2))
+        if run.task.done() and (error := run.task.result()) is not None:
+            self._runs.pop(message.run, None)  # a retry starts again
+            raise error
+        return m.CompactReply(run.task.done(), run.file_count, run.size, run.chunk_count, run.conflict_count)
+
+    async def _require(self, context: RequestContext) -> None:
+        await self._leadership.barrier(context.deadline)
+        if self._state.level < LEVEL_COMPACTION:
+            raise Unsupported("the masters cannot compact yet; finish the upgrade with `dfs admin finish-upgrade`")
+        self._state.parts.require_index()
+
+    def _start(self, message: m.Compact, caller: Caller) -> Run:
+        if len(message.run) != ID_SIZE:
+            raise InvalidArgument(f"the ID of a compaction run must have {ID_SIZE} bytes, got {len(message.run)}")
+        waiting = [run for run in self._runs.values() if not _is_done(run)]
+        if len(waiting) >= RUNS_MAX:
+            raise Overloaded(f"{RUNS_MAX} compaction runs are waiting; try again later")
+        if not caller.is_node and sum(run.caller == caller for run in waiting) >= RUNS_MAX // 4:
+            raise Overloaded(f"this access key has {RUNS_MAX // 4} compaction runs, its limit; try again later")
+        self._select(message, caller)  # report an invalid path at once
+        if len(self._runs) >= RUNS_MAX:
+            del self._runs[next(key for key, run in self._runs.items() if _is_done(run))]
+        run = self._runs[message.run] = Run(self._clock.monotonic(), caller=caller)
+        run.task = asyncio.create_task(self._run_on_request(message, run))
+        return run
+
+    def _select(self, message: m.Compact, caller: Caller) -> Select | None:
+        """Return what to plan for a request, or None if there is clearly nothing to do."""
+        path = self._state.authorize(message, caller).path
+        if message.is_repack:
+            tree = self._state.parts.find(path)
+            if isinstance(tree, File):
+                raise NotADirectory(f"{paths.shown(path)} is a file")
+            return lambda planner: planner.repack(tree)
+        file = self._state.file(path)
+        if self._state.parts.namespace.split_snapshot(path) is not None:
+            raise ReadOnly(f"{paths.shown(path)} is in a snapshot and is read-only; compact the live file instead")
+        return None if len(file.extents) in (0, ID_SIZE) else lambda planner: planner.compact(file)
+
+    def _is_abandoned(self, run: Run) -> bool:
+        return run.polled_s is not None and self._clock.monotonic() - run.polled_s > ABANDONED_AFTER_S
+
+    async def _run_on_request(self, message: m.Compact, run: Run) -> DfsError | None:
+        try:
+            async with self._lock:
+                for _ in range(PASSES_MAX):
+                    select = None if self._is_abandoned(run) else self._select(message, run.caller)
+                    if select is None or not await self._pass(select, run):
+                        break
+        except DfsError as error:
+            return error
+        finally:
+            run.file_count, run.conflict_count = len(run.moved), len(run.skipped - run.moved)
+            run.moved, run.skipped = set(), set()
+        return None
+
+    # --- passes
+
+    async def run_once(self) -> None:
+        """Run a background pass if the state has changed and the surveys' duty cycle allows it."""
+        state, now_s = self._state, self._clock.monotonic()
+        if state.level < LEVEL_COMPACTION or state.is_blocked or not len(state.chunks) or self._lock.locked():
+            return
+        if state.history.rollback is not None:
+            return  # no replica is deleted after a rollback, so every copy would only use more space
+        self._unreadable = {handle: until_s for handle, until_s in self._unreadable.items() if until_s > now_s}
+        hour = state.clock_ms // HOLDS_RECHECK_MS if state.parts.holds else 0
+        seen = self._fingerprint(), self._mover.live_servers(), self._mover.is_full(), len(self._unreadable), hour
+        if now_s < self._due_s or seen == self._settled:
+            return
+        config, run = self._config, Run()
+        async with self._lock:
+            is_left = await self._pass(
+                lambda planner: planner.everything(config.compaction_min_gain) if config.compaction else [], run
+            )
+        self._settled = None if is_left or run.size or run.chunk_count else seen
+
+    async def _pass(self, select: Select, run: Run) -> bool:
+        """Survey, plan and run the jobs; return whether work was left for another pass."""
+        self._copied = set()
+        count, size = self._chunk_count, self._copied_size
+        try:
+            summary, jobs = await self._survey(select, is_background=run.polled_s is None)
+            self._left_size = summary.size
+            run.chunk_count += summary.chunk_count if jobs else 0
+            is_complete = True
+            if jobs:
+                async with start_worker(self._leadership, WORKER) as worker:
+                    is_complete = await self._run_jobs(worker, jobs, run)
+        except DfsError as error:
+            if run.polled_s is None and self._leadership.is_leader:
+                self._error = error.message
+            raise
+        finally:
+            self._copied, self._left_size = None, 0
+            if self._chunk_count > count:
+                log.info("compacted", chunks=self._chunk_count - count, size=self._copied_size - size)
+        self._error = ""
+        return summary.is_partial or not is_complete
+
+    async def _survey(self, select: Select, *, is_background: bool = False) -> tuple[Summary, list[bytes]]:
+        """Survey the state and plan in a forked child. Return the summary and the encoded jobs."""
+        config, is_full, live = self._config, self._mover.is_full(), self._mover.live_servers()
+        size_max = (
+            min(config.chunk_size, max(FULL_SIZE_MIN, config.disk_reserve // 4)) if is_full else config.chunk_size
+        )
+        options = Options(size_max, live, self._unreadable, is_full, is_background)
+
+        def produce() -> Iterator[bytes]:
+            survey = Survey(self._state.parts)
+            planner = Planner(survey, options)
+            jobs = select(planner)
+            size = sum([job.size for job in jobs])
+            summary = Summary(survey.usage, size, planner.chunk_count, planner.is_partial, time.process_time())
+            yield msgspec.msgpack.encode(summary)
+            yield from map(msgspec.msgpack.encode, jobs)
+
+        fingerprint, began_s, frames = self._fingerprint(), self._clock.monotonic(), []
+        self._is_surveying = True
+        try:
+            async with fork_state(self._leadership, produce) as fork, asyncio.timeout(SURVEY_TIMEOUT_S):
+                while (frame := await fork.receive()) is not None:
+                    frames.append(frame)
+        finally:
+            self._is_surveying, self._survey_duration_s = False, self._clock.monotonic() - began_s
+        summary = msgspec.msgpack.decode(frames[0], type=Summary)
+        self._survey_duration_s = summary.cpu_s
+        if self._copied is not None:
+            self._due_s = began_s + summary.cpu_s / SURVEY_DUTY
+        self._usage, self._surveyed, self._surveyed_s = summary.usage, fingerprint, began_s
+        return summary, frames[1:]
+
+    async def _run_jobs(self, worker: Child, jobs: list[bytes], run: Run) -> bool:
+        """Return whether all jobs were run."""
+        is_background, is_complete = run.polled_s is None, True
+        for encoded in jobs:
+            if self._is_abandoned(run) or (is_background and self._has_requests()):
+                return False
+            job, began_s = msgspec.msgpack.decode(encoded, type=Job), self._clock.monotonic()
+            if self._was_copied(job):
+                is_complete = False
+                continue
+            try:
+                size, changed = await self._mover.run(worker, job, is_background=is_background)
+            except Unreadable as failure:
+                if not is_background:
+                    raise failure.error from None
+                log.warning("compaction_skips_chunk", handle=failure.handle, reason=failure.error.message)
+                if len(self._unreadable) < UNREADABLE_MAX:
+                    self._unreadable[failure.handle] = began_s + UNREADABLE_S
+                is_complete = False
+                continue
+            run.size += size
+            run.skipped.update(holder.inode for batch in job.batches for holder in batch if not holder.snapshot_path)
+            run.moved.update(holder.inode for holder in changed if not holder.snapshot_path)
+            self._left_size, self._copied_size = self._left_size - job.size, self._copied_size + size
+            self._chunk_count += bool(changed)
+            if is_background and self._config.compaction_rate:
+                await self._pause(began_s + size / self._config.compaction_rate)
+        return is_complete
+
+    async def _pause(self, until_s: float) -> None:
+        while (left_s := until_s - self._clock.monotonic()) > 0 and not self._has_requests():
+            self._leadership.require()
+            await asyncio.sleep(min(left_s, POLL_S))
+
+    def _has_requests(self) -> bool:
+        return not all(map(_is_done, self._runs.values()))
+
+    def _was_copied(self, job: Job) -> bool:
+        """Whether a file of the job may have been copied since the survey."""
+        if not self._copied or len(self._copied) > COPIED_PATHS_MAX:
+            return bool(self._copied)
+        names_of = self._state.parts.namespace.paths_of
+        holders = {(holder.inode, holder.snapshot_path) for batch in job.batches for holder in batch}
+        names = (name for inode, path in holders for name in (path, *names_of(inode)) if name)
+        return any(not self._copied.isdisjoint(_with_ancestors(name)) for name in names)
+
+
+def _with_ancestors(path: str) -> Iterator[str]:
+    yield paths.ROOT
+    while path:
+        yield path
+        path = path.rpartition("/")[0]
+
+
+def _is_done(run: Run) -> bool:
+    return run.task is None or run.task.done()

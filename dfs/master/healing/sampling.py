@@ -1,0 +1,81 @@
+"""Placement of new chunks in a large cluster, at a cost per chunk that does not depend on the number of servers.
+
+The index of eligible servers is rebuilt once per heartbeat interval. Each sampled server is checked again, so a stale
+index never places a chunk on a server that has become ineligible.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+
+from dfs.clock import Clock
+from dfs.config import ClusterConfig
+from dfs.ids import ServerId
+from dfs.master.healing.placement import Candidate, RackIndex, plan_chains
+from dfs.master.healing.servers import ClusterView, why_ineligible
+from dfs.master.raft_state import MasterState
+
+SAMPLES_MAX = 3  # tried per chunk before the caller examines all servers
+
+
+class ChainSampler:
+    """Chooses replication chains from random samples of the eligible servers."""
+
+    def __init__(
+        self, config: ClusterConfig, state: MasterState, view: ClusterView, clock: Clock, rand: Callable[[], float]
+    ) -> None:
+        self._config, self._state, self._view, self._clock, self._rand = config, state, view, clock, rand
+        self._index = RackIndex(())
+        self._built_s: float | None = None
+
+    def index(self) -> RackIndex:
+        """Return the servers that could accept a chunk at most one heartbeat interval ago."""
+        now_s = self._clock.monotonic()
+        if self._built_s is None or now_s - self._built_s >= self._config.heartbeat_interval_s:
+            wall_ms = self._wall_ms()
+            found = (self._candidate(server.server_id, now_s, wall_ms) for server in self._state.servers())
+            self._index = RackIndex((candidate.server_id, candidate.rack) for candidate in found if candidate)
+            self._built_s = now_s
+        return self._index
+
+    def chains(self, count: int, replication: int, exclude: Collection[ServerId]) -> list[tuple[ServerId, ...]] | None:
+        """Return the chains for `count` chunks, or None if the cluster is small or sampling finds too few servers."""
+        index, size = self.index(), self._config.chunk_size
+        if not index.is_large:
+            return None
+        now_s, wall_ms = self._clock.monotonic(), self._wall_ms()
+        seen: dict[ServerId, Candidate | None] = dict.fromkeys(exclude)  # accounts for the earlier chunks of this call
+        chains = []
+        for _ in range(count):
+            sample: dict[ServerId, Candidate] = {}
+            for _ in range(SAMPLES_MAX):
+                for server_id in index.sample(replication, self._rand):
+                    if server_id not in seen:
+                        seen[server_id] = self._candidate(server_id, now_s, wall_ms)
+                    if (candidate := seen[server_id]) is not None:
+                        sample[server_id] = candidate
+                racks = {candidate.rack for candidate in sample.values()}
+                if len(sample) >= replication and len(racks) >= min(replication, index.rack_count):
+                    break
+            else:
+                return None
+            (chain,) = plan_chains(list(sample.values()), 1, replication, size, self._rand)
+            for server_id in chain:
+                sample[server_id].promised += size
+                sample[server_id].load += 1
+            chains.append(chain)
+        return chains
+
+    def _wall_ms(self) -> int:
+        return max(self._clock.wall_ms(), self._state.clock_ms)
+
+    def _candidate(self, server_id: ServerId, now_s: float, wall_ms: int) -> Candidate | None:
+        """Return a server as a candidate, or None if it is slow or cannot accept a chunk."""
+        server, seen = self._state.server(server_id), self._view.get(server_id)
+        if server is None or seen is None or self._view.is_slow(server_id):
+            return None
+        if why_ineligible(server, self._view, now_s, wall_ms, self._config.chunk_size):
+            return None
+        return Candidate(
+            server_id, server.rack, seen.free, seen.promised_size, seen.active_streams + seen.promised_count
+        )

@@ -1,0 +1,96 @@
+"""The change feeds of access keys: one for each key directory that has a subscriber.
+
+A change is assigned to feeds when it is applied. Changes elsewhere therefore neither advance a feed's sequence number,
+nor wake its clients, nor displace its history.
+"""
+
+from __future__ import annotations
+
+import secrets
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
+from typing import Final
+
+from dfs.clock import Clock, Deadline
+from dfs.master.leadership import Leadership
+from dfs.master.raft_state import MasterState
+from dfs.master.recent_changes import NO_SESSION, Change, RecentChanges, changed_paths
+from dfs.net import messages as m
+from dfs.paths import INODE_MARK, ROOT, is_below, parent
+
+CHANGES_MAX: Final = 10_000  # changes retained per feed
+
+
+class KeyFeeds:
+    """Distributes changes to the feeds of key directories, and answers their long polls. Not thread-safe."""
+
+    def __init__(self, state: MasterState, leadership: Leadership, clock: Clock) -> None:
+        self._state, self._leadership, self._clock = state, leadership, clock
+        self._feeds: dict[str, RecentChanges] = {}  # by directory; at most one per key
+        self._below: defaultdict[str, set[str]] = defaultdict(set)  # a path -> the feeds' directories strictly below it
+
+    def __bool__(self) -> bool:
+        return bool(self._feeds)
+
+    async def follow(self, root: str, message: m.FollowChanges, deadline: Deadline) -> m.FollowChangesReply:
+        """Wait for changes at or below `root`, and return them. Leader only."""
+        self._leadership.require()
+        if root not in self._feeds:
+            self._feeds[root] = RecentChanges(secrets.randbits(62) + 1, self._leadership, self._clock, CHANGES_MAX)
+            for path in _ancestors(root):
+                self._below[path].add(root)
+        return await self._feeds[root].follow(message, deadline)
+
+    def drop_idle(self) -> None:
+        """Drop the feeds that have no subscriber."""
+        for root in [root for root, feed in self._feeds.items() if feed.is_idle]:
+            del self._feeds[root]
+            for path in _ancestors(root):
+                self._below[path].discard(root)
+                if not self._below[path]:
+                    del self._below[path]
+
+    def record(self, command: m.Message | None) -> None:
+        """Record an applied command. None means that the whole state was replaced."""
+        paths = None if command is None else changed_paths(command)
+        if paths is None:
+            path = getattr(command, "path", ROOT)
+            self._report_gap(root for root in self._feeds if is_below(path, root) or is_below(root, path))
+            return
+        live = [path for path in paths if not path.startswith(INODE_MARK)]
+        if removed := _removed_trees(command, live):  # an ancestor of a feed's root may be gone
+            self._report_gap({root for path in removed for root in self._below.get(path, ())})
+        session = command.call.session if isinstance(command, m.Mutation) else NO_SESSION
+        self._distribute(session, ((path, (path,)) for path in live))
+
+    def record_inodes(self, session: bytes, changes: list[tuple[int, str, int]]) -> None:
+        """Record changed entries in the feeds of their directory, and changed inodes in those of all their names."""
+        places = {inode: self._state.places_of(inode) for inode in {change[0] or change[2] for change in changes}}
+        self._distribute(session, ((change, places[change[0] or change[2]]) for change in changes))
+
+    def _distribute(self, session: bytes, changes: Iterable[tuple[Change, Iterable[str]]]) -> None:
+        found: defaultdict[str, list[Change]] = defaultdict(list)
+        for change, places in changes:
+            for root in {path for place in places for path in (place, *_ancestors(place)) if path in self._feeds}:
+                found[root].append(change)
+        for root, own in found.items():
+            self._feeds[root].add(session, own)
+
+    def _report_gap(self, roots: Iterable[str]) -> None:
+        for root in roots:
+            self._feeds[root].add(NO_SESSION, None)
+
+
+def _removed_trees(command: m.Message | None, paths: list[str]) -> list[str]:
+    """Return those of a command's changed paths at which it may have removed a directory with its contents."""
+    if isinstance(command, m.ComposeFile):
+        return [command.removed]
+    if isinstance(command, m.DeleteMany):
+        return [path for path in paths if path.count("/") == command.root_depth]
+    return paths if isinstance(command, m.Rename | m.Exchange | m.Delete) else []
+
+
+def _ancestors(path: str) -> Iterator[str]:
+    while path != ROOT:
+        path = parent(path)
+        yield path

@@ -1,0 +1,143 @@
+"""The data path of access keys at a master: receipts in requests, and tokens and chunk data in replies.
+
+Handlers build every reply as for a node. `restrict` then replaces the tokens and removes all information about bytes
+that share a chunk with the located files but do not belong to them. Paths and rights are checked elsewhere.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from typing import Final, TypeVar
+
+from msgspec.structs import replace
+
+from dfs.checksum import crc32c
+from dfs.clock import Clock
+from dfs.errors import InvalidArgument, LimitExceeded
+from dfs.ids import ChunkHandle
+from dfs.net import messages as m
+from dfs.net.auth import ClusterKey
+from dfs.net.caller import Caller
+from dfs.net.key_tokens import (
+    KEY_TOKEN_LIFETIME_S,
+    Operation,
+    Ranges,
+    check_receipt,
+    merged,
+    read_scope,
+    sign_key_token,
+    sign_receipt,
+    write_scope,
+)
+from dfs.net.parts import CRC_HIDDEN, LocatedChunk, LocatedExtent, LocatedTail, NewChunk
+
+MessageT = TypeVar("MessageT", bound=m.Message)
+
+_NO_HANDLE: Final = ChunkHandle(b"")
+
+
+class KeyGrants:
+    """Checks the receipts that access keys present, and issues their tokens and receipts."""
+
+    def __init__(self, key: ClusterKey, clock: Clock, token_lifetime_s: float) -> None:
+        self._key, self._clock = key, clock
+        self._lifetime_s = min(token_lifetime_s, KEY_TOKEN_LIFETIME_S)
+
+    # --- requests ---------------------------------------------------------------------------------------
+
+    def admit(self, caller: Caller, request: MessageT) -> MessageT:
+        """Verify that every chunk in a key's request was allocated to it, and return the request without receipts."""
+        if not getattr(request, "takes_inline", True):  # otherwise a read would make the leader move chunks
+            raise InvalidArgument("a client with an access key must accept inline data (takes_inline)")
+        if isinstance(request, m.Allocate | m.KeepWrites | m.AbandonWrites):
+            if request.first or not isinstance(request, m.Allocate):
+                check_receipt(self._key, caller.key_id, request.first, request.receipt)
+        elif isinstance(request, m.Mutation) and (chunks := getattr(request, "chunks", ())):
+            return replace(request, chunks=tuple(self._admit_chunk(caller, chunk) for chunk in chunks))
+        return request
+
+    def _admit_chunk(self, caller: Caller, chunk: NewChunk) -> NewChunk:
+        if not chunk.content:
+            check_receipt(self._key, caller.key_id, chunk.handle, chunk.receipt)
+            return replace(chunk, receipt=b"")
+        if len(chunk.content) > m.INLINE_FILE_SIZE_MAX:
+            raise LimitExceeded(
+                f"an inline chunk has {len(chunk.content)} bytes, the limit is {m.INLINE_FILE_SIZE_MAX}", inline="yes"
+            )
+        # The leader strips invalid inline data. A handle and servers would then be committed without a receipt.
+        return NewChunk(_NO_HANDLE, chunk.length, chunk.crc, (), chunk.content)
+
+    # --- replies ----------------------------------------------------------------------------------------
+
+    def restrict(self, caller: Caller, reply: m.Message, key_expires_ms: int = 0) -> m.Message:
+        """Convert a reply for a node to the reply for a key. No token outlives `key_expires_ms` (0: no expiry)."""
+        if not isinstance(reply, m.LocateReply | m.LocateManyReply | m.AllocateReply | m.OpenTailReply):
+            return reply
+        expires_ms = self._clock.wall_ms() + round(self._lifetime_s * 1000)
+        issuer = _Issuer(self._key, caller, min(expires_ms, key_expires_ms or expires_ms))
+        match reply:
+            case m.LocateReply():
+                tails = tuple(issuer.tail(tail, Operation.READ_TAIL) for tail in reply.tail)
+                return replace(reply, extents=tuple(map(issuer.extent, reply.extents)), tail=tails)
+            case m.LocateManyReply():
+                return issuer.located_files(reply)
+            case m.AllocateReply():
+                return replace(issuer.allocation(reply), write_within_s=int(self._lifetime_s))
+            case m.OpenTailReply():
+                return replace(reply, tail=issuer.tail(reply.tail, Operation.APPEND))
+
+
+class _Issuer:
+    """Issues the tokens of one reply."""
+
+    def __init__(self, key: ClusterKey, caller: Caller, expires_ms: int) -> None:
+        self._key, self._caller, self._expires_ms = key, caller, expires_ms
+
+    def _token(self, handle: ChunkHandle, operation: Operation, scope: bytes = b"") -> bytes:
+        return sign_key_token(self._key, self._caller, handle, operation, self._expires_ms, scope)
+
+    def tail(self, tail: LocatedTail, operation: Operation) -> LocatedTail:
+        return replace(tail, token=self._token(tail.handle, operation))
+
+    def allocation(self, reply: m.AllocateReply) -> m.AllocateReply:
+        chunks = []
+        for chunk in reply.chunks:
+            scope = write_scope([reply.servers[index].address for index in chunk.chain])
+            receipt = sign_receipt(self._key, self._caller.key_id, chunk.handle)
+            chunks.append(replace(chunk, token=self._token(chunk.handle, Operation.WRITE, scope), receipt=receipt))
+        return replace(reply, chunks=tuple(chunks))
+
+    def extent(self, extent: LocatedExtent) -> LocatedExtent:
+        whole = LocatedChunk(extent.handle, extent.chunk_length, extent.chunk_crc, b"", (), extent.content)
+        chunk = self._chunk(whole, ((extent.chunk_offset, extent.chunk_offset + extent.length),))
+        return replace(extent, chunk_length=chunk.length, chunk_crc=chunk.crc, token=chunk.token, content=chunk.content)
+
+    def located_files(self, reply: m.LocateManyReply) -> m.LocateManyReply:
+        used: defaultdict[int, list[tuple[int, int]]] = defaultdict(list)
+        for file in reply.files:
+            for extent in file.extents:
+                used[extent.chunk].append((extent.offset, extent.offset + extent.length))
+        chunks = tuple(self._chunk(chunk, merged(used[index])) for index, chunk in enumerate(reply.chunks))
+        return replace(reply, chunks=chunks)
+
+    def _chunk(self, chunk: LocatedChunk, ranges: Ranges) -> LocatedChunk:
+        """Return a chunk as seen by a key that may read only `ranges` of it."""
+        if not any(chunk.handle):  # a hole
+            return replace(chunk, token=b"")
+        if ranges == ((0, chunk.length),):
+            return chunk if chunk.content else replace(chunk, token=self._token(chunk.handle, Operation.READ))
+        if chunk.content:
+            return _masked_inline(chunk, ranges)
+        scope = read_scope(self._key, chunk.handle, chunk.length, chunk.crc, ranges)
+        return replace(chunk, crc=CRC_HIDDEN, token=self._token(chunk.handle, Operation.READ, scope))
+
+
+def _masked_inline(chunk: LocatedChunk, ranges: Ranges) -> LocatedChunk:
+    """Return an inline chunk that ends with the last range and has zeros outside the ranges, with its own CRC."""
+    content = bytearray(ranges[-1][1] if ranges else 1)
+    for start, end in ranges:
+        content[start:end] = chunk.content[start:end]
+    crc = crc32c(content)
+    if crc32c(chunk.content) != chunk.crc:  # a new CRC must not make corrupt data valid
+        crc ^= 0xFFFFFFFF
+    return replace(chunk, length=len(content), crc=crc, content=bytes(content))

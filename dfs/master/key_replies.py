@@ -1,0 +1,121 @@
+"""Remove from a reply whatever its access key may not see. Pure.
+
+dfs.master.key_grants does the same for tokens and chunk data.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from msgspec.structs import replace
+
+from dfs.config import host_of, is_loopback
+from dfs.errors import NotEnoughServers, Overloaded, QuotaExceeded
+from dfs.master.state.nodes import Directory
+from dfs.net import messages as m
+from dfs.net.parts import DiskReport, FileStatus, Kind, QuotaStatus, ServerStatus, SpaceStatus
+from dfs.paths import is_below, shown
+
+_HIDDEN_XATTRS: Final = "trusted."
+_SEALING: Final = "cannot seal the records recently appended to "
+_RESTORING: Final = "is being restored from a snapshot"
+
+
+def redacted(key: m.KeyRecord, reply: m.Message) -> m.Message:
+    """Return a reply as the key may see it."""
+    match reply:
+        case m.StatReply():
+            status = _status(key, reply.status)
+            # The size of a file under record append comes from its chunk server, which requires the read right.
+            is_open = reply.is_open and bool(key.rights & m.KeyRights.READ)
+            return reply if status is reply.status and is_open == reply.is_open else m.StatReply(status, is_open)
+        case m.ListDirectoryReply() if any(entry.xattrs for entry in reply.entries):
+            return replace(reply, entries=tuple(_status(key, entry) for entry in reply.entries))
+        case m.DeleteReply() if reply.kind is Kind.DIRECTORY and not key.rights & m.KeyRights.LIST:
+            return replace(reply, file_count=0, size=0)
+        case m.CompactReply():  # copies elsewhere may have been moved with the file
+            return replace(reply, file_count=min(1, reply.file_count), conflict_count=min(1, reply.conflict_count))
+        case m.ListQuotasReply():
+            return replace(reply, entries=tuple(_quota(key, quota) for quota in reply.entries))
+        case m.SurveyFilesReply():
+            return replace(reply, chunks=tuple(replace(chunk, crc=0) for chunk in reply.chunks))
+        case m.LockReply() if reply.blocker is not None:
+            if len(reply.holder) > len(key.key_id) and reply.holder.startswith(key.key_id):
+                return replace(reply, holder=reply.holder[len(key.key_id) :])
+            return m.LockReply(replace(reply.blocker, owner=0, pid=0))
+        case m.CommitManyReply() if reply.failures:
+            failures = (replace(item, text=_text(key, item.code, item.text)) for item in reply.failures)
+            return replace(reply, failures=tuple(failures))
+        case m.ErrorReply() if (text := _text(key, reply.code, reply.text)) != reply.text:
+            return m.ErrorReply(reply.code, text, {"directory": key.root} if "directory" in reply.details else {})
+    return reply
+
+
+def _status(key: m.KeyRecord, status: FileStatus) -> FileStatus:
+    if status.kind is Kind.DIRECTORY and not key.rights & m.KeyRights.LIST.value:
+        status = replace(status, size=0, stored_size=0, file_count=0, directory_count=0)
+    if status.xattrs:
+        status = replace(status, xattrs=tuple(item for item in status.xattrs if not item[0].startswith(_HIDDEN_XATTRS)))
+    return status
+
+
+def _quota(key: m.KeyRecord, quota: QuotaStatus) -> QuotaStatus:
+    """Present a quota above the key's directory as a quota of that directory, with only the room that is left."""
+    if is_below(quota.path, key.root):
+        return quota
+    names, names_used = _room(quota.names, quota.names_used)
+    size, size_used = _room(quota.stored_size, quota.stored_size_used)
+    return QuotaStatus(key.root, names, size, names_used, size_used)
+
+
+def _room(limit: int, used: int) -> tuple[int, int]:
+    """Return a limit and a usage that differ by the same amount. A limit of 0 means unlimited."""
+    if not limit:
+        return 0, 0
+    return (limit - used, 0) if used < limit else (1, 1)
+
+
+def _text(key: m.KeyRecord, code: str, text: str) -> str:
+    """Replace the error texts that can name an ancestor of the key's directory, or another name of a linked file."""
+    if code == QuotaExceeded.code and not _starts_inside(text.removeprefix("the quota of "), key.root):
+        return (
+            f"a quota that applies to {shown(key.root)} has too little room left; remove some files, or ask the "
+            "administrator to raise it"
+        )
+    if (
+        code == NotEnoughServers.code
+        and text.startswith(_SEALING)
+        and not _starts_inside(text[len(_SEALING) :], key.root)
+    ):
+        return f"{_SEALING}this file, because its chunk servers are unavailable"
+    if code == Overloaded.code and _RESTORING in text:
+        return f"a directory {_RESTORING}; try again in a moment"
+    return text
+
+
+def _starts_inside(text: str, root: str) -> bool:
+    """Whether `text` starts with a quoted path at or below `root`."""
+    return text.startswith((repr(root), repr(root.rstrip("/") + "/")[:-1]))
+
+
+def cluster_status(key: m.KeyRecord, root: Directory | None, status: m.GetClusterStatusReply) -> m.Message:
+    """Reduce the cluster's status to its settings, its capacity, and the usage of the key's directory."""
+    space = SpaceStatus(0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, inode_limit=status.space.inode_limit)
+    if root is not None and key.rights & m.KeyRights.LIST:
+        space = replace(
+            space,
+            file_count=root.file_count,
+            directory_count=root.directory_count,
+            live_size=root.size,
+            chunk_stored_size=root.stored_size,
+            inode_count=root.file_count + root.directory_count + 1,
+        )
+    servers = tuple(map(_server, status.servers))
+    return m.GetClusterStatusReply(servers, space, status.replication, status.chunk_size, level=status.level)
+
+
+def _server(server: ServerStatus) -> ServerStatus:
+    """Keep a server's address and capacity. Clients need the disks of local servers to count a shared disk once."""
+    disks = server.disks if is_loopback(host_of(server.info.address)) else ()
+    plain = tuple(DiskReport(disk.path, disk.capacity, disk.free, 0, disk.state) for disk in disks)
+    return ServerStatus(server.info, server.state, server.heartbeat_age_s, server.capacity, server.free, 0, plain)

@@ -1,0 +1,131 @@
+"""Recalls a lock delegation when another client needs the file's locks, and revokes it if the mount does not respond.
+
+Recalls are soft state of the leader. A client that waits for one keeps retrying, so a new leader recalls again. The
+timeout affects only availability: a revoked mount is fenced by the replicated state (dfs.master.state.delegations).
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Final
+
+from dfs.clock import Clock, Deadline
+from dfs.errors import DfsError
+from dfs.ids import id_text
+from dfs.log import get_logger
+from dfs.master.leadership import Leadership
+from dfs.master.raft_state import MasterState
+from dfs.master.state.commands import ExpireLocks, RevokeDelegations
+from dfs.master.state.delegations import require_delegate
+from dfs.master.state.lock_commands import require_undelegated
+from dfs.net import messages as m
+from dfs.net.aio_server import RequestContext
+from dfs.net.lock_ranges import LockKey
+
+WAIT_MAX_S: Final = 1.0  # how long the leader holds a request; clients treat a longer silence as a failure
+STEP_MAX_S: Final = 3.0  # a longer time between two requests counts as this much, because the leader may have stalled
+RECALLED_MAX: Final = 1000  # delegations per reply
+_ENDING: Final = (m.ReturnDelegation, m.KeepLocks, RevokeDelegations, ExpireLocks)
+
+log = get_logger(__name__)
+
+
+@dataclass(slots=True)
+class _Recall:
+    """`waited_s` is how long the delegate has had to respond, as of `checked_s`."""
+
+    delegate: bytes
+    delegation: m.Delegation
+    checked_s: float
+    waited_s: float = 0.0
+
+
+class Recalls:
+    """The recalls in progress, at most one per delegation. Not thread-safe."""
+
+    def __init__(self, state: MasterState, leadership: Leadership, clock: Clock) -> None:
+        self._state, self._leadership, self._clock = state, leadership, clock
+        self._recalls: dict[LockKey, _Recall] = {}
+        self._changed = asyncio.Event()  # replaced each time it is set
+
+    def reset(self) -> None:
+        """Forget all recalls after a change of leadership."""
+        self._recalls.clear()
+        self._wake()
+
+    def record_change(self, command: m.Message | None) -> None:
+        """End the recalls that an applied command has completed."""
+        if self._recalls and isinstance(command, _ENDING):
+            self._recalls = {key: recall for key, recall in self._recalls.items() if self._is_pending(key, recall)}
+            self._wake()
+
+    def is_needed(self, message: m.LockFile | m.GetLock) -> bool:
+        """Return whether a request has to wait for a delegation."""
+        return self._is_delegated(_key(message))
+
+    async def recall(self, message: m.LockFile | m.GetLock, context: RequestContext) -> None:
+        """Recall the delegation that blocks a request, and wait for it. Raise `Overloaded` if the client must retry."""
+        await self._leadership.barrier(context.deadline)
+        try:
+            self._state.authorize(message, context.caller)
+        except DfsError:
+            return  # the request fails in the usual way
+        key = _key(message)
+        if (recall := self._start(key)) is None:
+            return
+        if recall.waited_s * 1000 >= m.RECALL_TIMEOUT_MS:
+            log.warning("delegations_revoked", delegate=id_text(recall.delegate), inode=key.inode)
+            await self._leadership.propose_or_raise(RevokeDelegations(recall.delegate, recall.delegation))
+        await self._wait(lambda: not self._is_delegated(key), WAIT_MAX_S, context.deadline)
+        require_undelegated(self._state.parts, key)
+
+    async def follow(self, message: m.FollowRecalls, context: RequestContext) -> m.Message:
+        """Answer a mount's long poll."""
+        self._leadership.require()
+        delegate = context.caller.key_id + message.delegate
+        await self._wait(lambda: bool(self._of(delegate)), min(message.wait_ms / 1000, WAIT_MAX_S), context.deadline)
+        await self._leadership.barrier(context.deadline)
+        require_delegate(self._state.parts, self._state.authorize(message, context.caller).delegate)
+        return m.FollowRecallsReply(self._of(delegate)[:RECALLED_MAX])
+
+    def _start(self, key: LockKey) -> _Recall | None:
+        """Return the recall of a file's delegation, if it has one. Start it, or update its waiting time."""
+        entry, now_s = self._state.parts.locks.delegation(key), self._clock.monotonic()
+        if entry is None:
+            return None
+        recall = self._recalls.get(key)
+        if recall is None or not self._is_pending(key, recall):
+            recall = self._recalls[key] = _Recall(entry.holder, m.Delegation(*key, entry.owner), now_s)
+            self._wake()
+        recall.waited_s += min(now_s - recall.checked_s, STEP_MAX_S)
+        recall.checked_s = now_s
+        return recall
+
+    def _is_delegated(self, key: LockKey) -> bool:
+        return self._state.parts.locks.delegation(key) is not None
+
+    def _is_pending(self, key: LockKey, recall: _Recall) -> bool:
+        entry = self._state.parts.locks.delegation(key)
+        return entry is not None and (entry.holder, entry.owner) == (recall.delegate, recall.delegation.number)
+
+    def _of(self, delegate: bytes) -> tuple[m.Delegation, ...]:
+        own = ((key, recall) for key, recall in self._recalls.items() if recall.delegate == delegate)
+        return tuple(recall.delegation for key, recall in own if self._is_pending(key, recall))
+
+    def _wake(self) -> None:
+        self._changed.set()
+        self._changed = asyncio.Event()
+
+    async def _wait(self, is_done: Callable[[], bool], wait_s: float, deadline: Deadline) -> None:
+        if wait_s > 0:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(min(wait_s, deadline.remaining_s() / 2)):
+                    while not is_done():
+                        await self._changed.wait()
+
+
+def _key(message: m.LockFile | m.GetLock) -> LockKey:
+    return LockKey(message.lock.inode, message.lock.is_flock)

@@ -1,0 +1,80 @@
+"""Keep background compaction away from the files that clients of earlier releases locate (dfs.master.state.holds)."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Awaitable, Callable
+from typing import Final
+
+from dfs.clock import Deadline
+from dfs.errors import DfsError
+from dfs.feature_level import LEVEL_COMPACTION
+from dfs.ids import ID_SIZE
+from dfs.log import get_logger
+from dfs.master.leader_calls import call_leader
+from dfs.master.leadership import Leadership
+from dfs.master.raft_state import MasterState
+from dfs.master.state.commands import HoldFile
+from dfs.net import messages as m
+from dfs.net.auth import ClusterKey
+
+HOLD_MS: Final = 7 * 86_400_000  # the minimum time for which a file is held after a `Locate`
+RENEW_MS: Final = 86_400_000  # a hold is committed for this much longer, so that most requests need no log entry
+TRIES_MAX: Final = 2  # holds per request; more would only chase a concurrent writer
+FORWARDED_MAX: Final = 64  # concurrent requests from a follower to the leader
+FORWARD_TIMEOUT_S: Final = 5.0
+
+log = get_logger(__name__)
+
+
+class ReleasedReaders:
+    """Serves `Locate` by extent index, which only clients from before feature level 3 use at that level."""
+
+    def __init__(self, state: MasterState, leadership: Leadership, key: ClusterKey) -> None:
+        self._state, self._leadership, self._key = state, leadership, key
+        self._forwarded: dict[str, asyncio.Task[None]] = {}
+
+    def is_sender_of(self, message: m.Message) -> bool:
+        return type(message) is m.Locate and message.offset < 0 and self._state.level >= LEVEL_COMPACTION
+
+    async def locate(self, read: Callable[[], Awaitable[m.Message]], deadline: Deadline) -> m.Message:
+        """Return the reply of `read` once its file is held. A stale read does not wait, because it needs no leader."""
+        reply = await read()
+        for _ in range(TRIES_MAX):
+            if not isinstance(reply, m.LocateReply) or (command := self._missing_hold(reply.status.path)) is None:
+                break
+            if not self._leadership.is_leader:
+                self._forward(reply.status.path)
+                break
+            try:
+                await self._leadership.propose(command, deadline.no_later_than(deadline.remaining_s() / 2))
+            except DfsError as error:  # the read itself has succeeded
+                log.info("file_not_held", path=reply.status.path, reason=error.message)
+                break
+            reply = await read()  # a relocation may have preceded the hold in the log
+        return reply
+
+    def _missing_hold(self, path: str) -> HoldFile | None:
+        try:
+            file = self._state.file(path)
+        except DfsError:
+            return None
+        if len(file.extents) in (0, ID_SIZE) and self._state.tails.at(path) is None:
+            return None  # compaction has no reason to move a whole chunk
+        until_ms = max(self._leadership.clock.wall_ms(), self._state.clock_ms) + HOLD_MS
+        if self._state.parts.holds.until_ms(file.inode, file.version) >= until_ms:
+            return None
+        return HoldFile(file.inode, file.version, until_ms + RENEW_MS)
+
+    def _forward(self, path: str) -> None:
+        async def forward() -> None:
+            request = m.Locate(path, takes_inline=True, knows_holes=True)
+            try:
+                with contextlib.suppress(DfsError):
+                    await call_leader(self._leadership, self._key, request, Deadline.after(FORWARD_TIMEOUT_S))
+            finally:
+                del self._forwarded[path]
+
+        if path not in self._forwarded and len(self._forwarded) < FORWARDED_MAX:
+            self._forwarded[path] = asyncio.create_task(forward())

@@ -1,0 +1,142 @@
+"""Detect that the masters went back in time, and suspend all deletions until an administrator has decided.
+
+The leader hands the latest mark of the state's history (dfs.master.state.history) to the chunk servers, and checks the
+mark that each of them presents. A mark is sent only after it is committed, so every later leader has it, unless the
+masters' disks were rolled back.
+"""
+
+from __future__ import annotations
+
+import os
+
+from dfs.clock import Deadline
+from dfs.errors import Conflict
+from dfs.feature_level import LEVEL_HISTORY
+from dfs.ids import ServerId, id_text, new_nonzero_id
+from dfs.log import get_logger
+from dfs.master.healing.servers import ClusterView, Liveness
+from dfs.master.leadership import Leadership
+from dfs.master.raft_state import MasterState
+from dfs.master.state.commands import AddMark, ClearRollback, RecordRollback
+from dfs.master.state.history import EPOCH_ID_MAX
+from dfs.net import messages as m
+from dfs.net.aio_server import RequestContext
+
+BARRIER_TIMEOUT_S = 2.0  # less than a chunk server waits for the reply to a heartbeat
+EPOCH_MIN_S = 60.0  # between two epochs that one leader begins because a server stopped responding
+
+log = get_logger(__name__)
+
+
+class RollbackGuard:
+    """Checks and issues history marks; also a background task. Call `reset` when leadership begins or ends."""
+
+    name = "history"
+
+    def __init__(self, state: MasterState, view: ClusterView, leadership: Leadership) -> None:
+        self.interval_s = leadership.config.heartbeat_interval_s
+        self._state, self._view, self._leadership, self._clock = state, view, leadership, leadership.clock
+        self.reset()
+
+    def reset(self) -> None:
+        self._found: m.RollbackStatus | None = None  # detected, but not in the replicated state yet
+        self._checked: set[ServerId] = set()
+        self._is_caught_up = False  # this leader has applied all entries from earlier terms
+        self._has_heard_all = False
+        self._begin_epoch()
+
+    def _begin_epoch(self) -> None:
+        self._epoch = int.from_bytes(os.urandom(8), "big") % EPOCH_ID_MAX + 1
+        self._epoch_s = self._clock.monotonic()
+        self._holders: set[ServerId] = set()  # the servers that were sent a mark of this epoch
+        self._has_changed = True
+
+    @property
+    def rollback(self) -> m.RollbackStatus | None:
+        return self._state.history.rollback or self._found
+
+    @property
+    def is_held(self) -> bool:
+        """Whether the masters are known to have gone back in time."""
+        return self.rollback is not None
+
+    @property
+    def may_delete(self) -> bool:
+        """Whether stored data may be deleted. A new leader first checks the mark of every server that is not dead."""
+        return not self.is_held and (self._has_heard_all or self._state.history.last is None)
+
+    def record_change(self, command: m.Message | None) -> None:
+        if not isinstance(command, AddMark):
+            self._has_changed = True
+
+    async def check(self, server_id: ServerId, mark: m.HistoryMark | None) -> None:
+        """Check the mark in a heartbeat. Raise like `Leadership.barrier` if this master is no longer the leader."""
+        is_known = mark is None or mark in self._state.history or self.is_held
+        if mark is not None and not is_known and (self._is_lost(mark) or not self._is_caught_up):
+            # A deposed leader, or a new one that is still applying its log, also lacks the mark.
+            await self._leadership.barrier(Deadline.after(BARRIER_TIMEOUT_S))
+            self._is_caught_up = True
+            if self._is_lost(mark) and not self.is_held:
+                server = self._state.server(server_id)
+                name = id_text(server_id) if server is None else server.name
+                self._found = m.RollbackStatus(name, mark.time_ms, self._clock.wall_ms())
+                log.error("masters_rolled_back", server=name, lost_ms=mark.time_ms, action="see `dfs status`")
+                await self._record()
+        if self._state.server(server_id) is not None:
+            self._checked.add(server_id)
+
+    def _is_lost(self, mark: m.HistoryMark) -> bool:
+        """Return whether the history should contain a mark but does not. One from before an import does not count."""
+        history = self._state.history
+        return mark not in history and mark.time_ms > max(self._state.born_ms, history.floor_ms)
+
+    async def _record(self) -> None:
+        if self._found is not None and self._state.level >= LEVEL_HISTORY:
+            found = self._found
+            await self._leadership.propose_or_raise(RecordRollback(found.server, found.lost_ms, new_nonzero_id()))
+            self._found = None
+
+    def mark_for(self, server_id: ServerId) -> m.HistoryMark | None:
+        """Return the mark that a server should store, after `check` has accepted its current one.
+
+        After a rollback, servers keep their marks, which the newer state accepts if it is restored.
+        """
+        if self.is_held:
+            return None
+        self._holders.add(server_id)
+        return self._state.history.last
+
+    async def run_once(self) -> None:
+        await self._record()
+        now_s, state = self._clock.monotonic(), self._state
+        if not self._has_heard_all:
+            await self._leadership.barrier(Deadline.after(BARRIER_TIMEOUT_S))
+            unheard = (server.server_id for server in state.servers() if server.server_id not in self._checked)
+            self._has_heard_all = not self._view.offered(unheard, now_s)
+        # The leader issues no marks until a file or directory has been created. The masters may have started empty
+        # because their disks are not mounted, and their real state would take such a mark as evidence of a rollback.
+        if state.level < LEVEL_HISTORY or state.is_untouched or self.is_held:
+            return
+        # A leader resumed from a VM snapshot continues its epoch, and must not count past an absent server's mark.
+        is_old = now_s - self._epoch_s >= EPOCH_MIN_S
+        if is_old and any(self._view.liveness(holder, now_s) is not Liveness.ALIVE for holder in self._holders):
+            self._begin_epoch()
+        if self._has_changed:
+            self._has_changed = False
+            try:
+                await self._leadership.propose_or_raise(AddMark(self._epoch))
+            except BaseException:
+                self._has_changed = True
+                raise
+
+    async def accept(self, _message: m.AcceptRollback, context: RequestContext) -> m.Message:
+        """End the suspension of deletions at an administrator's request."""
+        await self._leadership.barrier(context.deadline)
+        await self._record()
+        if self._found is not None:
+            raise Conflict("the masters were rolled back to before an upgrade; run `dfs admin finish-upgrade` first")
+        if (rollback := self.rollback) is not None:
+            await self._leadership.propose_or_raise(ClearRollback())
+            self._begin_epoch()
+            log.warning("rollback_accepted", lost_ms=rollback.lost_ms, asked_by=context.peer)
+        return m.AcceptRollbackReply(rollback)

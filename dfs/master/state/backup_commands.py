@@ -1,0 +1,64 @@
+"""Handlers for the leader's commands that record metadata backups and pin their chunks (docs/internals/backup.md)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Final
+
+from msgspec.structs import replace
+
+from dfs.errors import Conflict
+from dfs.master.state.backups import EXPORT_PINS_MAX, Pin
+from dfs.master.state.commands import DropBackup, FinishBackup, PinExport, StageBackup, UnpinExports
+from dfs.master.state.parts import StateParts
+from dfs.net import messages as m
+
+
+def stage_backup(parts: StateParts, command: StageBackup) -> m.Done:
+    table, backup = parts.backups, command.backup
+    if backup.incarnation != parts.writers.life:
+        raise Conflict(f"backup {backup.id} belongs to another incarnation of the masters' state")
+    if any(known is not None and known.taken_ms >= backup.taken_ms for known in (table.newest, table.staged)):
+        raise Conflict(f"backup {backup.id} is not newer than the previous backup")
+    pin = Pin(backup.taken_ms, command.allocated_max_ms)
+    parts.backups = replace(table, staged=backup, pin=pin if table.pin is None else table.pin.union(pin))
+    return m.Done()
+
+
+def finish_backup(parts: StateParts, command: FinishBackup) -> m.Done:
+    table, backup = parts.backups, command.backup
+    if backup != table.staged:
+        raise Conflict(f"backup {backup.id} is not staged")
+    is_new_incarnation = table.newest is not None and table.newest.incarnation != backup.incarnation
+    retired = table.newest if is_new_incarnation else table.retired
+    pin = Pin(backup.taken_ms, command.allocated_max_ms)
+    parts.backups = replace(table, newest=backup, pin=pin, staged=None, retired=retired)
+    return m.Done()
+
+
+def drop_backup(parts: StateParts, _command: DropBackup) -> m.Done:
+    table = parts.backups
+    parts.backups = replace(table, newest=None, pin=None, staged=None, retired=table.staged or table.newest)
+    return m.Done()
+
+
+def pin_export(parts: StateParts, command: PinExport) -> m.Done:
+    pins = parts.backups.export_pins
+    pins = (*pins, command.pin) if len(pins) < EXPORT_PINS_MAX else (*pins[:-1], pins[-1].union(command.pin))
+    parts.backups = replace(parts.backups, export_pins=pins)
+    return m.Done()
+
+
+def unpin_exports(parts: StateParts, command: UnpinExports) -> m.Done:
+    pins = tuple(pin for pin in parts.backups.export_pins if pin.until_ms > command.until_ms)
+    parts.backups = replace(parts.backups, export_pins=pins)
+    return m.Done()
+
+
+HANDLERS: Final[dict[type[m.Message], Callable[[StateParts, Any], m.Message]]] = {
+    StageBackup: stage_backup,
+    FinishBackup: finish_backup,
+    DropBackup: drop_backup,
+    PinExport: pin_export,
+    UnpinExports: unpin_exports,
+}

@@ -1,0 +1,69 @@
+"""The replicated record of the newest metadata backup, and the pins that keep garbage for backups and exports."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+import msgspec
+
+from dfs.ids import ChunkHandle, allocated_ms
+from dfs.net.messages import BackupFile
+
+EXPORT_PINS_MAX: Final = 32  # further exports extend the newest pin
+
+
+class Pin(msgspec.Struct, frozen=True, array_like=True):
+    """Covers every chunk that a copy of the metadata references, without listing them.
+
+    Such a chunk was still referenced at `since_ms` (state clock), and its handle has an allocation time of at most
+    `allocated_max_ms`. Only the pin of an export expires, at `until_ms`.
+    """
+
+    since_ms: int
+    allocated_max_ms: int
+    until_ms: int = 0
+
+    def covers(self, handle: ChunkHandle, released_ms: int) -> bool:
+        return released_ms >= self.since_ms and allocated_ms(handle) <= self.allocated_max_ms
+
+    def union(self, other: Pin) -> Pin:
+        return Pin(
+            min(self.since_ms, other.since_ms),
+            max(self.allocated_max_ms, other.allocated_max_ms),
+            max(self.until_ms, other.until_ms),
+        )
+
+
+class Backups(msgspec.Struct, frozen=True, array_like=True):
+    """The backup table. It is small, so commands replace it as a whole, and it is its own checkpoint row."""
+
+    newest: BackupFile | None = None  # the newest backup that is known to be durable
+    pin: Pin | None = None  # covers `newest` and every later backup that a chunk server may have published
+    staged: BackupFile | None = None  # the backup that is being published
+    retired: BackupFile | None = None  # superseded by another incarnation's backup, or by disabling backups
+    export_pins: tuple[Pin, ...] = ()  # oldest first
+
+    def pins(self) -> Iterator[Pin]:
+        if self.pin is not None:
+            yield self.pin
+        yield from self.export_pins
+
+    def is_obsolete(self, backup: BackupFile) -> bool:
+        """Whether a stored backup may be deleted.
+
+        A backup of an unrelated incarnation is never obsolete: it may be all that is left of lost masters.
+        """
+        newest, retired = self.newest, self.retired
+        if backup in (newest, self.staged):
+            return False
+        if newest is not None and backup.incarnation == newest.incarnation:
+            return backup.taken_ms < newest.taken_ms
+        is_same_incarnation = retired is not None and backup.incarnation == retired.incarnation
+        return retired is not None and is_same_incarnation and backup.taken_ms <= retired.taken_ms
+
+    def check_invariants(self) -> None:
+        assert (self.pin is None) == (self.newest is None and self.staged is None), "a backup and its pin differ"
+        for backup in (self.newest, self.staged):
+            assert backup is None or self.pin is None or self.pin.since_ms <= backup.taken_ms, "a backup is not pinned"
+        assert len(self.export_pins) <= EXPORT_PINS_MAX, f"{len(self.export_pins)} exports are pinned"

@@ -1,0 +1,96 @@
+"""The replicated table of access keys. It holds no secrets.
+
+A revoked key stays in the table, so that its user gets a precise error and the audit log can be interpreted. It is
+dropped when the table is full.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from heapq import nsmallest
+from typing import Final
+
+from msgspec.structs import replace
+
+from dfs.errors import LimitExceeded, NotFound
+from dfs.net.access_key import GENERATION_MAX
+from dfs.net.messages import KEYS_PAGE_MAX, KeyRecord, KeyState
+
+KEYS_MAX: Final = 10_000  # including revoked keys
+KEY_SHARE: Final = 10  # one key may use a tenth of each of the cluster's limits
+FIRST_GENERATION: Final = 1
+REVOCATIONS_MIN: Final = 1_000  # the latest revocations and rotations are always sent to chunk servers
+REVOCATIONS_KEPT_MS: Final = 600_000  # so are all within this time, which is twice the lifetime of a key's tokens
+
+
+class KeyTable:
+    """Access keys by ID, in the order of their last change."""
+
+    def __init__(self) -> None:
+        self._keys: dict[bytes, KeyRecord] = {}
+        self._names: dict[str, bytes] = {}  # the keys that are not revoked
+        self._revocations: tuple[tuple[bytes, int], ...] | None = None  # a cache
+
+    def __len__(self) -> int:
+        return len(self._keys)
+
+    def __iter__(self) -> Iterator[KeyRecord]:
+        return iter(self._keys.values())
+
+    def get(self, key_id: bytes) -> KeyRecord | None:
+        return self._keys.get(key_id)
+
+    def has_name(self, name: str) -> bool:
+        return name in self._names
+
+    def named(self, name: str) -> KeyRecord:
+        """Return the key that has this name and is not revoked; raise `NotFound`."""
+        if name not in self._names:
+            raise NotFound(f"there is no access key {name[:80]!r}; `dfs key ls` lists the keys")
+        return self._keys[self._names[name]]
+
+    def page(self, after: bytes) -> tuple[tuple[KeyRecord, ...], bool]:
+        """Return a page of the keys whose ID sorts after `after`, and whether more follow."""
+        ids = nsmallest(KEYS_PAGE_MAX + 1, (key_id for key_id in self._keys if key_id > after))
+        return tuple(self._keys[key_id] for key_id in ids[:KEYS_PAGE_MAX]), len(ids) > KEYS_PAGE_MAX
+
+    def require_room(self) -> None:
+        if len(self._names) >= KEYS_MAX:
+            raise LimitExceeded(f"the cluster has reached its limit of {KEYS_MAX} access keys; revoke unused ones")
+
+    def put(self, key: KeyRecord) -> None:
+        """Add or replace a record. If the table is full, drop the key that was revoked first."""
+        old = self._keys.pop(key.key_id, None)
+        if old is not None:
+            del self._names[old.name]
+        elif len(self._keys) >= KEYS_MAX:
+            del self._keys[next(known.key_id for known in self if known.state is KeyState.REVOKED)]
+        self._keys[key.key_id] = key
+        if key.state is not KeyState.REVOKED:
+            self._names[key.name] = key.key_id
+        self._revocations = None
+
+    def disable_all(self, now_ms: int) -> None:
+        """Disable all active keys. An older copy of the table lacks the later revocations and rotations."""
+        for key in [key for key in self if key.state is KeyState.ACTIVE]:
+            self.put(replace(key, state=KeyState.DISABLED, changed_ms=now_ms))
+
+    def revocations(self) -> tuple[tuple[bytes, int], ...]:
+        """Return (key ID, lowest valid generation) for the keys that were most recently revoked or rotated."""
+        if self._revocations is None:
+            changed = [key for key in self if _lowest_generation(key) > FIRST_GENERATION][::-1]
+            self._revocations = tuple(
+                (key.key_id, _lowest_generation(key))
+                for index, key in enumerate(changed)
+                if index < REVOCATIONS_MIN or changed[0].changed_ms - key.changed_ms < REVOCATIONS_KEPT_MS
+            )
+        return self._revocations
+
+    def check_invariants(self) -> None:
+        assert len(self._keys) <= KEYS_MAX, f"{len(self._keys)} access keys exceed the limit"
+        names = sorted((key.name, key.key_id) for key in self if key.state is not KeyState.REVOKED)
+        assert names == sorted(self._names.items()), "the index of access key names is wrong"
+
+
+def _lowest_generation(key: KeyRecord) -> int:
+    return GENERATION_MAX + 1 if key.state is KeyState.REVOKED else key.generation + (key.state is KeyState.DISABLED)

@@ -1,0 +1,179 @@
+"""The authorization table: which rights an access key needs for each type of request.
+
+A request type without a row needs the cluster secret. docs/admin/security.md lists the rules for users.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any, Final, NamedTuple, TypeAlias
+
+from dfs.net import messages as m
+
+ANY: Final = 0  # every key has at least one right
+READ, LIST, APPEND, WRITE = (right.value for right in m.KeyRights)
+
+
+class Need(NamedTuple):
+    """The rights that a request needs on a path. None is the key's directory.
+
+    `is_entry` means that the request adds, removes or replaces the entry, which must not be the key's directory itself.
+    """
+
+    rights: int
+    path: str | None = None
+    is_entry: bool = False
+
+
+Rule: TypeAlias = Callable[[Any], Sequence[Need]]
+
+
+def _on_root(rights: int) -> Rule:
+    return lambda _: (Need(rights),)
+
+
+def _on_path(rights: int, *, is_entry: bool = False) -> Rule:
+    return lambda request: (Need(rights, request.path, is_entry),)
+
+
+def _put(is_replacing: bool) -> int:
+    return WRITE if is_replacing else APPEND
+
+
+def _commit_files(request: m.CommitMany | m.CommitTogether) -> Sequence[Need]:
+    return [Need(_put(request.overwrite or file.version > 0), file.path) for file in request.files] or [Need(APPEND)]
+
+
+def _move(request: m.Rename | m.Exchange) -> Sequence[Need]:
+    return Need(WRITE, request.source, is_entry=True), Need(WRITE, request.target, is_entry=True)
+
+
+def _concat(request: m.Concat) -> Sequence[Need]:
+    rights = READ if request.keep_sources else READ | WRITE
+    return [*(Need(rights, source) for source in request.sources), Need(APPEND, request.target)]
+
+
+def _compose(request: m.ComposeFile) -> Sequence[Need]:
+    needs = [Need(_put(request.overwrite or request.version > 0), request.path)]
+    needs += [Need(READ, source.path) for source in request.ranges]
+    return [*needs, Need(WRITE, request.removed, is_entry=True)] if request.removed else needs
+
+
+RULES: Final[dict[type[m.Message], Rule]] = {
+    # status
+    m.Ping: _on_root(ANY),
+    m.GetMasterStatus: _on_root(ANY),
+    m.GetClusterStatus: _on_root(ANY),
+    m.GetKey: _on_root(ANY),
+    m.SurveySpace: _on_root(ANY),  # has no effect for a key
+    # reading
+    m.Stat: lambda request: (Need(READ if request.with_xattrs else ANY, request.path),),
+    m.Locate: _on_path(READ),
+    m.LocateFiles: lambda request: [Need(READ, path) for path in request.paths] or [Need(READ)],
+    m.TraceExtents: _on_root(READ),
+    m.LocateMany: _on_path(READ | LIST),
+    m.CloseTail: _on_path(ANY),  # readers and appenders seal a tail whose first server is down; no data changes
+    # listing
+    m.ListDirectory: lambda request: (Need(LIST | READ if request.with_xattrs else LIST, request.path),),
+    m.ListTree: _on_path(LIST),
+    m.ListDirectories: _on_path(LIST),
+    m.ListObjects: _on_path(LIST),
+    m.ListSnapshots: _on_path(LIST),
+    m.ListSchedules: _on_path(LIST),
+    m.ListQuotas: lambda request: (Need(ANY if request.is_effective else LIST, request.path),),
+    m.SurveyFiles: _on_path(LIST),
+    m.ListTrash: _on_root(LIST),
+    m.FollowChanges: _on_root(LIST),
+    m.FindFiles: _on_root(LIST),
+    # adding
+    m.Allocate: _on_root(APPEND),
+    m.KeepWrites: _on_root(APPEND),
+    m.AbandonWrites: _on_root(APPEND),
+    m.MakeDirectory: _on_path(APPEND),
+    m.CreateFile: _on_path(APPEND),
+    m.CreateTemporary: _on_path(APPEND),
+    m.AppendExtents: _on_path(APPEND),
+    m.OpenTail: _on_path(APPEND),
+    m.CommitFile: lambda request: (Need(_put(request.overwrite or request.version > 0), request.path),),
+    m.CommitMany: _commit_files,
+    m.CommitTogether: _commit_files,
+    m.CommitFiles: _commit_files,
+    m.Copy: lambda request: (
+        Need(READ | LIST if request.recursive else READ, request.source),
+        Need(_put(request.overwrite), request.target),
+    ),
+    m.CopyStep: lambda request: (Need(READ | LIST, request.source), Need(APPEND, request.target)),
+    m.Concat: _concat,
+    m.ComposeFile: _compose,
+    m.PutDirectory: lambda request: (Need(_put(request.overwrite), request.path),),
+    m.Link: lambda request: (Need(READ | WRITE, request.source), Need(_put(request.overwrite), request.target)),
+    # changing and removing
+    m.Touch: _on_path(WRITE),
+    m.Truncate: _on_path(WRITE),
+    m.WriteRange: _on_path(WRITE),
+    m.SetAttributes: _on_path(WRITE),
+    m.SetReplication: _on_path(WRITE),
+    m.SetReplicationStep: _on_path(WRITE),
+    m.Compact: _on_path(WRITE),
+    m.Delete: _on_path(WRITE, is_entry=True),
+    m.DeleteMany: lambda request: (
+        [Need(WRITE, entry.path, is_entry=True) for entry in request.entries] or [Need(WRITE)]
+    ),
+    m.RemoveDirectory: _on_path(WRITE, is_entry=True),
+    m.Undelete: _on_path(WRITE, is_entry=True),
+    m.Rename: _move,
+    m.Exchange: _move,
+    # open files; `authorize` also checks their inodes
+    m.LockFile: lambda request: (Need(APPEND if request.lock.is_exclusive else READ),),
+    m.GetLock: _on_root(ANY),
+    m.UnlockFile: _on_root(ANY),
+    m.KeepLocks: _on_root(ANY),
+    m.ListLocks: _on_root(ANY),
+    m.AcquireDelegation: _on_root(READ | APPEND),  # a delegate grants shared and exclusive locks
+    m.ReturnDelegation: _on_root(ANY),
+    m.FollowRecalls: _on_root(ANY),
+    m.KeepOpen: _on_root(LIST),
+}
+
+# Options that need the cluster secret, because their effect is not confined to one directory.
+NODE_ONLY_OPTIONS: Final[dict[type[m.Message], str]] = {m.SurveyFiles: "with_tokens", m.Compact: "is_repack"}
+
+# Listed only so that a test can tell a decision from an omission.
+NODE_ONLY: Final[frozenset[type[m.Message]]] = frozenset(
+    {
+        # snapshots are the protection against a stolen key
+        m.CreateSnapshot,
+        m.RemoveSnapshot,
+        m.RestoreSnapshot,
+        m.SetSchedule,
+        m.SetQuota,
+        m.EmptyTrash,
+        m.EndTail,
+        # keys
+        m.CreateKey,
+        m.RotateKey,
+        m.RevokeKey,
+        m.ListKeys,
+        # masters
+        m.GetReport,
+        m.GetStatistics,
+        m.TransferLeadership,
+        m.ChangeMembers,
+        m.WriteCheckpoint,
+        m.ReadCheckpoint,
+        m.FinishUpgrade,
+        m.TakeBackup,
+        m.KeepExport,
+        m.AcceptRollback,
+        m.GetTransportStatus,
+        # chunk servers
+        m.DecommissionServer,
+        m.SetMaintenance,
+        m.RemoveServer,
+        m.BalanceServers,
+        m.RegisterServer,
+        m.Heartbeat,
+        m.ChunkReport,
+        m.TailReport,
+    }
+)

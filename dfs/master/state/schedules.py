@@ -1,0 +1,72 @@
+"""The table of snapshot schedules, and the calendar of their periods. Periods are in UTC, and weeks start on Monday.
+
+A schedule belongs to an inode, so it follows its directory through renames. It records the names of the snapshots that
+it took, and never removes any other.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from datetime import UTC, datetime, timedelta
+from typing import Final
+
+from dfs.net.messages import SCHEDULE_PERIODS
+
+SCHEDULES_MAX: Final = 3_000  # per cluster; a directory has up to three
+_HOUR_MS: Final = 3_600_000
+_LENGTHS_MS: Final = {"hourly": _HOUR_MS, "daily": 24 * _HOUR_MS, "weekly": 7 * 24 * _HOUR_MS}
+_MONDAY_MS: Final = 4 * 24 * _HOUR_MS  # 1970-01-05
+
+
+@dataclass(slots=True)
+class Schedule:
+    """One snapshot of a directory per period, of which the newest `keep` are kept."""
+
+    inode: int
+    period: str
+    keep: int
+    due_ms: int  # the earliest time for the next snapshot
+    names: list[str] = field(default_factory=list)  # the existing snapshots that it took, oldest first
+
+    def period_end_ms(self, now_ms: int) -> int:
+        """Return the start of the period after the one that contains `now_ms`."""
+        length_ms = _LENGTHS_MS[self.period]
+        return now_ms - (now_ms - _MONDAY_MS) % length_ms + length_ms
+
+    def name_at(self, now_ms: int) -> str:
+        """Return the name for a snapshot that is taken at `now_ms`, such as hourly-20260131-0900."""
+        now = datetime(1970, 1, 1, tzinfo=UTC) + timedelta(milliseconds=now_ms)
+        return f"{self.period}-{now:%Y%m%d-%H%M}"
+
+
+class ScheduleTable:
+    """The snapshot schedules, by directory inode and period, in the order of their creation."""
+
+    def __init__(self) -> None:
+        self._schedules: dict[tuple[int, str], Schedule] = {}
+
+    def __len__(self) -> int:
+        return len(self._schedules)
+
+    def __iter__(self) -> Iterator[Schedule]:
+        return iter(self._schedules.values())
+
+    def get(self, inode: int, period: str) -> Schedule | None:
+        return self._schedules.get((inode, period))
+
+    def of(self, inode: int) -> list[Schedule]:
+        """Return the schedules of a directory, shortest period first."""
+        return [found for period in SCHEDULE_PERIODS if (found := self.get(inode, period)) is not None]
+
+    def add(self, schedule: Schedule) -> None:
+        self._schedules[schedule.inode, schedule.period] = schedule
+
+    def remove(self, inode: int, period: str) -> None:
+        self._schedules.pop((inode, period), None)
+
+    def forget_snapshot(self, inode: int, name: str) -> None:
+        """Record that a snapshot was removed. A user's later snapshot with the same name belongs to no schedule."""
+        for schedule in self.of(inode):
+            if name in schedule.names:
+                schedule.names.remove(name)

@@ -1,0 +1,92 @@
+"""The requests about lock delegations, and the fencing token on the other mutations of a mount."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from typing import Final
+
+from msgspec.structs import replace
+
+from dfs.client.locks import END_TIMEOUT_S, LockHolder
+from dfs.client.rpc.masters import Caller, Calls, Masters, Send
+from dfs.clock import Deadline
+from dfs.errors import Conflict, Fenced
+from dfs.mount.handover.calls import CallJournal
+from dfs.net import messages as m
+from dfs.net.parts import FileLock
+
+_UNFENCED: Final = (m.LockFile, m.UnlockFile, m.KeepLocks, m.AcquireDelegation, m.ReturnDelegation)
+
+
+class DelegationCalls(Caller):
+    """Thread-safe. `fence` supplies the token, and `on_fenced` is called with each token that the masters reject."""
+
+    def __init__(
+        self, masters: Masters, calls: Calls, timeout_s: float, holder: LockHolder, journal: CallJournal | None
+    ) -> None:
+        super().__init__(masters, calls, timeout_s)
+        self._holder, self._journal = holder, journal
+        self.fence: Callable[[], bytes] = lambda: b""
+        self.on_fenced: Callable[[bytes], None] = lambda _delegate: None
+
+    def wrap(self, send: Send) -> Send:
+        """Return a version of `send` that adds the token and then uses the journal, so a replay keeps its token."""
+
+        def observed(message: m.Message, deadline: Deadline) -> tuple[m.Message, bool]:
+            reply, was_resent = send(message, deadline)
+            if isinstance(reply, m.ErrorReply) and reply.code == Fenced.code and isinstance(message, m.Mutation):
+                self.on_fenced(message.call.fence)
+            return reply, was_resent
+
+        journaled = observed if self._journal is None else self._journal.wrap(observed)
+
+        def fenced(message: m.Message, deadline: Deadline) -> tuple[m.Message, bool]:
+            if (token := self.fence()) and isinstance(message, m.Mutation) and not isinstance(message, _UNFENCED):
+                message = replace(message, call=replace(message.call, fence=token))
+            return journaled(message, deadline)
+
+        return fenced
+
+    def acquire(self, delegate: bytes, delegation: m.Delegation, *, is_new: bool) -> None:
+        with self._as(delegate):
+            self._change(lambda call: m.AcquireDelegation(call, delegate, delegation, is_new), m.Done)
+
+    def give_back(self, delegate: bytes, delegation: m.Delegation, locks: tuple[FileLock, ...]) -> None:
+        """Return a delegation. Its locks become ordinary locks of the mount."""
+        with self._as(delegate):
+            if locks:
+                self._holder.acquire(
+                    locks,
+                    lambda call, holder, is_new: m.ReturnDelegation(call, delegate, delegation, locks, holder, is_new),
+                    m.Done,
+                )
+            else:
+                self._change(lambda call: m.ReturnDelegation(call, delegate, delegation), m.Done)
+
+    def recalls(self, delegate: bytes, wait_ms: int) -> tuple[m.Delegation, ...]:
+        """Confirm that the delegations are valid, and return those that are recalled."""
+        with self._as(delegate):
+            return self._ask(m.FollowRecalls(delegate, wait_ms), m.FollowRecallsReply).recalled
+
+    def renew(self, delegate: bytes) -> None:
+        with self._as(delegate):
+            try:
+                self._change(lambda call: m.KeepLocks(call, delegate), m.Done)
+            except Conflict as error:
+                raise Fenced(error.message) from None
+
+    def end(self, delegate: bytes) -> None:
+        """Give up all delegations."""
+        self._calls.call(lambda call: m.KeepLocks(call, delegate, True), m.Done, Deadline.after(END_TIMEOUT_S))
+
+    @contextmanager
+    def _as(self, delegate: bytes) -> Iterator[None]:
+        """Report a rejection of the delegate. The journal is bypassed: a successor returns all delegations."""
+        unrecorded: AbstractContextManager[None] = self._journal.unrecorded() if self._journal else nullcontext()
+        try:
+            with unrecorded:
+                yield
+        except Fenced:
+            self.on_fenced(delegate)
+            raise

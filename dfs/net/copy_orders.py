@@ -1,0 +1,29 @@
+"""What the leader and its compaction worker exchange, as msgpack on their private socket."""
+
+from __future__ import annotations
+
+import msgspec
+
+from dfs.ids import ChunkHandle
+from dfs.net.messages import ErrorReply
+from dfs.net.parts import LocatedChunk, NewChunk, NewExtent, ServerInfo
+
+
+class CopyOrder(msgspec.Struct, frozen=True, array_like=True):
+    """Concatenate `ranges` of `chunks`, whose replicas index `servers`, and store the result on `chain` as `handle`."""
+
+    ranges: tuple[NewExtent, ...]
+    chunks: tuple[LocatedChunk, ...]
+    servers: tuple[ServerInfo, ...]
+    handle: ChunkHandle
+    token: bytes
+    chain: tuple[ServerInfo, ...]
+
+
+class CopyResult(msgspec.Struct, frozen=True, array_like=True):
+    """The stored chunk, or the error with the chunk that could not be read or the servers that could not be written."""
+
+    chunk: NewChunk | None = None
+    error: ErrorReply | None = None
+    unreadable: ChunkHandle | None = None
+    failed: tuple[ServerInfo, ...] = ()

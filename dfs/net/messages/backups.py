@@ -1,0 +1,126 @@
+"""Metadata backups: requests to the chunk servers that store them, and the administrator's request to the leader.
+
+Every request to a chunk server carries a token with `Rights.SEAL` for `BACKUPS_HANDLE`. Masters never give such a token
+to a client, so only a holder of the cluster secret can list, read or change backups. All requests are idempotent.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from dfs.ids import ChunkHandle, ServerId
+from dfs.net.messages.base import Message, message
+from dfs.net.parts import Part
+
+BACKUPS_HANDLE: Final = ChunkHandle(b"metadata backups")  # the subject of backup tokens; no chunk has this handle
+BACKUP_PIECE_MAX: Final = 1024 * 1024  # bytes in one WriteBackup or ReadBackupReply
+BACKUPS_LISTED_MAX: Final = 1000  # backups in one ListBackupsReply
+
+
+class BackupFile(Part, frozen=True, array_like=True):
+    """A metadata backup: a checkpoint file that includes every change acknowledged before `taken_ms`."""
+
+    taken_ms: int
+    incarnation: int  # of the masters' state
+    size: int
+    crc: int  # CRC32C of the whole file
+    is_imported: bool = False  # the incarnation began with an import or a restore
+
+    @property
+    def id(self) -> str:
+        return f"{self.taken_ms}-{self.incarnation:08x}"
+
+
+class BackupStatus(Part, frozen=True, array_like=True):
+    """The leader's view of the newest metadata backup.
+
+    `state` is "ok", "overdue", "waiting" (the first backup is not due yet), "empty" (no file was ever created), "off"
+    (`backup_interval` is 0), or "" if the leader or the feature level does not support backups.
+    """
+
+    state: str = ""
+    newest: BackupFile | None = None
+    age_s: float = 0.0  # of `newest`; without one, how long this leader has had metadata to back up
+    interval_s: float = 0.0
+    servers: tuple[str, ...] = ()  # names of the live servers with an intact copy of `newest`
+    copies_wanted: int = 0  # 0 until this leader has asked every live server
+    pinned_size: int = 0  # stored bytes of garbage that is kept because a backup or an export references it
+    error: str = ""  # why the last attempt failed
+    foreign: BackupFile | None = None  # the newest backup of another incarnation of the masters' state
+
+
+@message(0x0720)
+class WriteBackup(Message, frozen=True, array_like=True):
+    """Write part of a backup to the server's draft file. Offset 0 starts a new draft. Reply: Done.
+
+    After the last part the server fsyncs the draft, reads it back and verifies its checksum.
+    """
+
+    token: bytes
+    backup: BackupFile
+    offset: int
+    data: bytes
+
+
+@message(0x0721)
+class PublishBackup(Message, frozen=True, array_like=True):
+    """Durably rename the verified draft, which makes the backup visible to a restore. Reply: Done."""
+
+    token: bytes
+    backup: BackupFile
+
+
+@message(0x0722)
+class ListBackups(Message, frozen=True, array_like=True):
+    """List the server's backups. If it has the backup `verify`, it also verifies that file's checksum."""
+
+    token: bytes
+    verify: BackupFile | None = None
+
+
+@message(0x0723)
+class ListBackupsReply(Message, frozen=True, array_like=True):
+    server_id: ServerId
+    backups: tuple[BackupFile, ...]  # newest first
+    is_verified: bool = False  # the server has an intact copy of `verify`
+
+
+@message(0x0724)
+class ReadBackup(Message, frozen=True, array_like=True):
+    """Read up to BACKUP_PIECE_MAX bytes of a backup. The reader verifies the checksums."""
+
+    token: bytes
+    backup: BackupFile
+    offset: int
+
+
+@message(0x0725)
+class ReadBackupReply(Message, frozen=True, array_like=True):
+    data: bytes  # empty at the end of the file
+
+
+@message(0x0726)
+class DeleteBackup(Message, frozen=True, array_like=True):
+    """Delete a backup, if the server has it. Reply: Done."""
+
+    token: bytes
+    backup: BackupFile
+
+
+@message(0x0728)
+class TakeBackup(Message, frozen=True, array_like=True):
+    """Ask the leader for a backup that includes every change acknowledged so far, and wait until it is durable."""
+
+
+@message(0x0729)
+class TakeBackupReply(Message, frozen=True, array_like=True):
+    status: BackupStatus
+
+
+@message(0x072A)
+class KeepExport(Message, frozen=True, array_like=True):
+    """Ask the leader to pin the chunks of an export that was made without it at `exported_ms`. Reply: Done."""
+
+    since_ms: int  # the clock of the exported state
+    allocated_max_ms: int  # the latest allocation time among its chunks
+    exported_ms: int

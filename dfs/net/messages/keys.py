@@ -1,0 +1,128 @@
+"""Requests to the leader that create, rotate, revoke and look up access keys (feature level 3).
+
+The masters store no secret of a key. It is derived from the cluster secret and the key's ID and generation
+(dfs.net.access_key).
+"""
+
+from __future__ import annotations
+
+import enum
+from typing import Final
+
+from dfs.net.messages.base import Message, Mutation, message
+from dfs.net.parts import Part
+
+__all__ = [
+    "KEYS_PAGE_MAX",
+    "CreateKey",
+    "GetKey",
+    "KeyRecord",
+    "KeyReply",
+    "KeyRights",
+    "KeyState",
+    "ListKeys",
+    "ListKeysReply",
+    "RevokeKey",
+    "RotateKey",
+]
+KEYS_PAGE_MAX: Final = 200  # entries in a ListKeysReply
+
+
+class KeyRights(enum.IntFlag):
+    """What an access key may do in its directory. A key with WRITE always has APPEND."""
+
+    READ = 1  # read contents and extended attributes
+    LIST = 2  # list names
+    APPEND = 4  # create entries and append to files, without replacing anything
+    WRITE = 8  # change, replace, rename and remove
+
+    @property
+    def names(self) -> list[str]:
+        """The lower-case names of these rights."""
+        return [name.lower() for name, right in KeyRights.__members__.items() if right & self]
+
+
+class KeyState(enum.IntEnum):
+    ACTIVE = 1
+    REVOKED = 2  # permanent
+    DISABLED = 3  # by an import or a restore from backup, until the key is rotated
+
+
+class KeyRecord(Part, frozen=True, array_like=True, gc=False):
+    """An entry of the masters' key table."""
+
+    key_id: bytes
+    name: str  # unique among the keys that are not revoked
+    root: str  # the key's directory, without symbolic links
+    rights: int  # KeyRights
+    generation: int  # increases with each rotation
+    secret_number: int  # the cluster secret from which the key's secret is derived
+    state: KeyState
+    created_ms: int
+    changed_ms: int  # the last rotation or change of state
+    expires_ms: int = 0  # 0: never
+    owner: tuple[int, int] | None = None  # UID and GID of the entries that the key creates; None: any
+
+    def status(self, now_ms: int) -> str:
+        """Return active, expired, revoked or disabled. Only an active key is accepted."""
+        is_expired = self.state is KeyState.ACTIVE and 0 < self.expires_ms <= now_ms
+        return "expired" if is_expired else self.state.name.lower()
+
+
+@message(0x0770)
+class CreateKey(Mutation, frozen=True, array_like=True):
+    """Create an access key for the directory `path`, and the directory if it is missing. Reply: KeyReply.
+
+    The client generates the random 16-byte `key_id`.
+    """
+
+    key_id: bytes
+    name: str
+    path: str
+    rights: int  # KeyRights
+    secret_number: int = 0
+    expires_ms: int = 0  # 0: never
+    owner: tuple[int, int] | None = None
+    creator: tuple[int, int] | None = None  # UID and GID of a created directory, if the key has no `owner`
+
+
+@message(0x0771)
+class KeyReply(Message, frozen=True, array_like=True):
+    key: KeyRecord
+
+
+@message(0x0772)
+class RotateKey(Mutation, frozen=True, array_like=True):
+    """Give a key a new generation, which invalidates its secret, and enable it if it is disabled. Reply: KeyReply."""
+
+    name: str
+    secret_number: int = 0
+    expires_ms: int | None = None  # None: unchanged; 0: never
+
+
+@message(0x0773)
+class RevokeKey(Mutation, frozen=True, array_like=True):
+    """Invalidate a key permanently, and release its locks and its name. Reply: KeyReply."""
+
+    name: str
+    key_id: bytes = b""  # if not empty, fail with `NotFound` unless the key has this ID
+
+
+@message(0x0774)
+class GetKey(Message, frozen=True, array_like=True):
+    """Return the record of the calling key. A node names any key by its ID. Reply: KeyReply."""
+
+    key_id: bytes = b""
+
+
+@message(0x0775)
+class ListKeys(Message, frozen=True, array_like=True):
+    """List the keys whose ID sorts after `after`, including revoked ones."""
+
+    after: bytes = b""
+
+
+@message(0x0776)
+class ListKeysReply(Message, frozen=True, array_like=True):
+    keys: tuple[KeyRecord, ...]
+    has_more: bool

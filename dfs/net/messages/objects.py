@@ -1,0 +1,108 @@
+"""Requests that treat a directory tree as a flat store of objects, as S3 does. They need feature level 3.
+
+Each has the field `root_depth`, as CommitFile does: the first `root_depth` components of its path are the root of the
+tree. The root must exist, or the request fails with `NotFound` and the detail `missing_root`. No symbolic link is
+followed in any path of the request. Missing directories below the root are created as *implicit* directories, which
+disappear with their last entry.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from dfs.net import parts as p
+from dfs.net.messages.base import Message, Mutation, message
+
+COMPOSE_RANGES_MAX: Final = 10_000  # ranges in one ComposeFile
+DELETE_ENTRIES_MAX: Final = 1000  # entries in one DeleteMany
+OBJECTS_PAGE_MAX: Final = (
+    1024  # entries and prefixes in a ListObjectsReply; a page of 1,000 needs one more to look ahead
+)
+
+
+class FileRange(p.Part, frozen=True, array_like=True, gc=False):
+    """`length` bytes at `offset` of a file. If `version` is not 0, the file must have that version."""
+
+    path: str
+    version: int
+    offset: int
+    length: int
+
+
+class DeletedEntry(p.Part, frozen=True, array_like=True, gc=False):
+    """A regular file, which must have `version` unless that is 0, or a directory."""
+
+    path: str
+    version: int = 0
+    is_directory: bool = False
+
+
+@message(0x07A0)
+class ListObjects(Message, frozen=True, array_like=True):
+    """List the keys below the directory `path` that begin with `prefix`, in code point order, from the key `start`.
+
+    A key is a relative path. Regular files are keys. So are directories that are empty or have a content attribute,
+    with a slash appended; the directory `path` itself is the key "". The keys that contain `delimiter` after the prefix
+    are reported once, as their common prefix. Entries named `hidden` are skipped. A missing `path` has no keys.
+    """
+
+    path: str
+    root_depth: int
+    prefix: str = ""
+    start: str = ""
+    delimiter: str = ""
+    limit: int = OBJECTS_PAGE_MAX
+    hidden: str = ""
+    stale_ms: int = 0  # as in Stat
+
+
+@message(0x07A1)
+class ListObjectsReply(Message, frozen=True, array_like=True):
+    entries: tuple[p.FileStatus, ...]  # `path` is the key
+    prefixes: tuple[str, ...]
+    next: str | None  # `start` for the next page; None on the last page
+
+
+@message(0x07A2)
+class ComposeFile(Mutation, frozen=True, array_like=True):
+    """Create or replace a file whose content is ranges of other files, by sharing their chunks. Reply: StatReply.
+
+    `overwrite`, `attributes` and `version` are as in CommitFile. If `removed` names a directory, it is deleted
+    permanently in the same step.
+    """
+
+    path: str
+    root_depth: int
+    ranges: tuple[FileRange, ...]
+    replication: int = 0  # 0 = the cluster default
+    overwrite: bool = False
+    attributes: p.NewAttributes | None = None
+    version: int = 0
+    removed: str = ""
+
+
+@message(0x07A3)
+class PutDirectory(Mutation, frozen=True, array_like=True):
+    """Create a directory, or with `overwrite` give an existing one these attributes. Reply: StatReply."""
+
+    path: str
+    root_depth: int
+    overwrite: bool = False
+    attributes: p.NewAttributes | None = None
+
+
+@message(0x07A4)
+class DeleteMany(Mutation, frozen=True, array_like=True):
+    """Delete entries, each of which fails independently, and the implicit directories that become empty.
+
+    Files go to the trash unless `skip_trash` is set. A directory that is not empty becomes implicit instead.
+
+    The only entry of a request may be the root directory. The whole tree is then deleted permanently, provided that it
+    contains only directories without a content attribute, and directories named `hidden` with any contents.
+    Reply: CommitManyReply.
+    """
+
+    entries: tuple[DeletedEntry, ...]
+    root_depth: int
+    skip_trash: bool = False
+    hidden: str = ""

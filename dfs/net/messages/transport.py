@@ -1,0 +1,29 @@
+"""Messages that a listening port answers itself, on masters and chunk servers alike."""
+
+from __future__ import annotations
+
+from dfs.net.messages.base import Message, message
+
+__all__ = ["GetTransportStatus", "TransportStatus"]
+
+
+@message(0x0760)
+class GetTransportStatus(Message, frozen=True, array_like=True):
+    """Ask a node about its encryption and cluster secrets. Requires the cluster secret."""
+
+
+@message(0x0761)
+class TransportStatus(Message, frozen=True, array_like=True):
+    """The encryption and cluster secrets of one node.
+
+    `secrets` lists the number and fingerprint of each secret that the node accepts from other nodes, the current one
+    first. `plaintext_peers` is a sample of the peers that are connected without TLS.
+    """
+
+    encrypt: bool
+    accepts_plaintext: bool
+    secrets: tuple[tuple[int, bytes], ...]
+    plaintext_count: int
+    plaintext_peers: tuple[str, ...]
+    key_secrets: tuple[int, ...] = ()  # the numbers of the secrets that are valid only for access keys
+    secrets_age_s: float = 0.0  # the time since the node's secrets changed, at least

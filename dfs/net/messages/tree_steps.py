@@ -1,0 +1,39 @@
+"""Requests that copy a large tree, or set its replication factor, in bounded steps.
+
+Each step is atomic, and covers the entries that follow the relative path `after` in depth-first order. The client
+starts with an empty `after`, and repeats the request with the `after` of each reply while `has_more` is set.
+"""
+
+from __future__ import annotations
+
+from dfs.net.messages.base import Message, Mutation, message
+
+
+@message(0x0758)
+class CopyStep(Mutation, frozen=True, array_like=True):
+    """Copy the next entries of the directory `source` into `target`, sharing their chunks. Reply: TreeStepReply.
+
+    The first step checks that the whole tree fits, and creates `target`. `inode` is the inode that `source` must have.
+    """
+
+    source: str
+    target: str
+    inode: int
+    after: str = ""
+
+
+@message(0x0759)
+class SetReplicationStep(Mutation, frozen=True, array_like=True):
+    """Set the replication goal of the next files below a directory, which must have `inode`. Reply: TreeStepReply."""
+
+    path: str
+    replication: int
+    inode: int
+    after: str = ""
+
+
+@message(0x075A)
+class TreeStepReply(Message, frozen=True, array_like=True):
+    file_count: int  # of this step
+    after: str
+    has_more: bool

@@ -1,0 +1,76 @@
+"""A socket that encrypts the calls of `SocketStream`, so that no path of the blocking transport can bypass TLS.
+
+`ssl.SSLSocket` is unsuitable, because it retries when SO_RCVTIMEO or SO_SNDTIMEO expires.
+"""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Sequence
+from typing import Any, Final
+
+from dfs.checksum import Buffer
+from dfs.net.tls import RECORD_SIZE, RETIRE_SIZE, TlsSession
+
+PIECE_SIZE: Final = 16 * RECORD_SIZE  # bytes encrypted or received at a time; bounds each connection's TLS buffers
+
+_MSG_MORE: Final[int] = getattr(socket, "MSG_MORE", 0)
+_MSG_DONTWAIT: Final = int(socket.MSG_DONTWAIT)
+_send, _recv = socket.socket.send, socket.socket.recv
+
+
+class TlsSocket(socket.socket):
+    """A connected socket with an established TLS session. Only the methods defined here may transfer data.
+
+    Each makes at most one system call, and raises `BlockingIOError` if that did not complete a record. After that error
+    from a send, the caller must send the same data again.
+    """
+
+    def __init__(self, plain: socket.socket, session: TlsSession) -> None:
+        """Take over the file descriptor of `plain`."""
+        super().__init__(plain.family, plain.type, plain.proto, plain.detach())
+        self.settimeout(None)
+        self._session = session
+        self._unsent: Buffer = b""  # records of an interrupted send
+        self._unsent_size = 0  # the size of their plaintext
+        self._received_size = 0
+
+    @property
+    def is_worn(self) -> bool:
+        return self._received_size > RETIRE_SIZE or self._session.sent_size > RETIRE_SIZE
+
+    def send(self, data: Any, flags: int = 0, /) -> int:
+        if self._unsent:
+            records, size = self._unsent, self._unsent_size
+        else:
+            size = min(len(data), PIECE_SIZE)
+            records = self._session.encrypt(data if size == len(data) else memoryview(data)[:size])
+            self._unsent, self._unsent_size = records, size
+        sent = _send(self, records, flags if size == len(data) else flags | _MSG_MORE)
+        if sent < len(records):
+            self._unsent = memoryview(records)[sent:]
+            raise BlockingIOError
+        self._unsent = b""
+        return size
+
+    def sendmsg(self, pieces: Sequence[Buffer], _extras: object = (), /) -> int:  # type: ignore[override]
+        """Send a prefix of a frame's head and payload."""
+        head, body = pieces
+        first = body[: max(PIECE_SIZE - len(head), 0)]
+        return self.send(b"".join((head, first)), _MSG_MORE if len(first) < len(body) else 0)
+
+    def recv_into(self, buffer: memoryview, _size: int = 0, flags: int = 0) -> int:  # type: ignore[override]
+        session = self._session
+        if got := session.read_into(buffer):
+            return got
+        records = _recv(self, PIECE_SIZE if len(buffer) > RECORD_SIZE else 2 * RECORD_SIZE, flags & _MSG_DONTWAIT)
+        if not records:
+            return 0
+        self._received_size += session.feed(records)
+        if got := session.read_into(buffer):
+            return got
+        raise BlockingIOError
+
+    def recv(self, size: int, flags: int = 0, /) -> bytes:
+        buffer = memoryview(bytearray(min(size, PIECE_SIZE)))
+        return bytes(buffer[: self.recv_into(buffer, 0, flags)])

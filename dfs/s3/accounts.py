@@ -1,0 +1,128 @@
+"""Authentication of requests, and the client that acts as each access key.
+
+The gateway holds the cluster secret to derive the secrets of access keys, which a signature check needs. It sends every
+request to the masters as the key that signed it, so the masters enforce the key's rights and its revocation. Only the
+data of a large download is read with the cluster secret, after the key has opened the file (`Account.reopen`).
+"""
+
+from __future__ import annotations
+
+import re
+import threading
+import time
+import weakref
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Final
+
+from dfs.client import DfsClient, DfsFile
+from dfs.errors import DfsError, NotFound
+from dfs.net.messages import KeyRecord, KeyRights
+from dfs.s3.errors import S3Error
+from dfs.s3.signature import Signature
+
+ACCOUNTS_MAX: Final = 256  # cached per worker; each has connections to the cluster
+RECORD_AGE_MAX_S: Final = 1.0  # a request that needs no master still notices a revocation within this time
+REQUESTS_PER_KEY_MAX: Final = 128  # in progress per worker: half of the worker's limit
+_KEY_ID: Final = re.compile(r"[0-9A-F]{32}")
+
+
+@dataclass(eq=False)
+class Account:
+    """An access key and its client. The client is closed when neither the cache nor a request refers to the account."""
+
+    record: KeyRecord
+    secret: str
+    client: DfsClient
+    checked_s: float
+    node: DfsClient
+
+    def __post_init__(self) -> None:
+        self._slots = threading.Semaphore(REQUESTS_PER_KEY_MAX)
+        weakref.finalize(self, self.client.close)
+
+    @property
+    def may_replace(self) -> bool:
+        return bool(self.record.rights & KeyRights.WRITE)
+
+    def reopen(self, file: DfsFile) -> DfsFile | None:
+        """Open the version of a file that the key has opened, with the cluster secret; return None if it has changed.
+
+        Unlike a key, the cluster secret can read local replicas directly, and uses TLS only if the cluster requires it.
+        Chunk servers do not notice a revocation of the key during such reads, so call `check_active` between them.
+        """
+        try:
+            other = self.node.open(file.status.path)
+        except DfsError:
+            return None
+        first, second = ((it.inode, it.version, it.size, it.mtime_us) for it in (file.status, other.status))
+        if first == second:
+            return other
+        other.close()
+        return None
+
+    def check_active(self) -> None:
+        """Raise `S3Error` if the key has been revoked, rotated or expired for more than `RECORD_AGE_MAX_S`."""
+        if (now_s := time.monotonic()) - self.checked_s >= RECORD_AGE_MAX_S:
+            record = self.node.keys.get(self.record.key_id)
+            _require_active(record)
+            if record.generation != self.record.generation:
+                raise S3Error("InvalidAccessKeyId", "The access key was rotated.")
+            self.checked_s = now_s
+
+    @contextmanager
+    def request_slot(self) -> Iterator[None]:
+        if not self._slots.acquire(blocking=False):
+            raise S3Error("SlowDown", f"The access key has {REQUESTS_PER_KEY_MAX} requests in progress.")
+        try:
+            yield
+        finally:
+            self._slots.release()
+
+
+class Accounts:
+    """The accounts of the most recently used access keys. Thread-safe."""
+
+    def __init__(self, node: DfsClient) -> None:
+        self._node = node
+        self._cached: dict[str, Account] = {}
+        self._lock = threading.Lock()
+
+    def close(self) -> None:
+        self._cached.clear()
+
+    def authenticate(self, signature: Signature) -> Account:
+        """Return the account of the key that made a signature, or raise `S3Error`."""
+        account = self._cached.get(signature.key_id)
+        if account and time.monotonic() - account.checked_s < RECORD_AGE_MAX_S and signature.verify(account.secret):
+            return account
+        now_s, record = time.monotonic(), self._record(signature.key_id)  # the key may have been rotated just now
+        secret = self._node.keys.key_file(record).key.secret.hex()
+        if not signature.verify(secret):
+            raise S3Error(
+                "SignatureDoesNotMatch",
+                "The request signature is wrong. Check the secret access key, and that no proxy changes the request.",
+            )
+        _require_active(record)
+        with self._lock:
+            account = self._cached.pop(signature.key_id, None)
+            if account is None or account.secret != secret:
+                account = Account(record, secret, self._node.as_key(record), now_s, self._node)
+            account.checked_s, self._cached[signature.key_id] = now_s, account
+            if len(self._cached) > ACCOUNTS_MAX:
+                del self._cached[next(iter(self._cached))]
+            return account
+
+    def _record(self, key_id: str) -> KeyRecord:
+        try:
+            if _KEY_ID.fullmatch(key_id):
+                return self._node.keys.get(bytes.fromhex(key_id))
+        except NotFound:
+            pass
+        raise S3Error("InvalidAccessKeyId", "The access key ID does not exist; create a key with `dfs key create`.")
+
+
+def _require_active(record: KeyRecord) -> None:
+    if (status := record.status(int(time.time() * 1000))) != "active":
+        raise S3Error("InvalidAccessKeyId", f"The access key is {status}.")

@@ -1,0 +1,89 @@
+"""DeleteObject and DeleteObjects."""
+
+from __future__ import annotations
+
+from typing import Final
+from xml.etree.ElementTree import Element
+
+from dfs.errors import AuthenticationFailed, Conflict, ConnectionFailed, DeadlineExceeded, DfsError, NoQuorum, NotFound
+from dfs.http.messages import Response
+from dfs.s3.buckets import require_bucket
+from dfs.s3.conditions import matches, precondition_failed
+from dfs.s3.context import Context
+from dfs.s3.documents import DOCUMENT_SIZE_MAX, document, element, fields, malformed, parse_document
+from dfs.s3.errors import S3Error, from_dfs, not_implemented
+from dfs.s3.metadata import etag_of, metadata_of
+from dfs.s3.request import check_key, check_version_id
+
+KEYS_MAX: Final = 1000  # per request
+# These fail the whole request before it deletes anything, because every further lookup would fail the same way.
+_CLUSTER_ERRORS: Final = (AuthenticationFailed, ConnectionFailed, DeadlineExceeded, NoQuorum)
+
+
+def delete_object(context: Context) -> Response:
+    key = context.request.key
+    version = _expected_version(context, key, context.request.headers.get("if-match"))
+    if error := _delete(context, {} if version is None else {key: version}).get(key):
+        raise error
+    return Response(204)
+
+
+def delete_objects(context: Context) -> Response:
+    """Delete up to 1,000 keys with one command. Each key succeeds or fails by itself."""
+    request = parse_document(context.payload.read(DOCUMENT_SIZE_MAX), "Delete")
+    objects = request.findall("Object")
+    if not 1 <= len(objects) <= KEYS_MAX or not all(entry.findtext("Key") for entry in objects):
+        raise malformed(f"it must name 1 to {KEYS_MAX} keys")
+    keys = {entry.findtext("Key", ""): entry for entry in objects}
+    versions: dict[str, int] = {}
+    failures: dict[str, S3Error] = {}
+    for key, entry in keys.items():
+        try:
+            _check_entry(key, entry)
+            if (version := _expected_version(context, key, entry.findtext("ETag"))) is not None:
+                versions[key] = version
+        except S3Error as error:
+            failures[key] = error
+        except _CLUSTER_ERRORS:
+            raise
+        except DfsError as error:
+            failures[key] = from_dfs(error)
+    failures |= _delete(context, versions)
+    results = [element("Error", fields(Key=key, Code=it.code, Message=it.message)) for key, it in failures.items()]
+    if request.findtext("Quiet", "").strip().lower() != "true":
+        deleted = ((key, entry.findtext("VersionId")) for key, entry in keys.items() if key not in failures)
+        results += [element("Deleted", fields(Key=key, VersionId=version_id)) for key, version_id in deleted]
+    return document("DeleteResult", *results)
+
+
+def _check_entry(key: str, entry: Element) -> None:
+    check_key(key)
+    check_version_id(entry.findtext("VersionId"))
+    for condition in entry:
+        if condition.tag not in ("Key", "VersionId", "ETag"):
+            raise not_implemented(f"the condition {condition.tag}")
+
+
+def _expected_version(context: Context, key: str, condition: str | None) -> int | None:
+    """Return the version that an ETag condition selects: 0 without a condition, None if the key does not exist."""
+    if condition is None:
+        return 0
+    try:
+        status = context.bucket.stat(key)
+    except NotFound:
+        return None
+    if not matches(condition, etag_of(status, metadata_of(status))):
+        raise precondition_failed()
+    return status.version
+
+
+def _delete(context: Context, versions: dict[str, int]) -> dict[str, S3Error]:
+    """Delete keys and return the errors. As in S3, deleting a key that does not exist succeeds."""
+    if not versions:
+        require_bucket(context)
+    failures = context.bucket.delete_many(versions, skip_trash=context.settings.skip_trash)
+    return {key: _translated(error) for key, error in failures.items() if not isinstance(error, NotFound)}
+
+
+def _translated(error: DfsError) -> S3Error:
+    return precondition_failed() if isinstance(error, Conflict) else from_dfs(error)

@@ -1,0 +1,58 @@
+"""S3 error codes, and their mapping from the errors of the client library."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from dfs import errors
+
+_CODES: Final = {
+    400: """AuthorizationHeaderMalformed AuthorizationQueryParametersError BadDigest EntityTooLarge EntityTooSmall
+        IncompleteBody InvalidArgument InvalidBucketName InvalidDigest InvalidPart InvalidPartOrder InvalidRequest
+        InvalidURI KeyTooLongError MalformedTrailerError MalformedXML MetadataTooLarge RequestTimeout
+        XAmzContentSHA256Mismatch""",
+    403: "AccessDenied InvalidAccessKeyId QuotaExceeded RequestTimeTooSkewed SignatureDoesNotMatch",
+    404: "NoSuchBucket NoSuchKey NoSuchUpload",
+    409: "BucketAlreadyExists BucketNotEmpty ConditionalRequestConflict PathConflict",
+    411: "MissingContentLength",
+    412: "PreconditionFailed",
+    416: "InvalidRange",
+    500: "InternalError",
+    501: "NotImplemented",
+    503: "ServiceUnavailable SlowDown",
+    507: "InsufficientStorage",
+}
+STATUSES: Final = {code: status for status, codes in _CODES.items() for code in codes.split()}
+
+_FROM_DFS: Final[tuple[tuple[tuple[type[Exception], ...], str], ...]] = (
+    ((errors.NotFound,), "NoSuchKey"),
+    ((errors.NotADirectory, errors.IsADirectory, errors.AlreadyExists, errors.LinkLoop), "PathConflict"),
+    ((errors.InvalidName, errors.InvalidArgument), "InvalidArgument"),
+    ((errors.LimitExceeded,), "InvalidRequest"),
+    ((errors.QuotaExceeded,), "QuotaExceeded"),
+    ((errors.DiskFull,), "InsufficientStorage"),
+    ((errors.DirectoryNotEmpty, errors.HasSnapshots), "BucketNotEmpty"),
+    ((errors.TokenInvalid, errors.InternalError, errors.ChunkCorrupt), "InternalError"),
+    ((PermissionError,), "AccessDenied"),
+    ((errors.Overloaded,), "SlowDown"),
+)
+
+
+class S3Error(Exception):
+    """An error response. `headers` are added to it."""
+
+    def __init__(self, code: str, message: str, headers: dict[str, str] | None = None) -> None:
+        super().__init__(f"{code}: {message}")
+        self.code, self.message, self.status, self.headers = code, message, STATUSES[code], headers or {}
+
+
+def from_dfs(error: errors.DfsError) -> S3Error:
+    """Translate a library error. One without a specific code is treated as temporary, and S3 clients retry it."""
+    if isinstance(error, errors.NotFound) and errors.MISSING_ROOT in error.details:
+        return S3Error("NoSuchBucket", "The bucket does not exist.")
+    code = next((code for kinds, code in _FROM_DFS if isinstance(error, kinds)), "ServiceUnavailable")
+    return S3Error(code, error.message)
+
+
+def not_implemented(feature: str) -> S3Error:
+    return S3Error("NotImplemented", f"dfs does not implement {feature}.")

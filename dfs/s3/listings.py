@@ -1,0 +1,121 @@
+"""ListObjects, ListObjectsV2 and ListObjectVersions: three encodings of one listing."""
+
+from __future__ import annotations
+
+import base64
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Final
+from urllib.parse import quote
+
+from dfs.client.objects import KeyPage
+from dfs.http.messages import Response
+from dfs.s3.context import Context
+from dfs.s3.documents import document, element, escaped, fields, timestamp
+from dfs.s3.errors import S3Error
+from dfs.s3.metadata import etag_of, metadata_of
+from dfs.s3.request import UPLOADS, S3Request, check_version_id
+
+KEYS_MAX: Final = 1000  # per page
+
+
+def list_objects(context: Context) -> Response:
+    marker = context.request.query.get("marker", "")
+    listing = _list(context, marker)
+    page = fields(Marker=listing.encode(marker), NextMarker=listing.encode(listing.last) if listing.last else None)
+    # SDKs decode the prefix of the other two listings only.
+    head = listing.head(context.request, encodes_prefix=False)
+    return document("ListBucketResult", head, page, listing.entries("Contents", context.owner()))
+
+
+def list_objects_v2(context: Context) -> Response:
+    query = context.request.query
+    if query["list-type"] != "2":
+        raise S3Error("InvalidArgument", "list-type must be 2.")
+    token, start_after = query.get("continuation-token"), query.get("start-after")
+    listing = _list(context, _parse_token(token) if token else start_after or "")
+    page = fields(
+        KeyCount=len(listing.page.objects) + len(listing.page.prefixes),
+        ContinuationToken=token,
+        NextContinuationToken=base64.urlsafe_b64encode(listing.last.encode()).decode() or None,
+        StartAfter=listing.encode(start_after) if start_after else None,
+    )
+    owner = context.owner() if query.get("fetch-owner") == "true" else ""
+    return document("ListBucketResult", listing.head(context.request), page, listing.entries("Contents", owner))
+
+
+def list_object_versions(context: Context) -> Response:
+    """List each object as the single version "null", as S3 does for a bucket that was never versioned."""
+    query = context.request.query
+    marker, version_marker = query.get("key-marker", ""), query.get("version-id-marker", "")
+    check_version_id(version_marker or None)
+    listing = _list(context, marker)
+    page = fields(KeyMarker=listing.encode(marker), VersionIdMarker=version_marker)
+    if listing.last:
+        page += fields(NextKeyMarker=listing.encode(listing.last), NextVersionIdMarker="null")
+    version = fields(VersionId="null", IsLatest=True) + context.owner()
+    return document("ListVersionsResult", listing.head(context.request), page, listing.entries("Version", version))
+
+
+def key_encoder(request: S3Request) -> Callable[[str], str]:
+    """Return the function that applies the request's encoding-type to a key."""
+    encoding = request.query.get("encoding-type")
+    if encoding not in (None, "url"):
+        raise S3Error("InvalidArgument", "encoding-type must be url.")
+    return quote if encoding else str
+
+
+@dataclass(frozen=True, slots=True)
+class _Listing:
+    page: KeyPage
+    limit: int
+    encode: Callable[[str], str]
+
+    @property
+    def last(self) -> str:
+        """The key or prefix after which the next page starts; empty on the last page."""
+        return self.page.last if self.page.has_more else ""
+
+    def head(self, request: S3Request, *, encodes_prefix: bool = True) -> str:
+        prefix = request.query.get("prefix", "")
+        return fields(
+            Name=request.bucket,
+            Prefix=self.encode(prefix) if encodes_prefix else prefix,
+            Delimiter=self.encode(request.query.get("delimiter", "")) or None,
+            MaxKeys=self.limit,
+            EncodingType=request.query.get("encoding-type"),
+            IsTruncated=bool(self.last),
+        )
+
+    def entries(self, name: str, common: str) -> str:
+        """Return the objects as elements `name`, each with the markup `common`, followed by the common prefixes."""
+        encode, parts = self.encode, []
+        keys, time_s, modified = [key for key, _ in self.page.objects], 0, timestamp(0)
+        if escaped(encode(joined := "".join(keys))) != joined:  # fast path: most pages need no escaping
+            keys = [escaped(encode(key)) for key in keys]
+        for key, (_, status) in zip(keys, self.page.objects, strict=True):
+            metadata = metadata_of(status)
+            if status.mtime_ms // 1000 != time_s:
+                time_s, modified = status.mtime_ms // 1000, timestamp(status.mtime_ms)
+            parts.append(
+                f"<{name}><Key>{key}</Key><LastModified>{modified}</LastModified>"
+                f"<ETag>{etag_of(status, metadata)}</ETag><Size>{metadata.size}</Size>"
+                f"<StorageClass>STANDARD</StorageClass>{common}</{name}>"
+            )
+        parts += [element("CommonPrefixes", fields(Prefix=encode(prefix))) for prefix in self.page.prefixes]
+        return "".join(parts)
+
+
+def _list(context: Context, after: str) -> _Listing:
+    request = context.request
+    limit, encode = min(request.number("max-keys", KEYS_MAX), KEYS_MAX), key_encoder(request)
+    prefix, delimiter = request.query.get("prefix", ""), request.query.get("delimiter", "")
+    page = context.bucket.list_keys(prefix, after=after, delimiter=delimiter, limit=limit, hidden=UPLOADS)
+    return _Listing(page, limit, encode)
+
+
+def _parse_token(token: str) -> str:
+    try:
+        return base64.b64decode(token, b"-_", validate=True).decode()
+    except ValueError:
+        raise S3Error("InvalidArgument", "The continuation token is invalid.") from None

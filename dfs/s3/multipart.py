@@ -1,0 +1,287 @@
+"""The operations of multipart uploads. dfs.s3.uploads describes how they are stored."""
+
+from __future__ import annotations
+
+import hashlib
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from itertools import pairwise
+from typing import Final
+from urllib.parse import quote
+from xml.etree.ElementTree import Element
+
+from dfs import paths
+from dfs.client.objects import ABSENT, FileRange, ObjectTree
+from dfs.errors import Conflict, NotFound
+from dfs.http.messages import Response
+from dfs.key_order import common_prefix
+from dfs.net.parts import FileStatus
+from dfs.s3 import checksums
+from dfs.s3.buckets import require_bucket, visible_root
+from dfs.s3.conditions import copied_range
+from dfs.s3.context import Context
+from dfs.s3.documents import DOCUMENT_SIZE_MAX, document, element, fields, malformed, parse_document, timestamp
+from dfs.s3.errors import S3Error
+from dfs.s3.listings import key_encoder
+from dfs.s3.metadata import Metadata, etag_of, headers_to_store, metadata_of, part_runs, pseudo_md5
+from dfs.s3.reads import PIECE_SIZE
+from dfs.s3.request import UPLOADS, parse_number
+from dfs.s3.uploads import UPLOAD_ID, Upload, new_upload_id, part_name, remove_upload, started_ms, upload_of, uploads_in
+from dfs.s3.writes import ATTEMPTS_MAX, Source, store, with_source, write_condition
+
+PARTS_MAX: Final = 10_000
+PART_SIZE_MIN: Final = 5 * 1024 * 1024  # of every part but the last
+PAGE_MAX: Final = 1000  # parts or uploads in a listing
+
+
+def create_multipart_upload(context: Context) -> Response:
+    request = context.request
+    if request.key.endswith("/"):
+        raise S3Error("InvalidArgument", "A key that ends with a slash is a directory, so it cannot have parts.")
+    name = request.headers.get("x-amz-checksum-algorithm")
+    algorithm = checksums.checked_algorithm(name) if name else ""
+    kind = request.headers.get("x-amz-checksum-type", "FULL_OBJECT" if algorithm == "crc64nvme" else "COMPOSITE")
+    if kind != "COMPOSITE" and not (kind == "FULL_OBJECT" and checksums.is_combinable(algorithm)):
+        raise S3Error("InvalidRequest", "The checksum type must be COMPOSITE, or FULL_OBJECT with a CRC.")
+    upload = Upload(request.key, headers_to_store(request.headers), algorithm, bool(algorithm) and kind == "COMPOSITE")
+    context.find()  # the masters refuse a key outside the access key's directory now rather than at the end
+    upload_id = new_upload_id(int(time.time() * 1000))
+    context.client.objects(_base(context)).put(
+        f"{UPLOADS}/{upload_id}/", b"", attributes=upload.attributes(), version=ABSENT
+    )
+    headers = {"x-amz-checksum-algorithm": algorithm.upper(), "x-amz-checksum-type": kind} if algorithm else {}
+    result = fields(Bucket=request.bucket, Key=request.key, UploadId=upload_id)
+    return document("InitiateMultipartUploadResult", result, headers=headers)
+
+
+def upload_part(context: Context) -> Response:
+    name, (directory, upload) = _requested_part(context), _find_upload(context)
+    with _parts_of(context, directory) as parts:
+        status, metadata = store(parts, name, context.payload, _part_version(context), algorithm=upload.algorithm)
+    headers = metadata.checksum_headers()
+    headers.pop("x-amz-checksum-type", None)
+    return Response(headers={"ETag": etag_of(status, metadata), **headers})
+
+
+def upload_part_copy(context: Context) -> Response:
+    name, (directory, upload) = _requested_part(context), _find_upload(context)
+
+    def copy(source: Source) -> Response:
+        selected = copied_range(context.request.headers.get("x-amz-copy-source-range"), source.metadata.size)
+        checksum = _checksum_of(context, source, selected, upload.algorithm) if upload.algorithm else b""
+        md5 = pseudo_md5(etag_of(source.status, source.metadata), selected)
+        metadata = Metadata(len(selected), md5, (), upload.algorithm, checksum)
+        with _parts_of(context, directory) as parts:
+            ranges, version = source.ranges(selected), _part_version(context)
+            status = parts.compose(name, ranges, attributes=metadata.attributes(), version=version)
+        result = fields(ETag=etag_of(status, metadata), LastModified=timestamp(status.mtime_ms))
+        return document("CopyPartResult", result, fields(**metadata.checksum_fields()))
+
+    return with_source(context, copy)
+
+
+def _checksum_of(context: Context, source: Source, selected: range, algorithm: str) -> bytes:
+    """Read a range of the source to compute its checksum. The commit fails if the source changes meanwhile."""
+    digest = checksums.new_digest(algorithm)
+    if selected:
+        with context.client.open(source.status.path) as file:
+            for offset in selected[::PIECE_SIZE]:
+                digest.update(file.read_at(offset, min(PIECE_SIZE, selected.stop - offset)))
+    return digest.digest()
+
+
+def complete_multipart_upload(context: Context) -> Response:
+    """Replace the object by the listed parts and remove the upload, in one command that moves no data."""
+    request = context.request
+    content = context.payload.read(DOCUMENT_SIZE_MAX, has_checksum=False)
+    listed = parse_document(content, "CompleteMultipartUpload").findall("Part")
+    if not 1 <= len(listed) <= PARTS_MAX:
+        raise malformed(f"it must list 1 to {PARTS_MAX} parts")
+    try:
+        status = _complete(context, listed)
+    except S3Error:  # this may be the retry of a request whose response was lost
+        current = context.find()
+        if current is None or metadata_of(current).upload_id != (request.query["uploadId"] or None):
+            raise
+        status = current
+    metadata = metadata_of(status)
+    result = fields(
+        Location=quote(f"/{request.bucket}/{request.key}"),
+        Bucket=request.bucket,
+        Key=request.key,
+        ETag=etag_of(status, metadata),
+        ChecksumType=metadata.checksum_type() if metadata.algorithm else None,
+    )
+    return document("CompleteMultipartUploadResult", result, fields(**metadata.checksum_fields()))
+
+
+def _complete(context: Context, listed: Sequence[Element]) -> FileStatus:
+    for _ in range(ATTEMPTS_MAX):
+        directory, upload = _find_upload(context)
+        try:
+            parts = _select_parts(listed, {part.path: part for part in context.client.list(directory.path)})
+            attributes = _joined_metadata(context, upload, parts).attributes()
+            ranges = [FileRange(paths.join(directory.path, part.path), part.version, 0, part.size) for part in parts]
+            with write_condition(context) as version:
+                return context.bucket.compose(
+                    context.request.key,
+                    ranges,
+                    attributes=attributes,
+                    version=version,
+                    removed=directory.path if context.account.may_replace else "",
+                )
+        except (Conflict, NotFound):  # a part was replaced, or another request has ended the upload
+            continue
+    raise S3Error("SlowDown", "The parts of the upload keep changing; try again.")
+
+
+def _select_parts(listed: Sequence[Element], stored: dict[str, FileStatus]) -> list[FileStatus]:
+    numbers = [parse_number(entry.findtext("PartNumber", "").strip(), "PartNumber") for entry in listed]
+    if any(first >= second for first, second in pairwise(numbers)):
+        raise S3Error("InvalidPartOrder", "The parts must be listed in ascending order of their numbers.")
+    parts = []
+    for number, entry in zip(numbers, listed, strict=True):
+        part = stored.get(part_name(number))
+        if part is None or not _is_described_by(metadata_of(part), entry):
+            raise S3Error("InvalidPart", f"Part {number} was not uploaded, or has another ETag or checksum.")
+        parts.append(part)
+    for number, part in zip(numbers[:-1], parts, strict=False):
+        if part.size < PART_SIZE_MIN:
+            raise S3Error("EntityTooSmall", f"Part {number} is not the last and has less than {PART_SIZE_MIN} bytes.")
+    return parts
+
+
+def _is_described_by(part: Metadata, entry: Element) -> bool:
+    given = {child.tag: child.text.strip() for child in entry if child.tag.startswith("Checksum") and child.text}
+    has_etag = bool(part.md5) and entry.findtext("ETag", "").strip().strip('"') == part.md5.hex()
+    return has_etag and (not part.algorithm or given.items() <= part.checksum_fields().items())
+
+
+def _joined_metadata(context: Context, upload: Upload, statuses: Sequence[FileStatus]) -> Metadata:
+    """Return the metadata of the object, after checking it against the size and checksum in the request."""
+    headers, parts = context.request.headers, [metadata_of(status) for status in statuses]
+    declared, expected = checksums.declared_checksum(headers)
+    algorithm, checksum = upload.algorithm or declared, b""
+    is_composite = upload.is_composite if upload.algorithm else "-" in expected or not checksums.is_combinable(declared)
+    if algorithm:
+        if declared not in ("", algorithm) or any(part.algorithm != algorithm for part in parts):
+            raise S3Error("InvalidRequest", "The upload, its parts and this request must use one checksum algorithm.")
+        checksum = checksums.of_parts(algorithm, [(it.checksum, it.size) for it in parts], is_composite=is_composite)
+    md5 = hashlib.md5(b"".join(part.md5 for part in parts), usedforsecurity=False).digest()
+    size, runs = sum(part.size for part in parts), part_runs(part.size for part in parts)
+    upload_id, is_composite = context.request.query["uploadId"], is_composite and bool(algorithm)
+    metadata = Metadata(size, md5, upload.headers, algorithm, checksum, len(parts), runs, is_composite, upload_id)
+    if declared and expected not in (metadata.checksum_text(), checksums.encoded(checksum)):
+        raise S3Error("BadDigest", f"The object does not match {checksums.HEADER}{declared}.")
+    if headers.get("x-amz-mp-object-size", str(size)) != str(size):
+        raise S3Error("InvalidRequest", f"The parts have {size} bytes, which differs from x-amz-mp-object-size.")
+    return metadata
+
+
+def abort_multipart_upload(context: Context) -> Response:
+    remove_upload(context.client, _base(context), _find_upload(context)[0].inode)
+    return Response(204)
+
+
+def list_parts(context: Context) -> Response:
+    request, (directory, upload) = context.request, _find_upload(context)
+    marker, limit = request.number("part-number-marker", 0), min(request.number("max-parts", PAGE_MAX), PAGE_MAX)
+    found = list(context.client.list(directory.path, after=part_name(min(marker, PARTS_MAX)), limit=limit + 1))
+    parts = [(int(part.path), part) for part in found[:limit] if part.path.isascii() and part.path.isdigit()]
+    head = fields(
+        Bucket=request.bucket,
+        Key=request.key,
+        UploadId=request.query["uploadId"],
+        StorageClass="STANDARD",
+        ChecksumAlgorithm=upload.algorithm.upper() or None,
+        PartNumberMarker=marker,
+        NextPartNumberMarker=parts[-1][0] if parts else marker,
+        MaxParts=limit,
+        IsTruncated=len(found) > limit > 0,
+    )
+    entries = (_part_element(number, part) for number, part in parts)
+    return document("ListPartsResult", head, context.owner("Initiator"), context.owner(), *entries)
+
+
+def _part_element(number: int, status: FileStatus) -> str:
+    metadata = metadata_of(status)
+    etag, modified = etag_of(status, metadata), timestamp(status.mtime_ms)
+    values = fields(PartNumber=number, LastModified=modified, ETag=etag, Size=status.size)
+    return element("Part", values + fields(**metadata.checksum_fields()))
+
+
+def list_multipart_uploads(context: Context) -> Response:
+    require_bucket(context)
+    request, encode = context.request, key_encoder(context.request)
+    prefix, delimiter = request.query.get("prefix", ""), request.query.get("delimiter", "")
+    key_marker, id_marker = request.query.get("key-marker", ""), request.query.get("upload-id-marker", "")
+    limit = min(request.number("max-uploads", PAGE_MAX), PAGE_MAX)
+    entries = set()  # (key, upload ID), or (common prefix, "")
+    for status, upload in uploads_in(context.client, _base(context)):
+        if upload.key.startswith(prefix):
+            common = common_prefix(upload.key, prefix, delimiter)
+            entries.add((common, "") if common else (upload.key, status.path))
+    found = sorted(
+        entry for entry in entries if entry[0] > key_marker or (id_marker and entry > (key_marker, id_marker))
+    )
+    page, owner = found[:limit], context.owner("Initiator") + context.owner() + fields(StorageClass="STANDARD")
+    head = fields(
+        Bucket=request.bucket,
+        Prefix=encode(prefix),
+        Delimiter=encode(delimiter) or None,
+        KeyMarker=encode(key_marker),
+        UploadIdMarker=id_marker,
+        NextKeyMarker=encode(page[-1][0]) if page else None,
+        NextUploadIdMarker=page[-1][1] if page else None,
+        MaxUploads=limit,
+        EncodingType=request.query.get("encoding-type"),
+        IsTruncated=len(found) > limit > 0,
+    )
+    uploads = (
+        element("Upload", fields(Key=encode(key), UploadId=number, Initiated=timestamp(started_ms(number))) + owner)
+        for key, number in page
+        if number
+    )
+    prefixes = (element("CommonPrefixes", fields(Prefix=encode(key))) for key, number in page if not number)
+    return document("ListMultipartUploadsResult", head, *uploads, *prefixes)
+
+
+def _base(context: Context) -> str:
+    return visible_root(context, context.bucket.root)
+
+
+def _find_upload(context: Context) -> tuple[FileStatus, Upload]:
+    upload_id = context.request.query["uploadId"]
+    try:
+        if UPLOAD_ID.fullmatch(upload_id):
+            directory = context.client.objects(_base(context)).stat(paths.join(UPLOADS, upload_id) + "/")
+            if (upload := upload_of(directory)) and upload.key == context.request.key:
+                return directory, upload
+    except NotFound:
+        require_bucket(context)
+    raise _no_such_upload()
+
+
+@contextmanager
+def _parts_of(context: Context, directory: FileStatus) -> Iterator[ObjectTree]:
+    """Yield an upload's directory as a tree, so that storing a part cannot recreate an upload that has ended."""
+    try:
+        yield context.client.objects(directory.path)
+    except NotFound:
+        raise _no_such_upload() from None
+
+
+def _no_such_upload() -> S3Error:
+    return S3Error("NoSuchUpload", "The upload does not exist. It may have been completed, aborted or expired.")
+
+
+def _requested_part(context: Context) -> str:
+    number = context.request.number("partNumber", 0)
+    if not 1 <= number <= PARTS_MAX:
+        raise S3Error("InvalidArgument", f"partNumber must be 1 to {PARTS_MAX}.")
+    return part_name(number)
+
+
+def _part_version(context: Context) -> int:
+    return 0 if context.account.may_replace else ABSENT

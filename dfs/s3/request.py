@@ -1,0 +1,127 @@
+"""Parsing of an HTTP request into bucket, key, parameters and headers."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Final
+from urllib.parse import unquote
+
+from dfs import paths
+from dfs.errors import InvalidName
+from dfs.http.messages import Request
+from dfs.s3.errors import S3Error, not_implemented
+
+UPLOADS: Final = ".s3-uploads"  # the reserved name of the directory that holds unfinished multipart uploads
+_NUMBER: Final = re.compile(r"[0-9]{1,18}")
+_NEW_BUCKET: Final = re.compile(r"[a-z0-9][a-z0-9.-]{1,61}[a-z0-9]")
+_NOT_BUCKET: Final = re.compile(r"\.\.|\.-|-\.|^[0-9]+(\.[0-9]+){3}$")
+
+
+@dataclass(slots=True)
+class S3Request:
+    """A path-style request. `bucket` and `key` are decoded, and empty if the path ends before them.
+
+    `headers` includes the `x-amz-*` query parameters, which is where presigned URLs carry such headers.
+    """
+
+    method: str
+    raw_path: str
+    bucket: str
+    key: str
+    query: dict[str, str]
+    headers: dict[str, str]
+    body: Iterator[bytes]
+
+    def number(self, name: str, default: int) -> int:
+        """Return a query parameter that must be a non-negative integer."""
+        return parse_number(self.query[name], name) if name in self.query else default
+
+
+def parse_request(request: Request) -> S3Request:
+    if not request.path.startswith("/"):
+        raise S3Error("InvalidURI", "The request path must begin with a slash.")
+    bucket, _, key = decoded(request.path[1:]).partition("/")
+    query: dict[str, str] = {}
+    for pair in filter(None, request.query.split("&")):
+        name, _, value = pair.replace("+", " ").partition("=")
+        if (name := decoded(name)) in query:
+            raise S3Error("InvalidArgument", f"Duplicate query parameter {name!r}.")
+        query[name] = decoded(value)
+    return S3Request(request.method, request.path, bucket, key, query, request.headers, request.body)
+
+
+def adopt_query_headers(request: S3Request) -> None:
+    """Move the `x-amz-*` parameters of an authenticated request to its headers."""
+    for name in [name for name in request.query if name.lower().startswith("x-amz-")]:
+        request.headers[name.lower()] = request.query.pop(name).encode().decode("latin-1")
+
+
+def decoded(text: str) -> str:
+    """Decode percent-encoded UTF-8."""
+    if "%" not in text and text.isascii():
+        return text
+    try:
+        return unquote(text if text.isascii() else text.encode("latin-1").decode(), errors="strict")
+    except UnicodeError:
+        raise S3Error("InvalidURI", "The request URI is not valid UTF-8.") from None
+
+
+def parse_number(text: str, name: str) -> int:
+    if not _NUMBER.fullmatch(text):
+        raise S3Error("InvalidArgument", f"{name} must be a non-negative integer, got {text[:40]!r}.")
+    return int(text)
+
+
+def check_bucket(name: str) -> None:
+    """Accept the name of any directory, so that directories made through other interfaces are buckets too."""
+    try:
+        paths.check_name(name)
+    except InvalidName as error:
+        raise S3Error("InvalidBucketName", error.message) from None
+    if name in (UPLOADS, paths.SNAPSHOTS):
+        raise S3Error("InvalidBucketName", f"The name {name!r} is reserved.")
+
+
+def check_new_bucket(name: str) -> None:
+    if not _NEW_BUCKET.fullmatch(name) or _NOT_BUCKET.search(name):
+        raise S3Error(
+            "InvalidBucketName",
+            "A bucket name has 3 to 63 lower-case letters, digits, hyphens and dots, begins and ends with a letter or "
+            "digit, and is not an IP address.",
+        )
+
+
+def check_key(key: str) -> None:
+    """Refuse a key that is not a normalized relative path, because two such keys could name the same file."""
+    for name in key.removesuffix("/").split("/"):
+        if len(paths.encode_name(name)) > paths.NAME_SIZE_MAX:
+            raise S3Error("KeyTooLongError", f"A part of the key between slashes exceeds {paths.NAME_SIZE_MAX} bytes.")
+        if name in ("", ".", "..", UPLOADS) or "\0" in name:
+            raise S3Error(
+                "InvalidArgument",
+                f"The key is not a valid path: it must not contain NUL, or a part between slashes that is empty, '.', "
+                f"'..' or {UPLOADS!r}.",
+            )
+
+
+def check_version_id(version_id: str | None) -> None:
+    if version_id not in (None, "null"):
+        raise S3Error("InvalidArgument", "Invalid version ID: buckets are not versioned.")
+
+
+def parse_copy_source(request: S3Request) -> tuple[str, str]:
+    """Return the bucket and key in the x-amz-copy-source header."""
+    path, has_query, query = request.headers["x-amz-copy-source"].partition("?")
+    if has_query:
+        name, _, version_id = query.partition("=")
+        check_version_id(version_id if name == "versionId" else query)
+    bucket, _, key = decoded(path).removeprefix("/").partition("/")
+    if not key:
+        raise S3Error("InvalidArgument", "x-amz-copy-source must have the form BUCKET/KEY.")
+    if bucket.startswith("arn:"):
+        raise not_implemented("access points")
+    check_bucket(bucket)
+    check_key(key)
+    return bucket, key

@@ -1,0 +1,203 @@
+"""Verification of AWS request signatures: version 4 in a header or a presigned URL, and version 2 in a presigned URL.
+
+`parse_signature` extracts the claim of a request. The caller looks up the secret of its access key, and then calls
+`Signature.verify`.
+"""
+
+from __future__ import annotations
+
+import base64
+import calendar
+import hashlib
+import hmac
+import re
+from dataclasses import dataclass
+from functools import lru_cache
+from typing import Final
+from urllib.parse import quote, unquote_to_bytes
+
+from dfs.s3.errors import S3Error
+from dfs.s3.request import S3Request
+
+ALGORITHM: Final = "AWS4-HMAC-SHA256"
+UNSIGNED_PAYLOAD: Final = "UNSIGNED-PAYLOAD"
+SKEW_MAX_S: Final = 15 * 60
+EXPIRES_MAX_S: Final = 7 * 24 * 60 * 60
+V2_PARAMETERS: Final = ("AWSAccessKeyId", "Expires", "Signature")
+_TIME: Final = re.compile(r"([12][0-9]{3})(0[1-9]|1[0-2])([0-3][0-9])T([0-2][0-9])([0-5][0-9])([0-6][0-9])Z")
+_CREDENTIAL: Final = re.compile(r"([^/]+)/(([0-9]{8})/[!-.0-~]{0,64}/s3/aws4_request)")
+_SECONDS: Final = re.compile(r"[0-9]{1,12}")
+_UNRESERVED: Final = re.compile(r"[A-Za-z0-9_.~-]*")
+_PLAIN_PATH: Final = re.compile(r"[A-Za-z0-9_.~/-]*")
+_SPACES: Final = re.compile(r"[ \t]+")
+_V2_UNSIGNED: Final = frozenset(  # listing parameters, which version 2 leaves out of the signature
+    {"prefix", "delimiter", "marker", "max-keys", "encoding-type", "continuation-token", "start-after", "fetch-owner"}
+    | {"key-marker", "version-id-marker", "upload-id-marker", "max-uploads", "max-parts", "part-number-marker"}
+)
+_EMPTY_SHA256: Final = hashlib.sha256().hexdigest()
+
+
+@dataclass(slots=True)
+class ChunkSigner:
+    """The chain of signatures in an aws-chunked body, which starts at the signature of the request."""
+
+    key: bytes
+    context: str  # the time and the scope of the request
+    previous: str
+
+    def verify_chunk(self, sha256: str, signature: str) -> None:
+        self._verify(f"{ALGORITHM}-PAYLOAD\n{self.context}\n{self.previous}\n{_EMPTY_SHA256}\n{sha256}", signature)
+
+    def verify_trailer(self, sha256: str, signature: str) -> None:
+        self._verify(f"{ALGORITHM}-TRAILER\n{self.context}\n{self.previous}\n{sha256}", signature)
+
+    def _verify(self, text: str, signature: str) -> None:
+        if not _is_equal(hmac.digest(self.key, text.encode(), "sha256").hex(), signature):
+            raise S3Error("SignatureDoesNotMatch", "The signature of a chunk of the request body is wrong.")
+        self.previous = signature
+
+
+@dataclass(frozen=True, slots=True)
+class Signature:
+    """The claim that the holder of `key_id` signed `text`. `scope` is empty for version 2."""
+
+    key_id: str
+    value: str
+    text: bytes
+    time: str = ""
+    scope: str = ""
+
+    def verify(self, secret: str) -> bool:
+        if not self.scope:
+            return _is_equal(base64.b64encode(hmac.digest(secret.encode(), self.text, "sha1")).decode(), self.value)
+        return _is_equal(hmac.digest(_signing_key(secret, self.scope), self.text, "sha256").hex(), self.value)
+
+    def chunk_signer(self, secret: str) -> ChunkSigner:
+        return ChunkSigner(_signing_key(secret, self.scope), f"{self.time}\n{self.scope}", self.value)
+
+
+def parse_signature(request: S3Request, now_s: float) -> Signature:
+    """Return the signature of a request; raise `S3Error` if it is missing, malformed or not valid at `now_s`."""
+    if "authorization" in request.headers:
+        if "X-Amz-Signature" in request.query or "Signature" in request.query:
+            raise S3Error("InvalidArgument", "A request must not be signed both in a header and in its URL.")
+        return _from_header(request, now_s)
+    if "X-Amz-Algorithm" in request.query:
+        return _from_query(request, now_s)
+    if all(name in request.query for name in V2_PARAMETERS):
+        return _from_v2_query(request, now_s)
+    raise S3Error("AccessDenied", "Anonymous access is not allowed; create credentials with `dfs key create`.")
+
+
+def _from_header(request: S3Request, now_s: float) -> Signature:
+    algorithm, _, rest = request.headers["authorization"].partition(" ")
+    if algorithm != ALGORITHM:
+        raise S3Error("InvalidRequest", f"Unsupported authorization mechanism; use {ALGORITHM} (signature version 4).")
+    fields = {name: value for name, _, value in (part.strip().partition("=") for part in rest.split(","))}
+    if fields.keys() != {"Credential", "SignedHeaders", "Signature"}:
+        raise S3Error("AuthorizationHeaderMalformed", "Authorization needs Credential, SignedHeaders and Signature.")
+    time = request.headers.get("x-amz-date", "")
+    if abs(skew_s := _seconds(time) - now_s) > SKEW_MAX_S:
+        raise S3Error(
+            "RequestTimeTooSkewed",
+            f"The request time differs from the gateway's clock by {skew_s:+.0f} s; the limit is {SKEW_MAX_S} s.",
+        )
+    if "x-amz-content-sha256" not in request.headers:
+        raise S3Error("InvalidRequest", "The x-amz-content-sha256 header is required.")
+    return _version_4(request, fields, time, request.headers["x-amz-content-sha256"], "AuthorizationHeaderMalformed")
+
+
+def _from_query(request: S3Request, now_s: float) -> Signature:
+    malformed, query = "AuthorizationQueryParametersError", request.query
+    fields = {name: query.get(f"X-Amz-{name}", "") for name in ("Credential", "SignedHeaders", "Signature")}
+    time, expires = query.get("X-Amz-Date", ""), query.get("X-Amz-Expires", "")
+    if query["X-Amz-Algorithm"] != ALGORITHM or not all(fields.values()):
+        raise S3Error(malformed, f"A presigned URL needs {ALGORITHM}, a credential, signed headers and a signature.")
+    if not _SECONDS.fullmatch(expires) or int(expires) > EXPIRES_MAX_S:
+        raise S3Error(malformed, f"X-Amz-Expires must be 0 to {EXPIRES_MAX_S} seconds.")
+    if not -SKEW_MAX_S <= now_s - _seconds(time) <= int(expires):
+        raise S3Error("AccessDenied", "The presigned URL has expired, or is not valid yet.")
+    return _version_4(request, fields, time, query.get("X-Amz-Content-Sha256", UNSIGNED_PAYLOAD), malformed)
+
+
+def _version_4(request: S3Request, fields: dict[str, str], time: str, payload: str, malformed: str) -> Signature:
+    credential = _CREDENTIAL.fullmatch(fields["Credential"])
+    if credential is None or credential[3] != time[:8]:
+        raise S3Error(malformed, "The credential must have the form KEY/DATE/REGION/s3/aws4_request.")
+    signed, headers = fields["SignedHeaders"].split(";"), request.headers
+    required = ["host", *(name for name in headers if name.startswith("x-amz-") and name != "x-amz-content-sha256")]
+    if unsigned := [name for name in required if name not in signed]:
+        raise S3Error("AccessDenied", f"These headers must be signed: {', '.join(unsigned)}.")
+    query = sorted(
+        (_quoted(name), _quoted(value)) for name, value in request.query.items() if name != "X-Amz-Signature"
+    )
+    canonical = (
+        request.method.encode(),
+        _canonical_path(request.raw_path).encode(),
+        "&".join([f"{name}={value}" for name, value in query]).encode(),
+        *[
+            name.encode() + b":" + _SPACES.sub(" ", headers.get(name, "")).strip(" ").encode("latin-1")
+            for name in signed
+        ],
+        b"",
+        fields["SignedHeaders"].encode(),
+        payload.encode(),
+    )
+    digest = hashlib.sha256(b"\n".join(canonical)).hexdigest()
+    text = f"{ALGORITHM}\n{time}\n{credential[2]}\n{digest}".encode()
+    return Signature(credential[1], fields["Signature"], text, time, credential[2])
+
+
+def _from_v2_query(request: S3Request, now_s: float) -> Signature:
+    """Parse the presigned URLs that boto3 and version 1 of the AWS CLI generate by default."""
+    key_id, expires, value = (request.query.pop(name) for name in V2_PARAMETERS)
+    if not _SECONDS.fullmatch(expires) or now_s > int(expires):
+        raise S3Error("AccessDenied", "The presigned URL has expired.")
+    for name in ("content-md5", "content-type"):
+        if name in request.query:
+            request.headers[name] = request.query.pop(name).encode().decode("latin-1")
+    amazon = {name: text.encode("latin-1") for name, text in request.headers.items() if name.startswith("x-amz-")}
+    amazon |= {name.lower(): text.encode() for name, text in request.query.items() if name.lower().startswith("x-amz-")}
+    resources = [
+        f"{name}={text}" if text else name
+        for name, text in sorted(request.query.items())
+        if name not in _V2_UNSIGNED and name != "list-type" and not name.lower().startswith("x-amz-")
+    ]
+    path = request.raw_path if request.key or not request.bucket else request.raw_path.rstrip("/") + "/"
+    lines = (
+        request.method.encode(),
+        request.headers.get("content-md5", "").encode("latin-1"),
+        request.headers.get("content-type", "").encode("latin-1"),
+        expires.encode(),
+        *[name.encode() + b":" + text for name, text in sorted(amazon.items())],
+        path.encode("latin-1") + (f"?{'&'.join(resources)}" if resources else "").encode(),
+    )
+    return Signature(key_id, value, b"\n".join(lines))
+
+
+def _seconds(time: str) -> int:
+    found = _TIME.fullmatch(time)
+    if found is None:
+        raise S3Error("AccessDenied", "A signed request needs X-Amz-Date in the form YYYYMMDDThhmmssZ.")
+    return calendar.timegm(tuple(map(int, found.groups())))
+
+
+def _canonical_path(path: str) -> str:
+    return path if _PLAIN_PATH.fullmatch(path) else quote(unquote_to_bytes(path.encode("latin-1")))
+
+
+@lru_cache(maxsize=256)  # most names and values recur in every request of a client
+def _quoted(text: str) -> str:
+    return text if _UNRESERVED.fullmatch(text) else quote(text, safe="")
+
+
+@lru_cache(maxsize=1024)
+def _signing_key(secret: str, scope: str) -> bytes:
+    key = f"AWS4{secret}".encode()
+    for part in scope.split("/"):
+        key = hmac.digest(key, part.encode(), "sha256")
+    return key
+
+
+def _is_equal(expected: str, given: str) -> bool:
+    return hmac.compare_digest(expected.encode(), given.encode())

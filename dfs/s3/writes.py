@@ -1,0 +1,163 @@
+"""PutObject and CopyObject, and the steps that they share with multipart uploads."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Final, TypeVar
+
+from msgspec.structs import replace
+
+from dfs.client.objects import ABSENT, FileRange, ObjectTree
+from dfs.errors import AlreadyExists, Conflict
+from dfs.http.messages import Response
+from dfs.net.parts import FileStatus
+from dfs.s3.buckets import require_bucket
+from dfs.s3.conditions import check_write, is_modified, precondition_failed
+from dfs.s3.context import Context
+from dfs.s3.documents import document, fields, timestamp
+from dfs.s3.errors import S3Error, not_implemented
+from dfs.s3.metadata import Metadata, etag_of, headers_to_store, metadata_of
+from dfs.s3.payload import Payload
+from dfs.s3.reads import no_such_key
+from dfs.s3.request import parse_copy_source
+
+T = TypeVar("T")
+BODY_SIZE_MAX: Final = 64 * 1024**3  # bytes of one PutObject or UploadPart; S3 allows 5 GiB
+SMALL_SIZE: Final = 1024 * 1024  # a body up to this size is received completely before it is stored
+BUFFER_SIZE: Final = 16 * 1024 * 1024  # bytes of a larger body that are held until the chunk servers have them
+ATTEMPTS_MAX: Final = 5  # of a copy whose source keeps changing
+
+
+def put_object(context: Context) -> Response:
+    request = context.request
+    if "content-length" not in request.headers and "transfer-encoding" not in request.headers:
+        raise S3Error("MissingContentLength", "The request needs a Content-Length header.")
+    headers = headers_to_store(request.headers)
+    with write_condition(context) as version:
+        status, metadata = store(context.bucket, request.key, context.payload, version, headers)
+    return Response(headers={"ETag": etag_of(status, metadata), **metadata.checksum_headers()})
+
+
+def store(
+    tree: ObjectTree,
+    key: str,
+    payload: Payload,
+    version: int,
+    headers: tuple[tuple[str, str], ...] = (),
+    algorithm: str = "",
+) -> tuple[FileStatus, Metadata]:
+    """Store a request body under a key. The commit follows the verification of the whole body."""
+
+    def received() -> Metadata:
+        return Metadata(payload.size, payload.md5, headers, payload.algorithm, payload.checksum)
+
+    if key.endswith("/"):
+        if any(payload.pieces(BODY_SIZE_MAX)):
+            raise S3Error("InvalidArgument", "A key that ends with a slash is a directory, so its body must be empty.")
+        return tree.put(key, b"", attributes=received().attributes(), version=version), received()
+    if payload.declared_size is not None and payload.declared_size <= SMALL_SIZE:
+        content = payload.read(SMALL_SIZE, algorithm=algorithm)
+        return tree.put(key, content, attributes=received().attributes(), version=version), received()
+    writer = tree.create(key, version=version, buffer_size=BUFFER_SIZE)
+    try:
+        for piece in payload.pieces(BODY_SIZE_MAX, algorithm=algorithm):
+            writer.write(piece)
+        writer.close()
+        writer.commit(attributes=received().attributes())
+    finally:
+        writer.discard()
+    assert writer.status is not None, "the commit has succeeded"
+    return writer.status, received()
+
+
+@contextmanager
+def write_condition(context: Context) -> Iterator[int]:
+    """Evaluate the conditions of a write, and yield the version that its commit must find.
+
+    The masters check that version atomically with the commit, so of several competing requests only one succeeds.
+    """
+    headers = context.request.headers
+    is_conditional = "if-match" in headers or "if-none-match" in headers
+    version = 0 if context.account.may_replace else ABSENT
+    if is_conditional:
+        current = context.find()
+        check_write(headers, _etag(current))
+        version = version or (ABSENT if current is None else current.version)
+    try:
+        yield version
+    except (AlreadyExists, Conflict):
+        current = context.find() if version else None
+        if version == (ABSENT if current is None else current.version) or not version:
+            raise  # the error has another cause
+        if is_conditional:
+            check_write(headers, _etag(current))
+        if not context.account.may_replace:
+            raise S3Error("AccessDenied", "The key exists, and the access key lacks the write right.") from None
+        raise S3Error("ConditionalRequestConflict", "The object changed during the request; try again.") from None
+
+
+def _etag(status: FileStatus | None) -> str | None:
+    return None if status is None else etag_of(status, metadata_of(status))
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Source:
+    """The version of an object that a request copies from."""
+
+    status: FileStatus
+    metadata: Metadata
+
+    def ranges(self, selected: range) -> list[FileRange]:
+        return [FileRange(self.status.path, self.status.version, selected.start, len(selected))] if selected else []
+
+
+def with_source(context: Context, copy: Callable[[Source], T]) -> T:
+    """Call `copy` with the request's source object, again if the source changes before the commit."""
+    bucket, key = parse_copy_source(context.request)
+    source_context = dataclasses.replace(context, request=dataclasses.replace(context.request, bucket=bucket, key=key))
+    for _ in range(ATTEMPTS_MAX):
+        with no_such_key(source_context):
+            status = source_context.bucket.stat(key)
+        metadata = metadata_of(status)
+        etag, mtime_s = etag_of(status, metadata), status.mtime_ms // 1000
+        if not is_modified(context.request.headers, etag, mtime_s, "x-amz-copy-source-"):
+            raise precondition_failed()
+        try:
+            return copy(Source(status, metadata))
+        except Conflict:
+            continue
+    raise S3Error("SlowDown", "The source object keeps changing; try again.")
+
+
+def copy_object(context: Context) -> Response:
+    """Copy an object without moving data: the copy shares the chunks of the source."""
+    request = context.request
+    directive = request.headers.get("x-amz-metadata-directive", "COPY")
+    if directive not in ("COPY", "REPLACE"):
+        raise S3Error("InvalidArgument", "x-amz-metadata-directive must be COPY or REPLACE.")
+    if directive == "COPY" and parse_copy_source(request) == (request.bucket, request.key):
+        require_bucket(context)
+        raise S3Error("InvalidRequest", "An object can be copied onto itself only to replace its metadata.")
+
+    def copy(source: Source) -> Response:
+        metadata = replace(source.metadata, upload_id="")
+        if directive == "REPLACE":
+            metadata = replace(metadata, headers=headers_to_store(request.headers))
+        if request.headers.get("x-amz-checksum-algorithm", metadata.algorithm).lower() != metadata.algorithm:
+            raise not_implemented("computing a new checksum during a copy")
+        if request.key.endswith("/") and metadata.size:
+            raise S3Error(
+                "InvalidArgument", "A key that ends with a slash is a directory, so its source must be empty."
+            )
+        with write_condition(context) as version:
+            if metadata.size:
+                ranges = source.ranges(range(metadata.size))
+                status = context.bucket.compose(request.key, ranges, attributes=metadata.attributes(), version=version)
+            else:
+                status = context.bucket.put(request.key, b"", attributes=metadata.attributes(), version=version)
+        result = fields(ETag=etag_of(status, metadata), LastModified=timestamp(status.mtime_ms))
+        return document("CopyObjectResult", result, fields(**metadata.checksum_fields()))
+
+    return with_source(context, copy)

@@ -1,0 +1,1 @@
+"""The dashboard of `dfs web`: cluster health and a file browser, for a web browser."""

@@ -1,0 +1,60 @@
+"""An authenticated API request with its parameters, and JSON responses."""
+
+from __future__ import annotations
+
+import gzip
+from dataclasses import dataclass
+from typing import Final
+from urllib.parse import parse_qsl
+
+import msgspec
+
+from dfs import paths
+from dfs.client import DfsClient
+from dfs.http.messages import Request, Response
+from dfs.web.documents import Documents, Json
+from dfs.web.errors import bad_request
+from dfs.web.sessions import Session
+
+PARAMETERS_MAX: Final = 16
+COMPRESSED_SIZE_MIN: Final = 16 * 1024  # bytes; no document that contains a secret is this large
+
+
+def parse_query(request: Request) -> dict[str, str]:
+    try:
+        return dict(parse_qsl(request.query, errors="strict", max_num_fields=PARAMETERS_MAX))
+    except ValueError:
+        raise bad_request(f"the query must be valid UTF-8 with at most {PARAMETERS_MAX} parameters") from None
+
+
+def json_response(value: Json, request: Request | None = None, status: int = 200) -> Response:
+    headers, body = {"Content-Type": "application/json"}, msgspec.json.encode(value)
+    if request and len(body) >= COMPRESSED_SIZE_MIN and "gzip" in request.headers.get("accept-encoding", ""):
+        headers["Content-Encoding"], body = "gzip", gzip.compress(body, 1)
+    return Response(status, headers, body)
+
+
+@dataclass(frozen=True, slots=True)
+class Call:
+    request: Request
+    query: dict[str, str]
+    session: Session
+    documents: Documents
+
+    @property
+    def client(self) -> DfsClient:
+        return self.session.client
+
+    @property
+    def path(self) -> str:
+        path = self.query.get("path", "")
+        if not path.startswith("/") or "\0" in path:
+            raise bad_request("the parameter `path` must be an absolute path")
+        return paths.normalise(path)
+
+    def number(self, name: str) -> int:
+        """Return an optional parameter, by default 0."""
+        text = self.query.get(name, "0")
+        if not (text.isascii() and text.isdigit() and len(text) <= 18):
+            raise bad_request(f"the parameter `{name}` must be a number")
+        return int(text)

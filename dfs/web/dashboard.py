@@ -1,0 +1,206 @@
+"""The request handler: origin checks, static files, login, routing and security headers."""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Callable
+from importlib import resources
+from pathlib import PurePath
+from typing import Final
+
+import msgspec
+
+from dfs import __version__, paths
+from dfs.client import DfsClient
+from dfs.errors import AuthenticationFailed, DfsError
+from dfs.http.messages import BodyIncomplete, Request, Response
+from dfs.log import get_logger
+from dfs.net.messages import KeyRights
+from dfs.web import files
+from dfs.web.calls import Call, json_response, parse_query
+from dfs.web.documents import Documents, Json
+from dfs.web.errors import WebError, bad_request, busy, from_dfs, login_required
+from dfs.web.links import LoginLinks
+from dfs.web.origins import Origins
+from dfs.web.sampler import Sampler
+from dfs.web.sessions import SESSION_LIFETIME_S, Sessions, slot
+
+SAMPLE_TIMEOUT_S: Final = 2.0  # so that the page reports a cluster without a leader quickly
+LOGIN_SIZE_MAX: Final = 16 * 1024  # bytes of a login request
+
+_HEADERS: Final = {
+    "Content-Security-Policy": "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; "
+    "connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; "
+    "require-trusted-types-for 'script'; trusted-types 'none'",
+    "X-Content-Type-Options": "nosniff",
+    "Referrer-Policy": "same-origin",  # with no-referrer, browsers may send `Origin: null`
+    "Cross-Origin-Opener-Policy": "same-origin",
+    "Cross-Origin-Resource-Policy": "same-origin",
+    "Cache-Control": "no-store",
+}
+_TYPES: Final = {".html": "text/html", ".css": "text/css", ".js": "text/javascript", ".svg": "image/svg+xml"}
+
+log = get_logger(__name__)
+
+
+class _Login(msgspec.Struct, forbid_unknown_fields=True):
+    """The code of a login link, the text of a key file, or a key's ID and secret."""
+
+    code: str = ""
+    key_file: str | None = None
+    key_id: str = ""
+    secret: str = ""
+
+
+class Dashboard:
+    """A `dfs.http.messages.Application` for a single worker.
+
+    `node` holds the cluster secret; the dashboard closes it. `address` is the value of `--listen`, and `public` is the
+    origin of `--url` or empty.
+    """
+
+    def __init__(self, node: DfsClient, documents: Documents, address: str, public: str, _worker: int = 0) -> None:
+        self._node, self._documents = node, documents
+        self._origins = Origins((address, socket.gethostname()), public)
+        self._links, self._sessions = LoginLinks(node.access, address), Sessions(node)
+        self._static = {
+            "/" if file.name == "index.html" else f"/static/{file.name}": (_TYPES[suffix], file.read_bytes())
+            for file in resources.files(__package__).joinpath("static").iterdir()
+            if (suffix := PurePath(file.name).suffix) in _TYPES
+        }
+        sampler = self._sampler = Sampler(DfsClient(node.access, timeout_s=SAMPLE_TIMEOUT_S), documents)
+        self._routes: dict[tuple[str, str], Callable[[Call], Json | Response]] = {
+            ("GET", "/api/session"): self._describe_session,
+            ("POST", "/api/logout"): self._log_out,
+            ("GET", "/api/cluster"): _for_operator(sampler.cluster),
+            ("GET", "/api/history"): _for_operator(sampler.history),
+            ("GET", "/api/space"): _for_operator(sampler.space),
+            ("GET", "/api/stat"): files.stat,
+            ("GET", "/api/list"): files.list_page,
+            ("POST", "/api/directory"): files.make_directory,
+            ("GET", "/api/file"): files.download,
+            ("PUT", "/api/file"): files.upload,
+            ("GET", "/api/trash"): files.trash_page,
+            ("POST", "/api/restore"): files.restore,
+        }
+
+    def close(self) -> None:
+        self._sampler.close()
+        self._sessions.close()
+        self._node.close()
+
+    def overloaded(self) -> Response:
+        return _secured(_refusal(busy("the dashboard has too many requests in progress")))
+
+    def handle(self, request: Request) -> Response:
+        try:
+            response = self._route(request)
+        except WebError as error:
+            response = _refusal(error)
+        except DfsError as error:
+            response = _refusal(from_dfs(error))
+        except BodyIncomplete as error:
+            log.info("upload_incomplete", peer=request.peer, reason=str(error))
+            response = _refusal(bad_request(f"nothing was stored: {error}"))
+        except Exception:  # a bug, but the browser still needs a response
+            log.exception("request_failed", method=request.method, path=request.path)
+            response = _refusal(WebError(500, "internal", "the dashboard failed; its log has the details"))
+        return _secured(response)
+
+    def _route(self, request: Request) -> Response:
+        self._origins.check(request)
+        if request.method == "GET" and request.path in self._static:
+            kind, content = self._static[request.path]
+            return Response(200, {"Content-Type": f"{kind}; charset=utf-8"}, content)
+        if (request.method, request.path) == ("POST", "/api/login"):
+            return self._log_in(request)
+        if (handler := self._routes.get((request.method, request.path))) is None:
+            raise WebError(404, "no_such_page", "there is no such page")
+        query = parse_query(request)
+        session = self._sessions.find(_cookie(request), request.headers.get("x-dfs-token") or query.get("token", ""))
+        try:
+            with slot(session.slots, "requests of this session"):
+                result = handler(Call(request, query, session, self._documents))
+        except AuthenticationFailed as error:
+            if session.key is None:
+                raise
+            self._sessions.end(session)  # the masters no longer accept the key
+            log.info("session_ended", user=session.name, reason=error.message)
+            raise login_required(error.message) from None
+        return result if isinstance(result, Response) else json_response(result, request)
+
+    def _log_in(self, request: Request) -> Response:
+        login = _read_login(request)
+        if login.code:
+            self._links.redeem(login.code)
+            session = self._sessions.begin_as_operator()
+        elif login.key_file is not None:
+            session = self._sessions.begin_with_key_file(login.key_file)
+        else:
+            session = self._sessions.begin_with_key(login.key_id.strip(), login.secret.strip())
+        log.info("logged_in", user=session.name, peer=request.peer)
+        return _with_cookie(request, {"token": session.token}, session.cookie, SESSION_LIFETIME_S)
+
+    def _log_out(self, call: Call) -> Response:
+        self._sessions.end(call.session)
+        return _with_cookie(call.request, {}, "", 0)
+
+    def _describe_session(self, call: Call) -> Json:
+        """The page polls this, so that the masters' refusal of a revoked key also ends an idle session."""
+        key = None if call.session.key is None else call.client.keys.own()
+        return {
+            "cluster": self._node.access.cluster,
+            "version": __version__,
+            "name": call.session.name,
+            "is_operator": key is None,
+            "root": paths.ROOT if key is None else key.root,
+            "rights": (~KeyRights(0) if key is None else KeyRights(key.rights)).names,
+        }
+
+
+def _for_operator(read: Callable[[], Json]) -> Callable[[Call], Json]:
+    def handle(call: Call) -> Json:
+        if call.session.key is not None:
+            raise WebError(403, "access_denied", "only the operator can see the state of the cluster")
+        return read()
+
+    return handle
+
+
+def _read_login(request: Request) -> _Login:
+    body = b""
+    for piece in request.body:
+        if len(body := body + piece) > LOGIN_SIZE_MAX:
+            raise WebError(413, "too_large", f"a login has at most {LOGIN_SIZE_MAX} bytes; is this a key file?")
+    try:
+        return msgspec.json.decode(body, type=_Login)
+    except (msgspec.DecodeError, UnicodeDecodeError):
+        raise bad_request("a login is a JSON object with `code`, `key_file`, or `key_id` and `secret`") from None
+
+
+def _cookie_name(request: Request) -> str:
+    """Cookies are shared by all ports of a host, so each dashboard needs its own name."""
+    port = request.headers["host"].rpartition(":")[2]
+    return f"dfs_session_{port}" if port.isdigit() else "dfs_session"
+
+
+def _cookie(request: Request) -> str:
+    pairs = (pair.strip().partition("=") for pair in request.headers.get("cookie", "").split(";"))
+    return next((value for name, _, value in pairs if name == _cookie_name(request)), "")
+
+
+def _with_cookie(request: Request, value: Json, cookie: str, age_s: int) -> Response:
+    response = json_response(value)
+    secure = "; Secure" if request.headers["origin"].startswith("https:") else ""
+    attributes = f"Max-Age={age_s}; Path=/api; HttpOnly; SameSite=Strict{secure}"
+    response.headers["Set-Cookie"] = f"{_cookie_name(request)}={cookie}; {attributes}"
+    return response
+
+
+def _refusal(error: WebError) -> Response:
+    return json_response({"code": error.code, "message": error.message}, status=error.status)
+
+
+def _secured(response: Response) -> Response:
+    response.headers = _HEADERS | response.headers
+    return response

@@ -1,0 +1,41 @@
+"""The errors of the dashboard's API, and the HTTP status of each dfs error."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from dfs import errors
+
+_STATUSES: Final[tuple[tuple[int, tuple[type[errors.DfsError], ...]], ...]] = (
+    (400, (errors.InvalidName, errors.InvalidArgument, errors.LinkLoop, errors.LimitExceeded, errors.Unsupported)),
+    (403, (errors.AccessDenied, errors.ReadOnly)),
+    (404, (errors.NotFound,)),
+    (409, (errors.AlreadyExists, errors.Conflict, errors.IsADirectory, errors.NotADirectory)),
+    (507, (errors.QuotaExceeded, errors.DiskFull)),
+)
+
+
+class WebError(Exception):
+    """A refused request. The response is a JSON object with `code` and `message`."""
+
+    def __init__(self, status: int, code: str, message: str) -> None:
+        super().__init__(message)
+        self.status, self.code, self.message = status, code, message
+
+
+def from_dfs(error: errors.DfsError) -> WebError:
+    """Translate an error of the client library. Any that the request did not cause is 503."""
+    status = next((status for status, kinds in _STATUSES if isinstance(error, kinds)), 503)
+    return WebError(status, error.code, error.message)
+
+
+def bad_request(message: str) -> WebError:
+    return WebError(400, "invalid_argument", message)
+
+
+def login_required(message: str) -> WebError:
+    return WebError(401, "login_required", message)
+
+
+def busy(message: str) -> WebError:
+    return WebError(503, "overloaded", f"{message}; try again in a moment")

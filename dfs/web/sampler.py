@@ -1,0 +1,147 @@
+"""One thread that samples the cluster for all browsers, and the history of its samples."""
+
+from __future__ import annotations
+
+import contextlib
+import heapq
+import itertools
+import threading
+import time
+from collections import deque
+from typing import Final, NamedTuple
+
+from msgspec.structs import asdict
+
+from dfs import paths
+from dfs.client import DfsClient
+from dfs.errors import DfsError
+from dfs.feature_level import LEVEL_STATISTICS
+from dfs.log import get_logger
+from dfs.net.messages import GetStatisticsReply
+from dfs.web.documents import ClusterSample, Documents, Json
+from dfs.web.errors import busy
+
+WATCHED_PAUSE_S: Final = 1.0  # between samples while a browser shows them
+HISTORY_STEP_S: Final = 5.0  # between the points of the history, and between samples while no browser is open
+HISTORY_S: Final = 3600.0
+PAUSE_FACTOR: Final = 40  # the pause is at least this many times the leader's time for one request, up to the step
+FIRST_SAMPLE_WAIT_S: Final = 15.0
+SPACE_AGE_MAX_S: Final = 10.0
+SPACE_ROWS_MAX: Final = 12  # of the largest directories, and of the fullest quotas
+SPACE_SCAN_MAX: Final = 10_000  # entries of the root directory, and quotas, from which those are chosen
+
+log = get_logger(__name__)
+
+
+class Reading(NamedTuple):
+    """A sample with its times. `statistics` is None without a leader and below feature level 3."""
+
+    monotonic_s: float
+    time_ms: int
+    sample: ClusterSample
+    statistics: GetStatisticsReply | None
+
+
+def history_point(before: Reading | None, now: Reading) -> Json:
+    """Return the values to chart. A value that is unknown is left out, which makes a gap."""
+    point: Json = {"time_ms": now.time_ms}
+    if (cluster := now.sample.cluster) is None:
+        return point
+    point |= {
+        "stored_size": cluster.space.chunk_stored_size,
+        "under_replicated": cluster.space.under_replicated_live,
+        "repair_rate": cluster.healing.rate,
+        "live_servers": sum(server.state in ("alive", "slow") for server in cluster.servers),
+    }
+    if before and before.statistics and now.statistics and before.sample.term == now.sample.term:  # the same leader
+        count = now.statistics.request_count - before.statistics.request_count
+        point["request_rate"] = round(count / (now.monotonic_s - before.monotonic_s), 2)
+        if count:
+            point["latency_ms"] = round(1000 * (now.statistics.request_s - before.statistics.request_s) / count, 3)
+    return point
+
+
+class Sampler:
+    """Thread-safe. `client` holds the cluster secret and has a short timeout; the sampler closes it."""
+
+    def __init__(self, client: DfsClient, documents: Documents) -> None:
+        self._client, self._documents = client, documents
+        self._latest: Reading | None = None
+        self._charted: Reading | None = None
+        self._history: deque[Json] = deque(maxlen=int(HISTORY_S / HISTORY_STEP_S))
+        self._space: tuple[float, Json] | None = None
+        self._space_lock = threading.Lock()
+        self._is_ready, self._is_watched, self._is_stopped = threading.Event(), threading.Event(), threading.Event()
+        self._thread = threading.Thread(target=self._run, name="dfs sampler", daemon=True)
+        self._thread.start()
+
+    def close(self) -> None:
+        self._is_stopped.set()
+        self._is_watched.set()
+        self._thread.join()
+        self._client.close()
+
+    def cluster(self) -> Json:
+        """Return the latest sample with its age."""
+        self._is_watched.set()
+        self._is_ready.wait(FIRST_SAMPLE_WAIT_S)
+        if (latest := self._latest) is None:
+            raise busy("the cluster has not been sampled yet")
+        groups = None if latest.statistics is None else [asdict(group) for group in latest.statistics.groups]
+        age_s = round(time.monotonic() - latest.monotonic_s, 3)
+        return {**latest.sample.document, "durability": groups, "age_s": age_s}
+
+    def history(self) -> Json:
+        oldest_ms = (time.time() - HISTORY_S) * 1000
+        return {"points": [point for point in self._history.copy() if point["time_ms"] >= oldest_ms]}
+
+    def space(self) -> Json:
+        """Return the largest entries of the root directory and the fullest quotas, sampled on demand."""
+        with self._space_lock:
+            if self._space is None or time.monotonic() - self._space[0] > SPACE_AGE_MAX_S:
+                self._space = time.monotonic(), self._sample_space()
+            return self._space[1]
+
+    def _sample_space(self) -> Json:
+        if self._latest and self._latest.sample.cluster and self._latest.sample.cluster.compaction.is_usage_stale:
+            self._client.admin.survey_space()  # as `dfs df` does
+        entries = [*self._client.list(paths.ROOT, limit=SPACE_SCAN_MAX)]
+        largest = heapq.nlargest(SPACE_ROWS_MAX, entries, key=lambda entry: entry.stored_size)
+        quotas = heapq.nlargest(
+            SPACE_ROWS_MAX,
+            itertools.islice(self._client.quotas.list(), SPACE_SCAN_MAX),
+            key=lambda it: max(
+                it.names and it.names_used / it.names, it.stored_size and it.stored_size_used / it.stored_size
+            ),
+        )
+        return {
+            "largest": [self._documents.file(entry, paths.join(paths.ROOT, entry.path)) for entry in largest],
+            "is_partial": len(entries) == SPACE_SCAN_MAX,
+            "quotas": [self._documents.quota(quota) for quota in quotas],
+        }
+
+    def _run(self) -> None:
+        while not self._is_stopped.is_set():
+            self._is_watched.clear()
+            try:
+                pause_s = self.run_once()
+            except Exception:  # a bug; the page shows the age of the last sample
+                log.exception("sampling_failed")
+                pause_s = HISTORY_STEP_S
+            if not self._is_stopped.wait(pause_s):
+                self._is_watched.wait(HISTORY_STEP_S - pause_s)
+
+    def run_once(self) -> float:
+        """Take a sample, and return the shortest pause before the next."""
+        sample, statistics, cost_s = self._documents.cluster(self._client), None, 0.0
+        if sample.cluster is not None and sample.cluster.level >= LEVEL_STATISTICS:
+            with contextlib.suppress(DfsError):  # the leader has just failed, which the next sample shows
+                began_s = time.monotonic()
+                statistics = self._client.inspection.statistics()
+                cost_s = time.monotonic() - began_s
+        now = self._latest = Reading(time.monotonic(), int(time.time() * 1000), sample, statistics)
+        self._is_ready.set()
+        if self._charted is None or now.monotonic_s - self._charted.monotonic_s >= HISTORY_STEP_S:
+            self._history.append(history_point(self._charted, now))
+            self._charted = now
+        return min(HISTORY_STEP_S, max(WATCHED_PAUSE_S, PAUSE_FACTOR * cost_s))

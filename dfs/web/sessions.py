@@ -1,0 +1,130 @@
+"""Logins and the table of sessions.
+
+A session needs two secrets. The cookie is hidden from scripts, but browsers send it to every port of the host. The
+token is stored per origin, and is useless without the cookie, so a download URL may contain it.
+
+A user's session has a client that acts as the user's access key, so the masters enforce the key's rights.
+"""
+
+from __future__ import annotations
+
+import hmac
+import re
+import secrets
+import threading
+import weakref
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from typing import Final
+
+from dfs.client import DfsClient
+from dfs.clock import SYSTEM_CLOCK, Clock
+from dfs.errors import ConfigError, NotFound
+from dfs.net.key_file import KeyFile
+from dfs.net.messages import KeyRecord
+from dfs.web.errors import busy, login_required
+
+SESSION_LIFETIME_S: Final = 12 * 3600
+SESSIONS_MAX: Final = 256  # of users; each has connections to the cluster
+SESSIONS_PER_KEY_MAX: Final = 16  # also the limit for the operator
+REQUESTS_PER_SESSION_MAX: Final = 12  # in progress; all sessions of one key cannot use all of the server's threads
+LOGINS_MAX: Final = 8  # in progress; each waits for a master before its secret can be checked
+_KEY_ID: Final = re.compile(r"[0-9A-Fa-f]{32}")
+
+
+@dataclass(eq=False)
+class Session:
+    """A logged-in browser. `key` is None for the operator."""
+
+    client: DfsClient
+    key: KeyRecord | None
+    expires_s: float
+    cookie: str = field(default_factory=secrets.token_urlsafe, repr=False)
+    token: str = field(default_factory=secrets.token_urlsafe, repr=False)
+    slots: threading.Semaphore = field(default_factory=lambda: threading.Semaphore(REQUESTS_PER_SESSION_MAX))
+
+    @property
+    def name(self) -> str:
+        return "operator" if self.key is None else self.key.name
+
+    @property
+    def key_id(self) -> bytes:
+        return b"" if self.key is None else self.key.key_id
+
+
+@contextmanager
+def slot(slots: threading.Semaphore, what: str) -> Iterator[None]:
+    if not slots.acquire(blocking=False):
+        raise busy(f"too many {what} are in progress")
+    try:
+        yield
+    finally:
+        slots.release()
+
+
+class Sessions:
+    """The sessions of one dashboard process. `node` holds the cluster secret. Thread-safe."""
+
+    def __init__(self, node: DfsClient, clock: Clock = SYSTEM_CLOCK) -> None:
+        self._node, self._clock = node, clock
+        self._by_cookie: dict[str, Session] = {}  # oldest first
+        self._lock = threading.Lock()
+        self._logins = threading.Semaphore(LOGINS_MAX)
+
+    def close(self) -> None:
+        self._by_cookie.clear()
+
+    def find(self, cookie: str, token: str) -> Session:
+        """Return the session that has both secrets; raise `WebError`."""
+        session = self._by_cookie.get(cookie)
+        if session is None or not _is_same(token, session.token) or session.expires_s <= self._clock.monotonic():
+            raise login_required("the session has ended; log in again")
+        return session
+
+    def end(self, session: Session) -> None:
+        with self._lock:
+            self._by_cookie.pop(session.cookie, None)
+
+    def begin_as_operator(self) -> Session:
+        return self._add(self._node, None)
+
+    def begin_with_key_file(self, text: str) -> Session:
+        """Log in with the credential in a key file. The file's addresses are never contacted."""
+        try:
+            key = KeyFile.parse(text.encode(), "that you chose").key
+        except ConfigError as error:
+            raise login_required(error.message) from None
+        return self.begin_with_key(key.id.hex(), key.secret.hex())
+
+    def begin_with_key(self, key_id: str, secret: str) -> Session:
+        record = None
+        with slot(self._logins, "logins"):
+            try:
+                record = self._node.keys.get(bytes.fromhex(key_id)) if _KEY_ID.fullmatch(key_id) else None
+            except NotFound:
+                pass
+        if record is None or not _is_same(secret.lower(), self._node.keys.key_file(record).key.secret.hex()):
+            raise login_required("the key ID or the secret is wrong, or the key was rotated")
+        if (status := record.status(self._clock.wall_ms())) != "active":
+            raise login_required(f"the access key is {status}; ask the administrator for a new one")
+        session = self._add(self._node.as_key(record), record)
+        weakref.finalize(session, session.client.close)  # not before its last download ends
+        return session
+
+    def _add(self, client: DfsClient, key: KeyRecord | None) -> Session:
+        """Add a session. At a limit, end the oldest of the same key, or else of any user, but never the operator's."""
+        now_s = self._clock.monotonic()
+        session = Session(client, key, now_s + SESSION_LIFETIME_S)
+        with self._lock:
+            kept = [*(old for old in self._by_cookie.values() if old.expires_s > now_s), session]
+            if len(same := [one for one in kept if one.key_id == session.key_id]) > SESSIONS_PER_KEY_MAX:
+                kept.remove(same[0])
+            if len(users := [one for one in kept if one.key is not None]) > SESSIONS_MAX:
+                kept.remove(users[0])
+            self._by_cookie = {one.cookie: one for one in kept}
+        return session
+
+
+def _is_same(given: str, secret: str) -> bool:
+    return hmac.compare_digest(given.encode(), secret.encode())

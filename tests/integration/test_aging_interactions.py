@@ -1,0 +1,220 @@
+"""Where compaction, pins, draining, upgrades and clients of earlier releases meet, on an in-process cluster."""
+
+from __future__ import annotations
+
+import io
+import os
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from dfs.client import DfsClient
+from dfs.clock import Deadline
+from dfs.errors import NotEnoughServers
+from dfs.master.backup.offline_exports import REQUEST_FILE, request_pin, send_request
+from dfs.master.compaction.compactor import Compactor
+from dfs.master.released_readers import HOLD_MS, RENEW_MS
+from dfs.master.state.commands import ChangeReplicas, RaiseLevel, RecordRollback, ReplicaChange
+from dfs.master.upgrade import UpgradeCoordinator
+from dfs.net import messages as m
+from dfs.net.blocking import Channel
+from dfs.testing.cluster import wait_until
+from tests.integration.test_compaction import after_copy
+from tests.support.in_process.backups import BackupCluster
+from tests.support.in_process.cluster import CAPACITY
+
+GRACE_S = 600
+OLD_LOCATE = m.Locate("/f", takes_inline=True, knows_holes=True)  # as the format 2 client sends it
+
+
+@pytest.fixture(autouse=True)
+def without_fsync(monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in ("fsync", "fdatasync"):
+        monkeypatch.setattr(os, name, lambda _: None)
+
+
+@pytest.fixture
+def cluster(tmp_path: Path) -> Iterator[BackupCluster]:
+    with BackupCluster(tmp_path, compaction_min_gain=1, compaction_rate=0) as running:
+        yield running
+
+
+@pytest.fixture
+def client(cluster: BackupCluster) -> Iterator[DfsClient]:
+    with cluster.client() as connected:
+        yield connected
+
+
+def mostly_dead(client: DfsClient, replication: int = 3) -> None:
+    client.put(os.urandom(200_000), "/f", replication=replication)
+    client.truncate("/f", 50_000)
+
+
+def compactor(cluster: BackupCluster) -> Compactor:
+    found = cluster.leader.compactor
+    found._due_s = 0  # skip the pause after a survey
+    return found
+
+
+def compacts(cluster: BackupCluster) -> bool:
+    """Run a background pass; return whether it moved `/f`."""
+    before = cluster.leader.state.file("/f").extents
+    cluster.run(compactor(cluster).run_once())
+    return cluster.leader.state.file("/f").extents != before
+
+
+def test_file_that_an_older_client_has_located_is_not_compacted_until_the_hold_ends(
+    cluster: BackupCluster, client: DfsClient
+) -> None:
+    mostly_dead(client)
+    client._ask(OLD_LOCATE, m.LocateReply)
+    applied = cluster.leader.leadership.status().applied_index
+    client._ask(OLD_LOCATE, m.LocateReply)
+    assert cluster.leader.leadership.status().applied_index == applied, "a held file needs no log entry"
+    cluster.lead("m2")
+    assert not compacts(cluster)
+    cluster.pass_time((HOLD_MS + RENEW_MS) / 1000 + 3600, runs_backups=False)
+    cluster.run(cluster.leader.leadership.propose_or_raise(RaiseLevel(0)))  # advances the state clock
+    cluster.pass_time(0, runs_backups=False)
+    assert compacts(cluster)
+
+
+def test_hold_that_begins_during_a_pass_wins(
+    cluster: BackupCluster, client: DfsClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    mostly_dead(client)
+    after_copy(monkeypatch, lambda: client._ask(OLD_LOCATE, m.LocateReply))
+    assert not compacts(cluster)
+    assert len(cluster.leader.state.parts.holds) == 1
+
+
+def test_follower_has_the_file_of_a_stale_read_held(cluster: BackupCluster, client: DfsClient) -> None:
+    mostly_dead(client)
+    cluster.master("m2").log.age_s = 0.0
+    with Channel.connect(cluster.config.master("m2").address, cluster.key, Deadline.after(30)) as channel:
+        channel.call(m.Locate("/f", stale_ms=60_000, takes_inline=True), Deadline.after(30))
+    forwarded = cluster.master("m2").service._released_readers._forwarded
+    wait_until(lambda: len(cluster.leader.state.parts.holds) == 1 and not forwarded, 30, "the file is held")
+
+
+def test_upgrade_holds_existing_files_and_pins_earlier_exports(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def stay_at_level_2(self: UpgradeCoordinator, _asked_by: str) -> None:
+        await self._leadership.propose_or_raise(RaiseLevel(2))
+
+    with monkeypatch.context() as patch:
+        patch.setattr(UpgradeCoordinator, "raise_level", stay_at_level_2)
+        cluster = BackupCluster(tmp_path, compaction_min_gain=1)
+    with cluster, cluster.client() as client:
+        mostly_dead(client)
+        client.admin.fetch_state(io.BytesIO())
+        cluster.run(cluster.leader.upgrade.raise_level("a test"))
+        cluster.clock.advance(1)
+        assert not compacts(cluster)
+        assert client.repack("/").chunk_count == 1
+        cluster.pass_time(GRACE_S + 1)
+        assert cluster.replica_count() == 6
+        cluster.pass_time(cluster.config.export_keep_s)
+        cluster.pass_time(1)
+        assert cluster.replica_count() == 3
+
+
+def test_export_of_a_stopped_master_is_pinned_when_it_starts(cluster: BackupCluster, tmp_path: Path) -> None:
+    cluster.put("/f")
+    follower, data_dir = cluster.master("m2").service, tmp_path / "stopped"
+    (data_dir / REQUEST_FILE).parent.mkdir(parents=True)
+    request_pin(follower.state, data_dir, cluster.clock.wall_ms())
+    cluster.delete("/f")
+    cluster.run(send_request(data_dir, follower.leadership, cluster.key))
+    cluster.pass_time(GRACE_S + 1)
+    assert (cluster.replica_count(), (data_dir / REQUEST_FILE).exists()) == (3, False)
+    cluster.pass_time(cluster.config.export_keep_s)
+    assert cluster.replica_count() == 0
+
+
+def test_full_cluster_keeps_the_pin_of_an_export_that_is_the_only_copy_of_the_metadata(tmp_path: Path) -> None:
+    with BackupCluster(tmp_path, backup_interval_s=0.0) as cluster, cluster.client() as client:
+        cluster.put("/f", 262_144)
+        client.admin.fetch_state(io.BytesIO())
+        cluster.delete("/f")
+        cluster.free = dict.fromkeys(("c1", "c2", "c3"), 0)
+        for _ in range(3):
+            cluster.pass_time(60)
+        assert cluster.replica_count() == 3
+        object.__setattr__(cluster.leader.leadership.config, "export_keep_s", 0.0)
+        cluster.pass_time(1)
+        assert cluster.replica_count() == 0
+
+
+def test_compaction_does_not_reduce_data_to_one_replica_while_servers_are_down(
+    cluster: BackupCluster, client: DfsClient
+) -> None:
+    mostly_dead(client)
+    cluster.down = {"c1", "c2"}
+    cluster.pass_time(11, runs_backups=False)
+    with pytest.raises(NotEnoughServers):
+        compacts(cluster)
+
+
+def test_compaction_does_not_undo_replication_that_was_raised_during_the_copy(
+    cluster: BackupCluster, client: DfsClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    mostly_dead(client, replication=1)
+    state = cluster.leader.state
+    (old,) = state.extents("/f", 0, 1, 0).extents
+
+    def replicate() -> None:
+        client.set_replication("/f", 3)
+        chunk = state.chunk(old.handle)
+        assert chunk is not None
+        for server in state.servers():
+            change = ReplicaChange(old.handle, True, chunk.length, chunk.crc)
+            cluster.run(cluster.leader.leadership.propose_or_raise(ChangeReplicas(server.server_id, (change,))))
+
+    after_copy(monkeypatch, replicate)
+    assert not compacts(cluster)
+
+
+def test_no_background_compaction_after_a_rollback(cluster: BackupCluster, client: DfsClient) -> None:
+    mostly_dead(client)
+    cluster.run(cluster.leader.leadership.propose_or_raise(RecordRollback("c1", 1, 99)))
+    assert not compacts(cluster)
+
+
+@pytest.mark.parametrize("pin", ["backup", "export", "copy of the backup"])
+def test_server_is_not_drained_while_a_backup_or_export_depends_on_it(tmp_path: Path, pin: str) -> None:
+    def mode() -> str:
+        for _ in range(3):
+            cluster.pass_time(1, runs_backups=False)
+        return client.servers.decommission(name).mode
+
+    with BackupCluster(tmp_path, chunk_servers=4) as cluster, cluster.client() as client:
+        client.put(os.urandom(100_000), "/f", replication=1)
+        name = next(server.name for server in cluster.chunk_servers if server.store.handles())
+        if pin == "copy of the backup":
+            cluster.delete("/f")
+        client.admin.fetch_state(io.BytesIO()) if pin == "export" else cluster.take_backup()
+        if pin == "copy of the backup":
+            name = min(cluster.stored_backups())
+        else:
+            cluster.delete("/f")
+        client.servers.decommission(name)
+        assert mode() == "draining"
+        for _ in range(3):
+            cluster.pass_time(3)
+        if pin == "export":
+            assert mode() == "draining"
+            cluster.pass_time(cluster.config.export_keep_s)
+            cluster.pass_time(3)
+            cluster.pass_time(3)
+        assert mode() == "drained"
+
+
+def test_grace_period_shrinks_gradually_as_a_server_fills(cluster: BackupCluster) -> None:
+    cluster.put("/f")
+    cluster.delete("/f")
+    watermark = min(CAPACITY // 10, 16 << 30)
+    cluster.free = {"c1": watermark // 2, "c2": watermark * 3 // 4, "c3": watermark}
+    for seconds, counts in ((3, [0, 1, 1]), (GRACE_S / 2, [0, 0, 1]), (GRACE_S / 2, [0, 0, 0])):
+        cluster.pass_time(seconds, runs_backups=False)
+        assert [len(server.store.handles()) for server in cluster.chunk_servers] == counts

@@ -1,0 +1,230 @@
+"""A user who has only a key file works with a real cluster: CLI, library, sync, fsspec and mount."""
+
+from __future__ import annotations
+
+import errno
+import json
+import os
+import re
+import signal
+import subprocess
+import sys
+import threading
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+
+from dfs.client import DfsClient, DfsFile
+from dfs.mount.device import mounts
+from dfs.net.key_file import KeyFile
+from dfs.testing.cluster import ClusterUnderTest, wait_until
+from tests.support.in_process.folders import GUARD_S, TIMEOUT_S, cut, require_permission, why_not
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
+ALL_RIGHTS = "read,list,append,write"
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterUnderTest]:
+    made = ClusterUnderTest(tmp_path_factory.mktemp("keys"), masters=1, chunk_servers=3)
+    try:
+        done = made.run_cli("up")
+        assert done.returncode == 0, done.stderr
+        yield made
+    finally:
+        made.close()
+
+
+class User:
+    """A user with a home directory that contains only a key file for /teams/NAME."""
+
+    def __init__(self, cluster: ClusterUnderTest, home: Path, name: str, *options: str) -> None:
+        self.home, self.root, self.key_file = home.resolve(), f"/teams/{name}", home / f"{name}.key"
+        options = options or ("--rights", ALL_RIGHTS)
+        done = cluster.run_cli("key", "create", name, "--path", self.root, "--output", str(self.key_file), *options)
+        assert done.returncode == 0, done.stderr
+        self.secret = KeyFile.load(self.key_file).key.secret
+        self.environ = {**os.environ, "HOME": str(self.home), "LC_ALL": "C"}
+        self.output = ""  # of all commands so far
+
+    def run(self, *command: str, status: int = 0) -> str:
+        done = subprocess.run(
+            command, cwd=self.home, env=self.environ, capture_output=True, text=True, timeout=TIMEOUT_S, check=False
+        )
+        self.output += done.stdout + done.stderr
+        assert done.returncode == status, f"{command}: {done.stdout}{done.stderr}"
+        return done.stderr if status else done.stdout
+
+    def dfs(self, *arguments: str, status: int = 0) -> str:
+        return self.run(sys.executable, "-P", "-m", "dfs", *arguments, status=status)
+
+    def shell(self, script: str, *, status: int = 0) -> str:
+        return self.run("bash", "-euc", script, status=status)
+
+    def check_secret_is_private(self, cluster: ClusterUnderTest, *more: bytes) -> None:
+        """Check that the key's secret is in no output, log, settings file or state of a node."""
+        files = [*cluster.folder.rglob("*"), *self.home.glob("*.log"), *self.home.glob(".config/dfs/*")]
+        places = [self.output.encode(), *more]
+        for path in filter(Path.is_file, files):
+            with suppress(FileNotFoundError):  # the running nodes rename and delete files
+                places.append(path.read_bytes())
+        assert not any(form in place for place in places for form in (self.secret, self.secret.hex().encode()))
+
+
+def test_command_line_and_sync_after_login(cluster: ClusterUnderTest, tmp_path: Path) -> None:
+    user, large = User(cluster, tmp_path, "cli"), os.urandom(2_500_000)
+    (tmp_path / "tree" / "sub").mkdir(parents=True)
+    (tmp_path / "tree" / "large").write_bytes(large)
+    for number in range(20):
+        (tmp_path / "tree" / "sub" / str(number)).write_bytes(os.urandom(1000 * number))
+    user.key_file.chmod(0o644)  # as after a download
+    assert "as cli: read, list, append, write in /teams/cli" in user.dfs("login", user.key_file.name)
+    user.key_file.unlink()
+    (saved,) = tmp_path.glob(".config/dfs/*/*.key")
+    assert saved.stat().st_mode & 0o777 == 0o600
+
+    user.dfs("sync", "tree/", "dfs:/teams/cli/tree")
+    user.dfs("rm", "tree/sub/7")  # leaves a gap in a shared chunk
+    (tmp_path / "tree" / "sub" / "7").unlink()
+    user.dfs("sync", "dfs:/teams/cli/tree/", "copy")
+    user.run("diff", "-r", "tree", "copy")
+    assert user.dfs("ls", "/teams/cli/tree/l*") == "/teams/cli/tree/large\n"
+    assert "/teams/cli" in user.dfs("fsck")
+    assert "accepted by the cluster" in user.dfs("doctor")
+
+    assert "'/teams/other'" in user.dfs("ls", "/teams/other", status=1)
+    assert "cluster secret" in user.dfs("key", "ls", status=1)
+    assert "cluster secret" in user.dfs("down", status=6)
+    user.check_secret_is_private(cluster)
+    user.dfs("logout")
+    assert not saved.exists()
+    assert "dfs login FILE" in user.dfs("ls", status=6)
+
+
+PROGRAM = """
+import os, pickle, sys, fsspec
+from dfs.client import DfsClient
+with DfsClient.connect() as client:
+    client.put(b"library", "/teams/python/a")
+    client.append_record("/teams/python/a", b" record")
+path = os.environ.pop("DFS_KEY_FILE")
+with fsspec.open("dfs:///teams/python/new/b", "w", key_file=path) as file:
+    file.write("fsspec")
+files = fsspec.filesystem("dfs", key_file=path)
+pickled = pickle.dumps((files, files.open("/teams/python/a"), files.client))
+files, file, client = pickle.loads(pickled)
+print(file.read(), files.cat("/teams/python/new/b"), files.find("/teams/python"), client.access)
+open("pickled", "wb").write(pickled)
+"""
+
+
+def test_library_and_fsspec_with_the_environment_variable(cluster: ClusterUnderTest, tmp_path: Path) -> None:
+    pytest.importorskip("fsspec")
+    user = User(cluster, tmp_path, "python")
+    user.environ["DFS_KEY_FILE"] = str(user.key_file)
+    printed = user.run(sys.executable, "-P", "-c", PROGRAM)
+    assert printed.startswith("b'library record' b'fsspec' ['/teams/python/a', '/teams/python/new/b']")
+    assert user.dfs("cat", "new/b") == "fsspec", "the current directory is the key's directory"
+    user.check_secret_is_private(cluster, (tmp_path / "pickled").read_bytes())
+
+
+def is_refused(file: DfsFile) -> bool:
+    try:
+        file.read_at(200_000, 100)
+    except PermissionError:
+        return True
+    return False
+
+
+def test_revocation_reaches_open_connections(cluster: ClusterUnderTest, tmp_path: Path) -> None:
+    user, data = User(cluster, tmp_path, "revoked"), os.urandom(500_000)
+    with DfsClient.connect(key_file=user.key_file) as client, cluster.client() as admin:
+        client.put(data, "/teams/revoked/file")
+        with client.open("/teams/revoked/file") as file:
+            assert file.read_at(0, 100) == data[:100]
+            admin.keys.revoke("revoked")
+            with pytest.raises(PermissionError, match="revoked"):
+                client.stat("/teams/revoked")
+            wait_until(lambda: is_refused(file), 60, "the chunk servers refuse a token that has not expired")
+    assert "revoked" in user.dfs("login", str(user.key_file), status=5)
+
+
+def test_running_client_continues_with_a_rotated_key_file(cluster: ClusterUnderTest, tmp_path: Path) -> None:
+    user, data = User(cluster, tmp_path, "rotated"), os.urandom(500_000)
+    with DfsClient.connect(key_file=user.key_file) as client, cluster.client() as admin:
+        client.put(data, "/teams/rotated/file")
+        with client.open("/teams/rotated/file") as file:
+            assert file.read_at(0, 100) == data[:100]
+            rotated = admin.keys.key_file(admin.keys.rotate("rotated"))
+            admin.keys.key_file(admin.keys.create("other", "/", "read")).write(user.key_file, overwrite=True)
+            wait_until(lambda: is_refused(file), 60, "the chunk servers refuse the old secret")
+            with pytest.raises(PermissionError, match="rotated"):
+                client.stat("/teams/rotated")
+            rotated.write(user.key_file, overwrite=True)
+            assert file.read_at(200_000, 100) == data[200_000:200_100]
+        client.put(data, "/teams/rotated/second")
+
+
+@pytest.fixture
+def home(tmp_path: Path) -> Iterator[Path]:
+    """Yield a directory for mounts, and remove those that remain."""
+    if reason := why_not():
+        pytest.skip(reason)
+    require_permission(tmp_path / "try")
+    guard = threading.Timer(GUARD_S, cut, (tmp_path.resolve(),))
+    guard.start()
+    try:
+        yield tmp_path.resolve()
+    finally:
+        guard.cancel()
+        cut(tmp_path.resolve())
+
+
+def mount_options(folder: Path) -> list[str]:
+    lines = Path("/proc/self/mounts").read_text(encoding="utf-8").splitlines()
+    return next(line.split()[3].split(",") for line in lines if line.split()[1] == str(folder))
+
+
+def test_mount_with_a_key(cluster: ClusterUnderTest, home: Path) -> None:
+    user = User(cluster, home, "mount", "--rights", ALL_RIGHTS, "--owner", "4321:8765")
+    user.dfs("login", str(user.key_file))
+    user.dfs("mount", "-o", f"log={home}/m.log", str(home / "m"))
+    assert [found.path for found in mounts() if found.folder == home / "m"] == [user.root]
+    assert "allow_other" not in mount_options(home / "m")
+    user.shell("""
+        head -c 1500000 /dev/urandom > data; mkdir m/d; cp -p data m/d/a; ln m/d/a m/b; mv m/b m/c; cmp data m/c
+        truncate -s 700001 data m/c; echo line | tee -a data m/c; flock m/c df m; cmp data m/d/a
+        exec 3< m/c; rm m/c m/d/a; cmp data - <&3; cp data m/kept; chown "$(id -u):$(id -g)" m/kept
+    """)
+    assert user.shell("stat -c %u:%g m m/kept") == f"{os.getuid()}:{os.getgid()}\n" * 2
+    with cluster.client() as admin:
+        status = admin.stat("/teams/mount/kept")
+        assert (status.uid, status.gid) == (4321, 8765)
+
+        log = (home / "m.log").read_text(encoding="utf-8")
+        supervisor, daemon = map(int, re.findall(r"holder_pid=(\d+) pid=(\d+)", log)[-1])
+        command_line = b""
+        if "mount_has_one_server" not in log:  # the kernel supports a handover
+            user.dfs("mount", "--restart", str(home / "m"))
+            command_line = Path(f"/proc/{supervisor}/cmdline").read_bytes()
+            assert json.loads(command_line.split(b"\0")[-2])["access"]["key_file"].endswith(".key")
+            user.dfs("logout")  # deletes the key file
+            daemon = int(re.findall(r" pid=(\d+)", (home / "m.log").read_text(encoding="utf-8"))[-1])
+            os.kill(daemon, signal.SIGKILL)
+            user.shell('echo more | tee -a data m/kept; cmp data m/kept; test "$(stat -c %u m/kept)" = "$(id -u)"')
+
+        admin.keys.revoke("mount")
+    assert os.strerror(errno.EACCES) in user.shell("mkdir m/new", status=1)
+    user.dfs("umount", str(home / "m"))
+    user.check_secret_is_private(cluster, command_line)
+
+
+def test_mount_follows_the_rights_of_the_key(cluster: ClusterUnderTest, home: Path) -> None:
+    reader = User(cluster, home, "reader", "--rights", "read,list")
+    reader.dfs("mount", "-o", f"key_file={reader.key_file},log={home}/m.log", str(home / "m"))
+    assert os.strerror(errno.EROFS) in reader.shell("ls m; touch m/new", status=1)
+    reader.dfs("umount", str(home / "m"))
+    writer = User(cluster, home, "writer", "--rights", "list,write")
+    assert "lacks read" in writer.dfs("--key-file", str(writer.key_file), "mount", "-o", "log=m.log", "m", status=1)

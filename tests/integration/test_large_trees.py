@@ -1,0 +1,107 @@
+"""`cp -r` and `setrep -R` of trees that exceed the limits of one command, with those limits lowered."""
+
+from __future__ import annotations
+
+import io
+
+import pytest
+
+from dfs.errors import AlreadyExists, Conflict, InvalidArgument, QuotaExceeded, ReadOnly
+from dfs.master.state import content_commands, tree_commands, tree_steps
+from dfs.net import messages as m
+from tests.support.in_process.cluster import MemoryCluster
+
+NAMES = [*(f"flat/{number:02}" for number in range(30)), "a/b/c/deep", "a/b/other", "z"]
+
+
+@pytest.fixture
+def client(tmp_path, monkeypatch):
+    monkeypatch.setattr(tree_commands, "SUBTREE_MAX", 10)
+    monkeypatch.setattr(tree_steps, "STEP_MAX", 4)
+    with MemoryCluster(tmp_path) as cluster, cluster.client() as client:
+        client.put_many({f"/tree/{name}": name.encode() for name in NAMES}, parents=True)
+        client.make_directory("/tree/empty")
+        client.symlink("flat", "/tree/link")
+        client.chmod("/tree/a", 0o700)
+        client.setxattr("/tree", "user.note", b"top")
+        yield client
+        cluster.masters[0].state.check_invariants()
+        assert cluster.masters[0].state.fault is None
+
+
+def shape(client, top):
+    return [(path[len(top) :], one.size, one.mode, one.link, one.replication) for path, one in client.walk(top)]
+
+
+def names(client, path="/"):
+    return [entry.path for entry in client.list(path)]
+
+
+def after_first_step(client, monkeypatch, action):
+    change, actions = client._change, [action]
+
+    def change_and_act(build, kind):
+        reply = change(build, kind)
+        if kind is m.TreeStepReply and actions:
+            actions.pop()()
+        return reply
+
+    monkeypatch.setattr(client, "_change", change_and_act)
+
+
+@pytest.mark.parametrize("source", ["/tree", "/tree/.snapshot/s"])
+def test_large_tree_is_copied_and_appears_atomically(client, monkeypatch, source):
+    client.snapshots.create("/tree", "s")
+    seen = []
+    after_first_step(client, monkeypatch, lambda: seen.append(client.exists("/copy")))
+    assert client.copy(source, "/copy", recursive=True).file_count == len(NAMES) + 1
+    assert (seen, names(client)) == ([False], ["copy", "tree"])
+    assert shape(client, "/copy") == shape(client, "/tree")
+    assert client.getxattr("/copy", "user.note") == b"top"
+    client.snapshots.remove("/tree", "s")
+    client.delete("/tree", recursive=True, skip_trash=True)
+    for name in NAMES:
+        client.get(f"/copy/{name}", content := io.BytesIO())
+        assert content.getvalue() == name.encode()
+
+
+def test_failed_copy_of_a_large_tree_leaves_nothing(client, monkeypatch):
+    client.make_directory("/out")
+    with pytest.raises(AlreadyExists):
+        client.copy("/tree", "/out", recursive=True)
+    with pytest.raises(InvalidArgument):
+        client.copy("/tree", "/tree/a/inside", recursive=True)
+    client.quotas.set("/out", names=20)
+    with pytest.raises(QuotaExceeded):
+        client.copy("/tree", "/out/copy", recursive=True)
+    client.quotas.clear("/out")
+    after_first_step(client, monkeypatch, lambda: client.quotas.set("/out", names=19))
+    with pytest.raises(QuotaExceeded):
+        client.copy("/tree", "/out/copy", recursive=True)
+    client.quotas.clear("/out")
+    after_first_step(client, monkeypatch, lambda: (client.rename("/tree", "/old"), client.make_directory("/tree")))
+    with pytest.raises(Conflict):
+        client.copy("/tree", "/out/copy", recursive=True)
+    assert names(client, "/out") == []
+
+
+def test_replication_of_a_large_tree_is_set_in_steps(client):
+    client.snapshots.create("/tree", "s")
+    assert client.set_replication("/tree", 2, recursive=True) == len(NAMES) + 1
+    assert {entry[-1] for entry in shape(client, "/tree")} == {0, 2}
+    assert {entry[-1] for entry in shape(client, "/tree/.snapshot/s")} == {0, 3}
+    with pytest.raises(ReadOnly):
+        client.set_replication("/tree/.snapshot/s", 2, recursive=True)
+    client.quotas.set("/tree", stored_size=client.stat("/tree").stored_size + 100)
+    with pytest.raises(QuotaExceeded):
+        client.set_replication("/tree", 3, recursive=True)
+    assert {entry[-1] for entry in shape(client, "/tree")} == {0, 2}
+
+
+def test_replication_of_many_hard_links_is_set_in_steps(client, monkeypatch):
+    monkeypatch.setattr(content_commands, "LINKED_NAMES_MAX", 2)
+    client.make_directory("/links")
+    for number in range(5):
+        client.link(f"/tree/flat/{number:02}", f"/links/{number}")
+    assert client.set_replication("/links", 1, recursive=True) == 5
+    assert [entry.replication for entry in client.list("/tree/flat", limit=6)] == [1, 1, 1, 1, 1, 3]

@@ -1,0 +1,78 @@
+"""The mount's handling of files that compaction changes, or that have many extents."""
+
+from __future__ import annotations
+
+import errno
+import os
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+from dfs.mount import protocol as k
+from dfs.net import messages as m
+from dfs.net.parts import HOLE_NUMBER, NewExtent
+from tests.integration.test_mount_requests import CHUNK, Machine
+from tests.support.in_process.cluster import MemoryCluster
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MemoryCluster]:
+    with MemoryCluster(tmp_path_factory.mktemp("cluster"), chunk_size=CHUNK) as running:
+        yield running
+
+
+@pytest.fixture
+def here(cluster: MemoryCluster) -> Iterator[Machine]:
+    machine = Machine(cluster)
+    yield machine
+    machine.end()
+
+
+@pytest.mark.parametrize("steps", ["compact append", "append compact", "compact append compact", "compact overwrite"])
+def test_a_delayed_truncation_removes_bytes_that_compaction_has_moved(
+    cluster: MemoryCluster, here: Machine, steps: str
+) -> None:
+    name = steps.replace(" ", "-")
+    path = f"/{name}"
+    with cluster.client() as other:
+        other.put(b"o" * 5000, path)
+        for offset in range(100, 4100, 500):
+            other.write_at(path, offset, b"O")
+        handle = here.open(here.look(name), os.O_WRONLY | os.O_TRUNC)
+        here.write(handle, b"mine")
+        for step in steps.split():
+            before = other.stat(path).extent_count
+            if step == "compact":
+                assert other.compact(path).extent_count < before
+            else:
+                other.write_at(path, 5000 if step == "append" else 10, b"theirs")
+        here.close(handle)
+        assert other.read_file(path)[1] == (b"minetheirs" if "append" in steps else b"mine\0\0\0\0\0\0theirs")
+
+
+def test_seek_locates_only_the_extents_that_it_passes(here: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
+    client, count = here.client, 4096
+    client.put(b"x", "/unit")
+    client._change(lambda call: m.WriteRange(call, "/unit", 1, (), (NewExtent(HOLE_NUMBER, 0, 9),)), m.StatReply)
+    client.put(b"", "/striped")
+    while client.stat("/striped").size < count * 10:
+        client.concat("/striped", ["/unit"], keep_sources=True)
+        client.copy("/striped", "/unit", overwrite=True)
+    handle, located, ask = here.open(here.look("striped")), [], client._masters.call
+
+    def counting(*arguments: Any, **options: Any) -> Any:
+        reply = ask(*arguments, **options)
+        located.extend(reply.extents if isinstance(reply, m.LocateReply) else ())
+        return reply
+
+    def seek(offset: int, whence: int) -> int:
+        return int.from_bytes(here.ask(k.Seek(handle, offset, whence)), "little")
+
+    monkeypatch.setattr(client._masters, "call", counting)
+    assert [seek(20_000, os.SEEK_DATA), seek(20_000, os.SEEK_HOLE)] == [20_000, 20_001]
+    assert [seek(20_005, os.SEEK_DATA), seek(20_005, os.SEEK_HOLE)] == [20_010, 20_005]
+    with pytest.raises(OSError, match=os.strerror(errno.ENXIO)):
+        seek(count * 10 - 5, os.SEEK_DATA)
+    assert 0 < len(located) < 200
+    here.close(handle)

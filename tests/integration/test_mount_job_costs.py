@@ -1,0 +1,61 @@
+"""The Raft entries and master calls of the benchmark's everyday jobs, with real programs on a real mount."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from operator import gt
+from pathlib import Path
+
+import pytest
+
+from bench import everyday
+from bench.aims import RELAXED_OPTIONS
+from bench.figures import Cost
+from bench.groups import cluster_in
+from bench.mount import dfs_mount, is_mountable
+from bench.network import Network
+from bench.rounds import TINY, Site
+from dfs.master.raft_state import MUTATIONS
+
+SIZES = replace(TINY, sources=50, overwrites=50, commits=30)
+# Mutations, each of which takes at most one Raft entry, and other master calls per operation, rounded down. The index
+# of the Raft log is not pinned, because background commands advance it with time.
+DEFAULT = {
+    everyday.UNTAR: (2, 0),
+    everyday.READ_TREE: (0, 1),
+    everyday.READ_AGAIN: (0, 1),
+    everyday.REMOVE: (1, 0),
+    everyday.CLONE: (4, 2),  # with so few files, half of the work is in .git
+    everyday.WRITE_LARGE: (0, 0),
+    everyday.OVERWRITE: (1, 0),
+    everyday.SQLITE: (5, 1),
+}
+# The size of a pack depends on timing, so test_mount_packs.py pins the commits that close=async saves.
+RELAXED = {everyday.UNTAR: (2, 0), everyday.READ_TREE: (0, 0), everyday.READ_AGAIN: (0, 0)}
+
+
+def round_trips(cost: Cost) -> tuple[int, int]:
+    mutations = {kind.__name__ for kind in MUTATIONS}
+    logged = sum(count for name, count in cost.calls.items() if name in mutations)
+    assert cost.entries > 0 or not logged, "concurrent mutations can share a Raft entry, but they need one"
+    return int(logged), int(sum(count for name, count in cost.calls.items() if name not in mutations))
+
+
+@pytest.mark.long
+@pytest.mark.timeout(600)
+@pytest.mark.skipif(not is_mountable(), reason="requires root and /dev/fuse")
+def test_everyday_jobs_stay_within_their_round_trips(tmp_path: Path) -> None:
+    inputs, exceeded = everyday.prepare(tmp_path / "inputs", SIZES), {}
+    with cluster_in(tmp_path, Network(), fsync="no") as cluster:
+        site = Site(cluster, tmp_path, None, SIZES, Network())
+        for name, options, limits in ("default", "defaults", DEFAULT), ("relaxed", RELAXED_OPTIONS, RELAXED):
+            with dfs_mount(site, tmp_path / name, options):
+                for job in (job for job in everyday.runnable_jobs() if job.workload in limits):
+                    meter = everyday.Meter(tmp_path / name, cluster)
+                    job.run(inputs, tmp_path / name, meter)
+                    assert meter.cost is not None
+                    if any(map(gt, round_trips(meter.cost), limits[job.workload])):
+                        exceeded[name, job.workload] = meter.cost
+                    if job.workload == everyday.OVERWRITE:
+                        assert meter.cost.calls["WriteRange"] >= 1, "the masters' metrics miss requests"
+    assert not exceeded

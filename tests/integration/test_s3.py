@@ -1,0 +1,482 @@
+"""Tests of `dfs s3` with boto3 and with hand-made requests, against a real cluster."""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+import io
+import itertools
+import random
+import socket
+import urllib.request
+import zlib
+from concurrent.futures import ThreadPoolExecutor
+from urllib.parse import urlsplit
+
+import pytest
+from boto3.s3.transfer import TransferConfig
+from botocore.credentials import Credentials
+from botocore.exceptions import ClientError, IncompleteReadError
+
+from dfs.local.ports import free_ports
+from dfs.s3.accounts import Account
+from dfs.s3.uploads import expire_uploads
+from dfs.testing.cluster import ClusterUnderTest, wait_until
+from tests.support.s3 import error_code, new_credentials, running_gateway
+
+MIB = 1024 * 1024
+DATA = random.Random(0).randbytes(12 * MIB)
+_numbers = itertools.count()
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    with ClusterUnderTest(tmp_path_factory.mktemp("s3"), masters=1, chunk_servers=3, chunk_size=4 * MIB) as made:
+        yield made
+
+
+@pytest.fixture(scope="module")
+def client(cluster):
+    with cluster.client() as made:
+        yield made
+
+
+@pytest.fixture(scope="module")
+def credentials(client):
+    return new_credentials(client, "all", "/s3")
+
+
+@pytest.fixture(scope="module")
+def gateway(cluster, credentials):
+    with running_gateway(cluster, "--root", "/s3") as made:
+        yield made
+
+
+@pytest.fixture(scope="module")
+def s3(gateway, credentials):
+    with gateway.boto3(credentials) as made:
+        yield made
+
+
+@pytest.fixture
+def bucket(s3):
+    name = f"bucket-{next(_numbers)}"
+    s3.create_bucket(Bucket=name)
+    return name
+
+
+def read(s3, bucket, key, **options):
+    return s3.get_object(Bucket=bucket, Key=key, **options)["Body"].read()
+
+
+def keys_in(s3, bucket, **options):
+    pages = s3.get_paginator("list_objects_v2").paginate(Bucket=bucket, **options)
+    return [entry["Key"] for page in pages for entry in page.get("Contents", ())]
+
+
+def upload_parts(s3, bucket, key, contents, **options):
+    """Return the arguments that complete a new multipart upload."""
+    upload = {"Bucket": bucket, "Key": key}
+    upload["UploadId"] = s3.create_multipart_upload(**upload, **options)["UploadId"]
+    parts = [
+        {"PartNumber": number, "ETag": s3.upload_part(**upload, PartNumber=number, Body=content)["ETag"]}
+        for number, content in enumerate(contents, 1)
+    ]
+    return {**upload, "MultipartUpload": {"Parts": parts}}
+
+
+@pytest.mark.parametrize("size", [0, 1, 5000, MIB, MIB + 1, 9 * MIB])
+def test_an_object_is_a_file_with_the_md5_as_its_etag(s3, bucket, client, size):
+    headers = {"ContentType": "text/x-test", "CacheControl": "no-cache", "Metadata": {"colour": "red"}}
+    etag = s3.put_object(Bucket=bucket, Key="a/b", Body=DATA[:size], **headers)["ETag"]
+    assert etag == f'"{hashlib.md5(DATA[:size]).hexdigest()}"'
+    assert read(s3, bucket, "a/b") == client.read_file(f"/s3/{bucket}/a/b")[1] == DATA[:size]
+    head = s3.head_object(Bucket=bucket, Key="a/b")
+    assert {name: head[name] for name in headers} == headers
+    (entry,) = s3.list_objects(Bucket=bucket)["Contents"]
+    assert (entry["ETag"], entry["Size"], entry["LastModified"]) == (etag, size, head["LastModified"])
+
+
+def test_every_change_through_the_library_changes_the_etag(s3, bucket, client):
+    path, etags = f"/s3/{bucket}/f.json", set()
+    for change in (
+        lambda: client.write_at(path, 1, b"X"),
+        lambda: client.append(b"X", path),
+        lambda: client.append_record(path, b"X"),
+        lambda: client.truncate(path, 2),
+        lambda: client.put(b"same", path, overwrite=True),
+    ):
+        stored = s3.put_object(Bucket=bucket, Key="f.json", Body=b"four", Metadata={"mtime": "1"})["ETag"]
+        change()
+        got = s3.get_object(Bucket=bucket, Key="f.json")
+        assert got["Body"].read() == client.read_file(path)[1]
+        assert got["ETag"] not in {stored, *etags}
+        assert got["ETag"] == s3.head_object(Bucket=bucket, Key="f.json")["ETag"]
+        assert (got["Metadata"], got["ContentType"]) == ({}, "application/json")
+        etags.add(got["ETag"])
+
+
+def test_unusual_keys_round_trip_in_key_order(s3, bucket):
+    keys = [
+        "a-b",
+        "a/x",
+        "a0",
+        "sp ace+plus",
+        "%41",
+        "<&>\"'",
+        "?#=",
+        "line\r\nbreak",
+        "\x01",
+        "ü/日本",
+        "back\\",
+        "d/",
+    ]
+    for key in keys:
+        s3.put_object(Bucket=bucket, Key=key, Body=b"" if key.endswith("/") else key.encode())
+    assert keys_in(s3, bucket, MaxKeys=1) == sorted(keys)
+    assert [entry["Key"] for entry in s3.list_object_versions(Bucket=bucket)["Versions"]] == sorted(keys)
+    for key in keys[:-1]:
+        s3.copy_object(Bucket=bucket, Key="copy", CopySource={"Bucket": bucket, "Key": key})
+        assert read(s3, bucket, "copy") == read(s3, bucket, key) == key.encode()
+    s3.delete_object(Bucket=bucket, Key="\x01")  # XML 1.0 cannot carry it
+    assert error_code(s3.delete_bucket, Bucket=bucket) == "BucketNotEmpty"
+    deleted = s3.delete_objects(Bucket=bucket, Delete={"Objects": [{"Key": key} for key in keys_in(s3, bucket)]})
+    assert (len(deleted["Deleted"]), keys_in(s3, bucket)) == (len(keys), [])
+    s3.delete_bucket(Bucket=bucket)
+    assert error_code(s3.list_objects, Bucket=bucket) == "NoSuchBucket"
+
+
+def test_ranges_and_conditional_reads(s3, bucket):
+    etag = s3.put_object(Bucket=bucket, Key="k", Body=DATA[: 5 * MIB])["ETag"]
+    for text, start, stop in (
+        ("0-0", 0, 1),
+        ("7-", 7, 5 * MIB),
+        ("-3", 5 * MIB - 3, 5 * MIB),
+        ("9-99999999", 9, 5 * MIB),
+    ):
+        assert read(s3, bucket, "k", Range=f"bytes={text}", IfMatch=etag) == DATA[start:stop]
+    assert error_code(read, s3, bucket, "k", Range=f"bytes={5 * MIB}-") == "InvalidRange"
+    assert error_code(read, s3, bucket, "k", IfMatch='"other"') == "PreconditionFailed"
+    assert error_code(read, s3, bucket, "k", IfNoneMatch=etag) == "304"
+    assert error_code(read, s3, bucket, "k/below") == error_code(read, s3, bucket, "missing") == "NoSuchKey"
+    assert error_code(read, s3, "no-such-bucket", "k") == "NoSuchBucket"
+
+
+@pytest.mark.parametrize("condition", ["IfNoneMatch", "IfMatch"])
+def test_one_of_100_conditional_puts_through_two_gateways_wins(cluster, credentials, s3, bucket, condition):
+    value = "*" if condition == "IfNoneMatch" else s3.put_object(Bucket=bucket, Key="k", Body=b"first")["ETag"]
+    with running_gateway(cluster, "--root", "/s3") as other, other.boto3(credentials) as second:
+
+        def put(number):
+            try:
+                (s3, second)[number % 2].put_object(Bucket=bucket, Key="k", Body=b"%d" % number, **{condition: value})
+            except ClientError as error:
+                return error.response["Error"]["Code"]
+            return "won"
+
+        with ThreadPoolExecutor(100) as threads:
+            outcomes = list(threads.map(put, range(100)))
+    assert sorted(outcomes) == ["PreconditionFailed"] * 99 + ["won"]
+    assert read(s3, bucket, "k") == b"%d" % outcomes.index("won")
+
+
+def test_multipart_upload_and_copy_move_no_data(s3, bucket, client):
+    config = TransferConfig(multipart_threshold=5 * MIB, multipart_chunksize=5 * MIB)
+    s3.upload_fileobj(io.BytesIO(DATA), bucket, "d/big", {"Metadata": {"a": "b"}}, Config=config)
+    digests = b"".join(hashlib.md5(DATA[start : start + 5 * MIB]).digest() for start in (0, 5 * MIB, 10 * MIB))
+    head = s3.head_object(Bucket=bucket, Key="d/big", ChecksumMode="ENABLED")
+    assert (head["ETag"], head["Metadata"]) == (f'"{hashlib.md5(digests).hexdigest()}-3"', {"a": "b"})
+    assert head["ChecksumCRC32"].endswith("-3")
+    assert read(s3, bucket, "d/big", PartNumber=3) == DATA[10 * MIB :]
+    chunk_count = client.cluster_status().space.chunk_count
+    s3.copy({"Bucket": bucket, "Key": "d/big"}, bucket, "copy", Config=config)
+    assert client.cluster_status().space.chunk_count <= chunk_count
+    s3.download_fileobj(bucket, "copy", downloaded := io.BytesIO(), Config=config)
+    assert downloaded.getvalue() == DATA
+    assert [entry.path for entry in client.list(f"/s3/{bucket}")] == ["copy", "d"]
+
+
+def test_complete_is_checked_atomic_and_repeatable(s3, bucket):
+    s3.put_object(Bucket=bucket, Key="k", Body=b"old")
+    options = {"ChecksumAlgorithm": "CRC32", "ChecksumType": "FULL_OBJECT"}
+    upload = upload_parts(s3, bucket, "k", [DATA[: 5 * MIB], b"second", b"third"], **options)
+    first, second, third = upload["MultipartUpload"]["Parts"]
+
+    def complete(*parts, **more):
+        return s3.complete_multipart_upload(**{**upload, "MultipartUpload": {"Parts": list(parts)}}, **more)
+
+    assert error_code(complete, second, first) == "InvalidPartOrder"
+    assert error_code(complete, first, second, third) == "EntityTooSmall"
+    assert error_code(complete, first, {**second, "ETag": third["ETag"]}) == "InvalidPart"
+    assert error_code(complete, first, third, ChecksumCRC32="AAAAAA==") == "BadDigest"
+    assert error_code(complete, first, third, IfNoneMatch="*") == "PreconditionFailed"
+    assert (keys_in(s3, bucket), read(s3, bucket, "k")) == (["k"], b"old")
+    listed = s3.get_paginator("list_parts").paginate(Bucket=bucket, Key="k", UploadId=upload["UploadId"], MaxParts=2)
+    assert [part["Size"] for page in listed for part in page["Parts"]] == [5 * MIB, 6, 5]
+    crc = base64.b64encode(zlib.crc32(DATA[: 5 * MIB] + b"third").to_bytes(4)).decode()
+    assert complete(first, third, ChecksumCRC32=crc)["ETag"] == complete(first, third)["ETag"]
+    assert read(s3, bucket, "k", ChecksumMode="ENABLED") == DATA[: 5 * MIB] + b"third"
+    assert "Uploads" not in s3.list_multipart_uploads(Bucket=bucket)
+
+
+def test_aborted_and_abandoned_uploads_leave_nothing(s3, bucket, client):
+    aborted, abandoned = (upload_parts(s3, bucket, key, [b"part"]) for key in ("a", "b"))
+    pages = s3.get_paginator("list_multipart_uploads").paginate(Bucket=bucket, MaxUploads=1)
+    assert [upload["Key"] for page in pages for upload in page["Uploads"]] == ["a", "b"]
+    del aborted["MultipartUpload"]
+    s3.abort_multipart_upload(**aborted)
+    assert error_code(s3.upload_part, **aborted, PartNumber=1, Body=b"late") == "NoSuchUpload"
+    last_part_ms = client.stat(f"/s3/{bucket}/.s3-uploads/{abandoned['UploadId']}").mtime_ms
+    assert expire_uploads(client, "/s3", last_part_ms) == 0
+    assert expire_uploads(client, "/s3", last_part_ms + 1) == 1
+    assert error_code(s3.complete_multipart_upload, **abandoned) == "NoSuchUpload"
+    assert not list(client.list(f"/s3/{bucket}"))
+
+
+@pytest.mark.parametrize("version", ["s3", "s3v4"])
+def test_presigned_urls(gateway, credentials, s3, bucket, version):
+    def target(operation, expires_s=60, **more):
+        url = urlsplit(signer.generate_presigned_url(operation, {"Bucket": bucket, **more}, expires_s))
+        return f"{url.path}?{url.query}"
+
+    with gateway.boto3(credentials, signature_version=version) as signer:
+        assert gateway.send("PUT", target("put_object", Key="a b+ü"), b"data")[0] == 200
+        get = target("get_object", Key="a b+ü", ResponseContentType="text/plain; charset=utf-8")
+        assert gateway.send("GET", get) == (200, "", b"data")
+        assert b"<Key>a%20b%2B%C3%BC</Key>" in gateway.send("GET", target("list_objects", Prefix="a"))[2]
+        assert gateway.send("DELETE", target("get_object", Key="a b+ü"))[1] == "SignatureDoesNotMatch"
+        assert gateway.send("GET", get.replace("text%2Fplain", "text%2Fhtml"))[1] == "SignatureDoesNotMatch"
+        assert gateway.send("GET", target("get_object", -5, Key="a b+ü"))[0] in (400, 403)
+        copy = {"x-amz-copy-source": f"{bucket}/a%20b%2B%C3%BC"}
+        assert gateway.send("PUT", target("put_object", Key="other"), b"", copy)[0] == 403
+
+
+@pytest.mark.parametrize("size", [10, 2 * MIB])
+@pytest.mark.parametrize(
+    ("headers", "code"),
+    [
+        ({"x-amz-content-sha256": "0" * 64}, "XAmzContentSHA256Mismatch"),
+        ({"Content-MD5": "A" * 22 + "=="}, "BadDigest"),
+        ({"Content-MD5": "short"}, "InvalidDigest"),
+        ({"x-amz-checksum-crc64nvme": "A" * 11 + "="}, "BadDigest"),
+        ({"x-amz-content-sha256": "STREAMING-UNSIGNED-PAYLOAD-TRAILER"}, "IncompleteBody"),
+        ({"x-amz-meta-large": "x" * 9000}, "MetadataTooLarge"),
+        ({"x-amz-server-side-encryption": "AES256"}, "NotImplemented"),
+        ({"x-amz-acl": "public-read"}, "NotImplemented"),
+        ({"x-amz-write-offset-bytes": "3"}, "NotImplemented"),
+    ],
+)
+def test_a_bad_put_stores_nothing(gateway, credentials, s3, bucket, size, headers, code):
+    assert gateway.send_signed(credentials, "PUT", f"/{bucket}/d/k", DATA[:size], headers)[1] == code
+    assert keys_in(s3, bucket) == []
+
+
+def test_an_interrupted_put_keeps_the_old_object(gateway, credentials, s3, bucket):
+    s3.put_object(Bucket=bucket, Key="k", Body=b"old")
+    headers = gateway.signed_headers(
+        credentials, "PUT", f"/{bucket}/k", b"", {"x-amz-content-sha256": "UNSIGNED-PAYLOAD"}
+    )
+    headers |= {"Host": gateway.address, "Content-Length": len(DATA)}
+    head = f"PUT /{bucket}/k HTTP/1.1\r\n" + "".join(f"{name}: {value}\r\n" for name, value in headers.items())
+    with socket.create_connection(("127.0.0.1", urlsplit(gateway.url).port)) as connection:
+        connection.sendall(head.encode() + b"\r\n" + DATA[:-1])
+        connection.shutdown(socket.SHUT_WR)
+        assert connection.recv(100) == b""
+    assert read(s3, bucket, "k") == b"old"
+
+
+@pytest.mark.parametrize(
+    ("method", "target", "code"),
+    [
+        ("PUT", "/a//b", "InvalidArgument"),
+        ("PUT", "/a/../../b", "InvalidArgument"),
+        ("PUT", "/a%00b", "InvalidArgument"),
+        ("PUT", "/.s3-uploads/x", "InvalidArgument"),
+        ("PUT", "/" + "x" * 256, "KeyTooLongError"),
+        ("PUT", "/%FF", "InvalidURI"),
+        ("PUT", "/file/below", "PathConflict"),
+        ("PUT", "/directory", "PathConflict"),
+        ("PUT", "/link/new", "PathConflict"),
+        ("GET", "/link/secret", "NoSuchKey"),
+        ("PUT", "/file?tagging", "NotImplemented"),
+        ("PUT", "/file?acl", "NotImplemented"),
+        ("DELETE", "/file?tagging", "NotImplemented"),
+        ("DELETE", "/file?versionId=abc", "InvalidArgument"),
+        ("DELETE", "?policy", "NotImplemented"),
+        ("PUT", "?versioning", "NotImplemented"),
+        ("POST", "?delete", "MalformedXML"),
+    ],
+)
+def test_a_bad_name_or_an_unknown_operation_changes_nothing(gateway, credentials, client, bucket, method, target, code):
+    client.put(b"secret", "/s3/elsewhere/secret", parents=True, overwrite=True)
+    client.put(b"data", f"/s3/{bucket}/file")
+    client.make_directory(f"/s3/{bucket}/directory")
+    client.symlink("/s3/elsewhere", f"/s3/{bucket}/link")
+    before = list(client.walk("/s3"))
+    assert gateway.send_signed(credentials, method, f"/{bucket}{target}", b"<Delete>")[1] == code
+    assert list(client.walk("/s3")) == before
+
+
+def test_bad_credentials_are_refused(gateway, credentials, bucket):
+    assert gateway.send("GET", f"/{bucket}")[:2] == (403, "AccessDenied")
+    assert gateway.send_signed(Credentials(credentials.access_key, "x"), "GET", "/")[1] == "SignatureDoesNotMatch"
+    assert gateway.send_signed(Credentials("A" * 32, credentials.secret_key), "GET", "/")[1] == "InvalidAccessKeyId"
+    old = gateway.signed_headers(credentials, "GET", "/") | {"X-Amz-Date": "20200101T000000Z"}
+    assert gateway.send("GET", "/", headers=old)[1] == "RequestTimeTooSkewed"
+
+
+def test_the_masters_enforce_the_rights_of_a_key(gateway, s3, bucket, client):
+    s3.put_object(Bucket=bucket, Key="private", Body=b"secret")
+    team = new_credentials(client, "team", f"/s3/{bucket}/team")
+    drop = new_credentials(client, "drop", f"/s3/{bucket}", "read,list,append")
+    with gateway.boto3(team) as confined, gateway.boto3(drop) as appending:
+        assert [entry["Name"] for entry in confined.list_buckets()["Buckets"]] == [bucket]
+        confined.complete_multipart_upload(**upload_parts(confined, bucket, "team/k", [b"mine"]))
+        assert keys_in(confined, bucket, Prefix="team/") == ["team/k"]
+        for call, arguments in (
+            (confined.get_object, {"Key": "private"}),
+            (confined.get_object, {"Key": "missing"}),
+            (confined.put_object, {"Key": "teammate"}),
+            (confined.create_multipart_upload, {"Key": "other"}),
+            (confined.copy_object, {"Key": "team/copy", "CopySource": f"{bucket}/private"}),
+            (confined.delete_object, {"Key": "private"}),
+            (confined.list_objects_v2, {}),
+            (appending.put_object, {"Key": "private"}),
+            (appending.delete_object, {"Key": "private"}),
+        ):
+            assert error_code(call, Bucket=bucket, **arguments) == "AccessDenied", (call, arguments)
+        appending.put_object(Bucket=bucket, Key="new", Body=b"added")
+        appending.complete_multipart_upload(**upload_parts(appending, bucket, "parts", [b"added"]))
+        assert keys_in(s3, bucket) == ["new", "parts", "private", "team/k"]
+        client.keys.revoke("team")
+        assert error_code(read, confined, bucket, "team/k") in ("AccessDenied", "InvalidAccessKeyId")
+    expire_uploads(client, "/s3", 2**62)
+
+
+@pytest.mark.parametrize("end", ["revoke", "rotate"])
+def test_a_download_ends_with_its_key(gateway, s3, bucket, client, end):
+    client.put(DATA, f"/s3/{bucket}/k")
+    client.truncate(f"/s3/{bucket}/k", 2**40)  # the download cannot finish first
+    with gateway.boto3(new_credentials(client, end, f"/s3/{bucket}", "read")) as reader:
+        body = reader.get_object(Bucket=bucket, Key="k")["Body"]
+        assert body.read(len(DATA)) == DATA
+        getattr(client.keys, end)(end)
+        with pytest.raises(IncompleteReadError):
+            wait_until(lambda: not body.read(MIB), 30, "the download is cut off", interval_s=0.01)
+
+
+def test_a_download_is_the_version_that_the_key_opened(client, credentials, bucket):
+    record, path = client.keys.get(bytes.fromhex(credentials.access_key)), f"/s3/{bucket}/k"
+    account = Account(record, credentials.secret_key, client.as_key(record), 0.0, client)
+    client.put(b"mine", path)
+    client.put(b"else", f"/{bucket}-secret")
+    with account.client, account.client.open(path) as file:
+        with account.reopen(file) as same:
+            assert same.read() == b"mine"
+        client.delete(path)
+        assert account.reopen(file) is None
+        client.symlink(f"/{bucket}-secret", path)
+        assert account.reopen(file) is None
+
+
+def test_a_file_under_record_append_can_be_copied(s3, bucket, client):
+    with client.appender(f"/s3/{bucket}/log") as appender:
+        appender.append(b"record").result()
+        s3.copy_object(Bucket=bucket, Key="copy", CopySource=f"{bucket}/log")
+        appender.append(b"more").result()
+    assert (read(s3, bucket, "copy"), read(s3, bucket, "log")) == (b"record", b"recordmore")
+
+
+def test_a_deleted_object_is_in_the_trash_and_in_snapshots(s3, bucket, client):
+    s3.put_object(Bucket=bucket, Key="d/k", Body=b"data")
+    client.snapshots.create(f"/s3/{bucket}", "monday")
+    s3.delete_object(Bucket=bucket, Key="d/k")
+    assert keys_in(s3, bucket, Prefix=".snapshot/monday/") == [".snapshot/monday/d/k"]
+    s3.copy_object(Bucket=bucket, Key="back", CopySource=f"{bucket}/.snapshot/monday/d/k")
+    client.undelete(f"/s3/{bucket}/d/k")
+    assert read(s3, bucket, "back") == read(s3, bucket, "d/k") == b"data"
+
+
+def test_deleting_a_bucket_removes_its_uploads_and_empty_directories(gateway, s3, bucket, client):
+    upload_parts(s3, bucket, "k", [b"part"])
+    client.make_directory(f"/s3/{bucket}/empty/nested", parents=True)
+    with gateway.boto3(new_credentials(client, bucket, f"/s3/{bucket}/team")) as confined:
+        upload_parts(confined, bucket, "team/k", [b"part"])
+    s3.delete_bucket(Bucket=bucket)
+    assert not client.exists(f"/s3/{bucket}")
+    assert error_code(s3.delete_bucket, Bucket=bucket) == "NoSuchBucket"
+
+
+@pytest.mark.parametrize("obstacle", ["snapshot", "object", "marker", "link", "own directory"])
+def test_a_refused_bucket_deletion_changes_nothing(gateway, s3, bucket, client, obstacle):
+    root, upload = f"/s3/{bucket}", upload_parts(s3, bucket, "k", [b"part"])
+    client.make_directory(f"{root}/empty")
+    credentials = new_credentials(client, bucket, root if obstacle == "own directory" else "/s3")
+    if obstacle == "snapshot":
+        client.snapshots.create(root, "monday")
+    elif obstacle == "link":
+        client.symlink("/", f"{root}/link")
+    elif obstacle != "own directory":
+        s3.put_object(Bucket=bucket, Key="a/b" if obstacle == "object" else "a/b/")
+    before = list(client.walk(root))
+    with gateway.boto3(credentials) as deleter:
+        code = error_code(deleter.delete_bucket, Bucket=bucket)
+    assert code == ("AccessDenied" if obstacle == "own directory" else "BucketNotEmpty")
+    assert list(client.walk(root)) == before
+    s3.complete_multipart_upload(**upload)
+    assert read(s3, bucket, "k") == b"part"
+
+
+@pytest.mark.parametrize("condition", [{}, {"ETag": "*"}])
+@pytest.mark.parametrize(
+    ("key", "code"),
+    [("private", "AccessDenied"), ("team/", "AccessDenied"), ("team/" + "d/" * 2100 + "k", "InvalidArgument")],
+    ids=["outside", "own directory", "too long"],
+)
+def test_one_refused_key_does_not_fail_a_bulk_delete(gateway, s3, bucket, client, key, code, condition):
+    with gateway.boto3(new_credentials(client, bucket, f"/s3/{bucket}/team")) as confined:
+        for name in ("private", "team/a", "team/z"):
+            s3.put_object(Bucket=bucket, Key=name)
+        objects = [{"Key": name, **condition} for name in ("team/a", key, "team/z")]
+        result = confined.delete_objects(Bucket=bucket, Delete={"Objects": objects})
+    assert [(entry["Key"], entry["Code"]) for entry in result["Errors"]] == [(key, code)]
+    assert [entry["Key"] for entry in result["Deleted"]] == ["team/a", "team/z"]
+    assert keys_in(s3, bucket) == ["private", "team/"]
+
+
+@pytest.mark.parametrize("condition", [{}, {"ETag": "*"}])
+def test_deleting_from_a_missing_bucket_fails(s3, condition):
+    objects = {"Objects": [{"Key": "k", **condition}]}
+    assert error_code(s3.delete_objects, Bucket="no-such-bucket", Delete=objects) == "NoSuchBucket"
+    single = {"IfMatch": "*"} if condition else {}
+    assert error_code(s3.delete_object, Bucket="no-such-bucket", Key="k", **single) == "NoSuchBucket"
+
+
+def test_an_upload_that_cannot_be_removed_does_not_stop_the_expiry(s3, bucket, client):
+    first, _ = sorted(upload_parts(s3, bucket, key, [b"part"])["UploadId"] for key in "ab")
+    client.snapshots.create(f"/s3/{bucket}/.s3-uploads/{first}", "kept")
+    expire_uploads(client, "/s3", 2**62)
+    assert [upload["UploadId"] for upload in s3.list_multipart_uploads(Bucket=bucket)["Uploads"]] == [first]
+
+
+def test_plaintext_off_loopback_must_be_asked_for(cluster):
+    result = cluster.run_cli("s3", "--listen", "0.0.0.0:0")
+    assert (result.returncode, b"--plain" in result.stderr) == (6, True)
+
+
+def test_metrics_sum_all_workers(cluster, credentials, bucket):
+    address = f"127.0.0.1:{free_ports(1)[0]}"
+    with running_gateway(cluster, "--root", "/s3", "--metrics", address, workers=2) as counted:
+        for _ in range(10):
+            assert counted.send_signed(credentials, "PUT", f"/{bucket}/k", b"12345")[0] == 200
+        with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(f"http://{address}/metrics") as page:
+            text = page.read().decode()
+        assert 'dfs_s3_requests_total{operation="PutObject",status="2xx"} 10.0' in text
+        assert "dfs_s3_received_bytes_total 50.0" in text
+        counted.process.kill()
+        wait_until(lambda: _is_refused(counted), 30, "the workers have stopped with their supervisor")
+
+
+def _is_refused(gateway):
+    with socket.socket() as probe:
+        return probe.connect_ex(("127.0.0.1", urlsplit(gateway.url).port)) != 0

@@ -1,0 +1,276 @@
+"""Real S3 clients against `dfs s3`, while the leading master is killed; also HTTPS, mounts and compaction."""
+
+from __future__ import annotations
+
+import hashlib
+import importlib.util
+import os
+import random
+import shutil
+import subprocess
+import sys
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from dfs.testing.cluster import ClusterUnderTest, wait_until
+from tests.support.certificate import write_certificate
+from tests.support.in_process.folders import cut, require_permission, why_not
+from tests.support.s3 import new_credentials, running_gateway
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
+
+MIB = 1024 * 1024
+WAIT_S = 200
+PROGRAMS = Path(__file__).parents[1] / "support" / "s3_programs.py"
+FILES = {  # the large file needs several parts in every client
+    "empty": b"",
+    "a-b": b"sorts before a/",
+    "a/sp ace+%41&ü.txt": b"text\n" * 1000,
+    "a/b/medium": random.Random(1).randbytes(MIB + 1),
+    "large": random.Random(2).randbytes(11 * MIB),
+}
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    settings = {"compaction_interval": "1 s", "compaction_min_gain": "1 KiB"}
+    folder = tmp_path_factory.mktemp("s3")
+    with ClusterUnderTest(folder, masters=3, chunk_servers=3, chunk_size=4 * MIB, settings=settings) as made:
+        yield made
+
+
+@pytest.fixture(scope="module")
+def client(cluster):
+    with cluster.client() as made:
+        yield made
+
+
+@pytest.fixture(scope="module")
+def credentials(client):
+    return new_credentials(client, "all", "/s3")
+
+
+@pytest.fixture(scope="module")
+def gateway(cluster, credentials):
+    with running_gateway(cluster, "--root", "/s3") as made:
+        yield made
+
+
+@pytest.fixture(scope="module")
+def s3(gateway, credentials):
+    with gateway.boto3(credentials) as made:
+        yield made
+
+
+def write_tree(folder):
+    for name, content in FILES.items():
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        (folder / name).write_bytes(content)
+
+
+def digests(files):
+    return {name: hashlib.sha256(content).hexdigest() for name, content in files.items()}
+
+
+def local_tree(folder):
+    return digests({str(path.relative_to(folder)): path.read_bytes() for path in folder.rglob("*") if path.is_file()})
+
+
+def cluster_tree(client, root):
+    files = (path for path, status in client.walk(root) if status.kind.name == "FILE")
+    return digests({path.removeprefix(f"{root}/"): client.read_file(path)[1] for path in files})
+
+
+@contextmanager
+def leader_killed(cluster, client, bucket):
+    """Kill the leader as soon as the block has stored something in `bucket`, and restart it after the block."""
+    leader, ended = cluster.leader(), threading.Event()
+
+    def kill():
+        def has_begun():
+            return ended.is_set() or (client.exists(bucket) and any(client.list(bucket, limit=1)))
+
+        wait_until(has_begun, WAIT_S, "the client has stored something", interval_s=0.01)
+        cluster.kill(leader)
+        return not ended.is_set()
+
+    with ThreadPoolExecutor(1) as threads:
+        killed = threads.submit(kill)
+        try:
+            yield
+        finally:
+            ended.set()
+            was_in_time = killed.result()
+            cluster.restart(leader)
+    assert was_in_time, "the client finished before the leader was killed"
+
+
+@pytest.fixture
+def run(gateway, credentials, tmp_path):
+    """Return a function that runs a client in a directory that has the test files in `source`."""
+    write_tree(tmp_path / "source")
+    environ = {name: value for name, value in gateway.environment(credentials).items() if not _is_foreign(name)}
+    environ |= {"HOME": str(tmp_path), "LC_ALL": "C.UTF-8"}
+
+    def run(*command, **more):
+        done = subprocess.run(
+            command, cwd=tmp_path, env=environ | more, capture_output=True, text=True, timeout=WAIT_S, check=False
+        )
+        assert done.returncode == 0, f"{command}: {done.stdout}{done.stderr}"
+        return done.stdout + done.stderr
+
+    return run
+
+
+def _is_foreign(name):
+    return name.startswith(("RCLONE_", "RESTIC_", "XDG_"))
+
+
+def needs(program):
+    return pytest.mark.skipif(shutil.which(program) is None, reason=f"{program} is not installed")
+
+
+@needs("aws")
+def test_aws_cli_survives_the_death_of_the_leader(cluster, client, gateway, run, tmp_path):
+    def aws(*arguments):
+        return run("aws", "--endpoint-url", gateway.url, "s3", *arguments, AWS_MAX_ATTEMPTS="1")
+
+    aws("mb", "s3://aws")
+    with leader_killed(cluster, client, "/s3/aws"):
+        aws("sync", "source", "s3://aws/first")
+        aws("mv", "--recursive", "s3://aws/first", "s3://aws/second")
+    aws("sync", "s3://aws/second", "back")
+    assert local_tree(tmp_path / "back") == cluster_tree(client, "/s3/aws/second") == digests(FILES)
+    assert [entry.path for entry in client.list("/s3/aws")] == ["second"]
+    aws("rb", "--force", "s3://aws")
+    assert not client.exists("/s3/aws")
+
+
+@needs("rclone")
+def test_rclone_survives_the_death_of_the_leader(cluster, client, gateway, run, tmp_path):
+    (tmp_path / "rclone.conf").write_text(
+        f"[dfs]\ntype = s3\nprovider = Other\nenv_auth = true\nendpoint = {gateway.url}\nupload_cutoff = 5M\n"
+    )
+
+    def rclone(*arguments):
+        return run("rclone", "--config=rclone.conf", "--retries=1", "--low-level-retries=1", *arguments)
+
+    with leader_killed(cluster, client, "/s3/rclone"):
+        rclone("sync", "source", "dfs:rclone/tree")
+        report = rclone("check", "source", "dfs:rclone/tree")
+    assert "0 differences found" in report
+    assert "could not be checked" not in report
+    rclone("sync", "dfs:rclone/tree", "back")
+    assert local_tree(tmp_path / "back") == cluster_tree(client, "/s3/rclone/tree") == digests(FILES)
+    assert (tmp_path / "back/large").stat().st_mtime_ns == (tmp_path / "source/large").stat().st_mtime_ns
+    client.write_at("/s3/rclone/tree/a-b", 0, b"S")
+    with pytest.raises(AssertionError, match="1 differences found"):
+        rclone("check", "--download", "source", "dfs:rclone/tree")
+    rclone("purge", "dfs:rclone")
+    assert not client.exists("/s3/rclone")
+
+
+@needs("restic")
+def test_restic_survives_the_death_of_the_leader(cluster, client, gateway, run, tmp_path):
+    def restic(*arguments):
+        return run("restic", "--no-cache", "--repo", f"s3:{gateway.url}/restic", *arguments, RESTIC_PASSWORD="test")
+
+    restic("init")
+    (tmp_path / "source/dropped").write_bytes(random.Random(3).randbytes(4 * MIB))
+    with leader_killed(cluster, client, "/s3/restic/locks"):
+        restic("backup", "source")
+    (tmp_path / "source/dropped").unlink()
+    restic("backup", "source")
+    size = client.stat("/s3/restic").size
+    restic("forget", "--keep-last", "1", "--prune", "--max-unused", "0")
+    assert client.stat("/s3/restic").size < size - 3 * MIB
+    assert "no errors were found" in restic("check", "--read-data")
+    restic("restore", "latest", "--target", "back")
+    assert local_tree(tmp_path / "back/source") == digests(FILES)
+
+
+@pytest.mark.parametrize("library", ["boto3", "s3fs", "pyarrow", "polars", "duckdb"])
+def test_a_library_survives_the_death_of_the_leader(cluster, client, s3, run, tmp_path, library):
+    for module in (library, "duckdb_extension_httpfs") if library == "duckdb" else (library,):
+        if importlib.util.find_spec(module) is None:
+            pytest.skip(f"{module} is not installed")
+    s3.create_bucket(Bucket=library)
+    with leader_killed(cluster, client, f"/s3/{library}"):
+        run(sys.executable, "-P", str(PROGRAMS), library)
+    assert local_tree(tmp_path / "back") == digests(FILES)
+    stored = cluster_tree(client, f"/s3/{library}")
+    if library in ("polars", "duckdb"):
+        assert stored.keys() == {"first.parquet", "second.parquet"}
+    else:
+        assert stored == digests(FILES)
+
+
+def test_background_compaction_keeps_the_etag(client, s3):
+    """Runs before the mount test: deleted files keep their chunks until the lease of that mount has expired."""
+    s3.create_bucket(Bucket="compacted")
+    s3.put_object(Bucket="compacted", Key="whole", Body=FILES["large"][: 4 * MIB])
+    upload = {"Bucket": "compacted", "Key": "k"}
+    upload["UploadId"] = s3.create_multipart_upload(**upload, Metadata={"a": "b"})["UploadId"]
+    source = {"CopySource": "compacted/whole", "CopySourceRange": f"bytes=0-{MIB - 1}"}
+    part = {"PartNumber": 1, "ETag": s3.upload_part_copy(**upload, PartNumber=1, **source)["CopyPartResult"]["ETag"]}
+    etag = s3.complete_multipart_upload(**upload, MultipartUpload={"Parts": [part]})["ETag"]
+
+    def handles():
+        return [extent.handle for extent in client._download.extents("/s3/compacted/k")[1]]
+
+    before = handles()
+    client.delete("/s3/compacted/whole", skip_trash=True)  # three quarters of the chunk are now dead
+    wait_until(lambda: handles() != before, WAIT_S, "the chunk is rewritten", interval_s=0.2)
+    got = s3.get_object(Bucket="compacted", Key="k")
+    assert (got["ETag"], got["Metadata"], got["Body"].read()) == (etag, {"a": "b"}, FILES["large"][:MIB])
+
+
+@contextmanager
+def mounted(cluster, base):
+    require_permission(base / "try")
+    (folder := base / "mount").mkdir()
+    try:
+        assert cluster.run_cli("mount", "-o", f"log={folder}.log", str(folder)).returncode == 0
+        yield folder
+        assert cluster.run_cli("umount", str(folder)).returncode == 0
+    finally:
+        cut(base)
+
+
+@pytest.mark.skipif(bool(why_not()), reason=why_not())
+def test_an_object_edited_in_a_mount_has_new_bytes_and_a_new_etag(cluster, client, s3, run, tmp_path):
+    edits = {
+        "printf X | dd of={} bs=1 seek=1 conv=notrunc": b"fXur",
+        "printf X >> {}": b"fourX",
+        "printf five > {}": b"five",
+        "truncate -s 2 {0}; truncate -s 4 {0}": b"fo\0\0",
+        "sed -i s/f/t/ {}": b"tour",
+        "cp -a {0} {0}.new; printf p 1<> {0}.new; mv {0}.new {0}": b"pour",
+    }
+    s3.create_bucket(Bucket="mounted")
+    client.chown("/s3/mounted", os.geteuid(), os.getegid())
+    s3.put_object(Bucket="mounted", Key="d/marker/")
+    (old,) = {s3.put_object(Bucket="mounted", Key=f"d/{index}", Body=b"four")["ETag"] for index in range(len(edits))}
+    with mounted(cluster, tmp_path.resolve()) as folder:
+        assert run("cp", "-a", f"{folder}/s3/mounted/d", "copy") == ""
+        assert ((tmp_path / "copy/0").read_bytes(), (tmp_path / "copy/marker").is_dir()) == (b"four", True)
+        for index, (script, content) in enumerate(edits.items()):
+            run("sh", "-ec", script.format(f"{folder}/s3/mounted/d/{index}"))
+            got = s3.get_object(Bucket="mounted", Key=f"d/{index}")
+            assert (got["Body"].read(), got["ETag"] != old) == (content, True), script
+
+
+def test_https(cluster, credentials, tmp_path):
+    certificate, private_key = write_certificate(tmp_path)
+    options = "--root", "/s3", "--certificate", str(certificate), "--private-key", str(private_key)
+    with running_gateway(cluster, *options) as secure, secure.boto3(credentials, verify=str(certificate)) as s3:
+        assert secure.url.startswith("https://")
+        s3.create_bucket(Bucket="secure")
+        for content in FILES.values():  # over HTTPS, boto3 sends aws-chunked bodies with a checksum trailer
+            s3.put_object(Bucket="secure", Key="k", Body=content)
+            got = s3.get_object(Bucket="secure", Key="k", ChecksumMode="ENABLED")
+            assert (got["Body"].read() == content, "ChecksumCRC32" in got) == (True, True)

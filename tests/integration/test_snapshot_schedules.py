@@ -1,0 +1,213 @@
+"""Snapshot schedules, through the library and the CLI, on three masters with a fake clock."""
+
+from __future__ import annotations
+
+import io
+import json
+from datetime import UTC, datetime
+
+import pytest
+from click.testing import CliRunner
+
+from dfs.cli.context import Cli
+from dfs.cli.group import cli
+from dfs.errors import InvalidArgument, LimitExceeded, NotADirectory, NotFound, ReadOnly
+from dfs.local.findings import Level
+from dfs.local.schedule_findings import diagnose_schedules
+from dfs.master import schedules
+from dfs.master.export import export_lines, load_export
+from dfs.master.state import schedule_commands, snapshot_commands
+from dfs.net import messages as m
+from dfs.testing.cluster import ClusterUnderTest, wait_until
+from tests.support.in_process.cluster import MemoryCluster
+
+HOUR_MS = 3_600_000
+SUNDAY_MS = int(datetime(2040, 1, 1, 22, 30, tzinfo=UTC).timestamp() * 1000)
+
+
+class World:
+    """A cluster whose leaders give their commands the timestamp `now_ms`."""
+
+    def __init__(self, cluster, client):
+        self.cluster, self.client, self.snapshots = cluster, client, client.snapshots
+        self.leader, self.now_ms = "m1", SUNDAY_MS
+        client.make_directory("/d")
+
+    def fake_time(self, monkeypatch):
+        for master in self.cluster.masters:
+            monkeypatch.setattr(master.service.leadership, "now_ms", lambda: self.now_ms)
+
+    def run(self, hours=0.0):
+        self.now_ms += int(hours * HOUR_MS)
+        master = self.cluster.master(self.leader)
+        self.cluster.run(master.service.schedules.run_once())
+        master.state.check_invariants()
+
+    def names(self, path="/"):
+        return [snapshot.name for snapshot in self.snapshots.list(path)]
+
+
+@pytest.fixture
+def real_time(tmp_path):
+    with MemoryCluster(tmp_path, masters=3) as cluster, cluster.client() as client:
+        yield World(cluster, client)
+
+
+@pytest.fixture
+def world(real_time, monkeypatch):
+    real_time.fake_time(monkeypatch)
+    return real_time
+
+
+def test_schedules_take_one_snapshot_per_period_and_keep_the_newest(world):
+    world.snapshots.set_schedule("/d", hourly=2, daily=3, weekly=1)
+    world.run()
+    world.run(0.4)
+    assert world.names() == ["daily-20400101-2230", "hourly-20400101-2230", "weekly-20400101-2230"]
+    world.run(0.1)
+    world.run(1)
+    assert world.names() == [
+        *("daily-20400101-2230", "daily-20400102-0000"),
+        *("hourly-20400101-2300", "hourly-20400102-0000"),
+        "weekly-20400102-0000",
+    ]
+    assert [(one.period, (one.due_ms - world.now_ms) // HOUR_MS) for one in world.snapshots.schedules()] == [
+        ("hourly", 1),
+        ("daily", 24),
+        ("weekly", 168),
+    ]
+
+
+def test_schedule_runs_once_per_period_through_leader_changes_and_outages(world):
+    world.snapshots.set_schedule("/d", hourly=3)
+    (command,) = world.cluster.master("m1").state.due_schedules(world.now_ms)
+    world.run()
+    world.cluster.lead("m2")
+    world.leader = "m2"
+    world.run(0.1)
+    assert world.cluster.run(world.cluster.master("m2").service.leadership.propose_or_raise(command)) == m.Done()
+    assert world.names() == ["hourly-20400101-2230"]
+    world.run(1000)
+    world.run()
+    assert world.names() == ["hourly-20400101-2230", "hourly-20400212-1436"], "an outage expires and repeats nothing"
+    state = world.cluster.master("m2").state
+    imported = load_export(export_lines(state.dump(), cluster="c", log_index=1), "the export")
+    assert imported.list_schedules(m.ListSchedules("/")) == state.list_schedules(m.ListSchedules("/"))
+    imported.check_invariants()
+
+
+def test_schedule_never_removes_a_snapshot_that_it_did_not_take(world):
+    world.snapshots.create("/d", "hourly-20400101-2230")
+    world.snapshots.set_schedule("/d", hourly=1)
+    world.run()
+    assert world.names() == ["hourly-20400101-2230", "hourly-20400101-2230.1"]
+    world.run(1)
+    world.snapshots.remove("/d", "hourly-20400101-2330")
+    world.snapshots.create("/d", "hourly-20400101-2330")
+    world.run(1)
+    world.snapshots.remove_schedule("/d")
+    world.run(1)
+    world.snapshots.set_schedule("/d", hourly=1)
+    world.run(1)
+    world.run(1)
+    assert [name[-4:] for name in world.names()] == ["2230", "2330", "0030", "0330"]
+
+
+def test_schedule_follows_its_directory_through_rename_and_trash(world):
+    client = world.client
+    client.make_directory("/d/e")
+    world.snapshots.set_schedule("/d/e", hourly=1)
+    client.rename("/d", "/moved")
+    client.make_directory("/d/e", parents=True)
+    client.delete("/moved", recursive=True)
+    world.run()
+    assert (world.names(), [*world.snapshots.schedules()]) == ([], [])
+    client.undelete("/moved")
+    world.run()
+    assert [snapshot.directory for snapshot in world.snapshots.list()] == ["/moved/e"]
+    world.snapshots.remove("/moved/e", world.names()[0])
+    client.remove_directory("/moved/e")
+    world.run(1)
+    assert not len(world.cluster.master("m1").state._parts.schedules)
+
+
+def test_failing_schedule_is_reported_and_recovers(world, monkeypatch):
+    monkeypatch.setattr(snapshot_commands, "SNAPSHOTS_MAX", 2)
+    monkeypatch.setattr(schedules, "RETRY_S", 0.0)
+    world.snapshots.create("/d", "manual")
+    world.snapshots.set_schedule("/d", hourly=2)
+    world.run()
+    world.run(1)
+    (finding,) = diagnose_schedules([*world.snapshots.schedules()], world.now_ms)
+    assert (finding.level, finding.where, "limit of 2 snapshots" in finding.what) == (Level.FAIL, "/d", True)
+    assert world.names() == ["hourly-20400101-2230", "manual"]
+    world.snapshots.remove("/d", "manual")
+    world.run()
+    world.run(1)  # at the limit, a snapshot can still replace an expired one
+    assert world.names() == ["hourly-20400101-2330", "hourly-20400102-0030"]
+    found = [*world.snapshots.schedules()]
+    levels = [one.level for late in (0, HOUR_MS) for one in diagnose_schedules(found, world.now_ms + late)]
+    assert levels == [Level.OK, Level.WARN]
+
+
+def test_scheduled_snapshot_has_the_appended_records(real_time):
+    client = real_time.client
+    client.touch("/d/log")
+    client.snapshots.set_schedule("/d", daily=1)
+    with client.appender("/d/log") as appender:
+        appender.append(b"record").result()
+        real_time.run()
+    client.get(f"/d/.snapshot/{real_time.names()[0]}/log", content := io.BytesIO())
+    assert content.getvalue() == b"record"
+
+
+def test_invalid_schedules_are_refused_and_listings_are_paged(world, monkeypatch):
+    monkeypatch.setattr(schedule_commands, "SCHEDULES_MAX", 3)
+    monkeypatch.setattr(m, "SCHEDULES_PAGE_MAX", 1)
+    world.client.touch("/f")
+    world.snapshots.create("/d", "s")
+    for path, keep, error in [
+        ("/f", 1, NotADirectory),
+        ("/none", 1, NotFound),
+        ("/d/.snapshot/s", 1, ReadOnly),
+        ("/d", -1, InvalidArgument),
+        ("/d", 1001, InvalidArgument),
+    ]:
+        with pytest.raises(error):
+            world.snapshots.set_schedule(path, daily=keep)
+    world.snapshots.set_schedule("/d", hourly=1, daily=1)
+    with pytest.raises(LimitExceeded):
+        world.snapshots.set_schedule("/", hourly=1, daily=1)
+    world.snapshots.set_schedule("/", weekly=1)
+    assert [one.directory for one in world.snapshots.schedules()] == ["/", "/d", "/d"]
+    assert [one.directory for one in world.snapshots.schedules("/d")] == ["/d", "/d"]
+
+
+def test_schedule_commands(world, tmp_path):
+    def dfs(*arguments):
+        runner = CliRunner(env={"DFS_SETTINGS": str(tmp_path / "settings.json")})
+        with world.cluster.client() as client:
+            return runner.invoke(cli, ["snapshot", "schedule", *arguments], obj=Cli(client=client))
+
+    assert dfs().output == "there are no snapshot schedules\n"
+    assert dfs("set", "/d").exit_code == 2
+    dfs("set", "/d", "--hourly", "24", "--daily", "7")
+    world.run()
+    (found,) = json.loads(dfs("set", "/d", "--hourly", "0", "--json").output)
+    assert (found["period"], found["keep"], found["newest"], found["error"]) == (
+        "daily",
+        7,
+        "daily-20400101-2230",
+        None,
+    )
+    assert dfs("ls").output.splitlines()[1].split()[:4] == ["daily", "7", "1", "daily-20400101-2230"]
+    assert dfs("rm", "/d").output == "removed the daily schedule of /d; kept 1 snapshot\n"
+    assert "has no snapshot schedule" in dfs("rm", "/d").output
+
+
+@pytest.mark.long
+def test_real_leader_runs_a_schedule_and_doctor_reports_it(tmp_path):
+    with ClusterUnderTest(tmp_path, masters=1, chunk_servers=1) as cluster, cluster.client() as client:
+        client.snapshots.set_schedule("/", weekly=2)
+        wait_until(lambda: any(client.snapshots.list()), 30, "the first snapshot exists")
+        assert b"1 snapshot schedule on time" in cluster.run_cli("doctor").stdout

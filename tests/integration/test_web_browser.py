@@ -1,0 +1,236 @@
+"""Tests of the dashboard in headless Chromium, against a real cluster. The tests share it and leave it healthy."""
+
+from __future__ import annotations
+
+import json
+import random
+from contextlib import suppress
+
+import pytest
+from selenium.common import NoSuchElementException, StaleElementReferenceException
+
+from dfs.testing.cluster import ClusterUnderTest, wait_until
+from dfs.web.files import PAGE_SIZE
+from tests.support.web import chromium, new_code, running_dashboard
+
+pytestmark = pytest.mark.long
+
+DATA = random.Random(0).randbytes(6 * 1024 * 1024)
+SETTINGS = {"heartbeat_interval": "200 ms", "dead_after": "3 s", "repair_after": "1 h", "fsync": "no"}
+VIEWS = ("overview", "servers", "durability", "space", "history", "files", "trash")
+WAIT_S = 60
+
+
+class Page:
+    """The dashboard in the browser."""
+
+    def __init__(self, browser, dashboard):
+        self.browser, self.url = browser, dashboard.url
+
+    def open(self, view):
+        self.browser.get(f"{self.url}/#/{view}")
+
+    def texts(self, selector):
+        script = "return [...document.querySelectorAll(arguments[0])].map((element) => element.textContent)"
+        return self.browser.execute_script(script, selector)
+
+    def shows(self, selector, text=""):
+        wait_until(lambda: any(text in found for found in self.texts(selector)), WAIT_S, f"{selector} shows {text!r}")
+
+    def find(self, selector):
+        self.shows(selector)
+        return self.browser.find_element("css selector", selector)
+
+    def press(self, label):
+        """Activate a button or a link with the keyboard."""
+
+        def is_pressed():
+            with suppress(NoSuchElementException, StaleElementReferenceException):  # the page renders at any time
+                self.browser.find_element("xpath", f"(//button | //a[@href])[. = '{label}']").send_keys("\n")
+                return True
+            return False
+
+        wait_until(is_pressed, WAIT_S, f"{label!r} is pressed")
+
+    def drop(self, *files):
+        """Drag local files or directories from outside the browser onto the page."""
+        data = {"items": [], "files": [str(file) for file in files], "dragOperationsMask": 1}
+        for kind in ("dragEnter", "dragOver", "drop"):
+            self.browser.execute_cdp_cmd("Input.dispatchDragEvent", {"type": kind, "x": 300, "y": 300, "data": data})
+
+
+@pytest.fixture(scope="module")
+def folder(tmp_path_factory):
+    return tmp_path_factory.mktemp("browser")
+
+
+@pytest.fixture(scope="module")
+def browser(folder):
+    with chromium(folder) as made:
+        made.get("about:blank")
+        made.get_log("performance")  # discard the requests of the start page
+        yield made
+
+
+@pytest.fixture(scope="module")
+def cluster(folder, browser):
+    with ClusterUnderTest(folder, masters=1, chunk_servers=3, settings=SETTINGS) as made:
+        yield made
+
+
+@pytest.fixture(scope="module")
+def client(cluster):
+    with cluster.client() as made:
+        made.put(DATA, "/data/three", parents=True)
+        yield made
+
+
+@pytest.fixture(scope="module")
+def dashboard(cluster, client):
+    with running_dashboard(cluster) as made:
+        yield made
+
+
+@pytest.fixture
+def page(browser, cluster, dashboard):
+    """The page, logged in as the operator. Afterwards, check for script errors and requests to other origins."""
+    page = Page(browser, dashboard)
+    browser.get(dashboard.url)
+    page.shows("#login, .top")
+    if "operator" not in page.texts(".account span"):
+        browser.get(f"{dashboard.url}/#login={new_code(cluster)}")
+    page.shows("#health", "Healthy")
+    assert "login=" not in browser.current_url
+    yield page
+    assert not [entry["message"] for entry in browser.get_log("browser") if entry["source"] != "network"]
+    events = [json.loads(entry["message"])["message"] for entry in browser.get_log("performance")]
+    urls = [event["params"]["request"]["url"] for event in events if event["method"] == "Network.requestWillBeSent"]
+    assert f"{dashboard.url}/static/app.js" in urls
+    assert not [url for url in urls if not url.startswith(("data:", f"{dashboard.url}/"))]
+
+
+def test_views_agree_with_status_after_a_chunk_server_is_killed(cluster, page):
+    def status():
+        return json.loads(cluster.run_cli("status", "--json").stdout)
+
+    def problems_agree():
+        now = status()
+        is_degraded = page.texts("#verdict") == [now["health"]] == ["degraded"]
+        return is_degraded and page.texts("#problems")[0].lower() == "; ".join(now["problems"])
+
+    def servers_agree():
+        names, states = (page.texts(f"#servers td:nth-child({column})") for column in (1, 2))
+        return dict(zip(names, states, strict=True)) == {one["name"]: one["state"] for one in status()["chunk_servers"]}
+
+    def chunks_agree():
+        return page.texts("#chunks-3-2 strong") == [str(status()["space"]["under_replicated_live"])] != ["0"]
+
+    cluster.kill("c2")
+    page.shows("#problems", "c2 is dead")
+    # The page shows an earlier sample, in which another server may have been late.
+    wait_until(problems_agree, WAIT_S, "the page shows the problems that `dfs status` reports")
+    page.shows("#advice .todo", "Start the server")
+    page.press("Servers")
+    page.shows("#disks")
+    wait_until(servers_agree, WAIT_S, "the page shows the server states that `dfs status` reports")
+    page.press("Durability")
+    page.shows("#matrix")
+    wait_until(chunks_agree, WAIT_S, "the page counts the under-replicated chunks that `dfs status` reports")
+    cluster.start("c2")
+    page.shows("#verdict", "healthy")
+    wait_until(lambda: not page.texts("#chunks-3-2"), WAIT_S, "the page shows no under-replicated chunks")
+
+
+def test_page_reports_that_all_masters_are_down_and_recovers(cluster, page):
+    page.browser.execute_script("window.isSamePage = true")
+    cluster.kill("m1")
+    page.shows("#problems", "No master answers")
+    assert page.texts("#verdict") == ["unreachable"]
+    assert not page.texts(".tile"), "old figures must not look current"
+    cluster.start("m1")
+    page.shows("#health", "Healthy")
+    assert page.browser.execute_script("return window.isSamePage")
+
+
+def test_dropped_files_come_back_identical_and_never_replace_silently(client, page, folder, tmp_path):
+    (tmp_path / "tree" / "empty").mkdir(parents=True)
+    (tmp_path / "tree" / "inner.txt").write_bytes(b"inner")
+    (tmp_path / "résumé 1.bin").write_bytes(DATA)
+    client.make_directory("/up")
+    page.open("files?path=/up")
+    page.shows(".empty", "This directory is empty")
+    page.drop(tmp_path / "résumé 1.bin", tmp_path / "tree")
+    page.shows("h2", "2 of 2 files uploaded")
+    page.press("résumé 1.bin")
+    saved = folder / "downloads" / "résumé 1.bin"
+    wait_until(lambda: saved.exists() and not any(saved.parent.glob("*.crdownload")), WAIT_S, "the file is saved")
+    assert saved.read_bytes() == DATA
+    assert client.read_file("/up/tree/inner.txt")[1] == b"inner"
+    wait_until(lambda: client.exists("/up/tree/empty"), WAIT_S, "the empty directory is created")
+
+    (tmp_path / "résumé 1.bin").write_bytes(b"new")
+    page.find("#chooser").send_keys(str(tmp_path / "résumé 1.bin"))
+    page.shows("#uploads", "Already exists")
+    assert client.read_file("/up/résumé 1.bin")[1] == DATA
+    page.press("Replace")
+    page.shows("h2", "3 of 3 files uploaded")
+    assert client.read_file("/up/résumé 1.bin")[1] == b"new"
+
+
+def test_file_names_are_text_and_the_trash_restores(client, page):
+    name = "<img src=x onerror=document.title=1>"
+    client.put(b"x", f"/{name}/{name}", parents=True)
+    page.open("files")
+    page.press(name)
+    page.shows(".crumbs", name)
+    page.shows("#files", name)
+    assert not page.texts("main img")
+    client.delete(f"/{name}/{name}")
+    page.press("Trash")
+    page.shows("#trash", name)
+    page.press("Restore")
+    page.shows(".notice", f"Restored /{name}/{name}")
+    assert not page.texts("main img")
+    assert client.exists(f"/{name}/{name}")
+
+
+def test_every_view_fits_a_phone(page):
+    metrics = {"width": 400, "height": 800, "deviceScaleFactor": 1, "mobile": False}
+    page.browser.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", metrics)
+    for view in VIEWS:
+        page.open(view)
+        page.shows(f".tabs [aria-current][href='#/{view}']")
+        wait_until(lambda: "Loading…" not in page.texts(".empty"), WAIT_S, "the view is loaded")
+        assert page.browser.execute_script("return document.documentElement.scrollWidth") <= 400, view
+    page.browser.execute_cdp_cmd("Emulation.clearDeviceMetricsOverride", {})
+
+
+def test_user_logs_in_with_a_key_file_until_it_is_revoked(client, page, tmp_path):
+    client.keys.key_file(client.keys.create("ada", "/data", "read,list")).write(tmp_path / "ada.key")
+    page.press("Log out")
+    page.find("#key-file").send_keys(str(tmp_path / "ada.key"))
+    page.shows("#files", "three")
+    assert page.texts(".tabs a") == ["Files", "Trash"]
+    assert "Upload" not in page.texts("button")
+    client.keys.revoke("ada")
+    page.shows("#login .notice", "revoked")
+
+
+@pytest.mark.timeout(300)  # creating the files is slow on a busy machine
+def test_directory_of_100000_entries_is_paged(client, page):
+    client.put_many({f"/many/{number:06}": b"" for number in range(100_000)}, parents=True)
+
+    def shows_page(first):
+        names = [f"{number:06}" for number in range(first, min(first + PAGE_SIZE, 100_000))]
+        wait_until(lambda: page.texts("#files .entry") == names, WAIT_S, f"the page starts at {first}")
+
+    page.open("files?path=/many")
+    shows_page(0)
+    page.shows("footer", "100,000 files")
+    page.press("Next")
+    shows_page(PAGE_SIZE)
+    page.press("Previous")
+    shows_page(0)
+    page.find(".search input").send_keys("099950\n")
+    shows_page(99_950)
+    assert "Next" in page.texts(".pager [aria-disabled]")

@@ -1,0 +1,1 @@
+"""Deploy dfs on machines made of namespaces, following the documentation: `make deployment`."""

@@ -1,0 +1,273 @@
+"""Every request type against every set of rights. The expected rights are written out here, apart from the table."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Any
+
+import msgspec
+import pytest
+
+from dfs.errors import NotEnoughServers
+from dfs.ids import ChunkHandle
+from dfs.master.state import request_paths
+from dfs.master.state.rights import NODE_ONLY, RULES
+from dfs.net import messages as m
+from dfs.net.key_tokens import sign_receipt
+from dfs.net.messages import base
+from dfs.net.parts import LOCK_END, CallId, FileLock, NewAttributes, PackedFile
+from dfs.paths import at_inode
+from tests.support.in_process.keys import EXTENTS, User, World, content
+from tests.unit.docs.test_wire_protocol import sample
+
+FLAGS = {"r": m.KeyRights.READ, "l": m.KeyRights.LIST, "a": m.KeyRights.APPEND, "w": m.KeyRights.WRITE}
+RIGHTS = ["r", "l", "a", "aw", "rl", "ra", "raw", "la", "law", "rla", "rlaw"]  # write always comes with append
+HOLDER, HANDLE = b"h" * 16, ChunkHandle(b"c" * 16)
+CHUNKS = content()[0]
+PATH_FIELDS = {"path", "paths", "source", "sources", "target", "files", "entries", "ranges", "removed"}
+LITERAL = (m.LocateFiles, m.ListObjects, m.PutDirectory, m.ComposeFile, m.DeleteMany)  # these follow no links
+
+
+def cases(user: User, d: str, inode: int) -> list[tuple[str, m.Message]]:
+    """Return (needed rights, request) for paths in the directory `d`, which has a file `f` with this inode."""
+    f, g, new, ask = f"{d}/f", f"{d}/g", f"{d}/new", user.build
+    receipt = sign_receipt(user.world.trio.key, user.caller.key_id, HANDLE)
+    shared, exclusive = (FileLock(inode, 1, True, is_exclusive, 0, LOCK_END) for is_exclusive in (False, True))
+    ranges = (m.FileRange(f, 0, 0, 1),)
+    commits: list[tuple[str, m.Message]] = []
+    for kind in (m.CommitMany, m.CommitTogether, m.CommitFiles):
+        commits += [
+            ("a", ask(kind, CHUNKS, (PackedFile(f"{new}{kind.__name__}", EXTENTS),), 1)),
+            ("w", ask(kind, CHUNKS, (PackedFile(f, EXTENTS),), 1, overwrite=True)),
+            ("w", ask(kind, CHUNKS, (PackedFile(new, EXTENTS), PackedFile(f, EXTENTS, version=inode)), 1)),
+        ]
+    return [
+        *commits,
+        ("", m.Ping()),
+        ("", m.GetMasterStatus()),
+        ("", m.GetClusterStatus()),
+        ("", m.SurveySpace()),
+        ("", m.GetKey()),
+        ("", m.Stat(f)),
+        ("", m.Stat(f, stale_ms=60_000)),
+        ("r", m.Stat(f, with_xattrs=True)),
+        ("r", m.Locate(f, takes_inline=True)),
+        ("r", m.Locate(f, stale_ms=60_000, takes_inline=True)),
+        ("r", m.LocateFiles((f,))),
+        ("rl", m.LocateMany(d, takes_inline=True)),
+        ("l", m.ListDirectory(d, "", 10)),
+        ("rl", m.ListDirectory(d, "", 10, with_xattrs=True)),
+        ("l", m.ListTree(d, "", 10)),
+        ("l", m.ListDirectories(d)),
+        ("l", m.ListSnapshots(d)),
+        ("l", m.ListSchedules(d)),
+        ("l", m.ListQuotas(d)),
+        ("", m.ListQuotas(d, is_effective=True)),
+        ("l", m.SurveyFiles(d, "", 0, 10, takes_inline=True)),
+        ("l", m.ListTrash()),
+        ("l", m.FollowChanges(0, 0, user.session, 0)),
+        ("l", m.FindFiles((m.SeenFile("/", (inode,)),))),
+        ("r", m.TraceExtents((), ())),
+        ("l", m.KeepOpen((inode,))),
+        ("a", m.Allocate(1)),
+        ("a", m.KeepWrites(HANDLE, receipt)),
+        ("a", m.AbandonWrites(HANDLE, receipt)),
+        ("a", m.OpenTail(f)),
+        ("", m.CloseTail(f, HANDLE)),
+        ("a", ask(m.MakeDirectory, f"{d}/directory")),
+        ("a", ask(m.CreateFile, f"{d}/empty")),
+        ("a", ask(m.CreateTemporary, d)),
+        ("a", ask(m.AppendExtents, f, *content())),
+        ("a", ask(m.CommitFile, g, *content(), 1)),
+        ("w", ask(m.CommitFile, f, *content(), 1, overwrite=True)),
+        ("w", ask(m.CommitFile, f, *content(), 1, version=inode)),
+        ("ra", ask(m.Copy, f, f"{d}/copy")),
+        ("rla", ask(m.Copy, f"{d}/directory", f"{d}/tree", recursive=True)),
+        ("rla", ask(m.CopyStep, f"{d}/directory", f"{d}/steps", 0)),
+        ("rw", ask(m.Copy, f, g, overwrite=True)),
+        ("ra", ask(m.Concat, f, (g,), keep_sources=True)),
+        ("rw", ask(m.Concat, f, (f"{d}/copy",))),
+        ("rw", ask(m.Link, f, f"{d}/link")),
+        ("r", ask(m.LockFile, HOLDER, shared, True)),
+        ("a", ask(m.LockFile, HOLDER, exclusive, True)),
+        ("", m.GetLock(HOLDER, exclusive)),
+        ("", m.ListLocks(HOLDER)),
+        ("", ask(m.UnlockFile, HOLDER, shared)),
+        ("", ask(m.KeepLocks, HOLDER, True)),
+        ("ra", ask(m.AcquireDelegation, HOLDER, m.Delegation(inode, False, 1), True)),
+        ("", m.FollowRecalls(HOLDER)),
+        ("", ask(m.ReturnDelegation, HOLDER, m.Delegation(inode, False, 1))),
+        ("w", m.Compact(f"{d}/missing", b"r" * 16, False)),
+        ("l", m.ListObjects(d, 1)),
+        ("a", ask(m.PutDirectory, f"{d}/object", 1)),
+        ("w", ask(m.PutDirectory, f"{d}/object", 1, overwrite=True)),
+        ("ra", ask(m.ComposeFile, f"{d}/composed", 1, ranges)),
+        ("rw", ask(m.ComposeFile, f"{d}/composed", 1, ranges, overwrite=True)),
+        ("rw", ask(m.ComposeFile, f"{d}/composed", 1, ranges, version=inode)),
+        ("rw", ask(m.ComposeFile, f"{d}/joined", 1, ranges, removed=f"{d}/object")),
+        ("w", ask(m.DeleteMany, (m.DeletedEntry(f"{d}/composed"),), 1)),
+        ("w", ask(m.Touch, f)),
+        ("w", ask(m.Truncate, f, 1)),
+        ("w", ask(m.WriteRange, f, 0, *content())),
+        ("w", ask(m.SetAttributes, f, NewAttributes(mode=0o600))),
+        ("w", ask(m.SetReplication, f, 2)),
+        ("w", ask(m.SetReplicationStep, d, 2, 0)),
+        ("w", ask(m.Exchange, f, g)),
+        ("w", ask(m.Rename, g, f"{d}/renamed")),
+        ("w", ask(m.Delete, f)),
+        ("w", ask(m.Undelete, f)),
+        ("w", ask(m.RemoveDirectory, f"{d}/directory")),
+    ]
+
+
+@pytest.fixture
+def world(monkeypatch):
+    async def unreachable(*_: object) -> None:
+        raise NotEnoughServers("there are no chunk servers in this test")
+
+    with World() as made:
+        monkeypatch.setattr(made.service.tails, "ask", unreachable)
+        yield made
+
+
+def key_with(world: World, rights: str) -> User:
+    return world.key(rights, "/data", sum(FLAGS[right] for right in rights))
+
+
+def is_denied(reply: m.Message) -> bool:
+    assert getattr(reply, "code", "") not in ("internal", "session_expired", "token_invalid"), reply
+    return getattr(reply, "code", "") == "access_denied"
+
+
+def has_path(request: m.Message) -> bool:
+    return not PATH_FIELDS.isdisjoint(request.__struct_fields__) and not isinstance(request, m.FindFiles)
+
+
+def test_every_request_type_has_exactly_one_rule(world: World) -> None:
+    undecided = world.service.allowed - RULES.keys() - NODE_ONLY
+    assert not undecided, "add these to RULES or NODE_ONLY in dfs/master/state/rights.py"
+    assert not NODE_ONLY & RULES.keys()
+    assert {type(request) for _, request in cases(world.key("k"), "/data", 1)} == RULES.keys()
+
+
+def test_every_path_field_is_checked_and_resolved() -> None:
+    for kind, rule in RULES.items():
+        request = sample(kind)
+        fields = set(kind.__struct_fields__) & PATH_FIELDS
+        values = [getattr(request, field) for field in fields if kind is not m.FindFiles]
+        items = [item for value in values for item in (value if isinstance(value, tuple) else (value,))]
+        assert {getattr(item, "path", item) for item in items} == {need.path for need in rule(request)} - {None}, kind
+        if items and kind not in (*LITERAL, m.Undelete):
+            assert request_paths._FOLLOWED[kind].keys() == fields, kind
+
+
+@pytest.mark.parametrize("is_pipelined", [False, True], ids=["alone", "pipelined"])
+@pytest.mark.parametrize("route", ["plain", "symlink", "inode"])
+def test_every_request_against_every_right(world: World, route: str, is_pipelined: bool) -> None:
+    for rights in RIGHTS:
+        user, directory = key_with(world, rights), f"/data/{rights}"
+        inode = world.admin.put(f"{directory}/f").inode
+        if route == "symlink":
+            world.admin.symlink(f"../data/{rights}", f"{directory}.link")
+            directory += ".link"
+        elif route == "inode":
+            directory = at_inode(world.state.stat(directory).inode)
+        rows = [
+            (needed + "l" * (route == "inode" and has_path(request)), request)
+            for needed, request in cases(user, directory, inode)
+            if route != "inode" or not isinstance(request, (*LITERAL, m.Undelete))
+        ]
+        replies = _pipelined(user, rows) if is_pipelined else _one_by_one(user, rows)
+        for (needed, request), reply in zip(rows, replies, strict=True):
+            assert is_denied(reply) == (not set(needed) <= set(rights)), (rights, request, reply)
+            if is_denied(reply):
+                assert {name[0] for name in reply.details["right"].split(",")} <= set(needed + "a") - set(rights)
+
+
+def _pipelined(user: User, rows: list[tuple[str, m.Message]]) -> list[Any]:
+    async def send() -> list[Any]:
+        return await asyncio.gather(*(user.request(request) for _, request in rows))
+
+    return user.world.run(send())
+
+
+def _one_by_one(user: User, rows: list[tuple[str, m.Message]]) -> list[Any]:
+    replies = []
+    for needed, request in rows:
+        is_permitted = all(FLAGS[right] & user.world.state.keys.get(user.caller.key_id).rights for right in needed)
+        before = None if is_permitted or not isinstance(request, m.Mutation) else user.world.state.stat("/")
+        replies.append(user.world.run(user.request(request)))
+        assert before is None or user.world.state.stat("/") == before
+    return replies
+
+
+@pytest.mark.parametrize("directory", ["/database", "/data/out", "/data/up", "/data/dangling", "/.snapshot/s/data"])
+def test_no_request_reaches_outside_the_directory(world: World, directory: str) -> None:
+    user, admin = world.key("k"), world.admin
+    inode = admin.put("/database/f").inode
+    admin.put("/data/f")
+    admin.do(m.CreateSnapshot, "/", "s")
+    if directory.startswith("/data/"):
+        targets = {"out": "/database", "up": "../database", "dangling": "/nowhere/../data"}
+        user.symlink(targets[directory[6:]], directory)
+    before = world.files()
+    for _, request in cases(user, directory, inode):
+        if isinstance(request, LITERAL) and directory.startswith("/data/"):
+            reply = world.run(user.request(request))
+            assert not getattr(reply, "files", ())
+            assert not getattr(reply, "entries", ())
+        elif has_path(request) or isinstance(request, m.LockFile | m.GetLock):
+            reply = world.run(user.request(request))
+            assert is_denied(reply), (request, reply)
+            assert "/database" not in reply.text or directory == "/database"
+    assert world.files() == before
+
+
+def test_state_machine_denies_without_the_leader_s_early_check(world: World, monkeypatch) -> None:
+    monkeypatch.setattr("dfs.master.access_control.check_request", lambda *_: None)
+    user = key_with(world, "rl")
+    inode = world.admin.put("/data/f").inode
+    before = world.files()
+    for needed, request in cases(user, "/data", inode):
+        if set(needed) & set("aw") and has_path(request):
+            assert is_denied(world.run(user.request(request))), request
+    assert world.files() == before
+
+
+def test_all_other_messages_need_the_cluster_secret(world: World) -> None:
+    user = world.key("k", "/")
+    before = world.files()
+    requests = [sample(kind) for kind in base._TYPES.values() if kind in world.service.allowed - RULES.keys()]
+    requests += [m.SurveyFiles("/", "", 0, 1, with_tokens=True), m.Compact("/", b"r" * 16, True), m.GetKey(b"x" * 16)]
+    for number, request in enumerate(requests):
+        for sequence in (1, 2):  # the first call of a session is refused by the state machine
+            call = CallId(bytes([number]) * 16, sequence, 1)
+            sent = msgspec.structs.replace(request, call=call) if isinstance(request, m.Mutation) else request
+            reply = world.run(user.request(sent))
+            assert is_denied(reply), (request, reply)
+            assert "requires the cluster secret" in reply.text
+    assert world.files() == before
+
+
+@pytest.mark.parametrize("kind", [m.Stat, m.Locate])
+def test_fast_path_declines_keys(world: World, kind: Callable[..., m.Message]) -> None:
+    user, replies = world.key("k"), []
+    request = kind("/") if kind is m.Stat else kind("/", takes_inline=True, offset=0)
+    take = world.service.fast_paths[request.type_code]
+
+    async def offer(sender: User) -> bool:
+        return take(m.encode(request), 30.0, replies.append, sender.caller)
+
+    assert not world.run(offer(user))
+    assert replies == []
+    assert world.run(offer(world.admin))
+
+
+def test_denial_names_the_right_and_the_path(world: World) -> None:
+    user = world.key("logs", "/logs", m.KeyRights.LIST | m.KeyRights.APPEND)
+    error = user.send(m.Delete, "/logs/app.log").error()
+    assert str(error) == "access key 'logs' lacks the write right on '/logs/app.log': its rights are list, append"
+    assert (error.errno, error.details) == (13, {"right": "write", "path": "/logs/app.log"})
+    text = user.send(m.ListDirectory, "/", "", 1).text
+    assert text == "access key 'logs' lacks the list right on '/': the path leads outside its directory '/logs'"
