@@ -56,8 +56,8 @@ class DiskMonitor:
         slowest_s = 0.0
         for disk, waits_s in self._waits_s.items():
             seen_s = list(waits_s)
-            if seen_s and not disk.has_failed:
-                slowest_s = max(slowest_s, statistics.median(seen_s))
+            if len(seen_s) > 1 and not disk.has_failed:  # the first probe competes with the startup I/O
+                slowest_s = max(slowest_s, statistics.median_low(seen_s))
         running = self._running
         if running is not None and not running[0].has_failed:
             lasting_s = self._clock.monotonic() - running[1]

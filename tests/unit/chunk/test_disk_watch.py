@@ -70,6 +70,14 @@ def test_latency_is_the_median_of_the_slowest_disk(watch: DiskMonitor, sync: Slo
     assert watch.wait_ms() == 500
 
 
+@pytest.mark.parametrize("outlier", range(PROBES_KEPT))
+def test_one_slow_probe_after_startup_is_ignored(watch: DiskMonitor, sync: SlowSync, outlier: int) -> None:
+    for number in range(PROBES_KEPT):
+        sync.lasts_s = 3.0 if number == outlier else 0.010
+        watch.run_once()
+        assert watch.wait_ms() <= 10
+
+
 def test_probe_leaves_nothing_behind(watch: DiskMonitor, tmp_path: Path) -> None:
     watch.run_once()
     assert [list((tmp_path / disk / "tmp").iterdir()) for disk in ("a", "b")] == [[], []]
