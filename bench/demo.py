@@ -62,7 +62,7 @@ class Demo:
         cluster = self._cluster
         with step("starting 3 masters and 4 chunk servers on free ports"):
             cluster.up()
-        self._show("status")
+        self._show_status()
         with step("preparing the Python standard library and one large random file") as note:
             count, tree_size = collect_standard_library(self._tree)
             digest = write_random(self._big, self._size)
@@ -81,7 +81,7 @@ class Demo:
             note(f"{self._size / MIB / seconds:.0f} MiB/s")
             if sha256_of(self._back / "big.bin") != digest:
                 raise Failure("/big.bin differs from the original")
-        self._show("status")
+        self._show_status()
         seconds = time.monotonic() - self._started
         print(
             f"\nSUCCESS: stored {count} files and {self._size / GIB:.2f} GiB with {COPIES} replicas, killed the leader"
@@ -152,6 +152,17 @@ class Demo:
         print(f"\n$ dfs {' '.join(arguments)}", flush=True)
         self._dfs(*arguments)
         print(flush=True)
+
+    def _show_status(self) -> None:
+        """Wait until `dfs status` reports a healthy cluster, and print that report."""
+
+        def is_shown() -> bool:
+            done = self._cluster.run_cli("status")
+            if done.returncode == 0:
+                print(f"\n$ dfs status\n{done.stdout.decode()}", flush=True)
+            return done.returncode == 0
+
+        wait_until(is_shown, COMMAND_TIMEOUT_S, "the cluster is healthy")
 
 
 class Note:

@@ -17,6 +17,7 @@ import signal
 import subprocess
 import sys
 import tempfile
+import time
 import traceback
 from pathlib import Path
 from types import TracebackType
@@ -24,6 +25,7 @@ from typing import Any
 
 ROOT = Path(__file__).parent.parent.parent
 CALL_TIMEOUT_S = 90
+HEALTH_WAIT_S = 30
 STREAMS = ("in", "out", "err")
 
 
@@ -79,6 +81,13 @@ class Commands:
         """Run a command with --json and return the parsed output."""
         place = words.index("--") if "--" in words else len(words)
         return json.loads(self.do(*words[:place], "--json", *words[place:]))
+
+    def status(self, *options: str) -> subprocess.CompletedProcess[bytes]:
+        """Repeat `dfs status` while the cluster is degraded, which one late heartbeat can cause on a busy machine."""
+        deadline = time.monotonic() + HEALTH_WAIT_S
+        while (done := self.run("status", *options)).returncode == 1 and time.monotonic() < deadline:
+            pass
+        return done
 
 
 def summary(done: subprocess.CompletedProcess[bytes]) -> str:

@@ -45,14 +45,20 @@ def survey(dfs: Commands) -> dict[str, Any]:
         "servers": _modes(dfs),
         "counts": {
             key: count
-            for key, count in dfs.json("status")["space"].items()
+            for key, count in _status(dfs)["space"].items()
             if key in ("file_count", "directory_count", "snapshot_count")
         },
     }
 
 
+def _status(dfs: Commands) -> Any:
+    status = json.loads(dfs.status("--json").stdout)
+    assert status["health"] == "healthy", status["problems"]
+    return status
+
+
 def _modes(dfs: Commands) -> dict[str, str]:
-    return {entry["name"]: entry["mode"] for entry in dfs.json("status")["chunk_servers"]}
+    return {entry["name"]: entry["mode"] for entry in _status(dfs)["chunk_servers"]}
 
 
 def _files(dfs: Commands, listed: dict[str, int], copy: Path) -> dict[str, Any]:

@@ -94,7 +94,8 @@ def run_calls(dfs: Commands, cluster_ini: Path, place: Path) -> tuple[dict[str, 
         given = words
         if "{trash}" in words:
             given = words.replace("{trash}", str(dfs.json("trash", "ls")[-1]["trash_id"]))
-        done = dfs.run(*shlex.split(given.replace("\\", "\\\\")), stdin=stdin, cwd=work)
+        command, *rest = shlex.split(given.replace("\\", "\\\\"))
+        done = dfs.status(*rest) if command == "status" else dfs.run(command, *rest, stdin=stdin, cwd=work)
         if str(done.returncode) not in codes:
             wrong.append(f"dfs {summary(done)}, was {' or '.join(codes)}")
         elif "--json" in words and done.returncode in (0, 1) and done.stdout:

@@ -323,10 +323,16 @@ def test_hdfs_aliases_work(shell: Shell, tree: Path, tmp_path: Path) -> None:
 
 
 def test_status_config_and_help_output(shell: Shell, tmp_path: Path) -> None:
-    wait_until(lambda: shell.code("status") == 0, 60, "all is well (a busy machine may be late with a heartbeat)")
-    status = json.loads(shell.run("status", "--json").stdout)
-    assert (status["health"], len(status["masters"]), len(status["chunk_servers"])) == ("healthy", 3, 4)
-    assert shell.run("status").stdout.startswith(b"healthy\n")
+    def is_healthy():
+        text, document = shell.run("status"), shell.run("status", "--json")
+        if text.returncode or document.returncode:  # a heartbeat can be late on a busy machine
+            return False
+        status = json.loads(document.stdout)
+        assert (status["health"], len(status["masters"]), len(status["chunk_servers"])) == ("healthy", 3, 4)
+        assert text.stdout.startswith(b"healthy\n")
+        return True
+
+    wait_until(is_healthy, 60, "`dfs status` exits with 0")
     shell.ok("config", "replication", "2")
     assert shell.json("config")["replication"]["value"] == 2
     shell.ok("put", "-f", "-", "/by-config", stdin=b"x")
