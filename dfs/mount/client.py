@@ -272,10 +272,10 @@ class MountClient(DfsClient):
         """Exchange two entries atomically; return the new status of `target`."""
         return self._change(lambda call: m.Exchange(call, source, target), m.StatReply).status
 
-    def unlink(self, path: str, young_inode: int = 0) -> None:
+    def unlink(self, path: str, young_inode: int = 0) -> m.DeleteReply:
         """Remove a name. With `young_inode`, skip the trash, or raise `Conflict` if the name has another inode."""
         is_young = bool(young_inode)
-        self._change(lambda call: m.Delete(call, path, skip_trash=is_young, inode=young_inode), m.DeleteReply)
+        return self._change(lambda call: m.Delete(call, path, skip_trash=is_young, inode=young_inode), m.DeleteReply)
 
     # --- commits ----------------------------------------------------------------------------------------------
 

@@ -366,10 +366,10 @@ class Names:
         parent, name = self._nodes[header.node], body[0]
         path, child = parent.entry_path(name), parent.children.get(name)
         try:  # young files, such as object files and lock files, would fill the trash
-            self._client.unlink(path, young_inode=child.inode if child is not None and child.is_young else 0)
+            reply = self._client.unlink(path, young_inode=child.inode if child is not None and child.is_young else 0)
         except errors.Conflict:  # another client has replaced the young file
-            self._client.unlink(path)
-        self._nodes.entry_removed(parent, name)
+            reply = self._client.unlink(path)
+        self._nodes.entry_removed(parent, name, reply.changed_us)
         return ()
 
     def _remove_directory(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:

@@ -450,10 +450,10 @@ class Nodes:
         with self._lock:
             self._add_entry(parent, name, status)
 
-    def entry_removed(self, parent: Node, name: str) -> None:
-        """Update the caches for an entry that this mount has removed."""
+    def entry_removed(self, parent: Node, name: str, changed_us: int = 0) -> None:
+        """Update the caches for an entry that this mount has removed. `changed_us` is the new time of `parent`."""
         with self._lock:
-            self._unlinked(self._remove_entry(parent, name, 0))
+            self._unlinked(self._remove_entry(parent, name, changed_us))
 
     def entry_moved(self, parent: Node, name: str, new_parent: Node, new_name: str, status: FileStatus) -> Node | None:
         """Update the caches for a rename by this mount. Idempotent.

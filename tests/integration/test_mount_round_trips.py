@@ -22,6 +22,7 @@ from tests.integration.test_mount_requests import CHUNK, Machine
 from tests.support.in_process.cluster import MemoryCluster
 
 GAP = 70_000  # too large for ranges to be merged
+VALIDITY_SIZE = 16  # bytes of a GETATTR reply that precede the attributes
 
 
 @pytest.fixture(scope="module")
@@ -75,6 +76,21 @@ def test_one_command_commits_up_to_64_ranges(here: Machine, calls: Counter[str],
         assert calls == {"WriteRange": commands}
     here.close(handle)
     assert here.client.read_file(f"/{name}")[1] == expected
+
+
+def test_unlink_updates_the_cached_times_of_the_directory(here: Machine, calls: Counter[str]) -> None:
+    """Linux 6 requests the attributes of the directory before each unlink, to check the permissions."""
+    wait_until(lambda: here.filesystem._nodes.is_tracked(1e18), 30, "the change feed has started")
+    here.put("unlinked", b"data")
+    before = here.ask(k.GetAttributes(0, 0))
+    calls.clear()
+    here.ask(k.Unlink("unlinked"))
+    cached = here.ask(k.GetAttributes(0, 0))
+    assert calls == {"Delete": 1}
+    here.filesystem._nodes.changed_remotely(here.filesystem._nodes.root.inode)
+    stored = here.ask(k.GetAttributes(0, 0))
+    assert calls == {"Delete": 1, "Stat": 1}
+    assert before[VALIDITY_SIZE:] != cached[VALIDITY_SIZE:] == stored[VALIDITY_SIZE:]
 
 
 def test_kept_ranges_preserve_a_concurrent_write_and_truncation(cluster: MemoryCluster, here: Machine) -> None:

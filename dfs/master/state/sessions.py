@@ -33,7 +33,8 @@ RESULTS_SIZE_MAX = 8 * 1024 * 1024  # bytes of unacknowledged results per sessio
 _TYPE_SIZE = 2  # bytes of the type code that precedes an encoded result
 _RESULT_SIZE = 512  # nominal bytes per result
 _FAILURE_SIZE = 512  # nominal bytes per failed file in a CommitManyReply
-_LEVEL_1_FIELDS = 11  # fields of a FileStatus at feature level 1
+_LEVEL_1_STATUS_FIELDS = 11  # fields of a FileStatus at feature level 1
+_LEVEL_1_DELETE_FIELDS = 5  # fields of a DeleteReply at feature level 1
 _MANY = m.CommitManyReply.type_code.to_bytes(_TYPE_SIZE, "big")
 _FILES = m.CommitFilesReply.type_code.to_bytes(_TYPE_SIZE, "big")
 
@@ -140,7 +141,7 @@ class SessionTable(OrderedDict[SessionId, Session]):
 
     def finish(self, call: CallId, result: m.Message, key_id: bytes = b"") -> m.Message:
         """Store the result of a call started with `begin`; return it exactly as a retry would receive it."""
-        early = _level_1_status(result) if self.level < LEVEL_ATTRIBUTES and isinstance(result, m.StatReply) else None
+        early = _level_1_result(result) if self.level < LEVEL_ATTRIBUTES else None
         session = self[SessionId(key_id + call.session) if key_id else call.session]
         session.results[call.sequence] = encode_result(result) if early is None else early
         return result if early is None else _decode_result(early)
@@ -199,10 +200,16 @@ def _size_of(result: bytes) -> int:
     return _RESULT_SIZE + (_FAILURE_SIZE * len(reply.failures) if isinstance(reply, m.CommitManyReply) else 0)
 
 
-def _level_1_status(reply: m.StatReply) -> bytes:
-    """Encode a `StatReply` in its feature level 1 form, without the attribute fields."""
-    fields = msgspec.structs.astuple(reply.status)[:_LEVEL_1_FIELDS]
-    return reply.type_code.to_bytes(_TYPE_SIZE, "big") + msgspec.msgpack.encode((fields, reply.is_open))
+def _level_1_result(reply: m.Message) -> bytes | None:
+    """Encode a result without the fields that were added after feature level 1; return None if it has none."""
+    fields: tuple[object, ...]
+    if isinstance(reply, m.StatReply):
+        fields = msgspec.structs.astuple(reply.status)[:_LEVEL_1_STATUS_FIELDS], reply.is_open
+    elif isinstance(reply, m.DeleteReply):
+        fields = msgspec.structs.astuple(reply)[:_LEVEL_1_DELETE_FIELDS]
+    else:
+        return None
+    return reply.type_code.to_bytes(_TYPE_SIZE, "big") + msgspec.msgpack.encode(fields)
 
 
 def encode_result(result: m.Message) -> bytes:

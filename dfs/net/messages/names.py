@@ -295,6 +295,7 @@ class DeleteReply(Message, frozen=True, array_like=True):
     size: int
     expires_ms: int  # when the trash entry expires; 0 = released immediately
     trash_id: int  # 0 when it skipped the trash
+    changed_us: int = 0  # the new mtime and ctime of the parent directory; 0 if unknown
 
 
 @message(0x0204)
