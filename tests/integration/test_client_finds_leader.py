@@ -371,6 +371,46 @@ def test_unanswered_mutation_is_reported_as_indeterminate(cluster: Cluster) -> N
     assert master.address in caught.value.message
 
 
+def revoking_masters(cluster, monkeypatch):
+    """Return a client of a follower, a dead master, and a leader that revokes the key instead of replying."""
+    revoked = threading.Event()
+
+    def revoke(_):
+        revoked.set()
+        raise HangUp
+
+    leader, dead = cluster.start(revoke), cluster.dead_address()
+    masters = cluster.masters(cluster.start(points_to(leader.address)).address, dead, leader.address)
+    take = cluster.pools[-1].take
+
+    def take_unless_revoked(address, deadline):
+        if revoked.is_set() and address != dead:
+            raise AuthenticationFailed("the key was revoked")
+        return take(address, deadline)
+
+    monkeypatch.setattr(cluster.pools[-1], "take", take_unless_revoked)
+    return masters
+
+
+@pytest.mark.parametrize("call", [ping, make])
+def test_call_interrupted_by_a_revocation_fails_before_its_deadline(cluster, monkeypatch, call):
+    with pytest.raises(AuthenticationFailed, match="was revoked") as caught:
+        call(revoking_masters(cluster, monkeypatch), timeout_s=3600)
+    assert caught.value.may_have_happened == (call is make)
+
+
+def test_unanswered_mutation_is_retried_while_only_a_minority_refuses_the_client(cluster):
+    replies = iter([None, None, Done()])
+
+    def script(_):
+        if (reply := next(replies)) is None:
+            raise HangUp
+        return reply
+
+    foreign, leader = cluster.start(lambda _: Done(), OTHER_KEY), cluster.start(script)
+    assert make(cluster.masters(foreign.address, cluster.dead_address(), leader.address)) == Done()
+
+
 def test_mutation_refused_by_every_master_raises_no_quorum(cluster: Cluster) -> None:
     master = cluster.start(lambda _: NotLeader("not me"))
     with pytest.raises(NoQuorum):

@@ -107,6 +107,17 @@ class _CallAttempts:
         results = [self.last_results.get(address) for address in self.answered]
         return bool(results) and all(result == NO_LEADER for result in results)
 
+    def record_refusal(self, address: str, error: DfsError) -> None:
+        """Record a permanent connection error, which supersedes that master's earlier replies and timeouts."""
+        self.refusals[address] = error
+        self.answered.discard(address)
+        self.timeouts.pop(address, None)
+
+    def majority_refusal(self, addresses: tuple[str, ...]) -> AuthenticationFailed | None:
+        """Return the error if a majority of these masters has rejected the client's credentials."""
+        found = [error for error in map(self.refusals.get, addresses) if isinstance(error, AuthenticationFailed)]
+        return found[0] if 2 * len(found) > len(addresses) else None
+
 
 class Masters:
     """Routes requests to the masters of one cluster and tracks the leader. Thread-safe."""
@@ -343,7 +354,7 @@ class Masters:
             reason = error.message
             history.last_results[address] = _brief(error)
             if error.retry is Retry.NEVER:  # for example, a wrong secret or an incompatible version
-                history.refusals[address] = error
+                history.record_refusal(address, error)
             self._forget_leader(address)
         history.is_uncertain |= is_sent
         log.debug("master_attempt_failed", address=address, reason=reason)
@@ -424,12 +435,15 @@ class Masters:
     def _check_retry(self, message: m.Message, deadline: Deadline, history: _CallAttempts) -> None:
         """Return if the masters should be tried again; otherwise raise the most informative error seen so far."""
         waited_s = time.monotonic() - history.started_s
+        is_in_doubt = history.is_uncertain and isinstance(message, m.Mutation)
+        if not history.answered and (refusal := history.majority_refusal(self.addresses)):
+            raise _refused_resend(refusal.message) if is_in_doubt else refusal
         if not deadline.has_passed:
             if history.answered or history.timeouts or history.is_uncertain:
                 return  # a master is running, so it may recover or a leader may be elected
             if not history.refusals and waited_s < self._unreachable_grace_s:
                 return
-        if history.is_uncertain and isinstance(message, m.Mutation):
+        if is_in_doubt:
             raise self._unknown_outcome(message, history)
         if history.retryable_error is not None:
             raise history.retryable_error
@@ -448,7 +462,7 @@ class Masters:
             f"{self._quorum_advice}"
         )
 
-    def _unknown_outcome(self, message: m.Mutation, history: _CallAttempts) -> DfsError:
+    def _unknown_outcome(self, message: m.Message, history: _CallAttempts) -> DfsError:
         """Return the error for a mutation that was sent but whose outcome is unknown."""
         name, waited_s = type(message).__name__, time.monotonic() - history.started_s
         if history.leaderless and not history.retryable_error:
@@ -467,6 +481,12 @@ class Masters:
     def _quorum_advice(self) -> str:
         count = len(self.known.members.members if self.known.members else self._configured)
         return f"start masters until {count // 2 + 1} of {count} are running and can reach each other"
+
+
+def _refused_resend(reason: str) -> AuthenticationFailed:
+    """Return the error for a resend with invalid credentials, which cannot retrieve the first attempt's result."""
+    text = f"{reason}; an earlier attempt of the call may have been applied"
+    return AuthenticationFailed(text, may_have_happened="yes")
 
 
 def _brief(error: DfsError) -> str:
@@ -541,9 +561,7 @@ class Calls:
                     may_have_happened="yes",
                 )
         if was_resent and isinstance(answer, m.ErrorReply) and answer.code == AuthenticationFailed.code:
-            # The masters refuse an invalid access key before they look up the reply to an earlier attempt.
-            text = f"{answer.text}; an earlier attempt of the call may have been applied"
-            raise AuthenticationFailed(text, may_have_happened="yes")
+            raise _refused_resend(answer.text)
         return expect(answer, reply)
 
     def _call_once(self, build: Callable[[CallId], m.Mutation], deadline: Deadline) -> tuple[m.Message, Session, bool]:
