@@ -65,6 +65,7 @@ class Harness:
         goal = 3 * sum(map(len, self.files.values()))
         return (
             healing.is_surveyed
+            and all(server.state != "late" for server in status.servers)  # a new leader presumes dead servers alive
             and not space.under_replicated_live + sum(healing.waiting) + healing.surplus_count
             and space.chunk_stored_size >= goal
         )
