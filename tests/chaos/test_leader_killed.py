@@ -7,6 +7,7 @@ and the test verifies both that the phase was reached and that the client's resu
 from __future__ import annotations
 
 import io
+import itertools
 import os
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -30,6 +31,7 @@ MASTERS = ("m1", "m2", "m3")
 CHUNK_SIZE = 64 * 1024
 SHORT_TIMEOUT_S = 0.3  # shorter than any election
 LONG_TIMEOUT_S = 60.0
+ATTEMPTS_MAX = 5  # to reach a phase
 NOT_LOGGED = frozenset({"Allocate"})
 ENDS = (RECEIVED, ANSWERED)
 
@@ -39,6 +41,7 @@ class Watched:
 
     def __init__(self, cluster: ClusterUnderTest, phases: Phases) -> None:
         self.cluster, self._phases = cluster, phases
+        self._numbers = itertools.count()
 
     def kill_in_every_phase(self, operation: Callable[[int], None], *calls: str) -> None:
         """Run the operation once without faults, then once per phase of `calls` with the leader killed in that phase.
@@ -46,18 +49,26 @@ class Watched:
         `operation` receives a new number each time and makes its own assertions. Every call must pass through all
         phases of a write, except `Allocate`, which is not logged.
         """
-        with self._phases.watched():
-            operation(0)
-        found = [phase for phase in dict.fromkeys(self._phases.seen()) if call_of(phase) in calls]
         expected = {f"{call} {stage}" for call in calls for stage in (ENDS if call in NOT_LOGGED else CHANGE)}
-        assert expected <= set(found), f"{expected - set(found)} are not among {found}"
-        for number, phase in enumerate(found, 1):
-            with self._phases.watched(phase):
-                operation(number)
+        self._run_through(operation, expected)
+        for phase in [phase for phase in dict.fromkeys(self._phases.seen()) if call_of(phase) in calls]:
+            self._run_through(operation, {phase}, kill_at=phase)
             victim = self._phases.victim()
-            assert victim in MASTERS, f"no leader reached {phase!r}; reached: {self._phases.seen()}"
-            assert phase in self._phases.seen()
+            assert victim in MASTERS, f"no leader died at {phase!r}"
             self.cluster.start(victim)
+
+    def _run_through(self, operation, phases, kill_at=""):
+        """Repeat the operation until it passes through `phases`.
+
+        On a busy machine, an election or a late heartbeat can end a request early, and its retry has another label.
+        """
+        for _ in range(ATTEMPTS_MAX):
+            with self._phases.watched(kill_at):
+                operation(next(self._numbers))
+            if not (missed := phases - set(self._phases.seen())):
+                return
+            self.cluster.wait_healthy()
+        pytest.fail(f"no leader reached {sorted(missed)}; reached: {self._phases.seen()}")
 
 
 @pytest.fixture
