@@ -11,6 +11,7 @@ import sys
 import tempfile
 from pathlib import Path
 
+from dfs.testing.cluster import wait_until
 from tests.support.chaos.namespaces import is_permitted
 from tests.support.deployment.machine import PATH, SYSTEMD, Machine, cgroup_root
 from tests.support.deployment.site import Load, Site, documented_commands, prepare_software, running_site, say
@@ -27,7 +28,9 @@ def five_machines(site: Site) -> None:
     for number in (5, 2, 4, 3):
         site.set_up(number)
     site.wait_healthy()
-    assert "TLS is required by all nodes" in site.type(site.first, "dfs status")
+    wait_until(  # chunk servers learn the feature level of the new cluster with their next heartbeat
+        lambda: "TLS is required by all nodes" in site.type(site.first, "dfs status"), 30, "all nodes require TLS"
+    )
     load = Load(site, 5)
     before = site.processes(1, 2, 3, 4, 5)
     for number in (1, 4):
