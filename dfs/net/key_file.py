@@ -7,11 +7,9 @@ a damaged file may contain the secret.
 
 from __future__ import annotations
 
-import contextlib
 import hashlib
 import os
 import re
-import secrets
 import stat
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -26,7 +24,7 @@ from dfs.config import MASTERS_MAX, NAME, decode_text, split_address
 from dfs.errors import AlreadyExists, ConfigError, DfsError
 from dfs.formatting import shell_quote
 from dfs.net.access_key import GENERATION_MAX, KEY_ID_SIZE, KEY_SECRET_SIZE, SECRET_NUMBER_MAX, AccessKey
-from dfs.net.secret_file import secret_mode_for, sync_directory
+from dfs.net.secret_file import secret_mode_for, write_private_file
 
 FORMAT: Final = 1
 FILE_SIZE_MAX: Final = 64 * 1024  # bytes; a larger file is not a key file
@@ -125,21 +123,12 @@ class KeyFile:
     def write(self, path: str | Path, *, overwrite: bool = False) -> None:
         """Create the file atomically and durably with mode 0600; raise `AlreadyExists` or `ConfigError`."""
         path = Path(path)
-        draft = path.parent / f".dfs-key.{secrets.token_hex(8)}.tmp"
         try:
-            with os.fdopen(os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600), "wb") as file:
-                file.write(self.to_text().encode())
-                file.flush()
-                os.fsync(file.fileno())
-            (os.replace if overwrite else os.link)(draft, path)
-            sync_directory(path.parent)
+            write_private_file(path, self.to_text().encode(), overwrite=overwrite)
         except FileExistsError:
             raise AlreadyExists(f"the key file {path} already exists and was not changed") from None
         except OSError as error:
             raise ConfigError(f"the key file {path} cannot be written: {error.strerror}") from None
-        finally:
-            with contextlib.suppress(OSError):
-                draft.unlink()
 
 
 def _read(path: Path) -> tuple[bytes, os.stat_result]:

@@ -166,22 +166,12 @@ def make_secret(path: Path) -> None:
 
     The file appears atomically. Of several concurrent callers, exactly one succeeds.
     """
-    draft = path.with_name(f".{path.name}.{secrets.token_hex(8)}.tmp")
     try:
-        fd = os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
-        try:
-            os.write(fd, secrets.token_hex(32).encode() + b"\n")
-            os.fsync(fd)
-        finally:
-            os.close(fd)
-        os.link(draft, path)
-        sync_directory(path.parent)
+        write_private_file(path, secrets.token_hex(32).encode() + b"\n")
     except FileExistsError:
         raise AlreadyExists(f"the secret file {path} already exists and was not changed") from None
     except OSError as error:
         raise ConfigError(f"the secret file {path} cannot be written: {error.strerror}") from None
-    finally:
-        draft.unlink(missing_ok=True)
 
 
 def replace_secrets(path: Path, found: Sequence[Secret]) -> None:
@@ -189,20 +179,28 @@ def replace_secrets(path: Path, found: Sequence[Secret]) -> None:
     content = format_secrets(found)
     parse_secrets(content, path)
     target = Path(os.path.realpath(path))  # preserve a symbolic link
-    draft = target.with_name(f".{target.name}.{secrets.token_hex(8)}.tmp")
     try:
-        status = target.stat()
-        with os.fdopen(os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600), "wb") as file:
-            os.fchown(file.fileno(), status.st_uid, status.st_gid)
-            os.fchmod(file.fileno(), stat.S_IMODE(status.st_mode))
-            file.write(content)
-            file.flush()
-            os.fsync(file.fileno())
-        draft.replace(target)
-        sync_directory(target.parent)
+        write_private_file(target, content, overwrite=True, like=target.stat())
     except OSError as error:
         advice = "; run this command as the file's owner or as root" if isinstance(error, PermissionError) else ""
         raise ConfigError(f"the secret file {path} cannot be written: {error.strerror}{advice}") from None
+
+
+def write_private_file(
+    path: Path, content: bytes, *, overwrite: bool = False, like: os.stat_result | None = None
+) -> None:
+    """Write a file atomically and durably, with mode 0600 or the owner, group and mode of `like`; raise `OSError`."""
+    draft = path.parent / f".dfs-private.{secrets.token_hex(8)}.tmp"
+    try:
+        with os.fdopen(os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600), "wb") as file:
+            if like is not None:
+                os.fchown(file.fileno(), like.st_uid, like.st_gid)
+                os.fchmod(file.fileno(), stat.S_IMODE(like.st_mode))
+            file.write(content)
+            file.flush()
+            os.fsync(file.fileno())
+        (os.replace if overwrite else os.link)(draft, path)
+        sync_directory(path.parent)
     finally:
         with contextlib.suppress(OSError):
             draft.unlink()
