@@ -294,7 +294,7 @@ class HandoverState:
         self._lock_holder, self._lock_holder_at = b"", None if not self._found[LOCKS] else self._found[LOCKS][-1].slot
         self.appended = {record.extra for record in self._found[APPENDED]}  # WRITE requests that were applied
 
-    def _latest(self, kind: int) -> Iterator[Record]:
+    def latest(self, kind: int) -> Iterator[Record]:
         """Yield the newest record of each key, and drop older ones that a crash has left."""
         latest: dict[int, Record] = {}
         for record in self._found.pop(kind, ()):
@@ -307,7 +307,7 @@ class HandoverState:
 
     def mount_info(self) -> FolderNote | None:
         """Return what the previous daemon recorded about the mount, or None in the first daemon."""
-        return next((_decode_folder(record.body) for record in self._latest(FOLDER)), None)
+        return next((_decode_folder(record.body) for record in self.latest(FOLDER)), None)
 
     def save_mount_info(self, info: FolderNote) -> None:
         """Record the mount's description. The latest record counts."""
@@ -315,7 +315,7 @@ class HandoverState:
 
     def lock_holder(self) -> bytes | None:
         """Return the lock holder ID of the previous daemon, if it had one."""
-        return next((bytes(record.body) for record in self._latest(LOCKS)), None)
+        return next((bytes(record.body) for record in self.latest(LOCKS)), None)
 
     def save_lock_holder(self, name: bytes) -> None:
         """Record the lock holder ID if it has changed."""
@@ -335,7 +335,7 @@ class HandoverState:
 
     def delegations(self) -> Iterator[tuple[int, DelegationNote]]:
         """Yield the lock delegations with their slots."""
-        return ((record.slot, _decode_delegation(record.body)) for record in self._latest(DELEGATION))
+        return ((record.slot, _decode_delegation(record.body)) for record in self.latest(DELEGATION))
 
     def save_delegation(self, note: DelegationNote, before: int | None) -> int:
         """Record a delegation, replacing the record in the slot `before`; return the new slot."""
@@ -346,7 +346,7 @@ class HandoverState:
 
     def nodes(self) -> Iterator[tuple[Record, NodeNote]]:
         """Yield the nodes that the kernel references."""
-        return ((record, _decode_node(record.body)) for record in self._latest(NODE))
+        return ((record, _decode_node(record.body)) for record in self.latest(NODE))
 
     def save_node(self, number: int, references: int, node: NodeNote, before: int | None = None) -> int:
         """Record a node, replacing the record in the slot `before`; return the new slot."""
@@ -369,7 +369,7 @@ class HandoverState:
 
     def refusals(self) -> Iterator[tuple[Record, int]]:
         """Yield the last request of each thread that failed with ESTALE."""
-        return ((record, int.from_bytes(record.body, "little")) for record in self._latest(REFUSAL))
+        return ((record, int.from_bytes(record.body, "little")) for record in self.latest(REFUSAL))
 
     def save_refusal(self, thread: int, request: int, ended_by: int) -> int:
         """Record that a request fails with ESTALE; return the slot."""
@@ -381,7 +381,7 @@ class HandoverState:
 
     def handles(self) -> Iterator[tuple[Record, HandleNote]]:
         """Yield the open files and directories."""
-        return ((record, _decode_handle(record.body)) for record in self._latest(HANDLE))
+        return ((record, _decode_handle(record.body)) for record in self.latest(HANDLE))
 
     def save_handle(self, number: int, request: int, handle: HandleNote, before: int | None = None) -> int:
         """Record a handle, replacing the record in the slot `before`; return the new slot."""
@@ -396,7 +396,7 @@ class HandoverState:
 
     def files(self) -> dict[int, RecoveredFile]:
         """Return the open files that have a journal, by node ID."""
-        states = {record.key: record for record in self._latest(STATE)}
+        states = {record.key: record for record in self.latest(STATE)}
         changes: defaultdict[int, list[Record]] = defaultdict(list)
         for record in sorted((r for kind in _CHANGES for r in self._found.pop(kind, ())), key=lambda r: r.number):
             state = states.get(record.key)
