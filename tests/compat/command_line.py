@@ -40,7 +40,7 @@ def _commands(text: str) -> list[str]:
         match[1]
         for heading, line in _sections(text)
         if heading.endswith(":") and heading not in ("Options:", "Exit codes:")
-        if (match := re.match(r"  ([a-z][a-z-]*)(  |$)", line))
+        if (match := re.match(r"  ([a-z][a-z0-9-]*)(  |$)", line))
     ]
 
 

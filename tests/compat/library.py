@@ -11,7 +11,8 @@ Parameter: TypeAlias = list[Any]  # [name, "place" (positional) or "name" (keywo
 Surface: TypeAlias = dict[str, Any]  # by attribute: "value" for a field, or the parameters of a method
 
 CLASSES = {  # by import path; includes the classes that public methods accept or return
-    "dfs.client": "ClusterAccess DfsClient FileChecksum ReadRules",
+    "dfs.client": "Appender ClusterAccess DfsClient DfsFile DfsWriter FileChecksum FileStatus NewAttributes ObjectTree"
+    " ReadRules",
     "dfs.client.appender": "Appender",
     "dfs.client.open_file": "DfsFile",
     "dfs.client.writer": "DfsWriter",
@@ -25,14 +26,27 @@ CLASSES = {  # by import path; includes the classes that public methods accept o
     "dfs.client.unpacking": "UnpackEvents UnpackItem",
     "dfs.client.repacking": "RepackReport",
     "dfs.client.chunk_reads": "ReadCounts",
+    "dfs.client.keys": "Keys",
+    "dfs.client.objects": "FileRange KeyPage ObjectTree",
+    "dfs.net.key_file": "KeyFile",
+    "dfs.net.messages": "FileRange KeyRecord ScheduleStatus",
+    "dfs.testing.clock": "FakeClock",
+    "dfs.testing.cluster": "ClusterUnderTest",
+    "dfs.testing.memory_client": "MemoryClient",
     "dfs.fsspec": "DfsFileSystem",
     "dfs.config": "ClusterConfig MasterConfig ChunkServerConfig",
     "dfs.net.parts": "FileStatus TrashEntry SnapshotStatus QuotaStatus ServerStatus ServerInfo DiskReport SpaceStatus"
     " HealingStatus BalanceStatus MasterStatus CheckpointStatus HealingRules NewAttributes",
 }
-FUNCTIONS = {"dfs.config": "load_config find_config", "dfs.client.unpacking": "is_packable"}
+FUNCTIONS = {
+    "dfs.config": "load_config find_config",
+    "dfs.client.unpacking": "is_packable",
+    "dfs.paths": "decode_name encode_name from_local to_local",
+    "dfs.testing.cluster": "wait_until",
+}
 CONSTRUCTED_BY_USERS = (
     "ClusterAccess DfsClient DfsFileSystem NewAttributes PackEvents PackItem ReadRules UnpackEvents UnpackItem"
+    " ClusterUnderTest FakeClock FileRange MemoryClient"
 )
 
 

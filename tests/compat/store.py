@@ -1,4 +1,4 @@
-"""Archive the current on-disk formats: `python tests/compat/store.py v3` writes tests/data/compat/stored-v3.tar.xz.
+"""Archive the current on-disk formats: `python tests/compat/store.py v4` writes tests/data/compat/stored-v4.tar.xz.
 
 Run it manually for each release that changes an on-disk format, with that release's code. It fills a small cluster with
 a sample of every feature and saves two states. In `killed`, all processes were killed with SIGKILL while idle, the

@@ -28,7 +28,7 @@ from tests.compat.test_public_surface import check_program_works
 from tests.support.chaos.namespaces import Namespaces, is_permitted
 
 pytestmark = pytest.mark.timeout(300)
-FIRST, *LATER = "a39331f", "c6b3470"
+FIRST, *LATER = "a39331f", "fbe14630", "b8476f0b"
 LONG = pytest.mark.skipif(os.environ.get("COMPAT") != "all", reason="long test; set COMPAT=all to run it")
 of_the_first = pytest.mark.parametrize("earlier", [FIRST], indirect=True)
 of_the_last = pytest.mark.parametrize("earlier", LATER[-1:], indirect=True)
