@@ -12,7 +12,7 @@ from __future__ import annotations
 from typing import Final
 
 LEVEL_FIRST: Final = 1  # assumed for a node that reports no level
-LEVEL: Final = 3  # the highest level that this release supports
+LEVEL: Final = 4  # the highest level that this release supports
 LEVEL_WRITERS: Final = 2  # chunk handles identify their writer, so that an abandoned upload can be collected
 LEVEL_NAMES: Final = 2  # a directory cannot be moved, copied or restored so that a path below it exceeds the limits
 LEVEL_IMPORTS: Final = 2  # the state records whether it was created by an import
@@ -38,3 +38,7 @@ LEVEL_HISTORY: Final = 3  # history marks, which reveal masters that went back i
 LEVEL_OBJECTS: Final = 3  # object trees, and extended attributes that end with the content (dfs.net.messages.objects)
 LEVEL_DELEGATIONS: Final = 3  # lock delegations and fencing tokens (dfs.master.state.delegations)
 LEVEL_BATCHES: Final = 3  # a mount commits several closed files with one `CommitFiles`
+LEVEL_LOCK_RETENTION: Final = 4  # an expired lock is kept until another client wants it
+LEVEL_LOCK_QUEUES: Final = 4  # lock waiters are served in order
+LEVEL_WHITEOUTS: Final = 4  # a rename can leave a whiteout
+LEVEL_EARLY_TIMES: Final = 4  # times before 1970
