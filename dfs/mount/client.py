@@ -26,6 +26,7 @@ from dfs.client.write.sources import opened
 from dfs.client.write.upload import NO_CALL
 from dfs.clock import Deadline
 from dfs.feature_level import LEVEL_COMPACTION
+from dfs.mount.changes import Changes
 from dfs.mount.delegation_calls import DelegationCalls
 from dfs.mount.dirty_ranges import DirtyRanges, Part, Range, Region, group_nearby, join_sparse
 from dfs.mount.handover.calls import CallJournal
@@ -279,29 +280,13 @@ class MountClient(DfsClient):
 
     # --- commits ----------------------------------------------------------------------------------------------
 
-    def apply(
-        self,
-        path: str,
-        base: FileStatus,
-        changes: DirtyRanges,
-        new: NewAttributes,
-        *,
-        mtime_ns: int,
-        chunk_size: int,
-        tried_size: int = 0,
-        emptied: Layout | None = None,
-        is_cut_refused: bool = False,
-    ) -> Committed:
-        """Store and commit `changes` and the attributes `new`, which were made on top of the version `base`.
+    def apply(self, path: str, wanted: Changes, chunk_size: int) -> Committed:
+        """Store and commit the changes of a file.
 
         Concurrent changes by other clients survive outside the written ranges. A complete replacement of the content is
         atomic. Raise `Conflict` if the file no longer exists.
-
-        `tried_size` is the largest size that an earlier, failed attempt may have given the file. If the program has
-        truncated the file since, that excess must be removed again. `emptied` is the version that `changes` truncated
-        to size 0; data stored since then is kept. `is_cut_refused` means that the program got an error for the
-        truncation, which therefore applies only if the file is unchanged.
         """
+        base, changes, new, mtime_ns, tried_size, emptied, is_cut_refused = wanted
         target = _Target(path, chunk_size, mtime_ns)
         try:
             pending = [] if self._journal is None else self._journal.pending  # if any, the previous daemon has checked

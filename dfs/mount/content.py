@@ -47,6 +47,7 @@ from dfs.client.open_file import DfsFile, inline_bytes
 from dfs.errors import Conflict, DfsError, NoAttribute
 from dfs.log import get_logger
 from dfs.mount.appenders import Appenders
+from dfs.mount.changes import Changes
 from dfs.mount.client import CONFLICTS_MAX, Committed, MountClient, WholeFile, skip_run, status_of
 from dfs.mount.dirty_ranges import DirtyRanges, Range
 from dfs.mount.fencing import Scope, Sessions, changing
@@ -617,17 +618,9 @@ class Content:
         new, asked_s = self._new, time.monotonic()
         is_replay = bool(self._calls.pending)  # the recorded calls may predate some of the queued attributes
         try:
-            done = self._client.apply(
-                self.node.path,
-                self._base,
-                frozen,
-                new,
-                mtime_ns=self._mtime_ns,
-                chunk_size=self._chunk_size,
-                tried_size=self._tried_size,
-                emptied=self._emptied,
-                is_cut_refused=self._is_cut_refused,
-            )
+            retry = self._tried_size, self._emptied, self._is_cut_refused
+            changes = Changes(self._base, frozen, new, self._mtime_ns, *retry)
+            done = self._client.apply(self.node.path, changes, self._chunk_size)
         except BaseException:
             with self._lock:
                 self._mark_failed()
