@@ -139,10 +139,13 @@ class LocalCluster:
                 )
             self.pid_path(name).unlink(missing_ok=True)
 
-    def wait_healthy(self, deadline: Deadline, report: Callable[[str], None] = lambda _: None) -> None:
+    def wait_healthy(
+        self, deadline: Deadline, report: Callable[[str], None] = lambda _: None, *, must_settle: bool = False
+    ) -> None:
         """Wait until all started nodes are healthy; at the deadline, raise `DfsError` describing the problem.
 
         While a master loads a large state, its progress is passed to `report`, and each advance restarts the timeout.
+        With `must_settle`, also wait until the cluster is settled (dfs.local.health).
         """
         watch = StartupWatch((master.name for master in self.config.masters), self._log_since_start, report)
 
@@ -152,7 +155,7 @@ class LocalCluster:
 
         wanted = [name for name in self.names if self.pid_path(name).exists()]
         try:
-            wait_until_healthy(self.config, wanted, deadline, check)
+            wait_until_healthy(self.config, wanted, deadline, check, must_settle=must_settle)
         except DeadlineExceeded as error:
             led = masters_with_leader(self.config)
             words = {name: text for name, text in self.log_reasons().items() if name not in led}

@@ -1,7 +1,8 @@
 """Wait for a cluster to become healthy, and describe why it is not.
 
 A cluster is healthy when the expected masters agree on a leader and every expected chunk server sends heartbeats and
-responds to pings. `check_state` also verifies that the masters' metadata belongs to the stored chunks.
+responds to pings. It is settled when, in addition, no effect of an earlier start or failure is still pending.
+`check_state` verifies that the masters' metadata belongs to the stored chunks.
 """
 
 from __future__ import annotations
@@ -15,8 +16,11 @@ from dfs.client import ClusterAccess, DfsClient
 from dfs.clock import Deadline
 from dfs.config import ClusterConfig
 from dfs.errors import AuthenticationFailed, DeadlineExceeded, DfsError
+from dfs.feature_level import LEVEL_FIRST
+from dfs.formatting import count_text
 from dfs.local import state_findings
 from dfs.local.cluster_findings import LEADERLESS_MASTER_HINT, full_text, leaderless_masters
+from dfs.net.messages import GetClusterStatusReply, TransportStatus
 from dfs.net.parts import MasterStatus
 
 POLL_INTERVAL_S = 0.1
@@ -25,7 +29,12 @@ _CALL_TIMEOUT_S = 3.0
 
 
 def wait_until_healthy(
-    config: ClusterConfig, wanted: Collection[str], deadline: Deadline, check: Callable[[], bool]
+    config: ClusterConfig,
+    wanted: Collection[str],
+    deadline: Deadline,
+    check: Callable[[], bool],
+    *,
+    must_settle: bool = False,
 ) -> None:
     """Wait until the `wanted` nodes are healthy; at the deadline, raise `DeadlineExceeded` describing the problem.
 
@@ -36,12 +45,15 @@ def wait_until_healthy(
     with DfsClient(ClusterAccess.from_config(config), timeout_s=_CALL_TIMEOUT_S) as client:
         while True:
             missing = describe_missing(config, wanted, client)
+            if missing is None and must_settle:
+                missing = describe_unsettled(config, wanted, client)
             if check():
                 deadline = Deadline.after(wait_s)
             if missing is None:
                 return
             if deadline.has_passed:
-                raise DeadlineExceeded(f"the cluster is not healthy: {missing}; logs are in {config.run_dir}")
+                state = "settled" if must_settle else "healthy"
+                raise DeadlineExceeded(f"the cluster is not {state}: {missing}; logs are in {config.run_dir}")
             time.sleep(min(POLL_INTERVAL_S, deadline.remaining_s()))
 
 
@@ -130,4 +142,42 @@ def describe_missing(config: ClusterConfig, wanted: Collection[str], client: Dfs
             return f"chunk server {addresses[pong.address]} does not respond ({pong.error})"
     if len(found) == len(config.masters) and state_findings.is_bootstrapping(found, cluster):
         return "the masters are still setting the feature level of the new cluster"
+    return None
+
+
+def describe_unsettled(config: ClusterConfig, wanted: Collection[str], client: DfsClient) -> str | None:
+    """Return what is still changing in a healthy cluster in which only the `wanted` nodes run, or None."""
+    try:
+        cluster = client.cluster_status()
+    except DfsError as error:
+        return f"the leader does not respond ({error})"
+    if pending := pending_healing(cluster, {node.name for node in config.chunk_servers} - set(wanted)):
+        return pending
+    masters = [answer for answer in client.master_statuses() if isinstance(answer, MasterStatus)]
+    level = max((master.state_level for master in masters), default=LEVEL_FIRST)
+    nodes = {name: config.nodes[name].address for name in wanted}
+    for name, reply in client.inspection.transport(nodes, _CALL_TIMEOUT_S).items():
+        if level > LEVEL_FIRST and isinstance(reply, TransportStatus) and 0 <= reply.known_level < level:
+            return f"{name} has not learned feature level {level}"
+    return None
+
+
+def pending_healing(cluster: GetClusterStatusReply, stopped: Collection[str]) -> str | None:
+    """Return what the leader has yet to notice or repair while the chunk servers in `stopped` are down, or None."""
+    for server in cluster.servers:
+        expected = "dead" if server.info.name in stopped else "alive"  # a new leader presumes that all are late
+        if server.state != expected:
+            return f"chunk server {server.info.name} is {server.state}, not {expected}"
+        if expected == "alive" and not server.disks:
+            return f"chunk server {server.info.name} has not reported its disks"
+    healing = cluster.healing
+    if not healing.is_surveyed:
+        return "the leader has not scanned the chunk map"
+    has_room = sum(server.state == "alive" for server in cluster.servers) >= cluster.replication
+    missing = cluster.space.under_replicated_live if has_room else 0
+    queued = sum(healing.waiting) - (0 if has_room else healing.blocked_count)
+    if count := max(missing, queued, healing.copying_count):
+        return f"repair is not finished for {count_text(count, 'chunk')}"
+    if healing.surplus_count:
+        return f"surplus replicas remain of {count_text(healing.surplus_count, 'chunk')}"
     return None

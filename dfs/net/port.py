@@ -95,6 +95,7 @@ class Port(Generic[ConnectionT]):
             plaintext_peers=tuple(plaintext[:PEERS_SHOWN_MAX]),
             key_secrets=tuple(sorted(keys.for_access_keys.keys() - keys.for_nodes.keys())),
             secrets_age_s=max(0.0, time.time() - self._key.ring.changed_s),
+            known_level=self._key.hellos.known_level(),
         )
 
 

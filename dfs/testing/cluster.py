@@ -146,6 +146,14 @@ class ClusterUnderTest:
         """Wait until the nodes that should be running agree on a leader that sees all running chunk servers."""
         self.local.wait_healthy(Deadline.after(wait_s))
 
+    def wait_settled(self, wait_s: float = WAIT_S) -> None:
+        """Wait until the cluster is healthy and has dealt with all earlier starts and failures.
+
+        The leader then sees each running chunk server as alive and each stopped one as dead, repair is finished as far
+        as the number of running servers allows, and all nodes know the feature level.
+        """
+        self.local.wait_healthy(Deadline.after(wait_s), must_settle=True)
+
     def leader(self, wait_s: float = WAIT_S) -> str:
         """Wait until exactly one master reports that it is the leader, and return its name."""
         found: list[str] = []
