@@ -9,9 +9,13 @@ import shutil
 import sys
 from collections.abc import Iterator
 from pathlib import Path
+from unittest import mock
 
 import pytest
 from hypothesis import HealthCheck, settings
+
+from dfs.local import ports
+from tests.support.timeouts import PATIENT
 
 # Hypothesis's time limits would cause failures on a busy machine.
 settings.register_profile("any machine", deadline=None, suppress_health_check=[HealthCheck.too_slow])
@@ -45,6 +49,7 @@ LONG = (
     "tests/integration/test_record_append.py",
     "tests/integration/test_secrecy.py",
     "tests/integration/test_self_healing.py",
+    "tests/integration/test_settled.py",
     "tests/integration/test_stale_reads.py",
     "tests/unit/master/state/test_inodes.py::test_every_step_",
     "tests/unit/master/state/test_model.py",
@@ -57,6 +62,12 @@ FIRST = (
     "tests/sim/test_crash_points.py",
     "tests/integration/test_self_healing.py",
     "tests/integration/test_s3_clients.py",
+)
+# Modules that wait for many failovers, and so keep the short timeouts of `ClusterUnderTest`.
+FAILOVER = (
+    "tests/chaos/",
+    "tests/unit/chaos/",
+    "tests/integration/test_chaos_tool.py",
 )
 
 
@@ -72,6 +83,13 @@ def pytest_collection_finish() -> None:
     """Exempt the imported modules and collected tests from garbage collection, which takes 0.2 s to scan them."""
     gc.collect()
     gc.freeze()
+
+
+@pytest.fixture(autouse=True, scope="module")
+def patient_clusters(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Give the clusters of all modules except `FAILOVER` patient timeouts. A cluster's own settings override them."""
+    with mock.patch.dict(ports.SETTINGS, {} if request.node.nodeid.startswith(FAILOVER) else PATIENT):
+        yield
 
 
 _numbers = itertools.count()  # pytest's own numbering would list the directories of all earlier tests each time
