@@ -15,7 +15,7 @@ PYTEST = $(BIN)/python -m pytest -q -n $(or $(JOBS),4) --dist loadscope --no-loa
 	$(addprefix --ignore=,$(STATIC_TESTS))
 
 .DEFAULT_GOAL := help
-.PHONY: help demo test test-long sim chaos deployment fuzz report check format docs bench performance newest clean
+.PHONY: help demo test test-long flaky sim chaos swarm deployment fuzz report check format docs bench performance newest clean
 
 help: ## list the targets
 	@sed -n 's/^\([a-z-]*\):.*## /\1|/p' Makefile | while IFS='|' read -r word text; do printf '  make %-11s %s\n' "$$word" "$$text"; done
@@ -29,11 +29,18 @@ test: $(VENV)/.dev ## run the quick tests, JOBS=4 at a time; skipped tests are l
 test-long: $(VENV)/.dev ## run the tests that `make test` leaves out
 	@$(PYTEST) -m long $(ARGS)
 
+flaky: $(VENV)/.dev ## run the test modules changed since BASE=main, or ARGS, N=3 times while pausing their daemons; SEED=7
+	@$(BIN)/python -m tests.support.flaky --base $(or $(BASE),main) --count $(or $(N),3) --jobs $(or $(JOBS),4) \
+		$(if $(SEED),--seed $(SEED)) -- $(ARGS)
+
 sim: $(VENV)/.run ## simulate masters under faults: N=1000 seeds, or SEED=17 to replay and trace one
 	@$(BIN)/python -m tests.support.raft $(if $(SEED),--seed $(SEED),--count $(or $(N),200)) $(ARGS)
 
 chaos: $(VENV)/.run ## inject faults into real clusters for MINUTES=4, starting at SEED=1, and check the results
 	@$(BIN)/python -m tests.support.chaos.run --seed $(or $(SEED),1) --minutes $(or $(MINUTES),4) $(ARGS)
+
+swarm: $(VENV)/.dev ## test random combinations of interfaces, features and faults for MINUTES=10; SEED=7 starts at that seed
+	@$(BIN)/python -m tests.support.swarm $(if $(SEED),--seed $(SEED)) --minutes $(or $(MINUTES),10) $(ARGS)
 
 deployment: $(VENV)/.run ## as root, deploy on machines made of namespaces, change the masters under load and restore them
 	@$(BIN)/python -m tests.support.deployment.run $(ARGS)
