@@ -149,12 +149,18 @@ def names(answer: bytes) -> list[tuple[str, int]]:
     return found
 
 
+def last_offset(answer: bytes) -> int:
+    """Return the offset at which a listing continues after a READDIRPLUS reply."""
+    size = k.entry_size(names(answer)[-1][0].encode(), is_plus=True)
+    return struct.unpack_from("<Q", answer, len(answer) - size + 128 + 8)[0]
+
+
 def test_a_stale_readdir_page_does_not_displace_an_open_file(here: Machine) -> None:
     for name in ("list-a", "list-b"):
         here.put(name, b"old")
     directory = int.from_bytes(here.ask(k.OpenDirectory(0))[:8], "little")
     first = here.ask(k.ReadDirectory(directory, 0, 500, True))
-    offset = len(names(first))
+    offset = last_offset(first)
     here.ask(k.Unlink("list-b"))
     _, handle = here.create("list-b")
     here.write(handle, b"new")
@@ -345,8 +351,9 @@ def test_rewinddir_returns_all_current_entries(here: Machine, monkeypatch: pytes
 
     def listed() -> list[str]:
         found: list[str] = []
-        while more := names(here.ask(k.ReadDirectory(directory, len(found), 4096, True))):
-            found += [name for name, _ in more]
+        offset = 0
+        while answer := here.ask(k.ReadDirectory(directory, offset, 4096, True)):
+            found, offset = found + [name for name, _ in names(answer)], last_offset(answer)
         return found[2:]
 
     monkeypatch.setattr(here.client, "list_page", short)

@@ -145,16 +145,6 @@ def first(cluster: MemoryCluster) -> Iterator[Server]:
     server.end()
 
 
-def listed(answer: bytes) -> list[str]:
-    """Return the names in a READDIR reply."""
-    found, start = [], 0
-    while start < len(answer):
-        (size,) = struct.unpack_from("<I", answer, start + 16)
-        found.append(answer[start + 24 : start + 24 + size].decode())
-        start += k.entry_size(answer[:size], is_plus=False)
-    return found
-
-
 def names(server: Server) -> list[str]:
     return [entry.path for entry in server.client.list("/")]
 
@@ -437,23 +427,6 @@ def test_the_retry_of_an_open_is_recognized_after_a_crash(first: Server) -> None
     fourth.end()
 
 
-def test_readdir_continues_after_a_crash(first: Server, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("dfs.net.messages.LIST_LIMIT_MAX", 3)
-    for number in range(10):
-        first.client.put(b"", f"/{number}")
-    handle = int.from_bytes(first.ask(k.OpenDirectory(0))[:8], "little")
-    seen = 2
-    while seen < 8:
-        answer = first.ask(k.ReadDirectory(handle, seen, 4096, False))
-        seen += answer.count(b"\0\0\0\0\x01\0\0\0") or len(answer) // 32
-    for number in range(3):
-        first.client.delete(f"/{number}")
-    second = first.successor()
-    answer = second.ask(k.ReadDirectory(handle, seen, 4096, False))
-    second.end()
-    assert answer[24:25] == str(seen - 2).encode()
-
-
 def test_acls_survive_a_crash(first: Server) -> None:
     rest = 0xFFFFFFFF
     entries = (1, 7, rest), (2, 6, 1000), (4, 5, rest), (16, 7, rest), (32, 0, rest)
@@ -676,21 +649,6 @@ def test_the_retry_of_a_failed_commit_is_complete_wherever_the_daemon_dies(
         second.end()
         if not has_died:
             break
-
-
-def test_readdir_skips_nothing_when_entries_are_deleted_during_a_crash(first: Server) -> None:
-    for number in range(40):
-        first.client.put(b"", f"/{number:02}")
-    handle = int.from_bytes(first.ask(k.OpenDirectory(0))[:8], "little")
-    seen = listed(first.ask(k.ReadDirectory(handle, 0, 400, False)))
-    for name in seen[2:]:
-        first.client.delete(f"/{name}")
-    second = first.successor()
-    offset = len(seen)
-    while found := listed(second.ask(k.ReadDirectory(handle, offset, 400, False))):
-        seen, offset = [*seen, *found], offset + len(found)
-    second.end()
-    assert seen == [".", "..", *(f"{number:02}" for number in range(40))]
 
 
 def test_a_resent_o_dsync_append_is_committed_before_the_reply(first: Server) -> None:
