@@ -47,7 +47,7 @@ class AttributeRequests:
         if wanted.valid & k.SET_SIZE:
             handle = wanted.handle if wanted.valid & k.SET_HANDLE else None
             self._files.truncate(header, node, wanted.size, handle, is_killing=bool(wanted.valid & k.SET_KILL_SUIDGID))
-        if wanted.valid & (_OWNED | _TIMES):
+        if wanted.valid & (_OWNED | _TIMES | k.SET_ATIME):  # the access time is not stored, but it changes the ctime
             self._files.set_attributes(node, self._new(header, node, wanted))
         if not wanted.valid and header.uid in (0, self._names.owners.shown(self._names.current(node))[0]):
             # chown(-1, -1). The kernel sends the same request before a write, so it cannot be refused, and it must
@@ -72,7 +72,7 @@ class AttributeRequests:
             uid=uid if valid & k.SET_UID else None,
             gid=gid if valid & k.SET_GID else None,
         )
-        return with_mtime(new, mtime_ns) if valid & _TIMES else new
+        return with_mtime(new, self._files.stored_time_ns(mtime_ns)) if valid & _TIMES else new
 
     # --- extended attributes --------------------------------------------------------------------------------
 

@@ -487,9 +487,9 @@ class Content:
             self.commit()
 
     def set_attributes(self, new: NewAttributes) -> None:
-        """Change attributes, ordered after all earlier changes."""
+        """Change attributes, ordered after all earlier changes. `NOTHING_NEW` changes only the ctime."""
         with self._lock:
-            if (self._is_dirty or self._is_redundant(new)) and not new.xattrs:
+            if (self._is_dirty or self._is_redundant(new)) and not new.xattrs and new != NOTHING_NEW:
                 self._queue(new)
                 return
         with self._commit_lock:

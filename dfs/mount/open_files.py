@@ -120,6 +120,7 @@ class OpenFiles:
         kernel. `is_async`: close does not wait for the commit. `has_direct_writes`: the kernel invalidates cached pages
         on a direct write. `has_close_to_open`: every open asks the masters for the current version."""
         self._client = client
+        self.stored_time_ns = client.stored_time_ns
         self._nodes = nodes
         self._names = names
         self._contents = contents

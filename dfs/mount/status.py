@@ -8,7 +8,7 @@ from typing import Final, TypeAlias
 from msgspec.structs import astuple, replace
 
 from dfs import errors
-from dfs.client.attributes import kept_time_us
+from dfs.client import attributes
 from dfs.mount.protocol import Attributes
 from dfs.net.parts import FileStatus, Kind, NewAttributes
 
@@ -42,10 +42,7 @@ def is_growing(listed: FileStatus) -> bool:
 
 def with_mtime(new: NewAttributes, mtime_ns: int | None) -> NewAttributes:
     """Return `new` with this mtime, clamped to the range that the cluster stores. None removes the mtime."""
-    if mtime_ns is None:
-        return replace(new, mtime_us=None, mtime_rest_ns=0)
-    mtime_us = kept_time_us(mtime_ns)
-    return replace(new, mtime_us=mtime_us, mtime_rest_ns=mtime_ns % 1000 if mtime_us == mtime_ns // 1000 else 0)
+    return replace(new, mtime_us=None, mtime_rest_ns=0) if mtime_ns is None else attributes.with_mtime(new, mtime_ns)
 
 
 def attributes_of(status: FileStatus, inode: int) -> Attributes:

@@ -72,7 +72,7 @@ class FileStatus(Part, frozen=True, array_like=True, gc=False):
 
     @property
     def mtime_ns(self) -> int:
-        """The modification time in nanoseconds since 1970."""
+        """The modification time in nanoseconds since 1970; negative for an earlier time."""
         return (self.mtime_us or self.mtime_ms * 1000) * 1000 + self.mtime_rest_ns
 
 
@@ -166,11 +166,22 @@ class NewAttributes(Part, frozen=True, array_like=True, gc=False):
     drops_xattrs: bool = False  # remove all extended attributes that are not in `xattrs`
     xattr_flags: int = 0  # as in setxattr(2): 1 is XATTR_CREATE, 2 is XATTR_REPLACE
     creator: tuple[int, int] | None = None  # UID and GID for new entries; existing entries keep their owner
-    mtime_rest_ns: int = 0  # nanoseconds to add to `mtime_us`, 0 to 999; dropped before feature level 3
+    mtime_rest_ns: int = 0  # nanoseconds to add to `mtime_us` (see `split_time`); dropped before feature level 3
 
 
 TIME_NOW = -1
+TIME_MS_MIN = -30_610_224_000_000  # the start of the year 1000, the first with four digits; 0 before feature level 4
 TIME_MS_MAX = 253_402_300_799_999  # the end of the year 9999
+
+
+def split_time(time_ns: int) -> tuple[int, int]:
+    """Return a time as `mtime_us` and `mtime_rest_ns` of `NewAttributes`.
+
+    The rest is 0 to 999, except in the last microsecond of 1969. Its number is TIME_NOW, so it is sent as the
+    microsecond before it and a rest of 1,000 to 1,999.
+    """
+    time_us, rest_ns = divmod(time_ns, 1000)
+    return (time_us - 1, rest_ns + 1000) if time_us == TIME_NOW else (time_us, rest_ns)
 
 
 class PackedFile(Part, frozen=True, array_like=True, gc=False):

@@ -10,9 +10,9 @@ import stat
 from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Final, NamedTuple
 
-from dfs.net.parts import NewAttributes
+from dfs.net.parts import TIME_MS_MIN, NewAttributes, split_time
 from dfs.sync.patterns import Rules
-from dfs.sync.plan import TIME_MS_MIN, child_path, is_part
+from dfs.sync.plan import child_path, compared_ms, is_part
 
 _SET_ID_BITS: Final = stat.S_ISUID | stat.S_ISGID
 
@@ -37,6 +37,7 @@ class Preserve(NamedTuple):
     groups: bool = False
     allowed_groups: Collection[int] | None = None  # the groups that the user may assign; None: all
     nanoseconds: bool = False  # the cluster stores nanoseconds, so they are compared
+    time_ms_min: int = TIME_MS_MIN  # the earliest time that the cluster stores
 
     @property
     def is_enabled(self) -> bool:
@@ -63,15 +64,19 @@ def changes_for(source: Attributes, target: Attributes, preserve: Preserve) -> N
     kind = stat.S_IFMT(source.mode)
     if kind != stat.S_IFMT(target.mode) or kind in (stat.S_IFCHR, stat.S_IFBLK):
         return None
-    mtime_us, rest_ns = None, 0
+    mtime_us, rest_ns, min_ms = None, 0, preserve.time_ms_min
+    source, target = (
+        side._replace(mtime_us=min_ms * 1000, mtime_rest_ns=0) if side.mtime_us < min_ms * 1000 else side
+        for side in (source, target)
+    )
     if kind == stat.S_IFREG:
         # Only the content pass sets file times, since later syncs take an equal time for equal content.
-        if max(TIME_MS_MIN, source.mtime_us // 1000) != max(TIME_MS_MIN, target.mtime_us // 1000):
+        if compared_ms(source.mtime_us // 1000) != compared_ms(target.mtime_us // 1000):
             return None
     elif preserve.times and (
         source.mtime_us != target.mtime_us or (preserve.nanoseconds and source.mtime_rest_ns != target.mtime_rest_ns)
     ):
-        mtime_us, rest_ns = source.mtime_us, source.mtime_rest_ns
+        mtime_us, rest_ns = split_time(source.mtime_us * 1000 + source.mtime_rest_ns)
     may_set_group = preserve.groups and (preserve.allowed_groups is None or source.gid in preserve.allowed_groups)
     uid = source.uid if preserve.owners else target.uid
     gid = source.gid if may_set_group else target.gid

@@ -26,7 +26,7 @@ from dfs.errors import Conflict, DfsError, NotFound, Unsupported
 from dfs.net.parts import CONTENT_XATTRS, FileStatus
 from dfs.sync.local_tree import time_ms
 from dfs.sync.lock import has_name
-from dfs.sync.plan import Entry, part_name
+from dfs.sync.plan import EPOCH_MS, Entry, part_name
 from dfs.sync.remote_tree import remote_entry
 
 Progress = Callable[[int], None]
@@ -111,7 +111,7 @@ def set_remote_time(client: DfsClient, path: str, source: Path, entry: Entry) ->
     try:
         client.utime(path, ns=(time_ns, time_ns))
     except Unsupported:  # feature level 1 stores milliseconds
-        client.touch(path, mtime_ms=entry.time_ms, no_create=True)
+        client.touch(path, mtime_ms=max(EPOCH_MS, entry.time_ms), no_create=True)
 
 
 def download_part_name(name: str, status: FileStatus) -> str:

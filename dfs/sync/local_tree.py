@@ -24,11 +24,11 @@ from dfs.sync.plan import (
     DIRECTORY,
     DIRECTORY_SIZE,
     SPECIAL_SIZE,
-    TIME_MS_MIN,
     CompactListing,
     Entry,
     SizesAndTimes,
     Type,
+    compared_ms,
     special_entry,
 )
 
@@ -138,7 +138,7 @@ def _entry_with_inode(path: Path, status: os.stat_result) -> Entry:
 
 def time_ms(stats: os.stat_result) -> int:
     """Return the modification time of a local file, clamped to the range that the cluster stores."""
-    return max(TIME_MS_MIN, kept_time_ns(stats.st_mtime_ns) // 1_000_000)
+    return compared_ms(stats.st_mtime_ns // 1_000_000)
 
 
 def local_attributes(status: os.stat_result) -> Attributes:

@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from dfs.errors import InvalidArgument
-from dfs.net.parts import TIME_MS_MAX
+from dfs.net.parts import TIME_MS_MAX, TIME_MS_MIN
 from dfs.paths import decode_name, encode_name
 from dfs.sync.patterns import EVERYTHING, Rules
 
@@ -50,13 +50,18 @@ Listing = Mapping[str, Entry]
 DIRECTORY: Final = Entry(Type.DIRECTORY)
 OTHER: Final = Entry(Type.OTHER)
 EMPTY_LISTING: Final[Listing] = {}
-TIME_MS_MIN: Final = 1  # earlier times are clamped to this, because 0 means "now" in some requests
+EPOCH_MS: Final = 1  # the time 0 is compared and sent as this, because 0 means "now" in some requests
 DIRECTORY_SIZE: Final = -1  # these take the place of the size in `SizesAndTimes`
 SPECIAL_SIZE: Final = -2
 
 
 SizesAndTimes = dict[bytes, tuple[int, int]]  # the size and the time in milliseconds, by undecoded name
 NO_SPECIAL_FILES: Final[Mapping[bytes, Entry]] = {}
+
+
+def compared_ms(time_ms: int, min_ms: int = TIME_MS_MIN) -> int:
+    """Return a time as it is compared: clamped to the range of a cluster that stores times from `min_ms` on."""
+    return min(max(min_ms, time_ms), TIME_MS_MAX) or EPOCH_MS
 
 
 class CompactListing(Mapping[str, Entry]):
@@ -80,7 +85,7 @@ class CompactListing(Mapping[str, Entry]):
     def entries(self) -> dict[str, Entry]:
         undated, file = frozenset(self._undated), Type.FILE
         return {
-            name: Entry(file, size, min(max(TIME_MS_MIN, time_ms), TIME_MS_MAX), index not in undated)
+            name: Entry(file, size, compared_ms(time_ms), index not in undated)
             if size >= 0
             else self.special.get(raw, DIRECTORY)
             for index, (name, (raw, (size, time_ms))) in enumerate(zip(self, self.stats.items(), strict=True))
@@ -164,6 +169,7 @@ class PlanOptions(NamedTuple):
     hard_links: bool = False  # preserve hard links; the listings must provide `Entry.inode`
     part_size: int = PART_SIZE  # larger files are transferred in resumable parts
     parts_since_ms: int = 0  # unused partial files older than this have expired; newer ones may belong to another sync
+    time_ms_min: int = TIME_MS_MIN  # the earliest time that the cluster stores
 
     def transfers(self, kind: Type) -> bool:
         """Return whether entries of this type are copied. The cluster cannot store device numbers."""
@@ -191,9 +197,13 @@ def is_part(name: str) -> bool:
     return _PART_NAME.fullmatch(name) is not None
 
 
-def is_unchanged(source: Entry, target: Entry) -> bool:
+def _has_same_time(source: Entry, target: Entry, min_ms: int) -> bool:
+    return compared_ms(source.time_ms, min_ms) == compared_ms(target.time_ms, min_ms)
+
+
+def is_unchanged(source: Entry, target: Entry, min_ms: int = TIME_MS_MIN) -> bool:
     """Return whether two entries of the same type have the same size, mtime and link target."""
-    return (source.size, source.link, source.time_ms) == (target.size, target.link, target.time_ms)
+    return (source.size, source.link) == (target.size, target.link) and _has_same_time(source, target, min_ms)
 
 
 def child_path(directory: str, name: str) -> str:
@@ -243,7 +253,7 @@ def _expired_parts(source: Listing, target: Listing, plan_options: PlanOptions) 
         part_name(name, entry)
         for name, entry in source.items()
         if entry.size > plan_options.part_size
-        and (plan_options.by_content or not is_unchanged(entry, target.get(name, OTHER)))
+        and (plan_options.by_content or not is_unchanged(entry, target.get(name, OTHER), plan_options.time_ms_min))
     }
     return [
         Step(Action.EXPIRE, name, old=target[name])
@@ -266,13 +276,13 @@ def _step(name: str, entry: Entry, existing: Entry | None, plan_options: PlanOpt
         return Step(Action.MAKE if entry.type is Type.DIRECTORY else Action.ADD, name, entry, old=existing)
     if entry.type is Type.DIRECTORY:
         return Step(Action.ENTER, name, entry)
-    has_same_time = entry.time_ms == existing.time_ms
+    has_same_time = _has_same_time(entry, existing, plan_options.time_ms_min)
     is_compared = plan_options.by_content or not (
         has_same_time or existing.has_content_time
     )  # an upload time says nothing about content
     if is_compared and entry.type is Type.FILE and entry.size == existing.size:
         return Step(Action.COMPARE, name, entry, has_same_time=has_same_time)
-    return None if is_unchanged(entry, existing) else Step(Action.REPLACE, name, entry)
+    return None if is_unchanged(entry, existing, plan_options.time_ms_min) else Step(Action.REPLACE, name, entry)
 
 
 def plan_tree(

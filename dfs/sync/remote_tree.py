@@ -16,7 +16,7 @@ from dfs.errors import NotADirectory, NotFound, Unsupported
 from dfs.net.messages import LOCATE_FILES_MAX, ListDirectoriesReply
 from dfs.net.parts import FileStatus, Kind, ListedDirectory
 from dfs.sync.attributes import Attributes
-from dfs.sync.plan import DIRECTORY, SPECIAL_SIZE, TIME_MS_MIN, CompactListing, Entry, Listing, Type, special_entry
+from dfs.sync.plan import DIRECTORY, EPOCH_MS, SPECIAL_SIZE, CompactListing, Entry, Listing, Type, special_entry
 
 SUBTREE_ENTRIES_MAX: Final = 20_000  # the largest subtree whose attributes are read in one walk
 
@@ -110,9 +110,7 @@ def remote_entry(status: FileStatus, *, with_inode: bool = False) -> Entry:
     if status.mode and not stat.S_ISREG(status.mode):
         return special_entry(status.mode, paths.decode_name(status.link), inode)
     has_upload_time = status.mode and status.mtime_us == status.ctime_us and status.version == status.inode
-    return Entry(
-        Type.FILE, status.size, status.mtime_ms or TIME_MS_MIN, has_content_time=not has_upload_time, inode=inode
-    )
+    return Entry(Type.FILE, status.size, status.mtime_ms or EPOCH_MS, has_content_time=not has_upload_time, inode=inode)
 
 
 def remote_attributes(status: FileStatus) -> Attributes:

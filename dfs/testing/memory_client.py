@@ -19,7 +19,7 @@ import msgspec
 
 from dfs import checksum, paths
 from dfs.client import FileChecksum
-from dfs.client.attributes import kept_time_us
+from dfs.client.attributes import kept_time_ns, kept_time_us
 from dfs.client.rpc.connections import ClusterAccess
 from dfs.errors import (
     AlreadyExists,
@@ -264,6 +264,10 @@ class MemoryClient(MemoryPacking):
     def utime(self, path: str, *, ns: tuple[int, int]) -> None:
         """Set the modification time, in milliseconds."""
         self.touch(path, mtime_ms=max(1, kept_time_us(ns[1]) // 1000), no_create=True)
+
+    def stored_time_ns(self, time_ns: int) -> int:
+        """Clamp a time as a cluster below feature level 4 does."""
+        return kept_time_ns(max(0, time_ns))
 
     def set_replication(self, path: str, replication: int, *, recursive: bool = False) -> int:
         path = paths.normalise(path)

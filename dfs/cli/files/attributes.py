@@ -15,9 +15,9 @@ from dfs.cli.group import command, json_option, pass_cli
 from dfs.cli.operands import REMOTE, operands
 from dfs.errors import DfsError, NotFound
 from dfs.net.messages import REPLICATION_MAX
-from dfs.net.parts import TIME_MS_MAX
+from dfs.net.parts import TIME_MS_MAX, TIME_MS_MIN
 
-_EPOCH: Final = re.compile(r"@(\d{1,11})(?:\.(\d{1,3}))?")
+_EPOCH: Final = re.compile(r"@(-?\d{1,11})(?:\.(\d{1,3}))?")
 WAIT_PAUSE_S: Final = 1.0  # polling interval of `setrep --wait`
 
 
@@ -41,6 +41,8 @@ def touch_command(cli: Cli, paths: tuple[str, ...], no_create: bool, date: str |
             try:
                 is_old = no_create or typed.endswith("/")  # a trailing slash denotes a directory: never create a file
                 cli.client.touch(cli.resolve(typed), mtime_ms=mtime_ms, no_create=is_old)
+                if date is not None and not mtime_ms:  # to `touch`, 0 means the current time
+                    cli.client.utime(cli.resolve(typed), ns=(0, 0))
             except NotFound:
                 if not no_create:
                     raise
@@ -50,15 +52,15 @@ def touch_command(cli: Cli, paths: tuple[str, ...], no_create: bool, date: str |
 def _parse_time(text: str) -> int:
     """Parse a --date value into milliseconds since the epoch."""
     if match := _EPOCH.fullmatch(text):
-        time_ms = int(match[1]) * 1000 + int((match[2] or "0").ljust(3, "0"))
+        time_ms = int(match[1] + (match[2] or "").ljust(3, "0"))
     else:
         try:
             time_ms = round(datetime.fromisoformat(text).astimezone().timestamp() * 1000)
         except (ValueError, OverflowError, OSError):
             ways = "use 2025-01-31, 2025-01-31T12:30, or @1738326600"
             raise click.BadParameter(f"{text!r} is not a valid time; {ways}") from None
-    if not 0 < time_ms <= TIME_MS_MAX:
-        raise click.BadParameter(f"the time {text!r} is not between 1970 and 9999")
+    if not TIME_MS_MIN <= time_ms <= TIME_MS_MAX:
+        raise click.BadParameter(f"the time {text!r} is not between the years 1000 and 9999")
     return time_ms
 
 

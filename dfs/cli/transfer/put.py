@@ -18,6 +18,7 @@ from typing import Any, BinaryIO, Final, cast
 import click
 
 from dfs import paths as path_rules
+from dfs.cli import output
 from dfs.cli.context import Cli
 from dfs.cli.exit_codes import EXPECTED, LocalError, TargetExists
 from dfs.cli.files.attributes import warn_of_replication
@@ -35,8 +36,8 @@ from dfs.client.packs import PACKED_FILE_SIZE_MAX, PackEvents, PackItem
 from dfs.errors import AlreadyExists, Conflict, DfsError, InvalidName, IsADirectory, NotADirectory, NotFound
 from dfs.net.messages import REPLICATION_MAX
 from dfs.net.parts import TIME_MS_MAX, Kind, NewAttributes
-from dfs.sync.local_tree import time_ms
 from dfs.sync.patterns import EVERYTHING, Rules
+from dfs.sync.plan import EPOCH_MS
 
 LINE_SIZE_MAX: Final = 64 * 1024 * 1024  # longest line buffered in memory; a quarter of the largest chunk size
 FULL: Final = frozenset({"disk_full", "not_enough_servers"})  # error codes that freeing space may resolve
@@ -242,8 +243,10 @@ def _put_file(run: Run, source: Path, target: str, options: PutOptions, is_there
         raise _exists(target)
     if options.removes_source and _is_same(run.cli, facts, target):
         raise LocalError(f"{str(source)!r} and {target!r} are the same file, accessed through a mount")
-    mtime_ms = stored_time_ms(run, source, facts) if options.preserve else 0
-    attributes = attributes_of(facts) if options.preserve and mtime_ms else None
+    mtime_ms, attributes = 0, None
+    if options.preserve:
+        mtime_ns = _stored_time_ns(run, source, facts)
+        mtime_ms, attributes = max(EPOCH_MS, mtime_ns // 1_000_000), attributes_of(facts, mtime_ns)
     with opened_source(source, facts, is_growing=options.is_growing) as opened:
         try:
             _put_open(run, opened, target, options, mtime_ms, attributes)
@@ -315,7 +318,7 @@ def _put_tree(run: Run, source: Path, target: str, options: PutOptions, earlier:
 
     def needs_own_upload(facts: os.stat_result) -> bool:
         """Whether a small file must be uploaded individually instead of sharing a chunk with other small files."""
-        is_undated = options.preserve and time_ms(facts) != facts.st_mtime_ns // 1_000_000
+        is_undated = options.preserve and not EPOCH_MS <= facts.st_mtime_ns // 1_000_000 <= TIME_MS_MAX
         return options.is_growing or is_undated or not has_true_size(facts)
 
     def by_itself(item: PackItem) -> None:
@@ -407,13 +410,15 @@ class _FilePrefix(io.RawIOBase):
         return got
 
 
-def stored_time_ms(run: Run, path: Path, facts: os.stat_result) -> int:
+def _stored_time_ns(run: Run, path: Path, facts: os.stat_result) -> int:
     """Return the mtime to store for a file, with a warning if it is out of range and has to be clamped."""
-    if facts.st_mtime_ns < 0:
-        run.skip(f"{path}: modification time is before 1970; stored as 1970-01-01")
+    time_ns = run.cli.client.stored_time_ns(facts.st_mtime_ns)
+    if facts.st_mtime_ns < time_ns:
+        year = output.utc_time(time_ns // 1_000_000)[:4]
+        run.skip(f"{path}: modification time is before {year}; stored as {year}-01-01")
     elif facts.st_mtime_ns // 1_000_000 > TIME_MS_MAX:
         run.skip(f"{path}: modification time is after the year 9999; stored as 9999-12-31")
-    return time_ms(facts)
+    return time_ns
 
 
 def with_growing_hint(error: DfsError, path: Path, since_s: float) -> DfsError:

@@ -24,7 +24,7 @@ from dfs.client.unpacking import UnpackEvents, UnpackItem, is_packable
 from dfs.errors import AlreadyExists, DfsError, InvalidName, LimitExceeded, NotADirectory, NotFound, Unsupported
 from dfs.feature_level import LEVEL_INODES
 from dfs.net.messages import LocateManyReply
-from dfs.net.parts import Kind, NewAttributes
+from dfs.net.parts import TIME_MS_MIN, Kind, NewAttributes
 from dfs.sync.attributes import Attributes, ListAttributes, Preserve, Update, plan_attributes
 from dfs.sync.hard_links import HardLinks
 from dfs.sync.large_files import download_large, has_same_content, set_remote_time, upload_large
@@ -39,7 +39,7 @@ from dfs.sync.local_tree import (
 )
 from dfs.sync.plan import (
     EMPTY_LISTING,
-    TIME_MS_MIN,
+    EPOCH_MS,
     Action,
     Entry,
     Listing,
@@ -47,6 +47,7 @@ from dfs.sync.plan import (
     Protection,
     Step,
     Type,
+    compared_ms,
     part_name,
     plan_tree,
 )
@@ -111,6 +112,11 @@ class Direction(abc.ABC):
     @cached_property
     def feature_level(self) -> int:
         return self.client.cluster_status().level
+
+    @cached_property
+    def time_ms_min(self) -> int:
+        """The earliest modification time that the cluster stores."""
+        return self.client.stored_time_ns(TIME_MS_MIN * 1_000_000) // 1_000_000
 
     @abc.abstractmethod
     def copy_content(self) -> None:
@@ -202,7 +208,8 @@ class Direction(abc.ABC):
                 return None
 
         listers = partial(listed, list_source), partial(listed, list_target)
-        steps = plan_tree(*listers, self.plan_options, protection, self.options.check_roots)
+        plan_options = self.plan_options._replace(time_ms_min=self.time_ms_min)
+        steps = plan_tree(*listers, plan_options, protection, self.options.check_roots)
         failed_prefix = "/"  # a directory that could not be created: a symbolic link out of the tree may have its name
         for step in steps:
             if step.path.startswith(failed_prefix) or self._hard_links.hold(step):
@@ -370,7 +377,9 @@ class Direction(abc.ABC):
         remote = partial(self._list_attributes, RemoteAttributes(self.client, self.remote))
         sides = ((local_root, remote_root), local, remote) if is_upload else ((remote_root, local_root), remote, local)
         preserve = self.options.preserve
-        preserve = preserve._replace(nanoseconds=preserve.times and self.feature_level >= LEVEL_INODES)
+        preserve = preserve._replace(
+            nanoseconds=preserve.times and self.feature_level >= LEVEL_INODES, time_ms_min=self.time_ms_min
+        )
         for update in plan_attributes(*sides, preserve, self.plan_options.rules):
             changes, names = update.changes, self._hard_links.names(update.path)
             if (changes.mode, changes.uid, changes.gid) != (None, None, None):  # a time alone is not worth a line
@@ -449,7 +458,7 @@ class Upload(Direction):
         # Without a protection, the plan does not need to list a directory before removing it.
         protection = self.protection if self.options.nested_source else None
         for step in self.run_plan(self.list_local, self.list_remote, protection):
-            if step.entry.size > PACKED_FILE_SIZE_MAX or step.entry.time_ms == TIME_MS_MIN:
+            if step.entry.size > PACKED_FILE_SIZE_MAX or step.entry.time_ms <= EPOCH_MS:
                 self.submit(step.path, step.entry.size)
             else:
                 yield PackItem(self.local_path(step.path), self.remote_path(step.path))
@@ -476,8 +485,8 @@ class Upload(Direction):
                 target,
                 overwrite=True,
                 parents=True,
-                mtime_ms=entry.time_ms,
-                attributes=attributes_of(status),
+                mtime_ms=max(EPOCH_MS, entry.time_ms),  # for feature level 1, which ignores `attributes`
+                attributes=attributes_of(status, self.client.stored_time_ns(status.st_mtime_ns)),
                 progress=self.run.advance,
             )
         return entry.size
@@ -705,7 +714,7 @@ class Download(Direction):
 
     def set_time(self, step: Step) -> None:
         time_ns = self.client.stat(self.remote_path(step.path)).mtime_ns
-        if max(TIME_MS_MIN, time_ns // 1_000_000) != step.entry.time_ms:  # changed since it was compared
+        if compared_ms(time_ns // 1_000_000) != step.entry.time_ms:  # changed since it was compared
             time_ns = step.entry.time_ms * 1_000_000
         os.utime(self.local_path(step.path), ns=(time_ns, time_ns))
 

@@ -6,7 +6,7 @@ Each handler validates first and then modifies the state, so a handler that rais
 from __future__ import annotations
 
 from dfs import errors
-from dfs.feature_level import LEVEL_EMPTY_TARGETS, LEVEL_INODES, LEVEL_NAMES
+from dfs.feature_level import LEVEL_EARLY_TIMES, LEVEL_EMPTY_TARGETS, LEVEL_INODES, LEVEL_NAMES
 from dfs.master.state import extents
 from dfs.master.state.attributes import DIRECTORY_MODE, changed, creator_of, make_attributes, new_file
 from dfs.master.state.detached import is_detached
@@ -19,7 +19,7 @@ from dfs.master.state.quotas import Growth
 from dfs.master.state.statuses import status_of
 from dfs.master.state.symlinks import follow
 from dfs.net import messages as m
-from dfs.net.parts import TIME_NOW, Kind, NewAttributes
+from dfs.net.parts import TIME_MS_MIN, TIME_NOW, Kind, NewAttributes, split_time
 from dfs.paths import ROOT, SNAPSHOTS, join, shown
 
 EMPTY_TRASH_MAX = 1_000  # entries released per EmptyTrash command
@@ -225,20 +225,23 @@ def empty_trash(parts: StateParts, command: m.EmptyTrash) -> m.EmptyTrashReply:
 
 def modification_us(parts: StateParts, mtime_ms: int, new: NewAttributes | None = None) -> int:
     """Return the mtime that a command requests (`mtime_ms` 0: now); raise `InvalidArgument` if it is out of range."""
-    if not 0 <= mtime_ms <= TIME_MAX_MS:
-        raise errors.InvalidArgument(f"modification time {mtime_ms} ms is not between 1970 and the year 9999")
+    has_early_times = parts.level >= LEVEL_EARLY_TIMES
+    min_ms, years = (TIME_MS_MIN, "the years 1000 and 9999") if has_early_times else (0, "1970 and the year 9999")
+    if not min_ms <= mtime_ms <= TIME_MAX_MS:
+        raise errors.InvalidArgument(f"modification time {mtime_ms} ms is not between {years}")
     if new is None or new.mtime_us is None:
         return time_us(mtime_ms) if mtime_ms else parts.now_us
-    if not TIME_NOW <= new.mtime_us <= TIME_MAX_MS * 1000:
-        raise errors.InvalidArgument(f"modification time {new.mtime_us} us is not between 1970 and the year 9999")
-    if not 0 <= new.mtime_rest_ns < 1000:
+    if new.mtime_us != TIME_NOW and not min_ms * 1000 <= new.mtime_us <= TIME_MAX_MS * 1000:
+        raise errors.InvalidArgument(f"modification time {new.mtime_us} us is not between {years}")
+    time_ns = new.mtime_us * 1000 + new.mtime_rest_ns
+    if not 0 <= new.mtime_rest_ns < 1000 and split_time(time_ns) != (new.mtime_us, new.mtime_rest_ns):
         raise errors.InvalidArgument(f"the nanosecond part of a time must be below 1000, got {new.mtime_rest_ns}")
-    return parts.now_us if new.mtime_us == TIME_NOW else new.mtime_us
+    return parts.now_us if new.mtime_us == TIME_NOW else time_ns // 1000
 
 
 def rest_ns(new: NewAttributes | None) -> int:
     """Return the nanoseconds to add to the result of `modification_us`."""
-    return 0 if new is None or new.mtime_us in (None, TIME_NOW) else NANOSECONDS[new.mtime_rest_ns]
+    return 0 if new is None or new.mtime_us in (None, TIME_NOW) else NANOSECONDS[new.mtime_rest_ns % 1000]
 
 
 def require_expected(path: str, node: Node, inode: int, version: int) -> None:

@@ -1,0 +1,41 @@
+"""utimensat(2) on real mounts."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator
+
+import pytest
+
+from tests.support.in_process.folders import Folders, mounted_folders
+
+
+@pytest.fixture(scope="module")
+def folders(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Folders]:
+    with mounted_folders(tmp_path_factory.mktemp("times")) as found:
+        yield found
+
+
+@pytest.mark.parametrize("setup", ["mkdir $F", "echo data >$F", "exec >$F", "exec >$F; echo dirty"])
+def test_setting_only_the_access_time_changes_only_the_ctime(folders: Folders, setup: str) -> None:
+    script = 'a=$(stat -c "%.9Y %.9Z" $F); touch -ch -a $F; b=$(stat -c "%.9Y %.9Z" $F); echo $a $b >&3'
+    mtime, ctime, new_mtime, new_ctime = folders.shell(f"exec 3>&1; F=$(mktemp -up .); {setup}; {script}").split()
+    assert new_mtime == mtime
+    assert float(new_ctime) > float(ctime)
+
+
+@pytest.mark.parametrize("time_ns", [-315_619_199_876_543_211, -1, 0])
+def test_early_time_is_stored_for_open_and_closed_files(folders: Folders, time_ns: int) -> None:
+    program = f"""if True:
+        import os
+        with open("open{time_ns}", "wb", buffering=0) as file:
+            file.write(b"dirty")
+            os.utime(file.fileno(), ns=(0, {time_ns}))
+            print(os.fstat(file.fileno()).st_mtime_ns)
+        os.mkdir("closed{time_ns}")
+        os.utime("closed{time_ns}", ns=(0, {time_ns}))
+        print(os.stat("open{time_ns}").st_mtime_ns, os.stat("closed{time_ns}").st_mtime_ns)
+    """
+    assert folders.run(sys.executable, "-c", program).split() == [str(time_ns)] * 3
+    with folders.cluster.client() as client:
+        assert [client.stat(f"/{name}{time_ns}").mtime_ns for name in ("open", "closed")] == [time_ns] * 2
