@@ -14,6 +14,7 @@ from collections.abc import Callable, Mapping
 from typing import Final
 
 from dfs import acl, errors, paths
+from dfs.mount import file_handles
 from dfs.mount import protocol as k
 from dfs.mount.access_key import OwnerMap
 from dfs.mount.client import MountClient
@@ -98,11 +99,15 @@ class Names:
 
     def entry(self, parent: Node, name: str, status: FileStatus, asked_s: float) -> bytes:
         """Return the reply for an entry whose status was requested at `asked_s`, and count the kernel's reference."""
-        node = self._nodes.refer(
-            parent, name, status, is_unique=self._client.adapter.is_unique(parent, name, status.inode)
-        )
+        adapter = self._client.adapter
+        is_unique = adapter.is_unique(parent, name, status.inode)
+        node = self._nodes.refer(parent, name, status, is_unique=is_unique, is_durable=adapter.has_inodes)
         if status.link_count > 1 and not node.aliases:
             node.validated = status.link_count, status.ctime_us
+        return self._referenced(parent, node, status, asked_s)
+
+    def _referenced(self, parent: Node, node: Node, status: FileStatus, asked_s: float) -> bytes:
+        """Return the reply that gives the kernel a reference, which the caller has counted."""
         try:
             reply = k.entry(node.id, self.attributes(node, status), self._valid_s(status, asked_s, parent, node))
         except BaseException:
@@ -207,6 +212,8 @@ class Names:
     # --- lookups --------------------------------------------------------------------------------------------
 
     def _lookup(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:
+        if body[0] in file_handles.DOT_NAMES:
+            return (self._lookup_handle(header.node, body[0]),)
         parent, name = self._nodes[header.node], body[0]
         while True:
             known = parent.children.get(name)
@@ -217,6 +224,15 @@ class Names:
             return (self.entry(parent, name, status, asked_s),)
         self.retries.end(header)
         return (k.entry(0, None, TRACKED_VALID_S if self._nodes.add_absent(parent, name, asked_s) else VALID_S),)
+
+    def _lookup_handle(self, node_id: int, name: str) -> bytes:
+        asked_s = time.monotonic()
+        status = file_handles.resolve(self._client, self._nodes, node_id, name)
+        node = self._nodes.refer_by_inode(status)
+        if name == "." and node.id != node_id:  # a second node would have its own page cache and dirty data
+            self._nodes.forget(node.id, 1)
+            raise errors.Conflict(f"inode {status.inode} has another file handle on this mount")
+        return self._referenced(node, node, status, asked_s)
 
     def find(self, parent: Node, name: str, *, is_fresh: bool = False) -> tuple[FileStatus | None, float]:
         """Return the status of an entry, or None, and when it was requested. `is_fresh` bypasses the cache."""
@@ -285,6 +301,8 @@ class Names:
         """
         if node.is_in_snapshot or not status.link_count:
             return node.is_in_snapshot
+        if node.parent is None:  # it was reached by a file handle
+            return True
         if status.link_count == 1 and not node.aliases:
             return status.path in (node.validated, node.cached_path())
         if node.validated == (status.link_count, status.ctime_us):
@@ -315,7 +333,9 @@ class Names:
         """Return the reply and the node for an entry that this mount has created. An empty name means O_TMPFILE."""
         if name:
             self._nodes.entry_added(parent, name, status)
-        node = self._nodes.refer(parent, name, status) if name else self._nodes.add_unnamed(parent, status)
+            node = self._nodes.refer(parent, name, status, is_durable=self._client.adapter.has_inodes)
+        else:
+            node = self._nodes.add_unnamed(parent, status)
         node.no_xattrs_s, node.has_attributes = 0.0 if status.xattrs else asked_s, asked_s >= node.remote_change_s
         self._nodes.cache(node, status, asked_s)
         return k.entry(node.id, self.attributes(node, status), self._valid_s(status, asked_s, parent, node)), node

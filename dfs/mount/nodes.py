@@ -6,6 +6,9 @@ changes. Names are tracked only to invalidate the kernel's dentries, and for `df
 Two kinds of nodes share their inode number with another file. A node in a snapshot is addressed by its path below the
 snapshot's directory. A *twin* is the second file with one inode number, which a restore can create before feature
 level 3; its path contains an alias that only the path adapter understands.
+
+File handles contain node IDs, so an ID never refers to two files, even across mounts. A *durable* ID derives from the
+inode number. The two kinds above, and all nodes before feature level 3, get a random ID that ends with the node.
 """
 
 from __future__ import annotations
@@ -21,6 +24,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from dfs import paths
+from dfs.clock import random_fraction
 from dfs.errors import Conflict
 from dfs.mount.handover.state import HandoverState, NodeNote, Orphan
 from dfs.mount.protocol import ROOT
@@ -33,12 +37,19 @@ ABSENT_MAX: Final = 1000  # long-lived negative dentries per directory
 CACHED_MAX: Final = 10_000  # nodes with a cached status, about 500 bytes each
 CHANGED_MAX: Final = 10_000  # recently changed inodes; beyond this, all earlier listings are discarded
 YOUNG_S: Final = 3600.0  # a file that this mount created so recently skips the trash
+RANDOM_BASE: Final = 1 << 60  # the lowest random node ID; earlier releases counted from 2
+DURABLE_BASE: Final = 1 << 61  # a durable node ID is this plus the inode
 ALIAS_BASE: Final = 1 << 62  # a twin's path has this plus its node ID in place of the inode
 
 # Shared by all nodes that need none of their own, and never modified:
 NO_ACLS: Final[dict[str, bytes]] = {}
 _NO_CHILDREN: Final[dict[str, Node]] = {}
 _NO_NAMES: Final[dict[str, int]] = {}
+
+
+def durable_inode(node_id: int) -> int:
+    """Return the inode of a durable node ID, and 0 for any other."""
+    return node_id - DURABLE_BASE if DURABLE_BASE < node_id < ALIAS_BASE else 0
 
 
 class Listing:
@@ -217,7 +228,7 @@ class Nodes:
         self._tracked_s = math.inf  # since when the change feed has had no gap
         self._bind_root()
         self._restore()
-        self._ids = itertools.count(ROOT + self._handover.records.next_sequence())  # above those of all earlier daemons
+        self._ids = itertools.count(RANDOM_BASE + int(random_fraction() * RANDOM_BASE / 2))
 
     def _bind_root(self) -> None:
         """Set the root's request path. A mounted snapshot has the inodes of the live tree, so it keeps its own path."""
@@ -322,10 +333,13 @@ class Nodes:
 
     # --- references -----------------------------------------------------------------------------------------
 
-    def refer(self, parent: Node, name: str, status: FileStatus, *, is_unique: bool = True) -> Node:
+    def refer(
+        self, parent: Node, name: str, status: FileStatus, *, is_unique: bool = True, is_durable: bool = False
+    ) -> Node:
         """Return the node of an entry, and count one more reference by the kernel.
 
-        Unless `is_unique`, a node with the same inode under another name is a different file.
+        Unless `is_unique`, a node with the same inode under another name is a different file. `is_durable`: the
+        cluster's inode numbers are unique.
         """
         with self._lock:
             node = parent.children.get(name)
@@ -333,7 +347,7 @@ class Nodes:
                 is_in_snapshot = parent.is_in_snapshot or name == paths.SNAPSHOTS
                 node = self._by_inode.get(status.inode) if is_unique and not is_in_snapshot else None
                 if node is None or node.copy_inode or node.orphan is not None:
-                    node = self._add(parent, name, status, is_in_snapshot=is_in_snapshot)
+                    node = self._add(parent, name, status, is_in_snapshot=is_in_snapshot, is_durable=is_durable)
                 self._link(parent, name, node)
                 self._clear_seen(node)
                 node.references += 1
@@ -344,20 +358,32 @@ class Nodes:
                     self._handover.records.set_extra(node.slot, node.references)
             return node
 
+    def refer_by_inode(self, status: FileStatus) -> Node:
+        """Return the node of an inode that was reached without a name, and count one more reference by the kernel."""
+        with self._lock:
+            node = self._by_inode.get(status.inode) or self._add(None, "", status, is_durable=True)
+            node.references += 1
+            self._save(node)
+            return node
+
     def add_unnamed(self, directory: Node, status: FileStatus) -> Node:
         """Return a new node, with one reference, for a file that was created without a name."""
         with self._lock:
-            node = self._add(directory, "", status, is_in_snapshot=False)
+            node = self._add(directory, "", status, is_durable=True)  # O_TMPFILE requires feature level 3
             node.references = 1
             self.unlinked.add(node)
             self._save(node)
             return node
 
-    def _add(self, parent: Node, name: str, status: FileStatus, *, is_in_snapshot: bool) -> Node:
-        node = Node(next(self._ids), parent, name, status.kind, status.inode)
+    def _add(
+        self, parent: Node | None, name: str, status: FileStatus, *, is_durable: bool, is_in_snapshot: bool = False
+    ) -> Node:
+        is_durable = is_durable and not is_in_snapshot and status.inode not in self._by_inode
+        node_id = DURABLE_BASE + status.inode if is_durable else next(self._ids)
+        node = Node(node_id, parent, name, status.kind, status.inode)
         node.remote_change_s = self._changed_s.get(status.inode, self._changed_floor_s)
         self._nodes[node.id] = node
-        if is_in_snapshot:
+        if is_in_snapshot and parent is not None:
             node.is_in_snapshot, node.path = True, parent.entry_path(name)
             is_top = paths.basename(parent.name) == paths.SNAPSHOTS
             node.salt = (zlib.crc32(node.path.encode()) | 1) << 32 if is_top else parent.salt
@@ -406,6 +432,7 @@ class Nodes:
             self.relocated.discard(node)
             for parent, name in node.names():
                 del parent.children[name]
+            node.children.clear()  # those that remain, such as open files, have lost these dentries
 
     def rebind_root(self, status: FileStatus) -> None:
         """Continue with the directory that is at the mounted path, after the root's inode has ceased to exist."""
@@ -565,6 +592,8 @@ class Nodes:
                 self._mark_changed(node.inode)
 
     def _store(self, node: Node, status: FileStatus, asked_s: float) -> None:
+        if self._nodes.get(node.id) is not node:  # it was forgotten, and a new node may have its ID
+            return
         cached = self._cached.pop(node.id, None)
         if cached is not None and isinstance(cached[0], GrowingStatus) and cached[0].version == status.version:
             status = growing(status)  # the tail stays open until the version changes

@@ -33,6 +33,7 @@ class Feature(enum.IntFlag):
     ASYNC_READ = 1 << 0
     POSIX_LOCKS = 1 << 1
     ATOMIC_O_TRUNC = 1 << 3
+    EXPORT_SUPPORT = 1 << 4  # the kernel looks up "." and ".." to resolve a file handle
     BIG_WRITES = 1 << 5
     DONT_MASK = 1 << 6
     FLOCK_LOCKS = 1 << 10
@@ -57,6 +58,7 @@ class Feature(enum.IntFlag):
 WANTED: Final = (
     Feature.ASYNC_READ
     | Feature.ATOMIC_O_TRUNC
+    | Feature.EXPORT_SUPPORT
     | Feature.BIG_WRITES
     | Feature.DONT_MASK
     | Feature.READDIRPLUS
