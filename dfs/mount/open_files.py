@@ -32,9 +32,9 @@ from dfs.mount.names import DEVICES, PERMISSIONS, TRACKED_VALID_S, Handler, Name
 from dfs.mount.nodes import Node, Nodes
 from dfs.mount.packs import Pack
 from dfs.mount.prefetch import Prefetcher
-from dfs.mount.status import DEVICE_XATTR, GONE, NO_VERSION, GrowingStatus, Version, version_of, with_mtime
+from dfs.mount.status import GONE, NO_VERSION, GrowingStatus, Version, version_of, with_mtime
 from dfs.mount.truncation import Layout
-from dfs.net.parts import FileStatus, NewAttributes
+from dfs.net.parts import DEVICE_XATTR, FileStatus, NewAttributes
 
 COMMITTERS: Final = 4  # threads for background commits
 RETRY_S: Final = 600.0  # how long the commit of a closed file is retried if no program got its error
@@ -233,7 +233,7 @@ class OpenFiles:
 
     def _make_node(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:
         parent, (name, mode, device, umask) = self._names.with_attributes(header), body
-        number = f"{os.major(device)}:{os.minor(device)}" if stat.S_IFMT(mode) in DEVICES else ""
+        number = f"{os.major(device)}:{os.minor(device)}" if stat.S_IFMT(mode) in DEVICES and device else ""
         return (self._create_entry(header, parent, name, mode, umask, number)[0],)
 
     def _create_entry(

@@ -10,9 +10,8 @@ from msgspec.structs import astuple, replace
 from dfs import errors
 from dfs.client import attributes
 from dfs.mount.protocol import Attributes
-from dfs.net.parts import FileStatus, Kind, NewAttributes
+from dfs.net.parts import DEVICE_XATTR, FileStatus, Kind, NewAttributes
 
-DEVICE_XATTR: Final = "system.dfs.device"  # the device number of a special file, as "major:minor"
 # The errors for a file that was released, or whose snapshot was removed:
 GONE: Final = (errors.Conflict, errors.NotFound, errors.IsADirectory, errors.NotADirectory)
 

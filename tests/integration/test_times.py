@@ -30,6 +30,9 @@ TIMES_NS = (IN_1960_NS, -1_000_000, -1001, -1000, -1, 0, 1)  # -1 microsecond is
 @pytest.fixture(scope="module", params=[LEVEL_EARLY_TIMES - 1, LEVEL_EARLY_TIMES])
 def cluster(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[MemoryCluster]:
     with cluster_at_level(tmp_path_factory.mktemp("times"), request.param) as cluster:
+        with cluster.client() as client:
+            client.touch("/first")  # a cluster that was never used reports the newest level
+            client.delete("/first")
         yield cluster
 
 

@@ -22,6 +22,7 @@ PERMISSIONS: Final = 0o7777  # the mode bits that chmod can change
 FILE_MODE: Final = stat.S_IFREG | 0o644  # the default, and the mode of all files created at feature level 1
 DIRECTORY_MODE: Final = stat.S_IFDIR | 0o755
 LINK_MODE: Final = stat.S_IFLNK | 0o777
+WHITEOUT_MODE: Final = stat.S_IFCHR  # with the device number 0:0, which is the default
 ID_MAX: Final = 0xFFFFFFFE  # highest UID or GID; to chown(2), the next value means "unchanged"
 LINK_SIZE_MAX: Final = 4095  # bytes, as in Linux
 XATTRS_SIZE_MAX: Final = 16 * 1024  # bytes of xattr names and values per file; the masters hold them in memory

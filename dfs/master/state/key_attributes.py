@@ -2,6 +2,7 @@
 
 An administrator's download or mount gives a file its stored owner, mode and extended attributes. A key must therefore
 not be able to plant a setuid program, a file capability or a device, or to change the content of such a program.
+It may create whiteouts, as any Linux user may: their device number is 0:0, and a key cannot set another.
 """
 
 from __future__ import annotations
@@ -15,8 +16,9 @@ from msgspec.structs import replace
 
 from dfs import acl
 from dfs.errors import AccessDenied, DfsError
+from dfs.feature_level import LEVEL_WHITEOUTS
 from dfs.master.state import tree_steps
-from dfs.master.state.attributes import Attributes, make_attributes
+from dfs.master.state.attributes import WHITEOUT_MODE, Attributes, make_attributes
 from dfs.master.state.batch_commands import files_reply
 from dfs.master.state.commands import BeginTail
 from dfs.master.state.file_walk import entries_after
@@ -26,7 +28,7 @@ from dfs.master.state.parts import StateParts
 from dfs.master.state.statuses import status_of
 from dfs.master.state.tree_commands import check_subtree
 from dfs.net import messages as m
-from dfs.net.parts import CONTENT_XATTRS, NewAttributes, PackedFile
+from dfs.net.parts import CONTENT_XATTRS, DEVICE_XATTR, NewAttributes, PackedFile
 from dfs.paths import shown
 
 MessageT = TypeVar("MessageT", bound=m.Message)
@@ -56,6 +58,8 @@ def restricted(parts: StateParts, key: m.KeyRecord, request: MessageT) -> Messag
         changes["files"] = tuple(_restricted_file(parts, key, file) for file in request.files)
     elif isinstance(request, m.OpenTail) and key.owner is not None:
         changes["creator"] = key.owner
+    elif isinstance(request, m.Rename) and request.whiteout is not None and key.owner is not None:
+        changes["whiteout"] = key.owner
     elif isinstance(request, m.Copy | m.CopyStep):
         _check_copy(parts, key, request)
     elif "attributes" in request.__struct_fields__:
@@ -81,7 +85,7 @@ def _restricted(parts: StateParts, key: m.KeyRecord, request: Any) -> NewAttribu
         kept = tuple(xattr for xattr in node.attributes.xattrs if not is_settable(xattr[0]))
         new = replace(new, xattrs=new.xattrs + kept)
     if new.mode is not None and new.mode >= 0:
-        if isinstance(request, m.CreateFile) and any(new.mode & ~0o7777 == kind for kind in _DEVICES):
+        if isinstance(request, m.CreateFile) and _is_device(parts, new.mode, ()):
             raise _denied(key, "create the device", request.path)
         if not isinstance(request, m.MakeDirectory | m.PutDirectory | m.SetAttributes):  # see `drop_privileges`
             new = replace(new, mode=new.mode & ~SET_IDS)
@@ -109,8 +113,15 @@ def _check_copy(parts: StateParts, key: m.KeyRecord, request: m.Copy | m.CopySte
     elif source is not None and (request.recursive or isinstance(source, File)):
         check_subtree(source, request.source)
         copied = walk(source)
-    if any(stat.S_IFMT(node.attributes.mode) in _DEVICES for node in copied):
+    if any(_is_device(parts, node.attributes.mode, node.attributes.xattrs) for node in copied):
         raise _denied(key, "copy devices from", request.source)
+
+
+def _is_device(parts: StateParts, mode: int, xattrs: Iterable[tuple[str, bytes]]) -> bool:
+    """Whether an entry is a device other than a whiteout."""
+    if mode == WHITEOUT_MODE and parts.level >= LEVEL_WHITEOUTS:
+        return dict(xattrs).get(DEVICE_XATTR, b"0:0") != b"0:0"
+    return mode & ~0o7777 in _DEVICES
 
 
 def _find(parts: StateParts, path: str) -> Node | None:

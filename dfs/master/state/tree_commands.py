@@ -8,7 +8,7 @@ from __future__ import annotations
 from dfs import errors
 from dfs.feature_level import LEVEL_EARLY_TIMES, LEVEL_EMPTY_TARGETS, LEVEL_INODES, LEVEL_NAMES
 from dfs.master.state import extents
-from dfs.master.state.attributes import DIRECTORY_MODE, changed, creator_of, make_attributes, new_file
+from dfs.master.state.attributes import DIRECTORY_MODE, WHITEOUT_MODE, changed, creator_of, make_attributes, new_file
 from dfs.master.state.detached import is_detached
 from dfs.master.state.file_extents import has_version
 from dfs.master.state.namespace import ResolvedPath, files_below
@@ -98,9 +98,10 @@ def rename(parts: StateParts, command: m.Rename) -> m.StatReply:
     if is_same_file(parts, node, target.node):
         return stat_reply(target)  # POSIX: renaming a hard link onto another one does nothing
     check_movable(parts, command.source, command.target, node)
+    whiteout = None if command.whiteout is None else _new_whiteout(parts, command.whiteout)
     if parts.quotas:
         growth = [Growth(target, count_nodes(node), stored_size_of(node))]
-        growth.append(Growth(resolved, -growth[0].names, -growth[0].stored_size))
+        growth.append(Growth(resolved, (whiteout is not None) - growth[0].names, -growth[0].stored_size))
         if target.node is not None:
             growth.append(Growth(target, -1, -stored_size_of(target.node)))
         parts.quotas.check(growth)
@@ -116,7 +117,15 @@ def rename(parts: StateParts, command: m.Rename) -> m.StatReply:
     if isinstance(node, Directory):
         parts.snapshots.rename(command.source, command.target)
         parts.quotas.rename(command.source, command.target)
+    if whiteout is not None:
+        parts.namespace.create_file(resolved, whiteout, parts.now_us)
     return stat_reply(target)
+
+
+def _new_whiteout(parts: StateParts, owner: tuple[int, int]) -> File:
+    attributes = make_attributes(WHITEOUT_MODE, *creator_of(NewAttributes(creator=owner)), parts.replication)
+    parts.require_total(1, 0)
+    return File(0, 0, parts.now_us, parts.now_us, attributes, 0, extents.EMPTY)
 
 
 def _record_move(parts: StateParts, node: Node, source: str, target: str) -> None:

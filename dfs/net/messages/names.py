@@ -305,6 +305,9 @@ class Rename(Mutation, frozen=True, array_like=True):
     With `overwrite`, a file replaces a file at `target`, and a directory replaces an empty directory (from feature
     level 2 on). A replaced file does not go to the trash. A directory cannot be moved into itself. Renaming a file to
     its own path, or to another of its hard links, has no effect.
+
+    With `whiteout` (feature level 4), a whiteout replaces `source` in the same step, as with RENAME_WHITEOUT: a
+    character device without a device number, which hides the name in the lower layers of overlayfs.
     """
 
     source: str
@@ -313,6 +316,7 @@ class Rename(Mutation, frozen=True, array_like=True):
     inode: int = 0  # a precondition on the source, as in Delete
     version: int = 0  # a precondition on the source, as in Delete
     target_version: int = 0  # if not 0, the target must be a file with this version, and is replaced
+    whiteout: tuple[int, int] | None = None  # the UID and GID of the whiteout
 
 
 @message(0x0205)
