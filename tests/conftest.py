@@ -9,13 +9,11 @@ import shutil
 import sys
 from collections.abc import Iterator
 from pathlib import Path
-from unittest import mock
 
 import pytest
 from hypothesis import HealthCheck, settings
 
-from dfs.local import ports
-from tests.support.timeouts import PATIENT
+from tests.support.timeouts import patient_cluster_ini
 
 # Hypothesis's time limits would cause failures on a busy machine.
 settings.register_profile("any machine", deadline=None, suppress_health_check=[HealthCheck.too_slow])
@@ -64,11 +62,7 @@ FIRST = (
     "tests/integration/test_s3_clients.py",
 )
 # Modules that wait for many failovers, and so keep the short timeouts of `ClusterUnderTest`.
-FAILOVER = (
-    "tests/chaos/",
-    "tests/unit/chaos/",
-    "tests/integration/test_chaos_tool.py",
-)
+FAILOVER = ("tests/chaos/",)
 
 
 @pytest.hookimpl(tryfirst=True)  # before `-m` selects
@@ -76,6 +70,8 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     for item in items:
         if item.nodeid.startswith(LONG) and not item.nodeid.startswith(QUICK):
             item.add_marker(pytest.mark.long)
+        if (marker := item.get_closest_marker("no_pauses")) and not marker.kwargs.get("reason"):
+            raise pytest.UsageError(f"{item.nodeid}: no_pauses needs a reason")
     items.sort(key=lambda item: not item.nodeid.startswith(FIRST))
 
 
@@ -88,7 +84,9 @@ def pytest_collection_finish() -> None:
 @pytest.fixture(autouse=True, scope="module")
 def patient_clusters(request: pytest.FixtureRequest) -> Iterator[None]:
     """Give the clusters of all modules except `FAILOVER` patient timeouts. A cluster's own settings override them."""
-    with mock.patch.dict(ports.SETTINGS, {} if request.node.nodeid.startswith(FAILOVER) else PATIENT):
+    with pytest.MonkeyPatch.context() as patch:
+        if not request.node.nodeid.startswith(FAILOVER):
+            patch.setattr("dfs.testing.cluster.cluster_ini", patient_cluster_ini)
         yield
 
 

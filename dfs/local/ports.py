@@ -77,7 +77,7 @@ def _is_free(port: int, host: str = "127.0.0.1") -> bool:
     return True
 
 
-SETTINGS: Final = {  # of every temporary cluster; the usual defaults are tuned for a real network
+_FAST: Final = {  # the defaults are tuned for a real network
     "replication": "3",
     "disk_reserve": "64 MiB",
     "heartbeat_interval": "300 ms",
@@ -99,7 +99,7 @@ def cluster_ini(
 ) -> str:
     """Return a cluster.ini with free ports and short failure timeouts. Nodes not in `hosts` listen on loopback."""
     ports = iter(free_ports((2 + has_metrics) * masters + (1 + has_metrics) * chunk_servers))
-    values = {"name": "test", "secret_file": "cluster.secret", "run_dir": "run", **SETTINGS, **settings}
+    values = {"name": "test", "secret_file": "cluster.secret", "run_dir": "run", **_FAST, **settings}
     lines = ["[cluster]", *(f"{key} = {value}" for key, value in values.items())]
     for number in range(1, masters + 1):
         host = hosts.get(f"m{number}", LOOPBACK)

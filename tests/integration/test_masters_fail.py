@@ -15,6 +15,7 @@ import pytest
 
 from dfs.errors import DfsError, NoQuorum
 from dfs.testing.cluster import ClusterUnderTest
+from tests.support.timeouts import SHORT_ELECTIONS
 
 pytestmark = pytest.mark.timeout(240)
 PIECE_SIZE = 4 << 20
@@ -24,7 +25,7 @@ PIECES = 32
 @pytest.fixture(scope="module")
 def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterUnderTest]:
     directory = tmp_path_factory.mktemp("masters")
-    with ClusterUnderTest(directory, chunk_size=8 << 20) as running:
+    with ClusterUnderTest(directory, chunk_size=8 << 20, settings=SHORT_ELECTIONS) as running:
         yield running
     for chunks in directory.glob("cluster/c[1-4]"):  # free the disk space, but keep the logs
         shutil.rmtree(chunks)

@@ -16,6 +16,7 @@ from dfs.client.admin import MasterAnswer
 from dfs.errors import NoQuorum
 from dfs.net.parts import MasterStatus
 from dfs.testing.cluster import ClusterUnderTest, wait_until
+from tests.support.timeouts import SHORT_ELECTIONS
 
 pytestmark = pytest.mark.timeout(240)
 CONTENT = bytes(range(256)) * 1000
@@ -25,7 +26,7 @@ WAIT_S = 60.0
 @pytest.fixture(scope="module")
 def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterUnderTest]:
     directory = tmp_path_factory.mktemp("masters")
-    with ClusterUnderTest(directory, chunk_servers=1, settings={"replication": "1"}) as running:
+    with ClusterUnderTest(directory, chunk_servers=1, settings={"replication": "1", **SHORT_ELECTIONS}) as running:
         fill(running)
         yield running
 
