@@ -23,6 +23,7 @@ from dfs.net.frames import FrameParser, encode_frame
 from dfs.net.messages import Done, ErrorReply, ListTrash, Message, Ping, Stat, decode, encode
 from dfs.net.session import NONCE_SIZE, Handshake, Role
 from dfs.net.sockets import endpoint_text
+from tests.support.waiting import until
 
 KEY = ClusterKey.from_secret(b"s" * 32, "demo")
 TIMEOUT_S = 20.0
@@ -32,12 +33,6 @@ Answer = Callable[[Message, RequestContext], Awaitable[Message]]
 
 def long_deadline() -> Deadline:
     return Deadline.after(TIMEOUT_S)
-
-
-async def until(condition: Callable[[], bool]) -> None:
-    async with asyncio.timeout(TIMEOUT_S):
-        while not condition():  # noqa: ASYNC110 - there is no event for these conditions
-            await asyncio.sleep(0.002)
 
 
 def only_connection(server: AioServer) -> _ServerConnection:
@@ -389,7 +384,9 @@ def test_peer_that_leaves_a_frame_incomplete_is_disconnected(size: int) -> None:
         frame = encode_frame(Stat.type_code, encode(Stat("/" + "a" * 100)), request_id=1)
         with await raw_client(server.address) as sock:
             await loop.sock_sendall(sock, frame + frame[:size])
-            await until(lambda: server.connection_count == 1)
+            async with asyncio.timeout(TIMEOUT_S):
+                while await loop.sock_recv(sock, 4096):  # until the server disconnects
+                    pass
             await until(lambda: server.connection_count == 0)
 
     serve(answer, work, stall_timeout_s=0.2)
@@ -492,10 +489,10 @@ def test_handler_that_outlives_its_deadline_is_cancelled_and_logged(
 
     async def work(server: AioServer) -> None:
         channel = await AioChannel.connect(server.address, KEY, long_deadline())
-        with pytest.raises(DeadlineExceeded, match=channel.address):
-            await channel.call(Ping(), Deadline.after(0.1))
         async with asyncio.timeout(TIMEOUT_S):
-            await cancelled.wait()
+            while not cancelled.is_set():  # a deadline can pass before the handler starts
+                with pytest.raises(DeadlineExceeded, match=channel.address):
+                    await channel.call(Ping(), Deadline.after(0.1))
         await channel.close()
 
     serve(answer, work)

@@ -47,6 +47,7 @@ from dfs.net.listener import Listener, ServeLimits, serve_forever
 from dfs.net.messages import Done, ErrorReply, Message, Ping, Pong, Stat, decode, encode
 from dfs.net.session import ANSWER_SIZE, HELLO_SIZE, NONCE_SIZE, OLD_HELLO_SIZE, PROOF_SIZE, Handshake, Role
 from dfs.net.sockets import endpoint_text
+from dfs.testing.cluster import wait_until
 
 KEY = ClusterKey.from_secret(b"s" * 32, "demo")
 OTHER_KEY = ClusterKey.from_secret(b"t" * 32, "demo")
@@ -60,13 +61,6 @@ T = TypeVar("T")
 
 def long_deadline() -> Deadline:
     return Deadline.after(TIMEOUT_S)
-
-
-def wait_until(condition: Callable[[], bool]) -> None:
-    deadline = long_deadline()
-    while not condition():
-        deadline.check("waiting for a condition of the test")
-        time.sleep(0.005)
 
 
 class LoopThread:
@@ -265,7 +259,7 @@ def test_handler_exception_affects_only_its_caller(
     with pytest.raises(DfsError):
         client.call(Stat("/bug"), long_deadline())
     assert other.call(Ping(), long_deadline()) == Pong("n1", "test", "1")
-    wait_until(lambda: any(record.exc_info for record in caplog.records))
+    wait_until(lambda: any(record.exc_info for record in caplog.records), TIMEOUT_S, "the exception is logged")
     assert "a bug in the handler" in caplog.text
 
 
@@ -297,7 +291,7 @@ def test_request_in_progress_is_answered_before_the_server_stops(server: Server,
     replies: list[Message] = []
     asking = threading.Thread(target=lambda: replies.append(client.call(Stat("/slow"), long_deadline())))
     asking.start()
-    wait_until(lambda: server.service.seen == [Stat("/slow")])
+    wait_until(lambda: server.service.seen == [Stat("/slow")], TIMEOUT_S, "the request arrives")
     server.close()  # unblocks the handler, then stops
     asking.join(TIMEOUT_S)
     assert replies == [Done()]
@@ -389,7 +383,7 @@ def test_wrong_secret_is_explained_to_the_client_and_logged_by_the_server(
     with pytest.raises(AuthenticationFailed, match="compare the secret file and the cluster name") as caught:
         connect(server.address, OTHER_KEY, long_deadline())
     assert caught.value.details == {"address": server.address}
-    wait_until(lambda: "connection_refused" in caplog.text)
+    wait_until(lambda: "connection_refused" in caplog.text, TIMEOUT_S, "the refusal is logged")
     (record,) = [record for record in caplog.records if record.getMessage() == "connection_refused"]
     assert record.levelno == logging.WARNING
     assert "127.0.0.1:" in str(vars(record))
@@ -479,7 +473,7 @@ def test_connection_limit_rejects_only_new_connections(server: Server, connect: 
     for client in clients:
         assert client.call(Ping(), long_deadline()) == Pong("n1", "test", "1")
     clients[0].close()
-    wait_until(lambda: can_call(server, connect))
+    wait_until(lambda: can_call(server, connect), TIMEOUT_S, "the server accepts calls")
 
 
 def can_call(server: Server, connect: Connect) -> bool:

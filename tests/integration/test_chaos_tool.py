@@ -17,13 +17,11 @@ from typing import Any
 
 import pytest
 
-from dfs.chaos.guard import health_problems
-from dfs.chaos.run import Monitor
 from dfs.testing.cluster import ClusterUnderTest, wait_until
 
 pytestmark = pytest.mark.timeout(240)
 CLEAN, REFUSED = 0, 2
-SETTINGS = {"replication": "2", "dead_after": "8 s", "repair_after": "10 s"}  # generous timeouts for a busy machine
+SETTINGS = {"replication": "2", "dead_after": "8 s", "repair_after": "10 s"}  # longer than the outages
 
 
 @pytest.fixture(scope="module")
@@ -104,14 +102,6 @@ def names_below_root(cluster: ClusterUnderTest) -> list[str]:
         return [entry.path for entry in client.list("/")]
 
 
-def wait_healthy(cluster: ClusterUnderTest) -> None:
-    monitor = Monitor(cluster.config)
-    try:
-        wait_until(lambda: not health_problems(monitor.look()), 60, "the cluster is healthy")
-    finally:
-        monitor.close()
-
-
 def state_of(pid: int) -> str:
     return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
 
@@ -133,11 +123,12 @@ def test_throw_away_run_is_clean_and_removes_its_cluster(environ: dict[str, str]
     assert chaos(environ, CLEAN, "report", str(report)).startswith("CLEAN")
 
 
+@pytest.mark.no_pauses(reason="it observes which daemons are stopped")
 def test_a_run_that_is_killed_is_undone_and_blocks_the_next_one(
     cluster: ClusterUnderTest, environ: dict[str, str]
 ) -> None:
     """The run is killed with SIGKILL while a daemon is paused. `dfs chaos undo` resumes the daemon and cleans up."""
-    wait_healthy(cluster)
+    cluster.wait_settled()
     before = cluster.local.pids()
     run = ["run", "--yes", "--seed", "1", "--for", "100s", "--outage-min", "90s", "--outage-max", "90s"]
     process = begin(environ, *run, "--fault", "pause-server")
@@ -152,7 +143,7 @@ def test_a_run_that_is_killed_is_undone_and_blocks_the_next_one(
     chaos(environ, CLEAN, "undo")
     assert cluster.local.pids() == before
     assert all(state_of(pid) != "T" for pid in before.values())
-    wait_healthy(cluster)
+    cluster.wait_settled()
     assert names_below_root(cluster) == []
     assert "nothing is left" in chaos(environ, CLEAN, "undo")
 
@@ -160,7 +151,7 @@ def test_a_run_that_is_killed_is_undone_and_blocks_the_next_one(
 def test_sigterm_undoes_all_faults_and_is_inconclusive(
     cluster: ClusterUnderTest, environ: dict[str, str], tmp_path: Path
 ) -> None:
-    wait_healthy(cluster)
+    cluster.wait_settled()
     run = ["run", "--yes", "--seed", "1", "--for", "100s", "--outage-min", "90s", "--outage-max", "90s"]
     process = begin(environ, *run, "--fault", "kill-follower", "--report", str(tmp_path / "report"))
     try:
@@ -171,13 +162,13 @@ def test_sigterm_undoes_all_faults_and_is_inconclusive(
     assert process.returncode == REFUSED, (out.decode(), err.decode())
     assert "SIGTERM" in out.decode()
     assert len(cluster.local.pids()) == 6
-    wait_healthy(cluster)
+    cluster.wait_settled()
     assert names_below_root(cluster) == []
     assert json.loads((tmp_path / "report" / "report.json").read_text())["outcome"] == "inconclusive"
 
 
 def test_a_plan_touches_nothing_and_names_exact_targets(cluster: ClusterUnderTest, environ: dict[str, str]) -> None:
-    wait_healthy(cluster)
+    cluster.wait_settled()
     before = cluster.local.pids()
     plan = json.loads(chaos(environ, CLEAN, "plan", "--seed", "3", "--for", "60s", "--json"))
     again = json.loads(chaos(environ, CLEAN, "run", "--dry-run", "--seed", "3", "--for", "60s", "--json"))
@@ -189,7 +180,7 @@ def test_a_plan_touches_nothing_and_names_exact_targets(cluster: ClusterUnderTes
 
 
 def test_a_run_is_refused_where_a_users_file_is_at_risk(cluster: ClusterUnderTest, environ: dict[str, str]) -> None:
-    wait_healthy(cluster)
+    cluster.wait_settled()
     with cluster.client(replication=1) as client, tempfile.TemporaryFile() as file:
         file.write(b"precious" * 100_000)
         file.seek(0)
@@ -203,7 +194,7 @@ def test_a_run_is_refused_where_a_users_file_is_at_risk(cluster: ClusterUnderTes
 
 
 def test_systemd_faults_use_systemctl(cluster: ClusterUnderTest, environ: dict[str, str], tools: Path) -> None:
-    wait_healthy(cluster)
+    cluster.wait_settled()
     options = ["--seed", "3", "--for", "100s", "--outage-max", "1s", "--systemd"]
     options += ["--fault", "restart-follower", "--fault", "pause-server"]
     plan = json.loads(chaos(environ, CLEAN, "plan", *options, "--json"))
@@ -225,13 +216,13 @@ def test_systemd_faults_use_systemctl(cluster: ClusterUnderTest, environ: dict[s
     assert {("stop", "dfs-master"), ("start", "dfs-master")} <= done
     assert {line[2] for line in called if line[1] == "kill"} == {"--signal=SIGSTOP", "--signal=SIGCONT"}
     assert all(line[-1].partition("@")[0] in ("dfs-master", "dfs-chunk") for line in called)
-    wait_healthy(cluster)
+    cluster.wait_settled()
 
 
 def test_failing_start_command_aborts_the_run_and_is_retried(
     cluster: ClusterUnderTest, environ: dict[str, str], tools: Path
 ) -> None:
-    wait_healthy(cluster)
+    cluster.wait_settled()
     over = "ssh {host} systemctl"
     commands = ["--stop-command", f"{over} stop dfs-{{role}}@{{name}}"]
     commands += ["--start-command", f"{over} start dfs-{{role}}@{{name}}"]
@@ -244,5 +235,5 @@ def test_failing_start_command_aborts_the_run_and_is_retried(
     assert [words[3] for words in called] == ["stop", "start", "start", "start"]
     assert all(words[:3] == ["ssh", "127.0.0.1", "systemctl"] for words in called)
     assert "nothing is left" in chaos(environ, CLEAN, "undo")
-    wait_healthy(cluster)
+    cluster.wait_settled()
     assert names_below_root(cluster) == []

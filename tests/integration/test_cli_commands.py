@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 from dfs.checksum import crc32c
-from dfs.testing.cluster import ClusterUnderTest, wait_until
+from dfs.testing.cluster import ClusterUnderTest
 from tests.compat.commands import Commands
 
 pytestmark = pytest.mark.timeout(240)
@@ -322,17 +322,11 @@ def test_hdfs_aliases_work(shell: Shell, tree: Path, tmp_path: Path) -> None:
     assert shell.code("test", "-e", "/hdfs") == 1
 
 
-def test_status_config_and_help_output(shell: Shell, tmp_path: Path) -> None:
-    def is_healthy():
-        text, document = shell.run("status"), shell.run("status", "--json")
-        if text.returncode or document.returncode:  # a heartbeat can be late on a busy machine
-            return False
-        status = json.loads(document.stdout)
-        assert (status["health"], len(status["masters"]), len(status["chunk_servers"])) == ("healthy", 3, 4)
-        assert text.stdout.startswith(b"healthy\n")
-        return True
-
-    wait_until(is_healthy, 60, "`dfs status` exits with 0")
+def test_status_config_and_help_output(cluster: ClusterUnderTest, shell: Shell, tmp_path: Path) -> None:
+    cluster.wait_settled()
+    status = shell.json("status")
+    assert (status["health"], len(status["masters"]), len(status["chunk_servers"])) == ("healthy", 3, 4)
+    assert shell.ok("status").startswith("healthy\n")
     shell.ok("config", "replication", "2")
     assert shell.json("config")["replication"]["value"] == 2
     shell.ok("put", "-f", "-", "/by-config", stdin=b"x")

@@ -248,8 +248,7 @@ def test_fsck_explains_files_that_share_a_chunk_with_a_higher_goal(client: DfsCl
 
 def without_linux(line: str) -> bytes:
     done = subprocess.run([sys.executable, "-P", WITHOUT_LINUX, *line.split()], capture_output=True, check=False)
-    is_degraded = line == "status" and done.stdout.startswith(b"degraded")  # a heartbeat is late on a busy machine
-    assert (done.returncode, b"Traceback" in done.stderr) == (int(is_degraded), False), (line, done.stderr)
+    assert (done.returncode, b"Traceback" in done.stderr) == (0, False), (line, done.stderr)
     return done.stdout
 
 

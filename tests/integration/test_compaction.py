@@ -25,8 +25,8 @@ from dfs.errors import DfsError, IsADirectory, NotADirectory, NotFound, ReadOnly
 from dfs.master.compaction.compactor import Compactor
 from dfs.master.compaction.mover import Mover
 from dfs.net import messages as m
-from dfs.testing.cluster import wait_until
 from tests.support.in_process.cluster import MemoryCluster
+from tests.support.waiting import wait_for_error
 
 KIB = 1024
 CHUNK = 256 * KIB
@@ -220,12 +220,8 @@ def check_full_cluster(cluster: MemoryCluster, client: DfsClient) -> None:
         assert seen is not None
         seen.free, seen.disks = 0, (disk.report(),)
 
-    def is_refused() -> bool:
-        with cluster.client(timeout_s=0.3) as impatient, pytest.raises(DfsError) as raised:
-            impatient.put(os.urandom(CHUNK), "/more")
-        return "full" in str(raised.value)  # on a busy machine, the timeout can expire before the first reply
-
-    wait_until(is_refused, 60, "a write is refused because the cluster is full")
+    with cluster.client(timeout_s=0.3) as impatient:
+        wait_for_error(lambda: impatient.put(os.urandom(CHUNK), "/more"), text="full")
     cluster.run(compactor_of(cluster).run_once())
     assert client.cluster_status().space.chunk_stored_size == 3 * CHUNK
     assert client.read_file("/d/f")[1] == data

@@ -116,7 +116,8 @@ def test_damaged_replicas_are_replaced_and_never_served(cluster: ClusterUnderTes
             return cluster.run_cli("fsck", "/").returncode == 0
 
         wait_until(is_clean, WAIT_S, "fsck finds nothing")
-        wait_until(lambda: cluster.run_cli("status").returncode == 0, WAIT_S, "the cluster is healthy")
+        cluster.wait_settled()
+        assert cluster.run_cli("status").returncode == 0
 
 
 def check_detection(logs: str, damaged: set[str], read: set[str]) -> None:

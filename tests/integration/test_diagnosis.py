@@ -32,7 +32,7 @@ def cluster(tmp_path: Path) -> Iterator[ClusterUnderTest]:
     made = ClusterUnderTest(
         tmp_path,
         chunk_size=1 << 20,
-        settings={"repair_after": "1 h", "heartbeat_interval": "500 ms", "dead_after": "5 s"},
+        settings={"repair_after": "1 h"},
     )
     ports = iter(free_ports(7))
     lines = [
@@ -81,13 +81,9 @@ def check_healthy(cluster: ClusterUnderTest) -> None:
     assert (code, fsck["summary"]["is_healthy"]) == (0, True)
     assert (fsck["summary"]["file_count"], fsck["summary"]["chunk_count"]) == (len(SIZES), CHUNKS)
     assert all(len(chunk["replicas"]) == 3 for file in fsck["files"] for chunk in file["chunks"])
-    told: list[dict[str, str]] = []
-
-    def is_nothing_wrong() -> bool:
-        told[:] = run_json(cluster, "doctor")[1]["findings"]
-        return all(finding["level"] == "OK" for finding in told if finding["topic"] in CLUSTER_TOPICS)
-
-    wait_until(is_nothing_wrong, WAIT_S, "the doctor finds nothing wrong (heartbeats are late on a busy machine)")
+    cluster.wait_settled()
+    told = run_json(cluster, "doctor")[1]["findings"]
+    assert [finding for finding in told if finding["topic"] in CLUSTER_TOPICS and finding["level"] != "OK"] == []
     assert {finding["topic"] for finding in told} >= CLUSTER_TOPICS | {"config", "secret", "disk"}
     report = cluster.run_cli("admin", "report").stdout.decode()
     assert f"in {len(SIZES)} files, 1 directory\n" in report

@@ -157,7 +157,7 @@ def test_rotation_fails_no_call_and_locks_out_the_old_secret(tmp_path: Path) -> 
         old = ClusterKey.from_secret(cluster.config.secret_file.read_bytes().strip(), cluster.config.name, encrypt=True)
         with contextlib.ExitStack() as stack:
             admin = stack.enter_context(cluster.client(reads=REMOTE))
-            wait_until(lambda: admin.cluster_status().level >= 3, WAIT_S, "the new cluster has its feature level")
+            cluster.wait_settled()
             admin.keys.key_file(admin.keys.create("alice", "/data", "read,list,write")).write(tmp_path / "key")
             user = stack.enter_context(DfsClient(ClusterAccess.from_key_file(tmp_path / "key")))
             held = stack.enter_context(Channel.connect(master, old, Deadline.after(WAIT_S)))

@@ -20,8 +20,8 @@ from dfs.master import key_grants
 from dfs.net import messages as m
 from dfs.net.blocking import Channel
 from dfs.net.parts import CRC_HIDDEN, LocatedExtent, NewChunk, NewExtent, PackedFile
-from dfs.testing.cluster import wait_until
 from tests.support.in_process.cluster import MemoryChunkServer, MemoryCluster
+from tests.support.waiting import wait_for_error
 
 CHUNK_SIZE = 8 * BLOCK_SIZE
 
@@ -166,12 +166,8 @@ def test_partial_read_detects_corruption(
         assert alice.read_file("/alice/file")[1] == data[20_000:150_000]
     cluster.chunk_servers[2].damage(extent.handle, damaged)
 
-    def is_reported() -> bool:
-        with DfsClient(alice.access, timeout_s=0.5) as impatient, pytest.raises(DfsError) as raised:
-            impatient.read_file("/alice/file")
-        return raised.type is ChunkCorrupt  # on a busy machine, the timeout can expire before all replicas are read
-
-    wait_until(is_reported, 60, "the read reports the corruption")
+    with DfsClient(alice.access, timeout_s=0.5) as impatient:
+        wait_for_error(lambda: impatient.read_file("/alice/file"), ChunkCorrupt)
 
 
 def test_corrupt_block_discloses_nothing(cluster: MemoryCluster, admin: DfsClient, alice: DfsClient) -> None:

@@ -24,12 +24,12 @@ def test_damage_is_told_from_loss_and_repaired_block_by_block() -> None:
                 cluster.replicas(name)[-1].damage(place)
         assert cluster.run_cli("fsck", "--verify").returncode == 7
 
-        def is_settled() -> bool:
+        def is_salvaged() -> bool:
             status = client.cluster_status()
             counts = [server.disks[0].quarantined_count for server in status.servers]
             return (counts, status.healing.damaged_count, status.healing.salvage_count) == ([1, 1], 1, 1)
 
-        wait_until(is_settled, WAIT_S, "one chunk is rebuilt, and only the damaged replicas of the other remain")
+        wait_until(is_salvaged, WAIT_S, "one chunk is rebuilt, and only the damaged replicas of the other remain")
         assert b"".join(client.read("/repairable")) == DATA
         assert b"".join(client.read("/damaged", offset=65536)) == DATA[65536:]
         report = json.loads(cluster.run_cli("fsck", "--json").stdout)

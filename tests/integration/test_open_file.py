@@ -27,6 +27,7 @@ from dfs.net import blocking
 from dfs.net.blocking import Channel
 from dfs.net.messages import Locate, Message, encode
 from tests.support.in_process.cluster import MemoryCluster
+from tests.support.waiting import wait_for_error
 
 CHUNK = 512 * 1024  # too large to be stored in a volume
 SIZE = 5 * CHUNK + 300_001
@@ -267,8 +268,7 @@ def test_lost_replicas_are_located_again_once(cluster: MemoryCluster, monkeypatc
                 server.store.delete(handle)
             client._timeout_s = 0.5
             file._reader._timeout_s = 0.5
-            with pytest.raises(ChunkNotFound, match="/moved"):
-                file.read_at(30, 10)
+            wait_for_error(lambda: file.read_at(30, 10), ChunkNotFound, "/moved")
 
 
 def test_read_returns_the_full_requested_size(client: DfsClient, content: bytes) -> None:

@@ -12,7 +12,8 @@ import pytest
 from dfs.errors import DfsError, NoQuorum, StorageCorrupt
 from dfs.raft import engine
 from dfs.raft.journal import Journal
-from tests.support.raft.group import RaftGroup, run_group, wait_until
+from tests.support.raft.group import RaftGroup, run_group
+from tests.support.waiting import until
 
 
 def test_new_cluster_needs_all_masters_once_and_then_a_quorum() -> None:
@@ -62,7 +63,7 @@ def test_empty_master_rejoins_from_a_checkpoint(monkeypatch: pytest.MonkeyPatch)
             written = await log.write_checkpoint(20)
             assert written.index >= 40
             assert log.checkpoint_file() is not None
-        await wait_until(
+        await until(
             lambda: all(log.node.journal.first_index > 30 for log in group.logs.values()), "the logs are compacted"
         )
         await group.lose_disk("m3")
@@ -125,7 +126,7 @@ def test_kill_during_catch_up_does_not_grant_membership() -> None:
             await group.propose(b"%d" % number)
         await group.lose_disk("m2")
         await group.start("m2")
-        await wait_until(lambda: group.logs["m2"].node.journal.last_index > 1, "m2 receives entries")
+        await until(lambda: group.logs["m2"].node.journal.last_index > 1, "m2 receives entries")
         (group.directory / "m2" / "raft" / "member").unlink(missing_ok=True)  # as if it had crashed before joining
         await group.crash("m2")
         await group.crash("m1")
@@ -161,7 +162,7 @@ def test_journal_reset_just_before_a_power_loss_is_valid() -> None:
             await group.propose(command)
         await group.until_members()
         node = group.logs["m2"].node
-        await wait_until(lambda: node.engine.applied_index == node.journal.last_index, "m2 has applied its log")
+        await until(lambda: node.engine.applied_index == node.journal.last_index, "m2 has applied its log")
         checkpoint = await group.logs["m2"].write_checkpoint(20)
         assert checkpoint is not None
         assert checkpoint.index == node.journal.last_index, "nothing is lost that m2 has acknowledged"
@@ -212,14 +213,12 @@ def test_followers_bound_their_staleness_without_a_leader() -> None:
     async def scenario(group: RaftGroup) -> None:
         await group.start()
         await group.propose(b"one")
-        await wait_until(
-            lambda: all((log.staleness_s() or 99) < 2 for log in group.logs.values()), "all states are fresh"
-        )
+        await until(lambda: all((log.staleness_s() or 99) < 2 for log in group.logs.values()), "all states are fresh")
         leader, _ = await group.leader()
         follower = next(name for name in group.logs if name != leader)
         await group.propose(b"two")
         asked_s = time.monotonic()
-        await wait_until(
+        await until(
             lambda: (group.logs[follower].staleness_s() or 99) < time.monotonic() - asked_s, "a newer staleness bound"
         )
         assert group.machines[follower].commands == [b"one", b"two"]
@@ -244,9 +243,9 @@ def test_staleness_includes_suspended_time(monkeypatch: pytest.MonkeyPatch) -> N
         await group.propose(b"one")
         leader, _ = await group.leader()
         follower = next(log for name, log in group.logs.items() if name != leader)
-        await wait_until(lambda: (follower.staleness_s() or 99) < 60, "a staleness bound")
+        await until(lambda: (follower.staleness_s() or 99) < 60, "a staleness bound")
         asleep_s = 3600.0
         assert (follower.staleness_s() or 0) >= 3600
-        await wait_until(lambda: (follower.staleness_s() or 99) < 60, "a staleness bound from after the suspend")
+        await until(lambda: (follower.staleness_s() or 99) < 60, "a staleness bound from after the suspend")
 
     run_group(scenario)

@@ -6,7 +6,8 @@ from pathlib import Path
 
 from dfs.feature_level import LEVEL
 from dfs.raft.records import FORMAT_FIRST, FORMAT_NEWEST, parse_head
-from tests.support.raft.group import CommandList, RaftGroup, run_group, wait_until
+from tests.support.raft.group import CommandList, RaftGroup, run_group
+from tests.support.waiting import until
 
 
 class Raised(CommandList):
@@ -30,7 +31,7 @@ def test_raised_level_starts_a_segment_that_older_versions_reject() -> None:
         await group.propose(b"before")
         assert {newest_format(group.directory / name) for name in group.peers} == {FORMAT_FIRST}
         await group.propose(b"raise")
-        await wait_until(
+        await until(
             lambda: {newest_format(group.directory / name) for name in group.peers} == {FORMAT_NEWEST}, "new segments"
         )
         await group.crash()
@@ -54,10 +55,10 @@ def test_leader_knows_each_masters_on_disk_level() -> None:
         await group.stop(away)
         await group.propose(b"raise")
         there = dict.fromkeys(set(group.peers) - {away}, LEVEL)
-        await wait_until(lambda: known() == [there], "both others")
+        await until(lambda: known() == [there], "both others")
         assert newest_format(group.directory / away) == FORMAT_FIRST, "an older version could still start there"
         await group.start(away)
-        await wait_until(lambda: known() == [dict.fromkeys(group.peers, LEVEL)], "all")
+        await until(lambda: known() == [dict.fromkeys(group.peers, LEVEL)], "all")
         assert newest_format(group.directory / away) == FORMAT_NEWEST
 
     run_group(scenario)

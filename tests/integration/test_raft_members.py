@@ -12,7 +12,8 @@ from pathlib import Path
 import pytest
 
 from dfs.errors import ConfigError
-from tests.support.raft.group import RaftGroup, run_group, wait_until
+from tests.support.raft.group import RaftGroup, run_group
+from tests.support.waiting import until
 
 
 async def begin(group: RaftGroup, *names: str) -> None:
@@ -203,11 +204,11 @@ def test_in_place_rollback_is_detected_by_the_other_masters() -> None:
         await group.check_all_have([b"before", b"after"])
         last = group.logs[name].node.journal.last_index
         seen = [log.node.identity.seen for other, log in group.logs.items() if other != name]
-        await wait_until(lambda: any(heard.get(name, (0, 0))[1] == last for heard in seen), "its acknowledgement")
+        await until(lambda: any(heard.get(name, (0, 0))[1] == last for heard in seen), "its acknowledgement")
         await group.crash(name)
         set_back(group.directory / name, copy)
         await group.start(name)
-        await wait_until(lambda: name in group.failures, "the master stops")
+        await until(lambda: name in group.failures, "the master stops")
         assert "was rolled back" in str(group.failures[name])
         await group.crash(name)
         await group.start(name)

@@ -32,7 +32,8 @@ from dfs.raft import engine
 from dfs.raft import log as raft_log
 from dfs.raft.log import COMMAND_SIZE_MAX
 from dfs.raft.wire import ReadRound
-from tests.support.raft.group import CommandList, RaftGroup, run_group, wait_until
+from tests.support.raft.group import CommandList, RaftGroup, run_group
+from tests.support.waiting import until
 
 OTHER_KEY = ClusterKey.from_secret(b"another secret with enough bytes", "test")
 
@@ -61,8 +62,8 @@ def test_raft_runs_on_uvloop() -> None:
             _, log = await group.leader()
             await log.read_barrier(5)
             log.checkpoint()
-            await wait_until(lambda: log.node.engine.checkpoint_index > 0, "a checkpoint begins")
-            await wait_until(lambda: not log.node.engine.checkpoints.writer.is_writing, "the checkpoint is written")
+            await until(lambda: log.node.engine.checkpoint_index > 0, "a checkpoint begins")
+            await until(lambda: not log.node.engine.checkpoints.writer.is_writing, "the checkpoint is written")
             assert await group.propose(b"y") == 2
             await group.stop()
 
@@ -127,14 +128,14 @@ def test_isolated_leader_steps_down_and_serves_no_stale_read() -> None:
             await read
         with pytest.raises(OutcomeUnknown):
             await lost
-        await wait_until(lambda: not old.is_leader, "the isolated leader steps down")
+        await until(lambda: not old.is_leader, "the isolated leader steps down")
         with pytest.raises(NotLeader):
             await old.read_barrier(5)
         term = new.status().term
         await group.until_campaigns(old_name)
         assert old.status().term <= term
         group.heal(old_name)
-        await wait_until(lambda: group.machines[old_name].commands == [b"before", b"after"], "the old leader follows")
+        await until(lambda: group.machines[old_name].commands == [b"before", b"after"], "the old leader follows")
         assert await group.propose(b"more") == 3
         assert await group.agree() == [b"before", b"after", b"more"]
 
@@ -180,14 +181,14 @@ def test_a_full_entry_does_not_wait_for_the_one_before_it() -> None:
             group.isolate(other)
         ended = journal.last_index
         proposals = [asyncio.ensure_future(log.propose(b"first", 10))]
-        await wait_until(lambda: journal.last_index == ended + 1, "an entry is in flight")
+        await until(lambda: journal.last_index == ended + 1, "an entry is in flight")
         for number in range(raft_log.ENTRY_COMMANDS_GOAL - 1):
             proposals.append(asyncio.ensure_future(log.propose(b"%d" % number, 10)))
         for _ in range(20):
             await asyncio.sleep(0)
         assert not log.is_leader or journal.last_index == ended + 1
         proposals.append(asyncio.ensure_future(log.propose(b"last", 10)))
-        await wait_until(lambda: not log.is_leader or journal.last_index == ended + 2, "the full entry is appended")
+        await until(lambda: not log.is_leader or journal.last_index == ended + 2, "the full entry is appended")
         await group.stop()
         await asyncio.gather(*proposals, return_exceptions=True)
 
@@ -310,15 +311,15 @@ def test_each_waiter_completes_once_even_if_another_raises() -> None:
             log.submit(b"change", caller)
         for caller in callers[2:]:
             log.read_index(caller)
-        await wait_until(lambda: all(caller.told for caller in callers), "all waiters complete")
+        await until(lambda: all(caller.told for caller in callers), "all waiters complete")
         assert [caller.told[0] for caller in callers] == [(1, None), (2, None), (None, None), (None, None)]
         for other in [other for other in group.logs if group.logs[other] is not log]:
             group.isolate(other)
         late = [Caller(0.1), Caller(0.1)]
         log.submit(b"late", late[0])
         log.read_index(late[1])
-        await wait_until(lambda: all(caller.told for caller in late), "both waiters time out")
-        await wait_until(lambda: not log.is_leader, "the leader steps down")
+        await until(lambda: all(caller.told for caller in late), "both waiters time out")
+        await until(lambda: not log.is_leader, "the leader steps down")
         await asyncio.sleep(0)
         assert [len(caller.told) for caller in (*callers, *late)] == [1] * 6
         assert isinstance(late[0].told[0][1], OutcomeUnknown)
@@ -339,7 +340,7 @@ def test_every_operation_fails_without_a_quorum() -> None:
         if log.is_leader:
             with pytest.raises((OutcomeUnknown, NotLeader)):
                 await log.propose(b"two", 0.2)
-        await wait_until(lambda: not log.is_leader, "the leader steps down")
+        await until(lambda: not log.is_leader, "the leader steps down")
         with pytest.raises(NotLeader):
             await log.propose(b"three", 5)
 
@@ -355,7 +356,7 @@ def test_followers_refuse_proposals_and_reads() -> None:
             await follower.propose(b"x", 5)
         with pytest.raises(NotLeader):
             await follower.read_barrier(5)
-        await wait_until(lambda: follower.status().leader == name, "the follower knows the leader")
+        await until(lambda: follower.status().leader == name, "the follower knows the leader")
 
     run_group(scenario)
 
@@ -423,12 +424,12 @@ def test_no_election_while_the_only_follower_installs_a_checkpoint(
         for number in range(20):
             await group.propose(b"%d" % number)
         log.checkpoint()
-        await wait_until(lambda: log.node.journal.first_index > 10, "the leader's log is compacted")
+        await until(lambda: log.node.journal.first_index > 10, "the leader's log is compacted")
         term = log.status().term
         await group.stop(dead)
         await group.start(away)
         late = group.logs[away]
-        await wait_until(lambda: late.node.engine.is_installing, "the checkpoint is being installed")
+        await until(lambda: late.node.engine.is_installing, "the checkpoint is being installed")
         await log.read_barrier(5)  # the follower replies while it installs
         assert late.node.engine.is_installing
         assert late.status().leader == name
@@ -455,7 +456,7 @@ def test_a_follower_that_was_away_too_long_gets_the_checkpoint(monkeypatch: pyte
             await group.propose(b"%d" % number + blob)
         assert log.is_leader
         log.checkpoint()
-        await wait_until(lambda: log.node.journal.first_index > 30, "the leader's log is compacted")
+        await until(lambda: log.node.journal.first_index > 30, "the leader's log is compacted")
         await group.start(away)
         assert len(await group.agree()) == 41
         await group.propose(b"goes on")
@@ -508,7 +509,7 @@ def test_command_that_raises_stops_the_master() -> None:
         name, log = await group.leader()
         with pytest.raises(OutcomeUnknown):
             await log.propose(b"poison", 5)
-        await wait_until(lambda: name in group.failures, "the failure is reported")
+        await until(lambda: name in group.failures, "the failure is reported")
         assert not log.is_leader
         with pytest.raises(NotLeader, match="has stopped"):
             await log.propose(b"x", 5)
@@ -529,9 +530,9 @@ def test_leader_with_a_failed_disk_stops_and_the_others_continue(monkeypatch: py
         monkeypatch.setattr(journal, "_append", broken)
         with pytest.raises(OutcomeUnknown):
             await log.propose(b"two", 20)
-        await wait_until(lambda: name in group.failures, "the failure is reported")
+        await until(lambda: name in group.failures, "the failure is reported")
         assert isinstance(group.failures[name], DiskFailed)
-        await wait_until(lambda: (name, False) in group.leaderships, "the end of leadership is announced")
+        await until(lambda: (name, False) in group.leaderships, "the end of leadership is announced")
         await group.leader(apart_from=name)
         await group.propose(b"three")
 
@@ -586,7 +587,7 @@ def test_one_history_through_leader_changes() -> None:
         writers = [asyncio.ensure_future(writer()) for _ in range(8)]
         for _ in range(3):
             count = len(acknowledged)
-            await wait_until(lambda count=count: len(acknowledged) > count + 50, "progress")  # type: ignore[misc]
+            await until(lambda count=count: len(acknowledged) > count + 50, "progress")  # type: ignore[misc]
             name, _ = await group.leader()
             group.isolate(name)
             await group.leader(apart_from=name)

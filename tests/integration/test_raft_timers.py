@@ -9,7 +9,8 @@ import pytest
 from dfs.errors import OutcomeUnknown
 from dfs.raft.engine import BACKLOG_HIGH
 from dfs.raft.journal import Journal
-from tests.support.raft.group import RaftGroup, run_group, wait_until
+from tests.support.raft.group import RaftGroup, run_group
+from tests.support.waiting import until
 
 
 def test_single_master_writes_a_checkpoint_while_its_disk_is_busy(
@@ -24,11 +25,11 @@ def test_single_master_writes_a_checkpoint_while_its_disk_is_busy(
         node = log.node
         with node.journal._disk:  # blocks the writer thread
             change = asyncio.ensure_future(log.propose(b"second", 60))
-            await wait_until(lambda: node.journal.durable < node.journal.sequence, "a write is pending")
+            await until(lambda: node.journal.durable < node.journal.sequence, "a write is pending")
             assert node._timer is not None
             node._timer.cancel()  # otherwise the next timer would hide a lost checkpoint request
             log.checkpoint()
-            await wait_until(lambda: not node.is_turn_scheduled, "the turn has run")
+            await until(lambda: not node.is_turn_scheduled, "the turn has run")
         assert await change == 2
         assert node.engine.checkpoint_index > 0
 
@@ -45,7 +46,7 @@ def test_deposed_leader_with_a_paused_follower_can_be_reelected() -> None:
         transport.__dict__["backlog"] = lambda _peer: BACKLOG_HIGH + 1
         engine._pause(other)
         change = asyncio.ensure_future(log.propose(b"only here", 60))
-        await wait_until(lambda: engine.journal.last_index > group.logs[other].node.journal.last_index, "the append")
+        await until(lambda: engine.journal.last_index > group.logs[other].node.journal.last_index, "the append")
         engine.adopt_term(engine.journal.term + 1)  # as if a master with a higher term had reconnected
         with pytest.raises(OutcomeUnknown):
             await change
@@ -67,7 +68,7 @@ def test_timers_continue_after_an_exception() -> None:
 
         asyncio.get_running_loop().set_exception_handler(lambda *_: None)
         log.__dict__["timers_due"] = fail
-        await wait_until(lambda: len(looks) > 1, "the timers run again")
+        await until(lambda: len(looks) > 1, "the timers run again")
         del log.__dict__["timers_due"]
         assert await log.propose(b"x", 60) == 1
 

@@ -58,22 +58,10 @@ class Harness:
     def ids(self, name: str) -> set[str]:
         return {server.info.server_id.hex() for server in self.status().servers if server.info.name == name}
 
-    def is_replicated(self) -> bool:
-        """Whether every chunk has exactly its target number of live replicas."""
-        status = self.status()
-        space, healing = status.space, status.healing
-        goal = 3 * sum(map(len, self.files.values()))
-        return (
-            healing.is_surveyed
-            and all(server.state != "late" for server in status.servers)  # a new leader presumes dead servers alive
-            and not space.under_replicated_live + sum(healing.waiting) + healing.surplus_count
-            and space.chunk_stored_size >= goal
-        )
-
     def is_trimmed(self) -> bool:
-        """Whether replication is complete and the chunk map lists no excess replicas."""
+        """Whether the chunk map lists exactly three replicas of all data."""
         stored = sum(server.stored_size for server in self.status().servers)
-        return self.is_replicated() and stored == 3 * sum(map(len, self.files.values()))
+        return stored == 3 * sum(map(len, self.files.values()))
 
     def is_surplus_deleted(self) -> bool:
         """Whether excess replicas are also deleted from the disks. Until then, repair could reuse them."""
@@ -86,11 +74,9 @@ class Harness:
         names = [server.name for server in self.cluster.config.chunk_servers]
         return sum(self.cluster.log_of(name).count(" chunk_copied ") for name in names)
 
-    def wait_replicated(self) -> None:
-        wait_until(self.is_replicated, WAIT_S, "every chunk is fully replicated")
-
-    def wait_settled(self) -> None:
+    def wait_surplus_deleted(self) -> None:
         """Wait until no excess replicas remain that could replace lost ones without a copy."""
+        self.cluster.wait_settled()
         wait_until(self.is_surplus_deleted, WAIT_S, "no server holds excess replicas")
 
     def wait_state(self, name: str, *states: str) -> None:
@@ -124,7 +110,7 @@ class Harness:
         """Make sure that a server is unregistered and empty, whatever earlier tests did."""
         if name in self.names():
             self.remove(name)
-            self.wait_replicated()
+            self.cluster.wait_settled()
         self.wipe(name)
 
     def wipe(self, name: str) -> None:
@@ -151,22 +137,21 @@ def harness(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Harness]:
 
 
 def test_dead_server_is_re_replicated_and_its_return_is_trimmed(harness: Harness) -> None:
-    harness.wait_replicated()
+    harness.cluster.wait_settled()
     before = harness.copy_count()
     harness.cluster.kill("c1")
-    harness.wait_state("c1", "dead")
-    harness.wait_replicated()
+    harness.cluster.wait_settled()
     assert harness.copy_count() > before
     harness.check_bytes()
     harness.cluster.start("c1")
-    harness.wait_alive("c1")
+    harness.cluster.wait_settled()
     wait_until(harness.is_trimmed, WAIT_S, "the excess replicas are removed")
     harness.check_bytes()
 
 
 def test_a_second_death_during_the_repair_loses_no_byte(harness: Harness) -> None:
     harness.ensure_running("c5")
-    harness.wait_settled()
+    harness.wait_surplus_deleted()
     before = harness.copy_count()
     harness.cluster.kill("c1")
 
@@ -177,28 +162,27 @@ def test_a_second_death_during_the_repair_loses_no_byte(harness: Harness) -> Non
     wait_until(is_repairing, WAIT_S, "the first failure leaves chunks under-replicated")
     harness.cluster.kill("c2")
     harness.check_bytes()
-    harness.wait_state("c2", "dead")
-    harness.wait_replicated()
+    harness.cluster.wait_settled()
     harness.check_bytes()
     assert harness.copy_count() > before
     harness.cluster.start("c1")
     harness.cluster.start("c2")
     harness.wait_alive("c1", "c2")
     harness.remove("c5")
-    harness.wait_replicated()
+    harness.cluster.wait_settled()
 
 
 def test_a_wiped_server_returns_empty_under_its_old_name_and_is_filled(harness: Harness) -> None:
     harness.ensure_removed("c5")
     harness.ensure_removed("c4")  # otherwise repair might finish before the wiped server returns
-    harness.wait_settled()
+    harness.wait_surplus_deleted()
     before = harness.ids("c3")
     harness.cluster.kill("c3")
     harness.wipe("c3")
     harness.cluster.start("c3")
     wait_until(lambda: not before & harness.ids("c3"), WAIT_S, "the new server ID has replaced the old one")
     harness.wait_alive("c3")
-    harness.wait_replicated()
+    harness.cluster.wait_settled()
     assert len(harness.cluster.replicas("c3")) > 0
     harness.check_bytes()
     harness.ensure_running("c4")
@@ -221,7 +205,7 @@ def test_a_copied_data_directory_is_refused_with_the_reason(harness: Harness) ->
 
 def test_new_server_is_balanced_until_usage_is_even(harness: Harness) -> None:
     harness.ensure_removed("c5")
-    harness.wait_replicated()
+    harness.cluster.wait_settled()
     harness.ensure_running("c5")
     servers = harness.status().servers
     room = min(server.free for server in servers)
@@ -253,7 +237,7 @@ def test_balancing_never_exceeds_balance_rate(tmp_path: Path) -> None:
         harness.remove("c4")
         harness.files = {f"/f{number}": random.Random(number).randbytes(chunk) for number in range(60)}
         harness.store()
-        harness.wait_replicated()
+        harness.cluster.wait_settled()
         cluster.start("c4")
         harness.wait_alive("c4")
         wait_until(lambda: all(server.free for server in harness.status().servers), WAIT_S, "c4 has reported its disk")
@@ -291,18 +275,24 @@ def test_a_drained_server_is_safe_to_power_off(harness: Harness) -> None:
     removed = harness.cluster.run_cli("admin", "remove", "c5")
     assert removed.returncode == 0, removed.stderr
     assert harness.names() == ["c1", "c2", "c3", "c4"]
+    harness.cluster.wait_settled()
     wait_until(harness.is_trimmed, WAIT_S, "nothing is missing")
     too_few = harness.cluster.run_cli("setrep", "4", "/large0")
     assert too_few.returncode == 0, too_few.stderr
-    refusal = harness.cluster.run_cli("admin", "decommission", "c4")
-    assert refusal.returncode == 1
-    assert b"chunks need 4 replicas, but only 3 of the other servers" in refusal.stderr
-    again = harness.cluster.run_cli("setrep", "3", "/large0")
-    assert again.returncode == 0, again.stderr
+
+    def is_refused_for_the_fourth_replica() -> bool:  # the message counts fewer servers while one is late
+        refusal = harness.cluster.run_cli("admin", "decommission", "c4")
+        assert refusal.returncode == 1
+        return b"chunks need 4 replicas, but only 3 of the other servers" in refusal.stderr
+
+    try:
+        wait_until(is_refused_for_the_fourth_replica, WAIT_S, "the refusal names the missing replica")
+    finally:
+        harness.client.set_replication("/large0", 3)
 
 
 def test_restart_in_maintenance_mode_copies_nothing(harness: Harness) -> None:
-    harness.wait_settled()
+    harness.wait_surplus_deleted()
     copied = harness.copy_count()
     assert harness.cluster.run_cli("admin", "maintenance", "on", "c4", "--for", "10m").returncode == 0
     harness.cluster.kill("c4")
@@ -322,7 +312,7 @@ def test_restart_in_maintenance_mode_copies_nothing(harness: Harness) -> None:
 
 
 def test_status_json_reports_healing_counters(harness: Harness) -> None:
-    harness.wait_replicated()
+    harness.cluster.wait_settled()
     healing = harness.cli_json("status")["healing"]
     assert healing["waiting"] == {"none": 0, "one": 0, "more": 0}
     assert healing["is_surveyed"] is True

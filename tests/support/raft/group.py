@@ -15,6 +15,7 @@ from dfs.feature_level import LEVEL_FIRST
 from dfs.local.ports import free_ports
 from dfs.net.auth import ClusterKey
 from dfs.raft.log import RaftLog
+from tests.support.waiting import until
 
 KEY = ClusterKey.from_secret(b"a secret of thirty-two bytes, ok", "test")
 WAIT_S = 120.0  # generous, because parallel tests compete for the CPU
@@ -122,7 +123,7 @@ class RaftGroup:
         def found() -> list[str]:
             return [name for name, log in self.logs.items() if log.is_leader and name != apart_from]
 
-        await wait_until(lambda: bool(found()), "a leader")
+        await until(lambda: bool(found()), "a leader")
         return found()[0], self.logs[found()[0]]
 
     async def propose(self, command: bytes) -> Any:
@@ -139,19 +140,17 @@ class RaftGroup:
     async def agree(self) -> list[bytes]:
         """Wait until the state machines of all running masters are equal, and return their commands."""
         machines = [self.machines[name] for name in self.logs]
-        await wait_until(
-            lambda: all(machine.commands == machines[0].commands for machine in machines), "all masters agree"
-        )
+        await until(lambda: all(machine.commands == machines[0].commands for machine in machines), "all masters agree")
         return machines[0].commands
 
     async def check_all_have(self, wanted: list[bytes]) -> None:
         """Wait until all running masters have applied exactly these commands."""
-        await wait_until(
+        await until(
             lambda: all(self.machines[name].commands == wanted for name in self.logs), f"all masters have {wanted}"
         )
 
     async def until_members(self) -> None:
-        await wait_until(
+        await until(
             lambda: all(log.status().role != "joining" for log in self.logs.values()), "all masters are members"
         )
 
@@ -159,7 +158,7 @@ class RaftGroup:
         """Wait until each named master has finished two more rounds of join queries, or has been admitted."""
         memberships = [self.logs[name].node.membership for name in names]
         goals = [(membership, membership.round + 3) for membership in memberships]  # the current round is partial
-        await wait_until(lambda: all(one.is_member or one.round >= goal for one, goal in goals), "two join rounds")
+        await until(lambda: all(one.is_member or one.round >= goal for one, goal in goals), "two join rounds")
 
     async def until_campaigns(self, *names: str) -> None:
         """Wait until each named member has finished another pre-vote round, and assert that none of them won it."""
@@ -171,15 +170,8 @@ class RaftGroup:
             has_new_term = [node.journal.term for node in nodes] != terms
             return has_new_term or all(n._prevote_round.number >= goal for n, goal in zip(nodes, goals, strict=True))
 
-        await wait_until(is_decided, "a pre-vote round")
+        await until(is_decided, "a pre-vote round")
         assert [node.journal.term for node in nodes] == terms, "an election was started"
-
-
-async def wait_until(condition: Callable[[], bool], what: str) -> None:
-    deadline_s = time.monotonic() + WAIT_S
-    while not condition():
-        assert time.monotonic() < deadline_s, f"timed out waiting for: {what}"
-        await asyncio.sleep(POLL_S)
 
 
 def run_group(scenario: Callable[[RaftGroup], Awaitable[None]], *, size: int = 3) -> None:

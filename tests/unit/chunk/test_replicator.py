@@ -22,9 +22,9 @@ from dfs.net.auth import ClusterKey, Rights, sign_token
 from dfs.net.blocking import Channel, expect
 from dfs.net.messages import ErrorReply, ReadChunk, ReadChunkReply
 from dfs.net.parts import CopyReplica
+from dfs.testing.cluster import WAIT_S, wait_until
 from dfs.testing.replicas import content, put
 from tests.support.doubles.memory_store import MemoryReplicaWriter, MemoryStore
-from tests.support.in_process.chunk_server import soon, wait_until
 from tests.support.in_process.cluster import MemoryChunkServer
 
 KEY = ClusterKey.from_secret(b"0" * 64, "test")
@@ -320,12 +320,12 @@ def test_rate_limit_applies_only_to_non_urgent_copies(
     assert replicator.run_once() == 1  # the bucket was not in debt yet
     replicator.queue.add([order(handles[1], sources[0])])
     thread = in_thread(replicator, stop)
-    wait_until(lambda: replicator._channels != set(), soon())
+    wait_until(lambda: replicator._channels != set(), WAIT_S, "the copy has connected")
     replicator.queue.add([order(handles[2], sources[0], urgent=True)])
     assert replicator.run_once() == 1, "the urgent copy bypasses the limit"
     assert store.replica(handles[1]) is None
     replicator.queue.add([order(handles[1], sources[0], urgent=True)])  # promotes the throttled copy
-    wait_until(lambda: store.replica(handles[1]) is not None, soon())
+    wait_until(lambda: store.replica(handles[1]) is not None, WAIT_S, "the replica is stored")
     stop.set()
     replicator.queue.close()
     thread.join(30)
@@ -341,9 +341,9 @@ def test_removing_the_rate_limit_resumes_a_throttled_copy(
     replicator.limit_rate(1)
     replicator.queue.add([order(handle, sources[0], data=data)])
     thread = in_thread(replicator, stop)
-    wait_until(lambda: replicator._channels != set(), soon())
+    wait_until(lambda: replicator._channels != set(), WAIT_S, "the copy has connected")
     replicator.limit_rate(0)
-    wait_until(lambda: store.replica(handle) is not None, soon())
+    wait_until(lambda: store.replica(handle) is not None, WAIT_S, "the replica is stored")
     stop.set()
     replicator.queue.close()
     thread.join(30)
@@ -379,4 +379,4 @@ def test_copy_reads_are_not_client_load_and_yield_to_clients(
         channel.send(ReadChunk(handle, token, 0, BLOCK_SIZE), Deadline.after(30))
         expect(channel.receive(Deadline.after(30)).message, ReadChunkReply)
         channel.skip_payload(BLOCK_SIZE, Deadline.after(30))
-        wait_until(sources[0].service.meter.is_serving_clients, soon())
+        wait_until(sources[0].service.meter.is_serving_clients, WAIT_S, "the source serves a client")

@@ -15,14 +15,14 @@ import pytest
 from dfs.checksum import BLOCK_SIZE, crc32c
 from dfs.chunk.replicator import Replicator
 from dfs.chunk.store import FileStore
-from dfs.errors import ChunkCorrupt, DfsError
+from dfs.errors import ChunkCorrupt
 from dfs.ids import ChunkHandle, new_chunk_handle
 from dfs.net.auth import Rights
 from dfs.net.parts import CopyReplica
-from dfs.testing.cluster import wait_until
 from dfs.testing.replicas import content, flip, path_of, put, quarantined, small_volumes, stored_in
 from tests.support.in_process.chunk_server import KEY, LoopbackChunkServer, loopback_servers, token
 from tests.support.in_process.cluster import MemoryCluster
+from tests.support.waiting import wait_for_error
 from tests.unit.chunk.test_power_cuts import Disk, KilledError
 
 SMALL, LARGE = (random.Random(count).randbytes(count * BLOCK_SIZE + 5) for count in (3, 6))
@@ -159,10 +159,6 @@ def test_reader_takes_each_block_from_a_replica_that_has_it(tmp_path: Path, data
         for path in (cluster.chunk_servers[1].disk / "quarantine").iterdir():
             flip(path, 2)
 
-        def is_reported() -> bool:
-            with cluster.client(timeout_s=0.5) as impatient, pytest.raises(DfsError) as raised:
-                b"".join(impatient.read("/f"))
-            return raised.type is ChunkCorrupt  # on a busy machine, the timeout can expire before all replicas are read
-
-        wait_until(is_reported, 60, "the read reports the corruption")
+        with cluster.client(timeout_s=0.5) as impatient:
+            wait_for_error(lambda: b"".join(impatient.read("/f")), ChunkCorrupt)
         assert b"".join(client.read("/f", offset=BLOCK_SIZE)) == data[BLOCK_SIZE:]

@@ -17,7 +17,8 @@ from dfs.net.frames import encode_frame
 from dfs.net.local import LocalChannel, LocalStream
 from dfs.net.messages import OpenReplicaReply
 from dfs.net.messages.base import RETIRED
-from tests.support.in_process.chunk_server import KEY, LoopbackChunkServer, soon, wait_until
+from dfs.testing.cluster import WAIT_S, wait_until
+from tests.support.in_process.chunk_server import KEY, LoopbackChunkServer, soon
 
 
 @pytest.fixture
@@ -55,7 +56,7 @@ def test_unsolicited_descriptors_are_closed_before_the_handshake(
                 sock.connect(f"\0dfs/{server.store.server_id.hex()}")
                 for _ in range(20):
                     sock.sendmsg([b"D"], [(socket.SOL_SOCKET, socket.SCM_RIGHTS, rights)])
-    wait_until(lambda: held_count(unwanted) == 0, soon())
+    wait_until(lambda: held_count(unwanted) == 0, WAIT_S, "the descriptor is closed")
     with LocalChannel.enter(server.store.server_id, KEY, soon()) as channel:
         assert not channel.is_broken
 
@@ -83,4 +84,4 @@ def test_retired_request_is_unsupported_and_the_connection_stays_open(
             with pytest.raises(Unsupported, match=f"{number:#06x}"):
                 expect(channel.receive(soon()).message, OpenReplicaReply)
     os.close(fd)
-    wait_until(lambda: held_count(unwanted) == 0, soon())
+    wait_until(lambda: held_count(unwanted) == 0, WAIT_S, "the descriptor is closed")

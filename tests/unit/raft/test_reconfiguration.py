@@ -6,7 +6,8 @@ import pytest
 
 from dfs.errors import Conflict
 from dfs.raft.change_plan import MemberChange
-from tests.support.raft.group import RaftGroup, run_group, wait_until
+from tests.support.raft.group import RaftGroup, run_group
+from tests.support.waiting import until
 
 
 async def add(group: RaftGroup, leader: str, name: str) -> None:
@@ -18,7 +19,7 @@ def test_master_that_started_its_own_cluster_is_not_added() -> None:
     async def scenario(group: RaftGroup) -> None:
         for name in ("m1", "m2"):
             await group.start(name, listed=[name])
-        await wait_until(lambda: all(log.is_leader for log in group.logs.values()), "two clusters")
+        await until(lambda: all(log.is_leader for log in group.logs.values()), "two clusters")
         for name, log in group.logs.items():
             await log.propose(name.encode(), 60)
         with pytest.raises(Conflict, match="another cluster"):
@@ -40,7 +41,7 @@ def test_wiped_master_whose_config_lists_only_itself_is_stopped() -> None:
         await group.start("m1", listed=["m1"])
         await group.until_members()
         await group.start("m2", "m3")
-        await wait_until(lambda: group.logs["m1"].status().role == "removed", "m1 has left its empty cluster")
+        await until(lambda: group.logs["m1"].status().role == "removed", "m1 has left its empty cluster")
         await group.lose_disk("m1")
         await group.start("m1")
         await group.until_members()

@@ -1,0 +1,36 @@
+"""Variants of `dfs.testing.cluster.wait_until`: for coroutines, and for a call that must fail in a certain way."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+
+import pytest
+
+from dfs.clock import Deadline
+from dfs.errors import DfsError
+from dfs.testing.cluster import WAIT_S, wait_until
+
+POLL_S = 0.005
+
+
+async def until(condition: Callable[[], bool], what: str = "the condition holds") -> None:
+    """Like `wait_until`, without blocking the event loop."""
+    deadline = Deadline.after(WAIT_S)
+    while not condition():
+        assert not deadline.has_passed, f"timed out waiting until {what}"
+        await asyncio.sleep(POLL_S)
+
+
+def wait_for_error(call: Callable[[], object], kind: type[DfsError] = DfsError, text: str = "") -> None:
+    """Repeat a call that must always fail, until it raises `kind` with `text` in the message.
+
+    A client retries such a call until its timeout, which must therefore be short and may expire before the first reply.
+    """
+
+    def is_raised() -> bool:
+        with pytest.raises(DfsError) as raised:
+            call()
+        return isinstance(raised.value, kind) and text in str(raised.value)
+
+    wait_until(is_raised, WAIT_S, f"the call raises {kind.__name__} {text}")
