@@ -9,11 +9,14 @@ import sys
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
+from dfs.clock import Deadline
 from dfs.config import load_config
 from dfs.errors import DfsError
 from dfs.local.cluster import LocalCluster
 from dfs.local.ports import free_ports
 from dfs.system.file_handle import file_handle
+from dfs.testing.cluster import WAIT_S
+from tests.support.timeouts import PATIENT_ELECTIONS
 
 ADDRESS = re.compile(r"\b127\.0\.\d\.1:(\d+)")
 
@@ -24,6 +27,17 @@ def give_free_ports(cluster_ini: Path, host: str = "127.0.0.1") -> None:
     old = sorted(set(ADDRESS.findall(text)))
     new = dict(zip(old, free_ports(len(old)), strict=True))
     cluster_ini.write_text(ADDRESS.sub(lambda match: f"{host}:{new[match[1]]}", text), encoding="utf-8")
+
+
+def make_elections_patient(cluster_ini: Path) -> None:
+    """Set the election timeouts of tests/support/timeouts.py. The other timeouts of these files are patient already."""
+    text = re.sub(r"(?m)^election_timeout_.*\n", "", cluster_ini.read_text(encoding="utf-8"))
+    lines = "".join(f"{key} = {value}\n" for key, value in PATIENT_ELECTIONS.items())
+    cluster_ini.write_text(text.replace("[cluster]\n", f"[cluster]\n{lines}"), encoding="utf-8")
+
+
+def wait_settled(cluster_ini: Path) -> None:
+    LocalCluster(load_config(cluster_ini)).wait_healthy(Deadline.after(WAIT_S), must_settle=True)
 
 
 def adopt_as_original(data: Path) -> None:
@@ -56,6 +70,7 @@ def running(cluster_ini: Path, launchers: Mapping[str, Sequence[str]] | None = N
 
     The caller may modify `launchers` to change how a node is started the next time.
     """
+    make_elections_patient(cluster_ini)
     config = load_config(cluster_ini)
     local = LocalCluster(config, launchers)
     try:

@@ -17,7 +17,6 @@ import signal
 import subprocess
 import sys
 import tempfile
-import time
 import traceback
 from pathlib import Path
 from types import TracebackType
@@ -25,7 +24,6 @@ from typing import Any
 
 ROOT = Path(__file__).parent.parent.parent
 CALL_TIMEOUT_S = 90
-HEALTH_WAIT_S = 30
 STREAMS = ("in", "out", "err")
 
 
@@ -33,6 +31,7 @@ class Commands:
     """A context manager that runs commands against `cluster_ini` with a private home directory. Not thread-safe."""
 
     def __init__(self, cluster_ini: Path, tree: Path = ROOT) -> None:
+        self.cluster_ini = cluster_ini
         self._folder = Path(tempfile.mkdtemp(prefix="dfs-user-"))
         kept = {name: value for name, value in os.environ.items() if not name.startswith(("DFS_", "XDG_"))}
         self.environment = {
@@ -81,13 +80,6 @@ class Commands:
         """Run a command with --json and return the parsed output."""
         place = words.index("--") if "--" in words else len(words)
         return json.loads(self.do(*words[:place], "--json", *words[place:]))
-
-    def status(self, *options: str) -> subprocess.CompletedProcess[bytes]:
-        """Repeat `dfs status` while the cluster is degraded, which one late heartbeat can cause on a busy machine."""
-        deadline = time.monotonic() + HEALTH_WAIT_S
-        while (done := self.run("status", *options)).returncode == 1 and time.monotonic() < deadline:
-            pass
-        return done
 
 
 def summary(done: subprocess.CompletedProcess[bytes]) -> str:

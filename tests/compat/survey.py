@@ -13,6 +13,7 @@ from typing import Any
 
 from dfs.paths import to_local
 from dfs.testing.cluster import wait_until
+from tests.compat.clusters import wait_settled
 from tests.compat.commands import Commands
 
 PAGE = 500  # paths per command line
@@ -52,7 +53,8 @@ def survey(dfs: Commands) -> dict[str, Any]:
 
 
 def _status(dfs: Commands) -> Any:
-    status = json.loads(dfs.status("--json").stdout)
+    wait_settled(dfs.cluster_ini)
+    status = json.loads(dfs.run("status", "--json").stdout)
     assert status["health"] == "healthy", status["problems"]
     return status
 

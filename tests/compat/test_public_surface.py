@@ -22,7 +22,7 @@ from typing import Any
 import pytest
 
 from dfs.local.cluster import LocalCluster
-from tests.compat.clusters import give_free_ports, running
+from tests.compat.clusters import give_free_ports, running, wait_settled
 from tests.compat.command_line import Shape, command_options, lost_keys, refused_options, shape
 from tests.compat.commands import ROOT, Commands, summary
 from tests.compat.library import breaking_changes, library_surface
@@ -95,7 +95,9 @@ def run_calls(dfs: Commands, cluster_ini: Path, place: Path) -> tuple[dict[str, 
         if "{trash}" in words:
             given = words.replace("{trash}", str(dfs.json("trash", "ls")[-1]["trash_id"]))
         command, *rest = shlex.split(given.replace("\\", "\\\\"))
-        done = dfs.status(*rest) if command == "status" else dfs.run(command, *rest, stdin=stdin, cwd=work)
+        if command == "status":
+            wait_settled(cluster_ini)
+        done = dfs.run(command, *rest, stdin=stdin, cwd=work)
         if str(done.returncode) not in codes:
             wrong.append(f"dfs {summary(done)}, was {' or '.join(codes)}")
         elif "--json" in words and done.returncode in (0, 1) and done.stdout:

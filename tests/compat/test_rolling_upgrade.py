@@ -20,6 +20,7 @@ import pytest
 from dfs.client import ClusterAccess, DfsClient
 from dfs.clock import Deadline
 from dfs.errors import Unsupported
+from dfs.feature_level import LEVEL
 from dfs.local.cluster import LocalCluster
 from dfs.testing.cluster import wait_until
 from tests.compat.clusters import give_free_ports, release, running
@@ -187,14 +188,15 @@ def check_upgrade_and_rollback(cluster: Upgrade, earlier: Path, *, pause_s: floa
     assert cluster.end_writers() == {}
 
 
-@of_the_first
-def test_level_1_master_refuses_to_start_after_finish_upgrade(earlier: Path, tmp_path: Path) -> None:
+@pytest.mark.parametrize("earlier", [FIRST, LATER[-1]], indirect=True)
+def test_older_master_refuses_to_start_after_finish_upgrade(earlier: Path, tmp_path: Path) -> None:
     with cluster_of(earlier, tmp_path) as cluster, client_of(cluster) as client:
         client.put(io.BytesIO(b"of then"), "/file")
         for name in cluster.daemons.names:
             cluster.start_as(name, ROOT)
         cluster.daemons.wait_healthy(Deadline.after(WAIT_S))
         wait_until(lambda: not client.admin.finish_upgrade().missing, WAIT_S, "all nodes report the new feature level")
+        assert client.cluster_status().level == LEVEL
         cluster.start_as("m1", earlier)
         wait_until(lambda: cluster.daemons.died() == ["m1"], WAIT_S, "the old master exits")
         assert "upgrade" in cluster.daemons.log_tail("m1"), "the log must say what to do"
