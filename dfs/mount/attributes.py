@@ -14,6 +14,7 @@ from dfs.mount import protocol as k
 from dfs.mount.content import Content
 from dfs.mount.credentials import CAP_SYS_ADMIN, has_capability, may_keep_setgid, without_privileges
 from dfs.mount.device import STORED
+from dfs.mount.freshness import NEVER
 from dfs.mount.names import PERMISSIONS, Handler, Names, os_error
 from dfs.mount.nodes import Node, Nodes
 from dfs.mount.open_files import OpenFiles
@@ -113,7 +114,7 @@ class AttributeRequests:
         except LimitExceeded:
             raise os_error(errno.ENOSPC) from None  # as on a local disk; programs go on without the attribute
         if new.xattrs:
-            node.no_xattrs_s = 0.0
+            node.no_xattrs_s = NEVER
         return ()
 
     def _new_acl(self, header: k.Header, value: bytes) -> NewAttributes:

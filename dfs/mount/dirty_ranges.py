@@ -97,7 +97,7 @@ class DirtyRanges:
     """Changes to a file of `size` bytes. Not thread-safe. Returned parts are valid until the next change."""
 
     def __init__(self, size: int) -> None:
-        self._base_size = size
+        self.base_size = size
         self.kept = size  # the length of the prefix in which the base content is still visible
         self.size = size
         self.min_size = math.inf  # the smallest size to which the file was truncated
@@ -168,13 +168,13 @@ class DirtyRanges:
 
     def rebase(self, base_size: int) -> None:
         """Adapt to a base content whose size another client has changed."""
-        if self.kept == self._base_size:  # no local truncation has shortened it
+        if self.kept == self.base_size:  # no local truncation has shortened it
             end = self._starts[-1] + len(self._runs[-1]) if self._starts else 0
-            self.size = max(base_size, end if self.size == self._base_size else self.size)
+            self.size = max(base_size, end if self.size == self.base_size else self.size)
             self.kept = base_size
         else:
             self.kept = min(self.kept, base_size)
-        self._base_size = base_size
+        self.base_size = base_size
 
     # --- looking ------------------------------------------------------------------------------------------
 

@@ -13,13 +13,14 @@ from dfs.mount import protocol as k
 from dfs.mount.access_key import OwnerMap
 from dfs.mount.attributes import AttributeRequests
 from dfs.mount.client import MountClient
-from dfs.mount.content import Content, Memory
+from dfs.mount.content import Content
 from dfs.mount.delegations import DelegatingHolder
 from dfs.mount.feed import ChangeFeed
 from dfs.mount.fencing import Scope, Sessions, changing, session_of
 from dfs.mount.handover.state import FolderNote, HandoverState
 from dfs.mount.lease import OpenFileLease
 from dfs.mount.locks import LockRequests
+from dfs.mount.memory import Memory
 from dfs.mount.names import Handler, Names
 from dfs.mount.nodes import Node, Nodes
 from dfs.mount.open_directories import OpenDirectories
@@ -92,7 +93,7 @@ class Filesystem:
         self._contents: dict[Node, Content] = {}
         self._feed = ChangeFeed(client, self._nodes, notify)
         names = Names(client, self._nodes, self._contents, self._feed.expire, StaleRetries(handover), info.owners)
-        self._directories = OpenDirectories(client, self._nodes, names, handover)
+        self._directories = OpenDirectories(client, self._nodes, names, handover, notify)
         self._files = OpenFiles(
             client,
             self._nodes,

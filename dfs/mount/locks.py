@@ -29,7 +29,8 @@ from dfs.mount.lock_owners import LockOwners, Owner
 from dfs.mount.names import Handler, os_error
 from dfs.mount.nodes import Node, Nodes
 from dfs.mount.open_files import Notify
-from dfs.mount.status import GONE, NO_VERSION
+from dfs.mount.page_cache import refresh_pages
+from dfs.mount.status import GONE
 from dfs.net import messages as m
 from dfs.net.parts import LOCK_END, FileLock
 
@@ -324,18 +325,10 @@ class LockRequests:
         return is_current
 
     def _refresh(self, content: Content, *, invalidates: bool) -> bool:
-        try:
+        with suppress(*GONE):  # a stale handle can still be locked
             if content.is_dirty:
                 content.commit()
-            version = content.revalidate()
-        except GONE:  # a stale handle can still be locked
-            return True
-        if version == content.cached_version != NO_VERSION:  # NO_VERSION: a local process has written since
-            return True
-        if invalidates:
-            self._notify(k.invalidate_inode(content.node.id, with_pages=True))
-            content.cached_version = version
-        return invalidates
+        return refresh_pages(content, self._notify if invalidates else None)
 
     # --- waiting --------------------------------------------------------------------------------------------
 

@@ -19,6 +19,7 @@ from dfs.mount import protocol as k
 from dfs.mount.access_key import OwnerMap
 from dfs.mount.client import MountClient
 from dfs.mount.content import Content
+from dfs.mount.freshness import NEVER, is_superseded
 from dfs.mount.nodes import NO_ACLS, Listing, Node, Nodes
 from dfs.mount.stale_retries import StaleRetries
 from dfs.mount.status import DIRTY_VERSION, GrowingStatus, attributes_of, version_of
@@ -58,6 +59,7 @@ class Names:
     ) -> None:
         """`contents` holds the open files. `expire` invalidates a dentry after the current request."""
         self._client, self._nodes, self._contents, self._expire = client, nodes, contents, expire
+        self._freshness = nodes.freshness
         self.retries = retries
         self._has_owner_map, self.owners = owners is not None, owners or OwnerMap()
         self.handlers: dict[type[k.Body], Handler] = {
@@ -78,9 +80,11 @@ class Names:
         """Return the attributes of a node for the kernel: `status` with the uncommitted changes applied."""
         while True:
             content = self._contents.get(node)
+            if content is not None and status.inode == node.inode and version_of(status) > version_of(content.status):
+                content.update(status)  # reads must not stop short of the size that the kernel is told
             dirty = None if content is None else content.dirty_status()
             version = (status.version, status.size) if dirty is None else DIRTY_VERSION
-            if dirty is not None or version >= node.committed_version:
+            if dirty is not None or not is_superseded(version, node):
                 break
             status = self.status(node)  # the given one predates a local commit
         node.kernel_version = version
@@ -95,6 +99,8 @@ class Names:
         elif isinstance(status, GrowingStatus) and (appended_ns := node.appended_ns) > found.mtime_ns:
             ctime_ns = max(found.ctime_ns, appended_ns)  # the masters lag by up to `TOUCH_INTERVAL_S`
             found = found._replace(atime_ns=appended_ns, mtime_ns=appended_ns, ctime_ns=ctime_ns)
+        elif content is not None and (ctime_us := content.shown_ctime_us(status)) != status.ctime_us:
+            found = found._replace(ctime_ns=ctime_us * 1000)
         return found if node.atime_ns is None else found._replace(atime_ns=node.atime_ns)
 
     def entry(self, parent: Node, name: str, status: FileStatus, asked_s: float) -> bytes:
@@ -113,15 +119,24 @@ class Names:
         except BaseException:
             self._nodes.forget(node.id, 1)  # the kernel gets an error instead
             raise
-        node.has_attributes |= not node.is_open and asked_s >= max(node.changed_s, node.remote_change_s)
+        if not node.is_open:
+            self._note_attributes(node, asked_s)
         return reply
 
     def attributes_reply(self, node: Node) -> bytes:
         """Return the reply to GETATTR or SETATTR."""
         status, asked_s = self._committed_status(node)
         reply = k.attributes(self.attributes(node, status), self._valid_s(status, asked_s, node))
-        node.has_attributes |= asked_s >= max(node.changed_s, node.remote_change_s)
+        self._note_attributes(node, asked_s)
         return reply
+
+    def _note_attributes(self, node: Node, asked_s: float) -> None:
+        if self._freshness.is_latest(asked_s, node):
+            node.attributes_s = max(node.attributes_s, asked_s)
+
+    def _has_attributes(self, node: Node) -> bool:
+        """Return whether the `acls` and `inherited_gid` of a node may be used."""
+        return self._freshness.is_undisturbed(node.attributes_s, node)
 
     def _valid_s(self, status: FileStatus, asked_s: float, *nodes: Node) -> float:
         """Return how long the kernel may cache a reply about the last of these nodes."""
@@ -130,7 +145,7 @@ class Names:
         content = self._contents.get(nodes[-1])
         if (content is not None and content.is_writable) or isinstance(status, GrowingStatus):
             return VALID_S
-        return TRACKED_VALID_S if self._nodes.is_tracked(asked_s, *nodes) else VALID_S
+        return TRACKED_VALID_S if self._freshness.is_tracked(asked_s, *nodes) else VALID_S
 
     def status(self, node: Node) -> FileStatus:
         """Fetch the status of a node. Raise `Conflict` if it no longer exists, so that the kernel looks it up again."""
@@ -164,12 +179,12 @@ class Names:
     def _committed_status(self, node: Node, *, is_fresh: bool = False) -> tuple[FileStatus, float]:
         """Return the committed status of a node and when it was requested. `is_fresh` bypasses the cache."""
         content = self._contents.get(node)
-        if content is not None and node.has_attributes and content.is_dirty:
-            return content.status, 0.0
+        if content is not None and self._has_attributes(node) and content.is_dirty:
+            return content.status, NEVER
         cached = None if is_fresh else self._nodes.cached(node)
         if cached is not None and not isinstance(cached[0], GrowingStatus):
             if content is not None and content.is_dirty:
-                content.update(cached[0])
+                content.update(*cached)
             return cached
         asked_s = time.monotonic()
         if content is None:
@@ -178,7 +193,7 @@ class Names:
             status = self.status(node)
         except errors.Conflict:  # what its reader has located can still be read
             return content.status, asked_s
-        content.update(status)  # otherwise reads would stop at the old size
+        content.update(status, asked_s)  # otherwise reads would stop at the old size
         return status, asked_s
 
     def current(self, node: Node, *, is_fresh: bool = False) -> FileStatus:
@@ -189,18 +204,18 @@ class Names:
 
     def xattrs(self, node: Node) -> dict[str, bytes]:
         """Return the extended attributes of a node."""
-        if self._nodes.is_current(node.no_xattrs_s):
+        if self._freshness.is_current(node.no_xattrs_s):
             return {}
         asked_s = time.monotonic()
         found = dict(self._client.xattrs(node.path))
-        if not found and asked_s > max(node.changed_s, node.remote_change_s):
+        if not found and self._freshness.is_latest(asked_s, node):
             node.no_xattrs_s = asked_s
         return found
 
     def with_attributes(self, header: k.Header) -> Node:
         """Return the node of a request, after making sure that its `acls` and `inherited_gid` are current."""
         node = self._nodes[header.node]
-        if not node.has_attributes:
+        if not self._has_attributes(node):
             self.attributes_reply(node)
         return node
 
@@ -242,7 +257,7 @@ class Names:
             if name not in listing.entries:
                 return None, listing.asked_s
             status = listing.entries.get(name)
-            if status is not None and not self._nodes.is_outdated(status.inode, listing.asked_s):
+            if status is not None and self._freshness.is_listed_current(listing.asked_s, status.inode):
                 return status, listing.asked_s
         asked_s = time.monotonic()
         try:
@@ -336,7 +351,7 @@ class Names:
             node = self._nodes.refer(parent, name, status, is_durable=self._client.adapter.has_inodes)
         else:
             node = self._nodes.add_unnamed(parent, status)
-        node.no_xattrs_s, node.has_attributes = 0.0 if status.xattrs else asked_s, asked_s >= node.remote_change_s
+        node.no_xattrs_s, node.attributes_s = NEVER if status.xattrs else asked_s, asked_s
         self._nodes.cache(node, status, asked_s)
         return k.entry(node.id, self.attributes(node, status), self._valid_s(status, asked_s, parent, node)), node
 

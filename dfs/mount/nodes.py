@@ -26,16 +26,15 @@ from msgspec.structs import replace
 from dfs import paths
 from dfs.clock import random_fraction
 from dfs.errors import Conflict
+from dfs.mount.freshness import NEVER, Freshness
 from dfs.mount.handover.state import HandoverState, NodeNote, Orphan
 from dfs.mount.protocol import ROOT
 from dfs.mount.status import NO_VERSION, GrowingStatus, growing, is_growing
 from dfs.net.parts import FileStatus, Kind
 
-ANSWER_AGE_MAX_S: Final = 0.3  # how long a reply may be reused while the change feed is down
 LISTED_MAX: Final = 100_000  # entries in all cached listings, about 50 MiB
 ABSENT_MAX: Final = 1000  # long-lived negative dentries per directory
 CACHED_MAX: Final = 10_000  # nodes with a cached status, about 500 bytes each
-CHANGED_MAX: Final = 10_000  # recently changed inodes; beyond this, all earlier listings are discarded
 YOUNG_S: Final = 3600.0  # a file that this mount created so recently skips the trash
 RANDOM_BASE: Final = 1 << 60  # the lowest random node ID; earlier releases counted from 2
 DURABLE_BASE: Final = 1 << 61  # a durable node ID is this plus the inode
@@ -86,6 +85,7 @@ class Node:
         "aliases",
         "appended_ns",
         "atime_ns",
+        "attributes_s",
         "cached_version",
         "changed_s",
         "changes",
@@ -93,7 +93,6 @@ class Node:
         "committed_version",
         "copy_inode",
         "created_s",
-        "has_attributes",
         "has_pages",
         "id",
         "inherited_gid",
@@ -112,6 +111,8 @@ class Node:
         "name",
         "no_xattrs_s",
         "orphan",
+        "paged_s",
+        "pages_s",
         "parent",
         "path",
         "references",
@@ -139,10 +140,10 @@ class Node:
         self.aliases: tuple[tuple[Node, str], ...] = ()  # other cached names, oldest first
         self.validated: str | tuple[int, int] = ""  # see `Names.is_still_named`
         # Attributes
-        self.has_attributes = False  # false after a remote change, a feed gap, an unlink or a handover
+        self.attributes_s = NEVER  # when the status was requested from which the next two fields come
         self.inherited_gid: int | None = None  # the group of new entries, in a setgid directory
         self.acls = NO_ACLS  # the system.* extended attributes, which come with each status
-        self.no_xattrs_s = 0.0  # when it was last known to have no extended attributes
+        self.no_xattrs_s = NEVER  # when it was last known to have no extended attributes
         self.atime_ns: int | None = None  # as set by utimensat(2); the cluster does not store it
         self.changed_s = 0.0  # when the last local change completed; a status requested earlier is stale
         self.remote_change_s = 0.0  # when the change feed last reported it or one of its entries
@@ -153,6 +154,8 @@ class Node:
         self.kernel_version = NO_VERSION  # of the attributes that the kernel has
         self.cached_version = NO_VERSION  # of the kernel's page cache
         self.has_pages = False  # whether the page cache may hold any of its data
+        self.pages_s = NEVER  # when the status was requested that last confirmed `cached_version`
+        self.paged_s = NEVER  # when the kernel last read into the page cache
         self.appended_ns = 0  # when this mount last appended a record to its open tail
         self.touched_s = -math.inf  # when this mount last updated the mtime for such a record
         # Directories
@@ -193,6 +196,11 @@ class Node:
             names.append(node.name)
         return ""
 
+    @property
+    def shown_path(self) -> str:
+        """The path for messages."""
+        return self.cached_path() or self.name
+
     def entry_path(self, name: str) -> str:
         """Return the request path of an entry of this directory."""
         return f"{self.path}/{name}"
@@ -223,9 +231,7 @@ class Nodes:
         self._cached: dict[int, tuple[FileStatus, float]] = {}  # by node ID: a status, and when it was requested
         self._listed: dict[int, int] = {}  # by node ID, oldest first: the size of each cached listing
         self._listed_count = 0
-        self._changed_s: dict[int, float] = {}  # by inode; a listed status that was requested earlier is stale
-        self._changed_floor_s = 0.0  # the same for all other inodes
-        self._tracked_s = math.inf  # since when the change feed has had no gap
+        self.freshness = Freshness()
         self._bind_root()
         self._restore()
         self._ids = itertools.count(RANDOM_BASE + int(random_fraction() * RANDOM_BASE / 2))
@@ -381,7 +387,7 @@ class Nodes:
         is_durable = is_durable and not is_in_snapshot and status.inode not in self._by_inode
         node_id = DURABLE_BASE + status.inode if is_durable else next(self._ids)
         node = Node(node_id, parent, name, status.kind, status.inode)
-        node.remote_change_s = self._changed_s.get(status.inode, self._changed_floor_s)
+        node.remote_change_s = self.freshness.last_change_s(status.inode)
         self._nodes[node.id] = node
         if is_in_snapshot and parent is not None:
             node.is_in_snapshot, node.path = True, parent.entry_path(name)
@@ -533,9 +539,9 @@ class Nodes:
 
     def _outdate(self, node: Node) -> None:
         """Discard the cached status of a node after a local change whose reply had none."""
-        node.changed_s, node.has_attributes = time.monotonic(), False
+        node.changed_s, node.attributes_s = time.monotonic(), NEVER
         self._cached.pop(node.id, None)
-        self._mark_changed(node.inode)
+        self.freshness.inode_changed(node.inode)
 
     def _entries_changed(self, directory: Node, changed_us: int) -> None:
         """Advance the times of a directory to `changed_us`, by the masters' clock; 0 if that is unknown."""
@@ -547,40 +553,31 @@ class Nodes:
             if changed_us > status.ctime_us:
                 status = replace(status, mtime_us=changed_us, mtime_rest_ns=0, ctime_us=changed_us)
             self._cached[directory.id] = status, asked_s
-        self._mark_changed(directory.inode)
-
-    def _mark_changed(self, inode: int) -> None:
-        """Invalidate the status of an inode in all listings. The caller holds the lock."""
-        if len(self._changed_s) >= CHANGED_MAX:
-            self._changed_floor_s, self._changed_s = time.monotonic(), {}
-        self._changed_s[inode] = time.monotonic()
-
-    def is_outdated(self, inode: int, asked_s: float) -> bool:
-        """Return whether an inode may have changed since a listing with its status was requested."""
-        return asked_s < self._changed_s.get(inode, self._changed_floor_s)
+        self.freshness.inode_changed(directory.inode)
 
     # --- cached statuses and listings -----------------------------------------------------------------------
 
     def cached(self, node: Node) -> tuple[FileStatus, float] | None:
         """Return the cached status of a node and when it was requested, if it is still valid."""
         cached = self._cached.get(node.id)
-        return cached if cached is not None and (cached[1] >= self._tracked_s or self.is_current(cached[1])) else None
+        return cached if cached is not None and self.freshness.is_current(cached[1]) else None
 
     def cache(self, node: Node, status: FileStatus, asked_s: float) -> None:
         """Cache a status that was requested at `asked_s`, unless the node has changed since."""
         with self._lock:
             cached = self._cached.get(node.id)
-            if asked_s >= max(node.remote_change_s, node.changed_s, 0.0 if cached is None else cached[1]):
+            if self.freshness.is_latest(asked_s, node) and (cached is None or asked_s >= cached[1]):
                 self._store(node, status, asked_s)
 
     def cache_change(self, node: Node, status: FileStatus, asked_s: float) -> None:
         """Cache the result of a local change that began at `asked_s`, and invalidate all earlier requests."""
         with self._lock:
             cached, node.changed_s = self._cached.get(node.id), time.monotonic()
-            is_latest = asked_s >= node.remote_change_s and (cached is None or status.ctime_us >= cached[0].ctime_us)
+            is_undisturbed = self.freshness.is_undisturbed(asked_s, node)
+            is_latest = is_undisturbed and (cached is None or status.ctime_us >= cached[0].ctime_us)
             if is_latest:
-                self._store(node, status, node.changed_s if asked_s >= self._tracked_s else asked_s)
-            elif asked_s < node.remote_change_s:
+                self._store(node, status, node.changed_s if self.freshness.is_tracked(asked_s) else asked_s)
+            elif not is_undisturbed:
                 self._cached.pop(node.id, None)
             parent = node.parent
             entries = {} if parent is None or parent.listing is None else parent.listing.entries
@@ -589,7 +586,7 @@ class Nodes:
                 entries[node.name] = status
                 parent.changes += 1
             else:
-                self._mark_changed(node.inode)
+                self.freshness.inode_changed(node.inode)
 
     def _store(self, node: Node, status: FileStatus, asked_s: float) -> None:
         if self._nodes.get(node.id) is not node:  # it was forgotten, and a new node may have its ID
@@ -604,7 +601,7 @@ class Nodes:
     def listing(self, directory: Node) -> Listing | None:
         """Return the cached listing of a directory, if it is still valid."""
         listing = directory.listing
-        if listing is None or self.is_current(listing.asked_s):
+        if listing is None or self.freshness.is_current(listing.asked_s):
             return listing
         directory.listing = None
         return None
@@ -632,31 +629,16 @@ class Nodes:
 
     # --- remote changes -------------------------------------------------------------------------------------
 
-    def is_current(self, asked_s: float) -> bool:
-        """Return whether a reply that was requested at `asked_s` may be reused, unless it was invalidated."""
-        return asked_s >= self._tracked_s or time.monotonic() - asked_s <= ANSWER_AGE_MAX_S
-
-    def is_tracked(self, asked_s: float, *nodes: Node) -> bool:
-        """Return whether a reply about these nodes is valid until the change feed reports one of them."""
-        if asked_s < self._tracked_s:
-            return False
-        for node in nodes:  # noqa: SIM110 - a hot path, and `all` is slower
-            if asked_s < node.remote_change_s:
-                return False
-        return True
-
     def track(self, since_s: float) -> list[Node]:
         """Record since when the change feed has had no gap (`inf` while it is down); return all nodes."""
         with self._lock:
-            self._tracked_s = since_s
-            for node in self._nodes.values():  # the default ACL or group of a directory may have changed in the gap
-                self._drop_cached(node)
+            self.freshness.track(since_s)
             return list(self._nodes.values())
 
     def changed_remotely(self, inode: int) -> list[Node]:
         """Discard what is cached about an inode that another client has changed; return its nodes."""
         with self._lock:
-            self._mark_changed(inode)
+            self.freshness.inode_changed(inode)
             nodes = self.with_inode(inode)
             for node in nodes:
                 self._drop_cached(node)
@@ -668,7 +650,7 @@ class Nodes:
             self._drop_cached(node)
 
     def _drop_cached(self, node: Node) -> None:
-        node.remote_change_s, node.no_xattrs_s, node.has_attributes = time.monotonic(), 0.0, False
+        node.remote_change_s, node.no_xattrs_s = time.monotonic(), NEVER
         node.changes += 1
         node.listing = None
         self._cached.pop(node.id, None)
@@ -676,7 +658,7 @@ class Nodes:
     def add_absent(self, directory: Node, name: str, asked_s: float) -> bool:
         """Record a negative lookup. Return whether the kernel may cache it until it is invalidated."""
         with self._lock:
-            if not self.is_tracked(asked_s, directory):
+            if not self.freshness.is_tracked(asked_s, directory):
                 return False
             directory.children.pop(name, None)
             if len(directory.absent) >= ABSENT_MAX:

@@ -74,9 +74,8 @@ class OpenDirectories:
         nodes: Nodes,
         names: Names,
         handover: HandoverState,
-        notify: Callable[[Notification], None] | None = None,
+        notify: Callable[[Notification], None],
     ) -> None:
-        """Without `notify`, the kernel caches no listings."""
         self._client, self._nodes, self._names, self._handover, self._notify = client, nodes, names, handover, notify
         self._positions = Positions(handover)
         self._directories: dict[int, _OpenDirectory] = {}
@@ -98,9 +97,9 @@ class OpenDirectories:
         handle, node, now_s = self._handover.new_handle(), self._nodes[header.node], time.monotonic()
         note = HandleNote(node.id)
         self._directories[handle] = _OpenDirectory(node, self._handover.save_handle(handle, header.unique, note), note)
-        if self._notify is None or not self._nodes.is_tracked(now_s):
+        if not self._nodes.freshness.is_tracked(now_s):
             return (k.opened(handle, 0),)
-        is_kept = self._nodes.is_tracked(node.listed_s, node) and now_s - node.listed_s < LISTED_S
+        is_kept = self._nodes.freshness.is_tracked(node.listed_s, node) and now_s - node.listed_s < LISTED_S
         node.listed_s = node.listed_s if is_kept else now_s
         return (k.opened(handle, k.OPEN_CACHE_DIRECTORY | (k.OPEN_KEEP_CACHE if is_kept else 0)),)
 
@@ -127,7 +126,7 @@ class OpenDirectories:
         The cache is shared by all handles, so after a change it may combine several versions of the directory.
         """
         node, page = directory.node, directory.page
-        if self._notify is not None and not (page and self._is_current(node, page) and page.is_small_directory):
+        if not (page and self._is_current(node, page) and page.is_small_directory):
             self._notify(k.invalidate_inode(node.id, with_pages=True))  # no request holds the pages of a directory
 
     def _entries(
@@ -145,6 +144,7 @@ class OpenDirectories:
             room -= len(found[-1])
         # The kernel repeats the offset of this request if it gets no reply, or has no room for the first entry.
         offsets, names = ([offset], [paths.encode_name(after)]) if offset >= HASHED else ([], [])
+        is_listed_current = self._nodes.freshness.is_listed_current
         has_attributes = is_plus and self._is_current(node, page)
         last = None if page.has_more or not page.entries else page.entries[-1]
         for status in itertools.islice(page.entries, bisect_right(page.entries, after, key=_NAME), None):
@@ -152,7 +152,7 @@ class OpenDirectories:
             if room < k.entry_size(name, is_plus=is_plus):
                 break
             plus = no_entry
-            if has_attributes and not (is_growing(status) or self._nodes.is_outdated(status.inode, page.asked_s)):
+            if has_attributes and not is_growing(status) and is_listed_current(page.asked_s, status.inode):
                 with contextlib.suppress(errors.Conflict):  # it has just been released
                     plus = self._names.entry(node, status.path, status, page.asked_s)
             offsets.append(END if status is last else offset_of(name))
@@ -194,4 +194,4 @@ class OpenDirectories:
         return _Page(after, reply.entries, reply.has_more, asked_s, changes)
 
     def _is_current(self, node: Node, page: _Page) -> bool:
-        return node.changes == page.changes and self._nodes.is_current(page.asked_s)
+        return node.changes == page.changes and self._nodes.freshness.is_current(page.asked_s)

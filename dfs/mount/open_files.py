@@ -22,22 +22,26 @@ from dfs.mount import protocol as k
 from dfs.mount.appenders import Appenders
 from dfs.mount.client import MountClient, status_of
 from dfs.mount.close_batches import CloseBatches
-from dfs.mount.content import NOTHING_NEW, Content, Memory, send_attributes
+from dfs.mount.commit import Services, send_attributes
+from dfs.mount.content import Content
 from dfs.mount.credentials import CAP_FSETID, SET_IDS, has_capability, without_privileges
 from dfs.mount.fencing import UNKNOWN, Scope, session_of
+from dfs.mount.freshness import NEVER, may_keep_pages, may_open_at
 from dfs.mount.handover.calls import COMMIT
 from dfs.mount.handover.records import Record
 from dfs.mount.handover.state import HandleNote, HandoverState, RecoveredFile
+from dfs.mount.layers import NOTHING_NEW
+from dfs.mount.memory import Memory
 from dfs.mount.names import DEVICES, PERMISSIONS, TRACKED_VALID_S, Handler, Names, check_new_name, os_error
 from dfs.mount.nodes import Node, Nodes
 from dfs.mount.packs import Pack
+from dfs.mount.page_cache import PageFollower, note_direct_write
 from dfs.mount.prefetch import Prefetcher
 from dfs.mount.status import GONE, NO_VERSION, GrowingStatus, Version, version_of, with_mtime
 from dfs.mount.truncation import Layout
 from dfs.net.parts import DEVICE_XATTR, FileStatus, NewAttributes
 
 COMMITTERS: Final = 4  # threads for background commits
-RETRY_S: Final = 600.0  # how long the commit of a closed file is retried if no program got its error
 SHUTDOWN_S: Final = 20.0  # after an unmount, the time within which the commits of open files may start
 READS_MAX: Final = 5  # attempts to read the end of a file that keeps growing
 KEEP_SIZE: Final = 0x01  # flags of fallocate(2)
@@ -75,8 +79,9 @@ class _OpenFile:
         self.is_flush_deferred = False  # the last FLUSH left a truncation uncommitted
         self.losses_reported = len(content.losses)
 
-    def commit(self) -> None:
+    def commit(self, caller: k.Header) -> None:
         """Commit all earlier writes. Raise the error of an append with an unknown outcome once per handle."""
+        self.content.end_append(caller.pid)
         reported = self.losses_reported
         try:
             self.content.commit()
@@ -132,21 +137,13 @@ class OpenFiles:
         self._background = ThreadPoolExecutor(COMMITTERS, "dfs-mount-commit")
         self._appenders = Appenders(client)
         self._batches = CloseBatches(client, handover, chunk_size)
-        self._new_content = partial(
-            Content,
-            client,
-            nodes,
-            chunk_size=chunk_size,
-            memory=memory,
-            appenders=self._appenders,
-            background=self._background,
-            handover=handover,
-        )
+        self._services = Services(client, nodes, handover, memory, self._appenders, self._background, chunk_size)
+        self._pages = PageFollower(nodes.freshness, notify)
         self._lock = threading.Lock()  # guards `_contents` and the user counts
         self._files: dict[int, _OpenFile] = {}
-        self._retrying: dict[Content, float] = {}  # closed files that are still dirty, with their deadlines
+        self._retrying: set[Content] = set()  # closed files that are still dirty; each counts as one user
         self._is_closed = False
-        self._queued: set[Callable[[], object]] = set()  # background tasks that have not started
+        self._queued: set[object] = set()  # the subjects of the background tasks that have not started
         self.handlers: dict[type[k.Body], Handler] = {
             k.Create: self._create,
             k.CreateTemporary: self._create_temporary,
@@ -190,7 +187,7 @@ class OpenFiles:
     def _resume(
         self, node: Node, status: FileStatus, recovered: dict[int, RecoveredFile], packs: dict[int, Pack]
     ) -> Content:
-        content = self._contents[node] = self._new_content(node, status)
+        content = self._contents[node] = Content(self._services, node, status, NEVER)
         node.is_open = True
         content.writers.add(UNKNOWN)
         if (found := recovered.pop(node.id, None)) is not None:
@@ -272,13 +269,13 @@ class OpenFiles:
         is_write_only, is_read_only = flags & os.O_ACCMODE == os.O_WRONLY, flags & os.O_ACCMODE == os.O_RDONLY
         if node.is_in_snapshot and not is_read_only:
             raise os_error(errno.EROFS)  # otherwise only close would fail
-        known, layout = created, None
+        known, layout, asked_s = created, None, time.monotonic()
         if is_checked and is_read_only and not flags & os.O_TRUNC and (known := self._unchanged(header, node)):
             is_checked = False
         if flags & os.O_TRUNC and not is_read_only:  # with O_RDONLY no data follows, so the truncation is not delayed
             layout = self._layout(node)
             known = None if layout is None else layout.status
-        content, status, version = self._get(node, known, is_read=not is_write_only)
+        content, status, version = self._get(node, known, asked_s, is_read=not is_write_only)
         try:
             if is_checked:
                 self._names.require_named(header, node, status)
@@ -286,10 +283,10 @@ class OpenFiles:
             if not is_read_only or flags & os.O_TRUNC:
                 content.writers.add(session_of(header.pid))
             content.is_appended |= bool(flags & os.O_APPEND)
-            if version not in (NO_VERSION, node.kernel_version):  # the kernel must fetch the size before it reads
-                self._stop_caching(node)
+            if node.kernel_version == NO_VERSION or version not in (NO_VERSION, node.kernel_version):
+                self._stop_caching(node)  # the kernel must fetch the size before it reads
             content.may_have_capability = created is None
-            content.is_new = created is not None and not is_read_only
+            content.is_created = created is not None and not is_read_only
             if open_flags & k.OPEN_KILL_SUIDGID:
                 self.drop_privileges(header, node)
             if flags & os.O_TRUNC:
@@ -304,13 +301,12 @@ class OpenFiles:
         is_log_reader = is_read_only and content.is_growing
         is_direct = self._has_direct_writes and bool(is_write_only or flags & os.O_APPEND or is_log_reader)
         flags |= os.O_DIRECT if is_direct else 0
-        # Local writes go through the page cache, so it stays valid if it was valid before.
-        is_cached = content.cached_version != NO_VERSION and version in (NO_VERSION, content.cached_version)
-        is_cached &= version != NO_VERSION or version_of(status) <= content.cached_version  # dirty on an old base
+        is_cached = may_keep_pages(node.cached_version, version_of(status), is_dirty=version == NO_VERSION)
         is_cached |= not node.has_pages and not is_write_only and self._begin_pages(content, version)
         node.has_pages |= is_write_only and not is_direct
         if not is_cached:
-            content.cached_version = NO_VERSION  # until the kernel has processed the reply and dropped its pages
+            node.cached_version = NO_VERSION  # until the kernel has processed the reply and dropped its pages
+        node.pages_s = asked_s
         handle = self._handover.new_handle()
         slot = self._handover.save_handle(handle, header.unique, HandleNote(node.id, flags, content.status))
         self._files[handle] = _OpenFile(content, flags, slot, NO_VERSION if is_cached else version)
@@ -360,7 +356,7 @@ class OpenFiles:
             is_first, node.has_pages = not node.has_pages, True
             if not is_first or version == NO_VERSION or version != version_of(content.status):
                 return False
-            content.cached_version = version
+            node.cached_version = version
             self._use_prefetched(content, may_wait=False)
             if (data := content.inline_data(version)) is not None:
                 with contextlib.suppress(OSError):  # the kernel is short of memory, and will send a READ
@@ -368,16 +364,15 @@ class OpenFiles:
             return True
 
     def _get(
-        self, node: Node, status: FileStatus | None = None, *, is_read: bool = False
+        self, node: Node, status: FileStatus | None = None, asked_s: float = NEVER, *, is_read: bool = False
     ) -> tuple[Content, FileStatus, Version]:
-        """Add a user to the content of a file; `_put` removes it. `status` may save a request.
-
-        Also return the current status, and the version as `Content.update` returns it.
-        """
+        """Add a user to the content of a file; `_put` removes it. A `status` that was valid at `asked_s` may save a
+        request. Also return the current status, and the version as `Content.update` returns it."""
+        is_located = is_read
         while True:
             content, reader = self._contents.get(node), None
             if content is None and status is None:
-                reader = self._open_reader(node) if is_read else None
+                asked_s, reader = time.monotonic(), self._open_reader(node) if is_located else None
                 status = self._names.status(node) if reader is None else reader.status
             with self._lock:
                 if self._contents.get(node) is not content:  # opened or closed concurrently
@@ -385,17 +380,20 @@ class OpenFiles:
                     continue
                 if content is None:
                     assert status is not None, "fetched above"
-                    content = self._contents[node] = self._new_content(node, status, reader=reader)
-                    content.cached_version, content.user_count, node.is_open = node.cached_version, 1, True
+                    if not may_open_at(asked_s, version_of(status), node):
+                        status, is_located = None, False
+                        continue
+                    content = self._contents[node] = Content(self._services, node, status, asked_s, reader)
+                    content.user_count, node.is_open = 1, True
                     return content, status, version_of(status)
                 content.user_count += 1
             try:
-                status = content.refresh() if is_read else self._names.status(node)
+                asked_s, status = time.monotonic(), content.refresh() if is_read else self._names.status(node)
                 if is_read and version_of(status) > version_of(content.status) and content.is_dirty:
                     # The dirty data pins an outdated base version, which would break close-to-open consistency.
                     self._stop_caching(node)
                     status = content.refresh() if content.commit_quietly() else status
-                return content, status, content.update(status)
+                return content, status, content.update(status, asked_s)
             except BaseException:
                 self._put(content)
                 raise
@@ -409,26 +407,24 @@ class OpenFiles:
 
     # --- closing --------------------------------------------------------------------------------------------
 
-    def _put(self, content: Content, *, is_last_try: bool = False) -> None:
-        """Remove a user from a content. The last one commits it. If that fails and no program has got the error,
-        `commit_due` retries, unless `is_last_try`."""
+    def _put(self, content: Content) -> None:
+        """Remove a user from a content. The last one commits it. If that fails, `commit_due` retries for as long as the
+        file exists: an error of `close` may have reached nobody, as at the exit of a process."""
         node, may_commit = content.node, not self._is_closed  # `close` has already tried
         while True:
             with self._lock:
                 if content.user_count > 1:
                     content.user_count -= 1
                     return
-                is_unreported = not content.is_failure_reported and not is_last_try  # close=async, or a mapping
-                if not may_commit and is_unreported and content.is_dirty and not self._is_closed:
-                    self._nodes.hold(node)
-                    self._retrying[content] = time.monotonic() + RETRY_S
-                    return
-                if not content.is_dirty or not may_commit:
+                if not content.is_dirty or self._is_closed:
                     content.user_count = 0
-                    node.cached_version = content.cached_version
                     node.is_open = node.is_uncached = False
                     del self._contents[node]
                     break
+                if not may_commit:
+                    self._nodes.hold(node)
+                    self._retrying.add(content)
+                    return
             may_commit = content.commit_quietly()  # other handles may be opened and closed meanwhile
         content.close()
         if self._prefetcher is not None:
@@ -459,12 +455,15 @@ class OpenFiles:
         is_only_emptied = is_first and not file.content.has_dirty_data
         names = dict.fromkeys((file.node.name, *(name for _, name in file.node.aliases)))
         file.is_flush_deferred = is_only_emptied and any(has_descriptor(header.pid, name) for name in names)
+        file.content.end_append(header.pid)
         if not file.is_flush_deferred and (not self._is_async or file.content.has_failed):  # otherwise RELEASE commits
-            file.commit()
+            file.commit(header)
+        if file.content.user_count == 1:
+            file.content.show_stored_ctime()
         return ()
 
-    def _fsync(self, _header: k.Header, body: k.Body) -> tuple[bytes, ...]:
-        self._file(body[0]).commit()
+    def _fsync(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:
+        self._file(body[0]).commit(header)
         return ()
 
     def _fsync_directory(self, header: k.Header, _body: k.Body) -> tuple[bytes, ...]:
@@ -472,7 +471,8 @@ class OpenFiles:
         self._batches.flush()
         for content in tuple(self._contents.values()) if self._is_async else ():
             try:
-                content.commit()
+                if not self._drop_if_deleted(content):
+                    content.commit()
             except errors.QuotaExceeded:
                 if self._nodes[header.node] in content.node.lineage():  # other directories do not concern the caller
                     raise
@@ -482,20 +482,22 @@ class OpenFiles:
         """Commit all dirty data; raise the first error."""
         self._batches.flush()
         for content in tuple(self._contents.values()):
-            content.commit()
+            if not self._drop_if_deleted(content):
+                content.commit()
 
     # --- locks ----------------------------------------------------------------------------------------------
 
     def has_failed_commits(self, inode: int) -> bool:
         """Return whether this file is dirty, or the last commit of any file has failed."""
-        contents = tuple(self._contents.values())
-        return any(content.has_failed or (content.node.inode == inode and content.is_dirty) for content in contents)
+        return bool(self._services.failed) or any(content.is_dirty for content in self._contents_of(inode))
 
     def commit_inode(self, inode: int) -> None:
         """Try to commit a file."""
-        for content in tuple(self._contents.values()):
-            if content.node.inode == inode:
-                content.commit_quietly()
+        for content in self._contents_of(inode):
+            content.commit_quietly()
+
+    def _contents_of(self, inode: int) -> list[Content]:
+        return [content for node in self._nodes.with_inode(inode) if (content := self._contents.get(node)) is not None]
 
     def discard_dirty(self, lost: list[Scope], error: errors.DfsError) -> None:
         """Discard the dirty data of files with lost locks, and of the other files that depend on those locks unless
@@ -523,13 +525,13 @@ class OpenFiles:
         if file is not None and file.version != NO_VERSION:
             version, file.version = file.version, NO_VERSION
             if version == version_of(file.content.status):
-                file.content.cached_version = version
+                file.node.cached_version = version
 
     def _refreshed(self, handle: int) -> _OpenFile:
-        """Return an open file, after fetching its current size if it is clean."""
-        file = self._file(handle)
-        if not file.content.is_dirty:
-            file.content.update(self._names.status(file.node))
+        """Return an open file, after fetching its current size unless it is dirty and its base is current."""
+        file, asked_s = self._file(handle), time.monotonic()
+        if not (file.content.is_dirty and file.content.is_current):
+            file.content.update(self._names.status(file.node), asked_s)
         return file
 
     # --- data -----------------------------------------------------------------------------------------------
@@ -539,16 +541,19 @@ class OpenFiles:
         blocks appends while it reads the last page."""
         file = self._files.get(body[1]) if body[0] & k.GET_HANDLE else None
         if file is not None and not file.is_writable and not file.is_direct:
+            file.content.end_append(header.pid)
             file.content.commit_appends_quietly()
         return (self._names.attributes_reply(self._nodes[header.node]),)
 
-    def _read(self, _header: k.Header, body: k.Body) -> tuple[memoryview]:
+    def _read(self, header: k.Header, body: k.Body) -> tuple[memoryview]:
         handle, offset, size = body[:3]
         file = self._file(handle)
+        file.content.end_append(header.pid)
         if not file.is_writable:
             self._use_prefetched(file.content, may_wait=True)
         if file.is_direct:
             return (file.content.read(offset, size, is_direct=True),)
+        file.node.paged_s = time.monotonic()
         found, tries = file.content.read(offset, size), READS_MAX
         # The kernel pads a short read with zeros, which a program would see if the size has grown meanwhile.
         while len(found) < size and offset + len(found) < file.content.size and (tries := tries - 1):
@@ -565,11 +570,14 @@ class OpenFiles:
         if file.is_direct and not write_flags & k.WRITE_FROM_CACHE:  # the kernel does this for buffered writes only
             file.content.drop_capability(self._names.xattrs)
         if not file.is_appending or not flags & os.O_APPEND or write_flags & k.WRITE_FROM_CACHE:
+            file.content.end_append(header.pid)
             file.content.write(offset, data)
+            if file.is_direct:
+                note_direct_write(file.node)
         elif request == header.unique or request not in self._handover.appended:  # else the previous daemon has it
-            file.content.append(data, request)
+            file.content.append(data, request, header.pid)
         if flags & os.O_DSYNC:  # the kernel sends no FSYNC after a direct write
-            file.commit()
+            file.commit(header)
         return (k.written(len(data)),)
 
     def _seek(self, _header: k.Header, body: k.Body) -> tuple[bytes, ...]:
@@ -641,7 +649,7 @@ class OpenFiles:
         makes the kernel copy the bytes."""
         handle, offset, _, target_handle, target_offset, length, _ = body
         for one in handle, target_handle:
-            self._file(one).commit()
+            self._file(one).commit(header)
         source, target, asked_s = self._refreshed(handle), self._refreshed(target_handle), time.monotonic()
         size, version = source.content.size, version_of(source.content.status)
         if not self._handover.calls.pending and (  # otherwise the previous daemon may have changed the target
@@ -696,25 +704,42 @@ class OpenFiles:
     # --- background work ------------------------------------------------------------------------------------
 
     def commit_due(self) -> None:
-        """Start background commits of old dirty data, and close idle appenders."""
-        now_s = time.monotonic()
-        tasks: list[Callable[[], object]] = [self._appenders.close_idle]
-        tasks += [content.commit_quietly for content in tuple(self._contents.values()) if content.is_due(now_s)]
-        for content, until_s in tuple(self._retrying.items()):
-            if now_s > until_s or not content.is_dirty:
-                del self._retrying[content]
+        """Start background commits of old dirty data, revalidate stale open files, and close idle appenders."""
+        now_s, contents = time.monotonic(), tuple(self._contents.values())
+        self._pages.follow(contents)
+        tasks: dict[object, Callable[[], object]] = {self._appenders: self._appenders.close_idle}
+        tasks |= {content: partial(self._commit_late, content) for content in contents if content.is_due(now_s)}
+        for content in tuple(self._retrying):
+            if not content.is_dirty:
+                self._retrying.remove(content)
                 self._background.submit(self._end_retries, content)
-        for task in tasks:
-            if task not in self._queued:
-                self._queued.add(task)
-                self._background.submit(self._run, task)
+        for key, task in tasks.items():
+            if key not in self._queued:
+                self._queued.add(key)
+                self._background.submit(self._run, key, task)
+
+    def _commit_late(self, content: Content) -> None:
+        if not self._drop_if_deleted(content):
+            content.commit_quietly()
+
+    def _drop_if_deleted(self, content: Content) -> bool:
+        """Discard the data of a closed file that could not be committed, once the file has lost its last name."""
+        if content not in self._retrying or content.user_count > 1:
+            return False
+        try:
+            is_deleted = not self._names.status(content.node).link_count
+        except errors.DfsError as error:
+            is_deleted = isinstance(error, GONE)
+        if is_deleted := is_deleted and content.user_count == 1:
+            content.discard(errors.Conflict("the file was deleted before its changes could be committed"))
+        return is_deleted
 
     def _end_retries(self, content: Content) -> None:
-        self._put(content, is_last_try=True)
+        self._put(content)
         self._nodes.forget(content.node.id, 1)
 
-    def _run(self, task: Callable[[], object]) -> None:
-        self._queued.discard(task)
+    def _run(self, key: object, task: Callable[[], object]) -> None:
+        self._queued.discard(key)
         task()
 
     def close(self) -> None:
@@ -731,6 +756,7 @@ class OpenFiles:
             if (file := self._files.pop(handle, None)) is not None:
                 self._put(file.content)
         while self._retrying:
-            self._put(self._retrying.popitem()[0])
+            self._put(self._retrying.pop())
+        self._pages.close()
         self._background.shutdown(cancel_futures=True)
         self._appenders.close_idle(0.0)

@@ -135,13 +135,13 @@ class Prefetcher:
         file = None if directory is None else directory.files.get(node.name)
         if file is None or parent is None or file.status.inode != node.inode or file.changes != parent.changes:
             return None
-        asked_s = file.asked_s
-        if asked_s < max(node.changed_s, node.remote_change_s) or self._nodes.is_outdated(node.inode, asked_s):
+        asked_s, freshness = file.asked_s, self._nodes.freshness
+        if not (freshness.is_latest(asked_s, node) and freshness.is_listed_current(asked_s, node.inode)):
             return None
         if time.monotonic() - asked_s > AGE_MAX_S:
             self._use(parent).window_end = ""
             return None
-        return file if self._nodes.is_current(asked_s) else None
+        return file if freshness.is_current(asked_s) else None
 
     def _fetch(self, parent: Node, directory: _Directory, previous: str, name: str) -> None:
         """Replace the window of a directory by one that starts at `name`, if that follows `previous` closely."""

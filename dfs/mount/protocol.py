@@ -40,7 +40,7 @@ class Feature(enum.IntFlag):
     AUTO_INVAL_DATA = 1 << 12
     READDIRPLUS = 1 << 13
     READDIRPLUS_AUTO = 1 << 14
-    ASYNC_DIO = 1 << 15
+    ASYNC_DIO = 1 << 15  # never requested: pages that are read during such a write would keep the old bytes
     WRITEBACK_CACHE = 1 << 16  # never requested: the kernel would ignore size changes by other clients
     PARALLEL_DIROPS = 1 << 18
     POSIX_ACL = 1 << 20  # the kernel fetches and enforces ACLs
@@ -63,7 +63,6 @@ WANTED: Final = (
     | Feature.DONT_MASK
     | Feature.READDIRPLUS
     | Feature.READDIRPLUS_AUTO
-    | Feature.ASYNC_DIO
     | Feature.PARALLEL_DIROPS
     | Feature.POSIX_ACL
     | Feature.MAX_PAGES

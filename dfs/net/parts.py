@@ -568,6 +568,7 @@ class HeldTail(Part, frozen=True, array_like=True):
     length: int
 
 
+SIZE_TOTAL_MAX = 1 << 59  # stored bytes plus trash bytes of a cluster; keeps every sum within 64 bits
 LOCK_END = 1 << 63  # the `end` of a lock that extends to the end of the file, however large it grows
 
 

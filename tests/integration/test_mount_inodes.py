@@ -18,7 +18,7 @@ from dfs.client import DfsClient
 from dfs.client.open_file import DfsFile
 from dfs.mount import protocol as k
 from dfs.mount.error_numbers import error_number
-from dfs.mount.nodes import Nodes
+from dfs.mount.freshness import Freshness
 from dfs.net import messages as m
 from tests.integration.test_mount_requests import Machine, names
 from tests.support.in_process.cluster import MemoryCluster
@@ -441,7 +441,7 @@ def test_statfs_counts_inodes_and_honors_a_quota(here: Machine, other: DfsClient
 
 
 def test_readdirplus_shares_the_node_of_a_hard_link(here: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Nodes, "is_current", lambda _nodes, asked_s: asked_s > 0)
+    monkeypatch.setattr(Freshness, "is_current", lambda _nodes, asked_s: asked_s > 0)
     node = here.put("a", b"")
     here.ask(k.Link(node, "b"))
     listed = names(here.ask(k.ReadDirectory(k.node_of(here.ask(k.OpenDirectory(0))), 2, 4096, is_plus=True)))

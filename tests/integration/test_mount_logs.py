@@ -12,7 +12,7 @@ import pytest
 from msgspec import structs
 
 from dfs.mount import protocol as k
-from dfs.mount.content import Content
+from dfs.mount.reader import Reader
 from dfs.testing.cluster import wait_until
 from tests.integration.test_mount_requests import Machine, cluster, here, names, there
 
@@ -106,11 +106,11 @@ def test_a_read_includes_growth_that_a_concurrent_getattr_reported(
 ) -> None:
     name = f"longer-{is_here}"
     node = here.put(name, b"one ")
-    handle, read = here.open(node, os.O_RDONLY), Content._read_stored
+    handle, read = here.open(node, os.O_RDONLY), Reader.read
 
     def delayed(*arguments: Any, **named: Any) -> None:
         read(*arguments, **named)
-        monkeypatch.setattr(Content, "_read_stored", read)
+        monkeypatch.setattr(Reader, "read", read)
         if is_here:
             here.write(here.open(node, os.O_WRONLY | os.O_APPEND), b"two ")
         else:
@@ -118,5 +118,5 @@ def test_a_read_includes_growth_that_a_concurrent_getattr_reported(
             here.filesystem._nodes.changed_remotely(here.filesystem._nodes[node].inode)
         assert int.from_bytes(here.ask(k.GetAttributes(0, 0), node)[24:32], "little") == 8
 
-    monkeypatch.setattr(Content, "_read_stored", delayed)
+    monkeypatch.setattr(Reader, "read", delayed)
     assert here.ask(k.Read(handle, 0, 4096)) == b"one two "

@@ -249,8 +249,8 @@ def test_a_deleted_file_that_an_earlier_release_held_in_memory_is_taken_over(
     first.write(handle, b"dirty")
     (content,) = first.filesystem._contents.values()
     state = with_fields(Content._state(content), is_deleted=True, located=located)
-    monkeypatch.setattr(content._journal, "_get_state", lambda: state)
-    content._journal.save_state()
+    monkeypatch.setattr(content._layers.journal, "_get_state", lambda: state)
+    content._layers.journal.save_state()
     third = first.successor().successor()
     assert third.read(handle) == stored + b"dirty"
     third.ask(k.Fsync(handle))

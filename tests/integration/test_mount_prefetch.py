@@ -35,7 +35,9 @@ def here(cluster: MemoryCluster, request: pytest.FixtureRequest, monkeypatch: py
         other.make_directory(path)
         other.put_many({f"{path}/{name}": data for name, data in FILES.items()})
     machine = Machine(cluster, path=path, has_close_to_open=getattr(request, "param", False))
-    wait_until(lambda: machine.filesystem._nodes.is_tracked(time.monotonic()), 30, "the change feed has started")
+    wait_until(
+        lambda: machine.filesystem._nodes.freshness.is_tracked(time.monotonic()), 30, "the change feed has started"
+    )
     yield machine
     machine.end()
 

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from dfs import errors
-from dfs.mount import content
+from dfs.mount import freshness
 from dfs.mount import protocol as k
 from dfs.mount.device import STORED
 from dfs.testing.cluster import wait_until
@@ -177,7 +177,7 @@ def test_a_failed_chmod_behind_an_append_is_retried(here: Machine, monkeypatch: 
         patch.setattr(here.client, "set_attributes", fail)
         with pytest.raises(errors.NoQuorum):
             here.ask(k.Fsync(handle))
-    monkeypatch.setattr("dfs.mount.content.COMMIT_AFTER_S", 0.0)
+    monkeypatch.setattr("dfs.mount.commit.COMMIT_AFTER_S", 0.0)
     here.filesystem.commit_due()
     wait_until(lambda: here.client.lookup("/mode-later").mode == 0o100600, 30, "the mode is set")
 
@@ -185,7 +185,7 @@ def test_a_failed_chmod_behind_an_append_is_retried(here: Machine, monkeypatch: 
 def test_an_append_is_committed_while_the_file_stays_open(
     here: Machine, there: Machine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("dfs.mount.content.COMMIT_AFTER_S", 0.0)
+    monkeypatch.setattr("dfs.mount.commit.COMMIT_AFTER_S", 0.0)
     here.write(here.open(here.create("new.log")[0], os.O_WRONLY | os.O_APPEND), b"line")
     here.filesystem.commit_due()
     wait_until(lambda: there.client.lookup("/new.log").size == 4, 30, "the line is stored")
@@ -222,7 +222,7 @@ def test_a_failed_async_commit_is_retried(cluster: MemoryCluster, monkeypatch: p
         machine.close(handle)
         machine.filesystem._nodes.forget(node, 1)
         assert machine.ask(k.Read(machine.open(machine.look("left")), 0, 10)) == b"closed"
-    monkeypatch.setattr("dfs.mount.content.COMMIT_AFTER_S", 0.0)
+    monkeypatch.setattr("dfs.mount.commit.COMMIT_AFTER_S", 0.0)
     machine.filesystem.commit_due()
     wait_until(lambda: machine.client.lookup("/left").size == 6, 30, "the file is stored")
     machine.filesystem.commit_due()
@@ -600,7 +600,7 @@ def test_a_failed_commit_of_a_mapping_is_retried_after_close(
     def fail(*_: Any, **__: Any) -> Any:
         raise errors.NotEnoughServers("not now")
 
-    monkeypatch.setattr("dfs.mount.content.COMMIT_AFTER_S", 0.0)
+    monkeypatch.setattr("dfs.mount.commit.COMMIT_AFTER_S", 0.0)
     with monkeypatch.context() as patch:
         patch.setattr(here.client, "apply", fail)
         here.ask(k.Write(handle, 0, memoryview(b"mapped"), k.WRITE_FROM_CACHE, 0))
@@ -671,7 +671,7 @@ def test_a_log_stays_readable_after_its_name_is_reused(
         there.client.put(b"other", "/log")
     elif taken_by == "a directory":
         there.client.make_directory("/log")
-    monkeypatch.setattr(content, "ANSWER_AGE_MAX_S", -1.0)  # each read at the end fetches the size
+    monkeypatch.setattr(freshness, "ANSWER_AGE_MAX_S", -1.0)  # each read at the end fetches the size
     assert here.ask(k.Read(reader, 0, 100)) == b"old"
     for handle in (reader, writer):
         here.close(handle)

@@ -26,8 +26,8 @@ from dfs.mount.content import Content
 from dfs.mount.error_numbers import error_number
 from dfs.mount.feed import ChangeFeed
 from dfs.mount.filesystem import Filesystem
+from dfs.mount.freshness import Freshness
 from dfs.mount.handover.state import HandoverState
-from dfs.mount.nodes import Nodes
 from dfs.mount.open_files import SHUTDOWN_S, has_descriptor
 from dfs.net.parts import LOCK_END
 from dfs.testing.cluster import wait_until
@@ -378,7 +378,7 @@ def test_lookups_in_sorted_order_are_batched(here: Machine, monkeypatch: pytest.
         return structs.replace(reply, entries=reply.entries[:20], has_more=len(reply.entries) > 20)
 
     monkeypatch.setattr(here.client, "list_page", short)
-    monkeypatch.setattr(Nodes, "is_current", lambda _nodes, asked_s: asked_s > 0)
+    monkeypatch.setattr(Freshness, "is_current", lambda _nodes, asked_s: asked_s > 0)
     monkeypatch.setattr(dfs.mount.names, "LOOKUPS_WITHIN_S", 60.0)
     look = here.client.lookup
     monkeypatch.setattr(here.client, "lookup", lambda path: asked.append(path) or look(path))
@@ -389,7 +389,7 @@ def test_lookups_in_sorted_order_are_batched(here: Machine, monkeypatch: pytest.
 
 def test_creating_a_file_needs_no_read_request(here: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
     directory_node = int.from_bytes(here.ask(k.MakeDirectory("made", 0o755, 0))[:8], "little")
-    monkeypatch.setattr(Nodes, "is_current", lambda _nodes, asked_s: asked_s > 0)
+    monkeypatch.setattr(Freshness, "is_current", lambda _nodes, asked_s: asked_s > 0)
     monkeypatch.setattr(dfs.mount.names, "LOOKUPS_WITHIN_S", 60.0)
     here.ask(k.GetAttributes(0, 0), directory_node)
     here.ask(k.Lookup("one"), directory_node)
@@ -590,7 +590,7 @@ def test_local_changes_update_the_cached_attributes(here: Machine, monkeypatch: 
         return struct.unpack_from("<Q", answer, 16 + 8)[0], struct.unpack_from("<I", answer, 16 + 60)[0] & 0o7777
 
     source, (node, handle) = here.open(here.put("from", b"12345"), os.O_RDONLY), here.create("to")
-    monkeypatch.setattr(Nodes, "is_current", lambda _nodes, asked_s: asked_s > 0)
+    monkeypatch.setattr(Freshness, "is_current", lambda _nodes, asked_s: asked_s > 0)
     assert told(node) == (0, 0o644)
     here.ask(k.CopyRange(source, 0, node, handle, 0, 1 << 30, 0))
     assert told(node) == (5, 0o644)
@@ -604,7 +604,7 @@ def test_acquiring_a_lock_revalidates_the_file(here: Machine, there: Machine, mo
     monkeypatch.setattr(dfs.mount.feed.ChangeFeed, "_changed", lambda *_: iter(()))  # the feed is late
     node = here.put("counted", b"1")
     handle, other = here.open(node), there.open(there.look("counted"))
-    monkeypatch.setattr(Nodes, "is_current", lambda _nodes, asked_s: asked_s > 0)
+    monkeypatch.setattr(Freshness, "is_current", lambda _nodes, asked_s: asked_s > 0)
     assert here.ask(k.Read(handle, 0, 10)) == b"1"
     there.write(other, b"23")
     lock = k.SetLock(other, 1, 0, LOCK_END - 1, k.EXCLUSIVE, 1, is_flock=False, is_waiting=False)
@@ -758,7 +758,7 @@ def test_background_commits_do_not_pile_up_while_the_cluster_is_unreachable(
         return apply(*arguments, **named)
 
     monkeypatch.setattr(here.client, "apply", delayed)
-    monkeypatch.setattr("dfs.mount.content.COMMIT_AFTER_S", 0.0)
+    monkeypatch.setattr("dfs.mount.commit.COMMIT_AFTER_S", 0.0)
     for handle in handles:
         here.write(handle, b"x")
     try:

@@ -80,7 +80,7 @@ def test_one_command_commits_up_to_64_ranges(here: Machine, calls: Counter[str],
 
 def test_unlink_updates_the_cached_times_of_the_directory(here: Machine, calls: Counter[str]) -> None:
     """Linux 6 requests the attributes of the directory before each unlink, to check the permissions."""
-    wait_until(lambda: here.filesystem._nodes.is_tracked(1e18), 30, "the change feed has started")
+    wait_until(lambda: here.filesystem._nodes.freshness.is_tracked(1e18), 30, "the change feed has started")
     here.put("unlinked", b"data")
     before = here.ask(k.GetAttributes(0, 0))
     calls.clear()
@@ -204,7 +204,7 @@ def test_only_nocto_opens_from_the_cache(
     cluster: MemoryCluster, here: Machine, calls: Counter[str], sent: dict[str, int]
 ) -> None:
     name = f"cached-{len(sent)}"
-    wait_until(lambda: here.filesystem._nodes.is_tracked(1e18), 30, "the change feed has started")
+    wait_until(lambda: here.filesystem._nodes.freshness.is_tracked(1e18), 30, "the change feed has started")
     node = here.put(name, b"old")
     assert read(here, node) == b"old"
     calls.clear()

@@ -21,9 +21,9 @@ from dfs.client.rpc.masters import Masters
 from dfs.mount import protocol as k
 from dfs.mount.client import MountClient
 from dfs.mount.filesystem import Filesystem
+from dfs.mount.freshness import Freshness
 from dfs.mount.handover.records import Records, make_memory
 from dfs.mount.handover.state import HandoverState
-from dfs.mount.nodes import Nodes
 from dfs.net import messages as m
 from dfs.net.parts import LOCK_END
 from dfs.testing.cluster import wait_until
@@ -511,7 +511,7 @@ def test_an_append_is_applied_once_across_a_crash_and_a_remote_rename(
 
 
 def test_a_successor_invalidates_negative_dentries(first: Server, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Nodes, "is_tracked", lambda *_: True)  # the change feed is up
+    monkeypatch.setattr(Freshness, "is_tracked", lambda *_: True)  # the change feed is up
     first.ask(k.MakeDirectory("d", 0o755, 0))
     node = first.node("d")
     assert not int.from_bytes(first.ask(k.Lookup("missing"), node)[:8], "little")

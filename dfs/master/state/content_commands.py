@@ -35,7 +35,7 @@ from dfs.master.state.inline import CONTENT_SIZE_MAX, MEMORY_MAX
 from dfs.master.state.level1_errors import stored_text
 from dfs.master.state.namespace import ResolvedPath, files_below
 from dfs.master.state.nodes import NANOSECONDS, Directory, File, Node, node_below, stored_size_of
-from dfs.master.state.parts import SIZE_TOTAL_MAX, TIME_MAX_MS, StateParts
+from dfs.master.state.parts import TIME_MAX_MS, StateParts
 from dfs.master.state.quotas import Growth, growths
 from dfs.master.state.tree_commands import (
     check_subtree,
@@ -51,6 +51,7 @@ from dfs.net.parts import (
     HOLE_NUMBER,
     KEPT_EXTENTS_MAX,
     KEPT_NUMBER,
+    SIZE_TOTAL_MAX,
     FileFailure,
     NewAttributes,
     NewChunk,

@@ -38,10 +38,10 @@ from dfs.master.state.sharing import Sharing
 from dfs.master.state.snapshots import SnapshotTable
 from dfs.master.state.trash import ReleaseQueue, Trash
 from dfs.master.state.unlinked import UnlinkedList
+from dfs.net.parts import SIZE_TOTAL_MAX
 from dfs.paths import ROOT, SNAPSHOTS_MARK, shown, split
 
 NODES_MAX = 20_000_000  # files and directories in the namespace and trash; about 8 GB of memory on each master
-SIZE_TOTAL_MAX = 1 << 59  # stored bytes plus trash bytes; keeps every sum within 64 bits
 SUBTREE_MAX = 25_000  # files and directories per `cp -r` or `setrep -R` command, which then takes at most 0.25 s
 SUBTREE_EXTENTS_MAX = EXTENTS_MAX  # flat extents per such command; enough to copy the longest flat list
 TIME_MAX_MS = 253_402_300_799_999  # the end of the year 9999

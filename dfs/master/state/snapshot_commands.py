@@ -23,7 +23,7 @@ from dfs.feature_level import LEVEL_INODES, LEVEL_NAMES
 from dfs.master.state import sharing
 from dfs.master.state.namespace import ResolvedPath, descend
 from dfs.master.state.nodes import Directory, File, Node, account, count_nodes, node_below, stored_size_of
-from dfs.master.state.parts import NODES_MAX, SIZE_TOTAL_MAX, StateParts
+from dfs.master.state.parts import NODES_MAX, StateParts
 from dfs.master.state.path_bounds import check_names
 from dfs.master.state.quotas import QUOTAS_MAX, Growth, Quota, status
 from dfs.master.state.restore import Restore, RestoreStep
@@ -32,6 +32,7 @@ from dfs.master.state.snapshots import SNAPSHOTS_MAX
 from dfs.master.state.statuses import status_of
 from dfs.master.state.tree_commands import stat_reply
 from dfs.net import messages as m
+from dfs.net.parts import SIZE_TOTAL_MAX
 from dfs.paths import SNAPSHOTS, check_name, join, shown, split
 
 

@@ -31,7 +31,7 @@ NODE: Final = 4  # extra: the kernel's lookup count
 HANDLE: Final = 5  # extra: the request that opened it
 STATE: Final = 6  # of an open file; extra: changes with a lower sequence number are committed
 WRITTEN: Final = 7  # extra: the offset
-CUT: Final = 8  # a truncation; extra: the new size
+CUT: Final = 8  # a truncation; extra: the new size; it has a body if it extended the file
 WHOLE: Final = 9  # all dirty ranges; replaces the earlier changes
 APPENDED: Final = 10  # extra: the request
 SENDING: Final = 11  # extra: changes with a lower sequence number are being committed
@@ -42,6 +42,7 @@ REFUSAL: Final = 17  # a request of the thread `key` that failed with ESTALE; ex
 DELEGATION: Final = 18  # the key is its number
 _CHANGES: Final = (WRITTEN, CUT, WHOLE, APPENDED, SENDING)
 
+RELEASED_FEATURES: Final = 0x985054E069  # the FUSE features of a mount whose release did not record them
 RUN_SIZE: Final = 64 * 1024  # spare bytes in a record, so that small sequential writes can extend it
 WASTE_MAX: Final = 4 * 1024 * 1024  # a file's records are compacted beyond this plus twice its dirty bytes
 
@@ -54,7 +55,7 @@ class FolderNote(msgspec.Struct, array_like=True):
     root: FileStatus
     chunk_size: int
     # Earlier releases did not record them. Only a kernel with HAS_RESEND allows a handover, and it has the others too.
-    features: int = k.WANTED.value
+    features: int = RELEASED_FEATURES
     has_inodes: bool = False  # the cluster accepts inode paths
     owners: OwnerMap | None = None  # for a mount with an access key
 
@@ -114,7 +115,7 @@ class DelegationNote(msgspec.Struct, array_like=True):
 
 
 class FileState(msgspec.Struct, array_like=True):
-    """The persistent fields of `dfs.mount.content.Content`. Only earlier releases set `is_deleted` and `located`."""
+    """The persistent fields of an open file (`Commit.state`). Only earlier releases set `is_deleted` and `located`."""
 
     status: FileStatus
     new: NewAttributes
@@ -132,7 +133,7 @@ class FileState(msgspec.Struct, array_like=True):
 
 
 class RecoveredFile(NamedTuple):
-    """An open file as the previous daemon left it. See `dfs.mount.content` for the layers."""
+    """An open file as the previous daemon left it. See `dfs.mount.layers`."""
 
     state: FileState
     frozen: DirtyRanges | None
@@ -198,8 +199,9 @@ class FileJournal:
         if self._size > 2 * changes.written + WASTE_MAX:
             self.replace(changes)
 
-    def truncate(self, size: int) -> None:
-        self._add(CUT, size)
+    def truncate(self, size: int, *, is_extension: bool = False) -> None:
+        """Record a truncation. An extension must not shorten a base that has grown by the time of the replay."""
+        self._add(CUT, size, b"+" if is_extension else b"")
 
     def append(self, request: int, data: Buffer) -> None:
         self._add(APPENDED, request, data)
@@ -216,7 +218,7 @@ class FileJournal:
         if self._state is None:
             self.save_state()
         runs = changes.runs()
-        head = _encode((changes.kept, changes.size, [(start, len(run)) for start, run in runs]))
+        head = _encode((changes.kept, changes.size, [(start, len(run)) for start, run in runs], changes.base_size))
         slot = self._records.put(0, self._node, len(head), head, room=changes.written)
         for _, run in runs:
             self._records.extend(slot, run)
@@ -420,26 +422,28 @@ def _replay(state: Record, records: list[Record]) -> RecoveredFile:
         elif record.kind == WRITTEN:
             changes.write(record.extra, record.body)
         elif record.kind == CUT:
-            changes.truncate(record.extra)
+            changes.truncate(max(record.extra, changes.size) if record.body else record.extra)
         elif record.kind == APPENDED and known.is_deleted:  # an earlier release applied these locally
             changes.write(changes.size, record.body)
         elif record.kind == APPENDED:
             appended += record.body
         else:
             appended.clear()
-            changes = _apply_whole(DirtyRanges(known.status.size if frozen is None else frozen.size), record)
+            changes = _whole(known.status.size if frozen is None else frozen.size, record)
     return RecoveredFile(known, frozen, changes, bytes(appended), replayed_size, [state, *records])
 
 
-def _apply_whole(changes: DirtyRanges, record: Record) -> DirtyRanges:
-    """Apply a WHOLE record to `changes`, and return them."""
-    kept, size, runs = msgspec.msgpack.decode(record.body[: record.extra])
+def _whole(base_size: int, record: Record) -> DirtyRanges:
+    """Return the changes of a WHOLE record on top of a base, whose size may have changed since it was written."""
+    kept, size, runs, *recorded = msgspec.msgpack.decode(record.body[: record.extra])
+    changes = DirtyRanges(recorded[0] if recorded else base_size)  # earlier releases did not record the size
     changes.truncate(kept)
     changes.truncate(size)
     at = record.extra
     for start, length in runs:
         changes.write(start, record.body[at : at + length])
         at += length
+    changes.rebase(base_size)
     return changes
 
 

@@ -48,7 +48,7 @@ def test_everything_is_invalidated_when_the_feed_fails(
     monkeypatch.setattr(following._has_ended, "wait", lambda _pause_s: following.close())
     following._run()
     wait_until(lambda: NOTIFICATION in notifications, 30, "the dentry is invalidated")
-    assert not nodes.is_tracked(1e12)
+    assert not nodes.freshness.is_tracked(1e12)
 
 
 @pytest.mark.parametrize(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import time
 
 import pytest
 
@@ -92,6 +93,7 @@ def test_a_file_is_young_for_an_hour_after_its_creation(monkeypatch: pytest.Monk
 def test_a_gap_in_the_change_feed_invalidates_inherited_attributes() -> None:
     nodes = Nodes(status(1, Kind.DIRECTORY, "/"))
     directory = nodes.refer(nodes.root, "d", status(2, Kind.DIRECTORY))
-    directory.has_attributes = True
+    asked_s = time.monotonic()
+    assert nodes.freshness.is_undisturbed(asked_s, directory)
     nodes.track(0.0)
-    assert not directory.has_attributes
+    assert not nodes.freshness.is_undisturbed(asked_s, directory)

@@ -1,0 +1,131 @@
+"""The rule for when the mount may use what it has cached. Every cache asks this module, and none decides by itself.
+
+Each cached reply (a status, a listing, the version of an open file, or the kernel's pages of it) keeps the time at
+which it was *requested*. It reflects all changes that completed before then. The rule:
+
+    A reply may be used only if it was requested after the last event that may have made it stale.
+
+| Event | Replies that it makes stale |
+| --- | --- |
+| This mount changes an inode | Those about the inode, unless the cache is updated with the result of the change. |
+| The change feed reports an inode | Those about the inode. |
+| The feed has a gap | All. |
+| The daemon restarts | All: an inherited reply has the time `NEVER`. |
+| A program opens or locks a file | Those about the file. An open with `nocto` is not an event. |
+
+While the feed is down, changes go unreported. Names and attributes then expire after `ANSWER_AGE_MAX_S`. Open files
+keep their versions until the feed is back, so that programs can read and write during an outage of the masters.
+
+Times are those of `time.monotonic`.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from typing import Final, Protocol
+
+from dfs.mount.status import NO_VERSION, Version
+
+NEVER: Final = -math.inf  # the request time of a reply that must not be used
+ANSWER_AGE_MAX_S: Final = 0.3  # how long a reply may be reused if the change feed would not report a change
+CHANGED_MAX: Final = 10_000  # recently changed inodes; beyond this, all earlier listings are discarded
+
+
+class Subject(Protocol):
+    """A node, with the times of its last changes."""
+
+    inode: int
+    changed_s: float  # when the last change by this mount completed
+    remote_change_s: float  # when the change feed last reported it, or one of its entries
+    committed_version: Version  # of the last commit by this mount
+
+
+class Freshness:
+    """The events of one mount. The node table's lock serializes the methods that record one; queries need no lock."""
+
+    def __init__(self) -> None:
+        self._tracked_s = math.inf  # since when the feed has had no gap
+        self._gap_s = 0.0  # when the feed last failed or resumed
+        self._resumed_s = 0.0  # when it last resumed
+        self._changed_s: dict[int, float] = {}  # by inode, also for those without a node
+        self._changed_floor_s = 0.0  # the same for all other inodes
+
+    # --- events ---------------------------------------------------------------------------------------------
+
+    def track(self, since_s: float) -> None:
+        """Record a gap in the feed, after which it is complete from `since_s` on; `inf` while it is down."""
+        self._gap_s, self._tracked_s = time.monotonic(), since_s
+        if since_s != math.inf:
+            self._resumed_s = self._gap_s
+
+    def inode_changed(self, inode: int) -> None:
+        """Record a change that makes the status of an inode stale in all listings."""
+        if len(self._changed_s) >= CHANGED_MAX:
+            self._changed_floor_s, self._changed_s = time.monotonic(), {}
+        self._changed_s[inode] = time.monotonic()
+
+    def last_change_s(self, inode: int) -> float:
+        """Return a time after which an inode is not known to have changed."""
+        return self._changed_s.get(inode, self._changed_floor_s)
+
+    # --- names and attributes -------------------------------------------------------------------------------
+
+    def is_undisturbed(self, asked_s: float, node: Subject) -> bool:
+        """Return whether no change by another client, and no gap, has been reported since a request."""
+        return asked_s >= node.remote_change_s and asked_s >= self._gap_s
+
+    def is_latest(self, asked_s: float, node: Subject) -> bool:
+        """Return whether a reply may be cached: no event concerning its node has occurred since the request."""
+        return asked_s >= node.changed_s and self.is_undisturbed(asked_s, node)
+
+    def is_current(self, asked_s: float) -> bool:
+        """Return whether a cached reply may be used. A change of its node removes or updates it in the cache."""
+        if asked_s < self._gap_s:
+            return False
+        return asked_s >= self._tracked_s or time.monotonic() - asked_s <= ANSWER_AGE_MAX_S
+
+    def is_listed_current(self, asked_s: float, inode: int) -> bool:
+        """Return whether the status of an inode may be taken from a listing that is itself current."""
+        return asked_s >= self.last_change_s(inode)
+
+    def is_tracked(self, asked_s: float, *nodes: Subject) -> bool:
+        """Return whether the kernel may cache a reply about these nodes until the feed reports one of them."""
+        if asked_s < self._tracked_s:
+            return False
+        for node in nodes:  # noqa: SIM110 - a hot path, and `all` is slower
+            if asked_s < node.remote_change_s:
+                return False
+        return True
+
+    # --- open files -----------------------------------------------------------------------------------------
+
+    def is_content_current(self, asked_s: float, node: Subject) -> bool:
+        """Return whether an open file may still be read at the version of a reply, from the daemon or its pages."""
+        return asked_s >= node.remote_change_s and asked_s >= self._resumed_s
+
+
+def is_end_current(asked_s: float) -> bool:
+    """Return whether a read may stop at the size in a reply. The feed does not report record appends."""
+    return time.monotonic() - asked_s <= ANSWER_AGE_MAX_S
+
+
+def is_superseded(version: Version, node: Subject) -> bool:
+    """Return whether this mount has committed a later version of a file."""
+    return version < node.committed_version
+
+
+def may_open_at(asked_s: float, version: Version, node: Subject) -> bool:
+    """Return whether a file that is not open may be opened at the version of a reply.
+
+    A commit that ended after the request has taken the file's dirty data with it. Only a new request shows that data.
+    """
+    return asked_s >= node.changed_s and not is_superseded(version, node)
+
+
+def may_keep_pages(cached: Version, current: Version, *, is_dirty: bool) -> bool:
+    """Return whether the kernel's pages of version `cached` are valid. Local writes go through them or drop them.
+
+    The status of a dirty file may predate a commit that has ended meanwhile.
+    """
+    return cached != NO_VERSION and (current <= cached if is_dirty else current == cached)
