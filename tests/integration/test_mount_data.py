@@ -1,0 +1,203 @@
+"""The data of open files: failed commits, large appends, holes, readahead, change times and size limits.
+
+The tests call the request handlers in place of the kernel, so nothing is mounted.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import struct
+import threading
+
+import pytest
+
+from dfs import errors
+from dfs.client.open_file import DfsFile
+from dfs.mount import protocol as k
+from dfs.mount.device import STORED
+from dfs.mount.error_numbers import error_number
+from dfs.testing.cluster import wait_until
+from tests.integration.test_mount_requests import HEADER, Machine, cluster, here, there
+from tests.integration.test_mount_successor import Server
+
+__all__ = ["cluster", "here", "there"]  # fixtures
+PART = k.WRITE_SIZE_MAX
+
+
+def over_quota(machine, directory, name="f"):
+    """Create a file in a directory that has no room for data; return its node, its handle and that of the directory."""
+    machine.client.make_directory(f"/{directory}", parents=True)
+    machine.client.quotas.set(f"/{directory}", stored_size=1)
+    parent = machine.look(directory)
+    made = machine.ask(k.Create(name, os.O_RDWR, 0o100644, 0), parent)
+    return k.node_of(made), int.from_bytes(made[-16:-8], "little"), parent
+
+
+def eventually(machine, condition, what):
+    wait_until(lambda: machine.filesystem.commit_due() or condition(), 30, what)
+
+
+def test_data_is_kept_and_retried_although_close_has_reported_the_error(here, monkeypatch):
+    """The close may be that of an exiting process, which cannot see its result."""
+    monkeypatch.setattr("dfs.mount.commit.COMMIT_AFTER_S", 0.0)
+    node, handle, _ = over_quota(here, "kept")
+    here.write(handle, b"result")
+    with pytest.raises(errors.QuotaExceeded):
+        here.close(handle)
+    here.filesystem._nodes.forget(node, 1)
+    with pytest.raises(errors.QuotaExceeded):
+        here.ask(k.GetXattr(STORED, 128))  # as `dfs umount` does first
+    here.client.quotas.set("/kept", stored_size=1 << 30)
+    eventually(here, lambda: here.client.read_file("/kept/f")[1] == b"result", "the data is stored")
+    eventually(here, lambda: not here.filesystem._contents, "the file is released")
+
+
+def test_deleting_a_file_frees_the_data_that_could_not_be_committed(here):
+    _, handle, parent = over_quota(here, "dropped")
+    here.write(handle, b"result")
+    with pytest.raises(errors.QuotaExceeded):
+        here.close(handle)
+    here.ask(k.Unlink("f"), parent)
+    assert here.ask(k.GetXattr(STORED, 128)) == b"yes"
+    eventually(here, lambda: not here.filesystem._contents, "the file is released")
+
+
+def test_data_that_cannot_be_committed_does_not_exceed_the_memory_bound(cluster, monkeypatch):
+    monkeypatch.setattr("dfs.mount.memory.OVERDRAFT_SIZE", 30_000)
+    machine, refused = Machine(cluster, memory_size=20_000), []
+    try:
+        for number in range(8):
+            handle = over_quota(machine, "bounded", f"f{number}")[1]
+            for offset in 0, 10_000, 20_000:  # a program that ignores errors
+                try:
+                    machine.write(handle, bytes(10_000), offset)
+                except errors.DfsError as error:
+                    refused.append(error_number(error))
+        assert machine.filesystem._files._services.memory._size < 60_000
+        assert (refused[0], refused[-1]) == (errno.EDQUOT, errno.ENOSPC)
+        machine.client.quotas.set("/bounded", stored_size=1 << 30)
+        machine.ask(k.GetXattr(STORED, 128))
+        machine.write(handle, b"room again")
+    finally:
+        machine.end()
+
+
+@pytest.mark.parametrize("first_size", [PART, PART - 48], ids=["aligned", "unaligned"])
+def test_the_parts_of_a_large_append_are_committed_together(here, there, monkeypatch, first_size):
+    monkeypatch.setattr("dfs.mount.append_buffer.PART_WAIT_S", 60.0)
+    name = f"log-{first_size}"
+    handle = here.open(here.put(name, b""), os.O_WRONLY | os.O_APPEND)
+    here.write(handle, b"short\n")
+    here.write(handle, b"a" * first_size)
+    fsync = here.filesystem.handlers[k.Fsync]
+    other_thread = threading.Thread(target=fsync, args=(HEADER._replace(pid=1), k.Fsync(handle)))
+    other_thread.start()
+    for part in b"a" * PART, b"a" * PART, b"\n":
+        there.client.append(b"b\n", f"/{name}")
+        here.write(handle, part)
+    other_thread.join()
+    here.close(handle)
+    assert sorted(map(len, there.client.read_file(f"/{name}")[1].split())) == [1, 1, 1, 5, first_size + 2 * PART]
+
+
+def test_an_append_that_ends_with_a_full_part_is_committed(here, monkeypatch):
+    handle = here.open(here.put("full", b""), os.O_WRONLY | os.O_APPEND)
+    monkeypatch.setattr("dfs.mount.append_buffer.PART_WAIT_S", 3600.0)
+    here.write(handle, bytes(PART))
+    here.ask(k.Fsync(handle))  # by the same thread, so the write has ended
+    assert here.client.lookup("/full").size == PART
+    monkeypatch.setattr("dfs.mount.append_buffer.PART_WAIT_S", 0.01)
+    here.write(handle, bytes(PART))
+    here.ask(k.GetXattr(STORED, 128))
+    assert here.client.lookup("/full").size == 2 * PART
+
+
+def test_a_stream_of_full_parts_is_committed_in_bounded_pieces(here, monkeypatch):
+    monkeypatch.setattr("dfs.mount.append_buffer.WHOLE_SIZE_MAX", 2 * PART)
+    handle = here.open(here.put("stream", b""), os.O_WRONLY | os.O_APPEND)
+    for _ in range(3):
+        here.write(handle, bytes(PART))
+    assert here.client.lookup("/stream").size == 2 * PART
+    here.close(handle)
+
+
+def test_a_large_append_stays_whole_across_a_restart(cluster, there):
+    first = Server(cluster)
+    _, handle = first.create("restarted-log", os.O_WRONLY | os.O_APPEND)
+    first.write(handle, b"a" * PART)
+    second = first.successor()
+    try:
+        second.write(handle, b"a\n")
+        there.client.append(b"b\n", "/restarted-log")
+        second.ask(k.Flush(handle))
+        assert sorted(map(len, there.client.read_file("/restarted-log")[1].split())) == [1, PART + 1]
+    finally:
+        second.end()
+
+
+def test_holes_are_reported_in_whole_blocks(here):
+    here.client.put(b"", "/image")
+    here.client.truncate("/image", (1 << 20) + 100)
+    for offset in 300_000, 303_000, 1 << 20:
+        here.client.write_at("/image", offset, b"x" * 10)
+    handle = here.open(here.look("image"), os.O_RDONLY)
+
+    def seek(offset, whence):
+        return int.from_bytes(here.ask(k.Seek(handle, offset, whence)), "little")
+
+    assert [seek(offset, os.SEEK_DATA) for offset in (0, 299_500, 301_000, 303_104)] == [
+        299_008,
+        299_500,
+        301_000,
+        1 << 20,
+    ]
+    assert [seek(offset, os.SEEK_HOLE) for offset in (7, 299_008, 303_200, 1 << 20)] == [
+        7,
+        303_104,
+        303_200,
+        (1 << 20) + 100,
+    ]
+
+
+def test_only_sequential_direct_reads_read_ahead(here, monkeypatch):
+    data, fetched, fill = os.urandom(2 << 20), [], DfsFile._fill
+    here.client.put(data, "/database")
+    handle = here.open(here.look("database"), os.O_RDONLY | os.O_DIRECT)
+    monkeypatch.setattr(DfsFile, "_fill", lambda file, wanted: fetched.append(len(wanted[0][1])) or fill(file, wanted))
+    for pages, sizes in ((300, 7, 150), [4096] * 3), (range(151, 200), [512 * 1024]):
+        fetched.clear()
+        for page in pages:
+            assert here.ask(k.Read(handle, page * 4096, 4096)) == data[page * 4096 :][:4096]
+        assert fetched == sizes
+
+
+@pytest.mark.parametrize("flags", [os.O_WRONLY, os.O_WRONLY | os.O_APPEND])
+def test_a_commit_does_not_move_the_times_of_a_file_that_stays_open(here, flags):
+    def times():
+        return struct.unpack_from("<QQ4xII", here.ask(k.GetAttributes(0, 0), node), 16 + 32)
+
+    node = here.put(f"times-{flags}", b"old data")
+    reader, writer = here.open(node, os.O_RDONLY), here.open(node, flags)
+    before = times()
+    here.write(writer, b"new")
+    written = times()
+    here.ask(k.Fsync(writer))
+    assert before != written == times()
+    here.ask(k.SetAttributes(k.SET_MODE, 0, 0, 0, 0, 0o600, 0, 0), node)
+    changed = times()
+    assert (changed[1], changed[3]) > (written[1], written[3])
+    here.close(writer)
+    assert times() == changed
+    here.close(reader)
+
+
+def test_a_size_that_the_cluster_cannot_store_fails_at_the_call(here):
+    node, handle = here.create("huge")
+    truncation = k.SetAttributes(k.SET_SIZE | k.SET_HANDLE, handle, 2**63 - 1, 0, 0, 0, 0, 0)
+    for request in k.Write(handle, 2**63 - 2, memoryview(b"a"), 0, 0), truncation, k.Allocate(handle, 2**62, 1, 0):
+        with pytest.raises(errors.LimitExceeded) as raised:
+            here.ask(request, node)
+        assert error_number(raised.value) == errno.EFBIG
+    here.close(handle)
+    assert here.client.lookup("/huge").size == 0
