@@ -15,6 +15,7 @@ from dfs.errors import Conflict, DeadlineExceeded, NotFound
 from dfs.net.address_file import load_addresses
 from dfs.testing.cluster import WAIT_S, ClusterUnderTest, wait_until
 from tests.support.member_cluster import Masters, content_of, roles, under_load
+from tests.support.timeouts import PATIENT_ELECTIONS
 
 
 def key_holder(key_file: Path) -> DfsClient:
@@ -27,8 +28,9 @@ def key_holder(key_file: Path) -> DfsClient:
 @pytest.mark.long
 @pytest.mark.timeout(600)
 def test_all_masters_are_replaced_and_resized_under_load_without_a_failed_call(tmp_path: Path) -> None:
+    settings = {"replication": "2", **PATIENT_ELECTIONS}  # the single master is joined by others
     with (
-        ClusterUnderTest(tmp_path, masters=1, chunk_servers=2, settings={"replication": "2"}) as cluster,
+        ClusterUnderTest(tmp_path, masters=1, chunk_servers=2, settings=settings) as cluster,
         contextlib.closing(Masters(cluster)) as masters,
         cluster.client() as client,
     ):

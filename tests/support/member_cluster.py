@@ -56,7 +56,7 @@ class Masters:
     def admin(self, *arguments: str) -> Any:
         """Run `dfs admin` with the original cluster.ini, and return its JSON output."""
         done = self.cluster.run_cli("admin", *arguments, "--json")
-        assert done.returncode == 0, done.stderr.decode()
+        assert done.returncode == 0, (done.stderr or done.stdout).decode()
         return json.loads(done.stdout)
 
     def close(self) -> None:
