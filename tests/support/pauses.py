@@ -17,7 +17,9 @@ from dfs.local.process import ProcessIdentity
 
 POLL_S: Final = 0.002
 PR_SET_CHILD_SUBREAPER: Final = 36
-DAEMON: Final = re.compile(r"(?:-m |/)dfs (?:master|chunk|mount|s3|web)\b(?: --name \S+)?|-m dfs\.mount\.\w+")
+DAEMON: Final = re.compile(
+    r"(?:-m |/)dfs (?:master|chunk|mount|s3|web)\b(?: --name \S+)?|-m dfs\.mount\.\w+|/mount\.dfs\b"
+)
 
 
 def adopt_orphans() -> None:

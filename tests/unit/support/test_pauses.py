@@ -26,6 +26,16 @@ detach = "import subprocess, sys; subprocess.Popen(sys.argv[1:], start_new_sessi
 subprocess.run([sys.executable, "-c", detach, *sys.argv[1:], *"-m dfs chunk --name own".split()], check=True)
 print(*own_daemons().values(), flush=True)
 """
+# Kills its own process group during a pause.
+KILLED = """
+import os, signal, sys
+from tests.support.pauses import ProcessIdentity, Stop, start_pause
+daemon = ProcessIdentity.of(int(sys.argv[1]))
+child = start_pause(daemon, 0.5)
+while not Stop.of(daemon).is_stopped and not os.waitpid(child, os.WNOHANG)[0]:
+    pass
+os.killpg(0, signal.SIGKILL)
+"""
 
 
 @pytest.fixture
@@ -71,3 +81,9 @@ def test_daemon_that_a_test_stops_during_the_pause_stays_stopped(daemon: Process
     daemon.send(signal.SIGSTOP)
     pausing.join()
     assert Stop.of(daemon).is_stopped
+
+
+def test_daemon_is_resumed_if_the_run_is_killed(daemon: ProcessIdentity) -> None:
+    killed = subprocess.run([sys.executable, "-c", KILLED, str(daemon.pid)], start_new_session=True, check=False)
+    assert killed.returncode == -signal.SIGKILL
+    wait_until(lambda: not Stop.of(daemon).is_stopped, WAIT_S, "the daemon is resumed")
