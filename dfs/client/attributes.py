@@ -157,14 +157,6 @@ class AttributeCalls(Caller):
                 return self.stat(path)
         return reply.status
 
-    def _new_attributes(self, attributes: NewAttributes | None) -> NewAttributes:
-        """Return the attributes for a new file or directory; the owner defaults to the user of this process."""
-        if attributes is None:
-            return creator()
-        if attributes.xattrs:  # at feature level 1 a mode may be dropped silently, but extended attributes may not
-            self._require_attributes()
-        return with_creator(attributes)
-
 
 def _link_bytes(target: paths.AnyPath) -> bytes:
     text = os.fspath(target)

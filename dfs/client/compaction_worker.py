@@ -11,6 +11,7 @@ import msgspec
 from dfs.checksum import BLOCK_SIZE
 from dfs.client.filesystem import DfsClient
 from dfs.client.local_files import PIECE_SIZE
+from dfs.client.namespace import core_of
 from dfs.client.parallel import Cancellation
 from dfs.client.plan import ServerHealth
 from dfs.client.read.chunks import ReplicaReader
@@ -78,7 +79,8 @@ def _runs(placed: Sequence[Placed]) -> list[list[Placed]]:
 
 
 def main(client: DfsClient, leader: Leader) -> None:
-    reader, writer = client._reader, ChunkWriter(client._pool, ServerHealth())
+    core = core_of(client)
+    reader, writer = core.reader, ChunkWriter(core.pool, ServerHealth())
     while True:
         order = msgspec.msgpack.decode(leader.receive(), type=CopyOrder)
         leader.send(msgspec.msgpack.encode(copy(reader, writer, order)))

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import builtins
-import contextlib
 import io
-import math
 import os
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -19,36 +17,30 @@ from msgspec.structs import replace
 from dfs import paths
 from dfs.checksum import Buffer
 from dfs.client.admin import ClusterAdmin
-from dfs.client.appender import Appender, finish_appending
-from dfs.client.attributes import attributes_of, creator, told
+from dfs.client.appender import Appender
+from dfs.client.attributes import attributes_of, creator
+from dfs.client.core import PARALLEL, Core
 from dfs.client.inspection import Inspection
 from dfs.client.keys import Keys
 from dfs.client.local_files import local_error
-from dfs.client.merging import InlineMerge, random_page
 from dfs.client.namespace import NamespaceCalls
 from dfs.client.objects import ObjectTree
 from dfs.client.open_file import DfsFile
 from dfs.client.packs import Failures, HeldItem, Packer, PackEvents, PackItem
-from dfs.client.plan import ServerHealth
 from dfs.client.quotas import Quotas
 from dfs.client.read.batch import ManyFetcher, ManyReader
-from dfs.client.read.chunks import ReadCounts, ReplicaReader
-from dfs.client.read.download import Download, FileChecksum
-from dfs.client.read.local_replicas import LocalReplicas
+from dfs.client.read.chunks import ReadCounts
+from dfs.client.read.download import FileChecksum
 from dfs.client.repacking import Repacking, RepackReport, merge_extents, run_compaction
 from dfs.client.rpc.cluster_search import find_access
-from dfs.client.rpc.connections import READ_RULES, ChannelPool, ClusterAccess, ForkGuard, ReadRules
-from dfs.client.rpc.master_addresses import address_file
-from dfs.client.rpc.masters import Calls, Masters
+from dfs.client.rpc.connections import READ_RULES, ClusterAccess, ReadRules
 from dfs.client.servers import ServerAdmin
 from dfs.client.settings import Settings, settings_path
 from dfs.client.snapshots import Snapshots
 from dfs.client.transactions import Transaction
 from dfs.client.unpacking import Unpacker, UnpackEvents, UnpackItem
-from dfs.client.write.allocation import ChunkReserve
-from dfs.client.write.chunks import ChunkWriter
 from dfs.client.write.sources import Source, Target, named, opened, pack_item
-from dfs.client.write.upload import NO_CALL, Upload
+from dfs.client.write.upload import NO_CALL
 from dfs.client.writer import DfsWriter, TextWriter, checked_mode
 from dfs.errors import (
     AlreadyExists,
@@ -59,7 +51,7 @@ from dfs.errors import (
     NotADirectory,
     NotFound,
 )
-from dfs.feature_level import LEVEL_COMPACTION, LEVEL_EXTENT_PAGES
+from dfs.feature_level import LEVEL_COMPACTION
 from dfs.net import messages as m
 from dfs.net.parts import HOLE_NUMBER, FileStatus, Kind, MasterStatus, NewAttributes, NewExtent
 from dfs.paths import AnyPath
@@ -67,7 +59,6 @@ from dfs.paths import AnyPath
 WritingMode = Literal["wb", "xb", "ab"]
 
 TIMEOUT_S = 30.0  # default for every call
-PARALLEL = 4  # default number of chunks read concurrently
 PARALLEL_MAX = 32
 FOLLOW_PAUSE_S = 0.2  # polling interval of `follow` while the file has no open tail
 STALE_MAX_S = 86_400.0  # upper limit of `stale_s`
@@ -110,27 +101,15 @@ class DfsClient(NamespaceCalls):
         if not 0 <= stale_s <= STALE_MAX_S:
             raise InvalidArgument(f"the allowed staleness must be 0 to {STALE_MAX_S:.0f} s, got {stale_s} s")
         _check_replication(replication)
-        self.access = access
         self._rules: dict[str, Any] = {"timeout_s": timeout_s, "replication": replication, "parallel": parallel}
         self._rules |= {"stale_s": stale_s, "reads": reads}
-        self._replication = replication
-        key = self._key = access.load_key()
-        self._owner = ForkGuard()
-        self._pool = ChannelPool(key, key_file=access.key_file)
-        self._local = LocalReplicas(key, is_used=reads.local and not access.uses_key, timeout_s=timeout_s)
-        remembered = address_file(access.cluster, access.masters)
-        masters, health = Masters(access.cluster, access.masters, self._pool, file=remembered), ServerHealth()
-        super().__init__(masters, Calls(masters), timeout_s)
-        self._reader = ReplicaReader(
-            self._pool, health, self._local, timeout_s, rack=reads.rack, is_hedged=reads.hedged
-        )
-        self._last_stat: tuple[str, Kind | None, float] = "", None, 0.0  # path, kind and time of the last `stat`
+        self._attach(Core(access, **self._rules))
+
+    def _attach(self, core: Core) -> None:
+        super().__init__(core)
+        self.access, self._replication = core.access, core.replication
+        self._reader, self._upload, self._download = core.reader, core.upload, core.download
         self._known_directory = ""  # the last parent directory that `open` found to exist
-        writer, reserve = ChunkWriter(self._pool, health, timeout_s), ChunkReserve(masters, health)
-        self._upload = Upload(masters, self._calls, timeout_s, writer, reserve, parallel, not access.old_clients)
-        stale_ms = self._stale_ms = math.ceil(stale_s * 1000)
-        self._download = Download(masters, self._pool, self._reader, timeout_s, parallel, stale_ms)
-        self._merge = InlineMerge(self._download, self._upload)
 
     @classmethod
     def connect(
@@ -175,15 +154,7 @@ class DfsClient(NamespaceCalls):
 
     def close(self) -> None:
         """Flush open appenders, release all locks and close all connections. Later calls fail."""
-        if not self._owner.is_here:
-            return  # after a fork, closing the shared connections would break them for the parent
-        try:
-            finish_appending(self._pool)
-            self._locks.close()
-            self._masters.close()
-        finally:
-            self._pool.close()
-            self._local.close()
+        self._core.close(self._locks)
 
     @property
     def read_counts(self) -> ReadCounts:
@@ -191,22 +162,6 @@ class DfsClient(NamespaceCalls):
         return self._reader.counts
 
     # --- metadata -----------------------------------------------------------------------------------
-
-    def stat(self, path: AnyPath, *, with_xattrs: bool = False) -> FileStatus:
-        """Return the status of a file or directory, following symbolic links; raise `NotFound` if it is missing.
-
-        Every status has the extended attributes named `system.*`. `with_xattrs` adds the others, of the same version.
-        """
-        path = paths.normalise(path)
-        try:
-            reply = self._look(m.Stat(path, self._stale_ms, False, with_xattrs), m.StatReply)
-        except NotFound:
-            self._last_stat = path, None, time.monotonic()
-            raise
-        self._last_stat = path, reply.status.kind, time.monotonic()
-        if reply.is_open:
-            return told(replace(self._download.status(path), xattrs=reply.status.xattrs), path)
-        return told(reply.status, path)
 
     def set_replication(self, path: AnyPath, replication: int, *, recursive: bool = False) -> int:
         """Set the replication of a file, or with `recursive` of all files in a tree; return the number of files.
@@ -250,7 +205,7 @@ class DfsClient(NamespaceCalls):
         (seen, kind, at_s), self._last_stat = self._last_stat, ("", None, 0.0)
         is_fresh = seen == path and not self._stale_ms and time.monotonic() - at_s < STAT_REUSE_S
         is_looked_up = is_fresh and (kind is None or (overwrite and kind is Kind.FILE))
-        new = self._new_attributes(attributes)
+        new = self._core.new_attributes(attributes)
         commit = m.CommitFile(NO_CALL, path, (), (), replication, overwrite, parents, mtime_ms, new, version)
         return self._upload.store(
             opened(source), commit, replication, progress, is_looked_up=is_looked_up, sparse=sparse
@@ -265,12 +220,11 @@ class DfsClient(NamespaceCalls):
         """
         path = paths.normalise(path)
         commit = m.AppendExtents(NO_CALL, path, (), (), create, creator())
-        return self._merged(path, self._upload.store(opened(source), commit, self._replication, progress))
+        return self._core.merged(path, self._upload.store(opened(source), commit, self._replication, progress))
 
     def appender(self, path: AnyPath, *, create: bool = True, identity: bytes | None = None) -> Appender:
         """Return an `Appender` for a file; the caller must close it. `identity` resumes an earlier appender."""
-        path, timeout_s = paths.normalise(path), self._timeout_s
-        return Appender(self._masters, self._pool, path, timeout_s=timeout_s, create=create, identity=identity)
+        return self._core.appender(paths.normalise(path), create=create, identity=identity)
 
     def append_record(self, path: AnyPath, data: Buffer) -> int:
         """Append one record exactly once and return its offset. For many records, `appender` is faster."""
@@ -390,7 +344,7 @@ class DfsClient(NamespaceCalls):
             if action == "a"
             else m.CommitFile(NO_CALL, path, (), (), replication, action == "w", parents, 0, creator())
         )
-        finish = partial(self._merged, path) if action == "a" else None
+        finish = partial(self._core.merged, path) if action == "a" else None
         writer = DfsWriter(
             self._upload, change, replication, mode=f"{action}b", start=start, finish=finish, waits=not commit
         )
@@ -451,17 +405,7 @@ class DfsClient(NamespaceCalls):
         if status.kind is Kind.DIRECTORY:
             raise IsADirectory(f"{path!r} is a directory; only files can be written to")
         commit = m.WriteRange(NO_CALL, path, offset, (), (), version)
-        return self._merged(path, self._upload.store(opened(data), commit, status.replication, progress))
-
-    def _merged(self, path: str, status: FileStatus) -> FileStatus:
-        """Below feature level 3, merge some extents of a file that a write left fragmented. Return its status."""
-        if self._merge.is_due(status):
-            # The write has succeeded, so a compaction error must not make the caller retry it. On a conflict, return
-            # the status of this write: a later version would include changes that the caller has not seen.
-            with contextlib.suppress(DfsError):
-                if not self._has_feature_level(LEVEL_EXTENT_PAGES):
-                    return self._merge.merge(path, status, self._ask(random_page(path, status), m.LocateReply))
-        return status
+        return self._core.merged(path, self._upload.store(opened(data), commit, status.replication, progress))
 
     def compact(self, path: AnyPath) -> FileStatus:
         """Compact a file now: merge its small extents, and reclaim the dead bytes of its chunks.
@@ -673,7 +617,7 @@ class DfsClient(NamespaceCalls):
     @property
     def keys(self) -> Keys:
         """The operations on access keys."""
-        return Keys(self._masters, self._calls, self._timeout_s, self._key)
+        return Keys(self._masters, self._calls, self._timeout_s, self._core.key)
 
     @property
     def servers(self) -> ServerAdmin:
@@ -683,7 +627,7 @@ class DfsClient(NamespaceCalls):
     @property
     def inspection(self) -> Inspection:
         """The health checks of files, replicas and nodes, as used by `dfs fsck` and `dfs doctor`."""
-        return Inspection(self._masters, self._calls, self._timeout_s, self._pool)
+        return Inspection(self._masters, self._calls, self._timeout_s, self._core.pool)
 
 
 def _check_replication(replication: int, *, least: int = 0) -> None:

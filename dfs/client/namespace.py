@@ -4,31 +4,51 @@ from __future__ import annotations
 
 import contextlib
 import math
+import time
 from collections.abc import Iterator
-from typing import TypeVar
 
 import msgspec
 
 from dfs import paths
 from dfs.client.attributes import creator, told
+from dfs.client.core import Core
 from dfs.client.locks import LockCalls
 from dfs.client.trees import TreeCalls
-from dfs.clock import Deadline
 from dfs.errors import AlreadyExists, DfsError, LinkLoop, NotADirectory, NotFound, Unsupported
 from dfs.feature_level import LEVEL_INODES
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus, Kind, NewAttributes, TrashEntry
 from dfs.paths import AnyPath
 
-T = TypeVar("T", bound=m.Message)
-
 
 class NamespaceCalls(LockCalls, TreeCalls):
     """The methods of `DfsClient` that need only the masters and transfer no file content."""
 
-    _stale_ms = 0  # the maximum age of the metadata that a read may return
+    def __init__(self, core: Core) -> None:
+        super().__init__(core.masters, core.calls, core.timeout_s)
+        self._core, self._look, self._stale_ms = core, core.look, core.stale_ms
+        self._last_stat: tuple[str, Kind | None, float] = "", None, 0.0  # path, kind and time of the last `stat`
+
+    def _has_feature_level(self, level: int) -> bool:
+        return self._core.has_feature_level(level)  # one cache for all interfaces of the client
 
     # --- listings -----------------------------------------------------------------------------------
+
+    def stat(self, path: AnyPath, *, with_xattrs: bool = False) -> FileStatus:
+        """Return the status of a file or directory, following symbolic links; raise `NotFound` if it is missing.
+
+        Every status has the extended attributes named `system.*`. `with_xattrs` adds the others, of the same version.
+        """
+        path = paths.normalise(path)
+        try:
+            reply = self._look(m.Stat(path, self._stale_ms, False, with_xattrs), m.StatReply)
+        except NotFound:
+            self._last_stat = path, None, time.monotonic()
+            raise
+        self._last_stat = path, reply.status.kind, time.monotonic()
+        if reply.is_open:
+            return told(msgspec.structs.replace(self._core.download.status(path), xattrs=reply.status.xattrs), path)
+        return told(reply.status, path)
 
     def exists(self, path: AnyPath) -> bool:
         """Return whether `path` exists, following symbolic links."""
@@ -120,7 +140,7 @@ class NamespaceCalls(LockCalls, TreeCalls):
         self, path: AnyPath, *, parents: bool = False, attributes: NewAttributes | None = None
     ) -> FileStatus:
         """Create a directory. With `parents`, also create missing parents and accept an existing directory."""
-        path, new = paths.normalise(path), self._new_attributes(attributes)
+        path, new = paths.normalise(path), self._core.new_attributes(attributes)
         try:
             return self._change(lambda call: m.MakeDirectory(call, path, parents, new), m.StatReply).status
         except AlreadyExists:
@@ -230,9 +250,7 @@ class NamespaceCalls(LockCalls, TreeCalls):
             if not reply.has_more or not reply.entry_count:
                 return m.EmptyTrashReply(count, size, reply.has_more)
 
-    # --- internal ---------------------------------------------------------------------------------------------
 
-    def _look(self, message: m.Message, reply: type[T]) -> T:
-        """Send a read request to the leader, or to any master if this client allows stale reads."""
-        ask = self._masters.call_any if self._stale_ms else self._masters.call
-        return ask(message, reply, Deadline.after(self._timeout_s))
+def core_of(client: NamespaceCalls) -> Core:
+    """Return the core of a client, for other interfaces within this package. It is not part of the public API."""
+    return client._core

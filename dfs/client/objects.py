@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 
 from dfs import paths
 from dfs.checksum import Buffer
+from dfs.client.namespace import core_of
 from dfs.client.open_file import DfsFile
 from dfs.client.write.upload import NO_CALL
 from dfs.client.writer import DfsWriter
@@ -61,8 +62,8 @@ class ObjectTree:
     """
 
     def __init__(self, client: DfsClient, root: str) -> None:
-        self._client, self.root, self._depth = client, root, len(paths.split(root))
-        if not client._has_feature_level(LEVEL_OBJECTS):
+        self._core, self.root, self._depth = core_of(client), root, len(paths.split(root))
+        if not self._core.has_feature_level(LEVEL_OBJECTS):
             raise Unsupported(
                 f"objects require feature level {LEVEL_OBJECTS}; upgrade all nodes, then run `dfs admin finish-upgrade`"
             )
@@ -76,21 +77,21 @@ class ObjectTree:
 
     def stat(self, key: str) -> FileStatus:
         """Return the status of a regular file, or of a directory if the key ends with a slash; raise `NotFound`."""
-        path, client = self.path_of(key), self._client
+        path, core = self.path_of(key), self._core
         try:
-            reply = client._look(m.Stat(path, client._stale_ms, is_itself=True), m.StatReply)
+            reply = core.look(m.Stat(path, core.stale_ms, is_itself=True), m.StatReply)
         except (NotADirectory, LinkLoop):
             raise _missing(path) from None
         is_kind = S_ISDIR if key.endswith("/") else S_ISREG
         if reply.status.path != path or not is_kind(reply.status.mode):
             raise _missing(path)
-        return client._download.status(path) if reply.is_open else reply.status
+        return core.download.status(path) if reply.is_open else reply.status
 
     def open(self, key: str) -> DfsFile:
         """Open a regular file for reading; raise `NotFound`."""
         path = self.path_of(key)
         try:
-            file = self._client._download.open(path)
+            file = self._core.download.open(path)
         except (NotADirectory, IsADirectory, LinkLoop, InvalidArgument):  # the last: a device or a FIFO
             raise _missing(path) from None
         if file.status.path != path or key.endswith("/"):
@@ -117,9 +118,9 @@ class ObjectTree:
         objects: list[tuple[str, FileStatus]] = []
         prefixes: list[str] = []
         while start is not None and (room := limit + 1 - len(objects) - len(prefixes)) > 0:
-            count, stale_ms = min(room, m.OBJECTS_PAGE_MAX), self._client._stale_ms
+            count, stale_ms = min(room, m.OBJECTS_PAGE_MAX), self._core.stale_ms
             request = m.ListObjects(path, self._depth, prefix[len(above) :], start, delimiter, count, hidden, stale_ms)
-            reply = self._client._look(request, m.ListObjectsReply)
+            reply = self._core.look(request, m.ListObjectsReply)
             objects += [(above + entry.path, entry) for entry in reply.entries]
             prefixes += [above + common for common in reply.prefixes]
             start = reply.next
@@ -132,22 +133,20 @@ class ObjectTree:
         self, key: str, content: Buffer, *, attributes: NewAttributes | None = None, version: int = 0
     ) -> FileStatus:
         """Store bytes atomically. A key that ends with a slash creates a directory, and takes no content."""
-        client = self._client
+        core = self._core
         if not key.endswith("/"):
-            return client._upload.store(
-                io.BytesIO(content), self._commit(key, attributes, version), client._replication
-            )
+            return core.upload.store(io.BytesIO(content), self._commit(key, attributes, version), core.replication)
         if len(content):
             raise InvalidArgument(f"{key!r} ends with a slash, so it is a directory and cannot have content")
-        fields = self.path_of(key), self._depth, version != ABSENT, client._new_attributes(attributes)
-        return client._change(lambda call: m.PutDirectory(call, *fields), m.StatReply).status
+        fields = self.path_of(key), self._depth, version != ABSENT, core.new_attributes(attributes)
+        return core.change(lambda call: m.PutDirectory(call, *fields), m.StatReply).status
 
     def create(self, key: str, *, version: int = 0, buffer_size: int = 0) -> DfsWriter:
         """Return a writer for a file. Closing it stores nothing; call its `commit` afterwards.
 
         A nonzero `buffer_size` bounds the writer's memory in bytes, by making its chunks smaller.
         """
-        upload, commit = self._client._upload, self._commit(key, None, version)
+        upload, commit = self._core.upload, self._commit(key, None, version)
         return DfsWriter(upload, commit, commit.replication, mode="wb", waits=True, buffer_size=buffer_size)
 
     def compose(
@@ -166,9 +165,7 @@ class ObjectTree:
         """
         commit = self._commit(key, attributes, version)
         fields = commit.path, self._depth, tuple(ranges), commit.replication, commit.overwrite, commit.attributes
-        return self._client._change(
-            lambda call: m.ComposeFile(call, *fields, commit.version, removed), m.StatReply
-        ).status
+        return self._core.change(lambda call: m.ComposeFile(call, *fields, commit.version, removed), m.StatReply).status
 
     def delete_many(self, keys: Iterable[str] | Mapping[str, int], *, skip_trash: bool = False) -> dict[str, DfsError]:
         """Delete keys in batches, and return the error of each that failed. A mapping gives the expected versions.
@@ -204,14 +201,14 @@ class ObjectTree:
     def _delete(
         self, entries: tuple[m.DeletedEntry, ...], *, skip_trash: bool, hidden: str = ""
     ) -> tuple[FileFailure, ...]:
-        return self._client._change(
+        return self._core.change(
             lambda call: m.DeleteMany(call, entries, self._depth, skip_trash, hidden), m.CommitManyReply
         ).failures
 
     def _commit(self, key: str, attributes: NewAttributes | None, version: int) -> m.CommitFile:
         if key.endswith("/"):
             raise InvalidArgument(f"{key!r} ends with a slash, so it is a directory and cannot have content")
-        new, replication = self._client._new_attributes(attributes), self._client._replication
+        new, replication = self._core.new_attributes(attributes), self._core.replication
         return m.CommitFile(
             NO_CALL,
             self.path_of(key),

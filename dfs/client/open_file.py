@@ -283,3 +283,13 @@ def inline_bytes(file: DfsFile) -> memoryview | None:
         return None
     start = located.extent.chunk_offset
     return inline_content(located.extent)[start : start + file.size]
+
+
+def sealed_size_of(file: DfsFile) -> int:
+    """Return the size of a file without the records in its open tail."""
+    return file._sealed_size
+
+
+def extent_at(file: DfsFile, offset: int) -> Located:
+    """Return the extent that contains `offset`, which must be below the sealed size."""
+    return file._table.find(offset)

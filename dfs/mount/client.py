@@ -1,9 +1,8 @@
-"""The cluster operations that a mount needs beyond `DfsClient`, above all the commit of a file's dirty ranges."""
+"""The cluster operations that a mount needs, above all the commit of a file's dirty ranges."""
 
 from __future__ import annotations
 
 import contextlib
-import dataclasses
 import io
 import itertools
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -13,21 +12,25 @@ from typing import Final, NamedTuple, Self, TypeVar
 from msgspec.structs import replace
 
 from dfs import errors
-from dfs.client import ClusterAccess, DfsClient
+from dfs.client import ClusterAccess
 from dfs.client.appender import Appender
+from dfs.client.core import Core
+from dfs.client.keys import Keys
 from dfs.client.locks import LockHolder
-from dfs.client.open_file import DfsFile
+from dfs.client.namespace import NamespaceCalls
+from dfs.client.open_file import DfsFile, extent_at, sealed_size_of
 from dfs.client.packs import PACK_SIZE
 from dfs.client.parallel import Cancellation
+from dfs.client.quotas import Quotas
 from dfs.client.read.download import is_hole
-from dfs.client.rpc.masters import Masters
+from dfs.client.rpc.interceptors import Interceptor
 from dfs.client.servers import room
 from dfs.client.write.sources import opened
 from dfs.client.write.upload import NO_CALL
 from dfs.clock import Deadline
 from dfs.feature_level import LEVEL_COMPACTION
 from dfs.mount.changes import Changes
-from dfs.mount.delegation_calls import DelegationCalls
+from dfs.mount.delegation_calls import DelegationCalls, FencingObserver, FencingToken
 from dfs.mount.dirty_ranges import DirtyRanges, Part, Range, Region, group_nearby, join_sparse
 from dfs.mount.handover.calls import CallJournal
 from dfs.mount.handover.state import Orphan
@@ -57,13 +60,13 @@ T = TypeVar("T", bound=m.Message)
 
 def status_of(reader: DfsFile) -> FileStatus:
     """Return the status of a file when it was opened; a `GrowingStatus` if it has records in an open tail."""
-    return growing(reader.status) if reader._sealed_size < reader.size else reader.status
+    return growing(reader.status) if sealed_size_of(reader) < reader.size else reader.status
 
 
 def skip_run(reader: DfsFile, offset: int, *, of_holes: bool) -> int:
     """Return where the holes, or the data, at `offset` end. Only the extents in between are located."""
-    while offset < reader._sealed_size:
-        located = reader._table.find(offset)
+    while offset < sealed_size_of(reader):
+        located = extent_at(reader, offset)
         if is_hole(located.extent) != of_holes:
             return offset
         offset = located.end
@@ -121,13 +124,13 @@ class _Stored:
     extents: list[NewExtent]
 
 
-class _RecordedLocation(Masters):
+class _RecordedLocation:
     """Answers `Locate` from the reply that is recorded for an orphan."""
 
     def __init__(self, reply: m.LocateReply) -> None:
         self._reply = reply
 
-    def call(self, message: m.Message, reply: type[T], _deadline: Deadline, *, is_patient: bool = True) -> T:  # noqa: ARG002
+    def call(self, message: m.Message, reply: type[T], _deadline: Deadline) -> T:
         known = self._reply
         if not isinstance(message, m.Locate) or 0 < len(known.extents) <= message.first_extent:
             raise errors.Conflict(f"{known.status.path!r} was deleted")
@@ -135,75 +138,108 @@ class _RecordedLocation(Masters):
         offset = known.first_offset + sum(extent.length for extent in passed)
         return expect(replace(known, first_offset=offset, extents=left), reply)
 
+    call_any = call
 
-class MountClient(DfsClient):
-    """Thread-safe. Records its mutations in `journal`, and sends all calls through the path `adapter`."""
 
-    def __init__(self, access: ClusterAccess, *, timeout_s: float, journal: CallJournal | None = None) -> None:
-        super().__init__(access, timeout_s=timeout_s)
-        self._journal = journal
-        self.delegations = DelegationCalls(self._masters, self._calls, timeout_s, self._locks, journal)
-        self._calls.send = self.delegations.wrap(self._calls.send)
-        self.adapter = PathAdapter(self._masters, self._calls, journal, timeout_s, self._rescue)
-        # The downloads, uploads and appenders of the base class share these two objects.
-        self._masters.call = self.adapter.ask  # type: ignore[method-assign]
-        self._calls.call = self.adapter.change  # type: ignore[method-assign]
+class MountClient:
+    """Thread-safe. Records its mutations in `journal`. `interceptors` see the requests last, as the masters do."""
+
+    def __init__(
+        self,
+        access: ClusterAccess,
+        *,
+        timeout_s: float,
+        journal: CallJournal | None = None,
+        interceptors: Sequence[Interceptor] = (),
+    ) -> None:
+        self.access, self._journal = access, journal
+        self.adapter = PathAdapter(journal, timeout_s, self._rescue)
+        # A request passes through these from top to bottom. Exactly-once replay depends on their order.
+        in_order = (
+            # One request by inode can become several calls by path. Each needs a token and a record of its own.
+            self.adapter,
+            # The token is recorded with the call, so a replay is fenced by the lock under which it was first sent.
+            FencingToken(lambda: self.delegations.fence()),  # noqa: PLW0108 - it is assigned later
+            # A replayed call ends here if its reply is recorded. Otherwise the recorded message goes on in its place.
+            journal or Interceptor(),
+            # It sees the token that was really sent, and no recorded rejection that has already been handled.
+            FencingObserver(lambda token: self.delegations.on_fenced(token)),  # noqa: PLW0108
+            *interceptors,
+        )
+        core = self.core = Core(access, timeout_s=timeout_s, interceptors=in_order)
+        self.lock_holder = LockHolder(core.masters, core.calls, timeout_s)
+        self.delegations: DelegationCalls = DelegationCalls(
+            core.masters, core.calls, timeout_s, self.lock_holder, journal
+        )
+        self.keys = Keys(core.masters, core.calls, timeout_s, core.key)
+        self._quotas = Quotas(core.masters, core.calls, timeout_s)
+        names = NamespaceCalls(core)  # these calls are the same as in the library
+        self.make_directory, self.remove_directory = names.make_directory, names.remove_directory
+        self.stored_time_ns = names.stored_time_ns
+        self.rename, self.set_attributes = names.rename, names.set_attributes
 
     def __enter__(self) -> Self:
         return self
+
+    def __exit__(self, *_error: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Flush open appenders, release all locks and close all connections."""
+        self.core.close(self.lock_holder)
 
     def _rescue(self, orphan: Orphan, path: str) -> FileStatus:
         """Store the committed content of an orphan as a new file."""
         old = orphan.status
         new = NewAttributes(old.mode & 0o7777, old.uid, old.gid, old.mtime_us)
+        commit = m.CommitFile(NO_CALL, path, (), (), 0, overwrite=True, attributes=self.core.new_attributes(new))
         if not old.size:
-            return self.put(b"", path, overwrite=True, attributes=new)
+            return self.core.upload.store(io.BytesIO(), commit, 0)
         if not orphan.located:
             raise errors.Conflict(f"{old.path!r} was deleted by another client")
         reply = expect(m.decode(m.LocateReply.type_code, orphan.located), m.LocateReply)
-        with dataclasses.replace(self._download, _masters=_RecordedLocation(reply)).open(old.path) as file:
-            return self.put(io.BufferedReader(file), path, overwrite=True, attributes=new)
+        with self.core.download.located_by(_RecordedLocation(reply)).open(old.path) as file:
+            return self.core.upload.store(io.BufferedReader(file), commit, 0)
 
     # --- reads ------------------------------------------------------------------------------------------------
 
-    @property
-    def lock_holder(self) -> LockHolder:
-        """The locks of this client."""
-        return self._locks
+    def cluster_status(self) -> m.GetClusterStatusReply:
+        """Return the leader's view of chunk servers and space."""
+        return self.core.ask(m.GetClusterStatus(), m.GetClusterStatusReply)
 
     def held_locks(self) -> tuple[FileLock, ...]:
         """Return the locks that the masters hold for this client."""
-        return self._ask(m.ListLocks(self._locks.id), m.ListLocksReply).locks
+        return self.core.ask(m.ListLocks(self.lock_holder.id), m.ListLocksReply).locks
 
     def require_attributes(self) -> None:
         """Raise `Unsupported` if the cluster is at feature level 1, which stores no modes and owners."""
-        self._require_attributes()
+        self.core.require_attributes()
 
     def lookup(self, path: str) -> FileStatus:
         """Return a status with the current cluster path, without following a final symbolic link."""
-        reply = self._ask(m.Stat(path, is_itself=True), m.StatReply)
-        return growing(self._download.status(path)) if reply.is_open else reply.status
+        reply = self.core.ask(m.Stat(path, is_itself=True), m.StatReply)
+        return growing(self.core.download.status(path)) if reply.is_open else reply.status
 
     def xattrs(self, path: str) -> tuple[tuple[str, bytes], ...]:
         """Return all extended attributes, without following a final symbolic link."""
-        return self._ask(m.Stat(path, is_itself=True, with_xattrs=True), m.StatReply).status.xattrs
+        return self.core.ask(m.Stat(path, is_itself=True, with_xattrs=True), m.StatReply).status.xattrs
 
     def list_page(self, path: str, after: str) -> m.ListDirectoryReply:
         """Return one page of the entries of a directory that follow the name `after`."""
-        return self._ask(m.ListDirectory(path, after, m.LIST_LIMIT_MAX), m.ListDirectoryReply)
+        return self.core.ask(m.ListDirectory(path, after, m.LIST_LIMIT_MAX), m.ListDirectoryReply)
 
     def layout(self, path: str) -> Layout | None:
         """Return the extents of a file, or None if it has an open tail or more extents than fit in one reply."""
         locate = m.Locate(path, takes_inline=True, knows_holes=True, offset=0, count=m.LOCATE_EXTENTS_MAX)
-        reply = self._ask(locate, m.LocateReply)
+        reply = self.core.ask(locate, m.LocateReply)
         return None if reply.has_more or reply.tail else _layout(reply.status, reply.extents)
 
     def _traced_layout(self, path: str, old: Layout) -> Layout:
         """Return all extents of a file, without an open tail. Those that compaction has copied from the chunks of `old`
         are reported as ranges of these chunks."""
-        now = _layout(*self._download.extents(path, with_tail=False))
+        now = _layout(*self.core.download.extents(path, with_tail=False))
         origins = tuple({extent.handle for extent in old.extents if extent.handle})
-        if not self.adapter.has_inodes and not self._has_feature_level(LEVEL_COMPACTION):
+        if not self.adapter.has_inodes and not self.core.has_feature_level(LEVEL_COMPACTION):
             return now
         return Layout(now.status, tuple(self._traced(now.extents, origins)))
 
@@ -211,7 +247,7 @@ class MountClient(DfsClient):
         for start in range(0, len(extents), m.TRACED_EXTENTS_MAX):
             asked = extents[start : start + m.TRACED_EXTENTS_MAX]
             try:
-                yield from map(Extent._make, self._ask(m.TraceExtents(asked, origins), m.TracedExtents).extents)
+                yield from map(Extent._make, self.core.ask(m.TraceExtents(asked, origins), m.TracedExtents).extents)
             except errors.LimitExceeded:
                 if len(asked) == 1:
                     yield from asked
@@ -224,30 +260,30 @@ class MountClient(DfsClient):
 
         Without `retain`, reading another range raises `Conflict` once the file has changed.
         """
-        return self._download.open(path, wanted, OPEN_EXTENTS, retain=retain)
+        return self.core.download.open(path, wanted, OPEN_EXTENTS, retain=retain)
 
     def reader_after(self, reader: DfsFile, path: str, changes: DirtyRanges, status: FileStatus) -> DfsFile:
         """Return a reader of the version that committing `changes` made of the version of `reader`. No I/O."""
         groups = group_nearby(changes.regions())
         written = (range(group[0].offset, group[-1].offset + group[-1].length) for group in groups)
-        return self._download.successor(reader, path, status, written)
+        return self.core.download.successor(reader, path, status, written)
 
     def changes_since(self, feed: int, after: int, wait_ms: int, timeout_s: float) -> m.FollowChangesReply:
         """Wait for changes by other clients after the sequence number `after` of a feed."""
-        message = m.FollowChanges(feed, after, self._calls.session_id, wait_ms)
-        reply = self._masters.call(message, m.FollowChangesReply, Deadline.after(timeout_s), is_patient=False)
+        message = m.FollowChanges(feed, after, self.core.calls.session_id, wait_ms)
+        reply = self.core.masters.call(message, m.FollowChangesReply, Deadline.after(timeout_s), is_patient=False)
         return self.adapter.with_inodes(reply)
 
     def space(self, path: str) -> Space:
         """Return the space for files below a path: that of the cluster, limited by the quotas that apply."""
         status = self.cluster_status()
-        replication = max(1, self._replication or status.replication)
+        replication = max(1, status.replication)
         capacity, room_left = room(server for server in status.servers if server.state != "dead")
         size, free_size = capacity // replication, room_left // replication
         inodes = status.space.inode_limit or INODES_MAX
         free_inodes = inodes - (status.space.inode_count or status.space.file_count + status.space.directory_count)
         with contextlib.suppress(*GONE):  # no quota is known for a released file
-            for quota in self.quotas.effective(path):
+            for quota in self._quotas.effective(path):
                 if quota.stored_size:
                     limit = quota.stored_size // replication
                     size, free_size = min(size, limit), min(free_size, limit - quota.stored_size_used // replication)
@@ -259,24 +295,32 @@ class MountClient(DfsClient):
 
     def create_entry(self, path: str, attributes: NewAttributes, link: bytes = b"") -> FileStatus:
         """Create an empty file, a special file or a symbolic link to `link`; raise `AlreadyExists`."""
-        return self._change(lambda call: m.CreateFile(call, path, attributes, True, False, link), m.StatReply).status
+        return self.core.change(
+            lambda call: m.CreateFile(call, path, attributes, True, False, link), m.StatReply
+        ).status
 
     def create_unnamed(self, directory: str, attributes: NewAttributes) -> FileStatus:
         """Create an empty file without a name, under the quotas of a directory."""
-        return self._change(lambda call: m.CreateTemporary(call, directory, attributes), m.StatReply).status
+        return self.core.change(lambda call: m.CreateTemporary(call, directory, attributes), m.StatReply).status
 
     def add_link(self, source: str, target: str) -> FileStatus:
         """Create a hard link."""
-        return self._change(lambda call: m.Link(call, source, target), m.StatReply).status
+        return self.core.change(lambda call: m.Link(call, source, target), m.StatReply).status
 
     def swap(self, source: str, target: str) -> FileStatus:
         """Exchange two entries atomically; return the new status of `target`."""
-        return self._change(lambda call: m.Exchange(call, source, target), m.StatReply).status
+        return self.core.change(lambda call: m.Exchange(call, source, target), m.StatReply).status
+
+    def concat(self, target: str, sources: Sequence[str], *, keep_sources: bool) -> FileStatus:
+        """Append files to the file `target` atomically, without transferring data."""
+        return self.core.change(lambda call: m.Concat(call, target, tuple(sources), keep_sources), m.StatReply).status
 
     def unlink(self, path: str, young_inode: int = 0) -> m.DeleteReply:
         """Remove a name. With `young_inode`, skip the trash, or raise `Conflict` if the name has another inode."""
         is_young = bool(young_inode)
-        return self._change(lambda call: m.Delete(call, path, skip_trash=is_young, inode=young_inode), m.DeleteReply)
+        return self.core.change(
+            lambda call: m.Delete(call, path, skip_trash=is_young, inode=young_inode), m.DeleteReply
+        )
 
     # --- commits ----------------------------------------------------------------------------------------------
 
@@ -330,7 +374,7 @@ class MountClient(DfsClient):
         A very small file gets its own inline chunk, so that reading it needs no chunk server.
         """
         replication, name = files[0].base.replication, f"{files[0].base.path} and {len(files) - 1} more files"
-        inline_size_max = self._upload._reserve.inline_size_max(replication)
+        inline_size_max = self.core.upload.inline_size_max(replication)
         buffers: list[bytearray] = []  # one per chunk
         shared: int | None = None  # the index of the buffer that is being filled
         packed = []
@@ -345,15 +389,15 @@ class MountClient(DfsClient):
             extent = NewExtent(number, len(buffers[number]), size)
             packed.append(PackedFile(file.path, (extent,), version=file.base.version, attributes=file.attributes))
             buffers[number] += file.data
-        chunks = [self._upload.store_pack(memoryview(data), name, replication, Cancellation()) for data in buffers]
+        chunks = [self.core.upload.store_pack(memoryview(data), name, replication, Cancellation()) for data in buffers]
         message = m.CommitFiles(NO_CALL, (), tuple(packed), replication, overwrite=True)
-        return self._upload._commit(message, tuple(chunks), m.CommitFilesReply)
+        return self.core.upload.commit(message, tuple(chunks), m.CommitFilesReply)
 
     def replay(self) -> m.Message | None:
         """Return the reply to the last recorded call of the current operation, resending it if it has none."""
         reply = None
         for message in [] if self._journal is None else self._journal.pending:
-            reply, _ = self._calls.send(message, Deadline.after(self._timeout_s))
+            reply, _ = self.core.calls.send(message, Deadline.after(self.core.timeout_s))
         return reply
 
     def _may_join(self, pending: list[m.Message]) -> bool:
@@ -387,12 +431,12 @@ class MountClient(DfsClient):
         """Apply `plan` to the version of `status`; raise `Conflict` if the file has another one."""
         with contextlib.nullcontext() if self._journal is None else self._journal.unrecorded():
             for offset, length in plan.holes:
-                status = self.punch_hole(target.path, offset, length, version=status.version)
+                status = self._punch_hole(target.path, status, offset, length)
             return self._truncate(target, status, plan.size, tries=1) if plan.size < status.size else status
 
     def _read_regions(self, target: _Target, status: FileStatus, source: Range, offset: int) -> Iterator[Region]:
         """Yield a range of the version of `status`, one chunk at a time, as regions that start at `offset`."""
-        file, (start, length) = self.open(target.path), source
+        file, (start, length) = self.core.download.open(target.path), source
         if file.version != status.version:
             raise errors.Conflict(f"{status.path!r} changed while it was being truncated")
         for done in range(0, length, target.chunk_size):
@@ -410,7 +454,7 @@ class MountClient(DfsClient):
         message = m.CommitFile(NO_CALL, target.path, chunks, extents, base.replication, overwrite=True, attributes=new)
 
         def commit(base: FileStatus) -> FileStatus:
-            return self._upload._commit(replace(message, version=base.version), chunks, m.StatReply).status
+            return self.core.upload.commit(replace(message, version=base.version), chunks, m.StatReply).status
 
         return self._commit(target.path, base, commit, tries)
 
@@ -434,7 +478,7 @@ class MountClient(DfsClient):
         sent = None if self._journal is None else self._journal.pending_write(offset, length)
         if sent is None:
             return None
-        return self._change(lambda call: replace(sent, call=call, path=target.path), m.StatReply).status
+        return self.core.change(lambda call: replace(sent, call=call, path=target.path), m.StatReply).status
 
     def _merge_regions(self, path: str, status: FileStatus, regions: list[Region]) -> Region | None:
         """Merge regions into one, filling the gaps from the version of `status`. Return None if those are unreadable,
@@ -484,16 +528,16 @@ class MountClient(DfsClient):
 
         def commit(base: FileStatus) -> FileStatus:
             message = m.WriteRange(NO_CALL, *content, base.version, mtime_ns=target.mtime_after(base))
-            return self._upload._commit(message, message.chunks, m.StatReply).status
+            return self.core.upload.commit(message, message.chunks, m.StatReply).status
 
         status, is_alone = self._commit(target.path, done.status, commit, tries)
-        merged = self._merged(target.path, status)
+        merged = self.core.merged(target.path, status)
         return Committed(merged, is_alone and done.is_alone and merged is status)
 
     def _truncate(self, target: _Target, base: FileStatus, size: int, tries: int = CONFLICTS_MAX) -> FileStatus:
         def commit(base: FileStatus) -> FileStatus:
             message = m.Truncate(NO_CALL, target.path, size, base.version, target.mtime_after(base))
-            return self._change(lambda call: replace(message, call=call), m.StatReply).status
+            return self.core.change(lambda call: replace(message, call=call), m.StatReply).status
 
         return self._commit(target.path, base, commit, tries).status
 
@@ -503,7 +547,13 @@ class MountClient(DfsClient):
 
     def free_range(self, path: str, base: FileStatus, offset: int, length: int) -> FileStatus:
         """Turn a range of a file into a hole."""
-        return self._commit(path, base, lambda now: self.punch_hole(path, offset, length, version=now.version)).status
+        return self._commit(path, base, lambda now: self._punch_hole(path, now, offset, length)).status
+
+    def _punch_hole(self, path: str, base: FileStatus, offset: int, length: int) -> FileStatus:
+        hole = (NewExtent(HOLE_NUMBER, 0, length),)
+        return self.core.change(
+            lambda call: m.WriteRange(call, path, offset, (), hole, base.version), m.StatReply
+        ).status
 
     def _commit(
         self, path: str, base: FileStatus, commit: Callable[[FileStatus], FileStatus], tries: int = CONFLICTS_MAX
@@ -527,13 +577,11 @@ class MountClient(DfsClient):
         """Append bytes atomically, as new extents."""
         mtime_ns = _Target(path, mtime_ns=mtime_ns).mtime_after(base)
         commit = m.AppendExtents(NO_CALL, path, (), (), inode=base.inode, mtime_ns=mtime_ns)
-        return self._merged(path, self._upload.store(opened(data), commit, self._replication, None))
+        return self.core.merged(path, self.core.upload.store(opened(data), commit, 0))
 
     def appender_to(self, path: str, inode: int, identity: bytes | None = None) -> Appender:
         """Return an appender of records to an existing file. `identity` continues an earlier appender."""
-        return Appender(
-            self._masters, self._pool, path, timeout_s=self._timeout_s, create=False, identity=identity, inode=inode
-        )
+        return self.core.appender(path, create=False, identity=identity, inode=inode)
 
     def _store(self, stored: _Stored, target: _Target, parts: Iterable[Part], base: FileStatus) -> None:
         """Store consecutive parts in chunks: long ones without copying, short ones concatenated."""
@@ -544,9 +592,11 @@ class MountClient(DfsClient):
                 piece = memoryview(data)[start : start + target.chunk_size]
                 stored.extents.append(NewExtent(len(stored.chunks), 0, len(piece)))
                 if target.is_small:
-                    stored.chunks.append(self._upload.store_small_file(piece, base.path, base.replication))
+                    stored.chunks.append(self.core.upload.store_small_file(piece, base.path, base.replication))
                 else:
-                    stored.chunks.append(self._upload.store_pack(piece, base.path, base.replication, Cancellation()))
+                    stored.chunks.append(
+                        self.core.upload.store_pack(piece, base.path, base.replication, Cancellation())
+                    )
 
         for part in parts:
             is_kept = part.data is None and not part.is_zero

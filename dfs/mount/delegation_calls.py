@@ -9,7 +9,8 @@ from typing import Final
 from msgspec.structs import replace
 
 from dfs.client.locks import END_TIMEOUT_S, LockHolder
-from dfs.client.rpc.masters import Caller, Calls, Masters, Send
+from dfs.client.rpc.interceptors import Interceptor, Send
+from dfs.client.rpc.masters import Caller, Calls, Masters
 from dfs.clock import Deadline
 from dfs.errors import Conflict, Fenced
 from dfs.mount.handover.calls import CallJournal
@@ -17,6 +18,37 @@ from dfs.net import messages as m
 from dfs.net.parts import FileLock
 
 _UNFENCED: Final = (m.LockFile, m.UnlockFile, m.KeepLocks, m.AcquireDelegation, m.ReturnDelegation)
+
+
+class FencingToken(Interceptor):
+    """Adds the token that `fence` returns, if any, to each mutation that can change a file."""
+
+    def __init__(self, fence: Callable[[], bytes]) -> None:
+        self._fence = fence
+
+    def wrap_send(self, send: Send) -> Send:
+        def fenced(message: m.Message, deadline: Deadline) -> tuple[m.Message, bool]:
+            if (token := self._fence()) and isinstance(message, m.Mutation) and not isinstance(message, _UNFENCED):
+                message = replace(message, call=replace(message.call, fence=token))
+            return send(message, deadline)
+
+        return fenced
+
+
+class FencingObserver(Interceptor):
+    """Calls `on_fenced` with each token that the masters reject."""
+
+    def __init__(self, on_fenced: Callable[[bytes], None]) -> None:
+        self._on_fenced = on_fenced
+
+    def wrap_send(self, send: Send) -> Send:
+        def observed(message: m.Message, deadline: Deadline) -> tuple[m.Message, bool]:
+            reply, was_resent = send(message, deadline)
+            if isinstance(reply, m.ErrorReply) and reply.code == Fenced.code and isinstance(message, m.Mutation):
+                self._on_fenced(message.call.fence)
+            return reply, was_resent
+
+        return observed
 
 
 class DelegationCalls(Caller):
@@ -29,24 +61,6 @@ class DelegationCalls(Caller):
         self._holder, self._journal = holder, journal
         self.fence: Callable[[], bytes] = lambda: b""
         self.on_fenced: Callable[[bytes], None] = lambda _delegate: None
-
-    def wrap(self, send: Send) -> Send:
-        """Return a version of `send` that adds the token and then uses the journal, so a replay keeps its token."""
-
-        def observed(message: m.Message, deadline: Deadline) -> tuple[m.Message, bool]:
-            reply, was_resent = send(message, deadline)
-            if isinstance(reply, m.ErrorReply) and reply.code == Fenced.code and isinstance(message, m.Mutation):
-                self.on_fenced(message.call.fence)
-            return reply, was_resent
-
-        journaled = observed if self._journal is None else self._journal.wrap(observed)
-
-        def fenced(message: m.Message, deadline: Deadline) -> tuple[m.Message, bool]:
-            if (token := self.fence()) and isinstance(message, m.Mutation) and not isinstance(message, _UNFENCED):
-                message = replace(message, call=replace(message.call, fence=token))
-            return journaled(message, deadline)
-
-        return fenced
 
     def acquire(self, delegate: bytes, delegation: m.Delegation, *, is_new: bool) -> None:
         with self._as(delegate):

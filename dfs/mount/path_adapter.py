@@ -23,7 +23,7 @@ from typing import Any, Final, TypeAlias, TypeVar
 from msgspec.structs import replace
 
 from dfs import errors, paths
-from dfs.client.rpc.masters import Calls, Masters
+from dfs.client.rpc.interceptors import Ask, Change, Interceptor
 from dfs.client.write.upload import NO_CALL
 from dfs.clock import Deadline
 from dfs.log import get_logger
@@ -48,24 +48,28 @@ _Bases: TypeAlias = dict[str, tuple[Node, str]]  # by path field: the node at wh
 log = get_logger(__name__)
 
 
-class PathAdapter:
-    """Thread-safe. `ask` and `change` replace `Masters.call` and `Calls.call`."""
+class PathAdapter(Interceptor):
+    """Thread-safe."""
 
     def __init__(
-        self,
-        masters: Masters,
-        calls: Calls,
-        journal: CallJournal | None,
-        timeout_s: float,
-        rescue: Callable[[Orphan, str], FileStatus],
+        self, journal: CallJournal | None, timeout_s: float, rescue: Callable[[Orphan, str], FileStatus]
     ) -> None:
         """`rescue` stores the content of an orphan at a path."""
-        self._ask, self._change = masters.call, calls.call
+        self._ask: Ask  # the later stages, which take cluster paths
+        self._change: Change
         self._journal, self._timeout_s, self._rescue = journal, timeout_s, rescue
         self._locks = [threading.RLock() for _ in range(_LOCK_COUNT)]  # keep commits away while a file is copied
         self._nodes: Nodes  # no inode path is sent before `attach`
         self._on_switch: Callable[[], None] = lambda: None
         self.has_inodes = False
+
+    def wrap_ask(self, ask: Ask) -> Ask:
+        self._ask = ask
+        return self.ask
+
+    def wrap_change(self, change: Change) -> Change:
+        self._change = change
+        return self.change
 
     def attach(self, nodes: Nodes, on_switch: Callable[[], None], *, has_inodes: bool) -> None:
         """Start translating for a node table. `on_switch` is called when the cluster first accepts inodes."""

@@ -96,7 +96,7 @@ class Prefetcher:
         if not may_wait and not all(extent.content for extent in extents):
             return None
         located = located_in(m.LocateReply(file.status, 0, extents, file.reply.servers, False))
-        return self._client._download.assume(node.path, file.status, located)
+        return self._client.core.download.assume(node.path, file.status, located)
 
     def discard(self, node: Node) -> None:
         """Drop what was prefetched for a file that is no longer open."""
@@ -151,7 +151,7 @@ class Prefetcher:
         files: dict[str, _File] = {}
         is_cut = False
         try:
-            page = self._client._ask(m.ListDirectory(parent.path, previous, directory.window), m.ListDirectoryReply)
+            page = self._client.core.ask(m.ListDirectory(parent.path, previous, directory.window), m.ListDirectoryReply)
             if any(status.path == name for status in page.entries[: SKIPPED_MAX + 1]):
                 files = self._locate(path, [one for one in page.entries if one.path >= name], asked_s, changes)
                 is_cut = any(file.reply.has_more for file in files.values())  # by the limit on inline data
@@ -173,7 +173,7 @@ class Prefetcher:
         }
         if not wanted:
             return {}
-        reply = self._client._ask(m.LocateFiles(tuple(wanted)), m.LocateManyReply)
+        reply = self._client.core.ask(m.LocateFiles(tuple(wanted)), m.LocateManyReply)
         files, shared, room = {}, [], WINDOW_DATA_SIZE_MAX
         for located in reply.files:
             status = wanted[located.path]
@@ -199,7 +199,7 @@ class Prefetcher:
         for file in files:
             file.run = None
         with contextlib.suppress(DfsError):
-            data = read_run(self._client._download._reader, reply, run, Cancellation())
+            data = read_run(self._client.core.reader, reply, run, Cancellation())
             for file in files:
                 start = file.located.extents[0].offset - run.start
                 file.data = bytes(data[start : start + file.located.size])

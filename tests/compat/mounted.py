@@ -18,7 +18,6 @@ from typing import Any
 from dfs.client import ClusterAccess
 from dfs.config import ClusterConfig
 from dfs.mount import protocol as k
-from dfs.mount.client import MountClient
 from dfs.mount.daemon import Task
 from dfs.mount.filesystem import Filesystem
 from dfs.mount.handover.records import make_memory
@@ -26,6 +25,7 @@ from dfs.mount.handover.state import HandoverState
 from dfs.mount.options import MountOptions
 from dfs.mount.supervisor import TRIAL, Held
 from tests.compat.commands import ROOT
+from tests.support.mount_client import TappedMountClient
 
 HEADER = k.Header(0, 0, 0, k.ROOT, 0, 0, 0)
 RENAME = k.Rename("made-in-a-folder", k.ROOT, "moved-in-a-folder", 0)  # applied, but not answered
@@ -45,7 +45,7 @@ class Server:
         if left is not None:
             os.pwrite(memory, left.read_bytes(), 0)
         self.handover = HandoverState(memory)
-        self.client = MountClient(ClusterAccess.from_config(config), timeout_s=30, journal=self.handover.calls)
+        self.client = TappedMountClient(ClusterAccess.from_config(config), timeout_s=30, journal=self.handover.calls)
         self.filesystem = Filesystem(
             self.client, path, memory_size=1 << 26, notify=lambda _: None, handover=self.handover
         )

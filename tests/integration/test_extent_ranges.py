@@ -127,14 +127,14 @@ def test_small_reads_and_writes_cost_the_same_at_any_extent_count(cluster, clien
 def test_mount_reads_although_another_client_writes_before_each_request(cluster, client, monkeypatch):
     content, machine = fragmented(client, 200), Machine(cluster)
 
-    def call(message, *arguments, real=machine.client._masters.call, **options):
+    def call(message, *arguments, real=machine.client.tap.ask, **options):
         if isinstance(message, m.Locate):
             client.write_at("/f", 0, b"new")
         return real(message, *arguments, **options)
 
     try:
         handle = machine.open(machine.look("f"))
-        monkeypatch.setattr(machine.client._masters, "call", call)
+        monkeypatch.setattr(machine.client.tap, "ask", call)
         assert machine.ask(k.Read(handle, 100 * BLOCK, 30 * BLOCK)) == content(100, 130)
         machine.close(handle)
     finally:
@@ -251,7 +251,7 @@ def test_client_that_pages_by_index_never_mixes_two_layouts(cluster, client):
 
 def test_below_level_3_a_commit_merges_one_bounded_run(client, monkeypatch):
     content = fragmented(client, 1100)
-    monkeypatch.setattr(client, "_has_feature_level", lambda _level: False)
+    monkeypatch.setattr(client._core, "has_feature_level", lambda _level: False)
     monkeypatch.setattr(merging, "MERGE_SIZE_MAX", 64 * BLOCK)
     assert client.write_at("/f", 0, content(0, 1)).extent_count == 1100 - 63
     assert b"".join(map(bytes, client.read("/f"))) == content()

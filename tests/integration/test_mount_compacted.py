@@ -59,7 +59,7 @@ def test_seek_locates_only_the_extents_that_it_passes(here: Machine, monkeypatch
     while client.stat("/striped").size < count * 10:
         client.concat("/striped", ["/unit"], keep_sources=True)
         client.copy("/striped", "/unit", overwrite=True)
-    handle, located, ask = here.open(here.look("striped")), [], client._masters.call
+    handle, located, ask = here.open(here.look("striped")), [], client.tap.ask
 
     def counting(*arguments: Any, **options: Any) -> Any:
         reply = ask(*arguments, **options)
@@ -69,7 +69,7 @@ def test_seek_locates_only_the_extents_that_it_passes(here: Machine, monkeypatch
     def seek(offset: int, whence: int) -> int:
         return int.from_bytes(here.ask(k.Seek(handle, offset, whence)), "little")
 
-    monkeypatch.setattr(client._masters, "call", counting)
+    monkeypatch.setattr(client.tap, "ask", counting)
     assert [seek(20_000, os.SEEK_DATA), seek(20_000, os.SEEK_HOLE)] == [20_000, 20_001]
     assert [seek(20_005, os.SEEK_DATA), seek(20_005, os.SEEK_HOLE)] == [20_010, 20_005]
     with pytest.raises(OSError, match=os.strerror(errno.ENXIO)):

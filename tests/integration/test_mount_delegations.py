@@ -20,7 +20,6 @@ from dfs import errors
 from dfs.master.state.commands import ExpireLocks
 from dfs.mount import delegations
 from dfs.mount import protocol as k
-from dfs.mount.client import MountClient
 from dfs.mount.error_numbers import error_number
 from dfs.mount.filesystem import Filesystem
 from dfs.mount.handover.records import make_memory
@@ -31,6 +30,7 @@ from dfs.net.parts import LOCK_END
 from dfs.testing.cluster import wait_until
 from tests.integration.test_mount_requests import HEADER, Machine
 from tests.support.in_process.cluster import MemoryCluster
+from tests.support.mount_client import TappedMountClient
 
 WAIT_S = 30
 _requests = itertools.count(2, 2)
@@ -51,8 +51,8 @@ class Mount(Machine):
 
     def _start(self) -> None:
         self.handover = HandoverState(self.memory)
-        client = self.client = MountClient(self.cluster.access(), timeout_s=WAIT_S, journal=self.handover.calls)
-        send = client._masters.call_reporting_resends
+        client = self.client = TappedMountClient(self.cluster.access(), timeout_s=WAIT_S, journal=self.handover.calls)
+        send = client.core.masters.call_reporting_resends
 
         def observed(message: m.Message, *arguments: Any, **keywords: Any) -> Any:
             if self.is_cut_off or client is not self.client:
@@ -64,8 +64,8 @@ class Mount(Machine):
                 raise errors.DeadlineExceeded("no reply", may_have_happened="yes")
             return reply
 
-        client._masters.call_reporting_resends = observed  # type: ignore[method-assign]
-        client._calls.send = client.delegations.wrap(observed)
+        client.core.masters.call_reporting_resends = observed  # type: ignore[method-assign]
+        client.tap.send = observed
         self.filesystem = Filesystem(
             client, "/", memory_size=1 << 26, notify=self._notify, is_async=self.is_async, handover=self.handover
         )

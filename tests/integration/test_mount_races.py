@@ -379,7 +379,7 @@ def test_readdir_survives_a_concurrent_write_and_delete(
 def test_truncation_removes_the_data_of_unanswered_commits(
     here: Machine, monkeypatch: pytest.MonkeyPatch, stored: bytes, cut: int
 ) -> None:
-    change = here.client._calls.call
+    change = here.client.tap.change
 
     def lose_reply(*arguments: Any) -> Any:
         change(*arguments)
@@ -392,7 +392,7 @@ def test_truncation_removes_the_data_of_unanswered_commits(
         here.write(handle, b"a" * 20, 5)
         here.write(handle, b"a" * 20, 40)
         with monkeypatch.context() as patch:
-            patch.setattr(here.client._calls, "call", lose_reply)
+            patch.setattr(here.client.tap, "change", lose_reply)
             for _ in range(count):
                 with pytest.raises(errors.DeadlineExceeded):
                     here.ask(k.Flush(handle))
@@ -415,11 +415,11 @@ def test_an_unanswered_commit_is_applied_once_and_keeps_later_remote_writes(
 
     def lose_reply(message: Any, deadline: Any) -> Any:
         if happens:
-            here.client._masters.call_reporting_resends(message, deadline)
+            here.client.core.masters.call_reporting_resends(message, deadline)
         raise errors.DeadlineExceeded("no answer came", may_have_happened="yes")
 
     with monkeypatch.context() as patch:
-        patch.setattr(here.client._calls, "send", here.handover.calls.wrap(lose_reply))
+        patch.setattr(here.client.tap, "send", lose_reply)
         for _ in range(count):
             with pytest.raises(errors.DeadlineExceeded):
                 here.ask(k.Flush(mine))
@@ -444,11 +444,11 @@ def test_attributes_set_after_an_unanswered_commit_are_applied(here: Machine, mo
     here.ask(k.SetAttributes(k.SET_MODE, 0, 0, 0, 0, 0o640, 0, 0), node)
 
     def lose_reply(message: Any, deadline: Any) -> Any:
-        here.client._masters.call_reporting_resends(message, deadline)
+        here.client.core.masters.call_reporting_resends(message, deadline)
         raise errors.DeadlineExceeded("no answer came", may_have_happened="yes")
 
     with monkeypatch.context() as patch:
-        patch.setattr(here.client._calls, "send", here.handover.calls.wrap(lose_reply))
+        patch.setattr(here.client.tap, "send", lose_reply)
         with pytest.raises(errors.DeadlineExceeded):
             here.ask(k.Flush(mine))
     here.ask(k.SetAttributes(k.SET_MODE | k.SET_MTIME, 0, 0, 0, 7 * 10**9, 0o600, 0, 0), node)

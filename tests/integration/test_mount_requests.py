@@ -21,7 +21,6 @@ import dfs.mount.names
 import dfs.mount.open_files
 from dfs import acl, errors
 from dfs.mount import protocol as k
-from dfs.mount.client import MountClient
 from dfs.mount.content import Content
 from dfs.mount.error_numbers import error_number
 from dfs.mount.feed import ChangeFeed
@@ -32,6 +31,7 @@ from dfs.mount.open_files import SHUTDOWN_S, has_descriptor
 from dfs.net.parts import LOCK_END
 from dfs.testing.cluster import wait_until
 from tests.support.in_process.cluster import MemoryCluster
+from tests.support.mount_client import TappedMountClient
 
 HEADER = k.Header(0, 0, 0, k.ROOT, 0, 0, 0)
 CHUNK = 256 * 1024
@@ -51,7 +51,7 @@ class Machine:
         path: str = "/",
     ) -> None:
         self.handover = HandoverState()
-        self.client = MountClient(cluster.access(), timeout_s=30, journal=self.handover.calls)
+        self.client = TappedMountClient(cluster.access(), timeout_s=30, journal=self.handover.calls)
         self.notifications: list[bytes] = []  # notifications to the kernel
         notify = lambda parts: self.notifications.append(b"".join(parts))  # noqa: E731
         self.filesystem = Filesystem(
@@ -633,8 +633,8 @@ def test_small_files_need_few_requests(here: Machine, monkeypatch: pytest.Monkey
         call = getattr(owner, name)
         monkeypatch.setattr(owner, name, lambda *arguments: (calls.append(name), call(*arguments))[1])
 
-    counted(here.client, "_ask")
-    counted(here.client.adapter, "_change")
+    counted(here.client.core, "ask")
+    counted(here.client.tap, "change")
     node = int.from_bytes(here.ask(k.MakeDirectory("frugal", 0o755, 0))[:8], "little")
     for number in range(50):
         here.ask(k.Lookup(f"f{number}"), node)
@@ -642,8 +642,8 @@ def test_small_files_need_few_requests(here: Machine, monkeypatch: pytest.Monkey
         handle = int.from_bytes(made[-16:-8], "little")
         here.write(handle, b"little")
         here.close(handle)
-    assert calls.count("_change") == 1 + 2 * 50
-    assert calls.count("_ask") < 50
+    assert calls.count("change") == 1 + 2 * 50
+    assert calls.count("ask") < 50
     del calls[:]
     for number in range(50):
         here.ask(k.Lookup(f"f{number}"), node)

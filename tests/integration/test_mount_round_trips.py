@@ -42,8 +42,8 @@ def here(cluster: MemoryCluster, request: pytest.FixtureRequest, monkeypatch: py
 @pytest.fixture
 def calls(here: Machine, monkeypatch: pytest.MonkeyPatch) -> Counter[str]:
     """The requests of the mount by message type, without those that recur on a timer or are made in advance."""
-    found, adapter = Counter[str](), here.client.adapter
-    ask, change = adapter._ask, adapter._change
+    found, tap = Counter[str](), here.client.tap
+    ask, change = tap.ask, tap.change
 
     def asking(message: m.Message, *arguments: Any, **options: Any) -> Any:
         if type(message).__name__ not in (*PERIODIC, "Allocate"):
@@ -54,8 +54,8 @@ def calls(here: Machine, monkeypatch: pytest.MonkeyPatch) -> Counter[str]:
         found[type(build(None)).__name__] += 1
         return change(build, *arguments)
 
-    monkeypatch.setattr(adapter, "_ask", asking)
-    monkeypatch.setattr(adapter, "_change", changing)
+    monkeypatch.setattr(tap, "ask", asking)
+    monkeypatch.setattr(tap, "change", changing)
     return found
 
 

@@ -19,7 +19,6 @@ import pytest
 from dfs import acl, errors
 from dfs.client.rpc.masters import Masters
 from dfs.mount import protocol as k
-from dfs.mount.client import MountClient
 from dfs.mount.filesystem import Filesystem
 from dfs.mount.freshness import Freshness
 from dfs.mount.handover.records import Records, make_memory
@@ -28,6 +27,7 @@ from dfs.net import messages as m
 from dfs.net.parts import LOCK_END
 from dfs.testing.cluster import wait_until
 from tests.support.in_process.cluster import MemoryCluster
+from tests.support.mount_client import TappedMountClient
 
 HEADER = k.Header(0, 0, 0, k.ROOT, 0, 0, 0)
 
@@ -43,7 +43,7 @@ class Server:
         self.cluster = cluster
         self.notifications: list[bytes] = []  # notifications to the kernel
         self.handover = HandoverState(memory)
-        self.client = MountClient(cluster.access(), timeout_s=30, journal=self.handover.calls)
+        self.client = TappedMountClient(cluster.access(), timeout_s=30, journal=self.handover.calls)
         self.filesystem = Filesystem(
             self.client,
             "/",

@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 import time
 from collections.abc import Callable, Generator, Iterable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import BinaryIO
 
@@ -22,9 +22,8 @@ from dfs.client.read.extent_table import ExtentTable
 from dfs.client.read.local_replicas import PIECE_SIZE as MEMORY_PIECE_SIZE
 from dfs.client.read.local_replicas import pieces_in_memory
 from dfs.client.read.requests import BlockReading, InPieces, IntoMemory, inline_content
-from dfs.client.read.versions import WHOLE_FILE, FileVersion
+from dfs.client.read.versions import WHOLE_FILE, FileVersion, Locator
 from dfs.client.rpc.connections import ChannelPool
-from dfs.client.rpc.masters import Masters
 from dfs.clock import Deadline
 from dfs.errors import DfsError
 from dfs.net import messages as m
@@ -59,12 +58,16 @@ class FileChecksum:
 class Download:
     """Downloads files. Keeps no state between calls."""
 
-    _masters: Masters
+    _masters: Locator
     _pool: ChannelPool
     _reader: ReplicaReader
     _timeout_s: float
     _parallel: int
     _stale_ms: int
+
+    def located_by(self, locator: Locator) -> Download:
+        """Return a copy that asks `locator` for the extents of files, instead of the masters."""
+        return replace(self, _masters=locator)
 
     def get(
         self,

@@ -9,7 +9,7 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections.abc import Iterator
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Final, Protocol, TypeVar
 
 from msgspec import structs
 
@@ -17,13 +17,21 @@ from dfs import errors
 from dfs.client.appender import TailSource
 from dfs.client.plan import ExtentMoved, ReadPlan, located_in
 from dfs.client.rpc.connections import ChannelPool
-from dfs.client.rpc.masters import Masters
 from dfs.clock import Deadline
 from dfs.errors import DfsError
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus, Kind, LocatedExtent, ServerInfo
 
 WHOLE_FILE: Final = range(1 << 62)
+T = TypeVar("T", bound=m.Message)
+
+
+class Locator(Protocol):
+    """The methods of `Masters` that a reader needs."""
+
+    def call(self, message: m.Message, reply: type[T], deadline: Deadline, /) -> T: ...
+
+    def call_any(self, message: m.Message, reply: type[T], deadline: Deadline, /) -> T: ...
 
 
 @dataclass(slots=True, eq=False)
@@ -34,7 +42,7 @@ class FileVersion:
     longer available. Record appends do not cause a conflict. Call `open` or `assume` before any other method.
     """
 
-    masters: Masters
+    masters: Locator
     pool: ChannelPool
     path: str
     timeout_s: float

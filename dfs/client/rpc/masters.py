@@ -14,13 +14,14 @@ from __future__ import annotations
 import contextlib
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NamedTuple, TypeVar
 
 from dfs.client.plan import MasterRound, attempt_timeout_s, backoff_s
 from dfs.client.rpc.connections import ChannelPool, ForkGuard, exchange, next_request_id, receive_answer, send_call
+from dfs.client.rpc.interceptors import Ask, Change, Interceptor, Send, chain
 from dfs.client.rpc.master_addresses import MasterAddresses
 from dfs.clock import Deadline, boot_s, random_fraction
 from dfs.config import way_to_start
@@ -59,7 +60,6 @@ RESOLVED_HINT_KEY = "leader"  # detail of a NotLeader error: the leader's client
 
 log = get_logger(__name__)
 T = TypeVar("T", bound=m.Message)
-Send = Callable[[m.Message, Deadline], tuple[m.Message, bool]]  # as `Masters.call_reporting_resends`
 
 
 class _InFlight(NamedTuple):
@@ -131,8 +131,13 @@ class Masters:
         attempt_timeout_s: float = ATTEMPT_TIMEOUT_S,
         unreachable_grace_s: float = UNREACHABLE_GRACE_S,
         file: Path | None = None,
+        interceptors: Sequence[Interceptor] = (),
     ) -> None:
         """With a `file`, track changes of the masters' addresses and remember them there."""
+        # None without interceptors: the reference cycle would keep the sockets of an unclosed client open.
+        self._intercepted: Ask | None = None
+        if interceptors:
+            self._intercepted = chain([one.wrap_ask for one in interceptors], self._call)
         self._cluster = cluster
         self._configured = addresses
         self._pool = pool
@@ -185,6 +190,9 @@ class Masters:
         deadline, or `DeadlineExceeded`. The last two have the detail `may_have_happened` if a mutation's outcome is
         unknown.
         """
+        return (self._intercepted or self._call)(message, reply, deadline, is_patient=is_patient)
+
+    def _call(self, message: m.Message, reply: type[T], deadline: Deadline, *, is_patient: bool = True) -> T:
         try:
             return expect(self.call_reporting_resends(message, deadline, is_patient=is_patient)[0], reply)
         except DfsError as error:
@@ -529,8 +537,12 @@ class Session:
 class Calls:
     """Assigns call IDs to mutations, and starts a new session when the current one expires. Thread-safe."""
 
-    def __init__(self, masters: Masters) -> None:
-        self.send: Send = masters.call_reporting_resends  # the mount wraps this to record calls for crash recovery
+    def __init__(self, masters: Masters, interceptors: Sequence[Interceptor] = ()) -> None:
+        send: Send = masters.call_reporting_resends
+        self.send = chain([one.wrap_send for one in interceptors], send)  # for a mutation that has its call ID
+        self._intercepted: Change | None = None
+        if interceptors:
+            self._intercepted = chain([one.wrap_change for one in interceptors], self._call)
         self._owner = ForkGuard()
         self._lock = threading.Lock()
         self._changed = threading.Condition(self._lock)
@@ -546,6 +558,9 @@ class Calls:
 
         `DeadlineExceeded` or `NoQuorum` with the detail `may_have_happened` means that the outcome is unknown.
         """
+        return (self._intercepted or self._call)(build, reply, deadline)
+
+    def _call(self, build: Callable[[CallId], m.Mutation], reply: type[T], deadline: Deadline) -> T:
         self._owner.check()
         answer, session, was_resent = self._call_once(build, deadline)
         if _is_expired(answer) and not was_resent:

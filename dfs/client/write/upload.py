@@ -148,10 +148,14 @@ class Upload(Caller):
         """Raise `Unsupported` at feature level 1, where masters ignore attributes and preconditions."""
         self._require_attributes()
 
+    def inline_size_max(self, replication: int) -> int:
+        """Return the largest chunk that `store_pack` leaves to the masters; 0 if they take none."""
+        return self._reserve.inline_size_max(replication)
+
     def finish(self, commit: Commit, chunks: tuple[NewChunk, ...], holes: Sequence[range] = ()) -> FileStatus:
         """Commit stored chunks with `holes` between their data, using `commit` as the template of the request."""
         extents = extents_around(holes, [chunk.length for chunk in chunks])
-        return self._commit(replace(commit, extents=extents), chunks, m.StatReply).status
+        return self.commit(replace(commit, extents=extents), chunks, m.StatReply).status
 
     def store_files(
         self,
@@ -169,7 +173,7 @@ class Upload(Caller):
             name = f"{files[0].path} and {len(files) - 1} more files"
             chunks = (self.store_pack(data, name, replication, cancellation),)
         commit = m.CommitMany(NO_CALL, (), tuple(files), replication, overwrite, parents)
-        reply = self._commit(commit, chunks, m.CommitManyReply)
+        reply = self.commit(commit, chunks, m.CommitManyReply)
         return {failure.index: m.ErrorReply(failure.code, failure.text).error() for failure in reply.failures}
 
     def finish_together(
@@ -177,7 +181,7 @@ class Upload(Caller):
     ) -> None:
         """Commit the stored chunks of several files atomically."""
         commit = m.CommitTogether(NO_CALL, (), files, replication, overwrite=True, parents=parents)
-        self._commit(commit, chunks, m.CommitManyReply)
+        self.commit(commit, chunks, m.CommitManyReply)
 
     def store_pack(self, data: memoryview, name: str, replication: int, cancellation: Cancellation) -> NewChunk:
         """Store `data`, the content of several small files, as one chunk; `name` describes it in error messages."""
@@ -212,7 +216,7 @@ class Upload(Caller):
             raise
         allocator.end(is_abandoned=False)
 
-    def _commit(
+    def commit(
         self, commit: Commit | m.CommitMany | m.CommitTogether, chunks: tuple[NewChunk, ...], reply: type[T]
     ) -> T:
         """Commit `chunks` to a file exactly once, with the request `commit`.
@@ -230,7 +234,7 @@ class Upload(Caller):
         self._reserve.refuse_inline()
         replication = self._replication_for(commit)
         stored = (self._store_refused(chunk, replication) if chunk.content else chunk for chunk in chunks)
-        return self._commit(commit, tuple(stored), reply)
+        return self.commit(commit, tuple(stored), reply)
 
     def _replication_for(self, commit: Commit | m.CommitMany | m.CommitTogether) -> int:
         """Return the replication for a commit's chunks.

@@ -14,7 +14,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from typing import Final
 
-from dfs.client.rpc.masters import Send
+from dfs.client.rpc.interceptors import Interceptor, Send
 from dfs.clock import Deadline
 from dfs.errors import DfsError
 from dfs.log import get_logger
@@ -101,7 +101,7 @@ def _length(message: m.WriteRange) -> int:
     return sum(extent.length for extent in message.extents)
 
 
-class CallJournal:
+class CallJournal(Interceptor):
     """Thread-safe."""
 
     def __init__(self, records: Records, found: list[Record]) -> None:
@@ -198,7 +198,7 @@ class CallJournal:
             if (begun := self._begun.pop(key, None)) is not None:
                 self._records.drop([begun.slot])
 
-    def wrap(self, send: Send) -> Send:
+    def wrap_send(self, send: Send) -> Send:
         """Return a version of `send` that records new calls and replays recorded ones."""
 
         def journaled(message: m.Message, deadline: Deadline) -> tuple[m.Message, bool]:

@@ -80,7 +80,7 @@ def test_a_move_of_the_mounted_directory_is_a_gap_before_feature_level_3(path: s
 
 def translated(nodes: Nodes, *paths: str) -> m.FollowChangesReply:
     unused: Any = SimpleNamespace(call=None)
-    adapter = PathAdapter(unused, unused, None, 1.0, unused)
+    adapter = PathAdapter(None, 1.0, unused)
     adapter.attach(nodes, lambda: None, has_inodes=False)
     return adapter.with_inodes(m.FollowChangesReply(7, 1, paths, False))
 

@@ -42,9 +42,9 @@ def delete(master, *keys):
 
 def tree_of(master):
     """Return the library's view of the bucket, with its requests answered by the state directly."""
-    client = SimpleNamespace(_has_feature_level=lambda _: True, _stale_ms=0)
-    client._look = lambda request, _: master.state.list_objects(m.decode(request.type_code, m.encode(request)))
-    return ObjectTree(client, "/b")
+    core = SimpleNamespace(has_feature_level=lambda _: True, stale_ms=0)
+    core.look = lambda request, _: master.state.list_objects(m.decode(request.type_code, m.encode(request)))
+    return ObjectTree(SimpleNamespace(_core=core), "/b")
 
 
 def listed(master, prefix="", delimiter="", after="", limit=1000):
