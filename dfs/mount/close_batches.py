@@ -11,7 +11,8 @@ from contextlib import ExitStack
 from dataclasses import dataclass, field
 from typing import Final
 
-from dfs.mount.client import MountClient, WholeFile
+from dfs.mount.client import MountClient
+from dfs.mount.committer import WholeFile
 from dfs.mount.content import Content
 from dfs.mount.handover.calls import COMMIT
 from dfs.mount.handover.state import HandoverState

@@ -32,7 +32,8 @@ from dfs.errors import DeadlineExceeded, DfsError, Retry
 from dfs.log import get_logger
 from dfs.mount.appenders import Appenders
 from dfs.mount.changes import Changes
-from dfs.mount.client import Committed, MountClient, WholeFile
+from dfs.mount.client import MountClient
+from dfs.mount.committer import Committed, WholeFile
 from dfs.mount.dirty_ranges import DirtyRanges
 from dfs.mount.fencing import Scope, changing
 from dfs.mount.handover.state import FileState, HandoverState
@@ -212,7 +213,7 @@ class Commit:
         changes = Changes(layers.base, frozen, layers.new, layers.mtime_ns, *retry)
         is_replay = bool(self._calls.pending)  # the recorded calls may predate some of the queued attributes
         try:
-            done = self._client.apply(self._node.path, changes, self._services.chunk_size)
+            done = self._client.committer.apply(self._node.path, changes, self._services.chunk_size)
         except BaseException as error:
             with layers.lock:
                 self._mark_failed(error)
@@ -348,7 +349,7 @@ class Commit:
             if is_record:
                 status = self._append_record(data)
             else:
-                status = self._client.append_to(node.path, layers.base, data, layers.mtime_ns)
+                status = self._client.committer.append_to(node.path, layers.base, data, layers.mtime_ns)
         except DfsError as error:
             with layers.lock:
                 self._append_failed(error)

@@ -26,8 +26,9 @@ from dfs.client.open_file import DfsFile, inline_bytes
 from dfs.errors import Conflict, DfsError, DiskFull, LimitExceeded, NoAttribute
 from dfs.log import get_logger
 from dfs.mount.append_buffer import ANY_THREAD
-from dfs.mount.client import WholeFile, status_of
+from dfs.mount.client import status_of
 from dfs.mount.commit import Commit, Services, send_attributes
+from dfs.mount.committer import WholeFile
 from dfs.mount.dirty_ranges import DirtyRanges
 from dfs.mount.fencing import Scope, Sessions
 from dfs.mount.freshness import NEVER, is_end_current

@@ -633,7 +633,9 @@ class OpenFiles:
             content.commit()
             if (zeroed := min(length, content.size - offset)) > 0:
                 asked_s = time.monotonic()
-                self._changed(content, self._client.free_range(file.node.path, content.status, offset, zeroed), asked_s)
+                self._changed(
+                    content, self._client.committer.free_range(file.node.path, content.status, offset, zeroed), asked_s
+                )
         if not mode & KEEP_SIZE and offset + length > content.size:
             content.truncate(offset + length)
         elif not is_zeroed and not mode & PUNCH_HOLE:
@@ -669,7 +671,7 @@ class OpenFiles:
         if status.size != target_offset + size and version_of(self._names.status(source.node)) == version:
             # Concat is unconditional, and another client has moved the end of the target.
             with contextlib.suppress(errors.Conflict):
-                self._client.truncate_version(target.node.path, status, max(0, status.size - size))
+                self._client.committer.truncate_version(target.node.path, status, max(0, status.size - size))
             raise os_error(errno.EOPNOTSUPP)
         self._changed(target.content, status, asked_s)
         if status.size <= target_offset:

@@ -16,7 +16,8 @@ from typing import NamedTuple
 
 from dfs.errors import DfsError
 from dfs.log import get_logger
-from dfs.mount.client import MountClient, WholeFile
+from dfs.mount.client import MountClient
+from dfs.mount.committer import WholeFile
 from dfs.mount.handover.calls import CallJournal
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus, NewAttributes
@@ -52,7 +53,7 @@ class Pack:
         self.asked_s = time.monotonic()
         try:
             with self._calls.recording(self.key, is_retained=True):
-                self._statuses = _by_index(self._client.commit_files(files, chunk_size))
+                self._statuses = _by_index(self._client.committer.commit_files(files, chunk_size))
         except DfsError as error:
             log.info("mount_pack_failed", count=len(files), code=error.code, reason=error.message)
             return False
@@ -67,7 +68,7 @@ class Pack:
                     raise self._failure.with_traceback(None)
                 try:
                     with self._calls.recording(self.key, is_retained=True):
-                        reply = self._client.replay()
+                        reply = self._client.committer.replay()
                 except DfsError as error:
                     self._failure = error
                     raise

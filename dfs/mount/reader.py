@@ -9,7 +9,8 @@ from typing import Final, Protocol
 
 from dfs.client.open_file import DfsFile
 from dfs.errors import Conflict
-from dfs.mount.client import CONFLICTS_MAX, skip_run, status_of
+from dfs.mount.client import skip_run, status_of
+from dfs.mount.committer import CONFLICTS_MAX
 from dfs.mount.dirty_ranges import Range
 from dfs.mount.memory import Block, Memory
 from dfs.mount.status import GrowingStatus, version_of

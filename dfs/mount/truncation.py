@@ -8,13 +8,13 @@ compaction has moved meanwhile must first be traced back to their old chunks (`T
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
 import msgspec
 
 from dfs.mount.dirty_ranges import Range
-from dfs.net.parts import FileStatus
+from dfs.net.parts import FileStatus, LocatedExtent
 
 
 class Extent(NamedTuple):
@@ -30,6 +30,12 @@ class Layout(msgspec.Struct, frozen=True, array_like=True):
 
     status: FileStatus
     extents: tuple[Extent, ...]
+
+
+def layout_of(status: FileStatus, extents: Iterable[LocatedExtent]) -> Layout:
+    """Return the layout of a version from its located extents."""
+    found = (Extent(one.handle if any(one.handle) else b"", one.chunk_offset, one.length) for one in extents)
+    return Layout(status, tuple(found))
 
 
 class Replace(NamedTuple):

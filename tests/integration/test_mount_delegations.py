@@ -391,7 +391,7 @@ def test_a_lock_is_kept_while_the_commit_of_its_file_fails(
     assert holder.lock() == 0
     holder.write(holder.handle, b"later")
     with monkeypatch.context() as patch:
-        patch.setattr(holder.client, "apply", refuse)
+        patch.setattr(holder.client.committer, "apply", refuse)
         if how == "close":
             with pytest.raises(errors.QuotaExceeded):
                 holder.ask(k.Flush(holder.handle, 7), holder.node)

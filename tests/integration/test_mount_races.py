@@ -218,7 +218,7 @@ def test_a_failed_async_commit_is_retried(cluster: MemoryCluster, monkeypatch: p
         raise errors.NotEnoughServers("not now")
 
     with monkeypatch.context() as patch:
-        patch.setattr(machine.client, "apply", fail)
+        patch.setattr(machine.client.committer, "apply", fail)
         machine.close(handle)
         machine.filesystem._nodes.forget(node, 1)
         assert machine.ask(k.Read(machine.open(machine.look("left")), 0, 10)) == b"closed"
@@ -245,7 +245,7 @@ def test_rename_commits_the_source_before_it_replaces_the_target(
 
     rename = k.Rename("replacing", k.ROOT, "replaced", 0)
     with monkeypatch.context() as patch:
-        patch.setattr(machine.client, "apply", fail)
+        patch.setattr(machine.client.committer, "apply", fail)
         with pytest.raises(errors.NotEnoughServers):
             machine.ask(rename)
     assert machine.client.read_file("/replaced")[1] == b"old"
@@ -267,7 +267,7 @@ def test_fsync_of_a_directory_ignores_quota_errors_elsewhere(
         raise errors.QuotaExceeded("no more")
 
     with monkeypatch.context() as patch:
-        patch.setattr(machine.client, "apply", fail)
+        patch.setattr(machine.client.committer, "apply", fail)
         machine.ask(k.FsyncDirectory(0), machine.look("other"))
         with pytest.raises(errors.QuotaExceeded):
             machine.ask(k.FsyncDirectory(0), machine.look("full"))
@@ -292,18 +292,18 @@ def test_a_restored_file_is_distinct_from_the_renamed_original(here: Machine, th
 def test_merged_writes_are_correct_after_a_remote_truncation(
     here: Machine, there: Machine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    node, apply = here.put("cut-twice", b"." * 100), here.client.apply
+    node, apply = here.put("cut-twice", b"." * 100), here.client.committer.apply
     handle = here.open(node)
 
     def delayed(*arguments: Any, **named: Any) -> Any:
-        monkeypatch.setattr(here.client, "apply", apply)
+        monkeypatch.setattr(here.client.committer, "apply", apply)
         there.ask(k.SetAttributes(k.SET_SIZE, 0, 50, 0, 0, 0, 0, 0), there.look("cut-twice"))
         here.ask(k.SetAttributes(k.SET_SIZE | k.SET_HANDLE, handle, 90, 0, 0, 0, 0, 0), node)
         here.write(handle, b"b", 10)
         here.write(handle, b"c", 80)
         return apply(*arguments, **named)
 
-    monkeypatch.setattr(here.client, "apply", delayed)
+    monkeypatch.setattr(here.client.committer, "apply", delayed)
     here.write(handle, b"a")
     here.ask(k.Flush(handle))
     here.close(handle)
@@ -470,7 +470,7 @@ def test_a_retried_commit_keeps_the_data_of_a_client_that_set_the_same_size(
         def full(*_arguments: Any) -> None:
             raise errors.DiskFull("no server has room")
 
-        patched.setattr(here.client, "_store", full)
+        patched.setattr(here.client.committer, "_store", full)
         with pytest.raises(errors.DiskFull):
             here.ask(k.Flush(handles[0][1]))
     there.close(handles[1][1])
@@ -602,7 +602,7 @@ def test_a_failed_commit_of_a_mapping_is_retried_after_close(
 
     monkeypatch.setattr("dfs.mount.commit.COMMIT_AFTER_S", 0.0)
     with monkeypatch.context() as patch:
-        patch.setattr(here.client, "apply", fail)
+        patch.setattr(here.client.committer, "apply", fail)
         here.ask(k.Write(handle, 0, memoryview(b"mapped"), k.WRITE_FROM_CACHE, 0))
         if is_tried:
             here.filesystem.commit_due()

@@ -210,16 +210,16 @@ def test_a_late_listing_does_not_resurrect_a_deleted_name(here: Machine, monkeyp
 
 def test_a_remote_append_between_two_commits_is_preserved(here: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
     handle = here.open(here.put("grown", b"0123456789"))
-    apply = here.client.apply
+    apply = here.client.committer.apply
 
     def delayed(*arguments: Any, **named: Any) -> Any:
-        monkeypatch.setattr(here.client, "apply", apply)
+        monkeypatch.setattr(here.client.committer, "apply", apply)
         here.client.append(b" and more", "/grown")
         here.write(handle, b"y", 1)  # while the first commit is in flight
         return apply(*arguments, **named)
 
     here.write(handle, b"x", 0)
-    monkeypatch.setattr(here.client, "apply", delayed)
+    monkeypatch.setattr(here.client.committer, "apply", delayed)
     here.ask(k.Flush(handle))
     here.close(handle)
     assert here.client.read_file("/grown")[1] == b"xy23456789 and more"
@@ -275,14 +275,14 @@ def test_shutdown_waits_for_a_running_release(
 ) -> None:
     machine = Machine(cluster)
     handle = machine.open(machine.put("last", b"old"))
-    apply, began, go_on = machine.client.apply, threading.Event(), threading.Event()
+    apply, began, go_on = machine.client.committer.apply, threading.Event(), threading.Event()
 
     def delayed(*arguments: Any, **named: Any) -> Any:
         began.set()
         go_on.wait(30)
         return apply(*arguments, **named)
 
-    monkeypatch.setattr(machine.client, "apply", delayed)
+    monkeypatch.setattr(machine.client.committer, "apply", delayed)
     machine.write(handle, b"new")
     closing = threading.Thread(target=machine.ask, args=(k.Release(handle),))
     closing.start()
@@ -297,12 +297,12 @@ def test_shutdown_waits_for_a_running_release(
 
 def test_a_failed_append_is_not_applied_later(here: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
     handle = here.open(here.put("log", b""), os.O_WRONLY | os.O_APPEND)
-    append, line = here.client.append_to, b"x" * (1 << 20)
+    append, line = here.client.committer.append_to, b"x" * (1 << 20)
 
     def refuse(*_: Any, **__: Any) -> Any:
         raise errors.NotEnoughServers("not now")
 
-    monkeypatch.setattr(here.client, "append_to", refuse)
+    monkeypatch.setattr(here.client.committer, "append_to", refuse)
     taken = 0
     for _ in range(3):
         try:
@@ -310,7 +310,7 @@ def test_a_failed_append_is_not_applied_later(here: Machine, monkeypatch: pytest
             taken += 1
         except errors.NotEnoughServers:
             pass
-    monkeypatch.setattr(here.client, "append_to", append)
+    monkeypatch.setattr(here.client.committer, "append_to", append)
     here.close(handle)
     assert here.client.lookup("/log").size == taken * len(line)
 
@@ -322,7 +322,7 @@ def test_each_handle_reports_an_append_with_an_unknown_outcome(here: Machine, mo
     def fail(*_: Any, **__: Any) -> Any:
         raise errors.DeadlineExceeded("no answer", may_have_happened="yes")
 
-    monkeypatch.setattr(here.client, "append_to", fail)
+    monkeypatch.setattr(here.client.committer, "append_to", fail)
     for handle in handles:
         here.write(handle, b"line\n")
     for handle in handles:
@@ -568,8 +568,8 @@ def test_new_entries_inherit_the_default_acl(here: Machine) -> None:
 def test_copy_file_range_of_a_whole_file_shares_its_chunks(here: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
     source, (node, handle) = here.open(here.put("original", bytes(range(256)) * 2000), os.O_RDONLY), here.create("copy")
     with monkeypatch.context() as patched:
-        for name in "open", "apply", "append":
-            patched.setattr(here.client, name, None)
+        for name in "apply", "append_to":
+            patched.setattr(here.client.committer, name, None)
         answer = here.ask(k.CopyRange(source, 0, node, handle, 0, 1 << 30, 0))
         assert int.from_bytes(answer[:4], "little") == 512_000
         with pytest.raises(OSError, match=os.strerror(errno.EOPNOTSUPP)):
@@ -680,7 +680,7 @@ def test_an_undelivered_readdirplus_reply_leaks_no_nodes(here: Machine) -> None:
 
 def test_a_partly_failed_commit_is_completed_by_the_next(here: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
     handle = here.open(here.put("half", b"0123456789"))
-    write, calls = here.client._write_region, []
+    write, calls = here.client.committer._write_region, []
 
     def once(*arguments: Any) -> Any:
         calls.append(arguments)
@@ -688,9 +688,9 @@ def test_a_partly_failed_commit_is_completed_by_the_next(here: Machine, monkeypa
             raise errors.NotEnoughServers("not now")
         return write(*arguments)
 
-    monkeypatch.setattr(here.client, "_write_region", once)
-    monkeypatch.setattr(here.client, "_may_join", lambda *_: False)
-    monkeypatch.setattr(here.client, "_merge_regions", lambda *_: None)  # one call per region
+    monkeypatch.setattr(here.client.committer, "_write_region", once)
+    monkeypatch.setattr(here.client.committer, "_may_join", lambda *_: False)
+    monkeypatch.setattr(here.client.committer, "_merge_regions", lambda *_: None)  # one call per region
     here.ask(k.SetAttributes(k.SET_SIZE | k.SET_HANDLE, handle, 8, 0, 0, 0, 0, 0))
     here.write(handle, b"a", 1)
     here.write(handle, b"bcd", 7)
@@ -704,7 +704,7 @@ def test_a_partly_failed_commit_is_completed_by_the_next(here: Machine, monkeypa
 
 def test_nearby_writes_are_committed_by_one_call(here: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
     content, handle = bytearray(200_000), here.open(here.put("scattered", bytes(200_000)))
-    write, joined, calls = here.client._write, here.client._merge_regions, []
+    write, joined, calls = here.client.committer._write, here.client.committer._merge_regions, []
 
     def counted(*arguments: Any, **named: Any) -> Any:
         calls.append(arguments)
@@ -715,7 +715,7 @@ def test_nearby_writes_are_committed_by_one_call(here: Machine, monkeypatch: pyt
         here.client.write_at("/scattered", 5, b"others")
         return region
 
-    monkeypatch.setattr(here.client, "_write", counted)
+    monkeypatch.setattr(here.client.committer, "_write", counted)
     for letter in b"xy":
         for offset in range(0, 200_000, 20_000):
             here.write(handle, bytes([letter]), offset)
@@ -724,7 +724,7 @@ def test_nearby_writes_are_committed_by_one_call(here: Machine, monkeypatch: pyt
         assert here.client.read_file("/scattered")[1] == content
         assert letter != b"x"[0] or len(calls) == 1
         content[5:11] = b"others"
-        monkeypatch.setattr(here.client, "_merge_regions", while_others_write)
+        monkeypatch.setattr(here.client.committer, "_merge_regions", while_others_write)
     here.close(handle)
 
 
@@ -740,7 +740,7 @@ def test_shutdown_is_bounded_while_the_cluster_is_unreachable(
         skipped_s.append(SHUTDOWN_S)  # each attempt uses up the whole time limit
         raise errors.DeadlineExceeded("no answer")
 
-    monkeypatch.setattr(machine.client, "apply", fail)
+    monkeypatch.setattr(machine.client.committer, "apply", fail)
     monkeypatch.setattr("dfs.mount.open_files.time", SimpleNamespace(monotonic=lambda: sum(skipped_s)))
     machine.end()
     assert 0 < len(tried) < 12
@@ -751,13 +751,13 @@ def test_background_commits_do_not_pile_up_while_the_cluster_is_unreachable(
     here: Machine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     handles = [here.create(f"due-{number}")[1] for number in range(6)]
-    apply, go_on = here.client.apply, threading.Event()
+    apply, go_on = here.client.committer.apply, threading.Event()
 
     def delayed(*arguments: Any, **named: Any) -> Any:
         go_on.wait(30)
         return apply(*arguments, **named)
 
-    monkeypatch.setattr(here.client, "apply", delayed)
+    monkeypatch.setattr(here.client.committer, "apply", delayed)
     monkeypatch.setattr("dfs.mount.commit.COMMIT_AFTER_S", 0.0)
     for handle in handles:
         here.write(handle, b"x")

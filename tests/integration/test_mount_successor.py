@@ -237,7 +237,7 @@ def test_attributes_set_during_a_commit_survive_a_crash(
         first.ask(k.Flush(handle))
     first.write(handle, b"new")
     first.ask(k.SetAttributes(k.SET_MODE, 0, 0, 0, 0, 0o640, 0, 0), node)
-    apply = first.client.apply
+    apply = first.client.committer.apply
 
     def late(*arguments: Any, **options: Any) -> Any:
         apply(*arguments, **options)
@@ -245,7 +245,7 @@ def test_attributes_set_during_a_commit_survive_a_crash(
         first.left = copy(first.handover.records)
         raise Killed
 
-    monkeypatch.setattr(first.client, "apply", late)
+    monkeypatch.setattr(first.client.committer, "apply", late)
     with pytest.raises(Killed):
         first.ask(k.Flush(handle))
     second = first.successor()
@@ -277,7 +277,7 @@ def test_the_data_of_a_failed_commit_survives_a_crash(first: Server, monkeypatch
             first.write(handle, b"xyz", 3)
         raise errors.NotEnoughServers("not now")
 
-    monkeypatch.setattr(first.client, "apply", fail)
+    monkeypatch.setattr(first.client.committer, "apply", fail)
     with pytest.raises(errors.NotEnoughServers):
         first.ask(k.Flush(handle))
     second = first.successor()
@@ -288,13 +288,13 @@ def test_the_data_of_a_failed_commit_survives_a_crash(first: Server, monkeypatch
 def test_a_successor_truncates_the_data_of_an_unanswered_commit(first: Server, monkeypatch: pytest.MonkeyPatch) -> None:
     _, handle = first.create("unanswered")
     first.write(handle, b"abc")
-    apply = first.client.apply
+    apply = first.client.committer.apply
 
     def lose_reply(*arguments: Any, **named: Any) -> Any:
         apply(*arguments, **named)
         raise errors.DeadlineExceeded("no answer came")
 
-    monkeypatch.setattr(first.client, "apply", lose_reply)
+    monkeypatch.setattr(first.client.committer, "apply", lose_reply)
     with pytest.raises(errors.DeadlineExceeded):
         first.ask(k.Flush(handle))
     first.ask(k.SetAttributes(k.SET_SIZE | k.SET_HANDLE, handle, 1, 0, 0, 0, 0, 0))
@@ -312,14 +312,14 @@ def test_a_hole_punch_that_races_with_a_remote_write_survives_a_crash(
         _, handle = first.create("hole")
         first.write(handle, b"0123456789")
         first.ask(k.Flush(handle))
-        free, body = first.client.free_range, k.Allocate(handle, 2, 3, 3)
+        free, body = first.client.committer.free_range, k.Allocate(handle, 2, 3, 3)
 
         def late(path: str, *arguments: Any, free: Any = free, client: Any = first.client) -> Any:
             with cluster.client() as others:
                 others.write_at(path, 9, b"x")
             return free(path, *arguments)
 
-        monkeypatch.setattr(first.client, "free_range", late)
+        monkeypatch.setattr(first.client.committer, "free_range", late)
         has_died = first.dies(monkeypatch, step, body)
         if not has_died:
             first.end()
@@ -627,7 +627,7 @@ def test_the_retry_of_a_failed_commit_is_complete_wherever_the_daemon_dies(
         first.write(handle, b"0123456789")
         first.ask(k.Flush(handle))
         first.write(handle, b"a" * 15, 10)
-        apply = first.client.apply
+        apply = first.client.committer.apply
 
         def lose_reply(*arguments: Any, apply: Callable[..., Any] = apply, **named: Any) -> None:
             if is_stored:
@@ -635,7 +635,7 @@ def test_the_retry_of_a_failed_commit_is_complete_wherever_the_daemon_dies(
             raise errors.DeadlineExceeded("no answer came")
 
         with monkeypatch.context() as patch:
-            patch.setattr(first.client, "apply", lose_reply)
+            patch.setattr(first.client.committer, "apply", lose_reply)
             with pytest.raises(errors.DeadlineExceeded):
                 first.ask(k.Flush(handle))
         if is_cut:

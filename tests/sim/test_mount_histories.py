@@ -27,8 +27,8 @@ CHANGES = (
     "_truncate",
     "_replace",
     "append_to",
-    "set_attributes",
-)  # client methods that may fail
+    "_set_attributes",
+)  # committer methods that may fail
 FAILING = 0.3  # their failure rate, in the steps that inject failures
 
 
@@ -64,8 +64,10 @@ class History:
 
             return called
 
+        client = self.server.client
+        client.set_attributes = failing(client.set_attributes)
         for name in CHANGES:
-            setattr(self.server.client, name, failing(getattr(self.server.client, name)))
+            setattr(client.committer, name, failing(getattr(client.committer, name)))
 
     def end(self) -> None:
         self.failing = 0.0
