@@ -23,9 +23,10 @@ from dfs.client.rpc.interceptors import Interceptor
 from dfs.client.servers import room
 from dfs.client.write.upload import NO_CALL
 from dfs.clock import Deadline
+from dfs.mount.commit_plan import changed_spans
 from dfs.mount.committer import Committer
 from dfs.mount.delegation_calls import DelegationCalls, FencingObserver, FencingToken
-from dfs.mount.dirty_ranges import DirtyRanges, group_nearby
+from dfs.mount.dirty_ranges import DirtyRanges
 from dfs.mount.handover.calls import CallJournal
 from dfs.mount.handover.state import Orphan
 from dfs.mount.path_adapter import PathAdapter
@@ -188,9 +189,7 @@ class MountClient:
 
     def reader_after(self, reader: DfsFile, path: str, changes: DirtyRanges, status: FileStatus) -> DfsFile:
         """Return a reader of the version that committing `changes` made of the version of `reader`. No I/O."""
-        groups = group_nearby(changes.regions())
-        written = (range(group[0].offset, group[-1].offset + group[-1].length) for group in groups)
-        return self.core.download.successor(reader, path, status, written)
+        return self.core.download.successor(reader, path, status, changed_spans(changes))
 
     def changes_since(self, feed: int, after: int, wait_ms: int, timeout_s: float) -> m.FollowChangesReply:
         """Wait for changes by other clients after the sequence number `after` of a feed."""

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import itertools
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
@@ -19,15 +18,16 @@ from dfs.client.write.upload import NO_CALL
 from dfs.clock import Deadline
 from dfs.feature_level import LEVEL_COMPACTION
 from dfs.mount.changes import Changes
-from dfs.mount.dirty_ranges import DirtyRanges, Part, Range, Region, group_nearby, join_sparse
+from dfs.mount.commit_plan import Rules, Write, plan_safe_writes, plan_writes, rules_for, uncommitted
+from dfs.mount.dirty_ranges import DirtyRanges, Part, Range
 from dfs.mount.handover.calls import CallJournal
 from dfs.mount.path_adapter import PathAdapter
+from dfs.mount.shared_chunks import store_parts
 from dfs.mount.status import with_mtime
 from dfs.mount.truncation import Erase, Extent, Layout, layout_of, resolve
 from dfs.net import messages as m
 from dfs.net.parts import (
     HOLE_NUMBER,
-    KEPT_NUMBER,
     FileStatus,
     NewAttributes,
     NewChunk,
@@ -36,7 +36,6 @@ from dfs.net.parts import (
 )
 
 CONFLICTS_MAX: Final = 50  # retries of one commit; each conflict means that another client has made progress
-GAP_SIZE_MAX: Final = 64 * 1024  # a run of zeros up to this size is stored as data, not as a hole
 
 
 class Committed(NamedTuple):
@@ -61,6 +60,7 @@ class _Target(NamedTuple):
     path: str
     chunk_size: int = 0
     mtime_ns: int = 0
+    rules: Rules = Rules(0, may_keep=False)
     is_small: bool = False  # the commit replaces the whole content, which may be sent inline
 
     def mtime_after(self, base: FileStatus) -> int:
@@ -68,12 +68,9 @@ class _Target(NamedTuple):
         return 0 if self.mtime_ns < min(base.mtime_ns, base.ctime_us * 1000) else self.mtime_ns
 
 
-@dataclass(slots=True)
-class _Stored:
-    """Chunks that are stored but not committed, and the extents that they form."""
-
-    chunks: list[NewChunk]
-    extents: list[NewExtent]
+def _first_call(changes: DirtyRanges, rules: Rules) -> list[Part]:
+    """Return the parts at the start of a completely rewritten file that fit in one call."""
+    return next(plan_writes(changes.parts(0, changes.size), rules), Write([], [])).parts
 
 
 class Committer:
@@ -94,26 +91,30 @@ class Committer:
         """Store and commit the changes of a file.
 
         Concurrent changes by other clients survive outside the written ranges. A complete replacement of the content is
-        atomic. Raise `Conflict` if the file no longer exists.
+        atomic, unless it has more holes than one call can take. Raise `Conflict` if the file no longer exists.
         """
         base, changes, new, mtime_ns, tried_size, emptied, is_cut_refused = wanted
-        target = _Target(path, chunk_size, mtime_ns)
+        rules = rules_for(changes, may_keep=self._adapter.has_inodes)  # which implies `LEVEL_KEPT_RANGES`
+        target = _Target(path, chunk_size, mtime_ns, rules)
         try:
-            pending = [] if self._journal is None else self._journal.pending  # if any, the previous daemon has checked
+            pending = self._pending()  # if any, the previous daemon has checked
             if not pending and tried_size > changes.min_size:
                 now = self._refreshed(path, base)
                 base = now if now.size <= tried_size else base
             is_cut = changes.kept < base.size
             is_cut |= any(isinstance(call, m.Truncate) and call.size == changes.kept for call in pending)
-            done = Committed(base, is_alone=True)
+            done, committed = Committed(base, is_alone=True), list[Range]()
             whole = with_mtime(new, mtime_ns) if new.mtime_us is None else new
             is_forced = is_cut and emptied is None and not is_cut_refused
             tries = CONFLICTS_MAX if is_forced else 1
             try:
                 if not changes.kept:
                     is_small = changes.size <= m.INLINE_FILE_SIZE_MAX and self._adapter.has_inodes
-                    return self._replace(target._replace(is_small=is_small), base, changes.regions(), whole, tries)
-                if is_cut:
+                    done = self._rewrite(target._replace(is_small=is_small), base, changes, whole, tries)
+                    if done.status.size >= changes.size:
+                        return done
+                    committed.append((0, done.status.size))
+                elif is_cut:
                     done = Committed(self._truncate(target, base, changes.kept, tries), is_alone=False)
             except errors.Conflict:
                 if is_forced:
@@ -124,9 +125,7 @@ class Committer:
                     done = Committed(status, is_alone=False)
                     if is_complete:
                         return done
-            groups = group_nearby(changes.regions())
-            for regions in join_sparse(groups) if self._may_join(pending) else groups:
-                done = self._write_regions(target, done, regions, changes.kept)
+            done = self._write_ranges(target, done, changes, committed)
             if new != NewAttributes():
                 status = self._set_attributes(path, new, follow_symlinks=False, inode=base.inode)
                 done = Committed(status, done.is_alone and status.version == done.status.version)
@@ -162,16 +161,17 @@ class Committer:
     def replay(self) -> m.Message | None:
         """Return the reply to the last recorded call of the current operation, resending it if it has none."""
         reply = None
-        for message in [] if self._journal is None else self._journal.pending:
+        for message in self._pending():
             reply, _ = self._core.calls.send(message, Deadline.after(self._core.timeout_s))
         return reply
 
-    def _may_join(self, pending: list[m.Message]) -> bool:
-        """Return whether one call may write several ranges. A replay must make the same calls as the first attempt."""
-        writes = [call for call in pending if isinstance(call, m.WriteRange)]
-        if not writes:
-            return self._adapter.has_inodes  # which implies `LEVEL_KEPT_RANGES`
-        return any(extent.chunk == KEPT_NUMBER for call in writes for extent in call.extents)
+    def _rewrite(
+        self, target: _Target, base: FileStatus, changes: DirtyRanges, new: NewAttributes, tries: int
+    ) -> Committed:
+        """Replace the content of a file with as much of `changes` as fits in one call. `new` is set if all fits."""
+        parts = _first_call(changes, target.rules)
+        is_complete = sum(part.length for part in parts) == changes.size
+        return self._replace(target, base, parts, new if is_complete else NewAttributes(), tries)
 
     def _truncate_late(
         self, target: _Target, emptied: Layout, changes: DirtyRanges, new: NewAttributes
@@ -186,9 +186,12 @@ class Committer:
                 plan = resolve(emptied, now)
                 if isinstance(plan, Erase):
                     return self._erase(target, now.status, plan), False
-                appended = self._read_regions(target, now.status, plan.appended, changes.size)
-                regions = itertools.chain(changes.regions(), appended)
-                return self._replace(target, now.status, regions, new, tries=1).status, True
+                parts = _first_call(changes, target.rules)
+                is_complete = sum(part.length for part in parts) == changes.size
+                if not is_complete:  # the appended data must move now; the ranges can follow in several calls
+                    parts, new = [Part(0, changes.size, is_zero=True)], NewAttributes()
+                appended = self._read_parts(target, now.status, plan.appended, changes.size)
+                return self._replace(target, now.status, itertools.chain(parts, appended), new, 1).status, is_complete
             except errors.Conflict:
                 self._refreshed(target.path, emptied.status)
         raise errors.Conflict(f"{emptied.status.path!r} changes too often to be truncated")
@@ -221,23 +224,20 @@ class Committer:
                 status = self._punch_hole(target.path, status, offset, length)
             return self._truncate(target, status, plan.size, tries=1) if plan.size < status.size else status
 
-    def _read_regions(self, target: _Target, status: FileStatus, source: Range, offset: int) -> Iterator[Region]:
-        """Yield a range of the version of `status`, one chunk at a time, as regions that start at `offset`."""
+    def _read_parts(self, target: _Target, status: FileStatus, source: Range, offset: int) -> Iterator[Part]:
+        """Yield a range of the version of `status`, one chunk at a time, as parts that start at `offset`."""
         file, (start, length) = self._core.download.open(target.path), source
         if file.version != status.version:
             raise errors.Conflict(f"{status.path!r} changed while it was being truncated")
         for done in range(0, length, target.chunk_size):
             data = file.read_at(start + done, min(target.chunk_size, length - done))
-            yield Region(offset + done, [Part(offset + done, len(data), memoryview(data))])
+            yield Part(offset + done, len(data), memoryview(data))
 
     def _replace(
-        self, target: _Target, base: FileStatus, regions: Iterable[Region], new: NewAttributes, tries: int
+        self, target: _Target, base: FileStatus, parts: Iterable[Part], new: NewAttributes, tries: int
     ) -> Committed:
-        """Replace the content of a file with contiguous regions, atomically."""
-        stored = _Stored([], [])
-        for region in regions:
-            self._store(stored, target, region.parts, base)
-        chunks, extents = tuple(stored.chunks), tuple(stored.extents)
+        """Replace the content of a file with contiguous parts, atomically."""
+        chunks, extents = self._store(target, parts, base)
         message = m.CommitFile(NO_CALL, target.path, chunks, extents, base.replication, overwrite=True, attributes=new)
 
         def commit(base: FileStatus) -> FileStatus:
@@ -245,56 +245,72 @@ class Committer:
 
         return self._commit(target.path, base, commit, tries)
 
-    def _write_regions(self, target: _Target, done: Committed, regions: list[Region], kept: int) -> Committed:
-        """Write nearby regions: in one call with the bytes between them, unless another client changes the file."""
-        if len(regions) > 1 and done.is_alone:
-            with contextlib.suppress(errors.Conflict):
-                if (replayed := self._replay_write(target, regions)) is not None:
-                    return Committed(replayed, is_alone=True)
-                if (merged := self._merge_regions(target.path, done.status, regions)) is not None:
-                    return self._write(target, done, merged, tries=1)
-            done = Committed(done.status, is_alone=False)
-        for region in regions:
-            done = self._write_region(target, done, region, kept)
+    def _write_ranges(
+        self, target: _Target, done: Committed, changes: DirtyRanges, committed: list[Range]
+    ) -> Committed:
+        """Write the parts of `changes` that are neither among the ranges `committed` nor in a recorded call."""
+        done, replayed = self._replay_writes(target, done)
+        for write in plan_writes(uncommitted(changes, committed + replayed), target.rules):
+            done = self._write_planned(target, done, write)
         return done
 
-    def _replay_write(self, target: _Target, regions: list[Region]) -> FileStatus | None:
-        """Replay the previous daemon's merged write of these regions, if any. Others may have overwritten it since."""
-        offset, last = regions[0].offset, regions[-1]
-        length = last.offset + last.length - offset
-        sent = None if self._journal is None else self._journal.pending_write(offset, length)
-        if sent is None:
-            return None
-        return self._core.change(lambda call: replace(sent, call=call, path=target.path), m.StatReply).status
+    def _replay_writes(self, target: _Target, done: Committed) -> tuple[Committed, list[Range]]:
+        """Finish the recorded writes of an earlier attempt, and return the ranges of those that succeeded.
 
-    def _merge_regions(self, path: str, status: FileStatus, regions: list[Region]) -> Region | None:
-        """Merge regions into one, filling the gaps from the version of `status`. Return None if those are unreadable,
-        which must not prevent the commit."""
-        file = self.open_range(path, range(regions[0].offset, regions[-1].offset))
-        if file.version != status.version:
-            raise errors.Conflict(f"{status.path!r} was changed by another client")
-        ends = [region.offset + region.length for region in regions]
-        gaps = [(end, after.offset - end) for end, after in zip(ends, regions[1:], strict=False)]
-        try:
-            found = file.read_ranges(gaps)
-        except errors.DfsError:
-            return None
-        between = [Part(*gap, memoryview(data)) for gap, data in zip(gaps, found, strict=True)]
-        parts = [part for region in regions for part in region.parts]
-        return Region(regions[0].offset, sorted([*parts, *between], key=lambda part: part.offset))
-
-    def _write_region(self, target: _Target, done: Committed, region: Region, kept: int) -> Committed:
-        """Write one region. Its implicit zeros, which lie beyond `kept`, must not overwrite another client's data."""
-        if not any(part.is_zero for part in region.parts):
-            return self._write(target, done, region)
-        if done.status.size <= kept:
+        Each call holds all changes within its range. A replay therefore does not depend on how the earlier attempt,
+        possibly by another release, divided the commit into calls.
+        """
+        replayed: list[Range] = []
+        for sent in self._pending():
+            if not isinstance(sent, m.WriteRange) or not any(sent is call for call in self._pending()):
+                continue  # the journal takes several records at once if the earlier ones failed at other paths
             try:
-                return self._write(target, done, region, tries=1)
+                status = self._resend(sent, target.path)
+            except (errors.Conflict, errors.LimitExceeded):  # a later call may have written the range instead
+                done = Committed(done.status, is_alone=False)
+            else:
+                done = Committed(status, done.is_alone and sent.version == done.status.version)
+                replayed.append((sent.offset, sum(extent.length for extent in sent.extents)))
+        return done, replayed
+
+    def _pending(self) -> list[m.Message]:
+        return [] if self._journal is None else self._journal.pending
+
+    def _resend(self, sent: m.WriteRange, path: str) -> FileStatus:
+        return self._core.change(lambda call: replace(sent, call=call, path=path), m.StatReply).status
+
+    def _write_planned(self, target: _Target, done: Committed, write: Write) -> Committed:
+        """Write with one call, unless its filled gaps or its zeros would overwrite the data of another client."""
+        zeros = next((part for part in write.parts if part.is_zero), None)
+        if zeros is None and not write.filled:
+            return self._write(target, done, write.parts)
+        if (zeros is None or done.status.size <= zeros.offset) and (done.is_alone or not write.filled):
+            try:
+                if (parts := self._fill(target.path, done.status, write)) is not None:
+                    return self._write(target, done, parts, tries=1)
             except errors.Conflict:
                 done = Committed(self._refreshed(target.path, done.status), is_alone=False)
-        for written in region.written():
-            done = self._write(target, done, written)
-        return self._extend(target, done, region.offset + region.length)
+        for safe in plan_safe_writes(write.parts, target.rules):
+            done = self._write(target, done, safe.parts)
+        return self._extend(target, done, write.parts[-1].end) if write.parts[-1].is_zero else done
+
+    def _fill(self, path: str, status: FileStatus, write: Write) -> list[Part] | None:
+        """Return the parts of a call, with its gaps filled from the version of `status`. Return None if those are
+        unreadable, which must not prevent the commit."""
+        if not write.filled:
+            return write.parts
+        file = self._core.download.open(path, range(write.filled[0][0], sum(write.filled[-1])), retain=False)
+        if file.version != status.version:
+            raise errors.Conflict(f"{status.path!r} was changed by another client")
+        try:
+            found = file.read_ranges(write.filled)
+        except errors.DfsError:
+            return None
+        gaps = {
+            offset: Part(offset, length, memoryview(data.ljust(length, b"\0")))  # another client may have truncated
+            for (offset, length), data in zip(write.filled, found, strict=True)
+        }
+        return [gaps.get(part.offset, part) for part in write.parts]
 
     def _extend(self, target: _Target, done: Committed, size: int) -> Committed:
         """Extend a file to at least `size` bytes."""
@@ -307,11 +323,9 @@ class Committer:
                 done = Committed(self._refreshed(target.path, done.status), is_alone=False)
         raise errors.Conflict(f"{done.status.path!r} changes too often to be extended")
 
-    def _write(self, target: _Target, done: Committed, region: Region, tries: int = CONFLICTS_MAX) -> Committed:
-        """Store one region and commit it with one call."""
-        stored = _Stored([], [])
-        self._store(stored, target, region.parts, done.status)
-        content = target.path, region.offset, tuple(stored.chunks), tuple(stored.extents)
+    def _write(self, target: _Target, done: Committed, parts: list[Part], tries: int = CONFLICTS_MAX) -> Committed:
+        """Store contiguous parts and commit them with one call."""
+        content = target.path, parts[0].offset, *self._store(target, parts, done.status)
 
         def commit(base: FileStatus) -> FileStatus:
             message = m.WriteRange(NO_CALL, *content, base.version, mtime_ns=target.mtime_after(base))
@@ -366,32 +380,12 @@ class Committer:
         commit = m.AppendExtents(NO_CALL, path, (), (), inode=base.inode, mtime_ns=mtime_ns)
         return self._core.merged(path, self._core.upload.store(opened(data), commit, 0))
 
-    def _store(self, stored: _Stored, target: _Target, parts: Iterable[Part], base: FileStatus) -> None:
-        """Store consecutive parts in chunks: long ones without copying, short ones concatenated."""
-        short = bytearray()
+    def _store(
+        self, target: _Target, parts: Iterable[Part], base: FileStatus
+    ) -> tuple[tuple[NewChunk, ...], tuple[NewExtent, ...]]:
+        def store(data: memoryview) -> NewChunk:
+            if target.is_small:
+                return self._core.upload.store_small_file(data, base.path, base.replication)
+            return self._core.upload.store_pack(data, base.path, base.replication, Cancellation())
 
-        def store(data: memoryview | bytearray) -> None:
-            for start in range(0, len(data), target.chunk_size):
-                piece = memoryview(data)[start : start + target.chunk_size]
-                stored.extents.append(NewExtent(len(stored.chunks), 0, len(piece)))
-                if target.is_small:
-                    stored.chunks.append(self._core.upload.store_small_file(piece, base.path, base.replication))
-                else:
-                    stored.chunks.append(
-                        self._core.upload.store_pack(piece, base.path, base.replication, Cancellation())
-                    )
-
-        for part in parts:
-            is_kept = part.data is None and not part.is_zero
-            if part.length <= GAP_SIZE_MAX and not is_kept:
-                short += bytes(part.length) if part.data is None else part.data
-                continue
-            if short:
-                store(short)
-                short = bytearray()
-            if part.data is not None:
-                store(part.data)
-            else:
-                stored.extents.append(NewExtent(KEPT_NUMBER if is_kept else HOLE_NUMBER, 0, part.length))
-        if short:
-            store(short)
+        return store_parts(parts, target.rules, target.chunk_size, store)

@@ -9,15 +9,11 @@ from __future__ import annotations
 import math
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator
-from itertools import groupby
 from typing import Final, NamedTuple
 
 from dfs.checksum import Buffer
-from dfs.net.parts import KEPT_EXTENTS_MAX
 
-MERGE_GAP_SIZE_MAX: Final = 64 * 1024  # the largest gap between writes that is read and rewritten to save a call
-MERGED_SIZE_MAX: Final = 4 * 1024 * 1024  # the largest region that results from such merging
-DENSE_COUNT_MIN: Final = 5  # this many nearby regions are merged even if one call could skip their gaps
+RUN_OVERHEAD: Final = 256  # bytes that a run needs besides its data: its objects, and its handover record
 Range = tuple[int, int]  # offset and length
 
 
@@ -29,68 +25,13 @@ class Part(NamedTuple):
     data: memoryview | None = None
     is_zero: bool = False
 
-
-class Region(NamedTuple):
-    """Contiguous parts that replace a range of the file."""
-
-    offset: int
-    parts: list[Part]
+    @property
+    def end(self) -> int:
+        return self.offset + self.length
 
     @property
-    def length(self) -> int:
-        last = self.parts[-1]
-        return last.offset + last.length - self.offset
-
-    def written(self) -> Iterator[Region]:
-        """Yield the subregions that remain without the implicit zeros."""
-        for is_zero, parts in groupby(self.parts, key=lambda part: part.is_zero):
-            if not is_zero:
-                found = list(parts)
-                yield Region(found[0].offset, found)
-
-
-def group_nearby(regions: Iterable[Region]) -> Iterator[list[Region]]:
-    """Group ordered regions so that each group can be stored by one call, together with the gaps in it."""
-    found: list[Region] = []
-    for region in regions:
-        is_apart = any(part.data is None for part in region.parts)  # zeros that may be stored as a hole
-        if found:
-            end = found[-1].offset + found[-1].length
-            is_far = region.offset - end > MERGE_GAP_SIZE_MAX
-            if is_apart or is_far or region.offset + region.length - found[0].offset > MERGED_SIZE_MAX:
-                yield found
-                found = []
-        found.append(region)
-        if is_apart:
-            yield found
-            found = []
-    if found:
-        yield found
-
-
-def join_sparse(groups: Iterable[list[Region]]) -> Iterator[list[Region]]:
-    """Join the regions of small groups into regions with base content between them, each of which takes one call.
-
-    Dense groups are passed through, because they would fragment the file, and so are regions with implicit zeros.
-    """
-    parts: list[Part] = []
-    gap_count = 0
-    for group in groups:
-        is_joined = len(group) < DENSE_COUNT_MIN and all(part.data is not None for part in group[0].parts)
-        if parts and (not is_joined or gap_count + len(group) > KEPT_EXTENTS_MAX):
-            yield [Region(parts[0].offset, parts)]
-            parts, gap_count = [], 0
-        if not is_joined:
-            yield group
-            continue
-        for region in group:
-            if parts:
-                end = parts[-1].offset + parts[-1].length
-                parts.append(Part(end, region.offset - end))
-                gap_count += 1
-            parts += region.parts
-    if parts:
-        yield [Region(parts[0].offset, parts)]
+    def is_base(self) -> bool:
+        return self.data is None and not self.is_zero
 
 
 class DirtyRanges:
@@ -101,10 +42,15 @@ class DirtyRanges:
         self.kept = size  # the length of the prefix in which the base content is still visible
         self.size = size
         self.min_size = math.inf  # the smallest size to which the file was truncated
-        self.written = 0  # bytes held in memory
+        self.written = 0  # bytes of data held in memory
         self.is_dirty = False
         self._starts: list[int] = []  # of the runs, which are in order and do not overlap
         self._runs: list[bytearray] = []
+
+    @property
+    def memory_size(self) -> int:
+        """The memory that the changes occupy. With tiny writes, most of it is not data."""
+        return self.written + RUN_OVERHEAD * len(self._runs)
 
     # --- changing -----------------------------------------------------------------------------------------
 
@@ -212,19 +158,3 @@ class DirtyRanges:
                 length = min(end, next_start) - start
                 yield Part(start, length, is_zero=True)
             start += length
-
-    def regions(self) -> Iterator[Region]:
-        """Yield the regions to store, in order: the written ranges, and everything beyond `kept`."""
-        spans = [(start, start + len(run)) for start, run in zip(self._starts, self._runs, strict=True)]
-        spans = [span for span in spans if span[0] < self.kept]
-        last = max(self.kept, spans[-1][1] if spans else 0)
-        if self.size > last:
-            spans.append((last, self.size))
-        found: list[Part] = []
-        for start, end in spans:
-            if found and found[-1].offset + found[-1].length < start:
-                yield Region(found[0].offset, found)
-                found = []
-            found += self.parts(start, end)
-        if found:
-            yield Region(found[0].offset, found)

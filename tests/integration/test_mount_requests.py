@@ -680,7 +680,7 @@ def test_an_undelivered_readdirplus_reply_leaks_no_nodes(here: Machine) -> None:
 
 def test_a_partly_failed_commit_is_completed_by_the_next(here: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
     handle = here.open(here.put("half", b"0123456789"))
-    write, calls = here.client.committer._write_region, []
+    write, calls = here.client.committer._write_planned, []
 
     def once(*arguments: Any) -> Any:
         calls.append(arguments)
@@ -688,9 +688,8 @@ def test_a_partly_failed_commit_is_completed_by_the_next(here: Machine, monkeypa
             raise errors.NotEnoughServers("not now")
         return write(*arguments)
 
-    monkeypatch.setattr(here.client.committer, "_write_region", once)
-    monkeypatch.setattr(here.client.committer, "_may_join", lambda *_: False)
-    monkeypatch.setattr(here.client.committer, "_merge_regions", lambda *_: None)  # one call per region
+    monkeypatch.setattr(here.client.committer, "_write_planned", once)
+    monkeypatch.setattr("dfs.mount.commit_plan.KEPT_EXTENTS_MAX", 0)  # one call per range
     here.ask(k.SetAttributes(k.SET_SIZE | k.SET_HANDLE, handle, 8, 0, 0, 0, 0, 0))
     here.write(handle, b"a", 1)
     here.write(handle, b"bcd", 7)
@@ -704,7 +703,7 @@ def test_a_partly_failed_commit_is_completed_by_the_next(here: Machine, monkeypa
 
 def test_nearby_writes_are_committed_by_one_call(here: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
     content, handle = bytearray(200_000), here.open(here.put("scattered", bytes(200_000)))
-    write, joined, calls = here.client.committer._write, here.client.committer._merge_regions, []
+    write, joined, calls = here.client.committer._write, here.client.committer._fill, []
 
     def counted(*arguments: Any, **named: Any) -> Any:
         calls.append(arguments)
@@ -724,7 +723,7 @@ def test_nearby_writes_are_committed_by_one_call(here: Machine, monkeypatch: pyt
         assert here.client.read_file("/scattered")[1] == content
         assert letter != b"x"[0] or len(calls) == 1
         content[5:11] = b"others"
-        monkeypatch.setattr(here.client.committer, "_merge_regions", while_others_write)
+        monkeypatch.setattr(here.client.committer, "_fill", while_others_write)
     here.close(handle)
 
 

@@ -562,7 +562,7 @@ def test_a_replayed_single_write_is_not_mistaken_for_a_merged_one(
     def fail(*_: Any) -> Any:
         raise errors.ChunkNotFound("what lies between them cannot be read at this moment")
 
-    monkeypatch.setattr("dfs.mount.dirty_ranges.DENSE_COUNT_MIN", 2)
+    monkeypatch.setattr("dfs.mount.commit_plan.DENSE_COUNT_MIN", 2)
     monkeypatch.setattr(Masters, "call_reporting_resends", called)
     first = begin(cluster)
     _, handle = first.create("f")
@@ -586,7 +586,7 @@ def test_a_replayed_single_write_is_not_mistaken_for_a_merged_one(
 def test_a_replayed_merged_write_keeps_later_remote_writes(
     cluster: MemoryCluster, monkeypatch: pytest.MonkeyPatch, is_stored: bool, dense_count: int
 ) -> None:
-    monkeypatch.setattr("dfs.mount.dirty_ranges.DENSE_COUNT_MIN", dense_count)
+    monkeypatch.setattr("dfs.mount.commit_plan.DENSE_COUNT_MIN", dense_count)
     call, dying = Masters.call_reporting_resends, list[Server]()
 
     def called(masters: Masters, message: m.Message, *arguments: Any, **named: Any) -> tuple[m.Message, bool]:

@@ -22,8 +22,8 @@ from tests.support.in_process.cluster import MemoryCluster
 
 STEPS = 100
 CHANGES = (
-    "_write_region",
-    "_write_regions",
+    "_write",
+    "_write_planned",
     "_truncate",
     "_replace",
     "append_to",

@@ -184,13 +184,6 @@ class CallJournal(Interceptor):
         operation = self._current
         return [] if operation is None else [call.message for call in operation.pending]
 
-    def pending_write(self, offset: int, length: int) -> m.WriteRange | None:
-        """Return the pending call that writes exactly this range, if there is one."""
-        for message in self.pending:
-            if isinstance(message, m.WriteRange) and (message.offset, _length(message)) == (offset, length):
-                return message
-        return None
-
     def forget(self, keys: Iterable[int]) -> None:
         """Drop the records of operations that will not be replayed."""
         for key in keys:

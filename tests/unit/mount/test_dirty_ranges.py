@@ -6,6 +6,7 @@ import random
 
 import pytest
 
+from dfs.mount.commit_plan import uncommitted
 from dfs.mount.dirty_ranges import DirtyRanges
 
 SEEDS = 300
@@ -23,15 +24,13 @@ def read(layers: list[DirtyRanges], older: bytes, start: int, length: int) -> by
 
 
 def stored(changes: DirtyRanges, older: bytes) -> bytes:
-    """Store the regions as a commit does."""
+    """Store the changes as a commit does."""
     content = bytearray(older[: changes.kept])
-    end = -1
-    for region in changes.regions():
-        assert end < region.offset <= len(content), "regions are separate, ordered, and leave no gap at the end"
-        data = b"".join(bytes(part.length) if part.data is None else part.data for part in region.parts)
-        assert len(data) == region.length
-        content[region.offset : region.offset + len(data)] = data
-        end = region.offset + len(data)
+    end = 0
+    for part in uncommitted(changes, ()):
+        assert end <= part.offset <= len(content), "the parts are ordered, and leave no gap at the end"
+        content[part.offset : part.end] = bytes(part.length) if part.data is None else part.data
+        end = part.end
     return bytes(content)
 
 
@@ -64,27 +63,27 @@ def test_random_changes_match_a_plain_array(part: int) -> None:
         assert stored(layers[0], older) == model, seed
 
 
-def test_a_clean_file_has_no_regions() -> None:
+def test_a_clean_file_has_nothing_to_commit() -> None:
     changes = DirtyRanges(100)
     changes.write(5, b"")
     changes.truncate(100)
     assert not changes.is_dirty
-    assert not list(changes.regions())
+    assert not list(uncommitted(changes, ()))
 
 
-def test_sequential_writes_form_one_region() -> None:
+def test_sequential_writes_form_one_part() -> None:
     changes = DirtyRanges(0)
     for offset in range(0, 100, 10):
         changes.write(offset, b"x" * 10)
-    (region,) = changes.regions()
-    assert (region.offset, region.length, len(region.parts), changes.written) == (0, 100, 1, 100)
+    (part,) = uncommitted(changes, ())
+    assert (part.offset, part.length, changes.written) == (0, 100, 100)
 
 
 def test_ranges_can_grow_while_a_failed_commit_holds_views() -> None:
     frozen, newer = DirtyRanges(0), DirtyRanges(3)
     frozen.write(0, b"abc")
-    (region,) = frozen.regions()
+    (part,) = uncommitted(frozen, ())
     newer.write(3, b"def")
     frozen.add(newer)
     assert stored(frozen, b"") == b"abcdef"
-    assert bytes(region.parts[0].data or b"") == b"abc"
+    assert bytes(part.data or b"") == b"abc"
