@@ -22,6 +22,7 @@ class Retry(enum.Enum):
 
 
 MISSING_ROOT = "missing_root"  # a key of the `details` of `NotFound`: the root of an object tree does not exist
+SERVERS_FULL = "servers_full"  # a key of `details`; "yes" if a write would succeed if the chunk servers had room
 MAY_HAVE_HAPPENED = "may_have_happened"  # a key of `details`; "yes" if the change may have been applied
 
 
@@ -233,7 +234,10 @@ class Overloaded(DfsError):
 
 
 class NotEnoughServers(DfsError):
-    """Fewer chunk servers can accept a chunk than `replicas_min` requires."""
+    """Fewer chunk servers can accept a chunk than `replicas_min` requires.
+
+    details: `servers_full`, if for lack of space.
+    """
 
     code = "not_enough_servers"
     retry = Retry.SAME
@@ -381,3 +385,8 @@ def from_code(code: str, message: str, details: dict[str, str]) -> DfsError:
     cls = ERRORS.get(code, InternalError)
     text = message if code in ERRORS else f"{message} (unknown error code {code!r} from a newer version)"
     return cls(text, **details)
+
+
+def is_out_of_space(error: BaseException) -> bool:
+    """Return whether a write failed because disks are full, and not because servers are unavailable."""
+    return isinstance(error, DiskFull) or (isinstance(error, DfsError) and SERVERS_FULL in error.details)

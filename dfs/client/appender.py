@@ -407,6 +407,8 @@ class Appender:
         where, details = "are not in the file", {}
         if self._is_in_doubt:
             where, details = "may or may not be in the file", {errors.MAY_HAVE_HAPPENED: "yes"}
+        if errors.is_out_of_space(error):
+            details[errors.SERVERS_FULL] = "yes"
         text = f"could not append to {self.path!r}; unacknowledged records {where} ({error.message})"
         return errors.DeadlineExceeded(text, **details)
 

@@ -12,13 +12,13 @@ from functools import lru_cache
 from dfs.checksum import crc_of_zeros
 from dfs.clock import Clock
 from dfs.config import ClusterConfig
-from dfs.errors import InvalidArgument, NotEnoughServers, Unsupported
+from dfs.errors import SERVERS_FULL, InvalidArgument, NotEnoughServers, Unsupported
 from dfs.feature_level import LEVEL_INLINE, LEVEL_WRITERS
 from dfs.ids import ChunkHandle, ServerId, new_chunk_handle, new_nonzero_id, new_writers_handle
 from dfs.master.file_versions import FileVersions
 from dfs.master.healing.placement import Candidate, plan_chains, replicas_needed
 from dfs.master.healing.sampling import ChainSampler
-from dfs.master.healing.servers import ClusterView, Liveness, replaced_servers, why_ineligible
+from dfs.master.healing.servers import ClusterView, Liveness, replaced_servers, room_of, why_ineligible
 from dfs.master.raft_state import MasterState
 from dfs.master.state.extents import HOLE
 from dfs.master.state.inline import MEMORY_MAX
@@ -379,7 +379,18 @@ class ChunkLocator:
         return NotEnoughServers(
             f"{usable} of {usable + len(refused)} chunk servers can accept a chunk, but at least {needed} must "
             f"(replication {replication}): {named}{more}. Start or add chunk servers, or free "
-            f"space{self._single_replica_hint(usable)}{self._uncommitted_hint()}"
+            f"space{self._single_replica_hint(usable)}{self._uncommitted_hint()}",
+            **({SERVERS_FULL: "yes"} if usable + self._full_count() >= needed else {}),
+        )
+
+    def _full_count(self) -> int:
+        """Return how many servers could accept a chunk if space were freed. A failed disk is not a full one."""
+        now_s, wall_ms = self._clock.monotonic(), max(self._clock.wall_ms(), self._state.clock_ms)
+        return sum(
+            room_of(seen) < self._config.chunk_size and any(disk.state != "failed" for disk in seen.disks)
+            for server in self._state.servers()
+            if (seen := self._view.get(server.server_id)) is not None
+            and not why_ineligible(server, self._view, now_s, wall_ms, size=0)
         )
 
     def _uncommitted_hint(self) -> str:

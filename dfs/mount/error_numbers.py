@@ -13,7 +13,7 @@ _NUMBERS: Final[tuple[tuple[tuple[type[Exception], ...], int], ...]] = (
     ((errors.Conflict,), errno.ESTALE),
     ((errors.LimitExceeded,), errno.EFBIG),
     ((errors.HasSnapshots,), errno.EBUSY),
-    ((errors.NotEnoughServers, errors.DiskFull), errno.ENOSPC),
+    ((errors.NotEnoughServers,), errno.EIO),  # ETIMEDOUT would suggest that the masters have not answered
     ((errors.Unsupported,), errno.EOPNOTSUPP),
     ((errors.ConnectionFailed, errors.NoQuorum, errors.Overloaded), errno.ETIMEDOUT),
 )
@@ -23,6 +23,8 @@ def error_number(error: BaseException) -> int:
     """Return the errno for an error, or EIO if it has none."""
     if isinstance(error, errors.LimitExceeded) and "links" in error.details:
         return errno.EMLINK
+    if errors.is_out_of_space(error):
+        return errno.ENOSPC
     for kinds, number in _NUMBERS:
         if isinstance(error, kinds):
             return number

@@ -30,7 +30,6 @@ _FROM_DFS: Final[tuple[tuple[tuple[type[Exception], ...], str], ...]] = (
     ((errors.InvalidName, errors.InvalidArgument), "InvalidArgument"),
     ((errors.LimitExceeded,), "InvalidRequest"),
     ((errors.QuotaExceeded,), "QuotaExceeded"),
-    ((errors.DiskFull,), "InsufficientStorage"),
     ((errors.DirectoryNotEmpty, errors.HasSnapshots), "BucketNotEmpty"),
     ((errors.TokenInvalid, errors.InternalError, errors.ChunkCorrupt), "InternalError"),
     ((PermissionError,), "AccessDenied"),
@@ -50,6 +49,8 @@ def from_dfs(error: errors.DfsError) -> S3Error:
     """Translate a library error. One without a specific code is treated as temporary, and S3 clients retry it."""
     if isinstance(error, errors.NotFound) and errors.MISSING_ROOT in error.details:
         return S3Error("NoSuchBucket", "The bucket does not exist.")
+    if errors.is_out_of_space(error):
+        return S3Error("InsufficientStorage", error.message)
     code = next((code for kinds, code in _FROM_DFS if isinstance(error, kinds)), "ServiceUnavailable")
     return S3Error(code, error.message)
 

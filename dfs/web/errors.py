@@ -11,7 +11,7 @@ _STATUSES: Final[tuple[tuple[int, tuple[type[errors.DfsError], ...]], ...]] = (
     (403, (errors.AccessDenied, errors.ReadOnly)),
     (404, (errors.NotFound,)),
     (409, (errors.AlreadyExists, errors.Conflict, errors.IsADirectory, errors.NotADirectory)),
-    (507, (errors.QuotaExceeded, errors.DiskFull)),
+    (507, (errors.QuotaExceeded,)),
 )
 
 
@@ -26,7 +26,7 @@ class WebError(Exception):
 def from_dfs(error: errors.DfsError) -> WebError:
     """Translate an error of the client library. Any that the request did not cause is 503."""
     status = next((status for status, kinds in _STATUSES if isinstance(error, kinds)), 503)
-    return WebError(status, error.code, error.message)
+    return WebError(507 if errors.is_out_of_space(error) else status, error.code, error.message)
 
 
 def bad_request(message: str) -> WebError:

@@ -66,7 +66,7 @@ def test_invalid_option_is_refused(text: str) -> None:
     [
         (errors.NotFound("x"), errno.ENOENT),
         (errors.QuotaExceeded("x"), errno.EDQUOT),
-        (errors.NotEnoughServers("x"), errno.ENOSPC),
+        (errors.NotEnoughServers("x"), errno.EIO),
         (errors.NoQuorum("x"), errno.ETIMEDOUT),
         (errors.Conflict("x"), errno.ESTALE),
         (errors.ReadOnly("x"), errno.EROFS),

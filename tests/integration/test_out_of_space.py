@@ -1,0 +1,56 @@
+"""Each interface tells full chunk servers from unavailable ones."""
+
+from __future__ import annotations
+
+import errno
+from pathlib import Path
+
+import pytest
+
+from dfs import errors
+from dfs.mount.error_numbers import error_number
+from dfs.net.parts import DiskReport
+from dfs.s3 import errors as s3_errors
+from dfs.testing.cluster import wait_until
+from dfs.web import errors as web_errors
+from tests.support.in_process.cluster import MemoryCluster
+
+
+@pytest.mark.parametrize(
+    ("states", "number", "status"),
+    [
+        ("full full full", errno.ENOSPC, 507),
+        ("ok full dead", errno.ENOSPC, 507),
+        ("ok dead dead", errno.EIO, 503),
+        ("full dead dead", errno.EIO, 503),
+        ("ok failed failed", errno.EIO, 503),
+    ],
+)
+def test_no_space_is_reported_only_if_freeing_space_would_help(
+    tmp_path: Path, states: str, number: int, status: int
+) -> None:
+    with MemoryCluster(tmp_path) as cluster:
+        with cluster.client() as client:
+            client.touch("/log")
+        for server, state in zip(cluster.chunk_servers, states.split(), strict=True):
+            seen = cluster.masters[0].service.view.get(server.store.server_id)
+            assert seen is not None
+            if state == "dead":
+                seen.last_seen_s -= 100 * cluster.config.dead_after_s
+            elif state != "ok":
+                seen.free, seen.disks = 0, (DiskReport("memory", 1 << 30, 0, 0, state),)
+        refusals: dict[str, errors.DfsError] = {}
+
+        def is_refused(name: str) -> bool:
+            with cluster.client(timeout_s=0.3) as impatient, pytest.raises(errors.DfsError) as raised:
+                impatient.put(bytes(100_000), "/f") if name == "put" else impatient.append_record("/log", b"x")
+            refusals[name] = raised.value
+            return "can accept a chunk" in str(raised.value)  # the timeout can expire before the first reply
+
+        wait_until(lambda: is_refused("put"), 60, "the masters refuse a put")
+        wait_until(lambda: is_refused("record"), 60, "the masters refuse a record")
+    refusal = refusals["put"]
+    assert type(refusal) is errors.NotEnoughServers
+    assert error_number(refusal) == number
+    assert s3_errors.from_dfs(refusal).status == web_errors.from_dfs(refusal).status == status
+    assert error_number(refusals["record"]) == (errno.ENOSPC if number == errno.ENOSPC else errno.ETIMEDOUT)
