@@ -197,3 +197,12 @@ def test_a_successor_that_plans_other_calls_applies_each_range_once(
         second.end()
         assert other.read_file("/f")[1] == content_of(written), fatal
     assert fatal > 4
+
+
+def test_tiny_overwrites_do_not_accumulate_handover_records(mount: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("dfs.mount.handover.state.WASTE_MAX", 16 * KIB)
+    handle = opened(mount, 0)
+    before = mount.handover.records._end
+    for _ in range(5000):
+        mount.write(handle, b"x", 1)
+    assert mount.handover.records._end - before < 16 * KIB

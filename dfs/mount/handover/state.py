@@ -17,7 +17,7 @@ import msgspec
 from dfs.checksum import Buffer
 from dfs.mount import protocol as k
 from dfs.mount.access_key import OwnerMap
-from dfs.mount.dirty_ranges import DirtyRanges
+from dfs.mount.dirty_ranges import RUN_OVERHEAD, DirtyRanges
 from dfs.mount.handover.calls import COMMIT, CallJournal
 from dfs.mount.handover.records import Record, Records, make_memory
 from dfs.mount.truncation import Layout
@@ -196,7 +196,8 @@ class FileJournal:
         else:
             self._add(WRITTEN, offset, data, RUN_SIZE if offset == self._run_end and len(data) < RUN_SIZE else 0)
         self._run_end = offset + len(data)
-        if self._size > 2 * changes.written + WASTE_MAX:
+        has_too_many = RUN_OVERHEAD * len(self._changes) > 2 * changes.memory_size + WASTE_MAX  # tiny overwrites
+        if has_too_many or self._size > 2 * changes.written + WASTE_MAX:
             self.replace(changes)
 
     def truncate(self, size: int, *, is_extension: bool = False) -> None:
