@@ -160,6 +160,6 @@ class Layers:
 
     def account(self) -> None:
         """Update the mount's total of dirty data."""
-        used = self.dirty.written + len(self.appended) + (0 if self.frozen is None else self.frozen.written)
+        used = self.dirty.memory_size + len(self.appended) + (0 if self.frozen is None else self.frozen.memory_size)
         self._memory.add(used - self._accounted)
         self._accounted = used

@@ -13,6 +13,7 @@ from dfs.client import DfsClient
 from dfs.mount import commit_plan
 from dfs.mount import protocol as k
 from dfs.net import messages as m
+from tests.integration.test_mount_requests import Machine
 from tests.integration.test_mount_successor import Killed, Server, begin, copy
 from tests.support.in_process.cluster import MemoryCluster
 
@@ -206,3 +207,15 @@ def test_tiny_overwrites_do_not_accumulate_handover_records(mount: Server, monke
     for _ in range(5000):
         mount.write(handle, b"x", 1)
     assert mount.handover.records._end - before < 16 * KIB
+
+
+def test_tiny_ranges_count_towards_the_memory_limit(cluster: MemoryCluster, other: DfsClient) -> None:
+    machine = Machine(cluster, memory_size=64 * KIB)
+    try:
+        _, handle = machine.create("tiny")
+        for offset in range(0, 2000, 2):  # 1,000 bytes of data
+            machine.write(handle, b"x", offset)
+        assert other.stat("/tiny").size > 1000
+        machine.close(handle)
+    finally:
+        machine.end()
