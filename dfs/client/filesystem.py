@@ -484,7 +484,8 @@ class DfsClient(NamespaceCalls):
             try:
                 source, attributes = item.content if isinstance(item, HeldItem) else item.source, item.attributes
                 if attributes is None and keeps_time and isinstance(source, Path):
-                    attributes = attributes_of(source.stat())
+                    facts = source.stat()
+                    attributes = attributes_of(facts, self.stored_time_ns(facts.st_mtime_ns))
                 self.put(
                     source,
                     item.path,
@@ -506,6 +507,7 @@ class DfsClient(NamespaceCalls):
             overwrite=overwrite,
             parents=parents,
             replication=replication or self._replication,
+            stored_time_ns=self.stored_time_ns,
             keeps_time=keeps_time,
         ).run(items)
         if errors:

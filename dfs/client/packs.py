@@ -91,6 +91,7 @@ class Packer:
     overwrite: bool
     parents: bool
     replication: int
+    stored_time_ns: Callable[[int], int]
     keeps_time: bool  # preserve local modification times, modes and (as root) owners
     cancellation: Cancellation = field(default_factory=Cancellation)
 
@@ -167,7 +168,7 @@ class Packer:
         extents = (NewExtent(0, pack.used, size),) if size else ()
         pack.used += size
         mtime_ms = kept_time_us(before.st_mtime_ns) // 1000 if self.keeps_time else 0
-        attributes = attributes_of(before) if self.keeps_time else creator()
+        attributes = attributes_of(before, self.stored_time_ns(before.st_mtime_ns)) if self.keeps_time else creator()
         return PackedFile(path, extents, mtime_ms, attributes=attributes)
 
     def _store(self, pack: _Pack) -> None:

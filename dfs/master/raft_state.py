@@ -49,6 +49,7 @@ from dfs.feature_level import (
     LEVEL_SCHEDULES,
     LEVEL_TRANSACTIONS,
     LEVEL_TREE_STEPS,
+    LEVEL_WHITEOUTS,
     LEVEL_WRITERS,
 )
 from dfs.ids import ID_SIZE, ChunkHandle, ServerId, writer_of
@@ -272,6 +273,8 @@ class MasterState:
             needed = max(needed, LEVEL_ATTRIBUTES)
         if getattr(command, "root_depth", None) is not None:
             needed = max(needed, LEVEL_OBJECTS)
+        if isinstance(command, m.Rename) and command.whiteout is not None:
+            needed = max(needed, LEVEL_WHITEOUTS)
         if isinstance(command, m.Mutation) and command.call.fence:
             needed = max(needed, LEVEL_DELEGATIONS)
         if needed > self._parts.level:

@@ -23,6 +23,7 @@ from dfs.client.rpc.interceptors import Interceptor
 from dfs.client.servers import room
 from dfs.client.write.upload import NO_CALL
 from dfs.clock import Deadline
+from dfs.feature_level import LEVEL_WHITEOUTS
 from dfs.mount.commit_plan import changed_spans
 from dfs.mount.committer import Committer
 from dfs.mount.delegation_calls import DelegationCalls, FencingObserver, FencingToken
@@ -229,6 +230,14 @@ class MountClient:
     def add_link(self, source: str, target: str) -> FileStatus:
         """Create a hard link."""
         return self.core.change(lambda call: m.Link(call, source, target), m.StatReply).status
+
+    def rename_with_whiteout(self, source: str, target: str, owner: tuple[int, int], *, overwrite: bool) -> FileStatus:
+        """Rename an entry and leave a whiteout in its place, atomically; return the new status of `target`."""
+        if not self.core.has_feature_level(LEVEL_WHITEOUTS):  # older masters would ignore the field
+            raise errors.Unsupported(f"whiteouts require feature level {LEVEL_WHITEOUTS}")
+        return self.core.change(
+            lambda call: m.Rename(call, source, target, overwrite, whiteout=owner), m.StatReply
+        ).status
 
     def swap(self, source: str, target: str) -> FileStatus:
         """Exchange two entries atomically; return the new status of `target`."""

@@ -32,6 +32,7 @@ LOOKUPS_IN_ORDER: Final = 4  # this many lookups in ascending order fetch one pa
 VERIFIED_NAMES_MAX: Final = 4  # the most recent names of a hard-linked file that an open verifies
 RENAME_NOREPLACE: Final = 1
 RENAME_EXCHANGE: Final = 2
+RENAME_WHITEOUT: Final = 4
 PERMISSIONS: Final = 0o7777
 DEVICES: Final = (stat.S_IFCHR, stat.S_IFBLK)
 BLOCK_SIZE: Final = 4096  # the unit of statfs(2)
@@ -416,7 +417,7 @@ class Names:
     def _rename(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:
         parent, name = self._nodes[header.node], body[0]
         new_parent, new_name, flags = self._nodes[body[1]], body[2], body[3]
-        if flags not in (0, RENAME_NOREPLACE, RENAME_EXCHANGE):
+        if flags & ~(RENAME_NOREPLACE | RENAME_WHITEOUT) and flags != RENAME_EXCHANGE:
             raise os_error(errno.EINVAL)
         check_new_name(new_name)
         if flags == RENAME_EXCHANGE:
@@ -424,18 +425,31 @@ class Names:
             return ()
         if new_name in new_parent.children:  # a crash of this machine must not lose both the old and the new content
             self._commit(parent.children.get(name))
-        asked_s = time.monotonic()
+        source, target = parent.entry_path(name), new_parent.entry_path(new_name)
+        overwrite, asked_s = not flags & RENAME_NOREPLACE, time.monotonic()
         try:
-            status = self._client.rename(parent.entry_path(name), new_parent.entry_path(new_name), overwrite=not flags)
+            if flags & RENAME_WHITEOUT:
+                status = self._rename_with_whiteout(header, source, target, overwrite=overwrite)
+            else:
+                status = self._client.rename(source, target, overwrite=overwrite)
         except errors.AlreadyExists:
-            if not flags:  # the kernel has checked that both are directories
+            if overwrite:  # the kernel has checked that both are directories
                 raise os_error(errno.ENOTEMPTY) from None
             raise
         if (moved := self._nodes.entry_moved(parent, name, new_parent, new_name, status)) is None:
             self._expire(new_parent, new_name)  # the kernel is about to move a stale dentry there
         else:
             self._changed(moved, status, asked_s)
+        if flags & RENAME_WHITEOUT:
+            parent.listing = None  # it lacks the whiteout
         return ()
+
+    def _rename_with_whiteout(self, header: k.Header, source: str, target: str, *, overwrite: bool) -> FileStatus:
+        owner = self.new_attributes(header, self.with_attributes(header), stat.S_IFCHR, 0).creator
+        try:
+            return self._client.rename_with_whiteout(source, target, owner or (0, 0), overwrite=overwrite)
+        except errors.Unsupported:
+            raise os_error(errno.EINVAL) from None  # the errno of renameat2(2) for an unsupported flag
 
     def _exchange(self, first: tuple[Node, str], second: tuple[Node, str]) -> None:
         for parent, name in first, second:

@@ -371,7 +371,7 @@ def test_rename_exchange_swaps_a_file_and_a_directory(here: Machine, other: DfsC
     here.ask(k.Rename("a", k.ROOT, "b", 2))
     assert (resolve(here, "a"), resolve(here, "b")) == (directory, file)
     assert other.read_file("/b")[1] == b"file"
-    assert errno_of(here, k.Rename("a", k.ROOT, "b", 4)) == errno.EINVAL  # RENAME_WHITEOUT
+    assert errno_of(here, k.Rename("a", k.ROOT, "b", 6)) == errno.EINVAL  # with RENAME_WHITEOUT
 
 
 @pytest.mark.parametrize(("flags", "number"), [(0, errno.ENOTEMPTY), (1, errno.EEXIST)])

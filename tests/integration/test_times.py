@@ -81,6 +81,12 @@ def test_put_and_get_preserve_early_times(client: DfsClient) -> None:
     assert times.items() <= local_times("back").items()
 
 
+def test_put_many_preserves_early_times(client: DfsClient) -> None:
+    times = {name: stored(client, time_ns) for name, time_ns in make_tree().items() if name.startswith("f")}
+    client.put_many({f"/{name}": Path("tree", name) for name in times}, keeps_time=True)
+    assert {entry.path: entry.mtime_ns for entry in client.list("/")} == times
+
+
 def test_sync_preserves_early_times_and_then_finds_nothing_to_do(client: DfsClient) -> None:
     dfs, times = Dfs(client), {name: stored(client, time_ns) for name, time_ns in make_tree().items()}
     dfs("sync", "-a", "tree/", "dfs:/tree")

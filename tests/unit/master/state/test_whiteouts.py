@@ -7,6 +7,7 @@ import stat
 import pytest
 
 from dfs import errors
+from dfs.feature_level import LEVEL_WHITEOUTS
 from dfs.master.state import parts
 from dfs.net import messages as m
 from dfs.net.parts import DEVICE_XATTR, CallId, NewAttributes
@@ -62,6 +63,13 @@ def test_whiteout_needs_room_and_a_valid_owner(monkeypatch):
     monkeypatch.setattr(parts, "NODES_MAX", master.state.parts.node_count)
     assert master.error(m.Rename, "/d/b", "/c", whiteout=OWNER) == errors.LimitExceeded.code
     assert master.stat("/d/b").size == 10
+
+
+def test_leader_refuses_a_whiteout_that_older_masters_would_ignore():
+    command = m.Rename(CallId(SESSION, 1, 1), "/a", "/b", whiteout=(0, 0))
+    Master(LEVEL_WHITEOUTS).state.require_level(command)
+    with pytest.raises(errors.Unsupported):
+        Master(LEVEL_WHITEOUTS - 1).state.require_level(command)
 
 
 def test_key_may_create_and_copy_whiteouts_but_no_other_device():
