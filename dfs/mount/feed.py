@@ -9,7 +9,7 @@ import math
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from typing import Final
 
 from dfs.errors import DfsError
@@ -17,7 +17,9 @@ from dfs.log import get_logger
 from dfs.mount import protocol as k
 from dfs.mount.client import MountClient
 from dfs.mount.invalidation import Invalidator, Notification
+from dfs.mount.names import TRACKED_VALID_S
 from dfs.mount.nodes import Node, Nodes
+from dfs.mount.sweep import Sweeper
 from dfs.net.parts import Kind
 from dfs.paths import SNAPSHOTS
 
@@ -36,6 +38,8 @@ class ChangeFeed:
     def __init__(self, client: MountClient, nodes: Nodes, notify: Callable[[Notification], None]) -> None:
         self._notify = notify
         self._client, self._nodes, self._invalidator = client, nodes, Invalidator(self._send)
+        self._sweeper = Sweeper(nodes, self._send)
+        self._gap_s = -math.inf  # when the last gap began or ended
         self._feed, self._last = 0, 0
         self._is_started = False
         self._is_cached = True  # the kernel may hold long-lived entries, possibly from the previous daemon
@@ -79,9 +83,9 @@ class ChangeFeed:
     def poll(self) -> bool:
         """Wait for the next changes, and invalidate what they affect. Return whether all of them were unrelated."""
         reply = self._client.changes_since(self._feed, self._last, WAIT_MS, TIMEOUT_S)
-        self._is_cached = True
         if reply.is_gap:
-            self._invalidate_all(self._nodes.track(time.monotonic()))
+            self._gap(time.monotonic())
+        self._is_cached = True
         distinct: dict[bytes, tuple[int, Notification]] = {}  # many changes concern the same directory
         for change in reply.inodes:
             for queue, notification in self._changed(*change):
@@ -121,10 +125,14 @@ class ChangeFeed:
         """Invalidate everything, once per outage, because changes may go unreported."""
         if self._is_cached:
             log.info("mount_changes_lost", reason=reason)
+            self._gap(math.inf)
             self._feed, self._last, self._is_cached = 0, 0, False
-            self._invalidate_all(self._nodes.track(math.inf))
 
-    def _invalidate_all(self, nodes: Iterable[Node]) -> None:
-        for node in nodes:
-            for queue, notification in self._everything_in(node):
-                self._invalidator.send(queue, notification)
+    def _gap(self, tracked_s: float) -> None:
+        """Record a gap, and invalidate the kernel's long-lived entries that no earlier gap has invalidated."""
+        now_s = time.monotonic()
+        self._nodes.track(tracked_s)
+        self._sweeper.sweep(max(self._gap_s, now_s - TRACKED_VALID_S - REPEAT_S) if self._is_cached else now_s)
+        if self._feed:
+            self._sweeper.sweep(now_s - REPEAT_S, delay_s=REPEAT_S)
+        self._gap_s = now_s

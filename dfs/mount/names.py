@@ -88,7 +88,7 @@ class Names:
             if dirty is not None or not is_superseded(version, node):
                 break
             status = self.status(node)  # the given one predates a local commit
-        node.kernel_version = version
+        node.kernel_version, node.replied_s = version, time.monotonic()
         node.inherited_gid = status.gid if status.mode & stat.S_ISGID and status.kind is Kind.DIRECTORY else None
         node.acls = dict(status.xattrs) if status.xattrs else NO_ACLS
         found = attributes_of(dirty or status, node.shown_inode(status.inode) if node.salt else status.inode)

@@ -117,6 +117,7 @@ class Node:
         "path",
         "references",
         "remote_change_s",
+        "replied_s",
         "salt",
         "seen",
         "slot",
@@ -132,6 +133,7 @@ class Node:
         self.is_in_snapshot = False  # also true for a `.snapshot` directory
         self.salt = 0  # gives each snapshot its own st_ino values, or `cp` would refuse to copy a file back
         self.references = 0  # the kernel's lookup count
+        self.replied_s = time.monotonic()  # the kernel has had no reply about it since then
         self.slot: int | None = None  # of its record in the handover state
         self.created_s: float | None = None  # if this mount created it
         # Names
@@ -317,6 +319,10 @@ class Nodes:
 
     def __len__(self) -> int:
         return len(self._nodes)
+
+    def all(self) -> list[Node]:
+        with self._lock:
+            return list(self._nodes.values())
 
     def by_number(self, number: int) -> Node | None:
         """Return the node for the inode or alias in a request path."""
@@ -629,11 +635,10 @@ class Nodes:
 
     # --- remote changes -------------------------------------------------------------------------------------
 
-    def track(self, since_s: float) -> list[Node]:
-        """Record since when the change feed has had no gap (`inf` while it is down); return all nodes."""
+    def track(self, since_s: float) -> None:
+        """Record since when the change feed has had no gap (`inf` while it is down)."""
         with self._lock:
             self.freshness.track(since_s)
-            return list(self._nodes.values())
 
     def changed_remotely(self, inode: int) -> list[Node]:
         """Discard what is cached about an inode that another client has changed; return its nodes."""

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import itertools
 import threading
+import time
 from types import SimpleNamespace
 from typing import Any
 
@@ -11,7 +13,8 @@ import pytest
 from dfs.errors import ConnectionFailed, ProtocolError
 from dfs.mount import feed, protocol
 from dfs.mount.invalidation import Invalidator
-from dfs.mount.nodes import Nodes
+from dfs.mount.names import TRACKED_VALID_S
+from dfs.mount.nodes import Node, Nodes
 from dfs.mount.path_adapter import PathAdapter
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus, Kind
@@ -135,3 +138,55 @@ def test_invalidations_are_sent_when_no_thread_can_start(monkeypatch: pytest.Mon
     notifications.send(protocol.ROOT, protocol.invalidate_entry(protocol.ROOT, "name"))
     wait_until(lambda: told == [NOTIFICATION, NOTIFICATION], 30, "a sender thread works again")
     notifications.close()
+
+
+def tree(*directories: str) -> tuple[Nodes, list[Node]]:
+    """Return a node table with these directories, each of which has the file "name"."""
+    nodes, inodes = Nodes(FileStatus("/", Kind.DIRECTORY, 0, 0, 0, 1, 0, 0, 0)), itertools.count(2)
+    parents = [
+        nodes.refer(nodes.root, name, FileStatus(name, Kind.DIRECTORY, 0, 0, 0, next(inodes), 0, 0, 0))
+        for name in directories
+    ]
+    for parent in parents:
+        nodes.refer(parent, "name", FileStatus("name", Kind.FILE, 0, 0, 0, next(inodes), 0, 0, 0))
+    return nodes, parents
+
+
+def test_a_change_is_followed_while_the_sweep_after_a_gap_is_blocked(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("dfs.mount.invalidation.WAITING_MAX", 1)  # as if the table were much larger than the queues
+    nodes, parents = tree("a", "b", "c")
+    first, slow, last = (b"".join(protocol.invalidate_entry(parent.id, "name")) for parent in parents)
+    notifications, is_answered = list[bytes](), threading.Event()
+
+    def notify(parts: list[bytes]) -> None:
+        assert b"".join(parts) != slow or is_answered.wait(60), "blocks until the slow request is answered"
+        notifications.append(b"".join(parts))
+
+    change = m.FollowChangesReply(7, 2, (), False, ((parents[0].inode, "name", 0),))
+    client: Any = Masters(m.FollowChangesReply(7, 1, (), True), change)
+    following = feed.ChangeFeed(client, nodes, notify)
+    try:
+        following.poll()
+        wait_until(lambda: {first, last} <= set(notifications), 30, "the other directories are invalidated")
+        following.poll()
+        wait_until(lambda: notifications.count(first) >= 2, 30, "the change is followed")
+        assert slow not in notifications
+    finally:
+        is_answered.set()
+        following.close()
+    wait_until(lambda: slow in notifications, 30, "all directories are invalidated")
+
+
+def test_a_sweep_skips_the_files_whose_entries_have_expired() -> None:
+    nodes, parents = tree("recent", "old", "open")
+    recent, old, opened = (parent.children["name"] for parent in parents)
+    old.replied_s = opened.replied_s = time.monotonic() - 2 * TRACKED_VALID_S
+    opened.is_open, notifications = True, list[bytes]()
+    client: Any = Masters(m.FollowChangesReply(7, 1, (), True))
+    following = feed.ChangeFeed(client, nodes, lambda parts: notifications.append(b"".join(parts)))
+    following.poll()
+    following.close()
+    wait_until(lambda: not following._sweeper._is_running and not following._sweeper._sender_count, 30, "it ends")
+    for node, expected in (recent, [True, True]), (old, [False, False]), (opened, [False, True]):
+        both = protocol.invalidate_entry(node.parent.id, "name"), protocol.invalidate_inode(node.id, with_pages=False)
+        assert [b"".join(parts) in notifications for parts in both] == expected
