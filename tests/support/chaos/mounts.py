@@ -26,6 +26,7 @@ from dfs.client import DfsClient
 from dfs.errors import DfsError
 from dfs.local.process import ProcessIdentity
 from dfs.mount import device
+from dfs.mount.supervisor import RESTART_SIGNAL
 from dfs.net.parts import Kind
 from dfs.testing.cluster import ClusterUnderTest, wait_until
 from tests.support.chaos.mount_checks import KILL_MOUNT, check_mounts, count_calls
@@ -128,6 +129,12 @@ class Mount:
         """Kill the daemon and wait for its successor."""
         count = len(self._daemon_pids())
         self.signal_daemon(signal.SIGKILL)
+        self.wait_started(count + 1)
+
+    def restart(self) -> None:
+        """Do what `dfs mount --restart` does, and wait for the new daemon."""
+        count = len(self._daemon_pids())
+        self.process.send_signal(RESTART_SIGNAL)
         self.wait_started(count + 1)
 
     def abort(self) -> None:

@@ -1,0 +1,25 @@
+"""A few fixed seeds of the swarm test (docs/internals/swarm.md)."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tests.support.chaos import mounts
+from tests.support.swarm import seeds
+from tests.support.swarm.configuration import draw
+
+SEEDS = (4, 9, 11)
+
+pytestmark = pytest.mark.timeout(900)
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_features_work_together(seed: int, tmp_path: Path) -> None:
+    """Without root or FUSE, the seed runs without its mounts."""
+    configuration = draw(seed, can_mount=mounts.is_permitted())
+    result = seeds.run(configuration, tmp_path / "kept")
+    if result.failures:
+        pytest.fail(seeds.describe_failure(configuration, result, tmp_path / "kept"), pytrace=False)
+    assert {kind.split()[0] for kind in result.done} >= set(configuration.interfaces)

@@ -1,0 +1,271 @@
+"""Check the history of a swarm run. No check depends on how long anything took.
+
+A reader must see at least the last version that was committed before it began, or that was written through its own
+mount. It may see any later version whose operation had begun. A failed operation is never required, and is permitted
+from its start on unless it is known to have had no effect. A mount may show old names for a while; the actors and the
+final comparison wait for it to catch up, which bounds that delay.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from collections import Counter, defaultdict
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from itertools import pairwise
+from typing import Any, NamedTuple
+
+from dfs.chaos.verdict import RunLog
+from dfs.net.messages import GetClusterStatusReply
+from tests.differential.mount_worker import digest
+from tests.support.swarm.configuration import AMPLE_QUOTA_SIZE, COUNTER, LOGS, TIMEOUT_S, Configuration
+from tests.support.swarm.history import ABSENT, Error, Operation, is_log_record, shorten
+
+BYTES = "no acknowledged byte is wrong"
+LISTINGS = "a listing has every entry that existed throughout"
+AGREEMENT = "all interfaces agree"
+ERRORS = "each error is documented"
+LOCKS = "locks exclude each other"
+SPACE = "space returns"
+DAEMONS = "no daemon crashes"
+SPACE_COUNTS = ("file_count", "trash_count", "unlinked_count", "inline_count", "chunk_count", "garbage_count")
+_TRACEBACK = re.compile(r"Traceback \(most recent call last\):\n(?:[ \t].*\n)+.*")
+_BLOCK_SIZE = 512  # bytes that are compared at once
+
+
+class Violation(NamedTuple):
+    check: str
+    text: str
+    operation: Operation | None = None
+
+
+@dataclass(slots=True)
+class _Version:
+    value: Any  # the file ID of a name, or the content of a file
+    operation: Operation
+    committed_s: float = math.inf
+
+
+def check_history(operations: Sequence[Operation], configuration: Configuration, run_log: RunLog) -> list[Violation]:
+    """Return all violations. The operations are sorted by their start."""
+    checker = _Checker(operations, configuration, run_log)
+    return [*checker.errors(), *checker.reads(), *checker.logs(), *checker.listings(), *checker.locks()]
+
+
+def quota_violations(used_size: int, quota_size: int) -> list[Violation]:
+    return [Violation(SPACE, f"{used_size} bytes exceed a quota of {quota_size}")] if used_size > quota_size else []
+
+
+def space_violations(status: GetClusterStatusReply) -> list[Violation]:
+    """Check a cluster from which everything was deleted. Only the chunks of interrupted puts may remain."""
+    counts = {name: getattr(status.space, name) for name in SPACE_COUNTS}
+    counts["replicas"] = sum(max(0, server.chunk_count - status.space.unclaimed_count) for server in status.servers)
+    return [Violation(SPACE, f"{name} is {count} after deleting everything") for name, count in counts.items() if count]
+
+
+def crash_violations(name: str, log: str) -> list[Violation]:
+    return [Violation(DAEMONS, f"{name}: {text}") for text in _TRACEBACK.findall(log)[:1]]
+
+
+def is_mixture(content: bytes, versions: Sequence[bytes]) -> bool:
+    """Return whether each byte, and the size, could come from a read that overlaps the writes of these versions."""
+    shortest = min(map(len, versions))
+    if not shortest <= len(content) <= max(map(len, versions)):
+        return False
+    padded = [version.ljust(len(content), b"\0") for version in versions]
+    for start in range(0, len(content), _BLOCK_SIZE):
+        block = content[start : start + _BLOCK_SIZE]
+        choices = [version[start : start + len(block)] for version in padded]
+        if block not in choices and any(byte not in column for byte, *column in zip(block, *choices, strict=True)):
+            return False
+    return True
+
+
+class _Checker:
+    def __init__(self, operations: Sequence[Operation], configuration: Configuration, run_log: RunLog) -> None:
+        self._operations, self._configuration, self._run_log = operations, configuration, run_log
+        self._names: dict[str, list[_Version]] = defaultdict(list)
+        self._contents: dict[int, list[_Version]] = defaultdict(list)
+        self._uncertain: set[int] = set()  # files whose dirty data a mount may have dropped after a failure
+        for one in operations:
+            if one.had_no_effect:
+                continue
+            for path, file in one.names.items():
+                self._names[path].append(_Version(file, one, math.inf if one.error else one.ended_s))
+            for file, content in one.contents:
+                self._contents[file].append(_Version(content, one))
+            if one.error and one.is_on_mount:
+                self._uncertain |= {
+                    *one.commits,
+                    *(file for file, _ in one.contents),
+                    *([one.file] if one.file else []),
+                }
+            for file in () if one.error else one.commits:
+                for version in self._contents[file]:
+                    version.committed_s = min(version.committed_s, one.ended_s)
+
+    @staticmethod
+    def _possible(
+        versions: list[_Version], reader: Operation, fresh_s: float, *, sees_own: bool = True
+    ) -> tuple[list[_Version], bool]:
+        """Return the versions that a reader may see, and whether it may also see the state before the first."""
+        begun = [version for version in versions if version.operation.begun_s < reader.ended_s]
+        for index in reversed(range(len(begun))):
+            writer = begun[index].operation
+            is_own = sees_own and writer.via == reader.via and not writer.error and writer.ended_s < reader.begun_s
+            if is_own or writer.actor < 0 or begun[index].committed_s < fresh_s:
+                return begun[index:], False
+        return begun, True
+
+    def _files_at(self, path: str, reader: Operation, fresh_s: float) -> set[int]:
+        versions, may_be_new = self._possible(self._names.get(path, []), reader, fresh_s)
+        return {version.value for version in versions} | ({ABSENT} if may_be_new else set())
+
+    # --- contents
+
+    def reads(self) -> Iterator[Violation]:
+        for read in self._operations:
+            if read.content is None or read.error or read.path in (*LOGS, COUNTER):
+                continue
+            fresh_s = read.begun_s if read.fresh_s is None else read.fresh_s
+            files = {read.file} if read.file else self._files_at(read.path, read, fresh_s) - {ABSENT}
+            allowed = {
+                file: self._possible(self._contents[file], read, fresh_s, sees_own=file not in self._uncertain)[0]
+                for file in files
+            }
+            if not any(self._is_explained(read, versions) for versions in allowed.values() if versions):
+                texts = [
+                    f"file {file}: {_describe(read.content, one.value)}" for file in files for one in allowed[file]
+                ]
+                yield Violation(BYTES, f"expected {' or '.join(texts[-4:]) or 'no file'}", read)
+
+    @staticmethod
+    def _is_explained(read: Operation, versions: list[_Version]) -> bool:
+        """Reads and writes on a mount are not atomic. All others are."""
+        contents = [version.value for version in versions]
+        is_atomic = not read.is_on_mount and not any(version.operation.is_on_mount for version in versions[1:])
+        return read.content in contents or (not is_atomic and is_mixture(read.content, contents))
+
+    def logs(self) -> Iterator[Violation]:
+        """A log has each acknowledged record once and whole, and the order of committed records never changes."""
+        for path in LOGS:
+            appends = [one for one in self._operations if one.path == path and one.record and not one.had_no_effect]
+            reads = [one for one in self._operations if one.path == path and one.content is not None and not one.error]
+            for read in reads:
+                yield from (Violation(BYTES, text, read) for text in self._log_problems(read, appends))
+            committed = sorted((one for one in reads if not one.is_on_mount), key=lambda one: len(one.content))
+            for shorter, longer in pairwise(committed):
+                if not longer.content.startswith(shorter.content):
+                    yield Violation(BYTES, f"is not the start of another read of {len(longer.content)} bytes", shorter)
+
+    def _log_problems(self, read: Operation, appends: list[Operation]) -> Iterator[str]:
+        fresh_s = read.begun_s if read.fresh_s is None else read.fresh_s
+        begun = [one for one in appends if one.begun_s < read.ended_s]
+        # The mounts are synced before the final read, which must therefore have the records of `close=async` too.
+        is_synced = read.actor < 0 and not any(one.error and one.name == "fsync directory" for one in self._operations)
+        required = [one for one in begun if not one.error and (one.is_committed or is_synced) and one.ended_s < fresh_s]
+        lines = Counter(read.content.splitlines(keepends=True))
+        for one in required:
+            if one.record not in lines:
+                yield f"lacks the record {one.record[:12]!r} of {one.kind}"
+        if read.is_on_mount and len(required) < len(begun):
+            return  # the end of the file is moving, and its own mount's records have no final offsets yet
+        known = {one.record for one in begun}
+        for line, count in lines.items():
+            if line not in known:
+                yield f"has {'an unknown' if is_log_record(line) else 'a torn'} record: {line[:12]!r}, {digest(line)}"
+            elif count > 1:
+                yield f"has the record {line[:12]!r} {count} times"
+
+    # --- names
+
+    def listings(self) -> Iterator[Violation]:
+        directories = defaultdict(list)
+        for path in self._names:
+            directories[path.rpartition("/")[0]].append(path)
+        for one in self._operations:
+            if one.entries is None or one.error:
+                continue
+            listed = Counter(f"{one.path}/{name}" for name in one.entries if not name.startswith(".s3-uploads"))
+            fresh_s = 0.0 if one.is_on_mount else one.begun_s
+            files = {path: self._files_at(path, one, fresh_s) for path in {*directories[one.path], *listed}}
+            for problem, paths in (
+                ("lacks", [path for path, ids in files.items() if ABSENT not in ids and path not in listed]),
+                ("has the nonexistent", [path for path in listed if files[path] == {ABSENT}]),
+                ("repeats", [path for path, count in listed.items() if count > 1 and len(files[path]) == 1]),
+            ):
+                if paths:
+                    yield Violation(LISTINGS, f"{problem} {shorten(min(paths))} ({len(paths)} in all)", one)
+
+    # --- locks
+
+    def locks(self) -> Iterator[Violation]:
+        """The holders of the counter's lock take turns, and each reads what the previous one wrote."""
+        updates = [one for one in self._operations if one.name == "update" and one.is_permitted]
+        failed = {one.record for one in updates if one.error}
+        holders = sorted((one for one in updates if not one.error), key=lambda one: one.held_s)
+        for previous, one in pairwise(holders):
+            if one.held_s[0] < previous.held_s[1]:
+                yield Violation(LOCKS, f"held the lock together with {previous}", one)
+            elif one.content != previous.record and one.content not in failed:
+                yield Violation(LOCKS, f"did not read what the previous holder wrote: {previous}", one)
+        for one in self._operations:
+            is_final = one.actor < 0 and one.name == "read" and one.path == COUNTER and not one.error
+            if is_final and holders and one.content not in {holders[-1].record, *failed}:
+                yield Violation(BYTES, f"lacks the last update: {holders[-1]}", one)
+
+    # --- errors
+
+    def errors(self) -> Iterator[Violation]:
+        for one in self._operations:
+            if one.error is Error.WRONG:
+                yield Violation(AGREEMENT, one.message, one)
+            elif one.error is Error.PENDING:
+                yield Violation(ERRORS, "never returned", one)
+            elif one.error and not self._may_fail(one):
+                yield Violation(ERRORS, one.message, one)
+            elif not one.error and not one.is_permitted and one.style not in ("sync", "multipart"):
+                yield Violation(ERRORS, "succeeded without the rights for it", one)
+
+    def _may_fail(self, one: Operation) -> bool:
+        match one.error:
+            case Error.DENIED:
+                return not one.is_permitted
+            case Error.QUOTA:  # on a mount, any call may have to commit earlier writes
+                return 0 < self._configuration.quota_size < AMPLE_QUOTA_SIZE and (
+                    one.is_on_mount or (one.is_change and one.name != "delete")
+                )
+            case Error.MISSING:
+                fresh_s = 0.0 if one.is_on_mount else one.begun_s
+                return one.name == "read" and ABSENT in self._files_at(one.path, one, fresh_s)
+            case Error.CONFLICT:
+                return one.name == "read" and self._is_changing(one)
+            case Error.UNAVAILABLE:
+                return (
+                    one.ended_s - one.begun_s >= TIMEOUT_S
+                    or self._is_during_outage(one)
+                    or (one.via == "s3" and one.name == "read" and self._is_changing(one))
+                )
+        return False
+
+    def _is_changing(self, read: Operation) -> bool:
+        """Return whether the name or the file may have changed during a read. A mount must keep an open file usable."""
+        if read.is_on_mount:
+            return len(self._files_at(read.path, read, 0.0)) > 1
+        files = self._files_at(read.path, read, read.begun_s)
+        versions = [self._possible(self._contents[file], read, read.begun_s, sees_own=False)[0] for file in files]
+        return len(files) > 1 or any(len(possible) > 1 for possible in versions)
+
+    def _is_during_outage(self, one: Operation) -> bool:
+        """Only the loss of the masters' quorum excuses an error: the clients must ride out every other fault."""
+        begun_s, ended_s = one.begun_s - self._run_log.began_s, one.ended_s - self._run_log.began_s
+        return self._configuration.masters == 1 and any(
+            fault.overlaps(begun_s, ended_s) and fault.fault.endswith("leader") for fault in self._run_log.moments
+        )
+
+
+def _describe(found: bytes, expected: bytes) -> str:
+    pairs = enumerate(zip(found, expected, strict=False))
+    offset = next((offset for offset, (one, other) in pairs if one != other), min(len(found), len(expected)))
+    return f"{digest(expected)} (differs at {offset})"

@@ -1,0 +1,146 @@
+"""Draw the configuration of a swarm run from its seed.
+
+Each dimension has its own random generator, so a new feature or threshold leaves the rest of a seed unchanged.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Iterable, Iterator
+
+import msgspec
+
+from tests.support.swarm.patches import THRESHOLDS
+
+ROOT = "/swarm"  # the directory of the keys, the mounts and the buckets
+SHARED = "shared"  # has the logs and the counter
+CROWD = "crowd"  # a long directory that all actors change and list
+LOGS = (f"{SHARED}/log0", f"{SHARED}/log1")
+COUNTER = f"{SHARED}/counter"
+ACTORS = 4
+GROUP = 4321  # with the feature "acls", the group that the entries of a home directory inherit
+TIMEOUT_S = 60.0  # of every client; far longer than any fault
+DURATION_S = 8.0
+AMPLE_QUOTA_SIZE = 1 << 30  # bytes that no run can reach
+
+MOUNTS = ("mount1", "mount2")
+INTERFACES = {"library": 0.7, "cli": 0.5, "s3": 0.5, "mount1": 0.8, "mount2": 0.7}  # with their probabilities
+FEATURES = ("quotas", "trash", "snapshots", "hard links", "appends", "locks", "acls", "compaction", "descriptors")
+MOUNT_OPTIONS = {"close=async": 0.5, "nocto": 0.3, "memory=1MiB": 0.3, "locks=local": 0.1, "ro": 0.05, "noexec": 0.1}
+NODE_FAULTS = tuple(
+    f"{action}-{target}" for action in ("kill", "pause", "restart") for target in ("leader", "follower", "server")
+)
+MOUNT_FAULTS = ("kill-mount", "pause-mount", "restart-mount")
+ALL_RIGHTS = ("read", "list", "append", "write")
+
+
+class Credential(msgspec.Struct, frozen=True):
+    """The cluster secret, or an access key with some rights."""
+
+    is_key: bool = False
+    rights: tuple[str, ...] = ALL_RIGHTS
+
+    def __str__(self) -> str:
+        return f"a key with {','.join(self.rights)}" if self.is_key else "the secret"
+
+
+class MountSetup(msgspec.Struct, frozen=True):
+    options: tuple[str, ...] = ()
+    credential: Credential = Credential()
+
+
+class Configuration(msgspec.Struct, frozen=True, kw_only=True):
+    """Everything that a seed decides before the run starts."""
+
+    seed: int = 0
+    interfaces: tuple[str, ...] = ("library",)
+    mounts: dict[str, MountSetup] = {}
+    actors: tuple[Credential, ...] = ()  # for the library, the command line and S3
+    features: tuple[str, ...] = ()
+    thresholds: dict[str, float] = {}
+    delays: tuple[float, float] = (0.0, 0.0)  # the share of late replies, and their longest delay in seconds
+    faults: tuple[str, ...] = ()
+    masters: int = 1
+    chunk_size: int = 128 * 1024
+    settings: dict[str, str] = {}
+    quota_size: int = 0  # of `ROOT`
+    uses_flock: bool = False  # for the counter; `flock` and `fcntl` locks do not exclude each other
+    crowd_size: int = 0  # entries of `CROWD` that exist throughout
+
+    def lines(self) -> Iterator[str]:
+        yield f"interfaces: {', '.join(self.interfaces)}"
+        for name, mount in self.mounts.items():
+            yield f"{name}: {','.join(mount.options) or 'defaults'}; {mount.credential}"
+        yield f"actors: {'; '.join(map(str, self.actors))}"
+        yield f"features: {', '.join(self.features) or 'none'}; quota {self.quota_size}; crowd {self.crowd_size}"
+        yield "thresholds: " + ", ".join(f"{key.split()[-1]}={value}" for key, value in self.thresholds.items())
+        yield f"faults: {', '.join(self.faults) or 'none'}"
+        yield f"delays: {self.delays[0]:.0%} of replies up to {self.delays[1]} s late"
+        settings = {"masters": self.masters, "chunk_size": self.chunk_size} | self.settings
+        yield "cluster: " + ", ".join(f"{key} = {value}" for key, value in settings.items())
+
+
+def home_of(actor: int) -> str:
+    """Return the directory that only this actor changes. It is also a bucket."""
+    return f"home{actor}"
+
+
+def resident(number: int) -> str:
+    """Return a permanent entry of `CROWD`. The name is long, so that a listing needs several system calls."""
+    return f"{CROWD}/{number:03}-resident".ljust(240, "x")
+
+
+def draw(seed: int, *, can_mount: bool) -> Configuration:
+    """Return the configuration of a seed. Without `can_mount`, it has no mounts and is otherwise the same."""
+
+    def rng(subject: str) -> random.Random:
+        return random.Random(f"swarm {seed} {subject}")
+
+    def subset(names: Iterable[str], share: float) -> tuple[str, ...]:
+        return tuple(name for name in names if rng(name).random() < share)
+
+    interfaces = [name for name, share in INTERFACES.items() if rng(name).random() < share]
+    interfaces = [name for name in interfaces if can_mount or name not in MOUNTS] or ["library"]
+    key_share = rng("keys").choice((0, 0, 0.5, 1))
+    mounts = {
+        name: MountSetup(
+            tuple(option for option, share in MOUNT_OPTIONS.items() if rng(f"{name} {option}").random() < share),
+            _credential(rng(f"{name} key"), key_share, always=("read", "list")),
+        )
+        for name in MOUNTS
+        if name in interfaces
+    }
+    features = subset(FEATURES, rng("features").choice((0.3, 0.6, 0.9)))
+    shrunk = subset(map(" ".join, THRESHOLDS), rng("thresholds").choice((0, 0.2, 0.5, 1)))
+    masters = rng("masters").choice((1, 3))
+    faults = subset((*NODE_FAULTS, *(MOUNT_FAULTS if mounts else ())), rng("faults").choice((0, 0.2, 0.5)))
+    settings = {
+        "replication": rng("replication").choice(("2", "3")),
+        "encrypt": rng("encrypt").choice(("no", "no", "yes")),
+        "local_reads": rng("local reads").choice(("no", "yes")),
+        "compaction": "yes" if "compaction" in features else "no",
+    }
+    return Configuration(
+        seed=seed,
+        interfaces=tuple(interfaces),
+        mounts=mounts,
+        actors=tuple(_credential(rng(f"actor {number}"), key_share) for number in range(ACTORS)),
+        features=features,
+        thresholds={key: rng(f"{key} value").choice(THRESHOLDS[tuple(key.rsplit(" ", 1))]) for key in shrunk},
+        delays=rng("delays").choice(((0.0, 0.0), (0.0, 0.0), (0.3, 0.01), (0.1, 0.1), (0.05, 0.4))),
+        faults=tuple(fault for fault in faults if masters > 1 or not fault.endswith("follower")),
+        masters=masters,
+        chunk_size=rng("chunk size").choice((128 * 1024, 128 * 1024, 1024 * 1024)),
+        settings=settings,
+        quota_size=rng("quota").choice((1 << 20, 3 << 20, AMPLE_QUOTA_SIZE)) if "quotas" in features else 0,
+        uses_flock=not mounts or rng("flock").random() < 0.5,
+        crowd_size=rng("crowd").choice((10, 300, 300)),
+    )
+
+
+def _credential(rng: random.Random, key_share: float, always: tuple[str, ...] = ()) -> Credential:
+    if rng.random() >= key_share:
+        return Credential()
+    some = rng.sample(ALL_RIGHTS, rng.randint(1, 3))
+    rights = {*rng.choice((ALL_RIGHTS, ALL_RIGHTS, ALL_RIGHTS, ("read", "list", "append"), some)), *always}
+    return Credential(True, tuple(r for r in ALL_RIGHTS if r in rights or (r == "append" and "write" in rights)))

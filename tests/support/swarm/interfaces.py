@@ -1,0 +1,470 @@
+"""The library, the command line, S3 and a mount behind one set of calls.
+
+Paths are relative to the root of the run. `STYLES` names the calls that an interface has, and its ways to make each.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import fcntl
+import hashlib
+import io
+import mmap
+import os
+import re
+import shutil
+from collections.abc import Callable, Collection, Iterator
+from pathlib import Path
+from typing import ClassVar
+from urllib.parse import quote, quote_plus, urlsplit
+from xml.etree import ElementTree as ET
+
+from botocore.auth import S3SigV4QueryAuth
+from botocore.awsrequest import AWSRequest
+from botocore.credentials import Credentials
+from click.testing import CliRunner
+
+from dfs import acl, errors
+from dfs.cli import exit_codes
+from dfs.cli.group import cli
+from dfs.client import DfsClient
+from tests.differential.mount_worker import FLOCK
+from tests.support.s3 import REGION, Gateway
+from tests.support.swarm.configuration import ALL_RIGHTS, ROOT, TIMEOUT_S, MountSetup
+from tests.support.swarm.history import Error
+
+PIECE_SIZE = 64 * 1024  # of a read in pieces
+PAUSE_EVERY = 100  # entries of a listing
+
+
+class Failure(Exception):
+    """An error of any interface."""
+
+    def __init__(self, error: Error, message: str, *, had_no_effect: bool = False) -> None:
+        super().__init__(message)
+        self.error, self.had_no_effect = error, had_no_effect
+
+
+_UNAVAILABLE = "no_quorum not_leader outcome_unknown deadline_exceeded connection_failed overloaded not_enough_servers"
+_MEANINGS = {  # the library's codes, errno names and S3's codes
+    Error.MISSING: "not_found ENOENT NoSuchKey",
+    Error.DENIED: "access_denied EACCES EROFS AccessDenied",
+    Error.QUOTA: "quota_exceeded EDQUOT QuotaExceeded",
+    Error.CONFLICT: "conflict ESTALE",
+    Error.UNAVAILABLE: f"{_UNAVAILABLE} chain_broken ETIMEDOUT EIO ServiceUnavailable SlowDown",
+}
+
+
+def _meaning(code: str) -> Error:
+    return next((error for error, codes in _MEANINGS.items() if code in codes.split()), Error.OTHER)
+
+
+def as_failure(error: Failure | errors.DfsError | OSError) -> Failure:
+    """Translate an error. Only the library tells whether a failed call may have had an effect."""
+    if isinstance(error, Failure):
+        return error
+    if isinstance(error, errors.DfsError):
+        return Failure(_meaning(error.code), f"{error.code}: {error}", had_no_effect=not error.may_have_happened)
+    code = errno.errorcode.get(error.errno or 0, repr(error))
+    return Failure(_meaning(code), code, had_no_effect=code == "EROFS")
+
+
+class Interface:
+    """The base of all interfaces. `rights` are those that its calls effectively have."""
+
+    STYLES: ClassVar[dict[str, tuple[str, ...]]]
+    has_close_to_open = True
+
+    def __init__(self, name: str, rights: Collection[str]) -> None:
+        self.name, self.rights = name, frozenset(rights)
+
+    def styles(self, call: str) -> tuple[str, ...]:
+        return self.STYLES.get(call, ())
+
+    def commits(self, style: str) -> bool:
+        """Return whether data is visible to all clients when a write in this style returns."""
+        return True
+
+
+def _paused(names: Iterator[str], pause: Callable[[], None]) -> list[str]:
+    found = []
+    for name in names:
+        if len(found) % PAUSE_EVERY == 1:
+            pause()
+        found.append(name)
+    return found
+
+
+class Library(Interface):
+    STYLES: ClassVar = {
+        "read": ("whole", "pieces", "many"),
+        "list": ("list", "walk"),
+        "put": ("put", "writer", "many", "transaction"),
+        "append": ("",),
+        "append record": ("append", "record"),
+        "delete": ("trash", "permanent"),
+        **dict.fromkeys(("write", "truncate", "rename", "link", "copy", "undelete", "set acl"), ("",)),
+        "lock": ("flock",),
+    }
+
+    def __init__(self, name: str, rights: Collection[str], client: DfsClient) -> None:
+        super().__init__(name, rights)
+        self.client = client
+
+    def read(self, style: str, path: str) -> bytes:
+        if style == "many":
+            ((_, content),) = self.client.read_many([f"{ROOT}/{path}"])
+            if isinstance(content, errors.DfsError):
+                raise content
+            return bytes(content)
+        if style == "pieces":
+            with self.client.open(f"{ROOT}/{path}") as file:
+                return b"".join(iter(lambda: file.read(PIECE_SIZE), b""))
+        return bytes(self.client.read_file(f"{ROOT}/{path}")[1])
+
+    def list(self, style: str, path: str, pause: Callable[[], None]) -> list[str]:
+        if style == "walk":
+            return _paused(
+                (name.removeprefix(f"{ROOT}/{path}/") for name, _ in self.client.walk(f"{ROOT}/{path}")), pause
+            )
+        return _paused((entry.path for entry in self.client.list(f"{ROOT}/{path}")), pause)
+
+    def put(self, style: str, path: str, content: bytes, *, exists: bool) -> None:
+        if style == "writer":
+            with self.client.open(f"{ROOT}/{path}", "wb" if exists else "xb") as file:
+                file.write(content)
+        elif style == "many":
+            self.client.put_many({f"{ROOT}/{path}": content}, overwrite=exists)
+        elif style == "transaction":
+            with self.client.transaction() as transaction:
+                transaction.put(content, f"{ROOT}/{path}", overwrite=exists)
+        else:
+            self.client.put(content, f"{ROOT}/{path}", overwrite=exists)
+
+    def write(self, style: str, path: str, offset: int, content: bytes) -> None:
+        self.client.write_at(f"{ROOT}/{path}", offset, content)
+
+    def append(self, style: str, path: str, content: bytes) -> None:
+        if style == "record":
+            self.client.append_record(f"{ROOT}/{path}", content)
+        else:
+            self.client.append(content, f"{ROOT}/{path}", create=False)
+
+    def truncate(self, style: str, path: str, size: int) -> None:
+        self.client.truncate(f"{ROOT}/{path}", size)
+
+    def delete(self, style: str, path: str) -> None:
+        self.client.delete(f"{ROOT}/{path}", skip_trash=style == "permanent")
+
+    def undelete(self, style: str, path: str) -> None:
+        self.client.undelete(f"{ROOT}/{path}")
+
+    def rename(self, style: str, source: str, target: str) -> None:
+        self.client.rename(f"{ROOT}/{source}", f"{ROOT}/{target}", overwrite=True)
+
+    def link(self, style: str, source: str, target: str) -> None:
+        self.client.link(f"{ROOT}/{source}", f"{ROOT}/{target}")
+
+    def copy(self, style: str, source: str, target: str) -> None:
+        self.client.copy(f"{ROOT}/{source}", f"{ROOT}/{target}")
+
+    def set_acl(self, style: str, path: str, value: bytes) -> None:
+        self.client.setxattr(f"{ROOT}/{path}", acl.ACCESS, value)
+
+    @contextlib.contextmanager
+    def locked(self, style: str, path: str) -> Iterator[tuple[Callable[[], bytes], Callable[[bytes], object]]]:
+        """Hold an exclusive lock, and yield functions that read and overwrite the file."""
+        with self.client.lock(f"{ROOT}/{path}"):
+            yield lambda: self.read("whole", path), lambda content: self.write("", path, 0, content)
+
+
+class CommandLine(Interface):
+    """`dfs`, run in this process because starting Python would take most of a run's time."""
+
+    STYLES: ClassVar = {
+        "read": ("cat", "get"),
+        "list": ("",),
+        "put": ("file", "stdin", "sync"),
+        "append": ("",),
+        "append record": ("append", "lines"),
+        "delete": ("trash", "permanent"),
+        **dict.fromkeys(("truncate", "rename", "link", "copy", "undelete"), ("",)),
+    }
+    _MESSAGES: ClassVar = {  # exit code 1 has many causes
+        Error.DENIED: r"lacks the \w+ right",
+        Error.QUOTA: r"the quota o[fn] ",
+        Error.CONFLICT: r"changed|was replaced",
+    }
+
+    def __init__(self, name: str, rights: Collection[str], options: list[str], scratch: Path) -> None:
+        super().__init__(name, rights)
+        self._options, self._scratch = [*options, "--timeout", str(TIMEOUT_S)], scratch
+
+    def _run(self, *arguments: object, stdin: bytes = b"") -> bytes:
+        result = CliRunner().invoke(cli, [*self._options, *map(str, arguments)], stdin, catch_exceptions=False)
+        if result.exit_code:
+            error = {exit_codes.EXIT_NOT_FOUND: Error.MISSING, exit_codes.EXIT_UNREACHABLE: Error.UNAVAILABLE}.get(
+                result.exit_code
+            ) or next((error for error, text in self._MESSAGES.items() if re.search(text, result.stderr)), Error.OTHER)
+            message = f"exit code {result.exit_code}: {result.stderr.strip()}"
+            raise Failure(error, message, had_no_effect=error in (Error.DENIED, Error.QUOTA))
+        return result.stdout_bytes
+
+    def _local(self, name: str) -> Path:
+        shutil.rmtree(self._scratch, ignore_errors=True)
+        self._scratch.mkdir()
+        return self._scratch / name
+
+    def read(self, style: str, path: str) -> bytes:
+        if style == "cat":
+            return self._run("cat", f"{ROOT}/{path}")
+        self._run("get", f"{ROOT}/{path}", local := self._local("file"))
+        return local.read_bytes()
+
+    def list(self, style: str, path: str, pause: Callable[[], None]) -> list[str]:
+        return self._run("ls", "-0", f"{ROOT}/{path}").decode().split("\0")[:-1]
+
+    def put(self, style: str, path: str, content: bytes, *, exists: bool) -> None:
+        directory, name = path.split("/")
+        (local := self._local(name)).write_bytes(content)
+        if style == "sync":
+            self._run("sync", "--checksum", f"{self._scratch}/", f"dfs:{ROOT}/{directory}")
+        else:
+            source = "-" if style == "stdin" else local
+            self._run("put", *(["-f"] if exists else []), source, f"{ROOT}/{path}", stdin=content)
+
+    def append(self, style: str, path: str, content: bytes) -> None:
+        (local := self._local("file")).write_bytes(content)
+        self._run("append", "--no-create", *(["--lines"] if style == "lines" else []), local, f"{ROOT}/{path}")
+
+    def truncate(self, style: str, path: str, size: int) -> None:
+        self._run("truncate", "--size", size, f"{ROOT}/{path}")
+
+    def delete(self, style: str, path: str) -> None:
+        self._run("rm", *(["--skip-trash"] if style == "permanent" else []), f"{ROOT}/{path}")
+
+    def undelete(self, style: str, path: str) -> None:
+        self._run("undelete", f"{ROOT}/{path}")
+
+    def rename(self, style: str, source: str, target: str) -> None:
+        self._run("mv", f"{ROOT}/{source}", f"{ROOT}/{target}")
+
+    def link(self, style: str, source: str, target: str) -> None:
+        self._run("ln", f"{ROOT}/{source}", f"{ROOT}/{target}")
+
+    def copy(self, style: str, source: str, target: str) -> None:
+        self._run("cp", f"{ROOT}/{source}", f"{ROOT}/{target}")
+
+
+class S3(Interface):
+    """Raw requests, in the forms that different clients send."""
+
+    STYLES: ClassVar = {
+        "read": ("",),
+        "list": ("version 1", "version 2", "version 2", "with metadata"),
+        "put": ("signed", "signed", "multipart", "multipart", "presigned", "presigned with checksum", "upgrade offer"),
+        "copy": ("percent", "percent", "plus"),  # how a space in the source is encoded
+        "delete": ("trash",),
+    }
+    _UPGRADE: ClassVar = {"Connection": "Upgrade, HTTP2-Settings", "Upgrade": "h2c", "HTTP2-Settings": "AAMAAABk"}
+    _EMPTY_CHECKSUM = "x-amz-checksum-crc32=AAAAAA%3D%3D&x-amz-sdk-checksum-algorithm=CRC32"
+
+    def __init__(self, name: str, rights: Collection[str], gateway: Gateway, credentials: Credentials) -> None:
+        super().__init__(name, rights)
+        self._gateway, self._credentials = gateway, credentials
+
+    def _send(self, method: str, target: str, body: object = b"", headers: dict[str, str] | None = None) -> bytes:
+        status, code, content = self._gateway.send(method, target, body, headers)
+        if status >= 300 or (method != "GET" and b"<Error>" in content):
+            error, text = _meaning(code), re.search(rb"<Message>(.*?)</Message>", content)
+            message = f"{status} {code}: {text[1].decode() if text else ''}"
+            raise Failure(error, message, had_no_effect=error in (Error.DENIED, Error.QUOTA))
+        return content
+
+    def _signed(self, method: str, path: str, query: str = "", body: bytes = b"", **headers: str) -> bytes:
+        target = f"/{quote(path)}" + (f"?{query}" if query else "")
+        given = {name.replace("_", "-"): value for name, value in headers.items()}
+        return self._send(
+            method, target, body, self._gateway.signed_headers(self._credentials, method, target, body, given)
+        )
+
+    def _presigned(self, path: str, query: str) -> str:
+        request = AWSRequest("PUT", f"{self._gateway.url}/{quote(path)}" + (f"?{query}" if query else ""))
+        S3SigV4QueryAuth(self._credentials, "s3", REGION).add_auth(request)
+        return "{0.path}?{0.query}".format(urlsplit(request.url))
+
+    def read(self, style: str, path: str) -> bytes:
+        return self._signed("GET", path)
+
+    def _objects(self, style: str, bucket: str) -> Iterator[tuple[str, int]]:
+        first = {"version 1": "", "version 2": "list-type=2&", "with metadata": "list-type=2&metadata=true&"}[style]
+        following = ""
+        while True:
+            page = ET.fromstring(self._signed("GET", bucket, f"{first}max-keys=120{following}"))
+            found = [
+                (one.findtext("{*}Key", ""), int(one.findtext("{*}Size", ""))) for one in page.findall("{*}Contents")
+            ]
+            yield from found
+            if page.findtext("{*}IsTruncated") != "true":
+                return
+            if first:
+                following = f"&continuation-token={quote(page.findtext('{*}NextContinuationToken', ''), safe='')}"
+            else:
+                following = f"&marker={quote(page.findtext('{*}NextMarker') or found[-1][0], safe='')}"
+
+    def list(self, style: str, path: str, pause: Callable[[], None]) -> list[str]:
+        return _paused((key for key, _ in self._objects(style, path)), pause)
+
+    def listed_size(self, path: str) -> int | None:
+        bucket, key = path.split("/")
+        return dict(self._objects("version 2", bucket)).get(key)
+
+    def put(self, style: str, path: str, content: bytes, *, exists: bool) -> None:
+        if style == "signed":
+            self._signed("PUT", path, body=content)
+        elif style == "multipart":
+            self._put_parts(path, content)
+        elif style == "upgrade offer":  # with a chunked body
+            self._send("PUT", self._presigned(path, ""), io.BytesIO(content), self._UPGRADE)
+        else:
+            self._send("PUT", self._presigned(path, self._EMPTY_CHECKSUM if "checksum" in style else ""), content)
+
+    def _put_parts(self, path: str, content: bytes) -> None:
+        upload = ET.fromstring(self._signed("POST", path, "uploads=")).findtext("{*}UploadId", "")
+        parts, middle = "", len(content) // 3
+        for number, part in enumerate((content[:middle], content[middle:]) if middle else (content,), 1):
+            self._signed("PUT", path, f"partNumber={number}&uploadId={upload}", part)
+            parts += f"<Part><PartNumber>{number}</PartNumber><ETag>{hashlib.md5(part).hexdigest()}</ETag></Part>"
+        body = f"<CompleteMultipartUpload>{parts}</CompleteMultipartUpload>".encode()
+        self._signed("POST", path, f"uploadId={upload}", body)
+        if upload.encode() in self._signed("GET", path.partition("/")[0], "uploads="):
+            raise Failure(Error.WRONG, f"the completed upload is still listed; rights {','.join(sorted(self.rights))}")
+
+    def copy(self, style: str, source: str, target: str) -> None:
+        self._signed("PUT", target, x_amz_copy_source=(quote_plus if style == "plus" else quote)(source, safe="/"))
+
+    def delete(self, style: str, path: str) -> None:
+        self._signed("DELETE", path)
+
+
+class Mounted(Interface):
+    """System calls on a mount. Each call opens and closes its file."""
+
+    STYLES: ClassVar = {
+        "read": ("buffered", "buffered", "direct"),
+        "list": ("names", "names", "statuses"),
+        "lock": ("flock", "posix", "ofd"),
+        "copy": ("close",),
+        "delete": ("",),
+        **dict.fromkeys(("put", "write", "append", "append record"), ("close", "close", "close", "fsync")),
+        "truncate": ("close",),
+        **dict.fromkeys(("rename", "link", "set acl", "descriptor"), ("",)),
+    }
+
+    def __init__(self, name: str, setup: MountSetup, point: Path) -> None:
+        is_writable = "write" in setup.credential.rights and "ro" not in setup.options
+        super().__init__(name, ALL_RIGHTS if is_writable else ("read", "list"))
+        self.point, self._options = point, setup.options
+        self.has_close_to_open = "nocto" not in setup.options
+
+    def styles(self, call: str) -> tuple[str, ...]:
+        return () if call == "lock" and "locks=local" in self._options else super().styles(call)
+
+    def commits(self, style: str) -> bool:
+        return style == "fsync" or "close=async" not in self._options
+
+    @contextlib.contextmanager
+    def opened(self, path: str, flags: int, style: str = "") -> Iterator[int]:
+        fd = os.open(self.point / path, flags, 0o644)
+        try:
+            yield fd
+            if style == "fsync":
+                os.fsync(fd)
+        finally:
+            os.close(fd)
+
+    def sync(self, path: str) -> None:
+        with self.opened(path, os.O_RDONLY) as fd:
+            os.fsync(fd)
+
+    def read(self, style: str, path: str) -> bytes:
+        with self.opened(path, os.O_RDONLY | (os.O_DIRECT if style == "direct" else 0)) as fd:
+            return read_all(fd)
+
+    def list(self, style: str, path: str, pause: Callable[[], None]) -> list[str]:
+        def names() -> Iterator[str]:
+            with os.scandir(self.point / path) as entries:
+                for number, entry in enumerate(entries):
+                    if style == "statuses" and number % 10 == 0:  # makes the kernel use READDIRPLUS
+                        with contextlib.suppress(FileNotFoundError):
+                            entry.stat()
+                    yield entry.name
+
+        return _paused(names(), pause)
+
+    def put(self, style: str, path: str, content: bytes, *, exists: bool) -> None:
+        with self.opened(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, style) as fd:
+            write_all(fd, content, 0)
+
+    def write(self, style: str, path: str, offset: int, content: bytes) -> None:
+        with self.opened(path, os.O_WRONLY, style) as fd:
+            write_all(fd, content, offset)
+
+    def append(self, style: str, path: str, content: bytes) -> None:
+        with self.opened(path, os.O_WRONLY | os.O_APPEND, style) as fd:
+            if os.write(fd, content) != len(content):
+                raise Failure(Error.OTHER, "a short append")
+
+    def truncate(self, style: str, path: str, size: int) -> None:
+        with self.opened(path, os.O_WRONLY, style) as fd:
+            os.ftruncate(fd, size)
+
+    def delete(self, style: str, path: str) -> None:
+        (self.point / path).unlink()
+
+    def rename(self, style: str, source: str, target: str) -> None:
+        (self.point / source).rename(self.point / target)
+
+    def link(self, style: str, source: str, target: str) -> None:
+        os.link(self.point / source, self.point / target)
+
+    def copy(self, style: str, source: str, target: str) -> None:
+        flags = os.O_RDONLY if self.has_close_to_open or ".snapshot" in source else os.O_RDWR
+        with self.opened(source, flags) as reading, self.opened(target, os.O_WRONLY | os.O_CREAT, style) as writing:
+            while os.copy_file_range(reading, writing, 1 << 30):
+                pass
+
+    def set_acl(self, style: str, path: str, value: bytes) -> None:
+        os.setxattr(self.point / path, acl.ACCESS, value)
+
+    @contextlib.contextmanager
+    def locked(self, style: str, path: str) -> Iterator[tuple[Callable[[], bytes], Callable[[bytes], object]]]:
+        with self.opened(path, os.O_RDWR) as fd:
+            lock(fd, style, fcntl.F_WRLCK, waits=True)
+            yield lambda: read_all(fd), lambda content: write_all(fd, content, 0)
+            lock(fd, style, fcntl.F_UNLCK)
+
+
+def read_all(fd: int) -> bytes:
+    content = b""
+    with mmap.mmap(-1, 4 * PIECE_SIZE) as buffer:  # aligned, for O_DIRECT
+        while size := os.preadv(fd, [buffer], len(content)):  # an I/O error first shows as a short read
+            content += buffer[:size]
+    return content
+
+
+def write_all(fd: int, content: bytes, offset: int) -> None:
+    done = 0
+    while done < len(content):
+        done += os.pwrite(fd, content[done:], offset + done)
+
+
+def lock(fd: int, style: str, kind: int, *, waits: bool = False) -> None:
+    """Lock or unlock a whole file. `kind` is F_RDLCK, F_WRLCK or F_UNLCK."""
+    if style == "flock":
+        operation = {fcntl.F_RDLCK: fcntl.LOCK_SH, fcntl.F_WRLCK: fcntl.LOCK_EX, fcntl.F_UNLCK: fcntl.LOCK_UN}[kind]
+        fcntl.flock(fd, operation | (0 if waits else fcntl.LOCK_NB))
+    else:
+        commands = (fcntl.F_OFD_SETLK, fcntl.F_OFD_SETLKW) if style == "ofd" else (fcntl.F_SETLK, fcntl.F_SETLKW)
+        fcntl.fcntl(fd, commands[waits], FLOCK.pack(kind, os.SEEK_SET, 0, 0, 0))

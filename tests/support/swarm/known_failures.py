@@ -1,0 +1,62 @@
+"""The faults that the swarm test finds and that are not fixed yet. Remove an entry together with its fault."""
+
+from __future__ import annotations
+
+import re
+from typing import NamedTuple
+
+from tests.support.swarm.checks import Violation
+
+
+class KnownFailure(NamedTuple):
+    """`kind` must match all of an operation's interface, name and style, and `text` the start of the violation."""
+
+    description: str
+    kind: str
+    text: str
+
+
+KNOWN_FAILURES = (
+    KnownFailure(
+        "an S3 put that offers a protocol upgrade loses its body",
+        "s3 put upgrade offer",
+        r"expected \d+, found 0$|400 |EPIPE|ECONNRESET",
+    ),
+    KnownFailure(
+        "a presigned S3 put is refused if its URL has the checksum of an empty body",
+        "s3 put presigned with checksum",
+        "400 BadDigest",
+    ),
+    KnownFailure("an S3 copy does not read + in its source as a space", "s3 copy plus", "404 NoSuchKey"),
+    KnownFailure("an S3 listing with an unknown query parameter is refused", "s3 list with metadata", "501 "),
+    KnownFailure("an S3 listing misses appended records", "s3 list size", r"listed with \d+ bytes"),
+    KnownFailure(
+        "a multipart upload by a key without the write right stays after its completion",
+        "s3 put multipart",
+        "the completed upload is still listed; rights append,list,read$",
+    ),
+    KnownFailure(
+        "only a mount gives a new file the group of a setgid directory",
+        "(library|cli|s3) inherit group.*",
+        r"expected \d+, found 0$",
+    ),
+    KnownFailure(
+        "dfs sync needs the write right to add a file",
+        "cli put sync",
+        ".* lacks the write right .* its rights are read, list, append",
+    ),
+    KnownFailure(
+        "a key cannot delete once its trash is as large as its quota",
+        r"(library|cli|s3) delete trash|mount\d delete",
+        "EFBIG|(limit_exceeded|exit code 1|400 InvalidRequest): .*trash.*--skip-trash",
+    ),
+)
+
+
+def known_as(violation: Violation) -> str:
+    """Return the description of the known failure that a violation is, or an empty string."""
+    kind = violation.operation.kind if violation.operation else ""
+    for known in KNOWN_FAILURES:
+        if re.fullmatch(known.kind, kind) and re.match(known.text, violation.text):
+            return known.description
+    return ""

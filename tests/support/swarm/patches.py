@@ -1,0 +1,182 @@
+"""Shrink thresholds, delay replies and fast-forward leases in every process of a swarm run.
+
+The patches are applied by a `sitecustomize` module on `PYTHONPATH`. Unlike a wrapper command, that also reaches the
+processes which dfs starts itself, such as a mount's daemon after a restart. Definitions are found by name, so they may
+move between modules; a name that no longer exists is an error.
+"""
+
+from __future__ import annotations
+
+import os
+import random
+import re
+import sys
+import time
+from collections import defaultdict
+from collections.abc import Callable, Mapping
+from functools import cache, partial, wraps
+from importlib.machinery import PathFinder
+from importlib.util import find_spec
+from pathlib import Path
+from types import ModuleType
+from typing import Any
+
+CLIENTS = "dfs.client dfs.mount"
+# The small values of each constant, by its packages and name.
+THRESHOLDS: dict[tuple[str, str], tuple[float, ...]] = {
+    ("dfs.net", "LIST_LIMIT_MAX"): (7, 50),
+    ("dfs.net", "LOCATE_EXTENTS_MAX"): (1, 3),
+    ("dfs.net", "LOCATE_FILE_EXTENTS_MAX"): (1,),
+    ("dfs.net", "LOCATE_FILES_MAX"): (3,),
+    ("dfs.net", "OBJECTS_PAGE_MAX"): (7, 50),
+    ("dfs.net", "OPEN_INODES_MAX"): (2,),
+    ("dfs.net", "PACKED_FILES_MAX"): (2,),
+    ("dfs.net", "GROUP_RECORDS_MAX"): (2,),
+    ("dfs.net", "REPORT_PAGE_MAX"): (5,),
+    ("dfs.net", "STORE_SIZE_MAX"): (64 * 1024,),
+    ("dfs.master", "INLINE_SIZE_MAX"): (64,),
+    ("dfs.master", "INLINE_REPLY_SIZE_MAX"): (100,),
+    ("dfs.master", "PATHS_MAX"): (2, 20),  # a busier feed reports a gap
+    ("dfs.master", "VISITED_MAX"): (20,),
+    ("dfs.master.state", "STEP_MAX"): (3, 40),  # of every task that runs in steps
+    ("dfs.master.state", "RELEASE_STEP_MAX"): (3,),
+    ("dfs.master.state", "IMMEDIATE_COPY_MAX"): (2,),
+    ("dfs.master.state", "BLOCK_MAX"): (4,),
+    ("dfs.master.file_versions", "VERSIONS_MAX"): (4,),
+    (CLIENTS, "CACHED_MAX"): (4, 50),
+    (CLIENTS, "CHANGED_MAX"): (4,),
+    (CLIENTS, "ABSENT_MAX"): (2,),
+    (CLIENTS, "LISTED_MAX"): (10,),
+    (CLIENTS, "BATCH_FILES_MAX"): (2,),
+    (CLIENTS, "PACKED_SIZE_MAX"): (2000,),
+    (CLIENTS, "GAP_SIZE_MAX"): (4096,),
+    (CLIENTS, "DENSE_COUNT_MIN"): (2,),
+    (CLIENTS, "COMMIT_AFTER_S"): (0.05, 0.5),  # the background commit of a mount
+    (CLIENTS, "EXTENTS_MIN"): (2,),  # a mount treats the file as a log
+    (CLIENTS, "UNLOCKS_MIN"): (1,),  # a mount asks for a delegation
+    (CLIENTS, "WINDOW_MIN"): (2,),
+    (CLIENTS, "RUN_SIZE"): (4096,),
+    (CLIENTS, "WASTE_MAX"): (8192,),
+    (CLIENTS, "CHECK_FIRST_SIZE"): (1000,),
+    (CLIENTS, "RANGE_SIZE_MAX"): (4096,),
+    ("dfs.s3", "SMALL_SIZE"): (1000,),
+    ("dfs.s3", "REOPEN_SIZE"): (1000,),
+    ("dfs.s3", "PIECE_SIZE"): (64 * 1024,),
+}
+ALWAYS = {"dfs.s3 PART_SIZE_MIN": 1}  # so that small objects can have several parts
+LEASE_INTERVAL_S = 1.0  # between two steps of the masters' lease clock
+FAST_FORWARD_MS = 30_000  # per step
+
+
+def modules_defining(packages: str, name: str) -> list[str]:
+    """Return the modules in `packages` that define a constant or a class; raise `LookupError` if there is none."""
+    pattern = re.compile(rf"^(class {name}\b|{name}( *:[^=\n]+)? = )", re.MULTILINE)
+    prefixes = tuple(f"{package}." for package in packages.split())
+    found = [
+        module for module, text in _sources().items() if f"{module}.".startswith(prefixes) and pattern.search(text)
+    ]
+    if not found:
+        raise LookupError(f"{name} is no longer defined in {packages}; update {__file__}")
+    return found
+
+
+@cache
+def _sources() -> dict[str, str]:
+    spec = find_spec("dfs")
+    assert spec is not None
+    package = Path(str(spec.origin)).parent
+    return {
+        ".".join(path.relative_to(package.parent).with_suffix("").parts): path.read_text(encoding="utf-8")
+        for path in sorted(package.rglob("*.py"))
+    }
+
+
+def environment(
+    directory: Path, thresholds: Mapping[str, float], delays: tuple[float, float], fast_forward: Path
+) -> dict[str, str]:
+    """Write a `sitecustomize` module into `directory`, and return the environment in which Python runs it.
+
+    A key of `thresholds` is "PACKAGE... NAME". `delays` has the share of late replies and their longest delay in
+    seconds. Leases expire within seconds once the file `fast_forward` exists.
+    """
+    wanted = [(*key.rsplit(" ", 1), "constant", value) for key, value in (ALWAYS | dict(thresholds)).items()]
+    wanted += [("dfs.master", "LocksTask", "lease interval", LEASE_INTERVAL_S)]
+    wanted += [("dfs.master", "Leadership", "fast forward", str(fast_forward))]
+    wanted += [("dfs.net", "Channel", "delay", delays)] if delays[0] else []
+    patches = [(module, name, *rest) for packages, name, *rest in wanted for module in modules_defining(packages, name)]
+    (directory / "sitecustomize.py").write_text(f"from {__name__} import install\n\ninstall({patches!r})\n", "utf-8")
+    environ = {name: value for name, value in os.environ.items() if not name.startswith("DFS_")}
+    environ.pop("PYTHONDONTWRITEBYTECODE", None)  # each process would compile dfs again
+    return environ | {"PYTHONPATH": str(directory), "DFS_SETTINGS": str(directory / "metadata.json")}
+
+
+def install(patches: list[tuple[str, str, str, Any]]) -> None:
+    """Patch each module right after it has been executed, before another module can import a name from it."""
+    by_module: dict[str, list[Callable[[ModuleType], None]]] = defaultdict(list)
+    for module, name, kind, argument in patches:
+        by_module[module].append(partial(_PATCHES[kind], name=name, argument=argument))
+
+    class Finder:
+        @staticmethod
+        def find_spec(name: str, path: Any, _target: object = None) -> Any:
+            spec: Any = PathFinder.find_spec(name, path) if name in by_module else None
+            if spec is not None:
+                execute = spec.loader.exec_module
+
+                def execute_and_patch(module: ModuleType) -> None:
+                    execute(module)
+                    for patch in by_module[name]:
+                        patch(module)
+
+                spec.loader.exec_module = execute_and_patch
+            return spec
+
+    sys.meta_path.insert(0, Finder)
+
+
+def _set_constant(module: ModuleType, name: str, argument: float) -> None:
+    setattr(module, name, argument)
+
+
+def _set_interval(module: ModuleType, name: str, argument: float) -> None:
+    task = getattr(module, name)
+    task.interval_s = min(task.interval_s, argument)
+
+
+def _fast_forward(module: ModuleType, name: str, argument: str) -> None:
+    """Let the leader report that much more time has passed, so that a run need not wait a minute for its space."""
+    from msgspec.structs import replace
+
+    leadership = getattr(module, name)
+    propose = leadership.propose_or_raise
+
+    def propose_later(self: object, command: Any) -> Any:
+        is_late = hasattr(command, "passed_ms") and Path(argument).exists()
+        return propose(self, replace(command, passed_ms=FAST_FORWARD_MS) if is_late else command)
+
+    leadership.propose_or_raise = propose_later
+
+
+def _delay_replies(module: ModuleType, name: str, argument: tuple[float, float]) -> None:
+    """Hold back some of the replies that a thread has received, so that they are outdated when it acts on them."""
+    channel, (share, delay_max_s), rng = getattr(module, name), argument, random.SystemRandom()
+
+    def delayed(receive: Callable[..., Any]) -> Callable[..., Any]:
+        @wraps(receive)
+        def receive_late(*arguments: Any, **keywords: Any) -> Any:
+            reply = receive(*arguments, **keywords)
+            if rng.random() < share:
+                time.sleep(rng.uniform(0, delay_max_s))
+            return reply
+
+        return receive_late
+
+    channel.ask, channel.receive = delayed(channel.ask), delayed(channel.receive)
+
+
+_PATCHES: dict[str, Callable[..., None]] = {
+    "constant": _set_constant,
+    "lease interval": _set_interval,
+    "fast forward": _fast_forward,
+    "delay": _delay_replies,
+}

@@ -1,0 +1,255 @@
+"""Run one seed in a process that has the patches: `python -m tests.support.swarm.run DIRECTORY`.
+
+The directory has the configuration. It gets the cluster, the mounts, the histories and the result. The library
+workload of `dfs chaos` runs alongside the actors, with its own checks.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import random
+import signal
+import stat
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import msgspec
+
+from dfs import __version__, acl
+from dfs.chaos.clients import Clients, Load
+from dfs.chaos.journal import Head, Journal
+from dfs.chaos.report import About
+from dfs.chaos.run import Monitor
+from dfs.chaos.scenario import KINDS, plan_faults
+from dfs.chaos.session import conclude
+from dfs.chaos.verdict import ExecutedFault, RunLog
+from dfs.client import DfsClient
+from dfs.errors import DeadlineExceeded
+from dfs.local.process import ProcessIdentity
+from dfs.net.parts import NewAttributes
+from dfs.testing.cluster import ClusterUnderTest, wait_until
+from tests.support.chaos import faults
+from tests.support.chaos.mounts import Mount
+from tests.support.chaos.run import UnrestrictedRun
+from tests.support.s3 import running_gateway
+from tests.support.swarm import checks, history
+from tests.support.swarm import configuration as c
+from tests.support.swarm.checks import DAEMONS, Violation
+from tests.support.swarm.history import Operation
+from tests.support.swarm.report import CONFIGURATION, FAST_FORWARD, RESULT, summarize
+from tests.support.swarm.steps import COUNTER_FORMAT, access_list
+from tests.support.swarm.worker import Setup, key_file
+
+SETTINGS = {
+    "heartbeat_interval": "500 ms",
+    "dead_after": "30 s",  # a starved server must not count as a second failure
+    "repair_after": "60 s",
+    "election_timeout_min": "1 s",
+    "election_timeout_max": "2 s",
+    "replicas_min": "2",
+    "garbage_grace": "2 s",
+    "backup_interval": "0 s",  # a backup keeps deleted chunks
+    "compaction_interval": "500 ms",
+    "compaction_min_gain": "1 B",
+    "fsync": "no",  # no fault loses the page cache
+}
+CHAOS_ROOT = "/chaos"
+LOAD = Load(think_s=0.5, copy_s=2.0)
+LASTS_S, PAUSE_S = (0.3, 2.0), (0.3, 2.0)  # of a fault, and of the pause after it
+WAIT_S = 120.0  # for the cluster to start, and for space to return
+WORKER_WAIT_S = 400.0  # after that, its pending operations count as hung
+
+
+def run_seed(configuration: c.Configuration, directory: Path) -> tuple[list[Operation], list[Violation], RunLog]:
+    cluster = ClusterUnderTest(
+        directory,
+        masters=configuration.masters,
+        chunk_servers=3,
+        chunk_size=configuration.chunk_size,
+        settings=SETTINGS | configuration.settings,
+    )
+    with contextlib.closing(cluster), contextlib.ExitStack() as stack:
+        cluster.up(WAIT_S)
+        admin = stack.enter_context(cluster.client(timeout_s=c.TIMEOUT_S))
+        _populate(admin, configuration, directory)
+        with contextlib.ExitStack() as clients:
+            mounts, setup = _start_interfaces(clients, cluster, configuration, directory)
+            with _worker(setup) as worker:
+                run_log, violations = _inject_faults(cluster, configuration, mounts, directory)
+                has_ended = _finish(worker)
+            if has_ended:
+                violations += _lift_quota(admin, configuration)
+                with _worker(setup, "inspect") as worker:
+                    _finish(worker)
+        violations += _check_space(cluster, admin, directory)
+        violations += [Violation(DAEMONS, f"{name} has exited") for name in cluster.local.died()]
+    for log in [*directory.glob("*.log"), *cluster.config.run_dir.glob("*.log")]:
+        violations += checks.crash_violations(log.name, log.read_text(encoding="utf-8", errors="replace"))
+    operations = history.load(directory)
+    return operations, checks.check_history(operations, configuration, run_log) + violations, run_log
+
+
+# --- setup
+
+
+def _populate(admin: DfsClient, configuration: c.Configuration, directory: Path) -> None:
+    """Create the directories, keys and initial files, and record the files as the first operation."""
+    for name in (c.SHARED, c.CROWD):
+        admin.make_directory(f"{c.ROOT}/{name}", parents=True)
+    shared = NewAttributes(mode=0o775 | stat.S_ISGID, gid=c.GROUP, xattrs=((acl.DEFAULT, access_list(1000, 6)),))
+    for number in range(c.ACTORS):
+        admin.make_directory(f"{c.ROOT}/{c.home_of(number)}")
+        if "acls" in configuration.features:
+            admin.set_attributes(f"{c.ROOT}/{c.home_of(number)}", shared)
+    files = dict.fromkeys((*c.LOGS, *map(c.resident, range(configuration.crowd_size))), b"")
+    files[c.COUNTER] = COUNTER_FORMAT % 0
+    admin.put_many({f"{c.ROOT}/{path}": content for path, content in files.items()})
+    names = {path: number for number, path in enumerate(files, 1)}
+    contents = [(names[path], content) for path, content in files.items()]
+    first = Operation(name="populate", via="admin", ended_s=0.0, names=names, contents=contents)
+    (directory / "setup.history").write_bytes(history.encode(first))
+    if configuration.quota_size:
+        admin.quotas.set(c.ROOT, stored_size=configuration.quota_size)
+    credentials = {"all": c.Credential(True), **dict(enumerate(configuration.actors))}
+    for holder, credential in (
+        credentials | {name: one.credential for name, one in configuration.mounts.items()}
+    ).items():
+        if credential.is_key:
+            key = admin.keys.create(f"key-{holder}", c.ROOT, credential.rights)
+            admin.keys.key_file(key).write(key_file(directory, holder))
+
+
+def _start_interfaces(
+    stack: contextlib.ExitStack, cluster: ClusterUnderTest, configuration: c.Configuration, directory: Path
+) -> tuple[list[Mount], Path]:
+    """Start the mounts and the gateway; return the mounts and the file that tells a worker about them."""
+    mounts, url = [], ""
+    for name, setup in configuration.mounts.items():
+        key = key_file(directory, name) if setup.credential.is_key else None
+        options = ",".join((f"timeout={c.TIMEOUT_S:g}s", *setup.options))
+        mounts.append(Mount(cluster, directory / name, (), key, c.ROOT, options))
+        stack.callback(mounts[-1].abort)
+    if "s3" in configuration.interfaces:
+        to_log = ("/bin/sh", "-c", 'exec "$@" 2>"$0"', str(directory / "s3.log"))
+        url = stack.enter_context(running_gateway(cluster, "--root", c.ROOT, launcher=to_log)).url
+    for mount in mounts:
+        mount.wait_started()
+    path = directory / "setup.json"
+    path.write_bytes(msgspec.json.encode(Setup(configuration, str(directory), str(cluster.config_path), url)))
+    return mounts, path
+
+
+@contextlib.contextmanager
+def _worker(setup: Path, *arguments: str) -> Iterator[subprocess.Popen[bytes]]:
+    """Start a worker, and wait for its actors. One that hangs on a mount exits only after the mount is aborted."""
+    command = [sys.executable, "-P", "-m", "tests.support.swarm.worker", str(setup), *arguments]
+    worker = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+    with worker.stdin, worker.stdout:
+        actors = [] if arguments else [ProcessIdentity.of(int(pid)) for pid in worker.stdout.readline().split()]
+        try:
+            yield worker
+        finally:
+            worker.kill()
+            for actor in filter(None, actors):
+                actor.send(signal.SIGKILL)
+
+
+def _finish(worker: subprocess.Popen[bytes]) -> bool:
+    worker.stdin.close()
+    try:
+        assert worker.wait(WORKER_WAIT_S) == 0, "a worker crashed"
+    except subprocess.TimeoutExpired:
+        return False
+    return True
+
+
+# --- faults
+
+
+def _inject_faults(
+    cluster: ClusterUnderTest, configuration: c.Configuration, mounts: list[Mount], directory: Path
+) -> tuple[RunLog, list[Violation]]:
+    """Inject the faults under the workload of `dfs chaos`, wait for the recovery, and check that workload."""
+    seed, config, stop = configuration.seed, cluster.config, threading.Event()
+    kinds = [KINDS[name] for name in configuration.faults if name in c.NODE_FAULTS]
+    plan = plan_faults(seed, c.DURATION_S, kinds, LASTS_S, pause_s=PAUSE_S)
+    nodes = faults.nodes_of(cluster, faults.Means(), seed)
+    with (
+        contextlib.closing(Journal.begin(directory / "undo", Head("swarm", config.name, (), "", 0))) as journal,
+        Monitor(config) as monitor,
+        Clients(lambda: cluster.client(timeout_s=c.TIMEOUT_S), CHAOS_ROOT, seed, c.DURATION_S, LOAD) as clients,
+        ThreadPoolExecutor(1) as pool,
+    ):
+        run = UnrestrictedRun(nodes, plan, c.DURATION_S, 1, journal=journal, say=lambda _at_s, _words: None)
+        on_mounts = pool.submit(_disturb_mounts, configuration, mounts, stop)
+        try:
+            run_log = run.perform(clients, monitor)
+        finally:
+            stop.set()
+        excuses = [name for name in KINDS if name.endswith("leader") and configuration.masters == 1]
+        verdict = conclude(
+            About("swarm", config.name, True, seed, 0, __version__, ""), clients, run_log, excuses
+        ).verdict
+        for fault, name, *times in on_mounts.result():
+            begun_s, ended_s = (at_s - run_log.began_s for at_s in times)
+            run_log.moments.append(ExecutedFault(fault, (name,), begun_s, ended_s, ended_s))
+    violations = [Violation(one.name, text) for one in verdict.promises for text in one.broken]
+    return run_log, violations + [Violation(DAEMONS, text) for text in (run_log.stopped, *run_log.left) if text]
+
+
+def _disturb_mounts(
+    configuration: c.Configuration, mounts: list[Mount], stop: threading.Event
+) -> list[tuple[str, str, float, float]]:
+    rng, done = random.Random(f"swarm {configuration.seed} mount faults"), []
+    kinds = [name for name in configuration.faults if name in c.MOUNT_FAULTS]
+    kinds = [name for name in kinds if name == "pause-mount" or mounts[0].can_restart]
+    while kinds and not stop.wait(rng.uniform(0.5, 3.0)):
+        fault, mount, begun_s = rng.choice(kinds), rng.choice(mounts), time.monotonic()
+        if fault == "pause-mount":
+            mount.signal_daemon(signal.SIGSTOP)
+            stop.wait(rng.uniform(*LASTS_S))
+            mount.signal_daemon(signal.SIGCONT)
+        else:
+            (mount.crash if fault == "kill-mount" else mount.restart)()
+        done.append((fault, mount.point.name, begun_s, time.monotonic()))
+    return done
+
+
+# --- space
+
+
+def _lift_quota(admin: DfsClient, configuration: c.Configuration) -> list[Violation]:
+    """Check the quota, and remove it so that the mounts can commit what it has refused."""
+    if not configuration.quota_size:
+        return []
+    return checks.quota_violations(admin.quotas.clear(c.ROOT).stored_size_used, configuration.quota_size)
+
+
+def _check_space(cluster: ClusterUnderTest, admin: DfsClient, directory: Path) -> list[Violation]:
+    """Delete everything, and wait until the masters and the disks hold nothing but the chunks of interrupted puts."""
+    (directory / FAST_FORWARD).touch()
+    for snapshot in list(admin.snapshots.list()):
+        admin.snapshots.remove(snapshot.directory, snapshot.name)
+    for path in (c.ROOT, CHAOS_ROOT):
+        admin.delete(path, recursive=True, skip_trash=True)
+    admin.empty_trash()
+    with contextlib.suppress(DeadlineExceeded):
+        wait_until(lambda: not checks.space_violations(admin.cluster_status()), WAIT_S, "space returns", interval_s=0.3)
+    return checks.space_violations(admin.cluster_status())
+
+
+def main() -> None:
+    directory = Path(sys.argv[1])
+    configuration = msgspec.json.decode((directory / CONFIGURATION).read_bytes(), type=c.Configuration)
+    result = summarize(*run_seed(configuration, directory), directory)
+    (directory / RESULT).write_bytes(msgspec.json.encode(result))
+
+
+if __name__ == "__main__":
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # unwind the stack, so that the cluster is cleaned up
+    main()

@@ -1,0 +1,422 @@
+"""The steps that an actor chooses from. `@step` adds one, with its weight and the feature that it needs."""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import os
+import struct
+import time
+from collections.abc import Callable
+from typing import NamedTuple
+
+from dfs import acl
+from tests.support.swarm.actor import Actor, Descriptor, File, Skip, expect
+from tests.support.swarm.configuration import ACTORS, COUNTER, CROWD, GROUP, LOGS, ROOT, home_of
+from tests.support.swarm.history import Error, log_record
+from tests.support.swarm.interfaces import S3, Failure, Interface, Mounted, lock, read_all, write_all
+
+FILE_SIZE_MAX = 600_000  # a larger file is not extended
+DESCRIPTORS_MAX = 3
+SNAPSHOTS_MAX = 2
+RECORD_SIZE_MAX = 8000
+COUNTER_FORMAT = b"%020d"
+
+
+class Step(NamedTuple):
+    perform: Callable[[Actor], None]
+    weight: float
+    feature: str
+
+
+STEPS: list[Step] = []
+
+
+def step(weight: float, feature: str = "") -> Callable[[Callable[[Actor], None]], Callable[[Actor], None]]:
+    def register(perform: Callable[[Actor], None]) -> Callable[[Actor], None]:
+        STEPS.append(Step(perform, weight, feature))
+        return perform
+
+    return register
+
+
+def access_list(user: int, permissions: int) -> bytes:
+    entries = [(acl.OWNER, 6, -1), (acl.USER, permissions, user), (acl.OWNING_GROUP, 4, -1), (acl.MASK, 6, -1)]
+    return acl.VERSION + b"".join(struct.pack("<HHi", *entry) for entry in [*entries, (acl.OTHERS, 0, -1)])
+
+
+def _overwritten(old: bytes, offset: int, new: bytes) -> bytes:
+    return old[:offset].ljust(offset, b"\0") + new + old[offset + len(new) :]
+
+
+def _offset(actor: Actor, file: File) -> int:
+    """Pick an offset within the file, at its end or beyond it."""
+    size = min(len(file.content), FILE_SIZE_MAX)
+    return actor.rng.choice((actor.rng.randint(0, size), size, size + actor.size()))
+
+
+# --- reading, of any actor's files
+
+
+def read_path(actor: Actor, via: Interface, style: str, path: str) -> None:
+    with actor.record("read", via, style, path, "read", fresh_s=None if via.has_close_to_open else 0.0) as operation:
+        operation.content = via.read(style, path)
+
+
+@step(6)
+def read_own(actor: Actor) -> None:
+    read_path(actor, *actor.interface("read", "read"), actor.existing_path())
+
+
+@step(6)
+def read_other(actor: Actor) -> None:
+    guess = f"{home_of(actor.rng.randrange(ACTORS))}/a"
+    read_path(actor, *actor.interface("read", "read"), actor.pick([guess, *actor.seen[-20:]]))
+
+
+def list_directory(actor: Actor, via: Interface, style: str, path: str) -> None:
+    with actor.record("list", via, style, path, "list") as operation:
+        operation.entries = tuple(via.list(style, path, actor.interleave))
+    if path != CROWD:
+        actor.seen += [f"{path}/{name}" for name in operation.entries if not name.startswith(".")]
+
+
+@step(3)
+def list_home(actor: Actor) -> None:
+    list_directory(actor, *actor.interface("list", "list"), home_of(actor.rng.randrange(ACTORS)))
+
+
+@step(3)
+def list_crowd(actor: Actor) -> None:
+    via, style = actor.interface("list", "list")
+    for _ in range(actor.rng.randint(1, 2)):  # the second listing may come from a cache
+        list_directory(actor, via, style, CROWD)
+
+
+# --- contents
+
+
+def _put(actor: Actor, path: str) -> None:
+    old, content = actor.model.names.get(path), actor.data()
+    rights = "write" if old else "append"
+    via, style = actor.interface("put", rights)
+    if style in ("multipart", "sync"):
+        rights += " read list"
+    if old and old.dirty_on is not via:
+        actor.commit(old)
+    # A mount rewrites the file under all its names. The other interfaces do so only if it has no other name.
+    is_mount = isinstance(via, Mounted)
+    file = old if old and (is_mount or len(actor.model.paths_of(old)) == 1) else actor.new_file()
+    if old and file is not old:
+        actor.commit(old)
+    contents = [(file, b""), (file, content)] if is_mount else [(file, content)]
+    with actor.change("put", via, style, path, rights, names={} if file is old else {path: file}, contents=contents):
+        via.put(style, path, content, exists=bool(old))
+        if isinstance(via, S3):
+            expect(lambda: actor.admin.client.stat(f"{ROOT}/{path}").size, lambda: len(content), 0)
+    if not old and path.startswith(actor.home) and "acls" in actor.configuration.features:
+        with actor.record("inherit group", via, style, path):
+            expect(lambda: actor.admin.client.stat(f"{ROOT}/{path}").gid, lambda: GROUP, 0)
+
+
+@step(10)
+def put(actor: Actor) -> None:
+    _put(actor, actor.pick(actor.paths, "path"))
+
+
+@step(5)
+def write(actor: Actor) -> None:
+    path, (via, style) = actor.existing_path(), actor.interface("write", "write")
+    actor.prepare(via, path)
+    file, content = actor.model.names[path], actor.data()
+    offset = _offset(actor, file)
+    contents = [(file, _overwritten(file.content, offset, content))]
+    with actor.change("write", via, style, path, "write", contents=contents, detail=f"{len(content)} at {offset}"):
+        via.write(style, path, offset, content)
+
+
+@step(4)
+def append(actor: Actor) -> None:
+    path, (via, style) = actor.existing_path(), actor.interface("append", "append")
+    actor.prepare(via, path)
+    file, content = actor.model.names[path], actor.data()
+    if len(file.content) > FILE_SIZE_MAX:
+        raise Skip
+    with actor.change("append", via, style, path, "append", contents=[(file, file.content + content)]):
+        via.append(style, path, content)
+
+
+@step(2)
+def truncate(actor: Actor) -> None:
+    path, (via, style) = actor.existing_path(), actor.interface("truncate", "write")
+    actor.prepare(via, path)
+    file = actor.model.names[path]
+    size = actor.rng.choice((0, _offset(actor, file)))
+    with actor.change("truncate", via, style, path, "write", contents=[(file, file.content[:size].ljust(size, b"\0"))]):
+        via.truncate(style, path, size)
+
+
+@step(1, "compaction")
+def compact(actor: Actor) -> None:
+    path = actor.existing_path()
+    with actor.record("compact", actor.admin, "", path):
+        actor.admin.client.compact(f"{ROOT}/{path}")
+
+
+# --- names
+
+
+def _delete(actor: Actor, path: str) -> None:
+    via, style = actor.interface("delete", "write")
+    if "trash" not in actor.configuration.features and "permanent" in via.styles("delete"):
+        style = "permanent"
+    actor.prepare(via, path)
+    file = actor.model.names[path]
+    if len(actor.model.paths_of(file)) > 1 or any(one.file is file for one in actor.model.descriptors):
+        actor.commit(file)
+    with actor.change("delete", via, style, path, "write", names={path: None}):
+        via.delete(style, path)
+    if style == "trash" and not actor.model.paths_of(file):
+        actor.model.trash[path] = file
+
+
+@step(4)
+def delete(actor: Actor) -> None:
+    _delete(actor, actor.existing_path())
+
+
+@step(2)
+def change_crowd(actor: Actor) -> None:
+    path = actor.pick(actor.crowd_paths)
+    (_delete if path in actor.model.names else _put)(actor, path)
+
+
+@step(3)
+def rename(actor: Actor) -> None:
+    source, target, (via, style) = actor.existing_path(), actor.pick(actor.paths), actor.interface("rename", "write")
+    file = actor.model.names[source]
+    if actor.model.names.get(target) is file:
+        raise Skip
+    actor.prepare(via, source, target)
+    with actor.change("rename", via, style, source, "write", names={source: None, target: file}):
+        via.rename(style, source, target)
+
+
+def _copy(actor: Actor, source: str) -> None:
+    target, (via, style) = actor.free_path(), actor.interface("copy", "read append")
+    actor.prepare(via, source, target)
+    file, content = actor.new_file(), actor.model.names[source].content
+    contents = [(file, b""), (file, content)] if isinstance(via, Mounted) else [(file, content)]
+    with actor.change("copy", via, style, source, "read append", names={target: file}, contents=contents):
+        via.copy(style, source, target)
+
+
+@step(2)
+def copy(actor: Actor) -> None:
+    _copy(actor, actor.existing_path())
+
+
+@step(3, "hard links")
+def link(actor: Actor) -> None:
+    source, target, (via, style) = actor.existing_path(), actor.free_path(), actor.interface("link", "read write")
+    actor.prepare(via, source, target)
+    with actor.change("link", via, style, source, "read write", names={target: actor.model.names[source]}):
+        via.link(style, source, target)
+
+
+@step(2, "trash")
+def undelete(actor: Actor) -> None:
+    path, (via, style) = actor.pick(list(actor.model.trash)), actor.interface("undelete", "write")
+    with actor.change("undelete", via, style, path, "write", names={path: actor.model.trash[path]}):
+        via.undelete(style, path)
+
+
+@step(2, "acls")
+def set_acl(actor: Actor) -> None:
+    path, (via, style) = actor.existing_path(), actor.interface("set acl", "write")
+    actor.prepare(via, path)
+    value = access_list(actor.rng.randint(1000, 1009), actor.rng.choice((4, 6)))
+    with actor.record("set acl", via, style, path, "write"):
+        via.set_acl(style, path, value)
+    with actor.record("get acl", actor.admin, "", path):
+        expect(lambda: actor.admin.client.getxattr(f"{ROOT}/{path}", acl.ACCESS), lambda: value)
+
+
+# --- snapshots of the home directory
+
+
+def _snapshot_path(actor: Actor) -> str:
+    return actor.pick([path for path in actor.model.names if ".snapshot" in path])
+
+
+@step(2, "snapshots")
+def take_or_remove_snapshot(actor: Actor) -> None:
+    model, snapshots = actor.model, actor.admin.client.snapshots
+    if len(model.snapshots) == SNAPSHOTS_MAX:
+        name = actor.pick(list(model.snapshots))
+        with actor.change("remove snapshot", actor.admin, "", name, "", names=dict.fromkeys(model.snapshots.pop(name))):
+            snapshots.remove(f"{ROOT}/{actor.home}", name)
+        return
+    name, live = f"s{next(actor.numbers)}", [path for path in actor.paths if path in model.names]
+    actor.prepare(actor.admin, *live)
+    copies = {model.names[path]: actor.new_file() for path in live}
+    names = {path.replace("/", f"/.snapshot/{name}/"): copies[model.names[path]] for path in live}
+    contents = [(copy, file.content) for file, copy in copies.items()]
+    with actor.change("snapshot", actor.admin, "", name, "", names=names, contents=contents):
+        snapshots.create(f"{ROOT}/{actor.home}", name)
+    model.snapshots[name] = names
+
+
+@step(3, "snapshots")
+def read_snapshot(actor: Actor) -> None:
+    path, (via, style) = _snapshot_path(actor), actor.interface("read", "read")
+    actor.prepare(via, path)
+    read_path(actor, via, style, path)
+
+
+@step(1, "snapshots")
+def copy_from_snapshot(actor: Actor) -> None:
+    _copy(actor, _snapshot_path(actor))
+
+
+@step(2, "snapshots")
+def restore_file(actor: Actor) -> None:
+    saved = _snapshot_path(actor)
+    home, _, name, inner = saved.split("/")
+    path, content = f"{home}/{inner}", actor.model.names[saved].content
+    old = actor.model.names.get(path)
+    if path not in actor.paths or (old and old.content == content):  # an unchanged file may keep its inode
+        raise Skip
+    actor.prepare(actor.admin, path)
+    file = actor.new_file()
+    with actor.change("restore", actor.admin, "", saved, "", names={path: file}, contents=[(file, content)]):
+        actor.admin.client.snapshots.restore(f"{ROOT}/{home}", name, inner)
+
+
+# --- descriptors that stay open on a mount while other interfaces change their files
+
+
+@step(3, "descriptors")
+def open_descriptor(actor: Actor) -> None:
+    if len(actor.model.descriptors) == DESCRIPTORS_MAX:
+        close_descriptor(actor, actor.pick(actor.model.descriptors))
+    path, (via, style) = actor.existing_path(), actor.interface("descriptor", "write")
+    actor.prepare(via, path)
+    file = actor.model.names[path]
+    with actor.record("open", via, style, path, "write", file=file.id):
+        actor.model.descriptors.append(Descriptor(via, os.open(via.point / path, os.O_RDWR), file))
+
+
+def close_descriptor(actor: Actor, descriptor: Descriptor) -> None:
+    file, mount = descriptor.file, descriptor.mount
+    commits = (file.id,) if file.dirty_on is mount and mount.commits("close") else ()
+    if not commits and not actor.model.paths_of(file):  # no name through which to commit it later
+        actor.commit(file)
+    actor.model.descriptors.remove(descriptor)
+    with actor.abandoning([], [file]), actor.record("close", mount, "", "", file=file.id, commits=commits):
+        os.close(descriptor.fd)
+    if commits:
+        file.dirty_on = None
+
+
+def _current_descriptor(actor: Actor) -> Descriptor:
+    descriptor = actor.pick(actor.model.descriptors, "descriptor")
+    if not descriptor.is_current and descriptor.mount.styles("lock") and actor.rng.random() < 0.5:
+        with actor.record("lock", descriptor.mount, "posix", "", file=descriptor.file.id):  # as a database would
+            lock(descriptor.fd, "posix", fcntl.F_RDLCK)
+            lock(descriptor.fd, "posix", fcntl.F_UNLCK)
+    actor.await_content(descriptor)
+    return descriptor
+
+
+@step(6, "descriptors")
+def write_descriptor(actor: Actor) -> None:
+    descriptor = _current_descriptor(actor)
+    file, content, style = descriptor.file, actor.data(), actor.rng.choice(("", "", "fsync"))
+    offset = _offset(actor, file)
+    effect = {"contents": [(file, _overwritten(file.content, offset, content))], "is_committed": bool(style)}
+    with actor.change("pwrite", descriptor.mount, style, "", "", detail=f"{len(content)} at {offset}", **effect):
+        write_all(descriptor.fd, content, offset)
+        if style:
+            os.fsync(descriptor.fd)
+
+
+@step(6, "descriptors")
+def read_descriptor(actor: Actor) -> None:
+    descriptor, style = _current_descriptor(actor), actor.rng.choice(("cached", "uncached"))
+    with actor.record("pread", descriptor.mount, style, "", file=descriptor.file.id) as operation:
+        if style == "uncached":
+            os.posix_fadvise(descriptor.fd, 0, 0, os.POSIX_FADV_DONTNEED)
+        operation.content = read_all(descriptor.fd)
+
+
+# --- logs that all actors append to
+
+
+@step(8, "appends")
+def append_record(actor: Actor) -> None:
+    path, (via, style) = actor.pick(LOGS), actor.interface("append record", "append")
+    record = log_record(next(actor.numbers), min(actor.size(), RECORD_SIZE_MAX))
+    with actor.record("append record", via, style, path, "append", record=record, is_committed=via.commits(style)):
+        via.append(style, path, record)
+
+
+@step(4, "appends")
+def read_log(actor: Actor) -> None:
+    read_path(actor, *actor.interface("read", "read"), actor.pick(LOGS))
+
+
+@step(1, "appends")
+def list_log_size(actor: Actor) -> None:
+    """An S3 listing has the size that the log had at some moment during the request."""
+    via = actor.pick([one for one in actor.interfaces if isinstance(one, S3) and "list" in one.rights])
+    path = actor.pick(LOGS)
+    with actor.record("list size", via, "", path):
+        before = actor.admin.client.stat(f"{ROOT}/{path}").size
+        if (listed := via.listed_size(path)) is None or listed < before:
+            raise Failure(Error.WRONG, f"listed with {listed} bytes, after stat had returned {before}")
+
+
+# --- locks
+
+
+@step(6, "locks")
+def update_counter(actor: Actor) -> None:
+    """Replace the content of a shared file under its lock."""
+    via, style = actor.interface("lock", "read write")
+    if (style == "flock") != actor.configuration.uses_flock:
+        raise Skip
+    record = COUNTER_FORMAT % next(actor.numbers)
+    with (
+        actor.record("update", via, style, COUNTER, "read write", record=record) as operation,
+        via.locked(style, COUNTER) as (read, overwrite),
+    ):
+        acquired_s, operation.content = time.monotonic(), read()
+        overwrite(record)
+        operation.held_s = (acquired_s, time.monotonic())
+
+
+@step(3, "locks")
+def lock_own_files(actor: Actor) -> None:
+    """Lock different files at once, live or in snapshots. Nobody else locks them, so no lock may be refused."""
+    paths = {file: path for path, file in actor.model.names.items()}
+    mounts = [one for one in actor.interfaces if isinstance(one, Mounted) and "write" in one.rights]
+    chosen = [(actor.pick(mounts), path) for path in actor.rng.sample(list(paths.values()), min(4, len(paths)))]
+    for mount, path in chosen:
+        actor.prepare(mount, path)
+    style = actor.rng.choice(Mounted.STYLES["lock"])
+    with contextlib.ExitStack() as stack:
+        for mount, path in chosen:
+            is_saved = ".snapshot" in path
+            with actor.abandoning([path]), actor.record("lock", mount, style, path):
+                fd = os.open(mount.point / path, os.O_RDONLY if is_saved else os.O_RDWR)
+                stack.callback(_unlock_and_close, actor, mount, style, path, fd)
+                lock(fd, style, fcntl.F_RDLCK if is_saved else fcntl.F_WRLCK)
+
+
+def _unlock_and_close(actor: Actor, mount: Mounted, style: str, path: str, fd: int) -> None:
+    with actor.abandoning([path]), actor.record("unlock", mount, style, path):
+        try:
+            lock(fd, style, fcntl.F_UNLCK)
+        finally:
+            os.close(fd)

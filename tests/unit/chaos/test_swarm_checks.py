@@ -1,0 +1,220 @@
+"""Each check of the swarm test accepts a correct history and rejects a wrong one."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from dfs.chaos.verdict import ExecutedFault, RunLog
+from tests.support.swarm import checks, history, patches, seeds
+from tests.support.swarm.actor import expect
+from tests.support.swarm.checks import AGREEMENT, BYTES, ERRORS, LISTINGS, LOCKS, Violation
+from tests.support.swarm.configuration import (
+    AMPLE_QUOTA_SIZE,
+    COUNTER,
+    FEATURES,
+    INTERFACES,
+    LOGS,
+    MOUNT_FAULTS,
+    MOUNT_OPTIONS,
+    NODE_FAULTS,
+    Configuration,
+    draw,
+)
+from tests.support.swarm.history import ABSENT, Error, Operation, log_record
+from tests.support.swarm.interfaces import Failure
+from tests.support.swarm.known_failures import KnownFailure
+from tests.support.swarm.report import summarize
+from tests.support.swarm.steps import STEPS
+
+PATH = "home0/a"
+
+
+def at(begun_s, name, via="library", path=PATH, lasts_s=0.5, **fields):
+    return Operation(name=name, via=via, path=path, begun_s=begun_s, ended_s=begun_s + lasts_s, **{"actor": 0} | fields)
+
+
+def put(begun_s, content, via="library", **fields):
+    return at(begun_s, "put", via, contents=[(1, content)], **{"commits": (1,)} | fields)
+
+
+CREATED = put(1, b"first draft", names={PATH: 1})
+
+
+def broken(*operations, faults=(), **configuration):
+    found = checks.check_history(operations, Configuration(**configuration), RunLog(0.0, list(faults)))
+    return [violation.check for violation in found]
+
+
+@pytest.mark.parametrize(
+    ("content", "expected"), [(b"final", []), (b"first draft", [BYTES]), (b"final draft", [BYTES]), (b"", [BYTES])]
+)
+@pytest.mark.parametrize("via", ["s3", "mount1"])
+def test_read_has_the_last_committed_content(via, content, expected):
+    assert broken(CREATED, put(2, b"final"), at(3, "read", via, content=content)) == expected
+
+
+@pytest.mark.parametrize(
+    ("via", "content", "expected"),
+    [
+        ("library", b"first draft", []),
+        ("library", b"final", []),
+        ("library", b"final draft", [BYTES]),
+        ("mount1", b"final draft", []),
+        ("mount1", b"final craft", [BYTES]),
+        ("mount1", b"fin", [BYTES]),
+    ],
+)
+def test_only_a_mount_may_mix_overlapping_versions(via, content, expected):
+    assert broken(CREATED, put(2, b"final"), at(2.2, "read", via, content=content)) == expected
+
+
+def test_dirty_data_is_required_on_its_own_mount_and_after_its_commit():
+    dirty, synced = put(2, b"final", "mount1", commits=()), at(3, "fsync", "mount1", commits=(1,))
+    assert not broken(CREATED, dirty, at(4, "read", "mount2", content=b"first draft"))
+    assert broken(CREATED, dirty, at(4, "read", "mount1", content=b"first draft")) == [BYTES]
+    assert broken(CREATED, dirty, synced, at(4, "read", "mount2", content=b"first draft")) == [BYTES]
+
+
+def test_failed_write_is_visible_only_if_its_outcome_is_unknown():
+    def results(**fields):
+        failed = put(2, b"final", error=Error.QUOTA, **fields)
+        return [broken(CREATED, failed, at(3, "read", content=one), quota_size=1) for one in (b"first draft", b"final")]
+
+    assert results() == [[], []]
+    assert results(had_no_effect=True) == [[], [BYTES]]
+
+
+def test_descriptor_stays_on_its_file():
+    replaced = at(2, "put", names={PATH: 2}, contents=[(2, b"other")], commits=(2,))
+    assert not broken(CREATED, replaced, at(3, "pread", "mount1", file=1, content=b"first draft"))
+    assert broken(CREATED, replaced, at(3, "pread", "mount1", file=1, content=b"other")) == [BYTES]
+
+
+ONE, TWO = log_record(1, 10), log_record(2, 10)
+APPENDS = [at(n, "append record", path=LOGS[0], record=one, is_committed=True) for n, one in enumerate((ONE, TWO), 1)]
+
+
+@pytest.mark.parametrize("content", [ONE, ONE + TWO + TWO, ONE + TWO + ONE[:5], ONE + TWO + log_record(3, 10)])
+def test_log_has_each_record_once(content):
+    assert not broken(*APPENDS, at(3, "read", "mount1", LOGS[0], content=ONE + TWO))
+    assert broken(*APPENDS, at(3, "read", "mount1", LOGS[0], content=content)) == [BYTES]
+
+
+def test_log_keeps_its_order():
+    reads = [at(3, "read", path=LOGS[0], content=ONE + TWO), at(4, "read", path=LOGS[0], content=TWO + ONE)]
+    assert broken(*APPENDS, *reads) == [BYTES]
+
+
+@pytest.mark.parametrize(("entries", "expected"), [("a", []), ("", [LISTINGS]), ("aa", [LISTINGS]), ("ab", [LISTINGS])])
+@pytest.mark.parametrize("via", ["cli", "mount1"])
+def test_listing_has_exactly_the_permanent_entries(via, entries, expected):
+    populated = at(0, "populate", "admin", names={PATH: 1}, actor=-1)
+    assert broken(populated, at(3, "list", via, "home0", entries=tuple(entries))) == expected
+
+
+def test_listing_may_omit_an_entry_that_changes_meanwhile_or_that_a_mount_has_not_seen():
+    assert not broken(CREATED, at(2, "list", path="home0", entries=()), at(2.2, "delete", names={PATH: ABSENT}))
+    assert not broken(CREATED, at(2, "list", "mount1", "home0", entries=()))
+    assert broken(put(1, b"", "mount1", names={PATH: 1}), at(2, "list", "mount1", "home0", entries=())) == [LISTINGS]
+
+
+def test_lock_holders_take_turns_and_see_each_other():
+    def update(begun_s, content, record):
+        return at(begun_s, "update", path=COUNTER, content=content, record=record, held_s=(begun_s, begun_s + 0.5))
+
+    first = update(1, b"0", b"1")
+    assert not broken(first, update(2, b"1", b"2"), at(3, "read", path=COUNTER, content=b"2", actor=-1))
+    assert broken(first, update(1.2, b"1", b"2")) == [LOCKS]
+    assert broken(first, update(2, b"0", b"2")) == [LOCKS]
+    assert broken(first, at(3, "read", path=COUNTER, content=b"0", actor=-1)) == [BYTES]
+
+
+@pytest.mark.parametrize("error", [error for error in Error if error not in (Error.NONE, Error.WRONG)])
+def test_error_without_a_cause_is_a_violation(error):
+    assert broken(CREATED, at(2, "read", error=error)) == [ERRORS]
+
+
+def test_errors_are_excused_only_by_their_own_causes():
+    assert not broken(at(2, "read", error=Error.MISSING))
+    assert not broken(CREATED, at(2, "read", error=Error.DENIED, is_permitted=False))
+    assert broken(CREATED, put(2, b"", is_permitted=False)) == [ERRORS]
+    assert not broken(CREATED, put(2, b""), at(2.2, "read", error=Error.CONFLICT))
+    assert broken(put(2, b"", error=Error.QUOTA), quota_size=AMPLE_QUOTA_SIZE) == [ERRORS]
+    timeout, killed = at(2, "read", error=Error.UNAVAILABLE), [ExecutedFault("kill-leader", ("m1",), 1, 3, 4)]
+    assert not broken(timeout, faults=killed, masters=1)
+    assert broken(timeout, faults=killed, masters=3) == [ERRORS]
+
+
+def test_interfaces_that_keep_differing_are_a_violation():
+    expect(lambda: {"a"}, lambda: {"a"}, 0)
+    with pytest.raises(Failure, match=r"expected \['b'\], found \[\]") as raised:
+        expect(lambda: {"a"}, lambda: {"a", "b"}, 0)
+    assert broken(at(1, "compare", error=raised.value.error)) == [AGREEMENT]
+
+
+def test_space_that_is_left_is_reported():
+    def status(replicas, **counts):
+        space = dict.fromkeys((*checks.SPACE_COUNTS, "unclaimed_count"), 0) | counts
+        return SimpleNamespace(space=SimpleNamespace(**space), servers=[SimpleNamespace(chunk_count=replicas)])
+
+    assert not checks.space_violations(status(1, unclaimed_count=1))
+    assert checks.space_violations(status(1))
+    assert checks.space_violations(status(0, unlinked_count=1))
+    assert not checks.quota_violations(10, 10)
+    assert checks.quota_violations(11, 10)
+
+
+def test_traceback_in_a_log_is_reported():
+    text = 'INFO ready\nTraceback (most recent call last):\n  File "a.py", line 1\nKeyError: 1\nINFO next\n'
+    assert not checks.crash_violations("m1.log", "INFO ready\n")
+    assert checks.crash_violations("m1.log", text)[0].text.endswith("KeyError: 1")
+
+
+def test_failure_shows_its_seed_configuration_and_operations(tmp_path: Path, monkeypatch):
+    monkeypatch.setattr("tests.support.swarm.known_failures.KNOWN_FAILURES", [KnownFailure("slow", "s3 read", "503")])
+    known, other_text, other_kind = at(2, "read", "s3"), at(3, "read", "s3"), at(4, "read", "cli")
+    violations = [Violation(ERRORS, "503", known), Violation(ERRORS, "500", other_text)]
+    violations += [Violation(ERRORS, "503", other_kind)]
+    result = summarize([CREATED, known, other_text, other_kind], violations, RunLog(0.0), tmp_path)
+    assert (result.known, len(result.failures)) == ({"slow": 1}, 2)
+    text = seeds.describe_failure(draw(7, can_mount=True), result, tmp_path)
+    assert all(part in text for part in ("--seed 7", "interfaces: ", "library put home0/a", "s3 read: 500"))
+
+
+def test_history_keeps_an_operation_that_never_returned(tmp_path: Path):
+    pending = at(2, "read", error=Error.PENDING)
+    entries = [at(1, "read", error=Error.PENDING), at(1, "read"), pending, at(2, "read")]
+    (tmp_path / "actor0.history").write_bytes(b"".join(map(history.encode, entries))[:-1])
+    assert history.load(tmp_path) == [at(1, "read"), pending]
+
+
+def test_seeds_draw_every_choice_and_also_omit_it():
+    def choices(one):
+        options = [option for mount in one.mounts.values() for option in mount.options]
+        return {*one.interfaces, *one.features, *one.faults, *one.thresholds, *options}
+
+    drawn = [choices(draw(seed, can_mount=True)) for seed in range(100)]
+    thresholds = map(" ".join, patches.THRESHOLDS)
+    assert set.union(*drawn) == {*INTERFACES, *FEATURES, *NODE_FAULTS, *MOUNT_FAULTS, *MOUNT_OPTIONS, *thresholds}
+    assert not set.intersection(*drawn)
+    assert {step.feature for step in STEPS} <= {"", *FEATURES}
+    assert not any(draw(seed, can_mount=False).mounts for seed in range(10))
+
+
+def test_thresholds_shrink_in_other_processes(tmp_path: Path):
+    thresholds = {" ".join(key): values[0] for key, values in patches.THRESHOLDS.items()}
+    environ = patches.environment(tmp_path, thresholds, (0.1, 0.1), tmp_path / "flag")
+    program = "import dfs.master.daemon, dfs.net.messages as m; print(m.LIST_LIMIT_MAX)"
+    done = subprocess.run([sys.executable, "-c", program], env=environ, capture_output=True, text=True, check=False)
+    assert (done.stdout, done.stderr) == (f"{thresholds['dfs.net LIST_LIMIT_MAX']}{os.linesep}", "")
+
+
+def test_threshold_that_no_longer_exists_is_an_error(tmp_path: Path):
+    with pytest.raises(LookupError, match="GONE_MAX"):
+        patches.environment(tmp_path, {"dfs.mount GONE_MAX": 1}, (0, 0), tmp_path / "flag")
