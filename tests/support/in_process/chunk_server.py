@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 
 from dfs.chunk.disk import measure_space
@@ -86,13 +86,6 @@ def loopback_servers(folder: Path, *names: str) -> Iterator[list[LoopbackChunkSe
     """Run one server per name, each in its own subdirectory of `folder`."""
     with contextlib.ExitStack() as stack:
         yield [stack.enter_context(contextlib.closing(LoopbackChunkServer(folder / name))) for name in names]
-
-
-def wait_until(condition: Callable[[], bool], deadline: Deadline) -> None:
-    """Poll until `condition()` is true; raise `DeadlineExceeded` on timeout."""
-    while not condition():
-        deadline.check("waiting for a test condition")
-        time.sleep(0.005)
 
 
 def soon(seconds: float = 20.0) -> Deadline:

@@ -22,7 +22,8 @@ from dfs.errors import ConnectionFailed, LocalFileError, Retry, TokenExpired
 from dfs.ids import ChunkHandle
 from dfs.net.messages import STORE_SIZE_MAX
 from dfs.net.parts import NewChunk
-from tests.support.in_process.chunk_server import KEY, LoopbackChunkServer, soon, target_on, wait_until
+from dfs.testing.cluster import WAIT_S, wait_until
+from tests.support.in_process.chunk_server import KEY, LoopbackChunkServer, target_on
 
 
 @pytest.fixture
@@ -130,7 +131,11 @@ def test_failed_source_or_cancelled_transfer_leaves_nothing(
     cancellation.cancel()
     with pytest.raises(CancelledTransfer):
         writer.write(target, Source(data), lambda _sent: None, cancellation)
-    wait_until(lambda: not any(each.temporaries() or each.service.active_streams for each in servers), soon())
+    wait_until(
+        lambda: not any(each.temporaries() or each.service.active_streams for each in servers),
+        WAIT_S,
+        "the servers have dropped the write",
+    )
     assert [server.store.replica(target.handle) for server in servers] == [None] * 3
     store(writer, target_on(servers), data)  # a server may notice the abandoned chunk only now
 
@@ -138,7 +143,7 @@ def test_failed_source_or_cancelled_transfer_leaves_nothing(
 def test_connections_are_reused(writer: ChunkWriter, servers: list[LoopbackChunkServer]) -> None:
     for _ in range(20):
         store(writer, target_on(servers), b"again")
-    wait_until(lambda: all(server.connections == 1 for server in servers), soon())
+    wait_until(lambda: all(server.connections == 1 for server in servers), WAIT_S, "each server has one connection")
 
 
 def test_slow_upload_survives_several_server_failures(monkeypatch: pytest.MonkeyPatch) -> None:

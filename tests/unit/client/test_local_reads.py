@@ -17,14 +17,13 @@ from dfs.client.read.chunks import ReplicaReader
 from dfs.client.read.extent_table import ExtentTable
 from dfs.client.read.local_replicas import LocalReplica, LocalReplicas, SharedFd, drop_files
 from dfs.client.rpc.connections import ChannelPool
-from dfs.clock import Deadline
 from dfs.errors import ChunkCorrupt
 from dfs.ids import ChunkHandle, ServerId
 from dfs.net.auth import ClusterKey
 from dfs.net.messages import STORE_SIZE_MAX, LocateReply, OpenReplica, OpenReplicaReply
 from dfs.net.parts import FileStatus, Kind, LocatedExtent, ServerInfo
+from dfs.testing.cluster import wait_until
 from tests.support.forks import is_refused_in_a_child
-from tests.support.in_process.chunk_server import wait_until
 
 WAIT_S = 20.0
 KEY = ClusterKey.from_secret(b"k" * 32, "test")
@@ -112,7 +111,7 @@ def test_cleanup_starts_once_threads_are_available(local: LocalReplicas, monkeyp
     found(local)
     assert local.holders() == {SERVER.server_id}
     monkeypatch.setattr(local_reads, "IDLE_S", 0.0)
-    wait_until(lambda: not local.holders(), Deadline.after(WAIT_S))
+    wait_until(lambda: not local.holders(), WAIT_S, "the descriptors are closed")
 
 
 def test_deleted_file_is_closed_at_thread_limit(no_threads: None, tmp_path: Path) -> None:
@@ -137,7 +136,7 @@ def test_cleanup_continues_after_an_error(local: LocalReplicas, monkeypatch: pyt
     monkeypatch.setattr(LocalReplicas, "_open_channels", looked)
     found(local)
     monkeypatch.setattr(local_reads, "IDLE_S", 0.0)
-    wait_until(lambda: not local.holders(), Deadline.after(WAIT_S))
+    wait_until(lambda: not local.holders(), WAIT_S, "the descriptors are closed")
     assert not bugs
 
 

@@ -16,7 +16,7 @@ from dfs.errors import Conflict, NoQuorum
 from dfs.ids import ChunkHandle, ServerId, new_chunk_handle
 from dfs.net.messages import AbandonWrites, Allocate, AllocateReply, Done, KeepWrites, Message
 from dfs.net.parts import AllocatedChunk, ServerInfo
-from tests.support.in_process.chunk_server import soon, wait_until
+from dfs.testing.cluster import WAIT_S, wait_until
 
 SERVER = ServerInfo(ServerId(b"s" * 16), "c1", "10.0.0.1:7421", "r", True)
 
@@ -53,7 +53,7 @@ def test_long_upload_sends_keepalives_for_all_its_chunks() -> None:
     first = allocator.take().handle
     allocator.keep(KEPT_SIZE)
     allocator.take()
-    wait_until(lambda: len(masters.said(KeepWrites)) > 2, soon())
+    wait_until(lambda: len(masters.said(KeepWrites)) > 2, WAIT_S, "the writes are renewed repeatedly")
     allocator.end(is_abandoned=False)
     assert set(masters.said(KeepWrites)) == {KeepWrites(first)}
     assert not masters.said(AbandonWrites)
@@ -91,8 +91,8 @@ def test_expired_upload_stores_nothing_more() -> None:
     allocator.take()
     masters.answers = [NoQuorum("for a moment"), Conflict("given up", given_up="yes")]
     allocator.keep(KEPT_SIZE)
-    wait_until(lambda: not masters.answers, soon())
-    wait_until(lambda: allocator.lost is not None, soon())
+    wait_until(lambda: not masters.answers, WAIT_S, "all answers are used")
+    wait_until(lambda: allocator.lost is not None, WAIT_S, "the loss is noticed")
     for action in (allocator.take, allocator.check_commit_time):
         with pytest.raises(Conflict, match="given up"):
             action()
@@ -107,10 +107,10 @@ def test_deferred_commits_share_keepalive_thread_and_send_no_abandon() -> None:
     for put in puts:
         put.keep(1, waits=True)
     assert threading.active_count() <= before + 1
-    wait_until(lambda: set(masters.said(KeepWrites)) == words, soon())
+    wait_until(lambda: set(masters.said(KeepWrites)) == words, WAIT_S, "all writers are renewed")
     for put in puts:
         put.end(is_abandoned=True)
-    wait_until(lambda: threading.active_count() <= before, soon())
+    wait_until(lambda: threading.active_count() <= before, WAIT_S, "the thread has exited")
     assert not masters.said(AbandonWrites)
 
 
