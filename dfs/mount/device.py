@@ -93,6 +93,15 @@ def mounts() -> list[Mount]:
     return found
 
 
+def mount_point_names() -> set[str]:
+    """Return the last component of each mount point of any process, whatever its namespace and root directory."""
+    lines: set[bytes] = set()
+    for process in filter(lambda path: path.name.isdigit(), Path("/proc").iterdir()):
+        with contextlib.suppress(OSError):  # the process has exited
+            lines.update((process / "mountinfo").read_bytes().split(b"\n")[:-1])
+    return {paths.basename(_unescaped(paths.decode_name(line.split(b" ")[4]))) for line in lines}
+
+
 def _unescaped(text: str) -> str:
     return _ESCAPED.sub(lambda match: chr(int(match[1], 8)), text)
 

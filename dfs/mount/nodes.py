@@ -18,7 +18,7 @@ import math
 import threading
 import time
 import zlib
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Final
 
 from msgspec.structs import replace
@@ -225,6 +225,8 @@ class Nodes:
         self.root = Node(ROOT, None, root.path, root.kind, root.inode)
         self.unlinked: set[Node] = set()  # removed by this mount and still referenced, as by an O_PATH descriptor
         self.relocated: set[Node] = set()  # those with `seen` or `orphan`
+        self.on_growth: Callable[[], None] = lambda: None  # called under the lock, when `entry_count` grows
+        self._absent_count = 0
         self._handover = handover or HandoverState()
         self._lock = threading.Lock()
         self._nodes = {ROOT: self.root}
@@ -271,6 +273,7 @@ class Nodes:
             if (directory := self._nodes.get(record.key)) is None:
                 self._handover.records.drop([record.slot])
             else:
+                self._absent_count += name not in directory.absent
                 directory.absent[name] = record.slot
 
     @staticmethod
@@ -319,6 +322,11 @@ class Nodes:
 
     def __len__(self) -> int:
         return len(self._nodes)
+
+    @property
+    def entry_count(self) -> int:
+        """The number of nodes and long-lived negative dentries."""
+        return len(self._nodes) + self._absent_count
 
     def all(self) -> list[Node]:
         with self._lock:
@@ -395,6 +403,7 @@ class Nodes:
         node = Node(node_id, parent, name, status.kind, status.inode)
         node.remote_change_s = self.freshness.last_change_s(status.inode)
         self._nodes[node.id] = node
+        self.on_growth()
         if is_in_snapshot and parent is not None:
             node.is_in_snapshot, node.path = True, parent.entry_path(name)
             is_top = paths.basename(parent.name) == paths.SNAPSHOTS
@@ -438,7 +447,9 @@ class Nodes:
             del self._nodes[node_id]
             self._unindex(node)
             self._handover.records.drop([*([] if node.slot is None else [node.slot]), *node.absent.values()])
-            node.slot, node.absent = None, {}  # a lookup by a killed process may still be running
+            self._absent_count -= len(node.absent)
+            self._listed_count -= self._listed.pop(node_id, 0)
+            node.slot, node.absent, node.listing = None, _NO_NAMES, None  # a killed process's lookup may be running
             self._cached.pop(node_id, None)
             self.unlinked.discard(node)
             self.relocated.discard(node)
@@ -666,10 +677,12 @@ class Nodes:
             if not self.freshness.is_tracked(asked_s, directory):
                 return False
             directory.children.pop(name, None)
-            if len(directory.absent) >= ABSENT_MAX:
+            if len(directory.absent) >= ABSENT_MAX or directory.absent is _NO_NAMES:
                 return False
             if name not in directory.absent:
                 directory.absent[name] = self._handover.save_absent(directory.id, name)
+                self._absent_count += 1
+                self.on_growth()
             return True
 
     def has_dentry(self, directory: Node, name: str) -> bool:
@@ -679,15 +692,17 @@ class Nodes:
 
     def _clear_absent(self, directory: Node, name: str) -> bool:
         if (slot := directory.absent.pop(name, None)) is not None:
+            self._absent_count -= 1
             self._handover.records.drop([slot])
         return slot is not None
 
     def take_absent(self, directory: Node) -> list[str]:
         """Return the negative dentries of a directory, which the caller must invalidate."""
         with self._lock:
-            found, directory.absent = directory.absent, {}
-            self._handover.records.drop(found.values())
-        return list(found)
+            found = list(directory.absent)
+            for name in found:
+                self._clear_absent(directory, name)
+        return found
 
     def drop_name(self, parent: Node, name: str, node: Node) -> None:
         """Forget a name that no longer refers to a node, and whose dentry the kernel is about to revalidate."""

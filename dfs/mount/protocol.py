@@ -694,8 +694,14 @@ def store(node: int, data: Buffer) -> list[bytes | bytearray | memoryview]:
     return [_REPLY.pack(_REPLY.size + len(body) + len(data), 4, 0), body, data]
 
 
-def invalidate_entry(parent: int, name: str) -> list[bytes | bytearray | memoryview]:
-    """Return the notification that expires a dentry, so that its next use causes a lookup."""
+def invalidate_entry(parent: int, name: str, flags: int = EXPIRE_ONLY) -> list[bytes | bytearray | memoryview]:
+    """Return the notification that expires a dentry, so that its next use causes a lookup. Flags 0 remove it."""
     encoded = encode_name(name)
-    body = _NOTIFY_ENTRY.pack(parent, len(encoded), EXPIRE_ONLY) + encoded + b"\0"
+    body = _NOTIFY_ENTRY.pack(parent, len(encoded), flags) + encoded + b"\0"
     return [_REPLY.pack(_REPLY.size + len(body), 3, 0), body]
+
+
+def prune(nodes: Sequence[int]) -> list[bytes | bytearray | memoryview]:
+    """Return the notification that evicts those of the inodes that are unused. Before Linux 6.18, it gives EINVAL."""
+    body = struct.pack(f"=I12x{len(nodes)}Q", len(nodes), *nodes)
+    return [_REPLY.pack(_REPLY.size + len(body), 9, 0), body]

@@ -5,7 +5,9 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -77,6 +79,23 @@ def test_a_handle_does_not_leave_the_mounted_directory(cluster: MemoryCluster, c
         for name, node in (".", outside), (".", directory), ("..", directory), (".", 2), (".", 2**64 - 1):
             with pytest.raises(errors.Conflict):
                 narrow.ask(k.Lookup(name), node)
+    finally:
+        wide.end()
+        narrow.end()
+
+
+def test_a_handle_does_not_leave_the_directory_of_a_key(
+    cluster: MemoryCluster, client: DfsClient, tmp_path: Path
+) -> None:
+    client.put_many({"/ada/file": b"", "/bob/file": b""}, parents=True)
+    client.keys.key_file(client.keys.create("ada", "/ada", "read,list")).write(tmp_path / "key")
+    access = replace(cluster.access(), secret_file=None, key_file=tmp_path / "key")
+    wide, narrow = Machine(cluster), Machine(SimpleNamespace(access=lambda: access), path="/ada")
+    try:
+        own = node_at(wide, "ada/file")
+        assert k.node_of(narrow.ask(k.Lookup("."), own)) == own
+        with pytest.raises(errors.Conflict):
+            narrow.ask(k.Lookup("."), node_at(wide, "bob/file"))
     finally:
         wide.end()
         narrow.end()
