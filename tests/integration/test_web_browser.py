@@ -13,7 +13,7 @@ from dfs.testing.cluster import ClusterUnderTest, wait_until
 from dfs.web.files import PAGE_SIZE
 from tests.support.web import chromium, new_code, running_dashboard
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]  # the first test also starts the browser
 
 DATA = random.Random(0).randbytes(6 * 1024 * 1024)
 SETTINGS = {"heartbeat_interval": "200 ms", "dead_after": "3 s", "repair_after": "1 h", "fsync": "no"}
@@ -94,6 +94,7 @@ def dashboard(cluster, client):
 @pytest.fixture
 def page(browser, cluster, dashboard):
     """The page, logged in as the operator. Afterwards, check for script errors and requests to other origins."""
+    cluster.up()  # an earlier test may have failed while a node was down
     page = Page(browser, dashboard)
     browser.get(dashboard.url)
     page.shows("#login, .top")
@@ -216,7 +217,6 @@ def test_user_logs_in_with_a_key_file_until_it_is_revoked(client, page, tmp_path
     page.shows("#login .notice", "revoked")
 
 
-@pytest.mark.timeout(300)  # creating the files is slow on a busy machine
 def test_directory_of_100000_entries_is_paged(client, page):
     client.put_many({f"/many/{number:06}": b"" for number in range(100_000)}, parents=True)
 
