@@ -11,7 +11,6 @@ import pytest
 
 from dfs.mount import protocol as k
 from dfs.net import messages as m
-from dfs.net.parts import HOLE_NUMBER, NewExtent
 from tests.integration.test_mount_requests import CHUNK, Machine
 from tests.support.in_process.cluster import MemoryCluster
 
@@ -52,11 +51,11 @@ def test_a_delayed_truncation_removes_bytes_that_compaction_has_moved(
 
 
 def test_seek_locates_only_the_extents_that_it_passes(here: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
-    client, count = here.client, 4096
-    client.put(b"x", "/unit")
-    client._change(lambda call: m.WriteRange(call, "/unit", 1, (), (NewExtent(HOLE_NUMBER, 0, 9),)), m.StatReply)
+    client, count, block = here.client, 4096, 4096
+    client.put(b"x" * block, "/unit")
+    client.truncate("/unit", 10 * block)
     client.put(b"", "/striped")
-    while client.stat("/striped").size < count * 10:
+    while client.stat("/striped").size < count * 10 * block:
         client.concat("/striped", ["/unit"], keep_sources=True)
         client.copy("/striped", "/unit", overwrite=True)
     handle, located, ask = here.open(here.look("striped")), [], client.tap.ask
@@ -67,7 +66,8 @@ def test_seek_locates_only_the_extents_that_it_passes(here: Machine, monkeypatch
         return reply
 
     def seek(offset: int, whence: int) -> int:
-        return int.from_bytes(here.ask(k.Seek(handle, offset, whence)), "little")
+        """Seek in blocks, to which holes are aligned."""
+        return int.from_bytes(here.ask(k.Seek(handle, offset * block, whence)), "little") // block
 
     monkeypatch.setattr(client.tap, "ask", counting)
     assert [seek(20_000, os.SEEK_DATA), seek(20_000, os.SEEK_HOLE)] == [20_000, 20_001]
