@@ -242,6 +242,7 @@ def _serve(task: Task, held: Held, ready: Callable[[], None], waiting: Callable[
                 notify=notifying,
                 is_async=options.is_async,
                 has_close_to_open=options.has_close_to_open,
+                cached_inodes=options.cached_inodes,
                 handover=handover,
                 features=features,
             )

@@ -15,6 +15,7 @@ from dfs.mount.attributes import AttributeRequests
 from dfs.mount.client import MountClient
 from dfs.mount.content import Content
 from dfs.mount.delegations import DelegatingHolder
+from dfs.mount.eviction import Evictor
 from dfs.mount.feed import ChangeFeed
 from dfs.mount.fencing import Scope, Sessions, changing, session_of
 from dfs.mount.handover.state import FolderNote, HandoverState
@@ -25,6 +26,7 @@ from dfs.mount.names import Handler, Names
 from dfs.mount.nodes import Node, Nodes
 from dfs.mount.open_directories import OpenDirectories
 from dfs.mount.open_files import Notify, OpenFiles
+from dfs.mount.options import CACHED_INODES
 from dfs.mount.stale_retries import StaleRetries
 from dfs.net.parts import Kind
 
@@ -70,6 +72,7 @@ class Filesystem:
         notify: Notify,
         is_async: bool = False,
         has_close_to_open: bool = True,
+        cached_inodes: int = CACHED_INODES,
         handover: HandoverState | None = None,
         features: k.Feature = k.WANTED,
     ) -> None:
@@ -113,6 +116,7 @@ class Filesystem:
         self._lease.start(is_renewed=inherited is None)
         if k.Feature.HAS_EXPIRE_ONLY in features:
             self._feed.start()
+        self._evictor = Evictor(self._nodes, notify, cached_inodes)
         attributes = AttributeRequests(self._nodes, names, self._files, self._contents)
         self.handlers: dict[type[k.Body], Handler] = {
             **names.handlers,

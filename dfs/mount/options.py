@@ -14,6 +14,8 @@ TIMEOUT_S: Final = 30.0  # for one request to the cluster
 TIMEOUT_MIN_S: Final = 1.0
 MEMORY_SIZE: Final = 256 * 1024 * 1024  # limit of dirty data, in bytes
 MEMORY_SIZE_MIN: Final = 1024 * 1024
+CACHED_INODES: Final = 200_000  # limit of the node table, at about 800 bytes each
+CACHED_INODES_MIN: Final = 1000  # one READDIRPLUS reply can add hundreds
 DEFAULT_LABEL: Final = "dfs"  # in a source such as dfs:/projects, it stands for any cluster
 # Generic options of mount(8) that have no effect here: a mount is always nosuid and nodev, stores no access times, and
 # commits directory changes synchronously.
@@ -44,6 +46,7 @@ class MountOptions:
     selinux: tuple[str, ...] = ()  # whole options, such as context=...
     key_file: str | None = None
     has_close_to_open: bool = True  # cto: every `open` asks the masters for the current version
+    cached_inodes: int = CACHED_INODES
 
 
 def _parse_locks(text: str) -> bool:
@@ -58,9 +61,16 @@ def _parse_close(text: str) -> bool:
     return text == "async"
 
 
+def _parse_inodes(text: str) -> int:
+    if not re.fullmatch(r"[0-9]{1,12}", text) or int(text) < CACHED_INODES_MIN:
+        raise ConfigError(f"expected a number of at least {CACHED_INODES_MIN}")
+    return int(text)
+
+
 _WITH_VALUE: Final[dict[str, tuple[str, Callable[[str], object]]]] = {
     "timeout": ("timeout_s", parse_duration),
     "memory": ("memory_size", parse_size),
+    "cached_inodes": ("cached_inodes", _parse_inodes),
     "locks": ("has_locks", _parse_locks),
     "close": ("is_async", _parse_close),
     "config": ("config", str),

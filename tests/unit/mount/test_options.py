@@ -54,7 +54,8 @@ def test_help_lists_every_option() -> None:
 
 
 @pytest.mark.parametrize(
-    "text", ["colour=red", "ro=yes", "timeout", "timeout=soon", "timeout=0.1s", "close=1", "memory=1KiB"]
+    "text",
+    ["colour=red", "ro=yes", "timeout", "timeout=soon", "timeout=0.1s", "close=1", "memory=1KiB", "cached_inodes=9"],
 )
 def test_invalid_option_is_refused(text: str) -> None:
     with pytest.raises(errors.ConfigError):
