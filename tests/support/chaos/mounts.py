@@ -26,7 +26,7 @@ from dfs.client import DfsClient
 from dfs.errors import DfsError
 from dfs.local.process import ProcessIdentity
 from dfs.mount import device
-from dfs.mount.supervisor import RESTART_SIGNAL
+from dfs.mount.supervisor import RESTART_SIGNAL, TRIAL_TIMEOUT_S
 from dfs.net.parts import Kind
 from dfs.testing.cluster import ClusterUnderTest, wait_until
 from tests.support.chaos.mount_checks import KILL_MOUNT, check_mounts, count_calls
@@ -109,14 +109,14 @@ class Mount:
     def _daemon_pids(self) -> list[int]:
         return [int(pid) for pid in _STARTED.findall(self._log_text())]
 
-    def wait_started(self, count: int = 1) -> None:
+    def wait_started(self, count: int = 1, wait_s: float = WAIT_S) -> None:
         """Wait until `count` daemons have started on this mount."""
 
         def is_started() -> bool:
             assert self.process.poll() is None, f"the supervisor of {self.point} exited:\n{self._log_text()[-2000:]}"
             return len(self._daemon_pids()) >= count
 
-        wait_until(is_started, WAIT_S, f"a daemon serves {self.point}")
+        wait_until(is_started, wait_s, f"a daemon serves {self.point}")
 
     def signal_daemon(self, number: signal.Signals) -> None:
         for pid in self._daemon_pids()[-1:]:
@@ -135,7 +135,7 @@ class Mount:
         """Do what `dfs mount --restart` does, and wait for the new daemon."""
         count = len(self._daemon_pids())
         self.process.send_signal(RESTART_SIGNAL)
-        self.wait_started(count + 1)
+        self.wait_started(count + 1, TRIAL_TIMEOUT_S + 2 * WAIT_S)
 
     def abort(self) -> None:
         """Kill the supervisor and the daemon and unmount. This releases processes that are blocked on the mount."""

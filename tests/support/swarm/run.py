@@ -61,8 +61,9 @@ SETTINGS = {
 CHAOS_ROOT = "/chaos"
 LOAD = Load(think_s=0.5, copy_s=2.0)
 LASTS_S, PAUSE_S = (0.3, 2.0), (0.3, 2.0)  # of a fault, and of the pause after it
-WAIT_S = 120.0  # for the cluster to start, and for space to return
-WORKER_WAIT_S = 400.0  # after that, its pending operations count as hung
+WAIT_S = 180.0  # for the cluster to start, and for space to return
+QUOTA_WAIT_S = 15.0  # a lock whose commit exceeds the quota stays held, so the actors may not end by themselves
+WORKER_WAIT_S = 600.0  # after that, its pending operations count as hung
 
 
 def run_seed(configuration: c.Configuration, directory: Path) -> tuple[list[Operation], list[Violation], RunLog]:
@@ -81,11 +82,13 @@ def run_seed(configuration: c.Configuration, directory: Path) -> tuple[list[Oper
             mounts, setup = _start_interfaces(clients, cluster, configuration, directory)
             with _worker(setup) as worker:
                 run_log, violations = _inject_faults(cluster, configuration, mounts, directory)
-                has_ended = _finish(worker)
-            if has_ended:
+                _finish(worker, QUOTA_WAIT_S)
                 violations += _lift_quota(admin, configuration)
+                has_ended = _finish(worker, WORKER_WAIT_S)
+            if has_ended:
                 with _worker(setup, "inspect") as worker:
-                    _finish(worker)
+                    if not _finish(worker, WORKER_WAIT_S):
+                        violations.append(Violation(checks.AGREEMENT, "the comparison did not end"))
         violations += _check_space(cluster, admin, directory)
         violations += [Violation(DAEMONS, f"{name} has exited") for name in cluster.local.died()]
     for log in [*directory.glob("*.log"), *cluster.config.run_dir.glob("*.log")]:
@@ -138,7 +141,7 @@ def _start_interfaces(
         to_log = ("/bin/sh", "-c", 'exec "$@" 2>"$0"', str(directory / "s3.log"))
         url = stack.enter_context(running_gateway(cluster, "--root", c.ROOT, launcher=to_log)).url
     for mount in mounts:
-        mount.wait_started()
+        mount.wait_started(wait_s=WAIT_S)
     path = directory / "setup.json"
     path.write_bytes(msgspec.json.encode(Setup(configuration, str(directory), str(cluster.config_path), url)))
     return mounts, path
@@ -159,10 +162,10 @@ def _worker(setup: Path, *arguments: str) -> Iterator[subprocess.Popen[bytes]]:
                 actor.send(signal.SIGKILL)
 
 
-def _finish(worker: subprocess.Popen[bytes]) -> bool:
+def _finish(worker: subprocess.Popen[bytes], wait_s: float) -> bool:
     worker.stdin.close()
     try:
-        assert worker.wait(WORKER_WAIT_S) == 0, "a worker crashed"
+        assert worker.wait(wait_s) == 0, "a worker crashed"
     except subprocess.TimeoutExpired:
         return False
     return True

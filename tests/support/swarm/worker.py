@@ -128,15 +128,14 @@ def _finish(actor: Actor) -> None:
     while actor.model.descriptors:
         with contextlib.suppress(Skip):
             steps.close_descriptor(actor, actor.model.descriptors[0])
-    for mount in actor.interfaces:
-        if isinstance(mount, Mounted) and not mount.commits("close"):  # for the records of the logs
-            with contextlib.suppress(Skip), actor.record("fsync directory", mount, "", ""):
-                mount.sync(".")
 
 
 def inspect(setup: Setup) -> None:
     """Read everything with the cluster secret, and wait until each interface shows the same."""
     with _actor(setup, INSPECTOR) as actor:
+        for mount in [one for one in actor.interfaces if isinstance(one, Mounted) and "write" in one.rights]:
+            with contextlib.suppress(Skip), actor.record("fsync directory", mount, "", ""):
+                mount.sync(".")  # commits the records of `close=async`, and what a quota has refused
         for directory in (*map(home_of, range(ACTORS)), SHARED, CROWD):
             with contextlib.suppress(Skip):
                 steps.list_directory(actor, actor.admin, "list", directory)
@@ -144,18 +143,24 @@ def inspect(setup: Setup) -> None:
             for path in paths:
                 with contextlib.suppress(Skip):
                     steps.read_path(actor, actor.admin, "whole", path)
+            references: dict[tuple[str, str], object] = {}
             for via in actor.interfaces:
-                _compare(actor, via, directory, paths)
+                _compare(actor, via, directory, paths, references)
 
 
-def _compare(actor: Actor, via: Interface, directory: str, paths: list[str]) -> None:
+def _compare(
+    actor: Actor, via: Interface, directory: str, paths: list[str], references: dict[tuple[str, str], object]
+) -> None:
     views = [("names", directory, _names)]
     views += [("content", path, _content) for path in paths if via.has_close_to_open or path not in LOGS]
     views += [("status", path, _status) for path in paths if isinstance(via, Mounted) and path not in LOGS]
     with contextlib.suppress(Skip):  # each further difference would take as long
         for style, path, view in views:
             with actor.record("compare", via, style, path):
-                expect(partial(view, via, path), partial(view, actor.admin, path))
+                if (style, path) not in references:
+                    references[style, path] = view(actor.admin, path)
+                if view(via, path) != references[style, path]:
+                    expect(partial(view, via, path), partial(view, actor.admin, path))
 
 
 def _names(via: Interface, directory: str) -> set[str]:
