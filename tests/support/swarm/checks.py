@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 from dfs.chaos.verdict import RunLog
 from dfs.net.messages import GetClusterStatusReply
 from tests.differential.mount_worker import digest
-from tests.support.swarm.configuration import AMPLE_QUOTA_SIZE, COUNTER, LOGS, TIMEOUT_S, Configuration
+from tests.support.swarm.configuration import COUNTER, LOGS, TIMEOUT_S, Configuration
 from tests.support.swarm.history import ABSENT, Error, Operation, is_log_record, shorten
 
 BYTES = "no acknowledged byte is wrong"
@@ -233,7 +233,7 @@ class _Checker:
             case Error.DENIED:
                 return not one.is_permitted
             case Error.QUOTA:  # on a mount, any call may have to commit earlier writes
-                return 0 < self._configuration.quota_size < AMPLE_QUOTA_SIZE and (
+                return self._configuration.has_tight_quota and (
                     one.is_on_mount or (one.is_change and one.name != "delete")
                 )
             case Error.MISSING:
@@ -253,6 +253,14 @@ class _Checker:
         """Return whether the name or the file may have changed during a read. A mount must keep an open file usable."""
         if read.is_on_mount:
             return len(self._files_at(read.path, read, 0.0)) > 1
+        if read.path in LOGS:
+            appends = [one for one in self._operations if one.path == read.path and one.record]
+            ends = [
+                one.ended_s if one.is_committed and not one.error else math.inf
+                for one in appends
+                if one.begun_s < read.ended_s
+            ]
+            return read.begun_s < max(ends, default=0.0)
         files = self._files_at(read.path, read, read.begun_s)
         versions = [self._possible(self._contents[file], read, read.begun_s, sees_own=False)[0] for file in files]
         return len(files) > 1 or any(len(possible) > 1 for possible in versions)

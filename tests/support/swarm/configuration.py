@@ -67,6 +67,10 @@ class Configuration(msgspec.Struct, frozen=True, kw_only=True):
     uses_flock: bool = False  # for the counter; `flock` and `fcntl` locks do not exclude each other
     crowd_size: int = 0  # entries of `CROWD` that exist throughout
 
+    @property
+    def has_tight_quota(self) -> bool:
+        return 0 < self.quota_size < AMPLE_QUOTA_SIZE
+
     def lines(self) -> Iterator[str]:
         yield f"interfaces: {', '.join(self.interfaces)}"
         for name, mount in self.mounts.items():

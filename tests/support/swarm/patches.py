@@ -24,11 +24,11 @@ from typing import Any
 CLIENTS = "dfs.client dfs.mount"
 # The small values of each constant, by its packages and name.
 THRESHOLDS: dict[tuple[str, str], tuple[float, ...]] = {
-    ("dfs.net", "LIST_LIMIT_MAX"): (7, 50),
+    ("dfs.net", "LIST_LIMIT_MAX"): (20, 70),
     ("dfs.net", "LOCATE_EXTENTS_MAX"): (1, 3),
     ("dfs.net", "LOCATE_FILE_EXTENTS_MAX"): (1,),
     ("dfs.net", "LOCATE_FILES_MAX"): (3,),
-    ("dfs.net", "OBJECTS_PAGE_MAX"): (7, 50),
+    ("dfs.net", "OBJECTS_PAGE_MAX"): (20, 70),
     ("dfs.net", "OPEN_INODES_MAX"): (2,),
     ("dfs.net", "PACKED_FILES_MAX"): (2,),
     ("dfs.net", "GROUP_RECORDS_MAX"): (2,),

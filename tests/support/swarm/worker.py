@@ -133,14 +133,18 @@ def _finish(actor: Actor) -> None:
 def inspect(setup: Setup) -> None:
     """Read everything with the cluster secret, and wait until each interface shows the same."""
     with _actor(setup, INSPECTOR) as actor:
-        for mount in [one for one in actor.interfaces if isinstance(one, Mounted) and "write" in one.rights]:
+        mounts = [one for one in actor.interfaces if isinstance(one, Mounted) and "write" in one.rights]
+        for mount in mounts:
             with contextlib.suppress(Skip), actor.record("fsync directory", mount, "", ""):
-                mount.sync(".")  # commits the records of `close=async`, and what a quota has refused
+                mount.sync(".")  # commits the records of `close=async`
         for directory in (*map(home_of, range(ACTORS)), SHARED, CROWD):
             with contextlib.suppress(Skip):
                 steps.list_directory(actor, actor.admin, "list", directory)
             paths = [f"{directory}/{name}" for name in sorted(_names(actor.admin, directory)) if "resident" not in name]
             for path in paths:
+                for mount in mounts if setup.configuration.has_tight_quota else ():
+                    with contextlib.suppress(FileNotFoundError):
+                        mount.sync(path)  # retries a commit that the quota has refused
                 with contextlib.suppress(Skip):
                     steps.read_path(actor, actor.admin, "whole", path)
             references: dict[tuple[str, str], object] = {}
