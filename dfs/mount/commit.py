@@ -28,7 +28,7 @@ from typing import Final
 from msgspec import structs
 
 from dfs.client.open_file import DfsFile
-from dfs.errors import DeadlineExceeded, DfsError, Retry
+from dfs.errors import DeadlineExceeded, DfsError, QuotaExceeded, Retry
 from dfs.log import get_logger
 from dfs.mount.appenders import Appenders
 from dfs.mount.changes import Changes
@@ -47,7 +47,7 @@ from dfs.mount.truncation import Layout
 from dfs.net.parts import TIME_NOW, FileStatus, NewAttributes
 
 COMMIT_AFTER_S: Final = 5.0  # the age of the oldest dirty change at which a background commit starts
-BACKOFF_MAX: Final = 12  # times that age, while the cluster refuses the commit: each attempt uploads the data again
+BACKOFF_MAX: Final = 12  # times that age, while the cluster refuses the commit
 TOUCH_INTERVAL_S: Final = 1.0  # between mtime updates of a file that receives records
 PACKED_SIZE_MAX: Final = 256 * 1024  # a larger file gains little from sharing a chunk and a commit
 
@@ -91,6 +91,7 @@ class Commit:
         self.is_first = True  # no commit has started
         self.losses: tuple[DfsError, ...] = ()  # discarded changes and uncertain appends; reported once per handle
         self._backoff = 1
+        self._is_over_quota = False  # that is why the last attempt failed
         self._member: Member | None = None  # of the pack that commits the frozen ranges
         self.tried_size = 0  # this and the next two: see `Changes`
         self.emptied: Layout | None = None
@@ -131,11 +132,12 @@ class Commit:
         is_refused = isinstance(error, DfsError) and error.retry is Retry.NEVER
         is_refused &= not isinstance(error, DeadlineExceeded)
         self._backoff = min(2 * self._backoff, BACKOFF_MAX) if is_refused else 1
+        self._is_over_quota = isinstance(error, QuotaExceeded)
         self._services.failed.add(self)
         self._node.cached_version, self._layers.dirty_since_s = NO_VERSION, time.monotonic()
 
     def _mark_succeeded(self) -> None:
-        self._backoff = 1
+        self._backoff, self._is_over_quota = 1, False
         self._services.failed.discard(self)
 
     def discard(self) -> None:
@@ -156,6 +158,8 @@ class Commit:
         layers = self._layers
         with self.lock:
             self.is_first = False
+            if self._is_over_quota:
+                self._check_room()
             self._commit_frozen()
             with layers.lock:
                 if layers.dirty.is_dirty:
@@ -167,6 +171,18 @@ class Commit:
             self._send_queued()
             self._mark_succeeded()
             self.count += 1
+
+    def _check_room(self) -> None:
+        """Fail without uploading the data again. The chunks of refused commits count against an access key's quota."""
+        layers = self._layers
+        with layers.lock:
+            sizes = layers.dirty.size if layers.has_ranges else 0, len(layers.appended)
+        try:
+            self._client.committer.check_room(self._node.path, *sizes)
+        except QuotaExceeded as error:
+            with layers.lock:
+                self._mark_failed(error)
+            raise
 
     def run_quietly(self, work: Callable[[], None] | None = None) -> bool:
         """Commit, and return whether that succeeded. After a failure the file stays dirty."""

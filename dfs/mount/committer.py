@@ -158,6 +158,11 @@ class Committer:
         message = m.CommitFiles(NO_CALL, (), tuple(packed), replication, overwrite=True)
         return self._core.upload.commit(message, tuple(chunks), m.CommitFilesReply)
 
+    def check_room(self, path: str, size: int, appended_size: int) -> None:
+        """Raise `QuotaExceeded` if a file cannot grow to `size` and then take an append. The commit checks again."""
+        now = self._lookup(path)
+        self._core.upload.check_quota(path, ((size - now.size if size else 0) + appended_size) * now.replication)
+
     def replay(self) -> m.Message | None:
         """Return the reply to the last recorded call of the current operation, resending it if it has none."""
         reply = None

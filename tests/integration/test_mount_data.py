@@ -14,6 +14,7 @@ import pytest
 
 from dfs import errors
 from dfs.client.open_file import DfsFile
+from dfs.client.write.upload import Upload
 from dfs.mount import protocol as k
 from dfs.mount.device import STORED
 from dfs.mount.error_numbers import error_number
@@ -51,6 +52,22 @@ def test_data_is_kept_and_retried_although_close_has_reported_the_error(here, mo
     here.client.quotas.set("/kept", stored_size=1 << 30)
     eventually(here, lambda: here.client.read_file("/kept/f")[1] == b"result", "the data is stored")
     eventually(here, lambda: not here.filesystem._contents, "the file is released")
+
+
+@pytest.mark.parametrize("flags", [os.O_WRONLY, os.O_WRONLY | os.O_APPEND])
+def test_a_retry_uploads_nothing_while_the_quota_has_no_room(here, monkeypatch, flags):
+    """Refused chunks would use up what an access key may have uncommitted, and so block its other writes."""
+    handle, data = here.open(over_quota(here, f"full-{flags}")[0], flags), os.urandom(100_000)
+    here.write(handle, data)
+    with pytest.raises(errors.QuotaExceeded):
+        here.ask(k.Fsync(handle))
+    with monkeypatch.context() as patch:
+        patch.setattr(Upload, "store_part", None)
+        with pytest.raises(errors.QuotaExceeded):
+            here.ask(k.Fsync(handle))
+    here.client.quotas.set(f"/full-{flags}", stored_size=len(data) * here.client.stat(f"/full-{flags}/f").replication)
+    here.close(handle)
+    assert here.client.read_file(f"/full-{flags}/f")[1] == data
 
 
 def test_deleting_a_file_frees_the_data_that_could_not_be_committed(here):

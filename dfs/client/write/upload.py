@@ -375,14 +375,14 @@ class Upload(Caller):
                     raise errors.IsADirectory(f"{path!r} is a directory; only files can be written to").about(path)
                 growth -= (old.size - commit.offset) * replication  # these bytes overwrite existing data
         try:
-            self._check_quota(path, growth, parents=parents)
+            self.check_quota(path, growth, parents=parents)
         except errors.QuotaExceeded:
             if not is_looked_up:
                 raise
             # The replaced file frees its space, so look up its size and check again.
             self._check(commit, size, replication, is_looked_up=False)
 
-    def _check_quota(self, path: str, growth: int, *, parents: bool = False) -> None:
+    def check_quota(self, path: str, growth: int, *, parents: bool = False) -> None:
         """Raise `QuotaExceeded` if `growth` more stored bytes would exceed a quota.
 
         Raise `NotFound` if the parent directory is missing and `parents` is false.
