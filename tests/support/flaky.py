@@ -7,6 +7,7 @@ import json
 import os
 import random
 import secrets
+import signal
 import subprocess
 import sys
 import tempfile
@@ -90,7 +91,11 @@ def main() -> int:
     rng, paused, failed = random.Random(options.seed), Counter[str](), Counter[str]()
     for number in range(1, options.count + 1):
         print(f"seed {options.seed}, run {number} of {options.count}", flush=True)
-        failed.update(run_once(arguments, options.jobs, rng, paused))
+        try:
+            failed.update(run_once(arguments, options.jobs, rng, paused))
+        finally:
+            for daemon in own_daemons():  # those of an interrupted test
+                daemon.send(signal.SIGTERM)
     lines = [f"failed in {count} of {options.count} runs: {test}" for test, count in sorted(failed.items())]
     lines += [f"paused {count} times: {name}" for name, count in sorted(paused.items())]
     print(*lines, f"seed {options.seed}: {'FAILED' if failed else 'clean'}", sep="\n")
