@@ -156,6 +156,7 @@ def test_every_file_of_the_last_backup_survives_the_loss_of_all_masters_under_lo
         assert f"(backup {backup.newest.id}," in dfs(cluster, "admin", "restore")
         for master in cluster.config.masters:
             cluster.start(master.name)
+        cluster.leader()  # a client soon gives up if no master is listening
         with cluster.client(timeout_s=60) as restored:
             for path, data in files.items():
                 assert read(restored, path) == data, path
@@ -185,6 +186,7 @@ def test_restore_finds_replicas_that_moved_after_the_backup(tmp_path: Path) -> N
         shutil.rmtree(cluster.config.chunk_server(drained).data_dirs[0])
         dfs(cluster, "admin", "restore")
         cluster.start("m1")
+        cluster.leader()  # a client soon gives up if no master is listening
         with cluster.client(timeout_s=60) as client:
             wait_until(lambda: client.cluster_status().space.chunk_stored_size > len(data), 60, "servers report")
             wait_until(lambda: not client.cluster_status().space.missing, 60, "all replicas are found")

@@ -206,7 +206,7 @@ def test_systemd_faults_use_systemctl(cluster: ClusterUnderTest, environ: dict[s
         return (tools / "calls").read_text() if (tools / "calls").exists() else ""
 
     try:
-        wait_until(lambda: all(word in calls() for word in (" start ", "SIGSTOP", "SIGCONT")), 90, "both faults ran")
+        wait_until(lambda: all(word in calls() for word in (" start ", "SIGSTOP", "SIGCONT")), 150, "both faults ran")
     finally:
         process.send_signal(signal.SIGTERM)  # the run is long only to give a busy machine time for both faults
         out, err = process.communicate(timeout=120)
