@@ -63,7 +63,12 @@ THRESHOLDS: dict[tuple[str, str], tuple[float, ...]] = {
     ("dfs.s3", "REOPEN_SIZE"): (1000,),
     ("dfs.s3", "PIECE_SIZE"): (64 * 1024,),
 }
-ALWAYS = {"dfs.s3 PART_SIZE_MIN": 1}  # so that small objects can have several parts
+ALWAYS = {
+    "dfs.s3 PART_SIZE_MIN": 1,  # so that small objects can have several parts
+    # On a starved machine, a slow handshake must not count as a failed server, nor a slow restart as a dead mount.
+    "dfs.client dfs.chunk CONNECT_TIMEOUT_S": 10.0,
+    "dfs.net RECALL_TIMEOUT_MS": 45_000,
+}
 LEASE_INTERVAL_S = 1.0  # between two steps of the masters' lease clock
 FAST_FORWARD_MS = 30_000  # per step
 

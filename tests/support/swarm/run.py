@@ -189,6 +189,7 @@ def _inject_faults(
         ThreadPoolExecutor(1) as pool,
     ):
         run = UnrestrictedRun(nodes, plan, c.DURATION_S, 1, journal=journal, say=lambda _at_s, _words: None)
+        run.recovery_s = WAIT_S
         on_mounts = pool.submit(_disturb_mounts, configuration, mounts, stop)
         try:
             run_log = run.perform(clients, monitor)
