@@ -186,6 +186,7 @@ class Actor:
             for pool in (self.paths, self.crowd_paths):
                 if path in pool:
                     pool[pool.index(path)] = f"{path.partition('~')[0]}~{next(self.numbers)}"
+        self.model.trash = {path: file for path, file in self.model.trash.items() if file not in files}
         for descriptor in [one for one in self.model.descriptors if one.file in files]:
             self.model.descriptors.remove(descriptor)
             with contextlib.suppress(OSError):
@@ -204,7 +205,9 @@ class Actor:
     def prepare(self, via: Interface, *paths: str) -> None:
         """Commit what other mounts hold of these paths, and wait until `via` has seen their latest names."""
         for path in paths:
-            if (file := self.model.names.get(path)) and file.dirty_on is not via:
+            file = self.model.names.get(path)
+            users = {via, *(one.mount for one in self.model.descriptors if one.file is file)}
+            if file and users != {file.dirty_on}:
                 self.commit(file)
             if isinstance(via, Mounted) and (via.name, path) in self.model.unseen:
                 self._await_name(via, path)

@@ -9,6 +9,7 @@ import contextlib
 import errno
 import fcntl
 import hashlib
+import http.client
 import io
 import mmap
 import os
@@ -275,7 +276,12 @@ class S3(Interface):
         self._gateway, self._credentials = gateway, credentials
 
     def _send(self, method: str, target: str, body: object = b"", headers: dict[str, str] | None = None) -> bytes:
-        status, code, content = self._gateway.send(method, target, body, headers)
+        try:
+            status, code, content = self._gateway.send(method, target, body, headers)
+        except http.client.IncompleteRead as error:  # the only way to fail once the headers are sent
+            raise Failure(Error.CONFLICT, repr(error)) from None
+        except (http.client.HTTPException, ConnectionError) as error:
+            raise Failure(Error.OTHER, f"the connection broke: {error!r}") from None
         if status >= 300 or (method != "GET" and b"<Error>" in content):
             error, text = _meaning(code), re.search(rb"<Message>(.*?)</Message>", content)
             message = f"{status} {code}: {text[1].decode() if text else ''}"
@@ -338,7 +344,7 @@ class S3(Interface):
             parts += f"<Part><PartNumber>{number}</PartNumber><ETag>{hashlib.md5(part).hexdigest()}</ETag></Part>"
         body = f"<CompleteMultipartUpload>{parts}</CompleteMultipartUpload>".encode()
         self._signed("POST", path, f"uploadId={upload}", body)
-        if upload.encode() in self._signed("GET", path.partition("/")[0], "uploads="):
+        if "list" in self.rights and upload.encode() in self._signed("GET", path.partition("/")[0], "uploads="):
             raise Failure(Error.WRONG, f"the completed upload is still listed; rights {','.join(sorted(self.rights))}")
 
     def copy(self, style: str, source: str, target: str) -> None:

@@ -20,7 +20,7 @@ KNOWN_FAILURES = (
     KnownFailure(
         "an S3 put that offers a protocol upgrade loses its body",
         "s3 put upgrade offer",
-        r"expected \d+, found 0$|400 |EPIPE|ECONNRESET",
+        r"expected \d+, found 0$|400 |the connection broke",
     ),
     KnownFailure(
         "a presigned S3 put is refused if its URL has the checksum of an empty body",
@@ -33,7 +33,7 @@ KNOWN_FAILURES = (
     KnownFailure(
         "a multipart upload by a key without the write right stays after its completion",
         "s3 put multipart",
-        "the completed upload is still listed; rights append,list,read$",
+        "the completed upload is still listed; rights append,list(,read)?$",
     ),
     KnownFailure(
         "only a mount gives a new file the group of a setgid directory",

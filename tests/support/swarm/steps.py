@@ -238,6 +238,7 @@ def set_acl(actor: Actor) -> None:
     value = access_list(actor.rng.randint(1000, 1009), actor.rng.choice((4, 6)))
     with actor.record("set acl", via, style, path, "write"):
         via.set_acl(style, path, value)
+    actor.commit(actor.model.names[path])
     with actor.record("get acl", actor.admin, "", path):
         expect(lambda: actor.admin.client.getxattr(f"{ROOT}/{path}", acl.ACCESS), lambda: value)
 
