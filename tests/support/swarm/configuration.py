@@ -26,7 +26,15 @@ AMPLE_QUOTA_SIZE = 1 << 30  # bytes that no run can reach
 MOUNTS = ("mount1", "mount2")
 INTERFACES = {"library": 0.7, "cli": 0.5, "s3": 0.5, "mount1": 0.8, "mount2": 0.7}  # with their probabilities
 FEATURES = ("quotas", "trash", "snapshots", "hard links", "appends", "locks", "acls", "compaction", "descriptors")
-MOUNT_OPTIONS = {"close=async": 0.5, "nocto": 0.3, "memory=1MiB": 0.3, "locks=local": 0.1, "ro": 0.05, "noexec": 0.1}
+MOUNT_OPTIONS = {
+    "close=async": 0.5,
+    "nocto": 0.3,
+    "memory=1MiB": 0.3,
+    "locks=local": 0.1,
+    "ro": 0.05,
+    "noexec": 0.1,
+    "cached_inodes=100": 0.25,
+}
 NODE_FAULTS = tuple(
     f"{action}-{target}" for action in ("kill", "pause", "restart") for target in ("leader", "follower", "server")
 )

@@ -194,7 +194,7 @@ class CommandLine(Interface):
     }
     _MESSAGES: ClassVar = {  # exit code 1 has many causes
         Error.DENIED: r"lacks the \w+ right",
-        Error.QUOTA: r"the quota o[fn] ",
+        Error.QUOTA: r"quota (of|on|that applies to) ",
         Error.CONFLICT: r"changed|was replaced",
     }
 
@@ -209,7 +209,8 @@ class CommandLine(Interface):
                 result.exit_code
             ) or next((error for error, text in self._MESSAGES.items() if re.search(text, result.stderr)), Error.OTHER)
             message = f"exit code {result.exit_code}: {result.stderr.strip()}"
-            raise Failure(error, message, had_no_effect=error in (Error.DENIED, Error.QUOTA))
+            is_refused = error in (Error.DENIED, Error.QUOTA) and "may or may not" not in message
+            raise Failure(error, message, had_no_effect=is_refused)
         return result.stdout_bytes
 
     def _local(self, name: str) -> Path:

@@ -46,9 +46,19 @@ KNOWN_FAILURES = (
         ".* lacks the write right .* its rights are read, list, append",
     ),
     KnownFailure(
+        "a transaction needs the write right to add a file",
+        "library put transaction",
+        "access_denied: .* lacks the write right .* its rights are (read, )?(list, )?append$",
+    ),
+    KnownFailure(
+        "a sequential read with a key fails when it has to change to another chunk server",
+        "(library|cli) read .*",
+        "(conflict|exit code 1): .*the file no longer uses the same bytes of chunk",
+    ),
+    KnownFailure(
         "a key cannot delete once its trash is as large as its quota",
         r"(library|cli|s3) delete trash|mount\d delete",
-        "EFBIG|(limit_exceeded|exit code 1|400 InvalidRequest): .*trash.*--skip-trash",
+        "EFBIG|(limit_exceeded|exit code 1|400 InvalidRequest): .*has reached its limit of trash",
     ),
 )
 

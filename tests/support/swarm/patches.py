@@ -65,6 +65,7 @@ THRESHOLDS: dict[tuple[str, str], tuple[float, ...]] = {
 }
 ALWAYS = {
     "dfs.s3 PART_SIZE_MIN": 1,  # so that small objects can have several parts
+    "dfs.mount CACHED_INODES_MIN": 1,
     # On a starved machine, a slow handshake must not count as a failed server, nor a slow restart as a dead mount.
     "dfs.client dfs.chunk CONNECT_TIMEOUT_S": 10.0,
     "dfs.net RECALL_TIMEOUT_MS": 45_000,
