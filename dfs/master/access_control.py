@@ -40,7 +40,7 @@ _UNAUDITED: Final[frozenset[type[m.Message]]] = frozenset(  # unless denied; rea
         *(m.Ping, m.GetMasterStatus, m.GetReport, m.SurveyFiles, m.SurveySpace, m.FollowChanges, m.ReadCheckpoint),
         *(m.RegisterServer, m.Heartbeat, m.ChunkReport, m.TailReport, m.GetStatistics),
         *(m.Allocate, m.KeepWrites, m.AbandonWrites, m.CloseTail, m.KeepOpen, m.LockFile, m.UnlockFile, m.KeepLocks),
-        *(m.AcquireDelegation, m.ReturnDelegation, m.FollowRecalls),
+        *(m.AcquireDelegation, m.ReturnDelegation, m.FollowRecalls, m.FollowTurns),
     }
 )
 

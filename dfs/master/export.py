@@ -121,6 +121,8 @@ _TABLES: dict[str, tuple[type[Any], type[msgspec.Struct]]] = {
     "clock": (rows.Clocks, rows.ClockRow),
     "holder": (rows.HolderRows, rows.HolderRow),
     "lock": (rows.LockRows, rows.LockRow),
+    "fenced": (rows.FencedRows, rows.FencedRow),
+    "retained": (rows.RetainedRows, rows.RetainedRow),
     "key": (rows.KeyRows, KeyRecord),
     "unlinked": (rows.UnlinkedRows, rows.UnlinkedRow),
     "inodes": (rows.IndexRows, rows.IndexRow),

@@ -13,7 +13,8 @@ from dfs.config import host_of, is_loopback
 from dfs.errors import NotEnoughServers, Overloaded, QuotaExceeded
 from dfs.master.state.nodes import Directory
 from dfs.net import messages as m
-from dfs.net.parts import DiskReport, FileStatus, Kind, QuotaStatus, ServerStatus, SpaceStatus
+from dfs.net.lock_ranges import inode_for_key
+from dfs.net.parts import DiskReport, FileLock, FileStatus, Kind, QuotaStatus, ServerStatus, SpaceStatus
 from dfs.paths import is_below, shown
 
 _HIDDEN_XATTRS: Final = "trusted."
@@ -41,14 +42,22 @@ def redacted(key: m.KeyRecord, reply: m.Message) -> m.Message:
             return replace(reply, chunks=tuple(replace(chunk, crc=0) for chunk in reply.chunks))
         case m.LockReply() if reply.blocker is not None:
             if len(reply.holder) > len(key.key_id) and reply.holder.startswith(key.key_id):
-                return replace(reply, holder=reply.holder[len(key.key_id) :])
-            return m.LockReply(replace(reply.blocker, owner=0, pid=0))
+                return m.LockReply(_lock(key, reply.blocker), reply.holder[len(key.key_id) :])
+            return m.LockReply(replace(_lock(key, reply.blocker), owner=0, pid=0))
+        case m.ListLocksReply():
+            return m.ListLocksReply(tuple(_lock(key, lock) for lock in reply.locks))
+        case m.FollowTurnsReply():
+            return m.FollowTurnsReply(tuple(_lock(key, lock) for lock in reply.ready))
         case m.CommitManyReply() if reply.failures:
             failures = (replace(item, text=_text(key, item.code, item.text)) for item in reply.failures)
             return replace(reply, failures=tuple(failures))
         case m.ErrorReply() if (text := _text(key, reply.code, reply.text)) != reply.text:
             return m.ErrorReply(reply.code, text, {"directory": key.root} if "directory" in reply.details else {})
     return reply
+
+
+def _lock(key: m.KeyRecord, lock: FileLock) -> FileLock:
+    return replace(lock, inode=inode_for_key(lock.inode, key.root))
 
 
 def _status(key: m.KeyRecord, status: FileStatus) -> FileStatus:

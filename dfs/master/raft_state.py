@@ -44,6 +44,7 @@ from dfs.feature_level import (
     LEVEL_INLINE,
     LEVEL_INODES,
     LEVEL_KEYS,
+    LEVEL_LOCK_RETENTION,
     LEVEL_LOCKS,
     LEVEL_OBJECTS,
     LEVEL_SCHEDULES,
@@ -114,6 +115,14 @@ XATTRS_PAGE_MAX = 1024 * 1024  # bytes of extended attributes per listing page, 
 TRASH_KEEP_MS = 3 * 24 * 60 * 60 * 1000
 REPLICATION = 3
 
+
+def _pin_inodes(parts: StateParts, command: commands.PinInodes) -> m.Done:
+    reply = link_commands.pin_inodes(parts, command)
+    if command.holder and parts.level >= LEVEL_LOCK_RETENTION:
+        parts.unlinked.retained.put(command.holder, parts.unlinked.clock_ms, command.inodes)
+    return reply
+
+
 _HANDLERS: dict[type[m.Message], Callable[[StateParts, Any], m.Message]] = {
     m.MakeDirectory: tree_commands.make_directory,
     m.RemoveDirectory: tree_commands.remove_directory,
@@ -181,7 +190,7 @@ _HANDLERS: dict[type[m.Message], Callable[[StateParts, Any], m.Message]] = {
     m.Link: link_commands.link,
     m.Exchange: link_commands.exchange,
     m.CreateTemporary: link_commands.create_temporary,
-    commands.PinInodes: link_commands.pin_inodes,
+    commands.PinInodes: _pin_inodes,
 }
 MUTATIONS: frozenset[type[m.Message]] = frozenset(kind for kind in _HANDLERS if issubclass(kind, m.Mutation))
 SINCE: dict[type[m.Message], int] = {  # minimum feature level of each command that needs more than level 1
@@ -381,7 +390,7 @@ class MasterState:
         parts.begin_change()
         try:
             if command.call.fence:
-                delegations.require_delegate(parts, key_id + command.call.fence)
+                delegations.require_token(parts, key_id, command.call.fence)
             found = followed(parts, command) if key is None else authorize(parts, key, command)
             parts.tails.check_sealed(found)
             reply = handler(parts, found)
@@ -827,18 +836,19 @@ class MasterState:
     @property
     def has_unlinked_lease(self) -> bool:
         """Whether a mount holds the lease that keeps deleted but open files. The leader must then age that lease."""
-        return self._parts.unlinked.is_leased
+        return self._parts.unlinked.is_leased or bool(self._parts.unlinked.retained)
 
     @property
     def is_blocked(self) -> bool:
         """Whether requests are waiting for the inode index to be built or for a snapshot restore to finish."""
         return self._parts.index_build is not None or self._parts.restore is not None
 
-    def plan_pins(self, inodes: Iterable[int]) -> commands.PinInodes | None:
+    def plan_pins(self, inodes: Iterable[int], holder: bytes = b"") -> commands.PinInodes | None:
         """Return the command that keeps these open files after deletion, or None if no command is needed."""
         parts = self._parts
         nameless = tuple(inode for inode in inodes if parts.namespace.unlinked_name(inode) is not None)
-        return commands.PinInodes(nameless) if nameless or not parts.unlinked.is_lease_fresh else None
+        is_needed = nameless or not parts.unlinked.is_lease_fresh or parts.unlinked.retained.has_holder(holder)
+        return commands.PinInodes(nameless, holder) if is_needed else None
 
     def _is_at(self, path: str, inode: int) -> bool:
         try:

@@ -20,7 +20,7 @@ from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import ExpireLocks, RevokeDelegations
 from dfs.master.state.delegations import require_delegate
-from dfs.master.state.lock_commands import require_undelegated
+from dfs.master.state.lock_commands import live_delegation, require_undelegated
 from dfs.net import messages as m
 from dfs.net.aio_server import RequestContext
 from dfs.net.lock_ranges import LockKey
@@ -28,7 +28,7 @@ from dfs.net.lock_ranges import LockKey
 WAIT_MAX_S: Final = 1.0  # how long the leader holds a request; clients treat a longer silence as a failure
 STEP_MAX_S: Final = 3.0  # a longer time between two requests counts as this much, because the leader may have stalled
 RECALLED_MAX: Final = 1000  # delegations per reply
-_ENDING: Final = (m.ReturnDelegation, m.KeepLocks, RevokeDelegations, ExpireLocks)
+_ENDING: Final = (m.ReturnDelegation, m.LockFile, m.KeepLocks, RevokeDelegations, ExpireLocks)
 
 log = get_logger(__name__)
 
@@ -74,7 +74,7 @@ class Recalls:
         except DfsError:
             return  # the request fails in the usual way
         key = _key(message)
-        if (recall := self._start(key)) is None:
+        if (recall := self.start(key)) is None:
             return
         if recall.waited_s * 1000 >= m.RECALL_TIMEOUT_MS:
             log.warning("delegations_revoked", delegate=id_text(recall.delegate), inode=key.inode)
@@ -91,9 +91,9 @@ class Recalls:
         require_delegate(self._state.parts, self._state.authorize(message, context.caller).delegate)
         return m.FollowRecallsReply(self._of(delegate)[:RECALLED_MAX])
 
-    def _start(self, key: LockKey) -> _Recall | None:
+    def start(self, key: LockKey) -> _Recall | None:
         """Return the recall of a file's delegation, if it has one. Start it, or update its waiting time."""
-        entry, now_s = self._state.parts.locks.delegation(key), self._clock.monotonic()
+        entry, now_s = live_delegation(self._state.parts, key), self._clock.monotonic()
         if entry is None:
             return None
         recall = self._recalls.get(key)
@@ -105,7 +105,7 @@ class Recalls:
         return recall
 
     def _is_delegated(self, key: LockKey) -> bool:
-        return self._state.parts.locks.delegation(key) is not None
+        return live_delegation(self._state.parts, key) is not None
 
     def _is_pending(self, key: LockKey, recall: _Recall) -> bool:
         entry = self._state.parts.locks.delegation(key)

@@ -19,6 +19,7 @@ from dfs.clock import SYSTEM_CLOCK, Clock
 from dfs.config import ClusterConfig
 from dfs.errors import DfsError, InvalidArgument, LimitExceeded, NotFound, ProtocolError, Unsupported
 from dfs.feature_level import LEVEL, LEVEL_ATTRIBUTES, LEVEL_INODES
+from dfs.ids import ID_SIZE
 from dfs.log import get_logger, unexpected
 from dfs.master import key_replies
 from dfs.master.access_control import AccessControl
@@ -40,6 +41,7 @@ from dfs.master.inline import InlineChunks, InlineTask
 from dfs.master.key_grants import KeyGrants
 from dfs.master.key_limits import KeyLimits
 from dfs.master.leadership import Leadership
+from dfs.master.lock_queues import LockQueues
 from dfs.master.members import MemberAdministration
 from dfs.master.meter import MasterMeter
 from dfs.master.proposals import ProposalQueue, ReadIndexQueue
@@ -110,6 +112,7 @@ class MasterService:
         feed = (crc32(name.encode()) & 0xFFFFF) << 43 | clock.own_ms()  # unique to this master process
         self._changes = RecentChanges(feed, leadership, clock)
         self._recalls = Recalls(state, leadership, clock)
+        self._lock_queues = LockQueues(state, leadership, clock, self._recalls.start)
         self._relocations = RecentRelocations()
         state.on_change, state.on_inode_change = self._record_change, self._record_inodes
         self.writers = OpenWrites(state, reports, leadership, clock)
@@ -157,7 +160,7 @@ class MasterService:
             ),
             m.GetKey: self._get_key,
             m.ListKeys: lambda message: m.ListKeysReply(*self.state.keys.page(message.after)),
-            m.GetLock: self.state.get_lock,
+            m.GetLock: self._lock_queues.get_lock,
             m.ListLocks: self.state.list_locks,
             m.FindFiles: self.state.find_files,
             m.TraceExtents: self._relocations.trace,
@@ -201,6 +204,7 @@ class MasterService:
             m.AbandonWrites: self.writers.abandon,
             m.FollowChanges: self._follow_changes,
             m.FollowRecalls: self._recalls.follow,
+            m.FollowTurns: self._lock_queues.follow,
         }
 
     @property
@@ -211,6 +215,7 @@ class MasterService:
     def _record_change(self, command: m.Message | None) -> None:
         self._changes.record(command)
         self._recalls.record_change(command)
+        self._lock_queues.record_change(command)
         self._relocations.record(command)
         self.reports.record_change(command)
         self.compactor.record_change(command)
@@ -233,6 +238,7 @@ class MasterService:
         self.backups.reset()
         self.writers.reset()
         self._recalls.reset()
+        self._lock_queues.reset()
         self._key_limits.reset()
 
     def healing_tasks(
@@ -320,6 +326,8 @@ class MasterService:
             message = without_attributes(message)
         if self.state.level < LEVEL_INODES:
             message = without_nanoseconds(message)
+        if isinstance(message, m.LockFile):
+            message = self._lock_queues.with_turn(message, context.caller)
         is_trash_full = False
         if context.caller.key_id and isinstance(message, m.Delete | m.DeleteMany) and not message.skip_trash:
             is_trash_full = self._key_limits.is_trash_full(self._key_of(context))
@@ -498,10 +506,13 @@ class MasterService:
         """
         if len(message.inodes) > m.OPEN_INODES_MAX:
             raise LimitExceeded(f"request names {len(message.inodes)} inodes, the limit is {m.OPEN_INODES_MAX}")
+        if len(message.holder) not in (0, ID_SIZE):
+            raise InvalidArgument(f"the ID of a mount must be {ID_SIZE} bytes, got {len(message.holder)}")
         await self.leadership.barrier(context.deadline)
         if not self.state.is_indexed:
             raise Unsupported("inodes cannot be addressed until `dfs admin finish-upgrade` has built the inode index")
-        if (command := self.state.plan_pins(self.state.authorize(message, context.caller).inodes)) is not None:
+        message = self.state.authorize(message, context.caller)
+        if (command := self.state.plan_pins(message.inodes, message.holder)) is not None:
             await self.leadership.propose_or_raise(command)
         return m.Done()
 

@@ -16,7 +16,7 @@ from dfs.net.aio_server import RequestContext
 # Periodic messages would hide an idle cluster, and long polls would dominate the mean latency.
 _PERIODIC: Final = (m.Heartbeat, m.ChunkReport, m.TailReport, m.Ping, m.GetMasterStatus, m.GetClusterStatus)
 _DASHBOARD: Final = (m.GetReport, m.GetStatistics, m.GetKey, m.SurveySpace)
-_LONG: Final = (m.FollowChanges, m.FollowRecalls, m.Compact, m.TakeBackup, m.WriteCheckpoint)
+_LONG: Final = (m.FollowChanges, m.FollowRecalls, m.FollowTurns, m.Compact, m.TakeBackup, m.WriteCheckpoint)
 _NOT_COUNTED: Final = frozenset(kind.__name__ for kind in (*_PERIODIC, *_DASHBOARD, *_LONG))
 
 

@@ -10,6 +10,7 @@ from typing import Protocol
 from dfs.clock import Clock
 from dfs.config import ClusterConfig
 from dfs.errors import DfsError, NoQuorum, NotLeader, OutcomeUnknown
+from dfs.feature_level import LEVEL_LOCK_RETENTION
 from dfs.log import get_logger
 from dfs.master.cluster_clock import ClocksTask
 from dfs.master.healing.garbage import Pressure, plan_garbage, shortened_grace_ms, shortfall
@@ -18,7 +19,7 @@ from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
 from dfs.master.reports import Reports
 from dfs.master.state.commands import ExpireLocks, ExpireSessions, ExpireTrash, SetOptions
-from dfs.net.messages import HOLDER_LEASE_MS
+from dfs.net.messages import HOLDER_LEASE_MS, RETENTION_MS
 from dfs.net.parts import ReplicaReport, SpaceStatus
 
 TRASH_BATCH = 100  # trash entries released per command; an entry may be a directory with many files
@@ -159,7 +160,7 @@ class SessionsTask:
 
 
 class LocksTask:
-    """Releases the locks of clients that stopped renewing them, and ages the lease on deleted but open files."""
+    """Ages the leases on locks and on deleted but open files, and releases the locks that are no longer kept."""
 
     name = "locks"
     interval_s = 10.0
@@ -173,7 +174,8 @@ class LocksTask:
         term, now_s = self._last = self._leadership.status().term, self._leadership.clock.monotonic()
         if term == last_term and (self._state.lock_holder_count or self._state.has_unlinked_lease):
             passed_ms = round(1000 * min(now_s - last_s, LOCKS_STEP_MAX_S))
-            await self._leadership.propose_or_raise(ExpireLocks(HOLDER_LEASE_MS, passed_ms, HOLDERS_BATCH))
+            idle_ms = RETENTION_MS if self._state.level >= LEVEL_LOCK_RETENTION else HOLDER_LEASE_MS
+            await self._leadership.propose_or_raise(ExpireLocks(idle_ms, passed_ms, HOLDERS_BATCH))
 
 
 class GarbageTask:

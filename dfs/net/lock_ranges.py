@@ -3,7 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from typing import NamedTuple
+from hashlib import blake2b
+from typing import Final, NamedTuple
+
+from dfs.paths import SNAPSHOTS_MARK
+
+SNAPSHOT_INODES: Final = 1 << 63  # the numbers under which files in snapshots are locked start here
 
 
 class LockKey(NamedTuple):
@@ -29,6 +34,25 @@ class Lock(NamedTuple):
 
     def overlaps(self, other: Lock) -> bool:
         return self.start < other.end and other.start < self.end
+
+
+def lock_inode(path: str, inode: int) -> int:
+    """Return the number under which a file is locked. A file in a snapshot has the inode of the live file, so its
+    number also depends on the snapshot's name and on its path in the snapshot."""
+    _, mark, inner = path.partition(f"{SNAPSHOTS_MARK}/")
+    return SNAPSHOT_INODES | _hash(f"{inode}/{inner}") if mark else inode
+
+
+def inode_for_key(inode: int, root: str) -> int:
+    """Convert a locked inode between the view of an access key for the directory `root` and that of the masters.
+
+    The masters cannot tell where a file in a snapshot is, so each such directory has numbers of its own for them.
+    """
+    return inode ^ _hash(root) if inode >= SNAPSHOT_INODES and root != "/" else inode
+
+
+def _hash(text: str) -> int:
+    return int.from_bytes(blake2b(text.encode("utf-8", "surrogateescape"), digest_size=8).digest(), "little") >> 1
 
 
 def first_conflict(locks: Iterable[Lock], wanted: Lock) -> Lock | None:

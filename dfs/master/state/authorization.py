@@ -12,6 +12,7 @@ from typing import Any, Final, TypeVar
 from msgspec.structs import replace
 
 from dfs.errors import AccessDenied, AuthenticationFailed, InvalidArgument, LimitExceeded, NotFound
+from dfs.feature_level import LEVEL_LOCK_RETENTION
 from dfs.ids import ID_SIZE
 from dfs.master.state.commands import BeginTail
 from dfs.master.state.confinement import OutsideRoot, Subtree
@@ -24,6 +25,7 @@ from dfs.master.state.symlinks import follow
 from dfs.master.state.tails import OPEN_TAILS_MAX
 from dfs.net import messages as m
 from dfs.net.caller import Caller
+from dfs.net.lock_ranges import SNAPSHOT_INODES, inode_for_key
 from dfs.paths import INODE_MARK, is_below, shown, split, split_inode
 
 MessageT = TypeVar("MessageT", bound=m.Message)
@@ -134,7 +136,14 @@ def _check_undelete(parts: StateParts, subtree: Subtree, key: m.KeyRecord, reque
 
 def _scoped(parts: StateParts, subtree: Subtree, key: m.KeyRecord, request: Any) -> Any:
     """Confine the inodes, lock holders and key IDs in a request to those of the key."""
-    if isinstance(request, m.LockFile | m.GetLock | m.AcquireDelegation):
+    is_in_snapshot = (
+        isinstance(request, m.LockFile | m.GetLock | m.UnlockFile)
+        and request.lock.inode >= SNAPSHOT_INODES
+        and parts.level >= LEVEL_LOCK_RETENTION
+    )
+    if is_in_snapshot:
+        request = replace(request, lock=replace(request.lock, inode=inode_for_key(request.lock.inode, key.root)))
+    elif isinstance(request, m.LockFile | m.GetLock | m.AcquireDelegation):
         parts.require_index()
         inode = request.delegation.inode if isinstance(request, m.AcquireDelegation) else request.lock.inode
         if inode < 1 or subtree.path_of(inode) is None:
@@ -145,10 +154,11 @@ def _scoped(parts: StateParts, subtree: Subtree, key: m.KeyRecord, request: Any)
         request = replace(request, holder=_own_holder(key, request.holder))
     if isinstance(request, m.AcquireDelegation | m.ReturnDelegation | m.FollowRecalls):
         return replace(request, delegate=_own_holder(key, request.delegate))
-    if isinstance(request, m.LockFile | m.GetLock | m.UnlockFile | m.KeepLocks | m.ListLocks):
+    if isinstance(request, m.LockFile | m.GetLock | m.UnlockFile | m.KeepLocks | m.ListLocks | m.FollowTurns):
         return replace(request, holder=_own_holder(key, request.holder))
     if isinstance(request, m.KeepOpen):
-        return m.KeepOpen(tuple(inode for inode in request.inodes if subtree.path_of(inode) is not None))
+        inodes = tuple(inode for inode in request.inodes if subtree.path_of(inode) is not None)
+        return m.KeepOpen(inodes, request.holder and _own_holder(key, request.holder))
     if isinstance(request, m.GetKey):
         if request.key_id not in (b"", key.key_id):
             raise _needs_secret(key, "looking up another key")

@@ -107,6 +107,8 @@ def dump(parts: StateParts) -> Iterator[bytes]:
         (dumped.Clocks, iter(clocks)),
         (dumped.HolderRows, ((32, dumped.HolderRow(*row)) for row in parts.locks.holders())),
         (dumped.LockRows, _lock_rows(parts)),
+        (dumped.FencedRows, ((40, dumped.FencedRow(holder)) for holder in parts.locks.fenced())),
+        (dumped.RetainedRows, _retained_rows(parts)),
         (dumped.KeyRows, ((160 + len(key.root), key) for key in parts.keys)),
         (dumped.IndexRows, ((16 + len(block), dumped.IndexRow(first, block)) for first, block in blocks)),
         (dumped.Progress, _progress_rows(parts)),
@@ -152,6 +154,11 @@ def _unlinked_rows(parts: StateParts) -> Iterator[tuple[int, dumped.Row]]:
         yield 32 + len(entry.path), dumped.UnlinkedRow(number, entry.path, entry.until_ms)
     for tree in parts.unlinked.expired:
         yield 32 + len(tree.after), dumped.UnlinkedRow(0, tree.after, 0)
+
+
+def _retained_rows(parts: StateParts) -> Iterator[tuple[int, dumped.Row]]:
+    for holder, reported_ms, inodes in parts.unlinked.retained.rows():
+        yield 48 + 9 * len(inodes), dumped.RetainedRow(holder, reported_ms, list(inodes))
 
 
 def _progress_rows(parts: StateParts) -> Iterator[tuple[int, dumped.Row]]:
@@ -458,6 +465,13 @@ class Loader:
         lock = Lock(row.start, row.end, row.holder, row.owner, row.is_exclusive, row.pid)
         self.parts.locks.restore(LockKey(row.inode, row.is_flock), lock)
 
+    def _take_fenced(self, row: dumped.FencedRow) -> None:
+        _require(self.parts.locks.has_holder(row.holder), "a fenced lock holder is unknown")
+        self.parts.locks.restore_fenced(row.holder)
+
+    def _take_retained(self, row: dumped.RetainedRow) -> None:
+        self.parts.unlinked.retained.put(row.holder, row.reported_ms, tuple(row.inodes))
+
     def _take_key(self, key: KeyRecord) -> None:
         _require(len(key.key_id) == ID_SIZE and self.parts.keys.get(key.key_id) is None, "invalid access key ID")
         self.parts.keys.put(key)
@@ -684,6 +698,8 @@ _TAKERS: dict[type[dumped.Table], Callable[[Loader, Any], None]] = {  # in check
     dumped.Clocks: Loader._take_clock,
     dumped.HolderRows: Loader._take_holder,
     dumped.LockRows: Loader._take_lock,
+    dumped.FencedRows: Loader._take_fenced,
+    dumped.RetainedRows: Loader._take_retained,
     dumped.KeyRows: Loader._take_key,
     dumped.IndexRows: Loader._take_index,
     dumped.Progress: Loader._take_progress,

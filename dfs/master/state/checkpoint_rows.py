@@ -416,6 +416,28 @@ class LockRows(msgspec.Struct, frozen=True, array_like=True, tag=19):
     rows: list[LockRow]  # sorted by inode, lock type and range
 
 
+class FencedRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A lock holder that has lost some of its locks."""
+
+    holder: bytes
+
+
+class FencedRows(msgspec.Struct, frozen=True, array_like=True, tag=120):
+    rows: list[FencedRow]  # absent before LEVEL_LOCK_RETENTION
+
+
+class RetainedRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The deleted files that a mount had open at its last report."""
+
+    holder: bytes
+    reported_ms: int
+    inodes: list[int]
+
+
+class RetainedRows(msgspec.Struct, frozen=True, array_like=True, tag=121):
+    rows: list[RetainedRow]  # oldest first; absent before LEVEL_LOCK_RETENTION
+
+
 Row: TypeAlias = (
     ServerRow
     | ChunkRow
@@ -439,6 +461,8 @@ Row: TypeAlias = (
     | InlineRow
     | HolderRow
     | LockRow
+    | FencedRow
+    | RetainedRow
     | KeyRecord
     | UnlinkedRow
     | IndexRow
@@ -468,6 +492,8 @@ Table: TypeAlias = (
     | InlineRows
     | HolderRows
     | LockRows
+    | FencedRows
+    | RetainedRows
     | KeyRows
     | InodeNodes
     | UnlinkedRows

@@ -308,7 +308,7 @@ class ExpireLocks(m.Message, frozen=True, array_like=True):
 
 @m.message(0x08C0)
 class RevokeDelegations(m.Message, frozen=True, array_like=True):
-    """Revoke all delegations of `delegate` and fence it, unless it has returned `delegation`. Reply: Done."""
+    """Revoke `delegation` and fence `delegate`, unless it has returned the delegation. Reply: Done."""
 
     delegate: bytes
     delegation: m.Delegation
@@ -316,9 +316,13 @@ class RevokeDelegations(m.Message, frozen=True, array_like=True):
 
 @m.message(0x0821)
 class PinInodes(m.Message, frozen=True, array_like=True):
-    """Renew the lease that all mounts share, and keep these deleted but open files until it ends. Reply: Done."""
+    """Renew the lease that all mounts share, and keep these deleted but open files until it ends. Reply: Done.
+
+    With a `holder`, they also replace the files that are retained for that mount (dfs.master.state.unlinked).
+    """
 
     inodes: tuple[int, ...]
+    holder: bytes = b""
 
 
 @m.message(0x0877)

@@ -2,12 +2,14 @@
 
 A delegation is an entry of the lock table: an exclusive lock on the whole file with the PID `DELEGATED`, whose holder
 is the delegate and whose owner is the delegation's number. It therefore shares the leases, limits and checkpoints of
-locks. A delegate's ID is a valid fencing token for as long as the table knows that holder.
+locks. A delegate's ID is a valid fencing token until the table forgets or fences that holder.
 """
 
 from __future__ import annotations
 
 from dfs.errors import Fenced, FileLocked, InvalidArgument
+from dfs.feature_level import LEVEL_LOCK_RETENTION
+from dfs.ids import ID_SIZE
 from dfs.master.state.commands import RevokeDelegations
 from dfs.master.state.lock_commands import checked
 from dfs.master.state.locks import DELEGATED
@@ -15,6 +17,13 @@ from dfs.master.state.parts import StateParts
 from dfs.net import messages as m
 from dfs.net.lock_ranges import Lock, LockKey, first_conflict, with_lock
 from dfs.net.parts import LOCK_END, FileLock
+
+
+def require_token(parts: StateParts, key_id: bytes, token: bytes) -> None:
+    """Raise `Fenced` unless a fencing token is valid. From feature level 4 on, it may consist of two IDs."""
+    is_double = len(token) == 2 * ID_SIZE and parts.level >= LEVEL_LOCK_RETENTION
+    for holder in (token[:ID_SIZE], token[ID_SIZE:]) if is_double else (token,):
+        require_delegate(parts, key_id + holder)
 
 
 def require_delegate(parts: StateParts, delegate: bytes) -> None:
@@ -38,24 +47,32 @@ def acquire(parts: StateParts, command: m.AcquireDelegation) -> m.Done:
 def give_back(parts: StateParts, command: m.ReturnDelegation) -> m.Done:
     key, entry = _entry(parts, command.delegate, command.delegation)
     locks = _returned_locks(parts, command, key)
-    require_delegate(parts, command.delegate)
     is_held = parts.locks.delegation(key) == entry
+    if not is_held:  # a fenced delegate can return the delegations that it has not lost
+        require_delegate(parts, command.delegate)
     if is_held and len(locks) > 1:  # a single lock takes the place of the delegation
         parts.locks.require_room(key, command.holder)
     if locks:
         parts.locks.renew_lease(command.holder, is_new=command.is_new)
-    parts.locks.renew_lease(command.delegate, is_new=False)
-    if is_held:
-        parts.locks.release(key, entry)
-        for lock in locks:
-            parts.locks.take(key, lock)
+    if parts.locks.has_holder(command.delegate):
+        parts.locks.renew_lease(command.delegate, is_new=False)
+        if is_held:
+            parts.locks.release(key, entry)
+    else:
+        parts.locks.evict(key, command.delegate)
+    for lock in locks if is_held else ():
+        parts.locks.take(key, lock)
     return m.Done()
 
 
 def revoke(parts: StateParts, command: RevokeDelegations) -> m.Done:
-    found = parts.locks.delegation(LockKey(command.delegation.inode, command.delegation.is_flock))
+    key = LockKey(command.delegation.inode, command.delegation.is_flock)
+    found = parts.locks.delegation(key)
     if found is not None and (found.holder, found.owner) == (command.delegate, command.delegation.number):
-        parts.locks.forget(command.delegate)
+        if parts.level >= LEVEL_LOCK_RETENTION:
+            parts.locks.evict(key, command.delegate)
+        else:
+            parts.locks.forget(command.delegate)
     return m.Done()
 
 

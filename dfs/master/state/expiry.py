@@ -44,6 +44,9 @@ def _expire(namespace: Namespace, number: int, released: ReleaseQueue, now_us: i
             namespace.take_out(min(names), now_us)
         return _NAME_COST + len(namespace.tails)
     node = namespace.find(path)
+    if node.inode in unlinked.retained and (isinstance(node, File) or not len(node.entries)):
+        unlinked.extend(number)
+        return _NAME_COST
     cost = _remove_row(namespace, DETACHED, detached_name(path), node)
     unlinked.remove(number)
     if isinstance(node, Directory):

@@ -6,6 +6,7 @@ Each handler validates first and then modifies the state, so a handler that rais
 from __future__ import annotations
 
 from dfs.errors import InvalidArgument, Overloaded
+from dfs.feature_level import LEVEL_LOCK_QUEUES, LEVEL_LOCK_RETENTION
 from dfs.ids import ID_SIZE
 from dfs.master.state.commands import ExpireLocks
 from dfs.master.state.parts import StateParts
@@ -23,15 +24,31 @@ def lock_file(parts: StateParts, command: m.LockFile) -> m.LockReply:
     lock would deadlock.
     """
     key, wanted = checked(parts, command.holder, command.lock)
-    require_undelegated(parts, key)
+    require_undelegated(parts, key, command.holder)
     parts.locks.require_room(key, command.holder)
     parts.locks.renew_lease(command.holder, is_new=command.is_new)
-    blocker = parts.locks.blocker(key, wanted)
-    if blocker is None:
+    reply = _reply(key, live_blocker(parts, key, wanted))
+    if reply.blocker is None and parts.level >= LEVEL_LOCK_QUEUES:
+        reply = m.LockReply(command.behind)
+    if reply.blocker is None:
+        while (expired := parts.locks.blocker(key, wanted)) is not None:
+            parts.locks.evict(key, expired.holder)
         parts.locks.take(key, wanted)
     elif key.is_flock:
         parts.locks.release(key, wanted)
-    return _reply(key, blocker)
+    return reply
+
+
+def live_blocker(parts: StateParts, key: LockKey, wanted: Lock) -> Lock | None:
+    """Return the first conflicting lock that a request cannot evict. A request renews the lease of its own holder."""
+    for lock in parts.locks.conflicts(key, wanted):
+        if not _is_evictable(parts, lock) or (lock.holder == wanted.holder and parts.locks.has_holder(lock.holder)):
+            return lock
+    return None
+
+
+def _is_evictable(parts: StateParts, lock: Lock) -> bool:
+    return parts.level >= LEVEL_LOCK_RETENTION and parts.locks.is_expired(lock.holder)
 
 
 def unlock_file(parts: StateParts, command: m.UnlockFile) -> m.Done:
@@ -48,6 +65,10 @@ def unlock_file(parts: StateParts, command: m.UnlockFile) -> m.Done:
 def keep_locks(parts: StateParts, command: m.KeepLocks) -> m.Done:
     if command.is_last:
         parts.locks.forget(command.holder)
+    elif command.successor and parts.level >= LEVEL_LOCK_RETENTION:
+        if len(command.successor) != ID_SIZE:
+            raise InvalidArgument(f"lock holder ID must be {ID_SIZE} bytes, got {len(command.successor)}")
+        parts.locks.transfer(command.holder, command.holder[:-ID_SIZE] + command.successor)
     else:
         parts.locks.renew_lease(command.holder, is_new=False)
     return m.Done()
@@ -59,18 +80,28 @@ def expire_locks(parts: StateParts, command: ExpireLocks) -> m.Done:
     parts.locks.expire(command.idle_ms, command.passed_ms, command.limit)
     if parts.is_indexed:
         parts.unlinked.clock_ms += command.passed_ms
+    if parts.level >= LEVEL_LOCK_RETENTION:
+        parts.locks.trim_expired(command.limit)
+        parts.unlinked.retained.expire(parts.unlinked.clock_ms - m.RETENTION_MS, command.limit)
     return m.Done()
 
 
 def get_lock(parts: StateParts, query: m.GetLock) -> m.LockReply:
     key, wanted = checked(parts, query.holder, query.lock)
-    require_undelegated(parts, key)
-    return _reply(key, parts.locks.blocker(key, wanted))
+    require_undelegated(parts, key, query.holder)
+    return _reply(key, live_blocker(parts, key, wanted))
 
 
-def require_undelegated(parts: StateParts, key: LockKey) -> None:
+def live_delegation(parts: StateParts, key: LockKey) -> Lock | None:
+    """Return the entry of a file's delegation, unless it has none or a request can evict it."""
+    entry = parts.locks.delegation(key)
+    return None if entry is None or _is_evictable(parts, entry) else entry
+
+
+def require_undelegated(parts: StateParts, key: LockKey, holder: bytes = b"") -> None:
     """Raise `Overloaded` if a mount manages these locks. The client retries, and the leader recalls the delegation."""
-    if parts.locks.delegation(key) is not None:
+    entry = parts.locks.delegation(key)
+    if entry is not None and (entry.holder == holder or not _is_evictable(parts, entry)):
         raise Overloaded(f"the locks of inode {key.inode} are being recalled from a mount; try again")
 
 
@@ -87,12 +118,12 @@ def checked(parts: StateParts, holder: bytes, lock: FileLock) -> tuple[LockKey, 
 
 
 def list_locks(parts: StateParts, query: m.ListLocks) -> m.ListLocksReply:
-    return m.ListLocksReply(tuple(_to_file_lock(key, lock) for key, lock in parts.locks.held_by(query.holder)))
+    return m.ListLocksReply(tuple(to_file_lock(key, lock) for key, lock in parts.locks.held_by(query.holder)))
 
 
 def _reply(key: LockKey, lock: Lock | None) -> m.LockReply:
-    return m.LockReply() if lock is None else m.LockReply(_to_file_lock(key, lock), lock.holder)
+    return m.LockReply() if lock is None else m.LockReply(to_file_lock(key, lock), lock.holder)
 
 
-def _to_file_lock(key: LockKey, lock: Lock) -> FileLock:
+def to_file_lock(key: LockKey, lock: Lock) -> FileLock:
     return FileLock(key.inode, lock.owner, key.is_flock, lock.is_exclusive, lock.start, lock.end, lock.pid)

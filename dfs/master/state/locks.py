@@ -1,10 +1,14 @@
 """The cluster-wide table of advisory file locks.
 
 Locks are keyed by inode, so they follow a renamed file, and unlocked files cost nothing. A *holder* is a client (a
-mount or a library user) with a lease; its locks are released when the lease expires. An *owner* is a number that the
+mount or a library user) with a lease. An *owner* is a number that the
 holder assigns to a process or an open file. As on a local Linux file system, whole-file locks (`flock`) and byte-range
 locks (`fcntl`) do not conflict with each other.
 The holder ID of a client with an access key is prefixed with the key's ID, so no other key can use it.
+
+Below feature level 4, locks are released when their lease expires. From then on they stay, but block nobody: a request
+that conflicts with one *evicts* it, and *fences* its holder. A fenced ID can never be renewed or pass as a fencing
+token. Its remaining locks stay, as expired ones, until the client moves them to a new ID.
 
 Leases age only while a leader is serving: each `ExpireLocks` command carries the time that the leader measured. Neither
 an outage of the masters nor a change of their clocks can therefore expire or extend a lease.
@@ -14,6 +18,7 @@ from __future__ import annotations
 
 from collections import Counter, OrderedDict
 from collections.abc import Iterator
+from itertools import islice, takewhile
 from typing import Final
 
 import msgspec
@@ -22,6 +27,7 @@ from dfs.errors import Conflict, LimitExceeded
 from dfs.ids import ID_SIZE, id_text
 from dfs.master.state.keys import KEY_SHARE
 from dfs.net.lock_ranges import Lock, LockKey, first_conflict, with_lock, without_range
+from dfs.net.messages import HOLDER_LEASE_MS
 
 LOCKS_MAX: Final = 100_000  # per cluster; about 250 bytes each
 LOCKS_OF_FILE_MAX: Final = 5_000  # each lock command scans all locks of the file, which then takes about 1 ms
@@ -36,6 +42,7 @@ class Holder(msgspec.Struct, gc=False):
 
     renewed_ms: int
     keys: set[LockKey] = msgspec.field(default_factory=set)
+    is_fenced: bool = False
 
 
 class LockTable:
@@ -59,16 +66,22 @@ class LockTable:
     # --- holders
 
     def has_holder(self, holder: bytes) -> bool:
-        return holder in self._holders
+        """Whether an ID is valid: it is registered, and none of its locks was lost."""
+        return (known := self._holders.get(holder)) is not None and not known.is_fenced
+
+    def is_expired(self, holder: bytes) -> bool:
+        """Whether other clients may take the locks of a registered holder."""
+        known = self._holders[holder]
+        return known.is_fenced or self._served_ms - known.renewed_ms >= HOLDER_LEASE_MS
 
     def renew_lease(self, holder: bytes, *, is_new: bool) -> None:
-        """Renew a holder's lease, or start one if `is_new`. Raise `Conflict` if the lease has expired."""
+        """Renew a holder's lease, or start one if `is_new`. Raise `Conflict` if it has lost a lock."""
         known = self._holders.get(holder)
-        if known is not None:
+        if known is not None and not known.is_fenced:
             known.renewed_ms = self._served_ms
             self._holders.move_to_end(holder)
             return
-        if not is_new:
+        if known is not None or not is_new:
             raise Conflict(
                 f"the locks of client {id_text(holder[-ID_SIZE:])} are lost: its lease expired, and other clients "
                 "may have acquired them"
@@ -105,6 +118,47 @@ class LockTable:
         self.forget(*expired)
         return len(expired)
 
+    def evict(self, key: LockKey, holder: bytes) -> None:
+        """Remove a holder's locks on one file, and fence the holder."""
+        known = self._holders[holder]
+        self._put(key, [lock for lock in self._locks[key] if lock.holder != holder])
+        known.keys.remove(key)
+        known.is_fenced = True
+        if not known.keys:
+            self.forget(holder)
+
+    def transfer(self, holder: bytes, successor: bytes) -> None:
+        """Move all locks of a holder, if any, to another ID of the same client, and forget the holder."""
+        if (known := self._holders.get(holder)) is None:
+            return
+        if successor in self._holders:
+            raise Conflict(f"the lock holder ID {id_text(successor[-ID_SIZE:])} is already in use")
+        self.restore_holder(successor, 0)
+        for key in known.keys:
+            locks = self._locks[key]
+            self._put(key, sorted(one._replace(holder=successor) if one.holder == holder else one for one in locks))
+        self._holders[successor].keys, known.keys = known.keys, set()
+        self.forget(holder)
+
+    def trim_expired(self, limit: int) -> None:
+        """Forget up to `limit` expired holders that have no locks, or whose room other clients may soon need."""
+        expired = takewhile(lambda item: self._served_ms - item[1].renewed_ms >= HOLDER_LEASE_MS, self._holders.items())
+        found = (holder for holder, known in expired if not known.keys or self._is_crowded(holder))
+        for holder in list(islice(found, limit)):
+            if not self._holders[holder].keys or self._is_crowded(holder):  # the older ones may have made room
+                self.forget(holder)
+
+    def _is_crowded(self, holder: bytes) -> bool:
+        """Whether more than half of any limit is used that the locks of a holder count against."""
+        key_id = holder[:-ID_SIZE]
+        return (
+            2 * self._count > LOCKS_MAX
+            or 2 * len(self._holders) > HOLDERS_MAX
+            or 2 * self._key_locks[key_id] > KEY_LOCKS_MAX
+            or 2 * self._key_holders[key_id] > KEY_HOLDERS_MAX
+            or any(2 * len(self._locks[key]) > LOCKS_OF_FILE_MAX for key in self._holders[holder].keys)
+        )
+
     def held_by(self, holder: bytes) -> Iterator[tuple[LockKey, Lock]]:
         """Yield the locks that a client holds, or nothing if the client is unknown."""
         known = self._holders.get(holder)
@@ -116,6 +170,15 @@ class LockTable:
     def blocker(self, key: LockKey, wanted: Lock) -> Lock | None:
         """Return the first lock of another owner that conflicts with `wanted`, if any."""
         return first_conflict(self._locks.get(key, ()), wanted)
+
+    def conflicts(self, key: LockKey, wanted: Lock) -> Iterator[Lock]:
+        """Yield all locks of other owners that conflict with `wanted`."""
+        locks = iter(self._locks.get(key, ()))
+        while (lock := first_conflict(locks, wanted)) is not None:
+            yield lock
+
+    def count_of(self, key: LockKey) -> int:
+        return len(self._locks.get(key, ()))
 
     def is_locked(self, key: LockKey) -> bool:
         return key in self._locks
@@ -170,6 +233,13 @@ class LockTable:
         self._holders[holder] = Holder(self._served_ms - silent_ms)
         _count_for_key(self._key_holders, holder, 1)
 
+    def fenced(self) -> Iterator[bytes]:
+        """Yield the fenced holders for a checkpoint. `restore_fenced` loads them."""
+        return (holder for holder, known in self._holders.items() if known.is_fenced)
+
+    def restore_fenced(self, holder: bytes) -> None:
+        self._holders[holder].is_fenced = True
+
     def locks(self) -> Iterator[tuple[LockKey, Lock]]:
         """Yield (key, lock) sorted by key, for a checkpoint. `restore` loads them."""
         for key in sorted(self._locks):
@@ -203,6 +273,7 @@ class LockTable:
         ):
             counted = Counter(key_id for holder in holders if (key_id := holder[:-ID_SIZE]))
             assert dict(counter) == dict(counted), "the counts of an access key's locks are wrong"
+        assert all(keys[holder] for holder in self.fenced()), "a fenced holder has no locks"
         renewals = [known.renewed_ms for known in self._holders.values()]
         assert renewals == sorted(renewals), "holders are not ordered by last renewal"
 

@@ -44,6 +44,10 @@ def _commit_files(request: m.CommitMany | m.CommitTogether) -> Sequence[Need]:
     return [Need(_put(request.overwrite or file.version > 0), file.path) for file in request.files] or [Need(APPEND)]
 
 
+def _lock(request: m.LockFile | m.GetLock) -> Sequence[Need]:
+    return (Need(APPEND if request.lock.is_exclusive else READ),)
+
+
 def _move(request: m.Rename | m.Exchange) -> Sequence[Need]:
     return Need(WRITE, request.source, is_entry=True), Need(WRITE, request.target, is_entry=True)
 
@@ -124,8 +128,9 @@ RULES: Final[dict[type[m.Message], Rule]] = {
     m.Rename: _move,
     m.Exchange: _move,
     # open files; `authorize` also checks their inodes
-    m.LockFile: lambda request: (Need(APPEND if request.lock.is_exclusive else READ),),
-    m.GetLock: _on_root(ANY),
+    m.LockFile: _lock,
+    m.GetLock: lambda request: _lock(request) if request.waits else (Need(ANY),),  # a waiter delays others
+    m.FollowTurns: _on_root(ANY),
     m.UnlockFile: _on_root(ANY),
     m.KeepLocks: _on_root(ANY),
     m.ListLocks: _on_root(ANY),

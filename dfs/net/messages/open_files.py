@@ -1,7 +1,8 @@
 """Requests about open files: locks, tracking of renamed files, and leases on unlinked files.
 
 `holder` is an ID that a client generates for itself. While it holds locks, the client renews its lease with
-`KeepLocks`. The locks are released after a minute without renewal.
+`KeepLocks`. The lease expires after a minute without renewal, and other clients can then take the locks. Below feature
+level 4 they are released at that time.
 """
 
 from __future__ import annotations
@@ -10,7 +11,8 @@ from dfs.net import parts as p
 from dfs.net.messages.base import Message, Mutation, message
 
 FOUND_FILES_MAX = 1000  # in one FindFiles
-HOLDER_LEASE_MS = 60_000  # the lease duration: a holder's locks are released after this long without renewal
+HOLDER_LEASE_MS = 60_000  # the lease duration: other clients can take a holder's locks after this long without renewal
+RETENTION_MS = 3 * 24 * 3_600_000  # how long the locks and deleted open files of a silent client are kept: a weekend
 
 
 @message(0x0190)
@@ -20,11 +22,16 @@ class LockFile(Mutation, frozen=True, array_like=True):
     A refused request changes nothing, except that a failed flock conversion releases the old lock. `is_new` means that
     the client (`holder`) believes it has no locks. Without it, the call fails with `Conflict` if the masters do not
     know the holder, which means that its locks were lost.
+
+    `waits` says whether the owner will wait if the request is refused, and so joins the file's queue; earlier releases
+    do not say. The leader sets `behind` to the request of an earlier waiter, which then counts as a conflicting lock.
     """
 
     holder: bytes
     lock: p.FileLock
     is_new: bool = False
+    waits: bool | None = None
+    behind: p.FileLock | None = None
 
 
 @message(0x0191)
@@ -45,21 +52,43 @@ class UnlockFile(Mutation, frozen=True, array_like=True):
 
 @message(0x0193)
 class GetLock(Message, frozen=True, array_like=True):
-    """Test whether a range of a file could be locked. Reply: LockReply."""
+    """Test whether a range of a file could be locked. Reply: LockReply.
+
+    With `waits` true, the owner joins the file's queue or stays in it, and earlier waiters count as conflicts. With
+    `waits` false, it leaves the queue.
+    """
 
     holder: bytes
     lock: p.FileLock
+    waits: bool | None = None
+
+
+@message(0x019A)
+class FollowTurns(Message, frozen=True, array_like=True):
+    """Wait up to `wait_ms` until a waiter of the client `holder` can take its lock. Reply: FollowTurnsReply."""
+
+    holder: bytes
+    wait_ms: int = 0
+
+
+@message(0x019B)
+class FollowTurnsReply(Message, frozen=True, array_like=True):
+    """The requests whose turn has come since the last reply. This is a hint: it only saves a waiter the next poll."""
+
+    ready: tuple[p.FileLock, ...]
 
 
 @message(0x0194)
 class KeepLocks(Mutation, frozen=True, array_like=True):
     """Renew the lease on all locks of the client `holder`, or with `is_last` release them.
 
-    Reply: Done, or `Conflict` if the client's locks were lost.
+    Reply: Done, or `Conflict` if the client has lost a lock. Its ID is then invalid for good. From feature level 4 on,
+    a call with a `successor` moves the locks that it has not lost to that new ID.
     """
 
     holder: bytes
     is_last: bool = False
+    successor: bytes = b""
 
 
 @message(0x0197)
@@ -114,6 +143,10 @@ class KeepOpen(Message, frozen=True, array_like=True):
 
     A mount sends this before it opens its first file, and then every `KEEP_OPEN_EVERY_MS`, even with no file open. A
     file without a name is released `HOLDER_LEASE_MS` after the last report of it. `Unsupported` means that the
-    cluster does not accept inode paths yet (`dfs.paths.at_inode`); after one success it always does."""
+    cluster does not accept inode paths yet (`dfs.paths.at_inode`); after one success it always does.
+
+    From feature level 4 on, a report with an ID of the mount (`holder`) also keeps the listed files that have no name
+    until the next report with that ID, for at most `RETENTION_MS`."""
 
     inodes: tuple[int, ...] = ()
+    holder: bytes = b""

@@ -84,7 +84,9 @@ def test_unresponsive_delegate_is_revoked_and_fenced(file: Delegated) -> None:
     applied = file.fenced_call("/data/before")
     assert file.outcome(applied) == "ok"
     file.revoke()
-    assert file.world.state.parts.locks.delegation(LockKey(file.inode, True)) is None, "all of them are revoked"
+    flock = replace(file.lock(), is_flock=True)
+    file.mount.do(m.ReturnDelegation, DELEGATE, second, (flock,), HOLDER, True)
+    assert file.mount.do(m.ListLocks, HOLDER).locks == (flock,), "nobody has wanted the other delegation"
     assert file.outcome(applied) == "ok", "a retry gets the original reply"
     assert file.outcome(file.fenced_call("/data/after")) == "fenced"
     assert file.other.code(m.Stat, "/data/after") == "not_found"
@@ -108,6 +110,24 @@ def test_delegation_expires_with_its_lease(file: Delegated) -> None:
     file.world.state.apply(0, replace(expire, passed_ms=m.HOLDER_LEASE_MS))
     assert file.outcome(file.fenced_call("/data/d")) == "fenced"
     assert file.other.do(m.GetLock, OTHER, file.lock()) == m.LockReply()
+
+
+@pytest.mark.parametrize("is_wanted", [False, True])
+def test_expired_delegation_is_lost_only_if_it_is_wanted(file: Delegated, is_wanted: bool) -> None:
+    file.world.state.apply(0, ExpireLocks(m.RETENTION_MS, m.HOLDER_LEASE_MS, 100))
+    if is_wanted:
+        assert file.other.do(m.LockFile, OTHER, file.lock(), True) == m.LockReply(), "no recall is needed"
+    assert file.outcome(file.fenced_call("/data/d")) == ("fenced" if is_wanted else "ok")
+
+
+@pytest.mark.parametrize("lost", [b"", DELEGATE, HOLDER])
+def test_both_ids_of_a_double_token_are_checked(file: Delegated, lost: bytes) -> None:
+    file.mount.do(m.LockFile, HOLDER, replace(file.lock(), is_flock=True), True)
+    if lost:
+        file.mount.do(m.KeepLocks, lost, True)
+    request: Any = file.mount.build(m.MakeDirectory, "/data/d")
+    request = replace(request, call=replace(request.call, fence=DELEGATE + HOLDER))
+    assert file.outcome(request) == ("fenced" if lost else "ok")
 
 
 def test_delayed_commands_do_not_affect_a_later_delegation(file: Delegated) -> None:

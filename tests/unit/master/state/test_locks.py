@@ -29,7 +29,7 @@ from dfs.net.parts import LOCK_END, CallId, FileLock
 HOLDERS = tuple(bytes([number]) * 16 for number in (1, 2, 3))
 SESSION = SessionId(b"s" * 16)
 LAST = 6  # in the model, this byte represents itself and all later bytes
-IDLE_MS = 60_000
+IDLE_MS = 150_000  # how long the locks of a silent holder are kept
 Owner = tuple[bytes, int]
 
 
@@ -39,39 +39,65 @@ class NaiveLocks:
 
     bytes_: dict[tuple[int, bool, int], dict[Owner, bool]] = field(default_factory=dict)
     silent_ms: dict[bytes, int] = field(default_factory=dict)
+    fenced: set[bytes] = field(default_factory=set)
+
+    def is_valid(self, holder: bytes) -> bool:
+        return holder in self.silent_ms and holder not in self.fenced
+
+    def has_locks(self, holder: bytes) -> bool:
+        return any(owner[0] == holder for byte in self.bytes_.values() for owner in byte)
 
     def of(self, lock: FileLock) -> list[dict[Owner, bool]]:
         covered = range(lock.start, LAST + 1 if lock.end == LOCK_END else lock.end)
         return [self.bytes_.setdefault((lock.inode, lock.is_flock, key), {}) for key in covered]
 
-    def is_free(self, holder: bytes, lock: FileLock) -> bool:
-        return not any(
-            owner != (holder, lock.owner) and (lock.is_exclusive or is_exclusive)
+    def rivals(self, holder: bytes, lock: FileLock) -> set[bytes]:
+        return {
+            owner[0]
             for byte in self.of(lock)
             for owner, is_exclusive in byte.items()
+            if owner != (holder, lock.owner) and (lock.is_exclusive or is_exclusive)
+        }
+
+    def is_free(self, holder: bytes, lock: FileLock) -> bool:
+        return not any(
+            self.is_valid(rival) and (rival == holder or self.silent_ms[rival] < m.HOLDER_LEASE_MS)
+            for rival in self.rivals(holder, lock)
         )
+
+    def evict(self, holder: bytes, lock: FileLock) -> None:
+        for byte in self.of(FileLock(lock.inode, 0, lock.is_flock, True, 0, LOCK_END)):
+            for owner in [owner for owner in byte if owner[0] == holder]:
+                del byte[owner]
+        self.fenced.add(holder)
+        if not self.has_locks(holder):
+            self.forget(holder)
 
     def apply(self, command: m.Message) -> str:
         """Return the expected outcome: "" for success, "blocked" for a lock conflict, or an error code."""
         match command:
             case m.LockFile(holder=holder, lock=lock, is_new=is_new):
-                if holder not in self.silent_ms and not is_new:
+                if holder in self.fenced or (holder not in self.silent_ms and not is_new):
                     return Conflict.code
                 self.silent_ms[holder] = 0
-                is_free = self.is_free(holder, lock)
+                is_free = self.is_free(holder, lock) and command.behind is None
+                for rival in self.rivals(holder, lock) if is_free else ():
+                    self.evict(rival, lock)
                 for byte in self.of(lock) if is_free or lock.is_flock else ():
                     byte.pop((holder, lock.owner), None)
                     if is_free:
                         byte[holder, lock.owner] = lock.is_exclusive
                 return "" if is_free else "blocked"
             case m.UnlockFile(holder=holder, lock=lock):
-                if holder not in self.silent_ms:
+                if not self.is_valid(holder):
                     return Conflict.code
                 self.silent_ms[holder] = 0
                 for byte in self.of(lock):
                     byte.pop((holder, lock.owner), None)
+            case m.KeepLocks(holder=holder, successor=successor) if successor:
+                return self.move(holder, successor)
             case m.KeepLocks(holder=holder, is_last=False):
-                if holder not in self.silent_ms:
+                if not self.is_valid(holder):
                     return Conflict.code
                 self.silent_ms[holder] = 0
             case m.KeepLocks(holder=holder):
@@ -79,12 +105,23 @@ class NaiveLocks:
             case ExpireLocks(passed_ms=passed_ms):
                 for holder in tuple(self.silent_ms):
                     self.silent_ms[holder] += passed_ms
-                    if self.silent_ms[holder] >= IDLE_MS:
+                    if self.silent_ms[holder] >= (IDLE_MS if self.has_locks(holder) else m.HOLDER_LEASE_MS):
                         self.forget(holder)
+        return ""
+
+    def move(self, holder: bytes, successor: bytes) -> str:
+        if holder in self.silent_ms:
+            if successor in self.silent_ms:
+                return Conflict.code
+            self.silent_ms[successor] = 0
+            for byte in self.bytes_.values():
+                byte.update({(successor, owner[1]): value for owner, value in byte.items() if owner[0] == holder})
+            self.forget(holder)
         return ""
 
     def forget(self, holder: bytes) -> None:
         self.silent_ms.pop(holder, None)
+        self.fenced.discard(holder)
         for byte in self.bytes_.values():
             for owner in [owner for owner in byte if owner[0] == holder]:
                 del byte[owner]
@@ -93,9 +130,9 @@ class NaiveLocks:
 class Master:
     """A state machine and a client that numbers its calls."""
 
-    def __init__(self) -> None:
+    def __init__(self, level: int = LEVEL) -> None:
         self.state, self.now_ms, self.sequence = MasterState(), 1_000, 0
-        self.state.apply(self.now_ms, RaiseLevel(LEVEL))
+        self.state.apply(self.now_ms, RaiseLevel(level))
 
     def call(self, kind: Callable[..., m.Message], *arguments: Any) -> m.Message:
         self.sequence += 1
@@ -140,9 +177,12 @@ def _run(rng: Random, count: int) -> None:
     for _ in range(count):
         holder, command = rng.choice(HOLDERS), None
         call = CallId(SESSION, master.sequence + 1, master.sequence + 1)
-        match rng.choices(("lock", "unlock", "keep", "end", "time", "reload"), (12, 4, 2, 1, 2, 1))[0]:
+        match rng.choices(("lock", "unlock", "keep", "move", "end", "time", "reload"), (12, 4, 2, 1, 1, 4, 1))[0]:
             case "lock":
-                command = m.LockFile(call, holder, _lock(rng), rng.random() < 0.8)
+                behind = _lock(rng) if rng.random() < 0.1 else None
+                command = m.LockFile(call, holder, _lock(rng), rng.random() < 0.8, behind=behind)
+            case "move":
+                command = m.KeepLocks(call, holder, successor=rng.choice(HOLDERS))
             case "unlock":
                 command = m.UnlockFile(call, holder, _lock(rng))
             case "keep":
@@ -150,7 +190,7 @@ def _run(rng: Random, count: int) -> None:
             case "end":
                 command = m.KeepLocks(call, holder, True)
             case "time":
-                command = ExpireLocks(IDLE_MS, rng.choice((5_000, 10_000, 50_000)), 1000)
+                command = ExpireLocks(IDLE_MS, rng.choice((5_000, 30_000, 60_000)), 1000)
         if command is None:
             master.reload()
             continue
@@ -223,6 +263,22 @@ def test_renewed_lease_keeps_locks_and_expired_lease_loses_them() -> None:
     lost = master.call(m.KeepLocks, HOLDERS[0])
     assert isinstance(lost, m.ErrorReply)
     assert lost.code == Conflict.code
+
+
+def test_expired_lock_blocks_until_it_is_released_at_level_3() -> None:
+    master = Master(3)
+    assert master.is_locked(HOLDERS[0], _flock(5, 1))
+    master.pass_time(m.HOLDER_LEASE_MS)
+    assert not master.is_locked(HOLDERS[1], _flock(5, 1))
+
+
+def test_expired_locks_make_room_in_a_crowded_table(monkeypatch: pytest.MonkeyPatch) -> None:
+    master = Master()
+    monkeypatch.setattr(locks, "LOCKS_MAX", 4)
+    for inode, holder in enumerate(HOLDERS):
+        assert master.is_locked(holder, _flock(inode, 1))
+    master.pass_time(m.HOLDER_LEASE_MS)
+    assert [holder for holder, _ in master.state.parts.locks.holders()] == list(HOLDERS[1:])
 
 
 def test_invalid_or_excess_lock_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
