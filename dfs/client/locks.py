@@ -1,8 +1,8 @@
 """Cluster-wide advisory file locks of one client, and the renewal of their lease.
 
-The masters release the locks of an unresponsive client, so a client with locks renews its lease every `RENEW_S`. A
-waiter polls with exponential backoff up to `PAUSE_MAX_S`. A poll is only a read on the masters; acquiring a lock is a
-Raft log entry.
+Other clients can take the locks of an unresponsive client, so a client with locks renews its lease every `RENEW_S`. A
+waiter polls with exponential backoff up to `PAUSE_MAX_S`, which keeps its place in the leader's queue. A poll is only a
+read on the masters; acquiring a lock is a Raft log entry.
 """
 
 from __future__ import annotations
@@ -12,17 +12,21 @@ import math
 import os
 import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from typing import Final, TypeVar
+from hashlib import blake2b
+from typing import Final, TypeAlias, TypeVar
 
 from dfs import paths
 from dfs.client.attributes import AttributeCalls
+from dfs.client.lock_turns import LockTurns
 from dfs.client.rpc.masters import Caller, Calls, Masters
+from dfs.clock import Deadline, boot_s
 from dfs.errors import Conflict, ConnectionFailed, DeadlineExceeded, DfsError, FileLocked, NoQuorum, NotFound
-from dfs.ids import new_session_id
+from dfs.ids import ID_SIZE, new_session_id
 from dfs.log import get_logger
 from dfs.net import messages as m
+from dfs.net.lock_ranges import lock_inode
 from dfs.net.parts import LOCK_END, CallId, FileLock, FileStatus
 from dfs.paths import AnyPath
 
@@ -31,9 +35,32 @@ RETRY_S: Final = 1.0  # delay after a failed lease renewal
 PAUSE_MIN_S: Final = 0.005  # initial polling interval for a contended lock
 PAUSE_MAX_S: Final = 0.2
 END_TIMEOUT_S: Final = 2.0  # for releasing locks on close; if that fails, they expire after a minute
+DOUBT_S: Final = m.HOLDER_LEASE_MS / 2000  # a lease that was last renewed this long ago may expire during a call
+RENEWAL_WAIT_S: Final = 2.0  # how long calls wait for the renewal of such a lease
 T = TypeVar("T", bound=m.Message)
+OwnerKey: TypeAlias = tuple[int, bool, int]  # inode, is_flock, owner
 
 log = get_logger(__name__)
+
+
+def owner_key(lock: FileLock) -> OwnerKey:
+    return lock.inode, lock.is_flock, lock.owner
+
+
+class HolderListener:
+    """Receives the changes of a `LockHolder`, under its lock. A mount records them for its next daemon."""
+
+    def on_use(self, holder: bytes) -> None:
+        """Handle an ID that the masters are about to learn."""
+
+    def on_replace(self, holder: bytes, kept: Sequence[FileLock]) -> None:
+        """Handle a new ID. All locks except `kept` are lost."""
+
+    def on_resume(self, locks: Sequence[FileLock], owed: Sequence[FileLock]) -> None:
+        """Handle the locks that the masters list for a resumed ID. The unlocks in `owed` have not reached them."""
+
+    def on_owe(self, owed: Sequence[FileLock]) -> None:
+        """Handle a change of the unlocks that have not reached the masters."""
 
 
 class LockHolder(Caller):
@@ -41,31 +68,45 @@ class LockHolder(Caller):
 
     def __init__(self, masters: Masters, calls: Calls, timeout_s: float) -> None:
         super().__init__(masters, calls, timeout_s)
-        self.id = bytes(new_session_id())  # replaced when the lease is lost
-        self._lock = threading.Lock()
-        self._held: set[tuple[int, bool, int]] = set()  # (inode, is_flock, owner) of locks that may be held
-        self._deferred_unlocks: list[FileLock] = []  # deferred unlocks
-        self._unlock_mutex = threading.Lock()  # held while a deferred unlock is in flight
-        self._unlocking_owner: tuple[int, bool, int] | None = None  # the owner of that unlock
+        self.id = bytes(new_session_id())  # replaced when a lock is lost
+        self.listener = HolderListener()
+        self.turns = LockTurns(lambda wait_ms: self._ask(m.FollowTurns(self.id, wait_ms), m.FollowTurnsReply).ready)
+        self._lock = threading.Condition()
+        self._held: set[OwnerKey] = set()  # the owners that may hold locks
+        self._owed: list[FileLock] = []  # unlocks that have not reached the masters
+        self._unlock_mutex = threading.Lock()  # held while those are sent
+        self._replace_mutex = threading.Lock()  # held while `id` is replaced
         self._is_registered = False  # the masters have registered this holder, and its lease is being renewed
         self._needs_fetch = False  # the held locks have not been fetched since `resume`
-        self.note: Callable[[bytes], None] = lambda _holder: None  # called with each `id` before its first use
+        self._is_suspect = False  # the masters may have rejected `id`
+        self._renewed_s = boot_s()  # when the last successful renewal was sent
+        self._awaited_s: float | None = None  # since when calls have waited for a renewal
         self._renewer: threading.Thread | None = None
-        self._is_closed = threading.Event()
+        self._is_due = threading.Event()  # wakes the renewer
+        self._is_closed = False
 
     def may_have(self, inode: int, owner: int, *, is_flock: bool) -> bool:
         """Return whether `owner` may hold locks on the file."""
         return self._needs_fetch or (inode, is_flock, owner) in self._held
+
+    def has_level(self, level: int) -> bool:
+        """Return whether the cluster has reached a feature level."""
+        return self._has_feature_level(level)
 
     def may_have_any(self, inode: int, is_flock: bool) -> bool:
         """Return whether any owner is known to hold such locks on the file."""
         with self._lock:
             return any(owner[:2] == (inode, is_flock) for owner in self._held)
 
-    def resume(self, holder: bytes) -> None:
-        """Take over the file locks of a dead process with the ID `holder`. The list of locks is fetched later."""
+    def resume(self, holder: bytes, held: Iterable[OwnerKey] = (), owed: Iterable[FileLock] = ()) -> None:
+        """Take over the file locks of a dead process with the ID `holder`, and the unlocks that it has not sent.
+        `held` has owners that are known to hold locks; the complete list is fetched later."""
         with self._lock:
-            self.id, self._needs_fetch = holder, True
+            self.id, self._needs_fetch, self._is_suspect = holder, True, True
+            self._is_registered = True  # registering the ID again would make the token of a lost lock valid
+            self._held.update(held)
+            self._owed += owed
+            self._is_due.set()
             self._start_renewer()
 
     def _fetch_held(self) -> None:
@@ -75,8 +116,9 @@ class LockHolder(Caller):
         locks = self._ask(m.ListLocks(self.id), m.ListLocksReply).locks
         with self._lock:
             if self._needs_fetch:
-                self._held |= {(lock.inode, lock.is_flock, lock.owner) for lock in locks}
-                self._is_registered, self._needs_fetch = bool(locks), False
+                self._held.update(map(owner_key, locks))
+                self.listener.on_resume(locks, self._owed)
+                self._needs_fetch = False
 
     def _start_renewer(self) -> None:
         """Start the thread that renews the locks' lease, unless it is running. The caller holds `_lock`."""
@@ -85,12 +127,17 @@ class LockHolder(Caller):
             renewer.start()  # may fail at the thread limit, so assign afterwards
             self._renewer = renewer
 
-    def take(self, lock: FileLock) -> m.LockReply:
-        """Try to lock a range without waiting. On a conflict, the reply's `blocker` is the conflicting lock."""
-        reply = self.acquire([lock], lambda call, holder, is_new: m.LockFile(call, holder, lock, is_new), m.LockReply)
+    # --- locking ----------------------------------------------------------------------------------------------
+
+    def take(self, lock: FileLock, *, waits: bool = False) -> m.LockReply:
+        """Try to lock a range without blocking. On a conflict, the reply's `blocker` is the conflicting lock or an
+        earlier request. With `waits`, the owner then joins the queue, and must poll with `blocker` or call `leave`."""
+        reply = self.acquire(
+            [lock], lambda call, holder, is_new: m.LockFile(call, holder, lock, is_new, waits), m.LockReply
+        )
         if reply.blocker is not None and lock.is_flock:  # a failed flock conversion also drops the old lock
             with self._lock:
-                self._held.discard((lock.inode, lock.is_flock, lock.owner))
+                self._held.discard(owner_key(lock))
         return reply
 
     def acquire(
@@ -98,14 +145,13 @@ class LockHolder(Caller):
     ) -> T:
         """Send `build(call ID, holder ID, is_new)`, a request that may give this holder `locks`."""
         self._fetch_held()
-        owners = {(lock.inode, lock.is_flock, lock.owner) for lock in locks}
-        for owner in owners:
-            self._flush_deferred_unlocks(owner)
+        owners = set(map(owner_key, locks))
+        self._send_owed(owners)  # sent later, they could release the new lock
         with self._lock:
-            holder, is_new = self.id, not self._is_registered
+            holder, is_new, sent_s = self.id, not self._is_registered, boot_s()
             self._held |= owners  # before the request, because its outcome may be unknown
             if is_new:
-                self.note(holder)
+                self.listener.on_use(holder)
             self._start_renewer()
         try:
             answer = self._change(lambda call: build(call, holder, is_new), reply)
@@ -114,38 +160,58 @@ class LockHolder(Caller):
             return self.acquire(locks, build, reply)
         with self._lock:
             is_lost = holder != self.id  # another thread saw the lease expire, possibly before this request
-            self._is_registered |= not is_lost
+            if not is_lost:
+                self._is_registered, self._renewed_s = True, sent_s
         if is_lost and getattr(answer, "blocker", None) is None:
             self._renew_lease(holder, is_last=True)
             return self.acquire(locks, build, reply)
         return answer
 
-    def blocker(self, lock: FileLock) -> m.LockReply:
-        """Query the lock that conflicts with `lock`, if any, like F_GETLK."""
-        return self._ask(m.GetLock(self.id, lock), m.LockReply)
+    def blocker(self, lock: FileLock, *, waits: bool = False) -> m.LockReply:
+        """Query the lock that conflicts with `lock`, if any, like F_GETLK. `waits`: this is the poll of a waiter."""
+        return self._ask(m.GetLock(self.id, lock, waits or None), m.LockReply)
+
+    def leave(self, lock: FileLock) -> None:
+        """Try to leave the queue for a lock. Otherwise the leader notices that the polls have stopped."""
+        with suppress(DfsError):
+            deadline = Deadline.after(min(self._timeout_s, END_TIMEOUT_S))
+            self._masters.call(m.GetLock(self.id, lock, waits=False), m.LockReply, deadline)
 
     def wait(self, lock: FileLock, wait_s: float) -> m.LockReply:
         """Lock a range, waiting up to `wait_s`. On timeout, the reply's `blocker` is the conflicting lock."""
-        until_s, pause_s = time.monotonic() + wait_s, PAUSE_MIN_S
-        reply = self.take(lock)
-        while reply.blocker is not None and (left_s := until_s - time.monotonic()) > 0:
-            time.sleep(min(pause_s, left_s))
-            pause_s = min(2 * pause_s, PAUSE_MAX_S)
-            reply = self.blocker(lock)
-            if reply.blocker is None:
-                reply = self.take(lock)
+        until_s, pause_s, is_turn = time.monotonic() + wait_s, PAUSE_MIN_S, threading.Event()
+        reply = self.take(lock, waits=wait_s > 0)
+        if reply.blocker is None or wait_s <= 0:
+            return reply
+        with self.turns.following(lambda ready: is_turn.set() if ready == lock else None):
+            while reply.blocker is not None and (left_s := until_s - time.monotonic()) > 0:
+                is_turn.wait(min(pause_s, left_s))
+                is_turn.clear()
+                pause_s = min(2 * pause_s, PAUSE_MAX_S)
+                reply = self.blocker(lock, waits=True)
+                if reply.blocker is None:
+                    reply = self.take(lock, waits=True)
+        if reply.blocker is not None:
+            self.leave(lock)
         return reply
 
-    def release(self, lock: FileLock) -> None:
-        """Unlock a range."""
-        holder = self.id
+    # --- unlocking --------------------------------------------------------------------------------------------
+
+    def release(self, lock: FileLock) -> bool:
+        """Unlock a range. Return False if the owner had no locks on the file, as after their loss."""
+        self._fetch_held()
+        with self._lock:
+            holder, owner = self.id, owner_key(lock)
+            was_held = owner in self._held
         try:
             self._change(lambda call: m.UnlockFile(call, holder, lock), m.Done)
         except Conflict as error:
             self.lose(holder, error)
+            return self.release(lock) if owner in self._held else False
         if (lock.start, lock.end) == (0, LOCK_END):
             with self._lock:
-                self._held.discard((lock.inode, lock.is_flock, lock.owner))
+                self._held.discard(owner)
+        return was_held
 
     def give_up(self, lock: FileLock) -> None:
         """Unlock a range; if that fails, retry in the background, because the caller will not."""
@@ -158,83 +224,129 @@ class LockHolder(Caller):
     def owe(self, lock: FileLock) -> None:
         """Queue an unlock request for the background thread that renews the lease to send."""
         with self._lock:
-            self._deferred_unlocks.append(lock)
+            self._set_owed([*self._owed, lock])
             self._start_renewer()
 
-    def _flush_deferred_unlocks(self, owner: tuple[int, bool, int]) -> None:
-        """Send an owner's deferred unlocks before it locks again; sent later, they could release the new lock."""
-        while True:
-            with self._lock:
-                deferred = [lock for lock in self._deferred_unlocks if (lock.inode, lock.is_flock, lock.owner) == owner]
-                is_unlocking = self._unlocking_owner == owner
-                if not deferred and not is_unlocking:
-                    return
-                if not is_unlocking:
-                    self._deferred_unlocks.remove(deferred[0])
-            if is_unlocking:
-                with self._unlock_mutex:  # wait for the in-flight unlock
-                    continue
-            try:
-                self.release(deferred[0])
-            except BaseException:
-                self.owe(deferred[0])
-                raise
+    def _set_owed(self, owed: list[FileLock]) -> None:
+        """The caller holds `_lock`."""
+        self._owed = owed
+        self.listener.on_owe(owed)
 
-    def _send_deferred_unlock(self) -> None:
-        """Send one queued unlock request to the masters."""
-        with self._unlock_mutex:
-            with self._lock:
-                if not self._deferred_unlocks:
-                    return
-                lock = self._deferred_unlocks.pop(0)
-                self._unlocking_owner = lock.inode, lock.is_flock, lock.owner
-            try:
-                self.give_up(lock)
-            finally:
-                self._unlocking_owner = None
+    def _send_owed(self, owners: set[OwnerKey] | None = None) -> None:
+        """Send the queued unlocks of some owners, or of all. Each stays in the queue until the masters have replied."""
+
+        def first() -> FileLock | None:
+            return next((lock for lock in self._owed if owners is None or owner_key(lock) in owners), None)
+
+        while first() is not None:
+            with self._unlock_mutex:
+                if (lock := first()) is not None:
+                    self.release(lock)
+                    with self._lock:
+                        self._set_owed([one for one in self._owed if one is not lock])
 
     def close(self) -> None:
         """Release all locks, waiting at most `END_TIMEOUT_S` for the masters."""
-        self._is_closed.set()
+        self._is_closed = True
+        self._is_due.set()
         if self._is_registered and self._held:
             self._timeout_s = min(self._timeout_s, END_TIMEOUT_S)
             with suppress(DfsError):
                 self._renew_lease(self.id, is_last=True)
 
+    # --- the lease --------------------------------------------------------------------------------------------
+
     def _renew_lease(self, holder: bytes, *, is_last: bool = False) -> None:
         self._change(lambda call: m.KeepLocks(call, holder, is_last), m.Done)
 
-    def lose(self, holder: bytes, error: DfsError) -> None:
-        """Forget all locks and generate a new lock holder ID, after the masters expired this client's lease."""
+    def suspect(self, holder: bytes) -> None:
+        """Record that the masters have rejected a fencing token with this ID, and find out why in the background."""
         with self._lock:
+            if holder == self.id:
+                self._is_suspect = True
+                self._is_due.set()
+                self._start_renewer()
+
+    def verify(self) -> None:
+        """Try to find out now which locks are lost, if the ID is suspect."""
+        if self._is_suspect:
+            with suppress(DfsError):
+                self._confirm()
+
+    def await_renewal(self) -> None:
+        """Wait briefly for a renewal if a lock may be lost, as after a suspend. The other locks then have a new ID."""
+        with self._lock:
+            if self._is_in_doubt():
+                if self._awaited_s is None:
+                    self._awaited_s = time.monotonic()
+                    self._is_due.set()
+                left_s = self._awaited_s + RENEWAL_WAIT_S - time.monotonic()
+                self._lock.wait_for(lambda: not self._is_in_doubt(), left_s)
+
+    def _is_in_doubt(self) -> bool:
+        return self._is_suspect or (self._is_registered and boot_s() - self._renewed_s > DOUBT_S)
+
+    def _confirm(self) -> None:
+        """Renew the lease, or replace the ID if a lock is lost."""
+        self._fetch_held()
+        with self._lock:
+            holder, sent_s = self.id, boot_s()
+            if not self._is_registered and not self._is_suspect:
+                return  # the first lock is in flight, and a renewal would report it as lost
+        try:
+            self._renew_lease(holder)
+        except Conflict as error:
+            self.lose(holder, error)
+        with self._lock:
+            if holder == self.id:
+                self._set_renewed(sent_s)
+
+    def _set_renewed(self, sent_s: float) -> None:
+        """The caller holds `_lock`."""
+        self._renewed_s, self._awaited_s, self._is_suspect = sent_s, None, False
+        self._lock.notify_all()
+
+    def lose(self, holder: bytes, error: DfsError) -> None:
+        """Continue under a new ID, with the locks that no other client has taken, after the masters rejected `holder`.
+
+        The new ID is derived from the old one, so a call with an unknown outcome can be repeated, even by a successor.
+        """
+        with self._replace_mutex:
             if self.id != holder:
                 return
-            if self._is_registered:
-                log.error("locks_lost", count=len(self._held), reason=error.message)
-            self.id, self._is_registered, self._needs_fetch = bytes(new_session_id()), False, False
-            self._held.clear()
-            self._deferred_unlocks.clear()
+            successor, sent_s = blake2b(holder, digest_size=ID_SIZE).digest(), boot_s()
+            with suppress(Conflict):  # below feature level 4, all locks are lost
+                self._change(lambda call: m.KeepLocks(call, holder, successor=successor), m.Done)
+            kept = self._ask(m.ListLocks(successor), m.ListLocksReply).locks
+            with self._lock:
+                owners = set(map(owner_key, kept))
+                if self._is_registered and (lost := self._held - owners):
+                    log.error("locks_lost", count=len(lost), reason=error.message)
+                self.listener.on_use(successor)
+                self.id, self._held, self._is_registered, self._needs_fetch = successor, owners, bool(kept), False
+                self.listener.on_replace(successor, kept)
+                self._set_owed([lock for lock in self._owed if owner_key(lock) in owners])
+                self._set_renewed(sent_s)
+                if kept:
+                    self._start_renewer()
 
     def _renew(self) -> None:
-        """Renew the lease and send deferred unlocks while this client has locks (thread entry point)."""
-        pause_s = 0.0 if self._needs_fetch else RENEW_S
-        while not self._is_closed.wait(pause_s):
+        """Renew the lease and send queued unlocks while this client has locks (thread entry point)."""
+        pause_s = RENEW_S
+        while True:
+            self._is_due.wait(pause_s)
+            self._is_due.clear()
+            if self._is_closed:
+                return
             with self._lock:
-                if not self._held and not self._deferred_unlocks and not self._needs_fetch:
+                if not self._held and not self._owed and not self._is_suspect:
                     self._is_registered, self._renewer = False, None
+                    self._lock.notify_all()
                     return
-                holder = self.id
             pause_s = RENEW_S
             try:
-                self._fetch_held()
-                with self._lock:
-                    holder, is_registered = self.id, self._is_registered
-                if is_registered:  # otherwise the first lock is in flight, and a renewal would report it as lost
-                    self._renew_lease(holder)
-                for _ in range(len(self._deferred_unlocks)):
-                    self._send_deferred_unlock()
-            except Conflict as error:
-                self.lose(holder, error)
+                self._confirm()
+                self._send_owed()
             except DfsError as error:
                 log.warning("locks_not_renewed", reason=error.message)
                 pause_s = RETRY_S
@@ -257,8 +369,8 @@ class LockCalls(AttributeCalls):
         The lock is exclusive unless `shared` is set, and is the same lock that `flock` takes on a mount. Wait at most
         `timeout_s` (None: indefinitely), then raise `FileLocked`.
 
-        Locks expire about a minute after their process dies or loses contact with the masters. If the lock expired
-        during the block, leaving the block raises `Conflict`.
+        Waiters are served in the order of their arrival. Another client can take the lock about a minute after its
+        process dies or loses contact with the masters. Leaving the block then raises `Conflict`.
         """
         path = paths.normalise(path)
         self._require_attributes()
@@ -266,10 +378,9 @@ class LockCalls(AttributeCalls):
         owner = next(self._lock_owners)
         while True:
             inode = self._lockable(path).inode
-            lock = FileLock(inode, owner, True, not shared, 0, LOCK_END, os.getpid())
+            lock = FileLock(lock_inode(path, inode), owner, True, not shared, 0, LOCK_END, os.getpid())
             try:
                 reply = self._locks.wait(lock, until_s - time.monotonic())
-                holder = self._locks.id
                 if reply.blocker is None and self._lockable(path).inode == inode:
                     break
             except (ConnectionFailed, DeadlineExceeded, NoQuorum):  # an immediate unlock would time out too
@@ -277,6 +388,7 @@ class LockCalls(AttributeCalls):
                 raise
             except BaseException:
                 self._locks.give_up(lock)
+                self._locks.leave(lock)
                 raise
             if reply.blocker is not None:
                 raise FileLocked(f"{path!r} is locked by another holder")
@@ -287,11 +399,11 @@ class LockCalls(AttributeCalls):
             self._locks.give_up(lock)
             raise
         try:
-            self._locks.release(lock)
+            was_held = self._locks.release(lock)
         except BaseException:
             self._locks.owe(lock)
             raise
-        if holder != self._locks.id:
+        if not was_held:
             raise Conflict(f"the lock on {path!r} was lost while in use; another client may have acquired it")
 
     def _lockable(self, path: str) -> FileStatus:

@@ -6,8 +6,8 @@ A file that is locked repeatedly without contention is delegated. A delegation i
   read, so two clients are never granted conflicting locks, whatever their clocks do.
 - *Returning*: it was recalled or is old, or the outcome of a call is unknown. No lock is granted until the masters
   have taken over the locks in `returned`. Unlocks that happen meanwhile are sent afterwards.
-- *Lost*: the masters have revoked all delegations of this mount. New locks on the file fail until its processes have
-  released the lost ones.
+- *Lost*: the masters have revoked it. New locks on the file fail until its processes have released the lost ones. A
+  revocation makes the delegate's ID invalid, so the mount returns its other delegations.
 
 While a lock is held under a delegation, the mutations that depend on it (dfs.mount.fencing) carry the delegate's ID
 as a fencing token. After a revocation the masters reject those mutations. The mount keeps sending the token until the
@@ -21,18 +21,19 @@ import threading
 import time
 from collections import OrderedDict
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass, field
 from typing import Final, Protocol
 
 from dfs import errors
-from dfs.ids import new_session_id
+from dfs.feature_level import LEVEL_LOCK_RETENTION
+from dfs.ids import ID_SIZE, new_session_id
 from dfs.log import get_logger
 from dfs.mount.client import MountClient
-from dfs.mount.fencing import UNKNOWN, OrdinaryLocks, Scope, Sessions, current_change, session_of
+from dfs.mount.fencing import UNKNOWN, OrdinaryLocks, Scope, Sessions, current_change, key_of, range_of, session_of
 from dfs.mount.handover.state import DelegationNote, HandoverState
 from dfs.net import messages as m
-from dfs.net.lock_ranges import Lock, LockKey, first_conflict, with_lock, without_range
+from dfs.net.lock_ranges import SNAPSHOT_INODES, Lock, LockKey, first_conflict, with_lock, without_range
 from dfs.net.parts import LOCK_END, FileLock
 
 UNLOCKS_MIN: Final = 3  # a file is delegated after this many unlocks, each within `KEEP_S` of the previous one
@@ -71,6 +72,7 @@ class _Delegation:
     confirmed_s: float = field(default_factory=time.monotonic)
     is_revalidated: bool = False  # the file was revalidated after the last confirmation
     sessions: Sessions = field(default_factory=lambda: Sessions(UNKNOWN))  # of its locks since it was last idle
+    is_revoked: bool = False  # the masters have refused to take it back
 
     @property
     def scope(self) -> Scope:
@@ -94,14 +96,6 @@ class _Usage:
     contended_s: float = -math.inf
 
 
-def _key(lock: FileLock) -> LockKey:
-    return LockKey(lock.inode, lock.is_flock)
-
-
-def _range(lock: FileLock) -> Lock:
-    return Lock(lock.start, lock.end, b"", lock.owner, lock.is_exclusive, lock.pid)
-
-
 def _file_lock(key: LockKey, lock: Lock) -> FileLock:
     return FileLock(key.inode, lock.owner, key.is_flock, lock.is_exclusive, lock.start, lock.end, lock.pid)
 
@@ -118,7 +112,8 @@ class DelegatingHolder:
         self._lock = threading.Lock()
         self._renewal = threading.Lock()  # held while a delegation is acquired or the delegate's ID is replaced
         self._delegations: dict[LockKey, _Delegation] = {}
-        self._ordinary = OrdinaryLocks(self._holder, self._discard)
+        # Inode paths imply `LEVEL_DELEGATIONS`.
+        self._ordinary = OrdinaryLocks(self._holder, handover, self._discard, lambda: self._adapter.has_inodes)
         self._usage: OrderedDict[LockKey, _Usage] = OrderedDict()
         self._delegate, self._is_new, self._is_lost = bytes(new_session_id()), True, False
         self._is_denied = False  # the access key lacks the rights for delegations
@@ -127,12 +122,12 @@ class DelegatingHolder:
         for slot, note in handover.delegations():
             self._delegate, self._is_new = note.delegate, False
             note.returned = note.locks if note.returned is None else note.returned
-            found = _Delegation(note, slot)
+            found = _Delegation(note, slot, sessions=Sessions(*note.sessions or (UNKNOWN,)))
             self._delegations[found.key] = found
         self._calls.fence, self._calls.on_fenced = self._fence, self._lose
 
     def start(self) -> None:
-        """Start returning the delegations of the previous daemon. Call this after its locks have been resumed."""
+        """Start returning the delegations of the previous daemon."""
         if self._delegations:
             self._start_thread()
 
@@ -158,13 +153,22 @@ class DelegatingHolder:
         is_granted = self._ordinary.has(LockKey(inode, is_flock), owner)  # `_holder` forgets lost locks
         return is_granted or self._holder.may_have(inode, owner, is_flock=is_flock)
 
+    def has(self, lock: FileLock) -> bool:
+        """Return whether the owner of a request was granted locks on the file, as far as that can be known."""
+        held = self._delegations.get(key_of(lock))
+        is_delegated = held is not None and any(one.owner == lock.owner for one in held.note.locks)
+        return is_delegated or self._ordinary.has(key_of(lock), lock.owner) or not self._adapter.has_inodes
+
     def is_lost(self, lock: FileLock) -> bool:
         """Return whether the locks on a file are known to be lost."""
-        return (self._is_lost and _key(lock) in self._delegations) or self._ordinary.is_lost(_key(lock))
+        self._holder.verify()
+        self._salvage()
+        held = self._delegations.get(key_of(lock))
+        return (held is not None and held.is_revoked) or self._ordinary.is_lost(key_of(lock))
 
-    def take(self, lock: FileLock) -> m.LockReply:
-        """Try to lock a range without waiting. Raise `Fenced` while a lock on the file is lost."""
-        key, wanted, session = _key(lock), _range(lock), session_of(lock.pid)
+    def take(self, lock: FileLock, *, waits: bool = False) -> m.LockReply:
+        """Try to lock a range, like `LockHolder.take`. Raise `Fenced` while a lock on the file is lost."""
+        key, wanted, session = key_of(lock), range_of(lock), session_of(lock.pid)
         if self._ordinary.is_lost(key):
             raise errors.Fenced(_NOT_RELEASED)
         if self._is_wanted(key):
@@ -178,35 +182,46 @@ class DelegatingHolder:
                     locks = tuple(with_lock(locks, wanted))
                 elif key.is_flock:  # a failed conversion drops the old lock
                     locks = tuple(without_range(locks, wanted))
-                if len(locks) < m.DELEGATED_LOCKS_MAX:
+                if blocker is not None and waits:  # the leader orders all waiters
+                    self._note_contention(key)
+                elif len(locks) < m.DELEGATED_LOCKS_MAX:
                     self._set_locks(held, locks)
                     return self._reply(key, blocker)
                 self._return(held)
-        return self._noted(key, self._take_ordinary(lock, session))
+        return self._noted(key, self._take_ordinary(lock, session, waits=waits))
 
-    def _take_ordinary(self, lock: FileLock, session: int) -> m.LockReply:
-        key, reply = _key(lock), self._holder.take(lock)
+    def _take_ordinary(self, lock: FileLock, session: int, *, waits: bool) -> m.LockReply:
+        key, asked_as, reply = key_of(lock), self.id, self._holder.take(lock, waits=waits)
         if self._ordinary.is_lost(key):  # this request has found that the lease has expired
             if reply.blocker is None:
                 self._holder.give_up(lock)
             raise errors.Fenced(_NOT_RELEASED)
-        if reply.blocker is None and self._adapter.has_inodes:  # implies `LEVEL_DELEGATIONS`
-            self._ordinary.add(key, [_range(lock)], Sessions(session))
-        elif reply.blocker is not None and key.is_flock:  # a failed conversion drops the old lock
-            self._ordinary.remove(key, _range(lock))
+        if reply.blocker is None:
+            self._ordinary.add(key, [range_of(lock)], Sessions(session), asked_as)
+        elif key.is_flock:  # a failed conversion drops the old lock
+            self._ordinary.remove(key, range_of(lock))
         return reply
 
-    def blocker(self, lock: FileLock) -> m.LockReply:
-        """Query the lock that conflicts with `lock`, if any."""
-        key = _key(lock)
+    def blocker(self, lock: FileLock, *, waits: bool = False) -> m.LockReply:
+        """Query the lock that conflicts with `lock`, if any. `waits`: this is the poll of a waiter."""
+        key = key_of(lock)
         with self._valid(key) as held:
             if held is not None:
-                return self._reply(key, first_conflict(held.note.locks, _range(lock)))
-        return self._noted(key, self._holder.blocker(lock))
+                return self._reply(key, first_conflict(held.note.locks, range_of(lock)))
+        return self._noted(key, self._holder.blocker(lock, waits=waits))
+
+    def leave(self, lock: FileLock) -> None:
+        """Try to leave the queue for a lock."""
+        self._holder.leave(lock)
+
+    def following(self, on_turn: Callable[[FileLock], None]) -> AbstractContextManager[None]:
+        """Call `on_turn` in another thread with each waiting request whose turn comes during the block."""
+        return self._holder.turns.following(on_turn)
 
     def give_up(self, lock: FileLock) -> None:
         """Unlock a range. If the masters cannot be reached, they are told later."""
-        key = _key(lock)
+        key = key_of(lock)
+        self._salvage()
         with self._locked(key) as held:
             if held is not None:
                 self._unlock(held, lock)
@@ -216,12 +231,12 @@ class DelegatingHolder:
             self._holder.give_up(lock)
             if (lock.start, lock.end) == (0, LOCK_END):
                 self._count_unlock(key)
-        self._ordinary.remove(key, _range(lock))  # afterwards, because the request may find that the lock is lost
+        self._ordinary.remove(key, range_of(lock))  # afterwards, because the request may find that the lock is lost
 
     def revalidation(self, lock: FileLock) -> Callable[[], None] | None:
         """Return a function to call once the file of a new lock has been revalidated, or None if that is not needed:
         it was revalidated, and has been locked under a delegation ever since."""
-        held = self._delegations.get(_key(lock))
+        held = self._delegations.get(key_of(lock))
         if held is None:
             return lambda: None
         return None if held.is_revalidated else lambda: setattr(held, "is_revalidated", True)
@@ -230,7 +245,7 @@ class DelegatingHolder:
         return m.LockReply() if blocker is None else m.LockReply(_file_lock(key, blocker), self.id)
 
     def _unlock(self, held: _Delegation, lock: FileLock) -> None:
-        locks = tuple(without_range(held.note.locks, _range(lock)))
+        locks = tuple(without_range(held.note.locks, range_of(lock)))
         if locks == held.note.locks:
             if held.note.returned is not None and self._holder.may_have(lock.inode, lock.owner, is_flock=lock.is_flock):
                 self._holder.owe(lock)  # an ordinary lock may have overtaken a request for the delegation
@@ -244,7 +259,7 @@ class DelegatingHolder:
                 self._return(held)
 
     def _set_locks(self, held: _Delegation, locks: tuple[Lock, ...]) -> None:
-        held.note.locks = locks
+        held.note.locks, held.note.sessions = locks, held.sessions.ids
         self._save(held)
 
     def _save(self, held: _Delegation) -> None:
@@ -273,7 +288,7 @@ class DelegatingHolder:
                 if held is None or (is_valid and not self._is_lost):
                     yield held
                     return
-            if not self._recover():
+            if not self._recover() and key in self._delegations:
                 raise errors.Fenced(_NOT_RELEASED)
 
     def _confirm(self, held: _Delegation) -> bool:
@@ -321,6 +336,7 @@ class DelegatingHolder:
             and now_s - usage.contended_s >= BACKOFF_S
             and self._adapter.has_inodes  # implies `LEVEL_DELEGATIONS`
             and not self._is_denied
+            and key.inode < SNAPSHOT_INODES
             and not self._holder.may_have_any(*key)
         )
 
@@ -328,6 +344,7 @@ class DelegatingHolder:
 
     def _acquire(self, key: LockKey) -> None:
         """Try to acquire a delegation. After an unknown outcome it is in the returning state."""
+        has_double_tokens = self._holder.has_level(LEVEL_LOCK_RETENTION)
         if not self._recover() or not self._renewal.acquire(blocking=False):
             return
         try:
@@ -336,7 +353,7 @@ class DelegatingHolder:
             if self._is_lost or is_pending or key in self._delegations or len(self._delegations) >= DELEGATIONS_MAX:
                 return
             delegation = m.Delegation(*key, self._handover.records.next_sequence())
-            held = _Delegation(DelegationNote(self._delegate, delegation, returned=()))
+            held = _Delegation(DelegationNote(self._delegate, delegation, (), (), has_double_tokens=has_double_tokens))
             with held.mutex:
                 with self._lock:
                     self._start_thread()
@@ -369,8 +386,11 @@ class DelegatingHolder:
         if note.has_dirty_data:  # the next holder of the lock expects that data
             self._files.commit_inode(key.inode)
         locks = tuple(_file_lock(key, lock) for lock in note.returned)
+        asked_as = self.id
         self._calls.give_back(note.delegate, note.delegation, locks)
-        self._ordinary.add(key, note.locks, held.sessions)
+        for lock in note.unlocks:  # an earlier daemon may have got further
+            self._ordinary.remove(key, range_of(lock))
+        self._ordinary.add(key, note.locks, held.sessions, asked_as)
         for lock in note.unlocks:
             self._holder.give_up(lock)
         self._drop(held)
@@ -385,31 +405,51 @@ class DelegatingHolder:
     def _fence(self) -> bytes:
         """Return the fencing token for this thread's mutation, or b"" if it depends on no lock.
 
-        A call has room for one token: an ID that is known to be lost, or else the delegate's, which is revoked sooner.
+        Below feature level 4, a token has room for one ID: one that is known to be lost, or else the delegate's, which
+        is revoked sooner.
         """
         if (change := current_change.get()) is None:
             return b""
         in_use = [held for held in tuple(self._delegations.values()) if held.is_in_use]
-        delegated = [held.note.delegate for held in in_use if held.scope.overlaps(change)]
-        ordinary = self._ordinary.tokens(change)  # second, because a return moves locks there
-        return next(iter((*(ordinary - {self._holder.id}), *delegated, *ordinary)), b"")
+        delegated = next((held.note for held in in_use if held.scope.overlaps(change)), None)
+        ordinary, is_lost = self._ordinary.token(change)  # second, because a return moves locks there
+        if delegated is None or is_lost:
+            return ordinary
+        return delegated.delegate + ordinary if delegated.has_double_tokens else delegated.delegate
 
     def _discard(self, lost: list[Scope]) -> None:
         error = errors.Fenced("the changes were discarded, because a lock on this mount was lost")
         self._files.discard_dirty(lost, error)
 
-    def _lose(self, delegate: bytes) -> None:
-        """Record that the masters have rejected a token: the ID of the delegate or of the ordinary locks' holder."""
-        self._holder.lose(delegate, errors.Fenced("the masters have rejected a change, because the lease has expired"))
+    def _lose(self, token: bytes) -> None:
+        """Record that the masters have rejected a token. If it has two IDs, the next poll tests the delegate's."""
+        self._holder.suspect(token[-ID_SIZE:])
         with self._lock:
-            if delegate == self._delegate and not self._is_lost:
-                self._is_lost = True
-                if pids := sorted({lock.pid for held in self._delegations.values() for lock in held.note.locks}):
-                    log.error("delegated_locks_lost", pids=pids, effect="their sessions cannot write until they unlock")
+            self._is_lost |= token == self._delegate
+
+    def _salvage(self) -> bool:
+        """After a revocation, return the delegations that no other client has wanted. Return whether that is done."""
+        for key in tuple(self._delegations) if self._is_lost else ():
+            with self._locked(key) as held:
+                if held is None or held.is_revoked or not self._is_lost:
+                    continue
+                if not held.is_in_use and not held.note.unlocks:
+                    self._drop(held)
+                    continue
+                try:
+                    self._return(held)
+                except errors.Fenced:
+                    held.is_revoked = True
+                    if pids := sorted({lock.pid for lock in held.note.locks}):
+                        effect = "their sessions cannot write until they unlock"
+                        log.error("delegated_locks_lost", pids=pids, effect=effect)
+                except errors.DfsError:
+                    return False
+        return True
 
     def _recover(self) -> bool:
         """After a revocation, start over if no lost lock is held any more. Return whether the mount is not fenced."""
-        return not self._is_lost or self._start_over()
+        return not self._is_lost or (self._salvage() and self._start_over())
 
     def _start_over(self) -> bool:
         with self._renewal:

@@ -9,17 +9,21 @@ from __future__ import annotations
 
 import os
 import threading
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
-from dfs.client.locks import LockHolder
+from dfs.client.locks import HolderListener, LockHolder, OwnerKey, owner_key
+from dfs.ids import ID_SIZE
+from dfs.mount.handover.state import HandoverState, HeldLocksNote
 from dfs.net.lock_ranges import Lock, LockKey, with_lock, without_range
+from dfs.net.parts import FileLock
 
 UNKNOWN: Final = -1  # the session of a process that the daemon cannot see; it matches every session
 SESSIONS_MAX: Final = 64  # per file; further ones count as unknown
+_NO_HOLDER: Final = bytes(ID_SIZE)  # a token that the masters never accept
 
 
 def session_of(pid: int) -> int:
@@ -29,6 +33,14 @@ def session_of(pid: int) -> int:
     return UNKNOWN
 
 
+def key_of(lock: FileLock) -> LockKey:
+    return LockKey(lock.inode, lock.is_flock)
+
+
+def range_of(lock: FileLock) -> Lock:
+    return Lock(lock.start, lock.end, b"", lock.owner, lock.is_exclusive, lock.pid)
+
+
 class Sessions:
     """A set of session IDs that only grows. Thread-safe."""
 
@@ -36,6 +48,10 @@ class Sessions:
 
     def __init__(self, *ids: int) -> None:
         self._ids = set(ids)
+
+    @property
+    def ids(self) -> tuple[int, ...]:
+        return tuple(self._ids)
 
     def add(self, session: int) -> None:
         if session not in self._ids:
@@ -75,52 +91,138 @@ def changing(scope: Scope) -> Iterator[None]:
 
 @dataclass(slots=True)
 class _Locked:
+    """The locks on one file. `number` and `slot` identify their record in the handover state."""
+
     holder: bytes
     scope: Scope
+    number: int
     locks: tuple[Lock, ...] = ()
+    slot: int | None = None
 
 
-class OrdinaryLocks:
-    """The locks that the masters have granted to this daemon. Thread-safe.
+class OrdinaryLocks(HolderListener):
+    """The locks that the masters have granted to this mount. Thread-safe. They survive a restart of the daemon.
 
-    A lock is lost once `holder` has a new ID. It stays here, and keeps fencing, until its process releases it.
+    The locks on a file are lost once `holder` has a new ID without them. They stay here, and keep fencing, until their
+    processes release them.
     """
 
-    def __init__(self, holder: LockHolder, discard: Callable[[list[Scope]], None]) -> None:
-        """`discard` drops the dirty data that may have been written under lost locks."""
-        self._holder, self._discard = holder, discard
+    def __init__(
+        self,
+        holder: LockHolder,
+        handover: HandoverState,
+        discard: Callable[[list[Scope]], None],
+        can_fence: Callable[[], bool],
+    ) -> None:
+        """`discard` drops the dirty data that may have been written under lost locks. `can_fence` returns whether the
+        masters accept fencing tokens."""
+        self._holder, self._handover, self._discard, self._can_fence = holder, handover, discard, can_fence
         self._lock = threading.Lock()
         self._files: dict[LockKey, _Locked] = {}
+        self._id = holder.id
+        # The owners that a later request will unlock. The lost lock of any other owner would fence forever.
+        self._inherited: set[OwnerKey] = {(one.inode, one.is_flock, one.owner) for _, one in handover.lock_owners()}
+        self._inherited.update(owner_key(lock) for _, lock in handover.deferred_unlocks())
+        holder.listener = self
+        if (resumed := handover.lock_holder()) is not None:
+            self._resume(resumed)
+
+    def _resume(self, holder: bytes) -> None:
+        self._id = holder
+        held: list[OwnerKey] = []
+        for record, note in self._handover.held_locks():
+            if not (locks := tuple(lock for lock in note.locks if (*note.key, lock.owner) in self._inherited)):
+                self._handover.records.drop([record.slot])
+                continue
+            scope = Scope(note.key.inode, Sessions(*note.sessions))
+            self._files[note.key] = _Locked(note.holder, scope, record.key, locks, record.slot)
+            held += [(*note.key, lock.owner) for lock in locks if note.holder == holder]
+        self._holder.resume(holder, held, self._handover.owed_unlocks())
 
     def has(self, key: LockKey, owner: int) -> bool:
         return (found := self._files.get(key)) is not None and any(lock.owner == owner for lock in found.locks)
 
     def is_lost(self, key: LockKey) -> bool:
-        return (found := self._files.get(key)) is not None and found.holder != self._holder.id
+        with self._lock:
+            return (found := self._files.get(key)) is not None and found.holder != self._id
 
-    def tokens(self, change: Scope) -> set[bytes]:
-        """Return the holder IDs of the locks on which a change depends."""
-        return {found.holder for found in tuple(self._files.values()) if found.scope.overlaps(change)}
+    def token(self, change: Scope) -> tuple[bytes, bool]:
+        """Return the holder ID of the locks on which a change depends, or b"", and whether one of them is lost."""
+        if self._inherited or any(found.scope.overlaps(change) for found in tuple(self._files.values())):
+            self._holder.await_renewal()
+        with self._lock:
+            holders = {found.holder for found in self._files.values() if found.scope.overlaps(change)}
+            lost = holders - {self._id}
+        return min(lost or holders, default=b""), bool(lost)
 
-    def add(self, key: LockKey, locks: Iterable[Lock], sessions: Sessions) -> None:
+    def add(self, key: LockKey, locks: Iterable[Lock], sessions: Sessions, asked_as: bytes) -> None:
+        """Record new locks. `asked_as` is the ID that the holder had before it requested them."""
+        if not self._can_fence():
+            return
         with self._lock:
             for lock in locks:
-                found = self._files.setdefault(key, _Locked(self._holder.id, Scope(key.inode, Sessions())))
+                found = self._entry(key)
+                if asked_as != self._id and not self._holder.may_have(key.inode, lock.owner, is_flock=key.is_flock):
+                    found.holder = _NO_HOLDER  # it was lost right after the grant
                 found.scope.sessions.update(sessions)
-                found.locks = tuple(with_lock(found.locks, lock))
+                self._set(key, found, with_lock(found.locks, lock))
 
     def remove(self, key: LockKey, lock: Lock) -> None:
         """Record an unlock. After the last one of a file whose locks are lost, discard the dependent dirty data."""
         with self._lock:
             if (found := self._files.get(key)) is None:
                 return
-            found.locks = tuple(without_range(found.locks, lock))
-            if found.locks:
+            if (locks := without_range(found.locks, lock)) or found.holder == self._id:
+                self._set(key, found, locks)
                 return
-            if not self.is_lost(key):
-                del self._files[key]
-                return
-        self._discard([found.scope])  # while the token still stops background commits
+            found.locks = ()
+        self._discard([found.scope])  # while the token still stops background commits, also those of a successor
         with self._lock:
             if self._files.get(key) is found and not found.locks:
-                del self._files[key]
+                self._set(key, found, ())
+
+    def _entry(self, key: LockKey) -> _Locked:
+        """The caller holds `_lock`."""
+        if key not in self._files:
+            self._files[key] = _Locked(self._id, Scope(key.inode, Sessions()), self._handover.records.next_sequence())
+        return self._files[key]
+
+    def _set(self, key: LockKey, found: _Locked, locks: Sequence[Lock]) -> None:
+        """Replace the locks on a file. The caller holds `_lock`."""
+        found.locks = tuple(locks)
+        if locks:
+            note = HeldLocksNote(key, found.holder, found.scope.sessions.ids, found.locks)
+            found.slot = self._handover.save_held_locks(found.number, note, found.slot)
+        else:
+            self._handover.records.drop([] if found.slot is None else [found.slot])
+            del self._files[key]
+
+    # --- changes of the holder ------------------------------------------------------------------------------
+
+    def on_use(self, holder: bytes) -> None:
+        self._handover.save_lock_holder(holder)
+
+    def on_owe(self, owed: Sequence[FileLock]) -> None:
+        self._handover.save_owed_unlocks(owed)
+
+    def on_replace(self, holder: bytes, kept: Sequence[FileLock]) -> None:
+        with self._lock:
+            for key in set(map(key_of, kept)):
+                if (found := self._files.get(key)) is not None and found.holder == self._id:
+                    found.holder = holder
+                    self._set(key, found, found.locks)
+            self._id = holder
+
+    def on_resume(self, locks: Sequence[FileLock], owed: Sequence[FileLock]) -> None:
+        """Add the locks that a daemon of an earlier release has not recorded."""
+        with self._lock:
+            inherited, self._inherited = self._inherited, set()
+            recorded = set(self._files)
+            for lock in locks if self._can_fence() else ():
+                if owner_key(lock) in inherited and (key := key_of(lock)) not in recorded:
+                    found = self._entry(key)
+                    found.scope.sessions.add(session_of(lock.pid))
+                    self._set(key, found, with_lock(found.locks, range_of(lock)))
+            for lock in owed:
+                if (key := key_of(lock)) not in recorded and (adopted := self._files.get(key)) is not None:
+                    self._set(key, adopted, without_range(adopted.locks, range_of(lock)))

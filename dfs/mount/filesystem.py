@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import struct
+from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from typing import Final
 
@@ -48,6 +49,7 @@ _MUTATING: Final = frozenset(
         k.Unlink,
     }
 )
+_DELETING: Final = (k.CreateTemporary, k.Rename, k.Unlink)  # can leave an open file without a name
 _NOT_RECORDED: Final = nullcontext(0)
 _ID: Final = struct.Struct("=Q")
 # Requests whose replies reference a node, and those whose replies contain a handle:
@@ -112,7 +114,7 @@ class Filesystem:
         )
         self._holder = DelegatingHolder(client, handover, self._files)  # before any commit, which may need its token
         self._unanswered = self._restore_handles(handover)
-        self._lease = OpenFileLease(client.adapter, self._open_nodes)
+        self._lease = OpenFileLease(client.adapter, handover.lease_id(), self._open_nodes, self._nodes.unlinked)
         self._lease.start(is_renewed=inherited is None)
         if k.Feature.HAS_EXPIRE_ONLY in features:
             self._feed.start()
@@ -125,7 +127,7 @@ class Filesystem:
             **attributes.handlers,
         }
         self.handlers |= {body: _fenced(self.handlers[body]) for body in _MUTATING}
-        holder = handover.lock_holder()
+        self.handlers |= {body: _followed(self.handlers[body], self._lease.note_deletion) for body in _DELETING}
         self._locks = LockRequests(
             self._holder,
             self._nodes,
@@ -134,12 +136,9 @@ class Filesystem:
             self._files.before_lock,
             contents=self._contents,
             handover=handover,
-            inherited=None if holder is None else client.held_locks,
+            inherited=None if inherited is None else client.held_locks,
         )
         self.handlers |= self._locks.handlers
-        client.lock_holder.note = handover.save_lock_holder
-        if holder is not None:
-            client.lock_holder.resume(holder)
         self._holder.start()
 
     def _restore_handles(self, handover: HandoverState) -> dict[int, int]:
@@ -204,7 +203,7 @@ class Filesystem:
         try:
             self._files.close()
         finally:
-            self._lease.close()
+            self._lease.end()
             self._holder.close()
 
 
@@ -214,6 +213,17 @@ def _fenced(handler: Handler) -> Handler:
     def handle(header: k.Header, body: k.Body) -> tuple[bytes | bytearray | memoryview, ...] | None:
         with changing(Scope(None, Sessions(session_of(header.pid)))):
             return handler(header, body)
+
+    return handle
+
+
+def _followed(handler: Handler, after: Callable[[], None]) -> Handler:
+    """Return a handler that calls `after` if it succeeds."""
+
+    def handle(header: k.Header, body: k.Body) -> tuple[bytes | bytearray | memoryview, ...] | None:
+        answer = handler(header, body)
+        after()
+        return answer
 
     return handle
 

@@ -1,9 +1,9 @@
 """Handlers for cluster-wide `flock` and `fcntl` locks.
 
 The next holder of a lock sees what was written under it: the daemon commits a file before it releases a lock, and
-revalidates the file after it acquires one. If that commit fails, the unlock is deferred until the data is committed or
-dropped. One thread polls for all blocked requests. It also invalidates the page cache, which blocks on running reads
-and therefore must not happen in a request thread.
+revalidates the file after it acquires one. If that commit fails, the unlock is deferred (dfs.mount.deferred_unlocks).
+One thread polls for all blocked requests. It also invalidates the page cache, which blocks on running reads and
+therefore must not happen in a request thread.
 """
 
 from __future__ import annotations
@@ -13,15 +13,16 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from typing import Final
 
 from dfs.client.locks import PAUSE_MAX_S, PAUSE_MIN_S
-from dfs.errors import DfsError, LimitExceeded
+from dfs.errors import ConnectionFailed, DeadlineExceeded, DfsError, LimitExceeded, NoQuorum, Overloaded
 from dfs.log import get_logger
 from dfs.mount import protocol as k
 from dfs.mount.content import Content
+from dfs.mount.deferred_unlocks import DeferredUnlocks
 from dfs.mount.delegations import DelegatingHolder
 from dfs.mount.error_numbers import error_number
 from dfs.mount.handover.state import HandoverState
@@ -32,10 +33,11 @@ from dfs.mount.open_files import Notify
 from dfs.mount.page_cache import refresh_pages
 from dfs.mount.status import GONE
 from dfs.net import messages as m
+from dfs.net.lock_ranges import lock_inode
 from dfs.net.parts import LOCK_END, FileLock
 
 SIGNALS_KEPT: Final = 256  # INTERRUPT requests that overtook the request they refer to
-DEFERRED_POLL_S: Final = 0.2  # between checks of the deferred unlocks
+_OUTAGES: Final = (ConnectionFailed, DeadlineExceeded, NoQuorum, Overloaded)  # a blocked request outlasts these
 
 log = get_logger(__name__)
 
@@ -49,6 +51,8 @@ class _Waiting:
     lock: FileLock
     blocker: int | None = None
     is_taken: bool = False
+    is_uncertain: bool = False  # an attempt with an unknown outcome may have taken the lock
+    is_signalled: bool = False
     pause_s: float = PAUSE_MIN_S
     due_s: float = 0.0
 
@@ -59,6 +63,10 @@ class _Taking:
 
     owner: Owner
     is_closed: bool = False
+
+
+def _inode_of(node: Node) -> int:
+    return lock_inode(node.path, node.inode)
 
 
 def _owner_of(lock: FileLock) -> Owner:
@@ -85,7 +93,8 @@ class LockRequests:
         self._holder, self._nodes, self._notify = holder, nodes, notify
         self._locking = locking
         self._contents = {} if contents is None else contents
-        self._owners = LockOwners(handover or HandoverState())
+        handover = handover or HandoverState()
+        self._owners = LockOwners(handover)
         self._list_inherited = inherited
         self._inherited: dict[int, set[Owner]] = {}  # by inode
         self._flush_file, self._release_file = handlers[k.Flush], handlers[k.Release]
@@ -94,10 +103,9 @@ class LockRequests:
         self._taking: set[_Taking] = set()
         self._signalled: deque[int] = deque(maxlen=SIGNALS_KEPT)
         self._thread: threading.Thread | None = None
-        self._deferred: dict[FileLock, tuple[Content, int]] = {}  # unlocks, with the file and its `commit_count`
-        self._deferred_mutex = threading.Lock()  # held while deferred unlocks are sent
-        self._deferred_thread: threading.Thread | None = None
-        self._is_closed = threading.Event()
+        self._leaving: list[_Waiting] = []  # cancelled requests that are still in the leader's queue
+        self._is_closed = False
+        self._deferred = DeferredUnlocks(handover, nodes, self._contents, self._release_lock, holder.is_lost)
         self.handlers: dict[type[k.Body], Handler] = {
             k.GetLock: self._get,
             k.SetLock: self._set,
@@ -106,8 +114,9 @@ class LockRequests:
         }
 
     def close(self) -> None:
-        """Stop sending deferred unlocks."""
-        self._is_closed.set()
+        """Stop sending deferred unlocks, and stop waiting for masters that are away."""
+        self._is_closed = True
+        self._deferred.close()
 
     # --- requests -------------------------------------------------------------------------------------------
 
@@ -122,7 +131,7 @@ class LockRequests:
     @staticmethod
     def _wanted(node: Node, body: k.Body) -> FileLock:
         _, owner, start, last, kind, pid, is_flock, _ = body
-        return FileLock(node.inode, owner, is_flock, kind == k.EXCLUSIVE, start, last + 1, pid)
+        return FileLock(_inode_of(node), owner, is_flock, kind == k.EXCLUSIVE, start, last + 1, pid)
 
     def _set(self, header: k.Header, body: k.Body) -> tuple[bytes, ...] | None:
         node = self._nodes[header.node]
@@ -134,7 +143,7 @@ class LockRequests:
                 try:
                     content.commit()
                 except BaseException:
-                    self._defer(lock, content)
+                    self._deferred.add(lock, content)
                     raise
             self._release_lock(lock)
             return ()
@@ -142,22 +151,25 @@ class LockRequests:
         waiting = _Waiting(header.unique, node, lock)
         self._owners.add(body[0], _owner_of(lock))
         self._commit_before_lock(node, lock)
-        reply = self._take(lock) if body[7] else self._after_releases(self._take, lock)
-        if reply.blocker is not None and not body[7]:
-            raise os_error(errno.EAGAIN)
-        if reply.blocker is None:
-            try:
-                if self._revalidate(node, lock):
-                    return ()
-            except DfsError:
-                self._release_lock(lock)
+        try:
+            reply = self._take(lock, waits=True) if body[7] else self._after_releases(self._take, lock)
+            if reply.blocker is not None and not body[7]:
+                raise os_error(errno.EAGAIN)
+            waiting.is_taken = reply.blocker is None
+            if waiting.is_taken and self._revalidate(node, lock):
+                return ()
+        except DfsError as error:
+            if not body[7] or not isinstance(error, _OUTAGES):
+                if waiting.is_taken:
+                    self._release_lock(lock)
                 raise
-            waiting.is_taken = True
+            waiting.is_uncertain = error.may_have_happened
         with self._changed:
-            if header.unique in self._signalled and not waiting.is_taken:
-                raise os_error(errno.EINTR)
             self._wake_thread()
             self._waiting[header.unique] = waiting
+            is_signalled = header.unique in self._signalled
+        if is_signalled:
+            self.interrupt(header.unique)
         return None
 
     def _after_releases(self, ask: Callable[[FileLock], m.LockReply], lock: FileLock) -> m.LockReply:
@@ -172,12 +184,12 @@ class LockRequests:
                 return reply
             awaited.add(owner)
 
-    def _take(self, lock: FileLock) -> m.LockReply:
+    def _take(self, lock: FileLock, *, waits: bool = False) -> m.LockReply:
         taking = _Taking(_owner_of(lock))
         with self._changed:
             self._taking.add(taking)
         try:
-            return self._holder.take(lock)
+            return self._holder.take(lock, waits=waits)
         except LimitExceeded as error:
             log.warning("lock_refused", reason=error.message)
             raise os_error(errno.ENOLCK) from None
@@ -194,7 +206,7 @@ class LockRequests:
             return self._flush_file(header, body)
         finally:
             if node is not None:
-                process = Owner(node.inode, body[1], is_flock=False)
+                process = Owner(_inode_of(node), body[1], is_flock=False)
                 self._unlock(node, [process])
                 self._owners.flushed(body[0], process)
 
@@ -203,13 +215,13 @@ class LockRequests:
         delay does not apply to a locked file."""
         node, handle = self._nodes.get(header.node), body[0]
         try:
-            named = [] if node is None else [Owner(node.inode, body[1], is_flock=True), *self._orphans(node)]
+            named = [] if node is None else [Owner(_inode_of(node), body[1], is_flock=True), *self._orphans(node)]
             self._unlock(node, self._owners.begin_release(handle, self._with_locks(named)))
         finally:
             self._owners.end_release(handle)
             answer = self._release_file(header, body)
         if node is not None:
-            self._release_deferred(node.inode)
+            self._deferred.release(_inode_of(node))
         return answer
 
     def _orphans(self, node: Node) -> set[Owner]:
@@ -222,7 +234,7 @@ class LockRequests:
                 for lock in list_inherited():
                     self._inherited.setdefault(lock.inode, set()).add(_owner_of(lock))
                 self._list_inherited = None
-        return self._inherited.pop(node.inode, set())
+        return self._inherited.pop(_inode_of(node), set())
 
     def _with_locks(self, owners: list[Owner]) -> list[Owner]:
         return [owner for owner in owners if self._holder.may_have(owner.inode, owner.id, is_flock=owner.is_flock)]
@@ -237,7 +249,7 @@ class LockRequests:
                 for taking in self._taking:
                     taking.is_closed |= taking.owner == owner
             if has_failed and content is not None:
-                self._defer(FileLock(*owner, False, 0, LOCK_END), content)
+                self._deferred.add(FileLock(*owner, False, 0, LOCK_END), content)
             else:
                 self._release_owner(*owner)
 
@@ -247,66 +259,25 @@ class LockRequests:
             waiting = self._waiting.get(unique)
             if waiting is None:
                 self._signalled.append(unique)
-            if waiting is None or waiting.is_taken:
+                return
+            waiting.is_signalled = True
+            if waiting.is_taken:
                 return
             del self._waiting[unique]
+            self._leaving.append(waiting)
+            self._changed.notify()
         self._notify(k.failure(unique, errno.EINTR))
-
-    # --- deferred unlocks -----------------------------------------------------------------------------------
-
-    def _defer(self, lock: FileLock, content: Content) -> None:
-        """Keep a lock after a failed commit, because a retry must not overwrite what the next holder writes."""
-        if self._holder.is_lost(lock):  # the unlock discards the data
-            self._release_lock(lock)
-            return
-        log.warning("mount_unlock_deferred", inode=lock.inode)
-        with self._changed:
-            self._deferred[lock] = content, content.commit_count
-            if self._deferred_thread is None:
-                thread = threading.Thread(target=self._poll_deferred, name="dfs-mount-unlocks", daemon=True)
-                thread.start()  # can fail, so `_deferred_thread` is set afterwards
-                self._deferred_thread = thread
-
-    def _has_deferred(self, inode: int) -> bool:
-        return any(lock.inode == inode for lock in tuple(self._deferred))
-
-    def _release_deferred(self, inode: int) -> None:
-        """Send the deferred unlocks of a file if its data has been committed or dropped, or the lock is lost."""
-        if not self._has_deferred(inode):
-            return
-        with self._deferred_mutex:
-            with self._changed:
-                found = [(lock, *entry) for lock, entry in self._deferred.items() if lock.inode == inode]
-            for lock, content, commit_count in found:
-                is_open = self._contents.get(content.node) is content
-                is_pending = is_open and content.is_dirty and content.commit_count == commit_count
-                if not is_pending or self._holder.is_lost(lock):
-                    self._release_lock(lock)
-                    with self._changed:
-                        del self._deferred[lock]
-
-    def _poll_deferred(self) -> None:
-        while not self._is_closed.wait(DEFERRED_POLL_S):
-            with self._changed:
-                if not (inodes := {lock.inode for lock in self._deferred}):
-                    self._deferred_thread = None
-                    return
-            try:
-                for inode in inodes:
-                    self._release_deferred(inode)
-            except Exception:  # without this thread, the locks would be kept
-                log.exception("mount_lock_crashed")
 
     def _commit_before_lock(self, node: Node, lock: FileLock) -> None:
         """Commit a file before a request that may downgrade a lock, or that a deferred unlock would undo."""
-        self._release_deferred(lock.inode)
+        self._deferred.release(lock.inode)
         if (content := self._contents.get(node)) is None:
             return
         try:
-            if content.is_dirty and (self._has_deferred(lock.inode) or self._with_locks([_owner_of(lock)])):
+            if content.is_dirty and (self._deferred.has(lock.inode) or self._with_locks([_owner_of(lock)])):
                 content.commit()
         finally:
-            self._release_deferred(lock.inode)
+            self._deferred.release(lock.inode)
 
     # --- revalidation ---------------------------------------------------------------------------------------
 
@@ -364,38 +335,73 @@ class LockRequests:
             self._thread = thread
         self._changed.notify()
 
+    def _on_turn(self, lock: FileLock) -> None:
+        """Make a request retry immediately, because its turn has come."""
+        with self._changed:
+            for waiting in self._waiting.values():
+                if waiting.lock == lock:
+                    waiting.due_s = 0.0
+            self._changed.notify()
+
     def _poll(self) -> None:
         """Poll for the blocked requests until none is left."""
-        while True:
-            with self._changed:
-                if not self._waiting:
-                    self._thread = None
-                    return
-                now_s = time.monotonic()
-                due = [waiting for waiting in self._waiting.values() if waiting.due_s <= now_s]
-                if not due:
-                    self._changed.wait(min(waiting.due_s for waiting in self._waiting.values()) - now_s)
+        with ExitStack() as stack:
+            is_following = False
+            while (due := self._next_due()) is not None:
+                if not is_following and not all(waiting.is_taken for waiting in due):
+                    stack.enter_context(self._holder.following(self._on_turn))
+                    is_following = True
+                for waiting in due:
+                    self._leave_queues()
+                    if waiting.unique in self._waiting and (number := self._outcome(waiting)) is not None:
+                        self._answer(waiting, number)
+                self._leave_queues()
+
+    def _next_due(self) -> list[_Waiting] | None:
+        """Return the requests to retry now, or wait for one. Return None if the thread is no longer needed."""
+        with self._changed:
+            if not self._waiting and not self._leaving:
+                self._thread = None
+                return None
+            now_s = time.monotonic()
+            due = [waiting for waiting in self._waiting.values() if waiting.due_s <= now_s]
+            if not due and not self._leaving:
+                self._changed.wait(min(waiting.due_s for waiting in self._waiting.values()) - now_s)
             for waiting in due:
-                try:
-                    number = self._try(waiting)
-                except (DfsError, OSError) as error:
-                    number = error_number(error)
-                except Exception:  # the blocked process needs a reply even after a bug
-                    log.exception("mount_lock_crashed")
-                    number = errno.EIO
-                if number is not None:
-                    self._answer(waiting, number)
+                waiting.due_s, waiting.pause_s = now_s + waiting.pause_s, min(2 * waiting.pause_s, PAUSE_MAX_S)
+            return due
+
+    def _leave_queues(self) -> None:
+        """Give up the places of cancelled requests, and the locks that they may have taken."""
+        while self._leaving:
+            waiting = self._leaving.pop()
+            try:
+                self._holder.leave(waiting.lock)
+                if waiting.is_uncertain and not self._holder.has(waiting.lock):
+                    self._release_lock(waiting.lock)
+            except Exception:  # without this thread, the other requests would get no reply
+                log.exception("mount_lock_crashed")
+
+    def _outcome(self, waiting: _Waiting) -> int | None:
+        """Retry a blocked request. Return 0 on success, an errno on failure, or None if it is still blocked."""
+        try:
+            return self._try(waiting)
+        except _OUTAGES as error:
+            waiting.is_uncertain |= error.may_have_happened
+            return errno.EINTR if waiting.is_signalled else error_number(error) if self._is_closed else None
+        except (DfsError, OSError) as error:
+            return error_number(error)
+        except Exception:  # the blocked process needs a reply even after a bug
+            log.exception("mount_lock_crashed")
+            return errno.EIO
 
     def _try(self, waiting: _Waiting) -> int | None:
-        """Retry a blocked request. Return 0 on success, an errno on failure, or None if it is still blocked."""
         if not waiting.is_taken:
-            reply = self._holder.blocker(waiting.lock)
+            reply = self._holder.blocker(waiting.lock, waits=True)
             if reply.blocker is None:
-                reply = self._take(waiting.lock)
+                reply = self._take(waiting.lock, waits=True)
             waiting.blocker = self._blocker(reply)
             if reply.blocker is not None:
-                waiting.due_s = time.monotonic() + waiting.pause_s
-                waiting.pause_s = min(2 * waiting.pause_s, PAUSE_MAX_S)
                 return errno.EDEADLK if not waiting.lock.is_flock and self._is_deadlock(waiting) else None
             with self._changed:
                 waiting.is_taken = True
@@ -405,6 +411,8 @@ class LockRequests:
     def _answer(self, waiting: _Waiting, number: int) -> None:
         with self._changed:
             is_wanted = self._waiting.pop(waiting.unique, None) is not None
+            if is_wanted and not waiting.is_taken:
+                self._leaving.append(waiting)
         if waiting.is_taken and (number or not is_wanted):
             self._release_lock(waiting.lock)
         if is_wanted:

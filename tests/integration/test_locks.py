@@ -70,9 +70,9 @@ def test_waiter_acquires_the_lock_when_the_holder_raises(
     got, is_waiting = threading.Event(), threading.Event()
     blocker = other._locks.blocker
 
-    def poll(lock: FileLock) -> m.LockReply:
+    def poll(lock: FileLock, *, waits: bool) -> m.LockReply:
         """Record that the waiter was refused and has found the lock still held."""
-        reply = blocker(lock)
+        reply = blocker(lock, waits=waits)
         if reply.blocker is not None:
             is_waiting.set()
         return reply

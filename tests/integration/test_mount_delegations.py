@@ -23,7 +23,7 @@ from dfs.mount import protocol as k
 from dfs.mount.error_numbers import error_number
 from dfs.mount.filesystem import Filesystem
 from dfs.mount.handover.records import make_memory
-from dfs.mount.handover.state import HandoverState
+from dfs.mount.handover.state import HELD_LOCKS, HandoverState
 from dfs.net import messages as m
 from dfs.net.lock_ranges import LockKey
 from dfs.net.parts import LOCK_END
@@ -86,6 +86,7 @@ class Mount(Machine):
             thread.join()
         old._feed.close()
         old._lease.close()
+        old._locks.close()
         self.client, self.is_cut_off = None, False  # type: ignore[assignment]
         client.close()
         self._start()
@@ -104,6 +105,14 @@ class Mount(Machine):
         except (OSError, errors.DfsError) as error:
             return error_number(error)
         return 0
+
+    def wait(self, owner: int = 7) -> threading.Event:
+        """Make a lock request that blocks; return an event for its reply."""
+        unique = next(_requests)
+        replied = self.replies[unique] = threading.Event()
+        body = k.SetLock(self.handle, owner, 0, LOCK_END - 1, k.EXCLUSIVE, self.pid, False, True)
+        assert self.filesystem.handlers[k.SetLock](HEADER._replace(node=self.node, unique=unique), body) is None
+        return replied
 
     def unlock(self) -> int:
         return self.lock(k.UNLOCKED)
@@ -248,7 +257,7 @@ def test_an_unlock_during_an_uncertain_acquisition_is_not_lost(
     assert there.unlock() == 0
     monkeypatch.setattr(holder, "_is_wanted", lambda _key: False)
     there.is_cut_off = False
-    there.client.lock_holder._send_deferred_unlock()
+    there.client.lock_holder._send_owed()
     assert here.lock() == 0
 
 
@@ -402,7 +411,7 @@ def test_a_lock_is_kept_while_the_commit_of_its_file_fails(
             holder.ask(k.Release(holder.handle), holder.node)
     if outcome == "locked again":
         assert holder.lock() == 0
-        assert not holder.filesystem._locks._deferred
+        assert not holder.filesystem._locks._deferred._unlocks
         assert there.lock(k.SHARED) == errno.EAGAIN
         assert holder.unlock() == 0
     elif outcome == "committed":
@@ -481,3 +490,120 @@ def test_a_lost_lock_does_not_affect_other_sessions(holder: Mount, there: Mount,
     holder.filesystem._files.commit_all()
     found = [stored(holder.cluster, path) for path in ("/db", "/journal", "/early", "/late")]
     assert found == [b"newer", b"", b"data", b"data"]
+
+
+@pytest.fixture
+def plain(cluster: MemoryCluster) -> Iterator[Mount]:
+    mount = Mount(cluster)
+    yield mount
+    mount.end()
+
+
+def suspend(mount: Mount) -> None:
+    """Cut a mount off, and let its leases expire."""
+    mount.cut_off()
+    command = ExpireLocks(m.RETENTION_MS, m.HOLDER_LEASE_MS, 100)
+    mount.cluster.run(mount.cluster.master("m1").service.leadership.propose_or_raise(command))
+
+
+@pytest.mark.parametrize("restart", ["before the loss", "after the loss", "from an earlier release"])
+def test_a_lost_lock_is_fenced_across_a_restart(plain: Mount, there: Mount, restart: str) -> None:
+    assert plain.lock() == 0
+    if restart == "from an earlier release":
+        records = plain.handover.records
+        records.drop([record.slot for record in records._scan() if record.kind == HELD_LOCKS])
+    if restart != "after the loss":
+        plain.restart()
+        plain.client.lock_holder.verify()
+    take_over(plain, there)
+    if restart == "after the loss":
+        plain.restart()
+    plain.is_cut_off = False
+    plain.write(plain.handle, b"stale")
+    with pytest.raises(errors.Fenced):
+        plain.ask(k.Fsync(plain.handle))
+    assert plain.unlock() == errno.EIO
+    plain.put("other", b"data")
+    assert stored(plain.cluster) == b"newer"
+
+
+@pytest.mark.parametrize("is_dirty", [False, True])
+def test_an_unsent_unlock_survives_a_restart(plain: Mount, there: Mount, is_dirty: bool) -> None:
+    assert plain.lock() == 0
+    if is_dirty:
+        plain.write(plain.handle, b"later")
+    plain.cut_off()
+    assert plain.unlock() == (errno.ETIMEDOUT if is_dirty else 0)
+    plain.restart()
+    plain.ask(k.Fsync(plain.handle))
+    wait_until(lambda: there.lock() == 0, WAIT_S, "the lock is released")
+    assert stored(plain.cluster) == (b"later" if is_dirty else b"first")
+
+
+@pytest.mark.parametrize("is_other_lost", [False, True])
+def test_a_suspended_mount_keeps_the_lock_that_nobody_wants(
+    plain: Mount, there: Mount, unrelated_pid: int, is_other_lost: bool
+) -> None:
+    assert plain.lock() == 0
+    plain.pid, (plain.node, plain.handle) = unrelated_pid, plain.create("kept")
+    assert plain.lock() == 0
+    plain.write(plain.handle, b"data")
+    suspend(plain)
+    assert not is_other_lost or there.lock() == 0
+    plain.is_cut_off = False
+    plain.client.lock_holder._renewed_s -= m.HOLDER_LEASE_MS / 1000
+    plain.ask(k.Fsync(plain.handle))
+    assert stored(plain.cluster, "/kept") == b"data"
+    there.node = there.look("kept")
+    there.handle = there.open(there.node)
+    assert there.lock() == errno.EAGAIN
+
+
+def test_a_deleted_open_file_is_retained_until_the_unmount(cluster: MemoryCluster) -> None:
+    mount, retained = Mount(cluster), cluster.master("m1").state.parts.unlinked.retained
+    try:
+        mount.ask(k.Unlink("db"))
+        wait_until(lambda: len(retained) == 1, WAIT_S, "the file is reported")
+    finally:
+        mount.end()
+    assert not retained
+
+
+def test_a_file_in_a_snapshot_has_its_own_locks(plain: Mount, there: Mount, cluster: MemoryCluster) -> None:
+    with cluster.client() as client:
+        for name in "monday", "tuesday":
+            client.snapshots.create("/", name)
+        assert plain.lock() == 0
+        live = plain.node, plain.handle
+        for name in "monday", "tuesday":
+            plain.node = k.ROOT
+            for part in ".snapshot", name, "db":
+                plain.node = k.node_of(plain.ask(k.Lookup(part), plain.node))
+            plain.handle = plain.open(plain.node, os.O_RDONLY)
+            assert plain.lock(owner=len(name)) == 0
+        plain.ask(k.Flush(plain.handle, 7), plain.node)
+        assert there.lock() == errno.EAGAIN
+        assert len({lock.inode for lock in plain.client.held_locks()}) == 2
+        plain.node, plain.handle = live
+        with client.lock("/db"), client.lock("/.snapshot/monday/db", timeout_s=0):
+            pass
+
+
+def test_a_remote_waiter_is_not_overtaken_by_a_local_handoff(plain: Mount, there: Mount) -> None:
+    assert plain.lock() == 0
+    remote, local = there.wait(), plain.wait(owner=8)
+    assert plain.unlock() == 0
+    assert remote.wait(WAIT_S)
+    assert not local.is_set()
+    assert there.unlock() == 0
+    assert local.wait(WAIT_S)
+
+
+def test_a_blocked_request_outlasts_an_outage(plain: Mount, there: Mount) -> None:
+    plain.cut_off()
+    replied = plain.wait()
+    requests = plain.filesystem._locks._waiting
+    wait_until(lambda: any(one.pause_s > 0.05 for one in tuple(requests.values())), WAIT_S, "several polls have failed")
+    plain.is_cut_off = False
+    assert replied.wait(WAIT_S)
+    assert there.lock() == errno.EAGAIN

@@ -103,8 +103,8 @@ def test_a_nonblocking_lock_waits_for_the_release_of_a_closed_file(
     release = threading.Thread(target=daemon.ask, args=(k.Release(first, OPEN_FILE * is_flock), node))
     take = daemon.client.lock_holder.take
 
-    def take_then_release(*arguments: object) -> object:
-        reply = take(*arguments)
+    def take_then_release(*arguments: object, **keywords: object) -> object:
+        reply = take(*arguments, **keywords)
         if release.ident is None:
             release.start()
         return reply

@@ -8,20 +8,21 @@ from __future__ import annotations
 
 import os
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from operator import attrgetter
 from typing import Final, NamedTuple
 
 import msgspec
 
 from dfs.checksum import Buffer
+from dfs.ids import new_session_id
 from dfs.mount import protocol as k
 from dfs.mount.access_key import OwnerMap
 from dfs.mount.dirty_ranges import RUN_OVERHEAD, DirtyRanges
 from dfs.mount.handover.calls import COMMIT, CallJournal
 from dfs.mount.handover.records import Record, Records, make_memory
 from dfs.mount.truncation import Layout
-from dfs.net.lock_ranges import Lock
+from dfs.net.lock_ranges import Lock, LockKey
 from dfs.net.messages import Delegation
 from dfs.net.parts import FileLock, FileStatus, Kind, NewAttributes
 
@@ -40,6 +41,10 @@ ABSENT: Final = 15  # a long-lived negative dentry of the directory `key`
 LOCK_OWNER: Final = 16  # an owner that has locked through the handle `key`
 REFUSAL: Final = 17  # a request of the thread `key` that failed with ESTALE; extra: the request that ended its retry
 DELEGATION: Final = 18  # the key is its number
+HELD_LOCKS: Final = 19  # the locks on one file that are not delegated
+DEFERRED_UNLOCK: Final = 20  # an unlock that waits for a commit of the node `key`
+OWED_UNLOCKS: Final = 21  # the unlocks that have not reached the masters
+LEASE: Final = 22  # the ID under which the mount reports its open files
 _CHANGES: Final = (WRITTEN, CUT, WHOLE, APPENDED, SENDING)
 
 RELEASED_FEATURES: Final = 0x985054E069  # the FUSE features of a mount whose release did not record them
@@ -112,6 +117,17 @@ class DelegationNote(msgspec.Struct, array_like=True):
     returned: tuple[Lock, ...] | None = None  # the locks at the time when the mount began to return it
     unlocks: tuple[FileLock, ...] = ()  # since then
     has_dirty_data: bool = False  # data that was written under a lock may have outlived the last unlock
+    sessions: tuple[int, ...] = ()  # of the processes that have locked; earlier releases did not record them
+    has_double_tokens: bool = False  # the masters accept a fencing token with two IDs
+
+
+class HeldLocksNote(msgspec.Struct, array_like=True):
+    """The locks on one file that the masters have granted to `holder`, and the sessions that have taken them."""
+
+    key: LockKey
+    holder: bytes
+    sessions: tuple[int, ...]
+    locks: tuple[Lock, ...]
 
 
 class FileState(msgspec.Struct, array_like=True):
@@ -280,7 +296,7 @@ class FileJournal:
 
 
 class HandoverState:
-    """The handover state. Thread-safe. Each kind of recovered record can be read once, during startup."""
+    """The handover state. Thread-safe. Recovered records are read during startup, and most kinds only once."""
 
     def __init__(self, fd: int | None = None) -> None:
         """`fd` is the shared memory that the supervisor holds. Without it, the state ends with this process."""
@@ -295,6 +311,7 @@ class HandoverState:
         for record in found:
             self._found[record.kind].append(record)
         self._lock_holder, self._lock_holder_at = b"", None if not self._found[LOCKS] else self._found[LOCKS][-1].slot
+        self._owed_at: int | None = None
         self.appended = {record.extra for record in self._found[APPENDED]}  # WRITE requests that were applied
 
     def latest(self, kind: int) -> Iterator[Record]:
@@ -330,11 +347,51 @@ class HandoverState:
 
     def lock_owners(self) -> Iterator[tuple[Record, LockOwnerNote]]:
         """Yield the lock owners of each handle."""
-        return ((record, _decode_lock_owner(record.body)) for record in self._found.pop(LOCK_OWNER, ()))
+        return ((record, _decode_lock_owner(record.body)) for record in self._found[LOCK_OWNER])
 
     def save_lock_owner(self, handle: int, owner: LockOwnerNote) -> int:
         """Record that an owner locks through a handle; return the slot."""
         return self.records.put(LOCK_OWNER, handle, 0, _encode(owner))
+
+    def held_locks(self) -> Iterator[tuple[Record, HeldLocksNote]]:
+        """Yield the locks that are not delegated."""
+        return ((record, _decode_held_locks(record.body)) for record in self.latest(HELD_LOCKS))
+
+    def save_held_locks(self, number: int, note: HeldLocksNote, before: int | None) -> int:
+        """Record the locks on a file, replacing the record in the slot `before`; return the new slot."""
+        return self._replace(before, HELD_LOCKS, number, note)
+
+    def deferred_unlocks(self) -> Iterator[tuple[Record, FileLock]]:
+        """Yield the unlocks that wait for a commit."""
+        return ((record, _decode_file_lock(record.body)) for record in self._found[DEFERRED_UNLOCK])
+
+    def save_deferred_unlock(self, node: int, lock: FileLock, before: int | None) -> int:
+        """Record an unlock that waits for a commit, replacing the record in the slot `before`; return the new slot."""
+        return self._replace(before, DEFERRED_UNLOCK, node, lock)
+
+    def owed_unlocks(self) -> list[FileLock]:
+        """Return the unlocks that the previous daemon could not send."""
+        for record in self.latest(OWED_UNLOCKS):
+            self._owed_at = record.slot
+            return _decode_file_locks(record.body)
+        return []
+
+    def save_owed_unlocks(self, locks: Sequence[FileLock]) -> None:
+        """Record all unlocks that have not reached the masters. Not thread-safe."""
+        self._owed_at = self._replace(self._owed_at, OWED_UNLOCKS, 0, locks)
+
+    def lease_id(self) -> bytes:
+        """Return the ID under which all daemons of this mount report its open files."""
+        for record in self.latest(LEASE):
+            return bytes(record.body)
+        self.records.put(LEASE, 0, 0, new := bytes(new_session_id()))
+        return new
+
+    def _replace(self, before: int | None, kind: int, key: int, value: object) -> int:
+        slot = self.records.put(kind, key, 0, _encode(value))
+        if before is not None:
+            self.records.drop([before])
+        return slot
 
     def delegations(self) -> Iterator[tuple[int, DelegationNote]]:
         """Yield the lock delegations with their slots."""
@@ -342,10 +399,7 @@ class HandoverState:
 
     def save_delegation(self, note: DelegationNote, before: int | None) -> int:
         """Record a delegation, replacing the record in the slot `before`; return the new slot."""
-        slot = self.records.put(DELEGATION, note.delegation.number, 0, _encode(note))
-        if before is not None:
-            self.records.drop([before])
-        return slot
+        return self._replace(before, DELEGATION, note.delegation.number, note)
 
     def nodes(self) -> Iterator[tuple[Record, NodeNote]]:
         """Yield the nodes that the kernel references."""
@@ -452,5 +506,8 @@ _decode_folder: Final = msgspec.msgpack.Decoder(FolderNote).decode
 _decode_node: Final = msgspec.msgpack.Decoder(NodeNote).decode
 _decode_handle: Final = msgspec.msgpack.Decoder(HandleNote).decode
 _decode_lock_owner: Final = msgspec.msgpack.Decoder(LockOwnerNote).decode
+_decode_held_locks: Final = msgspec.msgpack.Decoder(HeldLocksNote).decode
+_decode_file_lock: Final = msgspec.msgpack.Decoder(FileLock).decode
+_decode_file_locks: Final = msgspec.msgpack.Decoder(list[FileLock]).decode
 _decode_delegation: Final = msgspec.msgpack.Decoder(DelegationNote).decode
 _decode_state: Final = msgspec.msgpack.Decoder(FileState).decode

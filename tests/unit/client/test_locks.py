@@ -29,7 +29,7 @@ def test_deferred_unlock_does_not_release_new_lock(monkeypatch: pytest.MonkeyPat
     monkeypatch.setattr(holder, "_change", change)
     monkeypatch.setattr(holder, "_start_renewer", lambda: None)
     holder.owe(lock)
-    paying = threading.Thread(target=holder._send_deferred_unlock)
+    paying = threading.Thread(target=holder._send_owed)
     paying.start()
     assert asked.wait(10)
     holder.take(lock)
@@ -52,4 +52,4 @@ def test_deferred_unlocks_are_sent_before_new_lock(monkeypatch: pytest.MonkeyPat
     holder.owe(FileLock(2, 7, False, True, 0, 10))
     holder.take(FileLock(2, 7, False, True, 20, 30))
     assert told == [("UnlockFile", 0), ("LockFile", 20)]
-    assert not holder._deferred_unlocks
+    assert not holder._owed

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+from contextlib import nullcontext
 from types import SimpleNamespace
 from typing import Any
 
@@ -26,14 +27,14 @@ OWNER = 7
 def test_a_lock_is_released_if_its_process_dies_during_the_request(is_flock: bool) -> None:
     asked, answers, told = threading.Event(), threading.Event(), list[str]()
 
-    def take(_lock: FileLock) -> m.LockReply:
+    def take(_lock: FileLock, **_named: bool) -> m.LockReply:
         asked.set()
         assert answers.wait(10)
         told.append("locked")
         return m.LockReply()
 
     holder: Any = SimpleNamespace(
-        take=take, give_up=lambda _lock: told.append("unlocked"), may_have=lambda *_, **_named: True
+        is_lost=None, take=take, give_up=lambda _lock: told.append("unlocked"), may_have=lambda *_, **_named: True
     )
     nodes = Nodes(FileStatus("/", Kind.DIRECTORY, 0, 0, 0, 1, 0, 0, 0))
     requests = LockRequests(
@@ -70,7 +71,7 @@ def test_an_unlock_during_an_outage_is_sent_later(monkeypatch: pytest.MonkeyPatc
         patch.setattr(holder, "_change", fail)
         assert requests.handlers[k.SetLock](HEADER, k.SetLock(1, OWNER, 0, 9, k.UNLOCKED, 5, False, False)) == ()
     monkeypatch.setattr(holder, "_change", lambda build, _reply: told.append(build(nobody)))
-    holder._send_deferred_unlock()
+    holder._send_owed()
     assert [type(one) for one in told] == [m.UnlockFile]
 
 
@@ -81,7 +82,11 @@ def test_a_blocked_lock_works_after_a_failed_thread_start(monkeypatch: pytest.Mo
     somebody, answered = m.LockReply(FileLock(1, 8, False, True, 0, 9)), threading.Event()
     replies = [somebody, somebody]
     holder: Any = SimpleNamespace(
-        id=b"", take=lambda _lock: replies.pop() if replies else m.LockReply(), blocker=lambda _lock: m.LockReply()
+        id=b"",
+        is_lost=None,
+        take=lambda _lock, **_named: replies.pop() if replies else m.LockReply(),
+        blocker=lambda _lock, **_named: m.LockReply(),
+        following=lambda _on_turn: nullcontext(),
     )
     nodes = Nodes(FileStatus("/", Kind.DIRECTORY, 0, 0, 0, 1, 0, 0, 0))
     handlers = dict.fromkeys((k.Flush, k.Release), lambda *_: ())
