@@ -545,7 +545,8 @@ def test_a_suspended_mount_keeps_the_lock_that_nobody_wants(
     plain: Mount, there: Mount, unrelated_pid: int, is_other_lost: bool
 ) -> None:
     assert plain.lock() == 0
-    plain.pid, (plain.node, plain.handle) = unrelated_pid, plain.create("kept")
+    plain.pid = unrelated_pid
+    plain.node, plain.handle = plain.create("kept")
     assert plain.lock() == 0
     plain.write(plain.handle, b"data")
     suspend(plain)
@@ -562,7 +563,7 @@ def test_a_suspended_mount_keeps_the_lock_that_nobody_wants(
 def test_a_deleted_open_file_is_retained_until_the_unmount(cluster: MemoryCluster) -> None:
     mount, retained = Mount(cluster), cluster.master("m1").state.parts.unlinked.retained
     try:
-        mount.ask(k.Unlink("db"))
+        mount.ask(k.CreateTemporary(os.O_RDWR, 0o100666, 0o027))
         wait_until(lambda: len(retained) == 1, WAIT_S, "the file is reported")
     finally:
         mount.end()

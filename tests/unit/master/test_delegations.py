@@ -84,10 +84,10 @@ def test_unresponsive_delegate_is_revoked_and_fenced(file: Delegated) -> None:
     applied = file.fenced_call("/data/before")
     assert file.outcome(applied) == "ok"
     file.revoke()
+    assert file.outcome(applied) == "ok", "a retry gets the original reply"
     flock = replace(file.lock(), is_flock=True)
     file.mount.do(m.ReturnDelegation, DELEGATE, second, (flock,), HOLDER, True)
     assert file.mount.do(m.ListLocks, HOLDER).locks == (flock,), "nobody has wanted the other delegation"
-    assert file.outcome(applied) == "ok", "a retry gets the original reply"
     assert file.outcome(file.fenced_call("/data/after")) == "fenced"
     assert file.other.code(m.Stat, "/data/after") == "not_found"
     assert file.mount.code(m.FollowRecalls, DELEGATE) == "fenced"
