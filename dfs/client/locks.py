@@ -184,15 +184,16 @@ class LockHolder(Caller):
         if reply.blocker is None or wait_s <= 0:
             return reply
         with self.turns.following(lambda ready: is_turn.set() if ready == lock else None):
-            while reply.blocker is not None and (left_s := until_s - time.monotonic()) > 0:
+            while (left_s := until_s - time.monotonic()) > 0:
                 is_turn.wait(min(pause_s, left_s))
                 is_turn.clear()
                 pause_s = min(2 * pause_s, PAUSE_MAX_S)
                 reply = self.blocker(lock, waits=True)
                 if reply.blocker is None:
                     reply = self.take(lock, waits=True)
-        if reply.blocker is not None:
-            self.leave(lock)
+                    if reply.blocker is None:
+                        return reply
+        self.leave(lock)
         return reply
 
     # --- unlocking --------------------------------------------------------------------------------------------
