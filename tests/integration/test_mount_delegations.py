@@ -389,7 +389,7 @@ def take_over(holder: Mount, there: Mount) -> None:
 
 @pytest.mark.parametrize(
     ("how", "outcome"),
-    [("unlock", "committed"), ("unlock", "locked again"), ("downgrade", "committed"), ("close", "dropped")],
+    [("unlock", "committed"), ("unlock", "locked again"), ("downgrade", "committed"), ("close", "retried")],
 )
 def test_a_lock_is_kept_while_the_commit_of_its_file_fails(
     holder: Mount, there: Mount, monkeypatch: pytest.MonkeyPatch, how: str, outcome: str
@@ -407,8 +407,9 @@ def test_a_lock_is_kept_while_the_commit_of_its_file_fails(
         else:
             assert holder.lock(k.UNLOCKED if how == "unlock" else k.SHARED) == errno.EDQUOT
         assert there.lock(k.SHARED) == errno.EAGAIN
-        if outcome == "dropped":
+        if outcome == "retried":
             holder.ask(k.Release(holder.handle), holder.node)
+            assert there.lock(k.SHARED) == errno.EAGAIN
     if outcome == "locked again":
         assert holder.lock() == 0
         assert not holder.filesystem._locks._deferred._unlocks
@@ -417,8 +418,10 @@ def test_a_lock_is_kept_while_the_commit_of_its_file_fails(
     elif outcome == "committed":
         holder.ask(k.Fsync(holder.handle))
         assert how != "downgrade" or holder.lock(k.SHARED) == 0
+    else:
+        holder.filesystem._files.commit_all()
     wait_until(lambda: there.lock(k.SHARED) == 0, WAIT_S, "the lock is released")
-    assert stored(holder.cluster) == (b"first" if outcome == "dropped" else b"later")
+    assert stored(holder.cluster) == b"later"
 
 
 @pytest.mark.parametrize("first", ["fsync", "unlock", "lock", "early unlock"])
