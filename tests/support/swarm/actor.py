@@ -103,7 +103,10 @@ class Actor:
         return chosen, self.rng.choice(chosen.styles(call))
 
     def existing_path(self) -> str:
-        return self.pick([path for path in self.paths if path in self.model.names], "path")
+        """Pick a path of the home directory. Files that are open are the most interesting ones to change."""
+        paths = [path for path in self.paths if path in self.model.names]
+        held = [path for one in self.model.descriptors for path in paths if self.model.names[path] is one.file]
+        return self.pick([*paths, *held, *held], "path")
 
     def free_path(self) -> str:
         return self.pick([path for path in self.paths if path not in self.model.names])
