@@ -17,6 +17,7 @@ from dfs.client.appender import Appender
 from dfs.errors import DfsError
 from dfs.log import get_logger
 from dfs.mount.client import MountClient
+from dfs.net.messages import RECORDS_PER_CHUNK_MIN
 from dfs.net.parts import FileStatus
 
 EXTENTS_MIN: Final = 16  # a file with this many small extents is treated as a log
@@ -37,8 +38,9 @@ class _Cached:
 class Appenders:
     """Keeps each appender open until it has been idle for `IDLE_S`. Thread-safe."""
 
-    def __init__(self, client: MountClient) -> None:
+    def __init__(self, client: MountClient, chunk_size: int) -> None:
         self._client = client
+        self._record_size_max = min(EXTENT_SIZE_MAX, chunk_size // RECORDS_PER_CHUNK_MIN)
         self._lock = threading.Lock()
         self._kept: OrderedDict[tuple[int, str], _Cached] = OrderedDict()  # by inode and path, in LRU order
 
@@ -46,7 +48,7 @@ class Appenders:
         """Return whether an append of `size` bytes should go to the file's open tail."""
         is_log = status.extent_count >= EXTENTS_MIN and status.size < status.extent_count * EXTENT_SIZE_MAX
         is_fenced = bool(self._client.delegations.fence())  # records bypass the masters, which check the token
-        return is_log and size <= EXTENT_SIZE_MAX and not is_fenced
+        return is_log and size <= self._record_size_max and not is_fenced
 
     def append(self, inode: int, path: str, data: bytes, before_send: Callable[[bytes, int], None]) -> int:
         """Append one record exactly once, and return its offset. The caller serializes the records of a file.

@@ -135,7 +135,7 @@ class OpenFiles:
         self._prefetcher = None if has_close_to_open else Prefetcher(client, nodes)
         self._has_direct_writes = has_direct_writes
         self._background = ThreadPoolExecutor(COMMITTERS, "dfs-mount-commit")
-        self._appenders = Appenders(client)
+        self._appenders = Appenders(client, chunk_size)
         self._batches = CloseBatches(client, handover, chunk_size)
         self._services = Services(client, nodes, handover, memory, self._appenders, self._background, chunk_size)
         self._pages = PageFollower(nodes.freshness, notify)
