@@ -97,6 +97,8 @@ def cases(user: User, d: str, inode: int) -> list[tuple[str, m.Message]]:
         ("", ask(m.KeepLocks, HOLDER, True)),
         ("ra", ask(m.AcquireDelegation, HOLDER, m.Delegation(inode, False, 1), True)),
         ("", m.FollowRecalls(HOLDER)),
+        ("", m.FollowTurns(HOLDER)),
+        ("r", m.GetLock(HOLDER, shared, waits=True)),
         ("", ask(m.ReturnDelegation, HOLDER, m.Delegation(inode, False, 1))),
         ("w", m.Compact(f"{d}/missing", b"r" * 16, False)),
         ("l", m.ListObjects(d, 1)),

@@ -176,11 +176,11 @@ def test_locks_expire_only_by_time_in_which_the_masters_were_serving() -> None:
         await task.run_once()
         trio.clock.advance(86_400)
         await task.run_once()
-        assert state.lock_holder_count == 1, "clients could not renew locks while the masters were paused"
+        assert not state.parts.locks.is_expired(b"h" * 16), "clients could not renew while the masters were paused"
         for _ in range(5):
             trio.clock.advance(10)
             await task.run_once()
-        assert state.lock_holder_count == 0
+        assert state.parts.locks.is_expired(b"h" * 16)
 
     run(test())
 
