@@ -71,6 +71,7 @@ class _Delegation:
     mutex: threading.Lock = field(default_factory=threading.Lock)
     confirmed_s: float = field(default_factory=time.monotonic)
     is_revalidated: bool = False  # the file was revalidated after the last confirmation
+    was_revalidated: bool = False  # at least once
     sessions: Sessions = field(default_factory=lambda: Sessions(UNKNOWN))  # of its locks since it was last idle
     is_revoked: bool = False  # the masters have refused to take it back
 
@@ -239,7 +240,16 @@ class DelegatingHolder:
         held = self._delegations.get(key_of(lock))
         if held is None:
             return lambda: None
-        return None if held.is_revalidated else lambda: setattr(held, "is_revalidated", True)
+
+        def mark_done() -> None:
+            held.is_revalidated = held.was_revalidated = True
+
+        return None if held.is_revalidated else mark_done
+
+    def may_follow_others(self, lock: FileLock) -> bool:
+        """Return whether another client may have held a new lock since this mount last revalidated its file."""
+        held = self._delegations.get(key_of(lock))
+        return held is None or not held.was_revalidated
 
     def _reply(self, key: LockKey, blocker: Lock | None) -> m.LockReply:
         return m.LockReply() if blocker is None else m.LockReply(_file_lock(key, blocker), self.id)

@@ -10,8 +10,10 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from typing import Final
 
+from dfs.clock import Deadline
 from dfs.errors import DfsError
 from dfs.log import get_logger
 from dfs.mount import protocol as k
@@ -20,6 +22,7 @@ from dfs.mount.invalidation import Invalidator, Notification
 from dfs.mount.names import TRACKED_VALID_S
 from dfs.mount.nodes import Node, Nodes
 from dfs.mount.sweep import Sweeper
+from dfs.net import messages as m
 from dfs.net.parts import Kind
 from dfs.paths import SNAPSHOTS
 
@@ -28,6 +31,8 @@ TIMEOUT_S: Final = 1.0  # without a reply in this time, the kernel's caches are 
 RETRY_S: Final = 0.3  # between polls that fail
 UNAFFECTED_PAUSE_S: Final = 0.04  # after changes that affect nothing in the kernel's caches, so that more share a poll
 REPEAT_S: Final = 0.5  # each invalidation is repeated, because an older reply may have been on its way to the kernel
+CATCH_UP_S: Final = 2.0  # the longest wait for the invalidations of earlier changes
+CATCH_UP_POLL_S: Final = 0.01
 
 log = get_logger(__name__)
 
@@ -41,6 +46,7 @@ class ChangeFeed:
         self._sweeper = Sweeper(nodes, self._send)
         self._gap_s = -math.inf  # when the last gap began or ended
         self._feed, self._last = 0, 0
+        self._polled_s = -math.inf  # when the last poll began whose invalidations are queued
         self._is_started = False
         self._is_cached = True  # the kernel may hold long-lived entries, possibly from the previous daemon
         self._repeats: deque[tuple[float, int, Notification]] = deque()  # with the time at which each is due
@@ -60,6 +66,20 @@ class ChangeFeed:
         """Make the kernel look up a name again, after the requests that are running in its directory."""
         if self._is_started:  # otherwise all dentries are short-lived
             self._invalidator.send(directory.id, k.invalidate_entry(directory.id, name))
+
+    def catch_up(self) -> None:
+        """Make the changes that are complete now visible on this mount. The calling request must hold no directory."""
+        if not self._is_started:
+            return
+        asked_s, deadline, is_complete = time.monotonic(), Deadline.after(CATCH_UP_S), False
+        with suppress(DfsError):
+            reply = self._client.changes_since(self._feed, self._last, 0, TIMEOUT_S)
+            is_complete = not reply.is_gap
+            self._invalidate(reply)  # the polling thread gets these changes too, and it handles a gap
+        while not ((is_complete or self._polled_s >= asked_s) and self._sweeper.is_idle):
+            if deadline.has_passed or self._has_ended.wait(CATCH_UP_POLL_S):
+                break
+        self._invalidator.wait(deadline)
 
     def _send(self, notification: Notification) -> None:
         if not self._nodes.is_uncached(k.invalidated_node(notification)):
@@ -82,21 +102,26 @@ class ChangeFeed:
 
     def poll(self) -> bool:
         """Wait for the next changes, and invalidate what they affect. Return whether all of them were unrelated."""
-        reply = self._client.changes_since(self._feed, self._last, WAIT_MS, TIMEOUT_S)
+        asked_s, reply = time.monotonic(), self._client.changes_since(self._feed, self._last, WAIT_MS, TIMEOUT_S)
         if reply.is_gap:
             self._gap(time.monotonic())
         self._is_cached = True
+        sent = self._invalidate(reply)
+        self._repeats.extend((time.monotonic() + REPEAT_S, *one) for one in sent)
+        self._feed, self._last, self._polled_s = reply.feed, reply.last, asked_s
+        while self._repeats and self._repeats[0][0] <= time.monotonic():
+            self._invalidator.send(*self._repeats.popleft()[1:])
+        return bool(reply.inodes) and not sent and not reply.is_gap
+
+    def _invalidate(self, reply: m.FollowChangesReply) -> list[tuple[int, Notification]]:
+        """Queue the invalidations for the changes in a reply, and return them with their queues."""
         distinct: dict[bytes, tuple[int, Notification]] = {}  # many changes concern the same directory
         for change in reply.inodes:
             for queue, notification in self._changed(*change):
                 distinct[b"".join(notification)] = queue, notification
         for queue, notification in distinct.values():
             self._invalidator.send(queue, notification)
-            self._repeats.append((time.monotonic() + REPEAT_S, queue, notification))
-        self._feed, self._last = reply.feed, reply.last
-        while self._repeats and self._repeats[0][0] <= time.monotonic():
-            self._invalidator.send(*self._repeats.popleft()[1:])
-        return bool(reply.inodes) and not distinct and not reply.is_gap
+        return list(distinct.values())
 
     def _changed(self, directory_inode: int, name: str, inode: int) -> Iterator[tuple[int, Notification]]:
         """Discard the daemon's caches for one change, and yield the kernel's invalidations with their queues."""

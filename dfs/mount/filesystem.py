@@ -134,6 +134,7 @@ class Filesystem:
             notify,
             self.handlers,
             self._files.before_lock,
+            catch_up=self._feed.catch_up,
             contents=self._contents,
             handover=handover,
             inherited=None if inherited is None else client.held_locks,

@@ -11,6 +11,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Final
 
+from dfs.clock import Deadline
 from dfs.log import get_logger
 
 SENDERS_MAX: Final = 8  # queues that are served concurrently
@@ -26,7 +27,7 @@ class Invalidator:
     def __init__(self, notify: Callable[[Notification], None]) -> None:
         self._notify = notify
         self._lock = threading.Lock()
-        self._waiting: dict[int, dict[bytes, Notification]] = {}  # by directory, while its sender runs
+        self._waiting: dict[int, dict[object, Notification | threading.Event]] = {}  # by directory, while it is served
         self._count = 0
         self._is_closed = False
         self._senders = ThreadPoolExecutor(SENDERS_MAX, "dfs-mount-notices")
@@ -44,6 +45,16 @@ class Invalidator:
                 self._count += len(waiting)
         if not is_taken:
             self._notify(notification)
+
+    def wait(self, deadline: Deadline) -> None:
+        """Wait until the notifications that are queued now have been sent, or until the deadline."""
+        with self._lock:
+            marks = [threading.Event() for _ in self._waiting]
+            for waiting, mark in zip(self._waiting.values(), marks, strict=True):
+                waiting[mark] = mark
+            self._count += len(marks)
+        for mark in marks:
+            mark.wait(deadline.remaining_s())
 
     def _begin(self, directory: int) -> bool:
         """Start the sender of a directory; return False if no thread can be started. The caller holds the lock."""
@@ -63,6 +74,9 @@ class Invalidator:
                     return
                 notification = waiting.pop(next(iter(waiting)))
                 self._count -= 1
+            if isinstance(notification, threading.Event):
+                notification.set()
+                continue
             try:
                 self._notify(notification)
             except Exception:

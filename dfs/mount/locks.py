@@ -84,14 +84,16 @@ class LockRequests:
         handlers: dict[type[k.Body], Handler],
         locking: Callable[[int, Node], None] = lambda _handle, _node: None,
         *,
+        catch_up: Callable[[], None] = lambda: None,
         contents: Mapping[Node, Content] | None = None,
         handover: HandoverState | None = None,
         inherited: Callable[[], Iterable[FileLock]] | None = None,
     ) -> None:
         """`handlers` has the FLUSH and RELEASE handlers, which this class wraps. `locking` is called with the handle
-        before each lock. `contents` holds the open files. `inherited` lists the locks of an earlier daemon, if any."""
+        before each lock. `catch_up` makes the names that other clients have changed visible. `contents` holds the open
+        files. `inherited` lists the locks of an earlier daemon, if any."""
         self._holder, self._nodes, self._notify = holder, nodes, notify
-        self._locking = locking
+        self._locking, self._catch_up = locking, catch_up
         self._contents = {} if contents is None else contents
         handover = handover or HandoverState()
         self._owners = LockOwners(handover)
@@ -290,6 +292,8 @@ class LockRequests:
             if content.is_dirty:  # the lock may have been downgraded
                 content.commit()
             return True
+        if self._holder.may_follow_others(lock):
+            self._catch_up()
         is_current = self._refresh(content, invalidates=invalidates)
         if is_current:
             mark_done()

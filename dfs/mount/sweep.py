@@ -52,6 +52,13 @@ class Sweeper:
         if not _start(self._supervise):
             self._supervise()
 
+    @property
+    def is_idle(self) -> bool:
+        """Whether all sweeps that are due have been sent."""
+        with self._lock:
+            is_due = any(due_s <= time.monotonic() for due_s, _ in self._requests)
+            return not (is_due or self._is_pending or self._sender_count)
+
     def _supervise(self) -> None:
         """Queue the sweeps that are due, and start a sender whenever none makes progress, until all work is taken."""
         while True:

@@ -6,11 +6,13 @@ The tests call the request handlers in place of the kernel, so nothing is mounte
 from __future__ import annotations
 
 import os
+import threading
 import time
 
 import pytest
 
 from dfs.mount import protocol as k
+from dfs.net.parts import LOCK_END
 from dfs.testing.cluster import wait_until
 from tests.integration.test_mount_requests import Machine, cluster, here, there
 from tests.integration.test_mount_successor import Server
@@ -193,3 +195,26 @@ def test_a_successor_does_not_truncate_a_base_that_has_grown_under_dirty_data(cl
         assert there.client.read_file(f"/{name}")[1] == b"x2345678"
     finally:
         second.end()
+
+
+def test_a_lock_makes_the_names_of_its_last_holder_visible(cluster, there, monkeypatch):
+    here, is_late, go_on = Machine(cluster), threading.Event(), threading.Event()
+    feed = here.filesystem._feed
+    monkeypatch.setattr("dfs.mount.feed.TIMEOUT_S", 30.0)
+    monkeypatch.setattr("dfs.mount.feed.CATCH_UP_S", 30.0)
+    try:
+        wait_until(lambda: here.filesystem._nodes.freshness.is_tracked(time.monotonic()), 30, "the feed is up")
+        monkeypatch.setattr(feed, "poll", lambda: is_late.set() or go_on.wait(60))
+        assert is_late.wait(30)
+        wait_until(lambda: feed._sweeper.is_idle, 30, "the invalidations of the start are sent")
+        node = here.put("guard", b"")
+        handle = here.open(node)
+        assert not here.look("done")
+        there.put("done", b"")
+        here.notifications.clear()
+        here.ask(k.SetLock(handle, 1, 0, LOCK_END - 1, k.EXCLUSIVE, 1, is_flock=True, is_waiting=False), node)
+        assert b"".join(k.invalidate_entry(k.ROOT, "done")) in here.notifications
+        assert here.look("done")
+    finally:
+        go_on.set()
+        here.end()
