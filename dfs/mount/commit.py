@@ -93,9 +93,10 @@ class Commit:
         self._backoff = 1
         self._is_over_quota = False  # that is why the last attempt failed
         self._member: Member | None = None  # of the pack that commits the frozen ranges
-        self.tried_size = 0  # this and the next two: see `Changes`
+        self.tried_size = 0  # this and the next three: see `Changes`
         self.emptied: Layout | None = None
         self.is_cut_refused = False
+        self.is_late = False
 
     # --- state ----------------------------------------------------------------------------------------------
 
@@ -119,9 +120,9 @@ class Commit:
         return self in self._services.failed
 
     @property
-    def is_begun(self) -> bool:
-        """Whether some of the uncommitted data may have reached the cluster. The caller holds the layers' lock."""
-        return self._layers.frozen is not None or bool(self.tried_size or self._layers.appended.sending_size)
+    def is_in_flight(self) -> bool:
+        """Whether a commit is running, or has an unknown outcome. The caller holds the layers' lock."""
+        return self._layers.frozen is not None or bool(self._layers.appended.sending_size)
 
     def is_due(self, now_s: float) -> bool:
         """Return whether a background commit should start."""
@@ -137,7 +138,7 @@ class Commit:
         self._node.cached_version, self._layers.dirty_since_s = NO_VERSION, time.monotonic()
 
     def _mark_succeeded(self) -> None:
-        self._backoff, self._is_over_quota = 1, False
+        self._backoff, self._is_over_quota, self.is_late = 1, False, False
         self._services.failed.discard(self)
 
     def discard(self) -> None:
@@ -225,7 +226,7 @@ class Commit:
 
     def _send_frozen(self, frozen: DirtyRanges) -> None:
         layers, asked_s = self._layers, time.monotonic()
-        retry = self.tried_size, self.emptied, self.is_cut_refused
+        retry = self.tried_size, self.emptied, self.is_cut_refused, self.is_late
         changes = Changes(layers.base, frozen, layers.new, layers.mtime_ns, *retry)
         is_replay = bool(self._calls.pending)  # the recorded calls may predate some of the queued attributes
         try:
@@ -313,7 +314,7 @@ class Commit:
         dirty, nodes = self._layers.dirty, self._services.nodes
         if dirty.kept or not 0 < dirty.written == dirty.size <= min(PACKED_SIZE_MAX, self._services.chunk_size):
             return False
-        if self.is_begun or self.has_failed:
+        if self.is_in_flight or self.tried_size or self.has_failed:
             return False
         if not (self._client.adapter.has_inodes and nodes.is_regular):  # inodes imply `LEVEL_BATCHES`
             return False
@@ -437,8 +438,13 @@ class Commit:
         layers = self._layers
         if (new := layers.new) == NOTHING_NEW:
             return
-        with self._calls.unrecorded(), changing(self._scope):
-            status = send_attributes(self._client, self._services.nodes, self._node, new)
+        try:
+            with self._calls.unrecorded(), changing(self._scope):
+                status = send_attributes(self._client, self._services.nodes, self._node, new)
+        except DfsError as error:
+            with layers.lock:
+                self._mark_failed(error)
+            raise
         with layers.lock:
             if version_of(status) == version_of(layers.base):
                 layers.keep_ctime(status)

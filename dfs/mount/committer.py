@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import stat
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from dfs import errors
+from dfs import errors, paths
 from dfs.client.core import Core
 from dfs.client.packs import PACK_SIZE
 from dfs.client.parallel import Cancellation
@@ -17,6 +18,7 @@ from dfs.client.write.sources import opened
 from dfs.client.write.upload import NO_CALL
 from dfs.clock import Deadline
 from dfs.feature_level import LEVEL_COMPACTION
+from dfs.log import get_logger
 from dfs.mount.changes import Changes
 from dfs.mount.commit_plan import Rules, Write, plan_safe_writes, plan_writes, rules_for, uncommitted
 from dfs.mount.dirty_ranges import DirtyRanges, Part, Range
@@ -36,6 +38,9 @@ from dfs.net.parts import (
 )
 
 CONFLICTS_MAX: Final = 50  # retries of one commit; each conflict means that another client has made progress
+SAVED_NAME_MAX: Final = 48  # characters of a file's name in that of its superseded content, which must fit in 255 bytes
+
+log = get_logger(__name__)
 
 
 class Committed(NamedTuple):
@@ -73,6 +78,11 @@ def _first_call(changes: DirtyRanges, rules: Rules) -> list[Part]:
     return next(plan_writes(changes.parts(0, changes.size), rules), Write([], [])).parts
 
 
+def _is_whole(changes: DirtyRanges) -> bool:
+    """Return whether written data replaces every byte of a file."""
+    return not changes.kept and 0 < changes.written == changes.size
+
+
 class Committer:
     """Thread-safe. `lookup` and `set_attributes` are those of `MountClient`."""
 
@@ -93,7 +103,7 @@ class Committer:
         Concurrent changes by other clients survive outside the written ranges. A complete replacement of the content is
         atomic, unless it has more holes than one call can take. Raise `Conflict` if the file no longer exists.
         """
-        base, changes, new, mtime_ns, tried_size, emptied, is_cut_refused = wanted
+        base, changes, new, mtime_ns, tried_size, emptied, is_cut_refused, is_late = wanted
         rules = rules_for(changes, may_keep=self._adapter.has_inodes)  # which implies `LEVEL_KEPT_RANGES`
         target = _Target(path, chunk_size, mtime_ns, rules)
         try:
@@ -120,6 +130,9 @@ class Committer:
                 if is_forced:
                     raise
                 done = Committed(self._refreshed(path, base), is_alone=False)  # another client wrote first
+                if is_late and _is_whole(changes) and done.status.size and done.status.link_count:
+                    self._save_in_trash(target, wanted, done.status.path)
+                    return done
                 if emptied is not None and not changes.kept:
                     status, is_complete = self._truncate_late(target, emptied, changes, whole)
                     done = Committed(status, is_alone=False)
@@ -177,6 +190,18 @@ class Committer:
         parts = _first_call(changes, target.rules)
         is_complete = sum(part.length for part in parts) == changes.size
         return self._replace(target, base, parts, new if is_complete else NewAttributes(), tries)
+
+    def _save_in_trash(self, target: _Target, superseded: Changes, path: str) -> None:
+        """Store a file's content as a deleted file next to it. Merged with the later version, it would damage both."""
+        base, ranges = superseded.base, superseded.ranges
+        name = f"{paths.basename(path)[:SAVED_NAME_MAX]}.superseded-{base.inode}-{base.version}"
+        saved = target._replace(path=paths.join(paths.parent(path), name))
+        new = NewAttributes(mode=stat.S_IMODE(base.mode) & 0o700, creator=(base.uid, base.gid))
+        with contextlib.nullcontext() if self._journal is None else self._journal.unrecorded():
+            self._replace(saved, replace(base, version=0), ranges.parts(0, ranges.size), new, tries=1)
+            log.error("mount_changes_superseded", path=path, saved_as=saved.path)
+            with contextlib.suppress(errors.DfsError):  # then the file stays visible
+                self._core.change(lambda call: m.Delete(call, saved.path), m.DeleteReply)
 
     def _truncate_late(
         self, target: _Target, emptied: Layout, changes: DirtyRanges, new: NewAttributes

@@ -3,8 +3,8 @@
 It joins the file's layers (dfs.mount.layers), its reader and its commits. Names do not appear here: a renamed or
 deleted file is read and committed like any other. The invariants:
 
-1. The base follows the versions of other clients, also under dirty data, unless a commit has begun or a truncation is
-   waiting. It is read only while `dfs.mount.freshness` allows that. Writes do not depend on it.
+1. The base follows the versions of other clients, also under dirty data, unless a commit is in flight or a truncation
+   is waiting. It is read only while `dfs.mount.freshness` allows that. Writes do not depend on it.
 2. Dirty ranges and appended data do not wait at the same time: a write of one kind first commits the other.
 3. Changes take effect in program order. A change that cannot be queued commits the queue first. A truncation that
    removes stored bytes is committed immediately, unless it empties the file and the removed extents are known
@@ -177,8 +177,9 @@ class Content:
     def _may_follow(self) -> bool:
         """Return whether the uncommitted changes mean the same on any base. The caller holds the lock."""
         layers, commit = self._layers, self._commit
-        is_cut = layers.dirty.min_size <= layers.base.size or layers.dirty.kept < layers.base.size
-        return not (is_cut or commit.is_begun or commit.emptied is not None)
+        is_cut = layers.dirty.kept < layers.base.size or commit.emptied is not None
+        is_late_rewrite = commit.is_late and not layers.dirty.kept  # its commit must meet the conflict
+        return not (is_cut or is_late_rewrite or commit.is_in_flight)
 
     def _follow(self, status: FileStatus) -> None:
         """Continue from a version that another client has committed. The caller holds the lock."""
@@ -292,7 +293,7 @@ class Content:
         self._make_room()
         with self._lock:
             self._layers.write(offset, data)
-            self.is_failure_reported = False
+            self.is_failure_reported = self._commit.is_late = False
             is_full = self._layers.dirty.written >= self._services.chunk_size
         if self._services.memory.is_full or (is_full and self.has_failed):
             self.commit()
@@ -332,26 +333,27 @@ class Content:
             self.is_failure_reported &= size == layers.dirty.size
             layers.truncate(size)
         if is_due:
-            self._commit_truncation()
+            self.commit_truncation()
 
     def _start_from(self, layout: Layout) -> bool:
         """Discard dirty data and continue from the version that is about to be emptied. Return False if a commit may be
         in flight, or `layout` is outdated. The caller holds the lock."""
         layers, status = self._layers, layout.status
-        if self._commit.is_begun or layers.appended or version_of(status) < version_of(layers.base):
+        if self._commit.is_in_flight or layers.appended or version_of(status) < version_of(layers.base):
             return False
         was_dirty = layers.dirty.is_dirty
         if version_of(status) > version_of(layers.base) or status.ctime_us > layers.base.ctime_us:
             layers.base = status
         layers.dirty, self._reader.file = DirtyRanges(status.size), None
         self._commit.emptied, self._commit.is_cut_refused = layout if status.size else None, False
+        self._commit.tried_size, self._commit.is_late = self._commit.tried_size if status.size else 0, False
         layers.journal.refresh_state()
         if was_dirty:
             layers.journal.replace(layers.dirty)
             layers.account()
         return True
 
-    def _commit_truncation(self) -> None:
+    def commit_truncation(self) -> None:
         """Commit a truncation. If that fails, a retry must not erase what other clients have written meanwhile."""
         try:
             self.commit()
@@ -442,6 +444,18 @@ class Content:
             self.is_failure_reported = True
             raise
 
+    @property
+    def is_late(self) -> bool:
+        """Whether the uncommitted changes are those of a closed file whose commit has failed."""
+        return self._commit.is_late
+
+    def keep_for_retry(self) -> bool:
+        """Prepare a closed file for later commits. Return False if its only change is a truncation for which the
+        program got an error, which must not take effect at some later time."""
+        with self._lock:
+            self._commit.is_late = bool(self._layers.written) or not self._commit.is_cut_refused
+            return self._commit.is_late
+
     def commit_quietly(self) -> bool:
         """Commit, and return whether that succeeded. After a failure the file stays dirty."""
         return self._commit.run_quietly()
@@ -491,7 +505,6 @@ class Content:
         """Release the memory after the last handle is closed. Changes that are still dirty are lost."""
         with self._lock:
             if self._layers.is_dirty:
-                size = self._layers.dirty.written + len(self._layers.appended)
-                log.error("mount_bytes_lost", path=self.node.shown_path, size=size)
+                log.error("mount_bytes_lost", path=self.node.shown_path, size=self._layers.written)
             self._commit.discard()
         self._reader.close()

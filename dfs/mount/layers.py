@@ -60,6 +60,11 @@ class Layers:
         return self.dirty.size + len(self.appended)
 
     @property
+    def written(self) -> int:
+        """The number of uncommitted bytes."""
+        return self.dirty.written + len(self.appended) + (0 if self.frozen is None else self.frozen.written)
+
+    @property
     def has_ranges(self) -> bool:
         """Whether a write at an offset or a truncation is uncommitted."""
         return self.dirty.is_dirty or self.frozen is not None
@@ -76,7 +81,7 @@ class Layers:
         return structs.replace(
             base,
             size=size,
-            hole_size=max(0, size - kept - self._accounted),  # a lower bound: overwritten bytes count twice
+            hole_size=max(0, size - kept - self.written),  # a lower bound: overwritten bytes count twice
             mtime_us=mtime_ns // 1000,
             mtime_rest_ns=mtime_ns % 1000 + new.mtime_rest_ns,
             ctime_us=self._dirty_ctime_us(),
@@ -113,9 +118,9 @@ class Layers:
         if size == self.dirty.size:
             self.queue(with_mtime(NOTHING_NEW, time.time_ns()))
         else:
-            is_extension = size > self.dirty.size
+            keeps_base = size >= self.dirty.kept
             self.dirty.truncate(size)
-            self.journal.truncate(size, is_extension=is_extension)
+            self.journal.truncate(size, keeps_base=keeps_base)
             self._mark_written()
 
     def append(self, data: memoryview, request: int, thread: int) -> None:

@@ -182,7 +182,8 @@ class OpenFiles:
         self._handover.calls.forget(key for key in self._handover.calls.keys - running if key & COMMIT)
         for content in closing:
             content.user_count = 1
-            self._background.submit(self._put, content)
+            self._nodes.hold(content.node)
+            self._background.submit(self._put_held, content)
 
     def _resume(
         self, node: Node, status: FileStatus, recovered: dict[int, RecoveredFile], packs: dict[int, Pack]
@@ -292,7 +293,7 @@ class OpenFiles:
             if flags & os.O_TRUNC:
                 content.truncate(0, layout)
                 if is_read_only:  # closing this handle commits nothing
-                    content.commit()
+                    content.commit_truncation()
         except BaseException:
             self._put(content)
             raise
@@ -389,7 +390,8 @@ class OpenFiles:
                 content.user_count += 1
             try:
                 asked_s, status = time.monotonic(), content.refresh() if is_read else self._names.status(node)
-                if is_read and version_of(status) > version_of(content.status) and content.is_dirty:
+                is_behind = version_of(status) > version_of(content.status)
+                if (is_read or content.is_late) and is_behind and content.is_dirty:
                     # The dirty data pins an outdated base version, which would break close-to-open consistency.
                     self._stop_caching(node)
                     status = content.refresh() if content.commit_quietly() else status
@@ -416,7 +418,7 @@ class OpenFiles:
                 if content.user_count > 1:
                     content.user_count -= 1
                     return
-                if not content.is_dirty or self._is_closed:
+                if not content.is_dirty or self._is_closed or not (may_commit or content.keep_for_retry()):
                     content.user_count = 0
                     node.is_open = node.is_uncached = False
                     del self._contents[node]
@@ -616,7 +618,7 @@ class OpenFiles:
             if is_killing:
                 self.drop_privileges(caller, node)
             content.truncate(size)
-            content.commit()
+            content.commit_truncation()
         finally:
             self._put(content)
 
@@ -714,7 +716,7 @@ class OpenFiles:
         for content in tuple(self._retrying):
             if not content.is_dirty:
                 self._retrying.remove(content)
-                self._background.submit(self._end_retries, content)
+                self._background.submit(self._put_held, content)
         for key, task in tasks.items():
             if key not in self._queued:
                 self._queued.add(key)
@@ -736,7 +738,7 @@ class OpenFiles:
             content.discard(errors.Conflict("the file was deleted before its changes could be committed"))
         return is_deleted
 
-    def _end_retries(self, content: Content) -> None:
+    def _put_held(self, content: Content) -> None:
         self._put(content)
         self._nodes.forget(content.node.id, 1)
 

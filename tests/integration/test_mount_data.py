@@ -9,6 +9,7 @@ import errno
 import os
 import struct
 import threading
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -68,6 +69,78 @@ def test_a_retry_uploads_nothing_while_the_quota_has_no_room(here, monkeypatch, 
     here.client.quotas.set(f"/full-{flags}", stored_size=len(data) * here.client.stat(f"/full-{flags}/f").replication)
     here.close(handle)
     assert here.client.read_file(f"/full-{flags}/f")[1] == data
+
+
+def refused_draft(machine, directory):
+    """Close a file whose commit fails, then remove the cause. Return its node."""
+    node, handle, _ = over_quota(machine, directory)
+    machine.write(handle, b"draft")
+    with pytest.raises(errors.QuotaExceeded):
+        machine.close(handle)
+    machine.client.quotas.set(f"/{directory}", stored_size=1 << 30)
+    return node
+
+
+@pytest.mark.parametrize("then", ["retry", "read", "rewrite", "truncate"])
+def test_a_late_commit_is_not_merged_into_a_later_version(here, there, then):
+    path, node = f"/late-{then}/f", refused_draft(here, f"late-{then}")
+    there.client.put(expected := b"a later and longer version", path, overwrite=True)
+    if then == "read":
+        assert here.ask(k.Read(here.open(node, os.O_RDONLY), 0, 100)) == expected
+    elif then == "rewrite":
+        handle = here.open(node, os.O_WRONLY | os.O_TRUNC)
+        here.write(handle, expected := b"final")
+        here.close(handle)
+    elif then == "truncate":
+        here.ask(k.SetAttributes(k.SET_SIZE, 0, len(expected := b"a later"), 0, 0, 0, 0, 0), node)
+    here.ask(k.GetXattr(STORED, 128))
+    assert there.client.read_file(path)[1] == expected
+    (saved,) = (entry.path for entry in there.client.list_trash() if entry.path.startswith(path))
+    there.client.undelete(saved)
+    assert there.client.read_file(saved)[1] == b"draft"
+
+
+def test_o_trunc_replaces_the_data_of_a_failed_commit(here, there):
+    node, handle, _ = over_quota(here, "retried")
+    here.write(handle, b"draft")
+    with pytest.raises(errors.QuotaExceeded):
+        here.ask(k.Fsync(handle))
+    here.client.quotas.set("/retried", stored_size=1 << 30)
+    there.client.put(b"a later and longer version", "/retried/f", overwrite=True)
+    second = here.open(node, os.O_WRONLY | os.O_TRUNC)
+    here.write(second, b"final")
+    here.close(second)
+    assert there.client.read_file("/retried/f")[1] == b"final"
+
+
+@pytest.mark.parametrize("size", [3, 100])
+def test_a_truncation_that_returned_an_error_is_not_applied_later(here, monkeypatch, size):
+    def fail(*_arguments):
+        raise errors.NoQuorum("not now")
+
+    node = here.put(f"precious-{size}", b"precious")
+    with monkeypatch.context() as patch:
+        patch.setattr(here.client.tap, "change", fail)
+        with pytest.raises(errors.NoQuorum):
+            here.ask(k.SetAttributes(k.SET_SIZE, 0, size, 0, 0, 0, 0, 0), node)
+    here.ask(k.GetXattr(STORED, 128))
+    assert here.client.read_file(f"/precious-{size}")[1] == b"precious"
+
+
+def test_a_successor_keeps_the_node_of_a_closed_file_until_its_commit(cluster, there, monkeypatch):
+    first = Server(cluster)
+    node, handle = first.create("closing")
+    first.write(handle, b"data")
+    first.handover.records.drop([first.filesystem._files._files[handle].slot])  # its RELEASE was under way
+    with monkeypatch.context() as patch:
+        patch.setattr(ThreadPoolExecutor, "submit", lambda *_: None)  # no thread is free
+        second = first.successor()
+    second.filesystem.forget(k.Forget(((node, 1),)))
+    third = second.successor()
+    try:
+        wait_until(lambda: there.client.read_file("/closing")[1] == b"data", 30, "the data is stored")
+    finally:
+        third.end()
 
 
 def test_deleting_a_file_frees_the_data_that_could_not_be_committed(here):

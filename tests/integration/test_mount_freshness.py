@@ -175,7 +175,7 @@ def test_a_successor_does_not_act_on_the_version_of_the_open(cluster, there, the
         second.end()
 
 
-@pytest.mark.parametrize("record", ["extension", "whole"])
+@pytest.mark.parametrize("record", ["extension", "trim", "whole"])
 def test_a_successor_does_not_truncate_a_base_that_has_grown_under_dirty_data(cluster, there, record):
     name, first = f"rebased-{record}", Server(cluster)
     there.put(name, b"12")
@@ -183,7 +183,9 @@ def test_a_successor_does_not_truncate_a_base_that_has_grown_under_dirty_data(cl
     handle = int.from_bytes(first.ask(k.Open(os.O_RDWR), node)[:8], "little")
     first.write(handle, b"x")
     content = first.filesystem._contents[first.filesystem._nodes[node]]
-    if record == "extension":
+    if record == "trim":
+        first.write(handle, b"yy", 4)
+    if record != "whole":
         first.ask(k.SetAttributes(k.SET_SIZE | k.SET_HANDLE, handle, 4, 0, 0, 0, 0, 0), node)
     else:
         content._layers.journal.replace(content._layers.dirty)

@@ -412,7 +412,7 @@ def test_holes_are_reported_and_use_no_blocks(here: Machine) -> None:
     for _ in ("dirty", "committed"):
         assert stat(here, node)["blocks"] == 1
         assert [seek(0, os.SEEK_HOLE), seek(0, os.SEEK_DATA), seek(MIB + 5, os.SEEK_DATA)] == [0, MIB, MIB + 5]
-        assert [seek(MIB, os.SEEK_HOLE), seek(2 * MIB, os.SEEK_HOLE)] == [MIB + 512, 2 * MIB]
+        assert [seek(MIB, os.SEEK_HOLE), seek(2 * MIB, os.SEEK_HOLE)] == [MIB + 4096, 2 * MIB]
     for offset, whence in (2 * MIB, os.SEEK_DATA), (3 * MIB, os.SEEK_HOLE):
         assert errno_of(here, k.Seek(handle, offset, whence)) == errno.ENXIO
 

@@ -32,7 +32,7 @@ NODE: Final = 4  # extra: the kernel's lookup count
 HANDLE: Final = 5  # extra: the request that opened it
 STATE: Final = 6  # of an open file; extra: changes with a lower sequence number are committed
 WRITTEN: Final = 7  # extra: the offset
-CUT: Final = 8  # a truncation; extra: the new size; it has a body if it extended the file
+CUT: Final = 8  # a truncation; extra: the new size; it has a body if it removed no byte of the base
 WHOLE: Final = 9  # all dirty ranges; replaces the earlier changes
 APPENDED: Final = 10  # extra: the request
 SENDING: Final = 11  # extra: changes with a lower sequence number are being committed
@@ -216,9 +216,9 @@ class FileJournal:
         if has_too_many or self._size > 2 * changes.written + WASTE_MAX:
             self.replace(changes)
 
-    def truncate(self, size: int, *, is_extension: bool = False) -> None:
-        """Record a truncation. An extension must not shorten a base that has grown by the time of the replay."""
-        self._add(CUT, size, b"+" if is_extension else b"")
+    def truncate(self, size: int, *, keeps_base: bool = False) -> None:
+        """Record a truncation. With `keeps_base`, it must not shorten a base that grows before the replay."""
+        self._add(CUT, size, b"+" if keeps_base else b"")
 
     def append(self, request: int, data: Buffer) -> None:
         self._add(APPENDED, request, data)
@@ -476,8 +476,13 @@ def _replay(state: Record, records: list[Record]) -> RecoveredFile:
                 frozen, changes = changes, DirtyRanges(changes.size)
         elif record.kind == WRITTEN:
             changes.write(record.extra, record.body)
+        elif record.kind == CUT and record.body and record.extra < changes.kept:
+            base_size = changes.base_size
+            changes.rebase(record.extra)
+            changes.truncate(record.extra)
+            changes.rebase(base_size)
         elif record.kind == CUT:
-            changes.truncate(max(record.extra, changes.size) if record.body else record.extra)
+            changes.truncate(record.extra)
         elif record.kind == APPENDED and known.is_deleted:  # an earlier release applied these locally
             changes.write(changes.size, record.body)
         elif record.kind == APPENDED:
