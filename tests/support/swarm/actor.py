@@ -220,8 +220,8 @@ class Actor:
             return
         held = [one.fd for one in self.model.descriptors if one.file is file and one.mount is mount]
         path = "" if held else self.model.paths_of(file)[0]
-        if path:
-            self.prepare(mount, path)
+        if (mount.name, path) in self.model.unseen:
+            self._await_name(mount, path)
         with self.abandoning([], [file]), self.record("fsync", mount, "", path, file=file.id, commits=(file.id,)):
             if held:
                 os.fsync(held[0])
