@@ -323,9 +323,9 @@ class LockHolder(Caller):
                 owners = set(map(owner_key, kept))
                 if self._is_registered and (lost := self._held - owners):
                     log.error("locks_lost", count=len(lost), reason=error.message)
-                self.listener.on_use(successor)
                 self.id, self._held, self._is_registered, self._needs_fetch = successor, owners, bool(kept), False
                 self.listener.on_replace(successor, kept)
+                self.listener.on_use(successor)  # last, so that a successor repeats an unfinished replacement
                 self._set_owed([lock for lock in self._owed if owner_key(lock) in owners])
                 self._set_renewed(sent_s)
                 if kept:

@@ -89,6 +89,9 @@ class Recalls:
         await self._wait(lambda: bool(self._of(delegate)), min(message.wait_ms / 1000, WAIT_MAX_S), context.deadline)
         await self._leadership.barrier(context.deadline)
         require_delegate(self._state.parts, self._state.authorize(message, context.caller).delegate)
+        if self._state.parts.locks.is_expired(delegate):  # another client could now evict them without a recall
+            held = self._state.parts.locks.held_by(delegate)
+            return m.FollowRecallsReply(tuple(m.Delegation(*key, lock.owner) for key, lock in held)[:RECALLED_MAX])
         return m.FollowRecallsReply(self._of(delegate)[:RECALLED_MAX])
 
     def start(self, key: LockKey) -> _Recall | None:

@@ -15,8 +15,8 @@ class Changes(NamedTuple):
     `tried_size` is the largest size that an earlier, failed attempt may have given the file. If the program has
     truncated the file since, that excess must be removed again. `emptied` is the version that `ranges` truncated to
     size 0; data stored since then is kept. `is_cut_refused` means that the program got an error for the truncation,
-    which therefore applies only if the file is unchanged. `is_late` means that a commit has failed since the file was
-    closed, so that a version by another client is probably the later one.
+    which therefore applies only if the file is unchanged. `yields` means that a version by another client is
+    probably the later one, so the changes are not merged into it.
     """
 
     base: FileStatus
@@ -26,4 +26,4 @@ class Changes(NamedTuple):
     tried_size: int = 0
     emptied: Layout | None = None
     is_cut_refused: bool = False
-    is_late: bool = False
+    yields: bool = False

@@ -84,7 +84,7 @@ class Commit:
         """`update` takes in a status that may have the changes of other clients."""
         self._update = update
         self._services, self._client, self._calls = services, services.client, services.handover.calls
-        self._node, self._layers, self._reader, self._scope = node, layers, reader, scope
+        self._node, self._layers, self._reader, self.scope = node, layers, reader, scope
         self._journal = layers.journal
         self.lock = threading.RLock()
         self.count = 0  # successful commits of all earlier changes
@@ -93,10 +93,11 @@ class Commit:
         self._backoff = 1
         self._is_over_quota = False  # that is why the last attempt failed
         self._member: Member | None = None  # of the pack that commits the frozen ranges
-        self.tried_size = 0  # this and the next three: see `Changes`
+        self.tried_size = 0  # this and the next two: see `Changes`
         self.emptied: Layout | None = None
         self.is_cut_refused = False
-        self.is_late = False
+        self.is_late = False  # the file was closed after a failed commit, and not written since
+        self._is_guarded = False  # a failed attempt depended on a lock
 
     # --- state ----------------------------------------------------------------------------------------------
 
@@ -106,7 +107,9 @@ class Commit:
         mtime_us, rest_ns = divmod(layers.mtime_ns, 1000)
         retry = layers.appended.record, self.tried_size, self.emptied, self.is_cut_refused
         pack = None if self._member is None else (self._member.pack.key, self._member.position)
-        return FileState(layers.base, layers.new, mtime_us, False, b"", *retry, rest_ns, pack)
+        return FileState(
+            layers.base, layers.new, mtime_us, False, b"", *retry, rest_ns, pack, self.is_late, self._is_guarded
+        )
 
     def resume(self, state: FileState, packs: dict[int, Pack]) -> None:
         """Continue the commit of the previous daemon. `packs` collects the packs of all recovered files by key."""
@@ -114,6 +117,7 @@ class Commit:
             key, index = state.pack
             self._member = packs.setdefault(key, Pack(self._client, self._calls, key)).join(index)
         self.tried_size, self.emptied, self.is_cut_refused = state.tried_size, state.emptied, state.is_cut_refused
+        self.is_late, self._is_guarded = state.is_late, state.is_guarded
 
     @property
     def has_failed(self) -> bool:
@@ -123,6 +127,19 @@ class Commit:
     def is_in_flight(self) -> bool:
         """Whether a commit is running, or has an unknown outcome. The caller holds the layers' lock."""
         return self._layers.frozen is not None or bool(self._layers.appended.sending_size)
+
+    @property
+    def is_cut(self) -> bool:
+        """Whether a truncation of bytes that are or may be stored is waiting. The caller holds the layers' lock."""
+        dirty = self._layers.dirty
+        return dirty.kept < self._layers.base.size or dirty.min_size < self.tried_size or self.emptied is not None
+
+    @property
+    def yields(self) -> bool:
+        """Whether a version by another client supersedes the changes: they are late, and they are either the whole
+        content, or were made under a lock that the other client may hold by now. The caller holds the layers' lock."""
+        ranges = self._layers.frozen or self._layers.dirty
+        return self.is_late and (self._is_guarded or (not ranges.kept and ranges.written == ranges.size))
 
     def is_due(self, now_s: float) -> bool:
         """Return whether a background commit should start."""
@@ -138,7 +155,7 @@ class Commit:
         self._node.cached_version, self._layers.dirty_since_s = NO_VERSION, time.monotonic()
 
     def _mark_succeeded(self) -> None:
-        self._backoff, self._is_over_quota, self.is_late = 1, False, False
+        self._backoff, self._is_over_quota, self.is_late, self._is_guarded = 1, False, False, False
         self._services.failed.discard(self)
 
     def discard(self) -> None:
@@ -221,20 +238,25 @@ class Commit:
         """Commit the frozen ranges, if any. The caller holds `lock`."""
         self.finish_pack()
         if self._layers.frozen is not None:
-            with self._calls.recording(self._journal.commit_key), changing(self._scope):
+            with self._calls.recording(self._journal.commit_key), changing(self.scope):
                 self._send_frozen(self._layers.frozen)
 
     def _send_frozen(self, frozen: DirtyRanges) -> None:
         layers, asked_s = self._layers, time.monotonic()
-        retry = self.tried_size, self.emptied, self.is_cut_refused, self.is_late
+        retry = self.tried_size, self.emptied, self.is_cut_refused, self.yields
         changes = Changes(layers.base, frozen, layers.new, layers.mtime_ns, *retry)
         is_replay = bool(self._calls.pending)  # the recorded calls may predate some of the queued attributes
+        is_guarded = False
         try:
+            is_guarded = bool(self._client.delegations.fence())
             done = self._client.committer.apply(self._node.path, changes, self._services.chunk_size)
         except BaseException as error:
             with layers.lock:
                 self._mark_failed(error)
-                if not self._calls.is_unanswered:  # otherwise the next commit replays the same calls
+                self._is_guarded |= is_guarded
+                if self._calls.is_unanswered:  # the next commit replays the same calls
+                    self._journal.save_state()
+                else:
                     self._thaw(frozen)
             raise
         self._end(frozen, done, changes.attributes, asked_s, is_replay=is_replay)
@@ -248,6 +270,9 @@ class Commit:
         frozen.add(self._layers.dirty)
         self._layers.dirty, self._layers.frozen = frozen, None
         self._journal.abort_commit(frozen)
+        if (own := self._calls.last_status) is not None and not self.is_cut:  # so that the retry recognizes it
+            self._set_base(own)
+            self._journal.save_state()
 
     def _end(
         self, frozen: DirtyRanges, done: Committed, new: NewAttributes, asked_s: float, *, is_replay: bool
@@ -318,7 +343,7 @@ class Commit:
             return False
         if not (self._client.adapter.has_inodes and nodes.is_regular):  # inodes imply `LEVEL_BATCHES`
             return False
-        with changing(self._scope):  # a deleted file would fail the whole call, which has room for one fencing token
+        with changing(self.scope):  # a deleted file would fail the whole call, which has room for one fencing token
             return self._node not in nodes.unlinked and not self._client.delegations.fence()
 
     def finish_pack(self) -> None:
@@ -356,7 +381,7 @@ class Commit:
                 self._journal.begin_commit()
                 appended.sending_size = len(appended)
             data = bytes(appended.data[: appended.sending_size])
-        with self._calls.recording(self._journal.commit_key), changing(self._scope):
+        with self._calls.recording(self._journal.commit_key), changing(self.scope):
             self._append_once(data)
 
     def _append_once(self, data: bytes) -> None:
@@ -439,7 +464,7 @@ class Commit:
         if (new := layers.new) == NOTHING_NEW:
             return
         try:
-            with self._calls.unrecorded(), changing(self._scope):
+            with self._calls.unrecorded(), changing(self.scope):
                 status = send_attributes(self._client, self._services.nodes, self._node, new)
         except DfsError as error:
             with layers.lock:

@@ -78,9 +78,9 @@ def _first_call(changes: DirtyRanges, rules: Rules) -> list[Part]:
     return next(plan_writes(changes.parts(0, changes.size), rules), Write([], [])).parts
 
 
-def _is_whole(changes: DirtyRanges) -> bool:
-    """Return whether written data replaces every byte of a file."""
-    return not changes.kept and 0 < changes.written == changes.size
+def _is_changed(now: FileStatus, before: FileStatus) -> bool:
+    """Return whether the content of a file has changed. Compaction changes only the version, and chmod the ctime."""
+    return now.version != before.version and now.ctime_us != before.ctime_us
 
 
 class Committer:
@@ -103,7 +103,7 @@ class Committer:
         Concurrent changes by other clients survive outside the written ranges. A complete replacement of the content is
         atomic, unless it has more holes than one call can take. Raise `Conflict` if the file no longer exists.
         """
-        base, changes, new, mtime_ns, tried_size, emptied, is_cut_refused, is_late = wanted
+        base, changes, new, mtime_ns, tried_size, emptied, is_cut_refused, yields = wanted
         rules = rules_for(changes, may_keep=self._adapter.has_inodes)  # which implies `LEVEL_KEPT_RANGES`
         target = _Target(path, chunk_size, mtime_ns, rules)
         try:
@@ -130,15 +130,18 @@ class Committer:
                 if is_forced:
                     raise
                 done = Committed(self._refreshed(path, base), is_alone=False)  # another client wrote first
-                if is_late and _is_whole(changes) and done.status.size and done.status.link_count:
-                    self._save_in_trash(target, wanted, done.status.path)
+                if yields and self._save_in_trash(target, wanted, done.status):
                     return done
                 if emptied is not None and not changes.kept:
                     status, is_complete = self._truncate_late(target, emptied, changes, whole)
                     done = Committed(status, is_alone=False)
                     if is_complete:
                         return done
-            done = self._write_ranges(target, done, changes, committed)
+            done, replayed = self._replay_writes(target, done)
+            now = self._refreshed(path, base) if yields else done.status
+            if _is_changed(now, done.status) and self._save_in_trash(target, wanted, now):
+                return Committed(now, is_alone=False)
+            done = self._write_ranges(target, done, changes, committed + replayed)
             if new != NewAttributes():
                 status = self._set_attributes(path, new, follow_symlinks=False, inode=base.inode)
                 done = Committed(status, done.is_alone and status.version == done.status.version)
@@ -191,17 +194,24 @@ class Committer:
         is_complete = sum(part.length for part in parts) == changes.size
         return self._replace(target, base, parts, new if is_complete else NewAttributes(), tries)
 
-    def _save_in_trash(self, target: _Target, superseded: Changes, path: str) -> None:
-        """Store a file's content as a deleted file next to it. Merged with the later version, it would damage both."""
-        base, ranges = superseded.base, superseded.ranges
+    def _save_in_trash(self, target: _Target, superseded: Changes, now: FileStatus) -> bool:
+        """Store changes as a deleted file next to theirs, because merging them would damage the later version `now`.
+
+        Return False if there is nothing to damage. Bytes that were not written become holes.
+        """
+        base, ranges, path = superseded.base, superseded.ranges, now.path
+        if not (ranges.written and now.size and now.link_count):
+            return False
+        parts = (part._replace(is_zero=part.data is None) for part in ranges.parts(0, ranges.size))
         name = f"{paths.basename(path)[:SAVED_NAME_MAX]}.superseded-{base.inode}-{base.version}"
         saved = target._replace(path=paths.join(paths.parent(path), name))
         new = NewAttributes(mode=stat.S_IMODE(base.mode) & 0o700, creator=(base.uid, base.gid))
         with contextlib.nullcontext() if self._journal is None else self._journal.unrecorded():
-            self._replace(saved, replace(base, version=0), ranges.parts(0, ranges.size), new, tries=1)
+            self._replace(saved, replace(base, version=0), parts, new, tries=1)
             log.error("mount_changes_superseded", path=path, saved_as=saved.path)
             with contextlib.suppress(errors.DfsError):  # then the file stays visible
                 self._core.change(lambda call: m.Delete(call, saved.path), m.DeleteReply)
+        return True
 
     def _truncate_late(
         self, target: _Target, emptied: Layout, changes: DirtyRanges, new: NewAttributes
@@ -278,9 +288,8 @@ class Committer:
     def _write_ranges(
         self, target: _Target, done: Committed, changes: DirtyRanges, committed: list[Range]
     ) -> Committed:
-        """Write the parts of `changes` that are neither among the ranges `committed` nor in a recorded call."""
-        done, replayed = self._replay_writes(target, done)
-        for write in plan_writes(uncommitted(changes, committed + replayed), target.rules):
+        """Write the parts of `changes` that are not among the ranges `committed`."""
+        for write in plan_writes(uncommitted(changes, committed), target.rules):
             done = self._write_planned(target, done, write)
         return done
 

@@ -176,10 +176,7 @@ class Content:
 
     def _may_follow(self) -> bool:
         """Return whether the uncommitted changes mean the same on any base. The caller holds the lock."""
-        layers, commit = self._layers, self._commit
-        is_cut = layers.dirty.kept < layers.base.size or commit.emptied is not None
-        is_late_rewrite = commit.is_late and not layers.dirty.kept  # its commit must meet the conflict
-        return not (is_cut or is_late_rewrite or commit.is_in_flight)
+        return not (self._commit.is_cut or self._commit.yields or self._commit.is_in_flight)
 
     def _follow(self, status: FileStatus) -> None:
         """Continue from a version that another client has committed. The caller holds the lock."""
@@ -292,8 +289,11 @@ class Content:
         self._commit_appended()
         self._make_room()
         with self._lock:
+            if self._commit.is_late:
+                self._commit.is_late = False
+                self._layers.journal.save_state()
             self._layers.write(offset, data)
-            self.is_failure_reported = self._commit.is_late = False
+            self.is_failure_reported = False
             is_full = self._layers.dirty.written >= self._services.chunk_size
         if self._services.memory.is_full or (is_full and self.has_failed):
             self.commit()
@@ -454,6 +454,7 @@ class Content:
         program got an error, which must not take effect at some later time."""
         with self._lock:
             self._commit.is_late = bool(self._layers.written) or not self._commit.is_cut_refused
+            self._layers.journal.save_state()
             return self._commit.is_late
 
     def commit_quietly(self) -> bool:

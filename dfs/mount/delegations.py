@@ -52,8 +52,8 @@ log = get_logger(__name__)
 class DirtyFiles(Protocol):
     """The open files of the mount."""
 
-    def has_failed_commits(self, inode: int) -> bool:
-        """Return whether this file is dirty, or the last commit of any file has failed."""
+    def has_failed_commits(self, scope: Scope) -> bool:
+        """Return whether the file of a lock is dirty, or the last commit of a file that depends on it has failed."""
 
     def commit_inode(self, inode: int) -> None:
         """Try to commit a file."""
@@ -262,7 +262,7 @@ class DelegatingHolder:
             return
         if held.note.returned is not None:
             held.note.unlocks += (lock,)
-        held.note.has_dirty_data = self._is_lost or self._files.has_failed_commits(lock.inode)
+        held.note.has_dirty_data = self._is_lost or self._files.has_failed_commits(held.scope)
         self._set_locks(held, locks)
         if len(locks) >= m.DELEGATED_LOCKS_MAX:  # the unlock has split a lock
             with suppress(errors.DfsError):

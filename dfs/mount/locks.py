@@ -105,7 +105,7 @@ class LockRequests:
         self._taking: set[_Taking] = set()
         self._signalled: deque[int] = deque(maxlen=SIGNALS_KEPT)
         self._thread: threading.Thread | None = None
-        self._leaving: list[_Waiting] = []  # cancelled requests that are still in the leader's queue
+        self._leaving: list[_Waiting] = []  # cancelled requests that may still have a place in the queue, or the lock
         self._is_closed = False
         self._deferred = DeferredUnlocks(handover, nodes, self._contents, self._release_lock, holder.is_lost)
         self.handlers: dict[type[k.Body], Handler] = {
@@ -149,6 +149,7 @@ class LockRequests:
                     raise
             self._release_lock(lock)
             return ()
+        self._await_cancelled(_owner_of(lock))
         self._locking(body[0], node)
         waiting = _Waiting(header.unique, node, lock)
         self._owners.add(body[0], _owner_of(lock))
@@ -173,6 +174,11 @@ class LockRequests:
         if is_signalled:
             self.interrupt(header.unique)
         return None
+
+    def _await_cancelled(self, owner: Owner) -> None:
+        """Wait until the cancelled requests of an owner are undone, which could otherwise release its next lock."""
+        with self._changed:
+            self._changed.wait_for(lambda: all(_owner_of(waiting.lock) != owner for waiting in self._leaving))
 
     def _after_releases(self, ask: Callable[[FileLock], m.LockReply], lock: FileLock) -> m.LockReply:
         """Take or test a lock, and try again if the conflicting lock belongs to a file that was just closed here."""
@@ -267,7 +273,7 @@ class LockRequests:
                 return
             del self._waiting[unique]
             self._leaving.append(waiting)
-            self._changed.notify()
+            self._changed.notify_all()
         self._notify(k.failure(unique, errno.EINTR))
 
     def _commit_before_lock(self, node: Node, lock: FileLock) -> None:
@@ -329,7 +335,7 @@ class LockRequests:
             for waiting in self._waiting.values():
                 if waiting.lock.inode == inode:
                     waiting.due_s = 0.0
-            self._changed.notify()
+            self._changed.notify_all()
 
     def _wake_thread(self) -> None:
         """Start or wake the polling thread. The caller holds the lock."""
@@ -337,7 +343,7 @@ class LockRequests:
             thread = threading.Thread(target=self._poll, name="dfs-mount-locks", daemon=True)
             thread.start()  # can fail, so `_thread` is set afterwards
             self._thread = thread
-        self._changed.notify()
+        self._changed.notify_all()
 
     def _on_turn(self, lock: FileLock) -> None:
         """Make a request retry immediately, because its turn has come."""
@@ -345,7 +351,7 @@ class LockRequests:
             for waiting in self._waiting.values():
                 if waiting.lock == lock:
                     waiting.due_s = 0.0
-            self._changed.notify()
+            self._changed.notify_all()
 
     def _poll(self) -> None:
         """Poll for the blocked requests until none is left."""
@@ -378,13 +384,16 @@ class LockRequests:
     def _leave_queues(self) -> None:
         """Give up the places of cancelled requests, and the locks that they may have taken."""
         while self._leaving:
-            waiting = self._leaving.pop()
+            waiting = self._leaving[0]
             try:
                 self._holder.leave(waiting.lock)
                 if waiting.is_uncertain and not self._holder.has(waiting.lock):
                     self._release_lock(waiting.lock)
             except Exception:  # without this thread, the other requests would get no reply
                 log.exception("mount_lock_crashed")
+            with self._changed:
+                del self._leaving[0]
+                self._changed.notify_all()
 
     def _outcome(self, waiting: _Waiting) -> int | None:
         """Retry a blocked request. Return 0 on success, an errno on failure, or None if it is still blocked."""

@@ -489,9 +489,10 @@ class OpenFiles:
 
     # --- locks ----------------------------------------------------------------------------------------------
 
-    def has_failed_commits(self, inode: int) -> bool:
-        """Return whether this file is dirty, or the last commit of any file has failed."""
-        return bool(self._services.failed) or any(content.is_dirty for content in self._contents_of(inode))
+    def has_failed_commits(self, scope: Scope) -> bool:
+        """Return whether the file of a lock is dirty, or the last commit of a file that depends on it has failed."""
+        has_failed = any(commit.scope.overlaps(scope) for commit in tuple(self._services.failed))
+        return has_failed or any(content.is_dirty for content in self._contents_of(scope.inode or 0))
 
     def commit_inode(self, inode: int) -> None:
         """Try to commit a file."""

@@ -17,8 +17,11 @@ from dfs import errors
 from dfs.client.open_file import DfsFile
 from dfs.client.write.upload import Upload
 from dfs.mount import protocol as k
+from dfs.mount.commit_plan import Rules
 from dfs.mount.device import STORED
 from dfs.mount.error_numbers import error_number
+from dfs.net import messages as m
+from dfs.net.parts import LOCK_END
 from dfs.testing.cluster import wait_until
 from tests.integration.test_mount_requests import HEADER, Machine, cluster, here, there
 from tests.integration.test_mount_successor import Server
@@ -98,6 +101,65 @@ def test_a_late_commit_is_not_merged_into_a_later_version(here, there, then):
     (saved,) = (entry.path for entry in there.client.list_trash() if entry.path.startswith(path))
     there.client.undelete(saved)
     assert there.client.read_file(saved)[1] == b"draft"
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+@pytest.mark.parametrize("is_overwritten", [False, True])
+def test_a_late_commit_yields_to_the_next_holder_of_a_lock_file(cluster, there, monkeypatch, restarts, is_overwritten):
+    """Two calls commit the ranges. The first succeeds, so the retry must recognize that version as its own."""
+    name, daemon, sent = f"guarded-{restarts}-{is_overwritten}", Server(cluster), []
+    there.put(name, bytes(100_000))
+    lock_node, lock_handle = daemon.create(f"{name}.lock")
+    lock = k.SetLock(lock_handle, 1, 0, LOCK_END - 1, k.EXCLUSIVE, 0, is_flock=True, is_waiting=False)
+    daemon.ask(lock, lock_node)
+    handle = int.from_bytes(daemon.ask(k.Open(os.O_RDWR), daemon.node(name))[:8], "little")
+    daemon.write(handle, b"first")
+    daemon.write(handle, b"last", 99_996)
+    change = daemon.client.tap.change
+
+    def refuse_later_writes(build, *arguments):
+        if isinstance(message := build(None), m.WriteRange) and message.offset:
+            raise errors.NotEnoughServers("not now")
+        sent.append(type(message))
+        return change(build, *arguments)
+
+    with monkeypatch.context() as patch:
+        patch.setattr("dfs.mount.committer.rules_for", lambda *_, **__: Rules(0, may_keep=False))
+        patch.setattr(daemon.client.tap, "change", refuse_later_writes)
+        daemon.ask(k.Release(handle))
+    assert m.WriteRange in sent
+    daemon.ask(lock._replace(kind=k.UNLOCKED), lock_node)
+    if is_overwritten:
+        there.client.write_at(f"/{name}", 99_996, b"next")
+    daemon = daemon.successor() if restarts else daemon
+    try:
+        daemon.ask(k.GetXattr(STORED, 128))
+        assert there.client.read_file(f"/{name}")[1][-4:] == (b"next" if is_overwritten else b"last")
+    finally:
+        daemon.end()
+
+
+def test_a_truncation_during_a_partly_failed_commit_is_not_lost(here, monkeypatch):
+    node = here.put("trimmed", b"0123456789")
+    handle, change = here.open(node), here.client.tap.change
+    content = here.filesystem._files._files[handle].content
+
+    def refuse_attributes(build, *arguments):
+        if isinstance(build(None), m.SetAttributes):
+            with content._lock:  # as a concurrent ftruncate does before it waits for this commit
+                content._layers.truncate(12)
+            raise errors.NoQuorum("not now")
+        return change(build, *arguments)
+
+    here.write(handle, b"abcdef", 10)
+    here.ask(k.SetAttributes(k.SET_MODE, 0, 0, 0, 0, 0o600, 0, 0), node)
+    with monkeypatch.context() as patch:
+        patch.setattr(here.client.tap, "change", refuse_attributes)
+        with pytest.raises(errors.NoQuorum):
+            here.ask(k.Fsync(handle))
+    content.revalidate()
+    here.close(handle)
+    assert here.client.read_file("/trimmed")[1] == b"0123456789ab"
 
 
 def test_o_trunc_replaces_the_data_of_a_failed_commit(here, there):

@@ -563,6 +563,18 @@ def test_a_suspended_mount_keeps_the_lock_that_nobody_wants(
     assert there.lock() == errno.EAGAIN
 
 
+def test_an_expired_delegation_is_not_confirmed(plain: Mount) -> None:
+    """Another client could evict it without a recall, and so get a lock that the mount has just granted."""
+    calls, delegate = plain.client.delegations, os.urandom(16)
+    delegation = m.Delegation(plain.client.stat("/db").inode, False, 1)
+    calls.acquire(delegate, delegation, is_new=True)
+    assert calls.recalls(delegate, 0) == ()
+    suspend(plain)
+    plain.is_cut_off = False
+    assert calls.recalls(delegate, 0) == (delegation,)
+    calls.end(delegate)
+
+
 def test_a_deleted_open_file_is_retained_until_the_unmount(cluster: MemoryCluster) -> None:
     mount, retained = Mount(cluster), cluster.master("m1").state.parts.unlinked.retained
     try:

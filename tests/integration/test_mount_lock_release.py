@@ -13,7 +13,9 @@ import pytest
 import dfs.mount.lock_owners
 from dfs.mount import protocol as k
 from dfs.mount.handover.state import LOCK_OWNER
+from dfs.net import messages as m
 from dfs.net.parts import LOCK_END
+from dfs.testing.cluster import wait_until
 from tests.integration.test_mount_successor import Server, begin
 from tests.support.in_process.cluster import MemoryCluster
 
@@ -121,3 +123,33 @@ def test_a_lock_stays_when_only_a_duplicate_descriptor_is_closed(daemon: Server)
     daemon.ask(k.Flush(first, PROCESS), node)
     with pytest.raises(OSError, match=os.strerror(errno.EAGAIN)):
         daemon.ask(lock(reopen(daemon, node), OTHER, is_flock=True), node)
+
+
+def test_an_interrupted_request_does_not_release_the_lock_of_its_retry(daemon: Server, monkeypatch) -> None:
+    node, handle = daemon.create("f")
+    other, locks, ask = reopen(daemon, node), daemon.filesystem._locks, daemon.client.tap.ask
+    is_asking, go_on = threading.Event(), threading.Event()
+
+    def slow(message, *arguments, **options):
+        if isinstance(message, m.GetLock) and not is_asking.is_set():
+            is_asking.set()
+            go_on.wait(30)
+        return ask(message, *arguments, **options)
+
+    def set_lock(unique, request):
+        return daemon.filesystem.handlers[k.SetLock](k.Header(0, 0, unique, node, 0, 0, 0), request)
+
+    monkeypatch.setattr(daemon.client.tap, "ask", slow)
+    wanted = lock(handle, OPEN_FILE, is_flock=True)._replace(is_waiting=True)
+    daemon.ask(lock(other, OTHER, is_flock=True), node)
+    assert set_lock(100, wanted) is None
+    assert is_asking.wait(30)
+    locks.interrupt(100)
+    daemon.ask(lock(other, OTHER, is_flock=True)._replace(kind=k.UNLOCKED), node)
+    retry = threading.Thread(target=set_lock, args=(102, wanted))
+    retry.start()
+    retry.join(0.5)  # time to overtake the first request, if it can
+    go_on.set()
+    retry.join()
+    wait_until(lambda: locks._thread is None, 30, "both requests are finished")
+    assert owners(daemon) == [OPEN_FILE]

@@ -20,6 +20,7 @@ from dfs.errors import DfsError
 from dfs.log import get_logger
 from dfs.mount.handover.records import Record, Records
 from dfs.net import messages as m
+from dfs.net.parts import FileStatus
 
 # Record kinds
 CALL: Final = 1  # key: the operation
@@ -177,6 +178,12 @@ class CallJournal(Interceptor):
         """Whether a call of the current operation has an unknown outcome."""
         operation = self._current
         return operation is not None and any(call.reply is None for call in operation.sent)
+
+    @property
+    def last_status(self) -> FileStatus | None:
+        """The status in the last reply of the current operation that has one."""
+        replies = [] if (operation := self._current) is None else [call.reply for call in operation.sent]
+        return next((reply.status for reply in reversed(replies) if isinstance(reply, m.StatReply)), None)
 
     @property
     def pending(self) -> list[m.Message]:

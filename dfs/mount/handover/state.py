@@ -146,6 +146,8 @@ class FileState(msgspec.Struct, array_like=True):
     pack: tuple[int, int] | None = (
         None  # the key of the call that commits the frozen ranges, and the file's index in it
     )
+    is_late: bool = False
+    is_guarded: bool = False
 
 
 class RecoveredFile(NamedTuple):
