@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import os
 import stat
 import time
 from collections.abc import Mapping
@@ -13,7 +14,7 @@ from dfs.errors import LimitExceeded, NoAttribute
 from dfs.mount import protocol as k
 from dfs.mount.content import Content
 from dfs.mount.credentials import CAP_SYS_ADMIN, has_capability, may_keep_setgid, without_privileges
-from dfs.mount.device import STORED
+from dfs.mount.device import STORED, UNSTORED
 from dfs.mount.freshness import NEVER
 from dfs.mount.names import PERMISSIONS, Handler, Names, os_error
 from dfs.mount.nodes import Node, Nodes
@@ -21,6 +22,7 @@ from dfs.mount.open_files import OpenFiles
 from dfs.mount.status import with_mtime
 from dfs.net.parts import SYSTEM_XATTRS, NewAttributes
 
+UNSTORED_MAX: Final = 5  # paths in a message
 _OWNED: Final = k.SET_MODE | k.SET_UID | k.SET_GID
 _ACLS: Final = (acl.ACCESS, acl.DEFAULT)
 _TRUSTED: Final = "trusted."  # namespace that is visible only with CAP_SYS_ADMIN
@@ -80,8 +82,13 @@ class AttributeRequests:
     def _get_xattr(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:
         name, size = body
         if name == STORED:
-            self._files.commit_all()
+            try:
+                self._files.commit_all()
+            except PermissionError:  # EACCES would mean that the kernel has not let the caller ask
+                raise os_error(errno.EKEYREJECTED) from None
             return _sized(b"yes", size)
+        if name == UNSTORED and header.uid in (0, os.getuid()):
+            return _sized(", ".join(map(repr, self._files.failed_paths()[:UNSTORED_MAX])).encode(), size)
         if _is_hidden(name):
             raise os_error(errno.EOPNOTSUPP)
         node = self._names.with_attributes(header) if name in _ACLS else self._nodes[header.node]

@@ -195,8 +195,9 @@ class Commit:
         layers = self._layers
         with layers.lock:
             sizes = layers.dirty.size if layers.has_ranges else 0, len(layers.appended)
+            base = layers.base if self.yields and layers.has_ranges else None
         try:
-            self._client.committer.check_room(self._node.path, *sizes)
+            self._client.committer.check_room(self._node.path, *sizes, unless_changed=base)
         except QuotaExceeded as error:
             with layers.lock:
                 self._mark_failed(error)

@@ -174,9 +174,11 @@ class Committer:
         message = m.CommitFiles(NO_CALL, (), tuple(packed), replication, overwrite=True)
         return self._core.upload.commit(message, tuple(chunks), m.CommitFilesReply)
 
-    def check_room(self, path: str, size: int, appended_size: int) -> None:
+    def check_room(self, path: str, size: int, appended_size: int, *, unless_changed: FileStatus | None) -> None:
         """Raise `QuotaExceeded` if a file cannot grow to `size` and then take an append. The commit checks again."""
         now = self._lookup(path)
+        if unless_changed is not None and now.size and _is_changed(now, unless_changed):
+            return
         self._core.upload.check_quota(path, ((size - now.size if size else 0) + appended_size) * now.replication)
 
     def replay(self) -> m.Message | None:
@@ -207,7 +209,11 @@ class Committer:
         saved = target._replace(path=paths.join(paths.parent(path), name))
         new = NewAttributes(mode=stat.S_IMODE(base.mode) & 0o700, creator=(base.uid, base.gid))
         with contextlib.nullcontext() if self._journal is None else self._journal.unrecorded():
-            self._replace(saved, replace(base, version=0), parts, new, tries=1)
+            try:
+                self._replace(saved, replace(base, version=0), parts, new, tries=1)
+            except errors.QuotaExceeded:  # keeping them would hide the later version on this mount
+                log.error("mount_changes_discarded", path=path, reason="a later version exists, and the quota is full")
+                return True
             log.error("mount_changes_superseded", path=path, saved_as=saved.path)
             with contextlib.suppress(errors.DfsError):  # then the file stays visible
                 self._core.change(lambda call: m.Delete(call, saved.path), m.DeleteReply)

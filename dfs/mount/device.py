@@ -33,6 +33,7 @@ UNMOUNT_WAIT_S: Final = 10.0  # how long an unmount waits for processes that sti
 LINKS_MAX: Final = 40  # the kernel's limit for following symbolic links
 RESTART: Final = "user.dfs.restart"  # reading this xattr restarts the daemon; the value is the new version and PID
 STORED: Final = "system.dfs.stored"  # reading this one commits all dirty data; system.* needs no permission
+UNSTORED: Final = "system.dfs.unstored"  # the paths of some files whose commits fail, as text
 ROOT: Final = Path("/")
 MS_RDONLY: Final = 1  # flags of mount(2) and umount2(2)
 MS_NOSUID: Final = 2
@@ -269,9 +270,16 @@ def _wait_until_stored(folder: Path) -> None:
     for error in errors:
         if error.errno not in _CANNOT_ASK:
             raise LocalFileError(
-                f"{str(folder)!r} is still mounted: cannot commit its dirty data ({error.strerror}). Try again, or"
-                " risk losing that data with: dfs umount --lazy"
+                f"{str(folder)!r} is still mounted: cannot commit its dirty data ({error.strerror}){_unstored(folder)}."
+                " Remove the cause and try again, or risk losing that data with: dfs umount --lazy"
             )
+
+
+def _unstored(folder: Path) -> str:
+    try:
+        return f" of {os.getxattr(folder, UNSTORED).decode(errors='replace')}"
+    except OSError:  # a daemon of an earlier release
+        return ""
 
 
 def detach(folder: Path) -> None:

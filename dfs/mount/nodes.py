@@ -213,8 +213,9 @@ class Node:
 
     @property
     def is_young(self) -> bool:
-        """Whether this mount created the file within `YOUNG_S`."""
-        return self.created_s is not None and time.monotonic() - self.created_s <= YOUNG_S
+        """Whether this mount created the file within `YOUNG_S`, and no other client is known to have changed it."""
+        created_s = self.created_s
+        return created_s is not None and self.remote_change_s <= created_s >= time.monotonic() - YOUNG_S
 
 
 class Nodes:

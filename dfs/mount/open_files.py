@@ -487,6 +487,10 @@ class OpenFiles:
             if not self._drop_if_deleted(content):
                 content.commit()
 
+    def failed_paths(self) -> list[str]:
+        """Return the cluster paths of the files whose last commit has failed."""
+        return sorted(content.node.shown_path for content in tuple(self._contents.values()) if content.has_failed)
+
     # --- locks ----------------------------------------------------------------------------------------------
 
     def has_failed_commits(self, scope: Scope) -> bool:

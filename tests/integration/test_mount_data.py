@@ -10,15 +10,17 @@ import os
 import struct
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import pytest
 
 from dfs import errors
 from dfs.client.open_file import DfsFile
 from dfs.client.write.upload import Upload
+from dfs.mount import device
 from dfs.mount import protocol as k
 from dfs.mount.commit_plan import Rules
-from dfs.mount.device import STORED
+from dfs.mount.device import STORED, UNSTORED
 from dfs.mount.error_numbers import error_number
 from dfs.net import messages as m
 from dfs.net.parts import LOCK_END
@@ -160,6 +162,32 @@ def test_a_truncation_during_a_partly_failed_commit_is_not_lost(here, monkeypatc
     content.revalidate()
     here.close(handle)
     assert here.client.read_file("/trimmed")[1] == b"0123456789ab"
+
+
+def test_refused_data_does_not_hide_a_later_version(here, there):
+    node, handle, parent = over_quota(here, "hidden")
+    here.client.quotas.set("/hidden", stored_size=1000)
+    here.write(handle, bytes(2000))
+    with pytest.raises(errors.QuotaExceeded):
+        here.close(handle)
+    assert here.ask(k.GetXattr(UNSTORED, 128)) == b"'/hidden/f'"
+    there.client.put(b"later", "/hidden/f", overwrite=True)
+    assert here.ask(k.Read(here.open(node, os.O_RDONLY), 0, 100)) == b"later"
+    here.filesystem._nodes.changed_remotely(here.filesystem._nodes[node].inode)  # unless the feed was faster
+    here.ask(k.Unlink("f"), parent)
+    assert "/hidden/f" in {entry.path for entry in there.client.list_trash()}, "another client's data skipped the trash"
+
+
+def test_an_unmount_is_refused_while_the_key_cannot_commit(here, monkeypatch):
+    def refuse(*_arguments):
+        raise errors.AuthenticationFailed("the key was rotated")
+
+    here.write(here.create("rotated")[1], b"data")
+    with monkeypatch.context() as patch:
+        patch.setattr(here.client.tap, "change", refuse)
+        patch.setattr(os, "getxattr", lambda _folder, name: here.ask(k.GetXattr(name, 128)))
+        with pytest.raises(errors.LocalFileError, match=r"still mounted: .* of '/rotated'"):
+            device._wait_until_stored(Path("/mounted"))
 
 
 def test_o_trunc_replaces_the_data_of_a_failed_commit(here, there):
