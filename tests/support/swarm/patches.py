@@ -71,7 +71,7 @@ ALWAYS = {
     "dfs.net RECALL_TIMEOUT_MS": 45_000,
 }
 LEASE_INTERVAL_S = 1.0  # between two steps of the masters' lease clock
-FAST_FORWARD_MS = 30_000  # per step
+FAST_FORWARD_MS = 7 * 24 * 3600 * 1000  # per step; the open files of a killed mount are retained long after its lease
 
 
 def modules_defining(packages: str, name: str) -> list[str]:
