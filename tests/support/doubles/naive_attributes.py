@@ -99,7 +99,7 @@ class AttributeModel:
         now_ms = self._time(mtime_ms)
         if new is None or new.mtime_us is None:
             return now_ms
-        if not -1 <= new.mtime_us <= 253_402_300_799_999_000:
+        if not min(-1, self.time_ms_min * 1000) <= new.mtime_us <= 253_402_300_799_999_000:
             raise errors.InvalidArgument("time")
         return self.now_ms if new.mtime_us == -1 else new.mtime_us // 1000
 

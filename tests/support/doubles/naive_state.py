@@ -266,8 +266,12 @@ class NaiveState(AttributeModel):
     def _empty_file(self, attrs: NaiveAttributes, mtime_ms: int) -> NaiveFile:
         return NaiveFile([], self.replication, mtime_ms, attrs)
 
+    @property
+    def time_ms_min(self) -> int:
+        return -30_610_224_000_000 if self.level >= 4 else 0
+
     def _time(self, mtime_ms: int) -> int:
-        if not 0 <= mtime_ms <= 253_402_300_799_999:
+        if not self.time_ms_min <= mtime_ms <= 253_402_300_799_999:
             raise errors.InvalidArgument("time")
         return mtime_ms or self.now_ms
 

@@ -25,13 +25,13 @@ from dfs.net.caller import NODE, Caller
 from dfs.net.key_tokens import GENERATION_REVOKED, Operation, sign_key_token, write_scope
 from dfs.net.messages.base import _TYPES
 from dfs.net.parts import RecordGroup
+from dfs.testing.cluster import WAIT_S, wait_until
 from tests.support.in_process.chunk_server import (
     KEY,
     LoopbackChunkServer,
     loopback_servers,
     refusal,
     soon,
-    wait_until,
 )
 from tests.unit.docs.test_wire_protocol import sample
 
@@ -225,8 +225,8 @@ def test_stalled_writes_of_one_key_block_nobody_else(
             handle = new_chunk_handle()
             request = m.WriteChunk(handle, key_token(ALICE, handle, Operation.WRITE, server.address), ())
             stack.enter_context(connect(server, ALICE)).send(request, soon())
-        wait_until(lambda: server.service.active_streams == 2, soon())
+        wait_until(lambda: server.service.active_streams == 2, WAIT_S, "the chunk servers have reached this state")
         with pytest.raises(Overloaded, match="for this access key"):
             store(stack.enter_context(connect(server, ALICE)), ALICE)
         assert store(stack.enter_context(connect(server, BOB)), BOB)
-    wait_until(lambda: not server.service._admission._shares, soon())
+    wait_until(lambda: not server.service._admission._shares, WAIT_S, "the chunk servers have reached this state")

@@ -49,6 +49,7 @@ from dfs.net.messages import (
     WriteChunkReply,
     WriteData,
 )
+from dfs.testing.cluster import WAIT_S, wait_until
 from tests.support.in_process.chunk_server import (
     KEY,
     LoopbackChunkServer,
@@ -57,7 +58,6 @@ from tests.support.in_process.chunk_server import (
     refusal,
     soon,
     token,
-    wait_until,
 )
 
 PIECE = 1024 * 1024
@@ -114,8 +114,14 @@ def assert_usable(channel: Channel) -> None:
 
 
 def assert_nothing_left(servers: list[LoopbackChunkServer], handle: ChunkHandle) -> None:
-    wait_until(lambda: not any(server.temporaries() for server in servers), soon())
-    wait_until(lambda: all(server.store.replica(handle) is None for server in servers), soon())
+    wait_until(
+        lambda: not any(server.temporaries() for server in servers), WAIT_S, "the chunk servers have reached this state"
+    )
+    wait_until(
+        lambda: all(server.store.replica(handle) is None for server in servers),
+        WAIT_S,
+        "the chunk servers have reached this state",
+    )
 
 
 # --- successful writes -----------------------------------------------------------------------------------
@@ -259,7 +265,7 @@ def test_existing_handle_downstream_raises_chunk_exists(servers: list[LoopbackCh
     send_piece(channel, b"again")
     channel.send(FinishChunk(5, crc32c(b"again")), soon())
     assert isinstance(refusal(channel), ChunkExists)
-    wait_until(lambda: servers[0].store.replica(handle) is None, soon())
+    wait_until(lambda: servers[0].store.replica(handle) is None, WAIT_S, "the chunk servers have reached this state")
     assert servers[2].store.verify(handle)
 
 
@@ -350,7 +356,7 @@ def test_server_that_dies_mid_write_is_named(servers: list[LoopbackChunkServer],
     data = os.urandom(PIECE)
     open_chunk(channel, servers, handle)
     send_piece(channel, data)
-    wait_until(lambda: bool(servers[dead].temporaries()), soon())
+    wait_until(lambda: bool(servers[dead].temporaries()), WAIT_S, "the chunk servers have reached this state")
     servers[dead].close()
     error: DfsError | None = None
     while error is None:  # a writer checks for an early error between pieces
@@ -384,7 +390,7 @@ def test_disconnected_writer_leaves_no_data(servers: list[LoopbackChunkServer], 
     open_chunk(channel, servers, handle)
     for _ in range(sent):
         send_piece(channel, bytes(PIECE))
-    wait_until(lambda: servers[2].service.active_streams == 1, soon())
+    wait_until(lambda: servers[2].service.active_streams == 1, WAIT_S, "the chunk servers have reached this state")
     channel.close()
     assert_nothing_left(servers, handle)
 
@@ -416,8 +422,12 @@ def test_slow_server_does_not_blame_its_downstream(
 
     def published(writer: FileReplicaWriter) -> Replica:
         if writer._store is servers[0].store:
-            wait_until(lambda: servers[1].store.replica(handle) is not None, soon())
-            wait_until(lambda: deadline.remaining_s() < 1.8, soon())
+            wait_until(
+                lambda: servers[1].store.replica(handle) is not None,
+                WAIT_S,
+                "the chunk servers have reached this state",
+            )
+            wait_until(lambda: deadline.remaining_s() < 1.8, WAIT_S, "the chunk servers have reached this state")
         return publish(writer)
 
     handle = new_chunk_handle()
@@ -455,13 +465,13 @@ def test_writes_beyond_the_stream_limit_are_rejected(
     monkeypatch.setattr(servers[0].service, "_writes", streams_module.Streams("chunk writes", 1, BLOCK_SIZE))
     first, second = new_chunk_handle(), new_chunk_handle()
     open_chunk(channel, servers, first)
-    wait_until(lambda: servers[0].service.active_streams == 1, soon())
+    wait_until(lambda: servers[0].service.active_streams == 1, WAIT_S, "the chunk servers have reached this state")
     with Channel.connect(servers[0].address, KEY, soon()) as other:
         open_chunk(other, servers, second)
         assert isinstance(refusal(other), Overloaded)
         send_piece(channel, b"data")
         finish(channel, b"data")
-        wait_until(lambda: servers[0].service.active_streams == 0, soon())
+        wait_until(lambda: servers[0].service.active_streams == 0, WAIT_S, "the chunk servers have reached this state")
         write(other, servers, b"data", second)
 
 
@@ -489,5 +499,5 @@ def test_replica_truncated_while_open_is_removed(servers: list[LoopbackChunkServ
     os.truncate(servers[0].path / "chunks" / handle.hex()[:2] / handle.hex(), BLOCK_SIZE)
     with pytest.raises(ConnectionFailed):
         read(channel, handle, 0, 5 * BLOCK_SIZE)
-    wait_until(lambda: servers[0].store.replica(handle) is None, soon())
+    wait_until(lambda: servers[0].store.replica(handle) is None, WAIT_S, "the chunk servers have reached this state")
     assert servers[0].store.changes.batch(10).removed == (handle,)

@@ -15,6 +15,7 @@ from dfs.ids import ChunkHandle, new_chunk_handle
 from dfs.net.auth import Rights
 from dfs.net.blocking import Channel, expect
 from dfs.net.messages import STORE_SIZE_MAX, StoreChunk, WriteChunkReply
+from dfs.testing.cluster import WAIT_S, wait_until
 from tests.support.in_process.chunk_server import (
     KEY,
     LoopbackChunkServer,
@@ -23,7 +24,6 @@ from tests.support.in_process.chunk_server import (
     refusal,
     soon,
     token,
-    wait_until,
 )
 
 
@@ -42,8 +42,14 @@ def channel(servers: list[LoopbackChunkServer]) -> Iterator[Channel]:
 
 
 def assert_nothing_left(servers: list[LoopbackChunkServer], handle: ChunkHandle) -> None:
-    wait_until(lambda: not any(server.temporaries() for server in servers), soon())
-    wait_until(lambda: all(server.store.replica(handle) is None for server in servers), soon())
+    wait_until(
+        lambda: not any(server.temporaries() for server in servers), WAIT_S, "the chunk servers have reached this state"
+    )
+    wait_until(
+        lambda: all(server.store.replica(handle) is None for server in servers),
+        WAIT_S,
+        "the chunk servers have reached this state",
+    )
 
 
 def send_small(
