@@ -107,9 +107,8 @@ class Commit:
         mtime_us, rest_ns = divmod(layers.mtime_ns, 1000)
         retry = layers.appended.record, self.tried_size, self.emptied, self.is_cut_refused
         pack = None if self._member is None else (self._member.pack.key, self._member.position)
-        return FileState(
-            layers.base, layers.new, mtime_us, False, b"", *retry, rest_ns, pack, self.is_late, self._is_guarded
-        )
+        guards = self.is_late, self._is_guarded, self.scope.sessions.ids
+        return FileState(layers.base, layers.new, mtime_us, False, b"", *retry, rest_ns, pack, *guards)
 
     def resume(self, state: FileState, packs: dict[int, Pack]) -> None:
         """Continue the commit of the previous daemon. `packs` collects the packs of all recovered files by key."""

@@ -30,7 +30,7 @@ from dfs.mount.client import status_of
 from dfs.mount.commit import Commit, Services, send_attributes
 from dfs.mount.committer import WholeFile
 from dfs.mount.dirty_ranges import DirtyRanges
-from dfs.mount.fencing import Scope, Sessions
+from dfs.mount.fencing import UNKNOWN, Scope, Sessions
 from dfs.mount.freshness import NEVER, is_end_current
 from dfs.mount.handover.state import APPENDED, FileState, Orphan, RecoveredFile
 from dfs.mount.layers import NOTHING_NEW, Layers
@@ -81,6 +81,7 @@ class Content:
         """
         state, layers = found.state, self._layers
         self._commit.resume(state, packs)
+        self.resume_writers(state.writers)
         layers.base, layers.new, layers.frozen, layers.dirty = state.status, state.new, found.frozen, found.dirty
         layers.mtime_ns = state.mtime_us * 1000 + state.mtime_rest_ns
         appended, last = layers.appended, found.records[-1]
@@ -96,6 +97,17 @@ class Content:
             self._nodes.set_orphan(self.node, Orphan(state.status, state.located))
             layers.journal.replace(layers.dirty)  # its appends have become writes
         layers.account()
+
+    def resume_writers(self, sessions: tuple[int, ...] | None) -> None:
+        """Add the writers that the previous daemon has recorded, if it did."""
+        self.writers.update(Sessions(*((UNKNOWN,) if sessions is None else sessions)))
+
+    def add_writer(self, session: int) -> None:
+        """Record that a process of this session changes the file, or has opened it for writing."""
+        if session not in self.writers.ids:
+            with self._lock:
+                self.writers.add(session)
+                self._layers.journal.refresh_state()
 
     # --- status ---------------------------------------------------------------------------------------------
 

@@ -25,7 +25,7 @@ from dfs.mount.close_batches import CloseBatches
 from dfs.mount.commit import Services, send_attributes
 from dfs.mount.content import Content
 from dfs.mount.credentials import CAP_FSETID, SET_IDS, has_capability, without_privileges
-from dfs.mount.fencing import UNKNOWN, Scope, session_of
+from dfs.mount.fencing import Scope, session_of
 from dfs.mount.freshness import NEVER, may_keep_pages, may_open_at
 from dfs.mount.handover.calls import COMMIT
 from dfs.mount.handover.records import Record
@@ -168,6 +168,7 @@ class OpenFiles:
         for node, record, note in handles:
             assert note.status is not None, "a directory handle"
             content = self._contents.get(node) or self._resume(node, note.status, recovered, packs)
+            content.resume_writers(note.writers)
             content.update(note.status)
             content.user_count += 1
             content.is_writable |= note.flags & os.O_ACCMODE != os.O_RDONLY
@@ -190,7 +191,6 @@ class OpenFiles:
     ) -> Content:
         content = self._contents[node] = Content(self._services, node, status, NEVER)
         node.is_open = True
-        content.writers.add(UNKNOWN)
         if (found := recovered.pop(node.id, None)) is not None:
             content.resume(found, packs)
         return content
@@ -282,7 +282,7 @@ class OpenFiles:
                 self._names.require_named(header, node, status)
             content.is_writable |= not is_read_only
             if not is_read_only or flags & os.O_TRUNC:
-                content.writers.add(session_of(header.pid))
+                content.add_writer(session_of(header.pid))
             content.is_appended |= bool(flags & os.O_APPEND)
             if node.kernel_version == NO_VERSION or version not in (NO_VERSION, node.kernel_version):
                 self._stop_caching(node)  # the kernel must fetch the size before it reads
@@ -309,7 +309,8 @@ class OpenFiles:
             node.cached_version = NO_VERSION  # until the kernel has processed the reply and dropped its pages
         node.pages_s = asked_s
         handle = self._handover.new_handle()
-        slot = self._handover.save_handle(handle, header.unique, HandleNote(node.id, flags, content.status))
+        note = HandleNote(node.id, flags, content.status, writers=content.writers.ids)
+        slot = self._handover.save_handle(handle, header.unique, note)
         self._files[handle] = _OpenFile(content, flags, slot, NO_VERSION if is_cached else version)
         return k.opened(handle, (k.OPEN_DIRECT_IO if is_direct else 0) | (k.OPEN_KEEP_CACHE if is_cached else 0))
 
@@ -571,7 +572,7 @@ class OpenFiles:
         handle, offset, data, write_flags, flags = body  # the current `flags`, which F_SETFL can change
         file, request = self._file(handle), header.unique & ~k.RESENT
         if not write_flags & k.WRITE_FROM_CACHE:  # the descriptor may have been passed to another session
-            file.content.writers.add(session_of(header.pid))
+            file.content.add_writer(session_of(header.pid))
         if write_flags & k.WRITE_KILL_SUIDGID:
             self.drop_privileges(header, file.node)
         if file.is_direct and not write_flags & k.WRITE_FROM_CACHE:  # the kernel does this for buffered writes only
@@ -610,7 +611,7 @@ class OpenFiles:
         `is_killing`: clear the set-id bits first.
         """
         if handle is not None:
-            self._file(handle).content.writers.add(session_of(caller.pid))
+            self._file(handle).content.add_writer(session_of(caller.pid))
             if is_killing:
                 self.drop_privileges(caller, node)
             layout = None if size else self._layout(self._file(handle).node)
@@ -619,7 +620,7 @@ class OpenFiles:
         content, status, _ = self._get(node)
         try:
             self._names.require_named(caller, node, status)
-            content.writers.add(session_of(caller.pid))
+            content.add_writer(session_of(caller.pid))
             if is_killing:
                 self.drop_privileges(caller, node)
             content.truncate(size)

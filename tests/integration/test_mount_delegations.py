@@ -563,6 +563,23 @@ def test_a_suspended_mount_keeps_the_lock_that_nobody_wants(
     assert there.lock() == errno.EAGAIN
 
 
+def test_a_lost_lock_spares_other_sessions_after_a_restart(plain: Mount, there: Mount, unrelated_pid: int) -> None:
+    assert plain.lock() == 0
+    _, journal = plain.create("journal")
+    plain.write(journal, b"stale")
+    plain.pid, own_pid = unrelated_pid, plain.pid
+    _, unrelated = plain.create("unrelated")
+    plain.write(unrelated, b"data")
+    take_over(plain, there)
+    plain.restart()
+    plain.pid = own_pid
+    with pytest.raises(errors.Fenced):
+        plain.ask(k.Fsync(journal))
+    assert plain.unlock() == 0
+    plain.ask(k.Fsync(unrelated))
+    assert (stored(plain.cluster, "/unrelated"), stored(plain.cluster, "/journal")) == (b"data", b"")
+
+
 def test_an_expired_delegation_is_not_confirmed(plain: Mount) -> None:
     """Another client could evict it without a recall, and so get a lock that the mount has just granted."""
     calls, delegate = plain.client.delegations, os.urandom(16)

@@ -98,6 +98,7 @@ class HandleNote(msgspec.Struct, array_like=True):
     pages: tuple[tuple[int, str], ...] = ()
     number: int = -1
     names: tuple[str, ...] = ()
+    writers: tuple[int, ...] | None = None  # as in `FileState`, at the time of the open
 
 
 class LockOwnerNote(msgspec.Struct, array_like=True):
@@ -148,6 +149,7 @@ class FileState(msgspec.Struct, array_like=True):
     )
     is_late: bool = False
     is_guarded: bool = False
+    writers: tuple[int, ...] | None = None  # their sessions; earlier releases did not record them
 
 
 class RecoveredFile(NamedTuple):
