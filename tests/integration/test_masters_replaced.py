@@ -135,6 +135,7 @@ def test_wiped_and_lagging_masters_cannot_form_a_quorum(cluster: ClusterUnderTes
     wait_until(lambda: status_of(cluster, wiped).role != "joining", WAIT_S, "the wiped master is a member")
 
 
+@pytest.mark.no_pauses(reason="it asserts which master leads, and this module's elections are short")
 def test_admin_commands_list_masters_and_transfer_leadership(cluster: ClusterUnderTest, paths: list[str]) -> None:
     shown = json.loads(cluster.run_cli("admin", "masters", "--json").stdout)
     assert [master["name"] for master in shown] == ["m1", "m2", "m3"]

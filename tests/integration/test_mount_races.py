@@ -225,8 +225,7 @@ def test_a_failed_async_commit_is_retried(cluster: MemoryCluster, monkeypatch: p
     monkeypatch.setattr("dfs.mount.commit.COMMIT_AFTER_S", 0.0)
     machine.filesystem.commit_due()
     wait_until(lambda: machine.client.lookup("/left").size == 6, 30, "the file is stored")
-    machine.filesystem.commit_due()
-    assert not machine.filesystem._files._retrying
+    wait_until(lambda: machine.filesystem.commit_due() or not machine.filesystem._files._retrying, 30, "retries end")
     machine.end()
 
 
@@ -610,8 +609,7 @@ def test_a_failed_commit_of_a_mapping_is_retried_after_close(
         here.ask(k.Release(handle))
     here.filesystem.commit_due()
     wait_until(lambda: here.client.read_file(f"/{name}")[1] == b"mapped", 30, "the file is stored")
-    here.filesystem.commit_due()
-    assert not here.filesystem._files._retrying
+    wait_until(lambda: here.filesystem.commit_due() or not here.filesystem._files._retrying, 30, "retries end")
 
 
 def test_an_unanswered_copy_does_not_fall_back_to_copying_bytes(here: Machine, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -295,6 +295,7 @@ def test_a_successor_truncates_the_data_of_an_unanswered_commit(first: Server, m
         raise errors.DeadlineExceeded("no answer came")
 
     monkeypatch.setattr(first.client.committer, "apply", lose_reply)
+    monkeypatch.setattr(type(first.handover.calls), "last_status", None)  # the journal has not seen it either
     with pytest.raises(errors.DeadlineExceeded):
         first.ask(k.Flush(handle))
     first.ask(k.SetAttributes(k.SET_SIZE | k.SET_HANDLE, handle, 1, 0, 0, 0, 0, 0))
