@@ -23,7 +23,7 @@ from typing import Any, Final, TypeAlias, TypeVar
 from msgspec.structs import replace
 
 from dfs import errors, paths
-from dfs.client.rpc.interceptors import Ask, Change, Interceptor
+from dfs.client.rpc.interceptors import Ask, Interceptor, Mutate
 from dfs.client.write.upload import NO_CALL
 from dfs.clock import Deadline
 from dfs.log import get_logger
@@ -56,7 +56,7 @@ class PathAdapter(Interceptor):
     ) -> None:
         """`rescue` stores the content of an orphan at a path."""
         self._ask: Ask  # the later stages, which take cluster paths
-        self._change: Change
+        self._change: Mutate
         self._journal, self._timeout_s, self._rescue = journal, timeout_s, rescue
         self._locks = [threading.RLock() for _ in range(_LOCK_COUNT)]  # keep commits away while a file is copied
         self._nodes: Nodes  # no inode path is sent before `attach`
@@ -67,7 +67,7 @@ class PathAdapter(Interceptor):
         self._ask = ask
         return self.ask
 
-    def wrap_change(self, change: Change) -> Change:
+    def wrap_change(self, change: Mutate) -> Mutate:
         self._change = change
         return self.change
 

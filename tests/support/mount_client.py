@@ -7,7 +7,7 @@ from typing import Any
 
 from dfs.client import ClusterAccess, DfsClient
 from dfs.client.core import Core
-from dfs.client.rpc.interceptors import Ask, Change, Interceptor, Send
+from dfs.client.rpc.interceptors import Ask, Interceptor, Mutate, Send
 from dfs.mount.client import MountClient
 from dfs.mount.handover.calls import CallJournal
 
@@ -16,14 +16,14 @@ class Tap(Interceptor):
     """Passes requests on to its attributes `ask`, `change` and `send`. A test replaces one to observe or fail them."""
 
     ask: Ask
-    change: Change
+    change: Mutate
     send: Send
 
     def wrap_ask(self, ask: Ask) -> Ask:
         self.ask = ask
         return partial(self._pass_on, "ask")
 
-    def wrap_change(self, change: Change) -> Change:
+    def wrap_change(self, change: Mutate) -> Mutate:
         self.change = change
         return partial(self._pass_on, "change")
 

@@ -27,7 +27,7 @@ class Ask(Protocol):
     def __call__(self, message: m.Message, reply: type[T], deadline: Deadline, *, is_patient: bool = True) -> T: ...
 
 
-class Change(Protocol):
+class Mutate(Protocol):
     """The signature of `Calls.call`."""
 
     def __call__(self, build: Callable[[CallId], m.Mutation], reply: type[T], deadline: Deadline) -> T: ...
@@ -42,7 +42,7 @@ class Interceptor:
     def wrap_ask(self, ask: Ask) -> Ask:
         return ask
 
-    def wrap_change(self, change: Change) -> Change:
+    def wrap_change(self, change: Mutate) -> Mutate:
         return change
 
     def wrap_send(self, send: Send) -> Send:

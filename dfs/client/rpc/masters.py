@@ -21,7 +21,7 @@ from typing import NamedTuple, TypeVar
 
 from dfs.client.plan import MasterRound, attempt_timeout_s, backoff_s
 from dfs.client.rpc.connections import ChannelPool, ForkGuard, exchange, next_request_id, receive_answer, send_call
-from dfs.client.rpc.interceptors import Ask, Change, Interceptor, Send, chain
+from dfs.client.rpc.interceptors import Ask, Interceptor, Mutate, Send, chain
 from dfs.client.rpc.master_addresses import MasterAddresses
 from dfs.clock import Deadline, boot_s, random_fraction
 from dfs.config import way_to_start
@@ -540,7 +540,7 @@ class Calls:
     def __init__(self, masters: Masters, interceptors: Sequence[Interceptor] = ()) -> None:
         send: Send = masters.call_reporting_resends
         self.send = chain([one.wrap_send for one in interceptors], send)  # for a mutation that has its call ID
-        self._intercepted: Change | None = None
+        self._intercepted: Mutate | None = None
         if interceptors:
             self._intercepted = chain([one.wrap_change for one in interceptors], self._call)
         self._owner = ForkGuard()
