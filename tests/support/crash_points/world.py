@@ -19,7 +19,7 @@ from typing import Any
 from dfs.chunk.heartbeat import ClusterFacts, DeletionOrders, Heartbeats, LeaderConnection, ServerRegistration
 from dfs.chunk.replicator import Replicator
 from dfs.chunk.tails.service import TailReports
-from dfs.client import DfsClient, filesystem
+from dfs.client import DfsClient, core
 from dfs.client.rpc.connections import ChannelPool
 from dfs.clock import SYSTEM_CLOCK, Clock, Deadline
 from dfs.errors import ConnectionFailed, DfsError
@@ -184,7 +184,7 @@ def stepped_client(cluster: MemoryCluster, steps: Steps) -> Iterator[DfsClient]:
         def give(self, address: str, channel: Any, *, bulk: bool = False) -> None:
             super().give(address, channel.unwrapped, bulk=bulk)
 
-    module_globals = vars(filesystem)
+    module_globals = vars(core)
     before, module_globals["ChannelPool"] = module_globals["ChannelPool"], SteppedPool
     try:
         client = cluster.client(timeout_s=TIMEOUT_S, parallel=1)
