@@ -414,7 +414,7 @@ class Commit:
     def _append_failed(self, error: DfsError) -> None:
         layers = self._layers
         self._mark_failed(error)
-        if self._calls.is_unanswered:  # the next commit replays the call
+        if self._calls.is_unanswered or layers.appended.record is not None:  # the next commit replays it
             return
         if error.may_have_happened:
             layers.appended.drop_sent()
@@ -426,7 +426,7 @@ class Commit:
             self._journal.abort_commit()
 
     def _append_record(self, data: bytes) -> FileStatus:
-        """Append a record to the open tail, unless the previous daemon has done so."""
+        """Append a record to the open tail, unless an earlier attempt has done so."""
         layers, appenders = self._layers, self._services.appenders
 
         def save(identity: bytes, sequence: int) -> None:
@@ -435,14 +435,20 @@ class Commit:
                 self._journal.save_state()
 
         inode, path = layers.base.inode, self._node.path
-        try:
-            if layers.appended.record is None:
-                offset: int | None = appenders.append(inode, path, data, save)
-            else:
-                offset = appenders.append_again(inode, path, data, *layers.appended.record)
-        finally:
-            layers.appended.record = None
-        return self._client.lookup(path) if offset is None else structs.replace(layers.base, size=offset + len(data))
+        if layers.appended.record is not None:
+            offset = appenders.append_again(inode, path, data, *layers.appended.record)
+        else:
+            try:
+                offset = appenders.append(inode, path, data, save)
+            except DfsError as error:
+                if not error.may_have_happened:
+                    layers.appended.record = None
+                raise
+        layers.appended.record = None
+        if offset is None:
+            with suppress(DfsError):  # the record is stored, so this must not cause a retry
+                return self._client.lookup(path)
+        return structs.replace(layers.base, size=(layers.base.size if offset is None else offset) + len(data))
 
     def _touch(self) -> None:
         """Update the mtime of a file with an open tail, whose records the masters do not see. Rate-limited.

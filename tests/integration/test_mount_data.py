@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 
 from dfs import errors
+from dfs.client.appender import Appender
 from dfs.client.open_file import DfsFile
 from dfs.client.write.upload import Upload
 from dfs.mount import device
@@ -188,6 +189,27 @@ def test_an_unmount_is_refused_while_the_key_cannot_commit(here, monkeypatch):
         patch.setattr(os, "getxattr", lambda _folder, name: here.ask(k.GetXattr(name, 128)))
         with pytest.raises(errors.LocalFileError, match=r"still mounted: .* of '/rotated'"):
             device._wait_until_stored(Path("/mounted"))
+
+
+@pytest.mark.parametrize("is_stored", [False, True])
+def test_a_log_record_with_an_unknown_outcome_is_appended_exactly_once(here, monkeypatch, is_stored):
+    monkeypatch.setattr("dfs.mount.appenders.EXTENTS_MIN", 1)
+    name, append = f"doubtful-{is_stored}", Appender.append
+    handle = here.open(here.put(name, b"first\n"), os.O_WRONLY | os.O_APPEND)
+
+    def lose_reply(appender, data):
+        if is_stored:
+            append(appender, data).result()
+        raise errors.DeadlineExceeded("no answer", may_have_happened="yes")
+
+    here.write(handle, b"second\n")
+    with monkeypatch.context() as patch:
+        patch.setattr(Appender, "append", lose_reply)
+        with pytest.raises(errors.DeadlineExceeded):
+            here.ask(k.Fsync(handle))
+    here.write(handle, b"third\n")
+    here.close(handle)
+    assert here.client.read_file(f"/{name}")[1] == b"first\nsecond\nthird\n"
 
 
 def test_o_trunc_replaces_the_data_of_a_failed_commit(here, there):
