@@ -483,7 +483,8 @@ class NaiveState(AttributeModel):
     def _set_server_mode(self, command: Any) -> None:
         if command.server_id not in self.servers:
             raise errors.NotFound("server")
-        self._time(command.maintenance_until_ms)
+        if not 0 <= command.maintenance_until_ms <= 253_402_300_799_999:
+            raise errors.InvalidArgument("time")
         self.modes[command.server_id] = (command.is_leaving, command.maintenance_until_ms)
 
     def _forget_server(self, command: Any) -> None:
