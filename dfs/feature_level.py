@@ -42,3 +42,7 @@ LEVEL_LOCK_RETENTION: Final = 4  # an expired lock is kept until another client 
 LEVEL_LOCK_QUEUES: Final = 4  # lock waiters are served in order
 LEVEL_WHITEOUTS: Final = 4  # a rename can leave a whiteout
 LEVEL_EARLY_TIMES: Final = 4  # times before 1970
+LEVEL_ID_SKIPS: Final = 4  # a master that starts to lead skips the identifiers that a lost state may have issued
+LEVEL_STATE_CHECKSUMS: Final = 4  # the masters compare checksums of their states
+LEVEL_KEPT_COPIES: Final = 4  # several backups are kept, and so is a newer copy that a restore has passed over
+LEVEL_CLOCK_RESET: Final = 4  # a cluster time in the future can be reset
