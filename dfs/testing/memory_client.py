@@ -17,7 +17,7 @@ from typing import BinaryIO
 
 import msgspec
 
-from dfs import checksum, paths
+from dfs import __version__, checksum, paths
 from dfs.client import FileChecksum
 from dfs.client.attributes import kept_time_ns, kept_time_us
 from dfs.client.rpc.connections import ClusterAccess
@@ -114,7 +114,7 @@ class MemoryClient(MemoryPacking):
         self.faults: dict[str, DfsError] = {}
         self.down: DfsError | None = None
         self.masters: list[MasterStatus | tuple[str, DfsError]] = [
-            MasterStatus(f"m{number}", "leader" if number == 1 else "follower", 7, 42, 42, "m1", "0.1.0", 61.0)
+            MasterStatus(f"m{number}", "leader" if number == 1 else "follower", 7, 42, 42, "m1", __version__, 61.0)
             for number in (1, 2, 3)
         ]
         self.status_reply: GetClusterStatusReply | None = None
