@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from dfs.client import DfsClient, DfsFile
-from dfs.errors import DfsError, NotFound
+from dfs.errors import ConfigError, DfsError, NotFound
 from dfs.net.messages import KeyRecord, KeyRights
 from dfs.s3.errors import S3Error
 from dfs.s3.signature import Signature
@@ -63,11 +63,11 @@ class Account:
         return None
 
     def check_active(self) -> None:
-        """Raise `S3Error` if the key has been revoked, rotated or expired for more than `RECORD_AGE_MAX_S`."""
+        """Raise `S3Error` if the key has been invalid for more than `RECORD_AGE_MAX_S`."""
         if (now_s := time.monotonic()) - self.checked_s >= RECORD_AGE_MAX_S:
             record = self.node.keys.get(self.record.key_id)
             _require_active(record)
-            if record.generation != self.record.generation:
+            if _secret_of(self.node, record) != self.secret:
                 raise S3Error("InvalidAccessKeyId", "The access key was rotated.")
             self.checked_s = now_s
 
@@ -98,7 +98,7 @@ class Accounts:
         if account and time.monotonic() - account.checked_s < RECORD_AGE_MAX_S and signature.verify(account.secret):
             return account
         now_s, record = time.monotonic(), self._record(signature.key_id)  # the key may have been rotated just now
-        secret = self._node.keys.key_file(record).key.secret.hex()
+        secret = _secret_of(self._node, record)
         if not signature.verify(secret):
             raise S3Error(
                 "SignatureDoesNotMatch",
@@ -121,6 +121,16 @@ class Accounts:
         except NotFound:
             pass
         raise S3Error("InvalidAccessKeyId", "The access key ID does not exist; create a key with `dfs key create`.")
+
+
+def _secret_of(node: DfsClient, record: KeyRecord) -> str:
+    try:
+        return node.keys.key_file(record).key.secret.hex()
+    except ConfigError:
+        raise S3Error(
+            "InvalidAccessKeyId",
+            "The cluster secret of the access key was dropped, or is missing from the gateway's secret file.",
+        ) from None
 
 
 def _require_active(record: KeyRecord) -> None:

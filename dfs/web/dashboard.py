@@ -132,8 +132,7 @@ class Dashboard:
     def _log_in(self, request: Request) -> Response:
         login = _read_login(request)
         if login.code:
-            self._links.redeem(login.code)
-            session = self._sessions.begin_as_operator()
+            session = self._sessions.begin_as_operator(self._links.redeem(login.code))
         elif login.key_file is not None:
             session = self._sessions.begin_with_key_file(login.key_file)
         else:

@@ -47,19 +47,20 @@ def make_directory(call: Call) -> Json:
 
 def upload(call: Call) -> Json:
     """Store the body as a new file, atomically. Only with `version` does it replace a file, and only that version."""
-    body = cast("BinaryIO", _BodyStream(call.request.body))
+    body = cast("BinaryIO", _BodyStream(call.session, call.request.body))
     status = call.client.put(body, call.path, parents=True, version=call.number("version"))
     return call.documents.file(status, call.path)
 
 
 class _BodyStream:
-    """A request body as a stream. If the body is cut off, `read` raises, so nothing is stored."""
+    """A request body as a stream. If the body is cut off or the session ends, `read` raises, so nothing is stored."""
 
-    def __init__(self, pieces: Iterator[bytes]) -> None:
-        self._pieces, self._rest = pieces, memoryview(b"")
+    def __init__(self, session: Session, pieces: Iterator[bytes]) -> None:
+        self._session, self._pieces, self._rest = session, pieces, memoryview(b"")
 
     def read(self, size: int) -> bytes:
         rest = self._rest or memoryview(next(self._pieces, b""))
+        self._session.check_secret()
         self._rest = rest[size:]
         return bytes(rest[:size])
 
@@ -87,11 +88,12 @@ def download(call: Call) -> Response:
         return Response(206 if start else 200, headers, _pieces(call.session, file, first, start + len(first)))
 
 
-def _pieces(_session: Session, file: DfsFile, first: bytes, offset: int) -> Generator[bytes, None, None]:
+def _pieces(session: Session, file: DfsFile, first: bytes, offset: int) -> Generator[bytes, None, None]:
     """Yield the content. The reference to the session keeps the file's client open."""
     with file:
         yield first
         for start in range(offset, file.size, PIECE_SIZE):
+            session.check_secret()
             yield file.read_at(start, min(PIECE_SIZE, file.size - start))
 
 

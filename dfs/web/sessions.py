@@ -4,6 +4,8 @@ A session needs two secrets. The cookie is hidden from scripts, but browsers sen
 token is stored per origin, and is useless without the cookie, so a download URL may contain it.
 
 A user's session has a client that acts as the user's access key, so the masters enforce the key's rights.
+
+A session ends when the cluster secret behind its login link or access key is dropped, as a connection does.
 """
 
 from __future__ import annotations
@@ -22,8 +24,9 @@ from dfs.client import DfsClient
 from dfs.clock import SYSTEM_CLOCK, Clock
 from dfs.errors import ConfigError, NotFound
 from dfs.net.key_file import KeyFile
+from dfs.net.keyring import DerivedKeys, KeyRing
 from dfs.net.messages import KeyRecord
-from dfs.web.errors import busy, login_required
+from dfs.web.errors import WebError, busy, login_required
 
 SESSION_LIFETIME_S: Final = 12 * 3600
 SESSIONS_MAX: Final = 256  # of users; each has connections to the cluster
@@ -40,6 +43,8 @@ class Session:
     client: DfsClient
     key: KeyRecord | None
     expires_s: float
+    secret: DerivedKeys  # from which the credential of the login was derived
+    ring: KeyRing = field(repr=False)
     cookie: str = field(default_factory=secrets.token_urlsafe, repr=False)
     token: str = field(default_factory=secrets.token_urlsafe, repr=False)
     slots: threading.Semaphore = field(default_factory=lambda: threading.Semaphore(REQUESTS_PER_SESSION_MAX))
@@ -51,6 +56,12 @@ class Session:
     @property
     def key_id(self) -> bytes:
         return b"" if self.key is None else self.key.key_id
+
+    def check_secret(self) -> None:
+        """Raise `WebError` if the session's secret was dropped. Transfers call this for each piece."""
+        keys, number = self.ring.refresh(), self.secret.number
+        if (keys.for_nodes if self.key is None else keys.for_access_keys).get(number) != self.secret:
+            raise login_required(f"the session has ended, because cluster secret {number} was dropped; log in again")
 
 
 @contextmanager
@@ -67,7 +78,7 @@ class Sessions:
     """The sessions of one dashboard process. `node` holds the cluster secret. Thread-safe."""
 
     def __init__(self, node: DfsClient, clock: Clock = SYSTEM_CLOCK) -> None:
-        self._node, self._clock = node, clock
+        self._node, self._clock, self._ring = node, clock, node.access.load_key().ring
         self._by_cookie: dict[str, Session] = {}  # oldest first
         self._lock = threading.Lock()
         self._logins = threading.Semaphore(LOGINS_MAX)
@@ -80,14 +91,19 @@ class Sessions:
         session = self._by_cookie.get(cookie)
         if session is None or not _is_same(token, session.token) or session.expires_s <= self._clock.monotonic():
             raise login_required("the session has ended; log in again")
+        try:
+            session.check_secret()
+        except WebError:
+            self.end(session)
+            raise
         return session
 
     def end(self, session: Session) -> None:
         with self._lock:
             self._by_cookie.pop(session.cookie, None)
 
-    def begin_as_operator(self) -> Session:
-        return self._add(self._node, None)
+    def begin_as_operator(self, secret: DerivedKeys) -> Session:
+        return self._add(self._node, None, secret)
 
     def begin_with_key_file(self, text: str) -> Session:
         """Log in with the credential in a key file. The file's addresses are never contacted."""
@@ -104,18 +120,19 @@ class Sessions:
                 record = self._node.keys.get(bytes.fromhex(key_id)) if _KEY_ID.fullmatch(key_id) else None
             except NotFound:
                 pass
-        if record is None or not _is_same(secret.lower(), self._node.keys.key_file(record).key.secret.hex()):
-            raise login_required("the key ID or the secret is wrong, or the key was rotated")
+        origin = self._ring.refresh().for_access_keys.get(record.secret_number) if record else None
+        if not record or not origin or not _is_same(secret.lower(), self._node.keys.key_file(record).key.secret.hex()):
+            raise login_required("the key ID or the secret is wrong, or the key or the cluster secret was rotated")
         if (status := record.status(self._clock.wall_ms())) != "active":
             raise login_required(f"the access key is {status}; ask the administrator for a new one")
-        session = self._add(self._node.as_key(record), record)
+        session = self._add(self._node.as_key(record), record, origin)
         weakref.finalize(session, session.client.close)  # not before its last download ends
         return session
 
-    def _add(self, client: DfsClient, key: KeyRecord | None) -> Session:
+    def _add(self, client: DfsClient, key: KeyRecord | None, secret: DerivedKeys) -> Session:
         """Add a session. At a limit, end the oldest of the same key, or else of any user, but never the operator's."""
         now_s = self._clock.monotonic()
-        session = Session(client, key, now_s + SESSION_LIFETIME_S)
+        session = Session(client, key, now_s + SESSION_LIFETIME_S, secret, self._ring)
         with self._lock:
             kept = [*(old for old in self._by_cookie.values() if old.expires_s > now_s), session]
             if len(same := [one for one in kept if one.key_id == session.key_id]) > SESSIONS_PER_KEY_MAX:

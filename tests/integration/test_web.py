@@ -112,7 +112,8 @@ def test_login_link_expires_and_is_bound_to_one_process(cluster):
 def test_sessions_expire_and_one_key_cannot_displace_others(client):
     clock = FakeClock()
     sessions, key = Sessions(client, clock), new_key(client).to_text()
-    others = [sessions.begin_as_operator(), sessions.begin_with_key_file(new_key(client).to_text())]
+    secret = client.access.load_key().ring.keys.current
+    others = [sessions.begin_as_operator(secret), sessions.begin_with_key_file(new_key(client).to_text())]
     first, *rest = [sessions.begin_with_key_file(key) for _ in range(SESSIONS_PER_KEY_MAX + 1)]
     assert all(sessions.find(one.cookie, one.token) is one for one in others + rest)
     with pytest.raises(WebError):
