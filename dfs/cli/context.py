@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from dfs import paths
-from dfs.cli.exit_codes import Failures
+from dfs.cli.exit_codes import Failures, report
 from dfs.errors import ConfigError, DfsError
 from dfs.formatting import shell_quote
 
@@ -57,6 +57,7 @@ class Cli:
         self.debug = False
         self.stale_s = 0.0  # maximum age of the metadata that this command accepts
         self.command = ""
+        self._warnings: set[str] = set()
         self._client = client
         self._is_own_client = client is None
 
@@ -97,6 +98,11 @@ class Cli:
     def failures(self, say: Callable[[str], None] | None = None) -> Failures:
         return Failures(self.command, debug=self.debug, say=say)
 
+    def warn_once(self, text: str) -> None:
+        if self.command and text not in self._warnings:  # shell completion has no command, and must print nothing
+            self._warnings.add(text)
+            report(self.command, f"warning: {text}")
+
     def find_key_file(self) -> Path | None:
         """Return the key file to use, or None if the cluster secret is used."""
         from dfs.client.rpc.cluster_search import find_key_file
@@ -111,7 +117,7 @@ class Cli:
         """Return the cluster.ini for commands that manage nodes, which an access key cannot replace."""
         from dfs.client.rpc.cluster_search import find_config
 
-        return find_config(self.config, self.environ, self.settings)
+        return find_config(self.config, self.environ, self.settings, self.warn_once)
 
     def system_cluster_hint(self) -> str:
         """Return a hint if ./cluster.ini or the user's settings hide another cluster, or else an empty string."""
@@ -123,10 +129,12 @@ class Cli:
 
     def local_config_hint(self) -> str:
         """Return a hint if ./cluster.ini overrides the user's default cluster, as it does in a clone of dfs."""
+        from dfs.config import SYSTEM_CONFIG
+
         is_chosen = self.config or self.environ.get("DFS_CONFIG")
         try:
             own, here = Path(self.settings.config or "").expanduser(), self.find_config()
-            if is_chosen or here is None or not own.is_file() or here.samefile(own):
+            if is_chosen or here is None or here == SYSTEM_CONFIG or not own.is_file() or here.samefile(own):
                 return ""
         except (DfsError, OSError):  # for example, an unreadable directory
             return ""
@@ -158,7 +166,7 @@ class Cli:
         """Return the cluster's connection parameters and default timeout."""
         from dfs.client.rpc.cluster_search import find_access
 
-        return find_access(self.config, self.key_file, self.environ, self.settings, self.settings_path)
+        return find_access(self.config, self.key_file, self.environ, self.settings, self.settings_path, self.warn_once)
 
     @property
     def client(self) -> DfsClient:

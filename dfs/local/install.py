@@ -107,6 +107,15 @@ def own_addresses(config: ClusterConfig) -> set[str]:
     return found
 
 
+def is_outdated(path: Path) -> bool:
+    """Whether the installed cluster.ini differs from the one at `path`, and is at least as new."""
+    installed = configuration.SYSTEM_CONFIG
+    try:
+        return installed.stat().st_mtime_ns >= path.stat().st_mtime_ns and installed.read_bytes() != path.read_bytes()
+    except FileNotFoundError:
+        return False
+
+
 def read_installation(source: ClusterConfig, nodes: Sequence[Node]) -> Installation:
     """Read the files to install; raise `ConfigError` if they are invalid or would change their meaning in /etc/dfs."""
     content = source.source.read_bytes()

@@ -14,8 +14,9 @@ from dfs.cli import output
 from dfs.cli.context import Cli
 from dfs.cli.exit_codes import LocalError
 from dfs.cli.group import command, pass_cli
+from dfs.client.rpc.leftovers import find_leftover
 from dfs.config import REPLICATION_MAX, ClusterConfig, host_of, load_config
-from dfs.errors import ConfigError, InvalidArgument
+from dfs.errors import ConfigError, Conflict, InvalidArgument
 from dfs.formatting import shell_quote
 from dfs.local import install
 from dfs.local.install_plan import plan_installation, select_nodes, unit_name
@@ -104,7 +105,8 @@ def install_command(cli: Cli, names: tuple[str, ...], is_client: bool, no_start:
 
     Creates the user dfs, the data directories and the units, and copies cluster.ini and the secret to /etc/dfs if they
     are elsewhere. Run it as root, and again after a change to cluster.ini or an upgrade. It performs only the missing
-    steps, and never restarts a node, replaces a secret or modifies data.
+    steps, and never restarts a node, replaces a secret or modifies data. It replaces a newer
+    /etc/dfs/cluster.ini only with the file that --config names.
     """
     if is_client and names:
         raise click.UsageError("--client installs no node, so it cannot be combined with --name")
@@ -134,7 +136,7 @@ def install_command(cli: Cli, names: tuple[str, ...], is_client: bool, no_start:
         then = "`dfs install` starts them" if is_held else "`dfs status` shows the cluster once all masters are running"
         output.line(f"installed {what}; {then}")
         if source.source != wanted.config.source:
-            output.line(f"the daemons use the copies in {wanted.config.source.parent}; edit those from now on")
+            output.line(f"daemons and commands use the copies in {wanted.config.source.parent}; edit those from now on")
 
 
 def _source_config(cli: Cli) -> ClusterConfig:
@@ -145,7 +147,21 @@ def _source_config(cli: Cli) -> ClusterConfig:
             f"there is no cluster.ini in this directory or in {configuration.SYSTEM_CONFIG.parent}; create one with"
             " `dfs init`, or copy it and the secret from the first machine"
         )
-    return load_config(path or configuration.SYSTEM_CONFIG)
+    source = load_config(path or configuration.SYSTEM_CONFIG)
+    if cli.config or not install.is_outdated(source.source):
+        return source
+    try:
+        leftover = find_leftover(source.source)
+    except ConfigError:
+        leftover = None
+    if leftover is None or not leftover.has_same_secret:
+        installed, quoted = configuration.SYSTEM_CONFIG, shell_quote(str(source.source))
+        raise Conflict(
+            f"{installed} is newer than {source.source}, and nothing was changed. To keep it, run `dfs install --config"
+            f" {installed}`; to replace it, run `dfs install --config {quoted}`"
+        )
+    _warn(leftover.notice)
+    return leftover.installed
 
 
 def _warn(text: str) -> None:

@@ -9,6 +9,7 @@ from typing import Final
 
 import click
 
+from dfs import config as configuration
 from dfs.cli import output
 from dfs.cli.context import Cli, default_config, new_cluster_hint
 from dfs.cli.exit_codes import LocalError
@@ -93,7 +94,7 @@ def chown_root(client: DfsClient, uid: int, gid: int) -> None:
 def _config_to_start(cli: Cli) -> tuple[Path, bool]:
     """Return the cluster.ini to start and whether this call created it."""
     found = cli.find_node_config()
-    is_chosen = cli.config is not None or str(found) == (cli.environ.get("DFS_CONFIG") or cli.settings.config)
+    is_chosen = configuration.find_config(cli.config, cli.environ, Path.cwd()) or cli.settings.config
     if found is not None and found == system_config() and not is_chosen:
         raise LocalError(
             f"{found} describes this machine's system-wide cluster, which systemd manages (systemctl start"

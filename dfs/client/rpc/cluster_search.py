@@ -2,13 +2,14 @@
 
 The search order is: an explicit key file or cluster.ini, DFS_KEY_FILE, DFS_CONFIG, the key file of `dfs login`,
 cluster.ini in the current directory, the user's settings (a cluster.ini, or master addresses with a secret file), and
-the system-wide cluster.ini.
+the system-wide cluster.ini. A file in the current directory or in the settings yields to the system-wide one if both
+describe the same cluster (dfs.client.rpc.leftovers).
 """
 
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -41,18 +42,27 @@ def find_key_file(named: str | None, config: str | None, environ: Mapping[str, s
     return configured_path(settings.key_file) if settings.key_file and not environ.get("DFS_CONFIG") else None
 
 
-def find_config(named: str | None, environ: Mapping[str, str], settings: Settings) -> Path | None:
-    """Return the cluster.ini to use; None if there is none or the settings list the masters directly."""
+def find_config(
+    named: str | None, environ: Mapping[str, str], settings: Settings, notify: Callable[[str], None] | None = None
+) -> Path | None:
+    """Return the cluster.ini to use; None if there is none or the settings list the masters directly.
+
+    `notify` gets the notice about a leftover copy that differs from the installed file. By default it is logged.
+    """
     try:
         here = Path.cwd()
     except FileNotFoundError:
         raise ConfigError("the current directory no longer exists; change to another one") from None
     found = configuration.find_config(named, environ, here)
     if found is None and settings.config:
-        return configured_path(settings.config)
-    if found is None and not settings.masters:
-        return system_config()
-    return found
+        found = configured_path(settings.config)
+    if found is None:
+        return None if settings.masters else system_config()
+    if named or environ.get("DFS_CONFIG") or system_config() is None:
+        return found
+    from dfs.client.rpc import leftovers  # noqa: PLC0415 - most machines have only one cluster.ini
+
+    return leftovers.prefer_installed(found, notify or leftovers.log_notice)
 
 
 def system_config() -> Path | None:
@@ -85,13 +95,14 @@ def find_access(
     environ: Mapping[str, str],
     settings: Settings,
     settings_path: Path,
+    notify: Callable[[str], None] | None = None,
 ) -> tuple[ClusterAccess, float]:
     """Return the access parameters and default timeout of the first cluster in the search order."""
     from dfs.client.rpc.connections import ClusterAccess  # noqa: PLC0415 - avoids importing the network code
 
     if (key_file := find_key_file(named_key_file, named_config, environ, settings)) is not None:
         return ClusterAccess.from_key_file(key_file), TIMEOUT_S
-    if (config := find_config(named_config, environ, settings)) is not None:
+    if (config := find_config(named_config, environ, settings, notify)) is not None:
         found = configuration.load_config(config)
         return ClusterAccess.from_config(found), found.client_timeout_s
     if settings.masters and settings.cluster and settings.secret_file:

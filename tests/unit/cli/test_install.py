@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 import sys
 from dataclasses import replace
 from pathlib import Path
@@ -210,3 +211,49 @@ def test_configuration_of_dfs_up_is_refused(sandbox: Path) -> None:
 def test_python_in_a_home_directory_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "executable", "/root/python")
     assert install.program_problem(["/opt/dfs/bin/dfs"]) == "/root/python is in /root, which the systemd units hide"
+
+
+def install_and_edit(sandbox: Path, *, newer: str) -> None:
+    """Copy the files as `dfs install` does, edit both copies of cluster.ini, and date the one in `newer` later."""
+    (sandbox / "etc").mkdir()
+    for name in ("cluster.ini", "cluster.secret"):
+        shutil.copy(sandbox / name, sandbox / "etc")
+    for directory, rack in ((".", "west"), ("etc", "east")):
+        path, time_s = sandbox / directory / "cluster.ini", 2000 if directory == newer else 1000
+        path.write_text(f"{path.read_text()}rack = {rack}\n")
+        os.utime(path, (time_s, time_s))
+
+
+@pytest.mark.parametrize("variable", ["", "cluster.ini"])
+def test_newer_installed_file_is_replaced_only_with_the_config_option(
+    sandbox: Path, monkeypatch: pytest.MonkeyPatch, variable: str
+) -> None:
+    install_and_edit(sandbox, newer="etc")
+    monkeypatch.setenv("DFS_CONFIG", variable)
+    result = run_install("-n")
+    assert result.exit_code == 0, result.output
+    assert "would replace" not in result.stdout
+    assert f"using {sandbox}/etc/cluster.ini instead of {sandbox}/cluster.ini" in result.stderr
+    assert f"would replace {sandbox}/etc/cluster.ini" in run_install("-n", "--config", "cluster.ini").stdout
+
+
+def test_file_that_was_edited_after_the_installation_is_installed(sandbox: Path) -> None:
+    install_and_edit(sandbox, newer=".")
+    assert f"would replace {sandbox}/etc/cluster.ini" in run_install("-n").stdout
+
+
+@pytest.mark.parametrize("edit", ["name = other", "name"])
+def test_newer_installed_file_that_cannot_be_matched_stops_the_installation(sandbox: Path, edit: str) -> None:
+    install_and_edit(sandbox, newer="etc")
+    path = sandbox / "etc/cluster.ini"
+    path.write_text(path.read_text().replace("name = dfs", edit))
+    result = run_install("-n")
+    assert result.exit_code != 0
+    assert f"{path} is newer than {sandbox}/cluster.ini" in result.stderr
+
+
+@pytest.mark.parametrize(("newer", "reason"), [(".", "holds a different secret"), ("etc", "is newer than")])
+def test_different_secret_stops_the_installation(sandbox: Path, newer: str, reason: str) -> None:
+    install_and_edit(sandbox, newer=newer)
+    (sandbox / "cluster.secret").write_text("0" * 64)
+    assert reason in run_install("-n").stderr
