@@ -217,9 +217,13 @@ class ClusterAdmin(Caller):
     def accept_rollback(self) -> m.RollbackStatus | None:
         """Keep the masters' state after it went back in time, and resume garbage collection.
 
-        Return the rollback that was accepted, or None if none had been detected.
+        Return the rollback that was accepted, or None if none had been detected. See also `accept_older_state`.
         """
-        return self._ask(m.AcceptRollback(), m.AcceptRollbackReply).rollback
+        return self.accept_older_state().rollback
+
+    def accept_older_state(self) -> m.AcceptRollbackReply:
+        """Do the same as `accept_rollback`, and also return the newer copies of the metadata that were given up."""
+        return self._ask(m.AcceptRollback(), m.AcceptRollbackReply)
 
     def write_checkpoint(self, address: str, *, is_current: bool = False) -> CheckpointStatus:
         """Make the master at `address` write a checkpoint, and wait until it is on disk.

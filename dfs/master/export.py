@@ -30,7 +30,7 @@ from dfs.master.audit import FILE_NAME as AUDIT_FILE
 from dfs.master.raft_state import MasterState
 from dfs.master.state import checkpoint_rows as rows
 from dfs.master.state import extents, inodes
-from dfs.master.state.backups import Backups
+from dfs.master.state.backups import Backups, KeptCopies
 from dfs.master.state.checkpoint import INCREMENTAL_COPY_NAME, PIECE_SIZE, read_piece
 from dfs.master.state.extent_pages import PageRow, PageRows
 from dfs.master.state.views import Extent
@@ -115,6 +115,7 @@ _TABLES: dict[str, tuple[type[Any], type[msgspec.Struct]]] = {
     "appender": (rows.AppenderRows, rows.AppenderRow),
     "writer": (rows.WriterRows, rows.WriterRow),
     "backups": (rows.BackupRows, Backups),
+    "kept_copies": (rows.KeptCopyRows, KeptCopies),
     "history": (rows.HistoryRows, rows.HistoryRow),
     "hold": (rows.HoldRows, rows.HoldRow),
     "inline": (rows.InlineRows, rows.InlineRow),

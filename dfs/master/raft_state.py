@@ -43,6 +43,7 @@ from dfs.feature_level import (
     LEVEL_IMPORTS,
     LEVEL_INLINE,
     LEVEL_INODES,
+    LEVEL_KEPT_COPIES,
     LEVEL_KEYS,
     LEVEL_LOCK_RETENTION,
     LEVEL_LOCKS,
@@ -83,7 +84,7 @@ from dfs.master.state import (
 )
 from dfs.master.state.attributes import check_new, xattrs_size
 from dfs.master.state.authorization import authorize, valid_key
-from dfs.master.state.backups import Backups
+from dfs.master.state.backups import Backups, KeptCopies
 from dfs.master.state.checkpoint import Loader
 from dfs.master.state.chunkmap import ChunkMap
 from dfs.master.state.confinement import Subtree, places_of
@@ -160,6 +161,7 @@ _HANDLERS: dict[type[m.Message], Callable[[StateParts, Any], m.Message]] = {
     commands.TrimReplicas: server_commands.trim_replicas,
     commands.SetBalance: server_commands.set_balance,
     **backup_commands.HANDLERS,
+    **backup_commands.KEPT_COPY_HANDLERS,
     commands.BeginTail: tail_commands.begin_tail,
     commands.CommitTail: tail_commands.commit_tail,
     commands.ForgetAppenders: tail_commands.forget_appenders,
@@ -201,6 +203,7 @@ SINCE: dict[type[m.Message], int] = {  # minimum feature level of each command t
     commands.ClearRollback: LEVEL_HISTORY,
     commands.MoveInline: LEVEL_INLINE,
     **dict.fromkeys(backup_commands.HANDLERS, LEVEL_BACKUPS),
+    **dict.fromkeys(backup_commands.KEPT_COPY_HANDLERS, LEVEL_KEPT_COPIES),
     relocation.RelocateExtents: LEVEL_COMPACTION,
     commands.HoldFile: LEVEL_COMPACTION,
     m.SetAttributes: LEVEL_ATTRIBUTES,
@@ -519,11 +522,17 @@ class MasterState:
         self._parts.born_ms = self._parts.writers.life = 0
         self._parts.writers.is_imported = self.level >= LEVEL_IMPORTS
         self._parts.keys.disable_all(self.clock_ms)
+        self._parts.kept_copies = self._parts.kept_copies.inherited()
 
     @property
     def backups(self) -> Backups:
         """The newest metadata backup, and the pins of backups and exports."""
         return self._parts.backups
+
+    @property
+    def kept_copies(self) -> KeptCopies:
+        """The copies of the metadata that are kept besides the newest backup."""
+        return self._parts.kept_copies
 
     def replace_backups(self, backups: Backups) -> None:
         """Record the backup that this state was restored from. Call this only before any log entry is applied."""

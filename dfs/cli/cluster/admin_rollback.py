@@ -14,20 +14,31 @@ from dfs.cli.group import Command, json_option, pass_cli
 @json_option
 @pass_cli
 def admin_accept_rollback(cli: Cli, as_json: bool) -> None:
-    """Keep the masters' state after it went back in time.
+    """Keep the masters' state, and give up any newer state of the metadata.
 
-    When a chunk server has seen a newer state than the masters have, for example after their disks were restored from
-    a snapshot, no replica is deleted and `dfs status` reports the rollback. If the newer data directories still exist,
-    restore them instead of running this command.
+    A newer state may exist if the masters went back in time, for example because their disks were restored from a
+    snapshot, or if a restore or import passed over a newer backup, data directory or export. `dfs status` then reports
+    it, and the chunks that it may reference are not deleted. To return to it, run `dfs admin recover` instead of this
+    command.
 
-    This command resumes garbage collection, so the newer state may afterwards refer to deleted chunks. Chunks that were
-    written in the lost period are kept, as after an import.
+    This command resumes garbage collection, so the newer state may afterwards refer to deleted chunks. It deletes no
+    backup, and the chunks that only the newer state references are kept as strays.
     """
-    rollback = cli.client.admin.accept_rollback()
+    reply = cli.client.admin.accept_older_state()
+    rollback, copies = reply.rollback, reply.newer_copies
     if as_json:
-        output.print_json({"rollback": None if rollback is None else asdict(rollback)})
-    elif rollback is None:
-        output.line("nothing to do: no rollback of the masters was detected")
-    else:
+        accepted = None if rollback is None else asdict(rollback)
+        output.print_json({"rollback": accepted, "newer_copies": [asdict(copy) for copy in copies]})
+        return
+    if rollback is not None:
         lost = output.local_time(rollback.lost_ms)
         output.line(f"accepted the masters' current state instead of the one of {lost}; garbage collection resumes")
+    elif not copies:
+        output.line("nothing to do: no rollback of the masters was detected, and no newer copy of the metadata is kept")
+    for copy in copies:
+        output.line(f"gave up {output.escape_controls(copy.description)} (state of {output.utc_time(copy.time_ms)})")
+    if copies:
+        output.line(
+            "the chunks of files that were deleted, overwritten or compacted since the restore are now collected, so a "
+            "later restore of such a copy may have unreadable files"
+        )

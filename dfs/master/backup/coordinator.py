@@ -19,6 +19,7 @@ from dfs.ids import ServerId
 from dfs.log import get_logger
 from dfs.master.backup import schedule
 from dfs.master.backup.copies import BackupCopies, file_crc
+from dfs.master.backup.newer_copies import NewerCopies
 from dfs.master.backup.pins import SLICE_SIZE, GarbageUsage, allocation_times
 from dfs.master.backup.schedule import Reason, Server
 from dfs.master.healing.garbage import shortfall
@@ -62,11 +63,14 @@ class BackupCoordinator:
         self._pins, self._history = reports.pins, reports.history
         self._leadership, self._config, self._clock = leadership, leadership.config, leadership.clock
         self._copies = BackupCopies(key, self._clock)
+        self.newer = NewerCopies(state, reports, leadership, self._copies, key)
+        self._reports = reports
         self._lock = asyncio.Lock()  # one backup or inventory check at a time
         self.reset()
 
     def reset(self) -> None:
         self._copies.reset()
+        self.newer.reset()
         self._usage, self._usage_due_s = GarbageUsage(), 0.0
         self._waiting_since_s: float | None = None  # since when this incarnation has had files but no backup
         self._exports_block_since_s: float | None = None
@@ -125,12 +129,16 @@ class BackupCoordinator:
         return m.Done()
 
     def depends_on(self, server_id: ServerId) -> bool:
-        """Whether the newest backup or a pinned export would lose a copy that it needs if a draining server left.
+        """Whether the newest backup, a pinned export or a newer copy would lose data if a draining server left.
 
-        Backups and garbage are not re-replicated, so the server waits for the next backup or for the end of the pin.
+        Backups, garbage and strays are not re-replicated, so the server waits for the next backup, for the end of the
+        pin, or until the newer copy is given up.
         """
-        table, usage, servers = self._state.backups, self._usage, self._servers()
-        if not any(table.pins()):
+        table, usage, servers, earlier = self._state.backups, self._usage, self._servers(), self._pins.earlier()
+        holds_newer_backup = any(map(self.newer.is_newer, self._copies.on(server_id)))
+        if holds_newer_backup or (self.newer.copies and self._reports.stray_count):
+            return True
+        if earlier is None and not any(table.pins()):
             return False
         staying = _staying(servers)
         if table.newest is not None:
@@ -141,7 +149,7 @@ class BackupCoordinator:
             usage = GarbageUsage()  # the last count does not apply
         uncounted = list(islice(self._state.chunks.garbage_since(usage.measured_ms), SLICE_SIZE))
         recent = GarbageUsage(staying=staying)
-        recent.add(uncounted, table, 0)
+        recent.add(uncounted, table, earlier, 0)
         return len(uncounted) == SLICE_SIZE or server_id in usage.needed | recent.needed
 
     def status(self) -> m.BackupStatus:
@@ -172,13 +180,16 @@ class BackupCoordinator:
             min(self._usage.pinned_size, state.chunks.garbage_stored_size),
             self._error,
             max(others, key=lambda backup: backup.taken_ms, default=None),
+            self.newer.copies,
         )
 
     # --- the background task --------------------------------------------------------------------------
 
     async def run_once(self) -> None:
+        await self.newer.ask_masters()
         async with self._lock:
             await self._check_copies()
+            await self._record_newer_copies()
             if self._state.level < LEVEL_BACKUPS or not self._history.may_delete:
                 return  # masters that went back in time must not supersede the backup of their newer state
             await self._measure_garbage()
@@ -231,17 +242,25 @@ class BackupCoordinator:
         table = self._state.backups
         await self._copies.check(processes, table.newest, lambda it: self._history.may_delete and table.is_obsolete(it))
 
+    async def _record_newer_copies(self) -> None:
+        servers = self._servers()
+        absent = sum(not self._copies.has_answered(server.server_id) for server in servers)
+        await self.newer.record(
+            is_inventory_complete=self._is_inventory_complete(servers),
+            are_backups_hidden=absent >= min(schedule.COPIES_DURABLE, len(servers)) > 0,
+        )
+
     async def _measure_garbage(self) -> None:
         """Recount the garbage on each server, unless that would take too large a share of the leader's time."""
         begun_s, table, usage = self._clock.monotonic(), self._state.backups, GarbageUsage()
         if begun_s < self._usage_due_s:
             return
-        if any(table.pins()):
+        if (earlier := self._pins.earlier()) is not None or any(table.pins()):
             chunks, until_ms = self._state.chunks, self._now_ms() - round(1000 * self._config.garbage_grace_s)
             handles = iter(chunks.garbage_handles())
             usage.staying, usage.measured_ms = _staying(self._servers()), self._state.clock_ms
             while batch := list(islice(handles, SLICE_SIZE)):
-                usage.add(filter(None, map(chunks.garbage_of, batch)), table, until_ms)
+                usage.add(filter(None, map(chunks.garbage_of, batch)), table, earlier, until_ms)
                 await asyncio.sleep(0)
         now_s = self._clock.monotonic()
         self._usage, self._usage_due_s = usage, now_s + USAGE_PAUSE_FACTOR * (now_s - begun_s)
@@ -289,7 +308,7 @@ class BackupCoordinator:
             self._last_attempt = now_s, now_s - begun_s
         self._copies.record_published(servers, backup)
         self._error, self._waiting_since_s = "", None
-        self._usage, self._usage_due_s = GarbageUsage(export=self._usage.export), 0.0
+        self._usage, self._usage_due_s = GarbageUsage(export=self._usage.export, newer=self._usage.newer), 0.0
         names, duration_s = [server.name for server in servers], round(now_s - begun_s, 3)
         log.info("backup_taken", backup=backup.id, size=backup.size, servers=names, s=duration_s, reason=reason.text)
 

@@ -55,6 +55,13 @@ class BackupCopies:
     def is_listed(self, server_id: ServerId) -> bool:
         return server_id in self._listings
 
+    def has_answered(self, server_id: ServerId) -> bool:
+        return server_id in self._listings and not self._listings[server_id].has_failed
+
+    def on(self, server_id: ServerId) -> tuple[m.BackupFile, ...]:
+        """Return the backups that a server had when it was last asked."""
+        return self._listings[server_id].backups if server_id in self._listings else ()
+
     def holders(self, backup: m.BackupFile | None) -> set[ServerId]:
         """Return the servers that had an intact copy of `backup` when they were last asked."""
         return {known for known, listing in self._listings.items() if backup is not None and listing.intact == backup}

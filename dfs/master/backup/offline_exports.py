@@ -39,6 +39,11 @@ def request_pin(state: MasterState, data_dir: Path, exported_ms: int) -> None:
     if (old := _read(path)) is not None:
         allocated_max_ms = max(old.allocated_max_ms, request.allocated_max_ms)
         request = m.KeepExport(min(old.since_ms, request.since_ms), allocated_max_ms, exported_ms)
+    write_request(path, request, "recording the export")
+
+
+def write_request(path: Path, request: object, operation: str) -> None:
+    """Durably replace a JSON file in the data directory of a stopped master; raise `DfsError`."""
     try:
         (draft := path.with_suffix(".tmp")).unlink(missing_ok=True)
         with draft.open("xb") as file:  # exclusive, so that root does not follow a symbolic link
@@ -49,7 +54,7 @@ def request_pin(state: MasterState, data_dir: Path, exported_ms: int) -> None:
         draft.replace(path)
         sync_directory(path.parent)
     except OSError as error:
-        raise disk_error(error, path, "recording the export") from error
+        raise disk_error(error, path, operation) from error
 
 
 async def send_request(data_dir: Path, leadership: Leadership, key: ClusterKey) -> None:

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import contextlib
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Final
 
 from dfs.ids import ChunkHandle, ServerId, allocated_ms
 from dfs.master.raft_state import MasterState
-from dfs.master.state.backups import Backups
+from dfs.master.state.backups import Backups, Pin
 from dfs.master.state.views import GarbageChunk
 
 SLICE_SIZE: Final = 2000  # chunks examined between two yields to the event loop: a few milliseconds
@@ -22,10 +22,17 @@ class Pins:
     def __init__(self, state: MasterState) -> None:
         self._state = state
         self._holds_ms: list[int] = []
+        self.keeps_earlier: Callable[[], bool] = lambda: False  # true while a newer copy of the metadata may exist
+
+    def earlier(self) -> Pin | None:
+        """Return the pin for newer copies of the metadata: all chunks allocated before this incarnation began."""
+        return Pin(0, self._state.born_ms) if self.keeps_earlier() else None
 
     def covers(self, handle: ChunkHandle, released_ms: int) -> bool:
         """Whether a garbage chunk that lost its last reference at `released_ms` must be kept."""
         if self._holds_ms and released_ms >= min(self._holds_ms):
+            return True
+        if allocated_ms(handle) <= self._state.born_ms and self.keeps_earlier():
             return True
         return any(pin.covers(handle, released_ms) for pin in self._state.backups.pins())
 
@@ -69,17 +76,20 @@ class GarbageUsage:
     backup: Counter[ServerId] = field(default_factory=Counter)  # the backup, and no export
     expired: Counter[ServerId] = field(default_factory=Counter)  # the part of `backup` whose grace period has ended
     export: Counter[ServerId] = field(default_factory=Counter)
+    newer: Counter[ServerId] = field(default_factory=Counter)  # a newer copy of the metadata, whatever else does
     needed: set[ServerId] = field(default_factory=set)  # the holders of pinned chunks that no staying server has
     staying: frozenset[ServerId] = frozenset()  # the live servers that were not draining
     measured_ms: int = 0  # the state clock when the count began
 
     @property
     def pinned_size(self) -> int:
-        return self.backup.total() + self.export.total()
+        return self.backup.total() + self.export.total() + self.newer.total()
 
-    def add(self, garbage: Iterable[GarbageChunk], table: Backups, collect_until_ms: int) -> None:
+    def add(self, garbage: Iterable[GarbageChunk], table: Backups, earlier: Pin | None, collect_until_ms: int) -> None:
         for item in garbage:
-            if any(pin.covers(item.handle, item.since_ms) for pin in table.export_pins):
+            if earlier is not None and earlier.covers(item.handle, item.since_ms):
+                counters = [self.newer]
+            elif any(pin.covers(item.handle, item.since_ms) for pin in table.export_pins):
                 counters = [self.export]
             elif table.pin is not None and table.pin.covers(item.handle, item.since_ms):
                 counters = [self.backup, self.expired] if item.since_ms <= collect_until_ms else [self.backup]

@@ -8,8 +8,16 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from dfs.errors import Conflict
-from dfs.master.state.backups import EXPORT_PINS_MAX, Pin
-from dfs.master.state.commands import DropBackup, FinishBackup, PinExport, StageBackup, UnpinExports
+from dfs.master.state.backups import EXPORT_PINS_MAX, Pin, merge_copies
+from dfs.master.state.commands import (
+    AcceptNewerCopies,
+    DropBackup,
+    FinishBackup,
+    KeepNewerCopies,
+    PinExport,
+    StageBackup,
+    UnpinExports,
+)
 from dfs.master.state.parts import StateParts
 from dfs.net import messages as m
 
@@ -55,10 +63,28 @@ def unpin_exports(parts: StateParts, command: UnpinExports) -> m.Done:
     return m.Done()
 
 
+def keep_newer_copies(parts: StateParts, command: KeepNewerCopies) -> m.Done:
+    kept = parts.kept_copies
+    added = (copy for copy in command.copies if copy.time_ms > kept.accepted_ms)
+    parts.kept_copies = replace(kept, newer=merge_copies(kept.newer, added))
+    return m.Done()
+
+
+def accept_newer_copies(parts: StateParts, command: AcceptNewerCopies) -> m.Done:
+    kept = parts.kept_copies
+    newer = tuple(copy for copy in kept.newer if copy.time_ms > command.time_ms)
+    parts.kept_copies = replace(kept, newer=newer, accepted_ms=max(kept.accepted_ms, command.time_ms))
+    return m.Done()
+
+
 HANDLERS: Final[dict[type[m.Message], Callable[[StateParts, Any], m.Message]]] = {
     StageBackup: stage_backup,
     FinishBackup: finish_backup,
     DropBackup: drop_backup,
     PinExport: pin_export,
     UnpinExports: unpin_exports,
+}
+KEPT_COPY_HANDLERS: Final[dict[type[m.Message], Callable[[StateParts, Any], m.Message]]] = {
+    KeepNewerCopies: keep_newer_copies,
+    AcceptNewerCopies: accept_newer_copies,
 }

@@ -1,16 +1,18 @@
-"""The replicated record of the newest metadata backup, and the pins that keep garbage for backups and exports."""
+"""The replicated record of the metadata backups and newer copies, and the pins that keep garbage for them."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Final
 
 import msgspec
 
 from dfs.ids import ChunkHandle, allocated_ms
-from dfs.net.messages import BackupFile
+from dfs.net.messages import BackupFile, NewerCopy
 
 EXPORT_PINS_MAX: Final = 32  # further exports extend the newest pin
+NEWER_COPIES_MAX: Final = 32  # only the newest are listed; the chunks of all are kept
+DESCRIPTION_MAX: Final = 500  # characters; a longer description of a newer copy is truncated
 
 
 class Pin(msgspec.Struct, frozen=True, array_like=True):
@@ -67,3 +69,23 @@ class Backups(msgspec.Struct, frozen=True, array_like=True):
         for backup in (self.newest, self.staged):
             assert backup is None or self.pin is None or self.pin.since_ms <= backup.taken_ms, "a backup is not pinned"
         assert len(self.export_pins) <= EXPORT_PINS_MAX, f"{len(self.export_pins)} exports are pinned"
+
+
+class KeptCopies(msgspec.Struct, frozen=True, array_like=True):
+    """The copies of the metadata that are kept besides the newest backup. Empty below `LEVEL_KEPT_COPIES`."""
+
+    newer: tuple[NewerCopy, ...] = ()  # newer than a state that was restored, and not given up; newest first
+    accepted_ms: int = 0  # this incarnation has given up the newer copies up to this time
+
+    def inherited(self) -> KeptCopies:
+        """Return the table that a new incarnation begins with."""
+        return msgspec.structs.replace(self, accepted_ms=0)
+
+    def check_invariants(self) -> None:
+        assert self.newer == merge_copies(self.newer), "the newer copies are unsorted, repeated or too many"
+
+
+def merge_copies(*groups: Iterable[NewerCopy]) -> tuple[NewerCopy, ...]:
+    """Return the distinct copies, newest first and within the limits."""
+    copies = {NewerCopy(copy.description[:DESCRIPTION_MAX], copy.time_ms) for group in groups for copy in group}
+    return tuple(sorted(copies, key=lambda copy: (-copy.time_ms, copy.description))[:NEWER_COPIES_MAX])

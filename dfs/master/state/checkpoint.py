@@ -24,7 +24,7 @@ from dfs.ids import ID_SIZE, ChunkHandle, ServerId
 from dfs.master.state import checkpoint_rows as dumped
 from dfs.master.state import extents
 from dfs.master.state.attributes import DIRECTORY_MODE, FILE_MODE, make_attributes, xattrs_size
-from dfs.master.state.backups import Backups
+from dfs.master.state.backups import Backups, KeptCopies
 from dfs.master.state.chunkmap import FREE_STEP_MAX
 from dfs.master.state.commands import UPGRADE, refuse_unknown
 from dfs.master.state.extent_pages import PageRows
@@ -101,6 +101,7 @@ def dump(parts: StateParts) -> Iterator[bytes]:
         (dumped.ServerModes, _mode_rows(parts)),
         (dumped.WriterRows, ((16, dumped.WriterRow(*row)) for row in parts.writers.rows())),
         (dumped.BackupRows, iter([(1024, parts.backups)] if parts.backups != Backups() else [])),
+        (dumped.KeptCopyRows, iter([(1024, parts.kept_copies)] if parts.kept_copies != KeptCopies() else [])),
         (dumped.HistoryRows, ((48, row) for row in parts.history.rows())),
         (dumped.HoldRows, ((32, row) for row in parts.holds.rows())),
         (dumped.InlineRows, ((24 + len(row[1]), dumped.InlineRow(*row)) for row in parts.chunks.inline.items())),
@@ -439,6 +440,10 @@ class Loader:
         row.check_invariants()
         self.parts.backups = row
 
+    def _take_kept_copies(self, row: KeptCopies) -> None:
+        row.check_invariants()
+        self.parts.kept_copies = row
+
     def _take_history(self, row: dumped.HistoryRow) -> None:
         self.parts.history.restore(row)
 
@@ -692,6 +697,7 @@ _TAKERS: dict[type[dumped.Table], Callable[[Loader, Any], None]] = {  # in check
     dumped.ServerModes: Loader._take_mode,
     dumped.WriterRows: Loader._take_writer,
     dumped.BackupRows: Loader._take_backups,
+    dumped.KeptCopyRows: Loader._take_kept_copies,
     dumped.HistoryRows: Loader._take_history,
     dumped.HoldRows: Loader._take_hold,
     dumped.InlineRows: Loader._take_inline,

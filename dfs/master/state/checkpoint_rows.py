@@ -11,7 +11,7 @@ from typing import TypeAlias
 import msgspec
 
 from dfs.ids import ChunkHandle, ServerId, SessionId
-from dfs.master.state.backups import Backups
+from dfs.master.state.backups import Backups, KeptCopies
 from dfs.master.state.commands import BALANCE_AUTOMATIC, ORPHAN_GRACE_MS
 from dfs.master.state.extent_pages import PageRow, PageRows
 from dfs.net.messages import KeyRecord
@@ -333,6 +333,10 @@ class BackupRows(msgspec.Struct, frozen=True, array_like=True, tag=114):
     rows: list[Backups]  # one row; absent until a backup is staged or an export is pinned
 
 
+class KeptCopyRows(msgspec.Struct, frozen=True, array_like=True, tag=124):
+    rows: list[KeptCopies]  # one row; absent before LEVEL_KEPT_COPIES
+
+
 class WriterRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The time before which an upload's uncommitted chunks are abandoned. Writer ID 0 covers uploads without a row."""
 
@@ -456,6 +460,7 @@ Row: TypeAlias = (
     | ModeRow
     | WriterRow
     | Backups
+    | KeptCopies
     | HistoryRow
     | HoldRow
     | InlineRow
@@ -487,6 +492,7 @@ Table: TypeAlias = (
     | ServerModes
     | WriterRows
     | BackupRows
+    | KeptCopyRows
     | HistoryRows
     | HoldRows
     | InlineRows

@@ -211,6 +211,20 @@ class UnpinExports(m.Message, frozen=True, array_like=True):
     until_ms: int
 
 
+@m.message(0x0858)
+class KeepNewerCopies(m.Message, frozen=True, array_like=True):
+    """Record copies of the metadata that are newer than the restored state, unless they were given up. Reply: Done."""
+
+    copies: tuple[m.NewerCopy, ...]
+
+
+@m.message(0x0859)
+class AcceptNewerCopies(m.Message, frozen=True, array_like=True):
+    """Give up the newer copies of the metadata up to `time_ms`, including any that are found later. Reply: Done."""
+
+    time_ms: int
+
+
 @m.message(0x08D0)
 class AddMark(m.Message, frozen=True, array_like=True):
     """Add a mark to the epoch with this ID, which begins a new epoch unless it is the current one. Reply: Done."""

@@ -39,6 +39,7 @@ def check_invariants(parts: StateParts) -> None:
         assert min(quota) >= 0, f"{path} has the quota {quota}"
         assert any(quota), f"{path} has an empty quota"
     parts.backups.check_invariants()
+    parts.kept_copies.check_invariants()
     parts.trash.check_invariants()
     parts.unlinked.check_invariants()
     parts.snapshots.check_invariants()

@@ -14,7 +14,7 @@ from dfs.errors import (
 )
 from dfs.feature_level import LEVEL_ATTRIBUTES, LEVEL_FIRST, LEVEL_INODES, LEVEL_WRITERS
 from dfs.ids import ChunkHandle
-from dfs.master.state.backups import Backups
+from dfs.master.state.backups import Backups, KeptCopies
 from dfs.master.state.chunkmap import FREE_STEP_MAX, ChunkMap
 from dfs.master.state.commands import BALANCE_AUTOMATIC, ORPHAN_GRACE_MS
 from dfs.master.state.detached import is_detached
@@ -79,6 +79,7 @@ class StateParts:
         self._restore: Restore | None = None  # at most one is in progress
         self.writers = WriterTable()
         self.backups = Backups()
+        self.kept_copies = KeptCopies()
         self.history = History()
         self.holds = HoldTable()
         self.locks = LockTable()

@@ -169,6 +169,7 @@ NODE_ONLY: Final[frozenset[type[m.Message]]] = frozenset(
         m.FinishUpgrade,
         m.TakeBackup,
         m.KeepExport,
+        m.ListNewerCopies,
         m.AcceptRollback,
         m.GetTransportStatus,
         # chunk servers

@@ -17,6 +17,13 @@ BACKUP_PIECE_MAX: Final = 1024 * 1024  # bytes in one WriteBackup or ReadBackupR
 BACKUPS_LISTED_MAX: Final = 1000  # backups in one ListBackupsReply
 
 
+class NewerCopy(Part, frozen=True, array_like=True):
+    """A backup, data directory or export that holds a newer state than the one that the masters were restored to."""
+
+    description: str  # what and where it is, such as "backup 1773478802114-5c1f09ab"
+    time_ms: int  # of its state; for a backup, `taken_ms`
+
+
 class BackupFile(Part, frozen=True, array_like=True):
     """A metadata backup: a checkpoint file that includes every change acknowledged before `taken_ms`."""
 
@@ -29,6 +36,9 @@ class BackupFile(Part, frozen=True, array_like=True):
     @property
     def id(self) -> str:
         return f"{self.taken_ms}-{self.incarnation:08x}"
+
+    def as_newer_copy(self) -> NewerCopy:
+        return NewerCopy(f"backup {self.id}", self.taken_ms)
 
 
 class BackupStatus(Part, frozen=True, array_like=True):
@@ -47,6 +57,7 @@ class BackupStatus(Part, frozen=True, array_like=True):
     pinned_size: int = 0  # stored bytes of garbage that is kept because a backup or an export references it
     error: str = ""  # why the last attempt failed
     foreign: BackupFile | None = None  # the newest backup of another incarnation of the masters' state
+    newer_copies: tuple[NewerCopy, ...] = ()  # kept until `AcceptRollback`; newest first
 
 
 @message(0x0720)
@@ -124,3 +135,13 @@ class KeepExport(Message, frozen=True, array_like=True):
     since_ms: int  # the clock of the exported state
     allocated_max_ms: int  # the latest allocation time among its chunks
     exported_ms: int
+
+
+@message(0x0A40)
+class ListNewerCopies(Message, frozen=True, array_like=True):
+    """Ask any master for the newer copies that the restore or import of its data directory found."""
+
+
+@message(0x0A41)
+class ListNewerCopiesReply(Message, frozen=True, array_like=True):
+    copies: tuple[NewerCopy, ...]

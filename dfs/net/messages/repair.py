@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dfs.ids import ChunkHandle
+from dfs.net.messages.backups import NewerCopy
 from dfs.net.messages.base import Message, message
 from dfs.net.parts import Part
 
@@ -46,3 +47,4 @@ class AcceptRollback(Message, frozen=True, array_like=True):
 @message(0x0711)
 class AcceptRollbackReply(Message, frozen=True, array_like=True):
     rollback: RollbackStatus | None  # the rollback that was accepted; None if there was none
+    newer_copies: tuple[NewerCopy, ...] = ()  # the newer copies of the metadata that were given up

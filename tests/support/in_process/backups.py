@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import io
 import os
+import shutil
 from pathlib import Path
 from typing import Any
 
@@ -43,6 +44,9 @@ class BackupCluster(MemoryCluster):
             master.log.disk = folder / master.name
         servers = (ChunkServerConfig(name=it.name, address=it.address, data_dirs=()) for it in self.chunk_servers)
         self.config = dataclasses.replace(self.config, chunk_servers=tuple(servers))
+        self._begin_incarnation()
+
+    def _begin_incarnation(self) -> None:
         leader = self.leader
         self.run(WritersTask(leader.writers, leader.state, leader.reports, leader.leadership).run_once())
 
@@ -116,16 +120,32 @@ class BackupCluster(MemoryCluster):
     def replica_count(self) -> int:
         return sum(len(server.store.handles()) for server in self.chunk_servers)
 
-    def restored_state(self) -> MasterState:
+    def install(self, state: MasterState) -> None:
+        """Give every master the state of a restore or import, and let m1 lead it. The backup task has not run yet."""
+
+        async def load() -> None:
+            for master in self.masters:
+                shutil.rmtree(self.folder / master.name / "raft", ignore_errors=True)
+                (self.folder / master.name / "raft").mkdir(parents=True)
+                master.state.load(state.dump())
+
+        self.clock.advance(1)
+        self.lead("m2")
+        self.run(load())
+        self.lead("m1")
+        self._begin_incarnation()
+        self.clock.advance(1)
+
+    def restored_state(self, backup: m.BackupFile | None = None) -> MasterState:
         """Return the state that `dfs admin restore` would install now."""
         found = backup_restore.search(self.config, self.key)
-        state = backup_restore.load(found, backup_restore.choose(found, None), self.key, self.folder)
+        state = backup_restore.load(found, backup or backup_restore.choose(found, None), self.key, self.folder)
         state.check_invariants()
         return state
 
-    def restored_files(self) -> dict[str, bytes]:
+    def restored_files(self, backup: m.BackupFile | None = None) -> dict[str, bytes]:
         """Return the content of every file in the root directory of `restored_state`, read from the servers' stores."""
-        state = self.restored_state()
+        state = self.restored_state(backup)
         paths = ["/" + entry.path for entry in state.list_directory("/", "", 1000)[0]]
         return {
             path: b"".join(self._read(state, *it) for it in state.extents(path, 0, 100, 0).extents) for path in paths

@@ -40,6 +40,7 @@ RANGES = {
     0x04: "To a chunk server",
     0x07: "Added at feature level 3",
     0x08: "In the replicated log only; rejected at every port",
+    0x0A: "Added at feature level 4",
 }
 
 

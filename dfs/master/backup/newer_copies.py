@@ -1,0 +1,206 @@
+"""Keep a copy of the metadata restorable while it is newer than the restored state (docs/internals/backup.md).
+
+A restore or import records the newer copies that it found in the data directories that it writes. Each machine may find
+different ones, so they are not part of the initial state: every leader asks all masters for them, and adds the newer
+backups that it finds on the chunk servers. Until an administrator accepts the older state, the leader deletes no chunk
+that was allocated before this incarnation began.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from dfs.clock import Deadline
+from dfs.errors import Conflict, DfsError, ProtocolError
+from dfs.feature_level import LEVEL_IMPORTS, LEVEL_KEPT_COPIES
+from dfs.log import get_logger
+from dfs.master.backup.copies import BackupCopies
+from dfs.master.backup.offline_exports import write_request
+from dfs.master.connections import call_once
+from dfs.master.leadership import Leadership
+from dfs.master.raft_state import MasterState
+from dfs.master.reports import Reports
+from dfs.master.state.backups import merge_copies
+from dfs.master.state.commands import AcceptNewerCopies, KeepNewerCopies
+from dfs.net import messages as m
+from dfs.net.aio_server import RequestContext
+from dfs.net.auth import ClusterKey
+
+REQUEST_FILE: Final = Path("raft", "newer-copies.json")
+ASK_TIMEOUT_S: Final = 2.0
+ASK_PAUSE_FACTOR: Final = 10  # the pause before a master is asked again, in multiples of the last attempt's duration
+ABSENT_WAIT_MS: Final = 3_600_000  # from the start of an incarnation; until then, an absent node may have a newer copy
+
+log = get_logger(__name__)
+
+
+def request_keep(data_dir: Path, copies: Iterable[m.NewerCopy]) -> None:
+    """Ask a stopped master to have newer copies of the metadata kept; raise `DfsError`.
+
+    Call this after the restored state is installed in `data_dir`. Repeated calls add to the request.
+    """
+    path = data_dir / REQUEST_FILE
+    if merged := merge_copies(copies, _read(path) or ()):
+        write_request(path, merged, "recording the newer copies of the metadata")
+
+
+def _read(path: Path) -> tuple[m.NewerCopy, ...] | None:
+    """Return the copies in a request file, or None if it exists but cannot be read."""
+    try:
+        return msgspec.json.decode(path.read_bytes(), type=tuple[m.NewerCopy, ...])
+    except FileNotFoundError:
+        return ()
+    except (OSError, msgspec.MsgspecError) as error:
+        log.warning("keep_request_unreadable", path=path, reason=error)
+        return None
+
+
+class NewerCopies:
+    """Finds, records and accepts the newer copies. Call `reset` when leadership begins or ends."""
+
+    def __init__(
+        self, state: MasterState, reports: Reports, leadership: Leadership, inventory: BackupCopies, key: ClusterKey
+    ) -> None:
+        self._state, self._history, self._inventory, self._key = state, reports.history, inventory, key
+        self._leadership, self._clock = leadership, leadership.clock
+        reports.pins.keeps_earlier = self._keeps_earlier
+        self.reset()
+
+    def reset(self) -> None:
+        self._found: tuple[m.NewerCopy, ...] = ()  # not in the replicated state: it may be below LEVEL_KEPT_COPIES
+        self._answered: set[str] = set()
+        self._ask_at_s = 0.0
+        self._has_searched = False
+
+    @property
+    def copies(self) -> tuple[m.NewerCopy, ...]:
+        """The newer copies that no administrator has given up, newest first."""
+        recorded = self._state.kept_copies.newer
+        return merge_copies(recorded, self._unaccepted(self._found)) if self._found else recorded
+
+    def objection(self) -> str:
+        """Return why data that only a newer state may reference must not be deleted now, or "" if it may be."""
+        todo = "see `dfs admin recover`, or give it up with `dfs admin accept-rollback`"
+        if self._history.is_held:
+            return f"the masters went back in time, and their newer state may still exist; {todo}"
+        if copies := self.copies:
+            return f"a copy of the metadata is newer than the restored state ({copies[0].description}); {todo}"
+        if self._is_searching or not self._history.may_delete:
+            return (
+                "the leader has not yet heard from every master and chunk server, and one may know of a newer copy of "
+                "the metadata; start the stopped nodes and try again"
+            )
+        return ""
+
+    def is_newer(self, backup: m.BackupFile) -> bool:
+        """Whether a backup is a newer copy that no administrator has given up."""
+        return backup.incarnation != self._state.life and any(it.time_ms == backup.taken_ms for it in self.copies)
+
+    @property
+    def _may_be_restored(self) -> bool:
+        state = self._state
+        return state.is_imported or (state.level < LEVEL_IMPORTS and not state.is_untouched)
+
+    @property
+    def _is_searching(self) -> bool:
+        return not self._has_searched and self._may_be_restored
+
+    def _keeps_earlier(self) -> bool:
+        return bool(self._state.kept_copies.newer or self._is_searching or self._unaccepted(self._found[:1]))
+
+    def _unaccepted(self, copies: Iterable[m.NewerCopy]) -> list[m.NewerCopy]:
+        """Drop the copies that were given up, and those that are no newer than one that was."""
+        accepted_ms = max(self._state.kept_copies.accepted_ms, self._state.history.floor_ms)
+        return [copy for copy in copies if copy.time_ms > accepted_ms]
+
+    # --- requests -------------------------------------------------------------------------------------
+
+    async def list_requested(self, _message: m.ListNewerCopies, _context: RequestContext) -> m.Message:
+        return m.ListNewerCopiesReply(self._requested())
+
+    def _requested(self) -> tuple[m.NewerCopy, ...]:
+        name = self._leadership.name
+        path = self._leadership.config.master(name).data_dir / REQUEST_FILE
+        if (copies := _read(path)) is None:
+            return (m.NewerCopy(f"a copy that the unreadable file {path} of master {name} names", self._state.born_ms),)
+        return copies
+
+    async def accept(self, message: m.AcceptRollback, context: RequestContext) -> m.Message:
+        """Accept a rollback, and give up the newer copies, at an administrator's request."""
+        await self._leadership.barrier(context.deadline)
+        await self.ask_masters()
+        copies = self.copies
+        reply = await self._history.accept(message, context)
+        assert isinstance(reply, m.AcceptRollbackReply)
+        self._has_searched |= reply.rollback is not None  # this gives up every state from before now
+        if copies and self._state.level >= LEVEL_KEPT_COPIES:
+            await self._leadership.propose_or_raise(AcceptNewerCopies(copies[0].time_ms))
+            log.warning("newer_copies_given_up", copies=[it.description for it in copies], asked_by=context.peer)
+        elif self.copies and reply.rollback is None:
+            raise Conflict(
+                f"giving up a newer copy of the metadata needs feature level {LEVEL_KEPT_COPIES}; run "
+                "`dfs admin finish-upgrade` first"
+            )
+        return m.AcceptRollbackReply(reply.rollback, tuple(copy for copy in copies if copy not in self.copies))
+
+    # --- the search -----------------------------------------------------------------------------------
+
+    async def ask_masters(self) -> None:
+        """Collect the requests of the masters that have not answered this leader yet."""
+        begun_s, answered = self._clock.monotonic(), self._answered
+        if not self._may_be_restored or begun_s < self._ask_at_s:
+            return
+
+        async def ask(name: str, address: str) -> None:
+            try:
+                if name == self._leadership.name:
+                    self._add(self._requested())
+                else:
+                    reply = await call_once(address, self._key, m.ListNewerCopies(), Deadline.after(ASK_TIMEOUT_S))
+                    self._add(reply.copies if isinstance(reply, m.ListNewerCopiesReply) else ())
+            except ProtocolError:
+                pass  # an older release, which records no newer copies
+            except DfsError:
+                return
+            answered.add(name)
+
+        await asyncio.gather(*(ask(it.name, it.address) for it in self._leadership.masters if it.name not in answered))
+        now_s = self._clock.monotonic()
+        self._ask_at_s = now_s + ASK_PAUSE_FACTOR * (now_s - begun_s)
+
+    async def record(self, *, is_inventory_complete: bool, are_backups_hidden: bool) -> None:
+        """Add the newer backups in the inventory, and commit the copies found so far.
+
+        `are_backups_hidden` means that enough chunk servers are absent to hold all copies of a backup.
+        """
+        state = self._state
+        if state.is_imported and not self._history.is_held:
+            listed = {copy.time_ms for copy in self.copies}
+            others = {it for it in self._inventory.known_backups() if it.incarnation != state.life}
+            restored_ms = _restored_ms(state) if others else 0
+            self._add(it.as_newer_copy() for it in others if it.taken_ms > restored_ms and it.taken_ms not in listed)
+        if is_inventory_complete and self._leadership.name in self._answered:
+            is_absent = are_backups_hidden or any(it.name not in self._answered for it in self._leadership.masters)
+            self._has_searched |= not is_absent or self._clock.wall_ms() - state.born_ms >= ABSENT_WAIT_MS
+        if state.level >= LEVEL_KEPT_COPIES and (copies := self.copies) != state.kept_copies.newer:
+            await self._leadership.propose_or_raise(KeepNewerCopies(copies))
+
+    def _add(self, copies: Iterable[m.NewerCopy]) -> None:
+        known = self.copies
+        self._found = merge_copies(self._found, self._unaccepted(copies))
+        for copy in self.copies:
+            if copy not in known:
+                log.warning("newer_copy_kept", copy=copy.description, time_ms=copy.time_ms, action="see `dfs status`")
+
+
+def _restored_ms(state: MasterState) -> int:
+    """Return the time of the state that this incarnation began with: that of its last history mark or backup."""
+    table = state.backups
+    inherited = (it for it in (table.newest, table.staged, table.retired) if it and it.incarnation != state.life)
+    marks = (row.time_ms for row in state.history.rows() if row.time_ms <= state.born_ms)
+    return max((0, *marks, *(backup.taken_ms for backup in inherited)))

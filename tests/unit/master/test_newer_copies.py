@@ -1,0 +1,132 @@
+"""A copy of the metadata that is newer than the restored state stays restorable until an administrator gives it up."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from dfs import errors
+from dfs.master.backup.newer_copies import ABSENT_WAIT_MS, REQUEST_FILE, request_keep
+from dfs.master.export import export_lines, load_export
+from dfs.master.raft_state import MasterState
+from dfs.master.state.backups import NEWER_COPIES_MAX
+from dfs.master.state.commands import AcceptNewerCopies, KeepNewerCopies
+from dfs.net import messages as m
+from tests.support.in_process.backups import BackupCluster
+from tests.support.in_process.single_master import Master
+
+GRACE_S = 600
+
+
+def imported(state: MasterState) -> MasterState:
+    return load_export(export_lines(state.dump(), cluster="c", log_index=1), "the export")
+
+
+def newer_copies(cluster: BackupCluster) -> tuple[m.NewerCopy, ...]:
+    return cluster.leader.backups.status().newer_copies
+
+
+def accept(cluster: BackupCluster) -> tuple[m.NewerCopy, ...]:
+    with cluster.client() as client:
+        return client.admin.accept_older_state().newer_copies
+
+
+def test_copy_that_one_master_knows_keeps_earlier_chunks_until_it_is_given_up(tmp_path: Path) -> None:
+    with BackupCluster(tmp_path) as cluster:
+        cluster.put("/a")
+        cluster.install(imported(cluster.leader.state))
+        copy = m.NewerCopy("the data directory of m4", cluster.clock.wall_ms() - 1500)
+        for _ in range(2):
+            request_keep(tmp_path / "m3", [copy])
+        cluster.put("/later")
+        cluster.delete("/a")
+        cluster.delete("/later")
+        cluster.pass_time(GRACE_S + 1, runs_backups=False)
+        assert cluster.replica_count() == 3, "the leader has not asked the masters yet"
+        cluster.pass_time(1)
+        cluster.take_backup()
+        cluster.stop_master("m3")
+        cluster.lead("m2")
+        cluster.pass_time(ABSENT_WAIT_MS / 1000)
+        assert (newer_copies(cluster), cluster.replica_count()) == ((copy,), 3)
+        assert cluster.leader.backups.status().pinned_size == 3 * 100_000
+        assert copy.description in cluster.leader.backups.newer.objection()
+        assert cluster.restored_state().kept_copies.newer == (copy,), "a second restore does not give it up"
+        assert accept(cluster) == (copy,)
+        request_keep(tmp_path / "m1", [copy])
+        cluster.lead("m1")
+        cluster.pass_time(1)
+        assert (newer_copies(cluster), cluster.replica_count(), accept(cluster)) == ((), 0, ())
+        assert not cluster.leader.backups.newer.objection()
+
+
+def test_leader_waits_a_limited_time_for_a_master_that_has_not_started(tmp_path: Path) -> None:
+    with BackupCluster(tmp_path, backup_interval_s=0.0) as cluster:
+        cluster.put("/a")
+        cluster.install(imported(cluster.leader.state))
+        cluster.stop_master("m3")
+        cluster.delete("/a")
+        cluster.pass_time(GRACE_S + 1)
+        assert (cluster.replica_count(), "not yet heard" in cluster.leader.backups.newer.objection()) == (3, True)
+        cluster.pass_time(ABSENT_WAIT_MS / 1000)
+        assert cluster.replica_count() == 0
+
+
+@pytest.mark.parametrize("level", [3, 4])
+def test_leader_finds_a_newer_backup_and_keeps_it_restorable(tmp_path: Path, level: int) -> None:
+    with BackupCluster(tmp_path) as cluster:
+        files = {"/a": cluster.put("/a")}
+        cluster.take_backup()
+        older = imported(cluster.leader.state)
+        older.parts.level = level
+        files["/b"] = cluster.put("/b")
+        newer = cluster.take_backup()
+        cluster.install(older)
+        cluster.delete("/a")
+        for leader in ("m2", "m1"):
+            cluster.pass_time(2 * 3600)
+            cluster.take_backup()
+            cluster.lead(leader)
+            cluster.pass_time(GRACE_S + 1)
+            assert (newer_copies(cluster), cluster.restored_files(newer)) == ((newer.as_newer_copy(),), files)
+        if level == 3:
+            assert not cluster.leader.state.kept_copies.newer, "the previous release cannot read this table"
+            with pytest.raises(errors.Conflict, match="finish-upgrade"):
+                accept(cluster)
+            cluster.run(cluster.leader.upgrade.raise_level("a test"))
+        assert accept(cluster) == (newer.as_newer_copy(),)
+        cluster.lead("m2")
+        cluster.pass_time(1)
+        assert (newer_copies(cluster), cluster.replica_count()) == ((), 3), "/b is a stray, and /a is collected"
+
+
+def test_restore_of_the_newest_backup_keeps_nothing(tmp_path: Path) -> None:
+    with BackupCluster(tmp_path) as cluster:
+        cluster.put("/a")
+        for _ in range(3):
+            cluster.take_backup()
+            cluster.install(cluster.restored_state())
+            cluster.pass_time(1)
+            assert (newer_copies(cluster), cluster.leader.backups.newer.objection()) == ((), "")
+
+
+def test_unreadable_request_counts_as_a_newer_copy(tmp_path: Path) -> None:
+    with BackupCluster(tmp_path) as cluster:
+        cluster.put("/a")
+        cluster.install(imported(cluster.leader.state))
+        (tmp_path / "m2" / REQUEST_FILE).write_text("[[")
+        cluster.pass_time(1)
+        (copy,) = accept(cluster)
+        assert "unreadable" in copy.description
+
+
+def test_table_is_bounded_and_survives_checkpoint_and_export() -> None:
+    master = Master(reloads=True)
+    copies = tuple(m.NewerCopy("x", time_ms) for time_ms in range(NEWER_COPIES_MAX + 5, 0, -1))
+    master.apply(KeepNewerCopies(copies))
+    assert master.state.kept_copies.newer == copies[:NEWER_COPIES_MAX]
+    master.apply(AcceptNewerCopies(copies[1].time_ms))
+    master.apply(KeepNewerCopies(copies))
+    assert master.state.kept_copies.newer == imported(master.state).kept_copies.newer == copies[:1]
+    assert imported(master.state).kept_copies.accepted_ms == 0, "each restore needs its own decision"
