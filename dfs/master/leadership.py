@@ -37,6 +37,7 @@ class Leadership:
         self._log, self._state_ms = log, state_ms
         self.config, self.name, self.clock = config, name, clock
         self._last_slew = 0.0, 0.0  # monotonic time and value of the last reading while the state clock was ahead
+        self.before_proposal: Callable[[Message], None] = lambda _: None  # may propose, or raise `DfsError`
 
     @property
     def is_leader(self) -> bool:
@@ -139,9 +140,16 @@ class Leadership:
         now_ms, state_ms = self.clock.wall_ms(), self._state_ms()
         if now_ms < state_ms:
             return self._slewed_ms(state_ms)
-        if self.clock.is_trusted:
-            return now_ms
-        return state_ms if state_ms and now_ms - state_ms > CLOCK_JUMP_MAX_MS else now_ms
+        return state_ms if self._is_withheld(now_ms) else now_ms
+
+    @property
+    def is_time_withheld(self) -> bool:
+        """Whether commands get the state's old time, because no other node has confirmed a much later local clock."""
+        return self._is_withheld(self.clock.wall_ms())
+
+    def _is_withheld(self, now_ms: int) -> bool:
+        state_ms = self._state_ms()
+        return bool(state_ms) and now_ms - state_ms > CLOCK_JUMP_MAX_MS and not self.clock.is_trusted
 
     def _slewed_ms(self, state_ms: int) -> int:
         """Return a slowly advancing timestamp while the replicated state's clock is ahead of wall-clock time.
@@ -159,6 +167,7 @@ class Leadership:
         self.require()
         budget_s = min(deadline.check("submitting the request to the masters"), PROPOSE_TIMEOUT_S)
         try:
+            self.before_proposal(command)
             reply = await self._log.propose(encode_command(self.now_ms(), command), budget_s)
         except NotLeader:
             raise self.refusal() from None
@@ -176,6 +185,7 @@ class Leadership:
     def submit(self, command: Message, waiter: Waiter) -> None:
         """Propose a command, and notify `waiter` of the state machine's reply or of the error (see `failure`)."""
         try:
+            self.before_proposal(command)
             self._log.submit(encode_command(self.now_ms(), command), waiter)
         except NotLeader:
             raise self.refusal() from None

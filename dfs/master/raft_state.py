@@ -40,6 +40,7 @@ from dfs.feature_level import (
     LEVEL_DELEGATIONS,
     LEVEL_FIRST,
     LEVEL_HISTORY,
+    LEVEL_ID_SKIPS,
     LEVEL_IMPORTS,
     LEVEL_INLINE,
     LEVEL_INODES,
@@ -69,6 +70,7 @@ from dfs.master.state import (
     history,
     holds,
     key_commands,
+    lineage,
     link_commands,
     lock_commands,
     object_commands,
@@ -97,7 +99,6 @@ from dfs.master.state.invariants import check_invariants
 from dfs.master.state.key_attributes import drop_privileges
 from dfs.master.state.keys import KeyTable
 from dfs.master.state.level1_errors import stored_text
-from dfs.master.state.namespace import FIRST_ID
 from dfs.master.state.nodes import Directory, File, Node
 from dfs.master.state.parts import NODES_MAX, TIME_MAX_MS, StateParts
 from dfs.master.state.request_paths import followed
@@ -171,6 +172,7 @@ _HANDLERS: dict[type[m.Message], Callable[[StateParts, Any], m.Message]] = {
     commands.AddMark: history.add_mark,
     commands.RecordRollback: history.record_rollback,
     commands.ClearRollback: history.clear_rollback,
+    commands.SkipIdentifiers: lineage.skip_identifiers,
     commands.MoveInline: server_commands.move_inline,
     relocation.RelocateExtents: relocation.relocate_extents,
     commands.HoldFile: holds.hold_file,
@@ -201,6 +203,7 @@ SINCE: dict[type[m.Message], int] = {  # minimum feature level of each command t
     commands.AddMark: LEVEL_HISTORY,
     commands.RecordRollback: LEVEL_HISTORY,
     commands.ClearRollback: LEVEL_HISTORY,
+    commands.SkipIdentifiers: LEVEL_ID_SKIPS,
     commands.MoveInline: LEVEL_INLINE,
     **dict.fromkeys(backup_commands.HANDLERS, LEVEL_BACKUPS),
     **dict.fromkeys(backup_commands.KEPT_COPY_HANDLERS, LEVEL_KEPT_COPIES),
@@ -272,7 +275,7 @@ class MasterState:
     @property
     def is_untouched(self) -> bool:
         """Whether no file or directory has ever been created."""
-        return self._parts.namespace.next_id == FIRST_ID
+        return self._parts.namespace.next_id == self._parts.lineage.first_id
 
     def require_level(self, command: m.Message) -> None:
         """Validate a command before the leader proposes it.
@@ -404,8 +407,7 @@ class MasterState:
             if error.code == errors.Overloaded.code:
                 return reply  # not stored in the session: the client retries the same call
         else:
-            if self.on_change is not None:
-                self.on_change(found)
+            self._record_success(found)
         return parts.sessions.finish(command.call, reply, key_id)
 
     def _run(self, command: m.Message, handler: Callable[[StateParts, Any], m.Message]) -> m.Message:
@@ -414,9 +416,13 @@ class MasterState:
             reply = handler(self._parts, command)
         except errors.DfsError as error:
             return m.ErrorReply.of(error)
+        self._record_success(command)
+        return reply
+
+    def _record_success(self, command: m.Message) -> None:
+        lineage.record_change(self._parts, command)
         if self.on_change is not None:
             self.on_change(command)
-        return reply
 
     # --- dump and load
 
@@ -523,6 +529,7 @@ class MasterState:
         self._parts.writers.is_imported = self.level >= LEVEL_IMPORTS
         self._parts.keys.disable_all(self.clock_ms)
         self._parts.kept_copies = self._parts.kept_copies.inherited()
+        lineage.begin_restored(self._parts)
 
     @property
     def backups(self) -> Backups:

@@ -43,6 +43,7 @@ class RollbackGuard:
         self._checked: set[ServerId] = set()
         self._is_caught_up = False  # this leader has applied all entries from earlier terms
         self._has_heard_all = False
+        self._has_seen_mark = False
         self._begin_epoch()
 
     def _begin_epoch(self) -> None:
@@ -65,12 +66,18 @@ class RollbackGuard:
         """Whether stored data may be deleted. A new leader first checks the mark of every server that is not dead."""
         return not self.is_held and (self._has_heard_all or self._state.history.last is None)
 
+    @property
+    def are_servers_new(self) -> bool:
+        """Whether chunk servers have reported to this leader, and none has a mark from any state."""
+        return bool(self._checked) and not self._has_seen_mark
+
     def record_change(self, command: m.Message | None) -> None:
         if not isinstance(command, AddMark):
             self._has_changed = True
 
     async def check(self, server_id: ServerId, mark: m.HistoryMark | None) -> None:
         """Check the mark in a heartbeat. Raise like `Leadership.barrier` if this master is no longer the leader."""
+        self._has_seen_mark |= mark is not None
         is_known = mark is None or mark in self._state.history or self.is_held
         if mark is not None and not is_known and (self._is_lost(mark) or not self._is_caught_up):
             # A deposed leader, or a new one that is still applying its log, also lacks the mark.

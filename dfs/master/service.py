@@ -31,6 +31,7 @@ from dfs.master.cluster_clock import ClocksTask, ClusterClock
 from dfs.master.compaction.compactor import Compactor
 from dfs.master.compaction.mover import Mover
 from dfs.master.diagnosis import Diagnosis
+from dfs.master.first_proposals import FirstProposals
 from dfs.master.healing.monitor import ReplicationMonitor
 from dfs.master.healing.orders import Healing
 from dfs.master.healing.salvage import SalvageTask
@@ -98,6 +99,7 @@ class MasterService:
         self.healing = healing = Healing()
         self.reports = reports = Reports(state, view, leadership, healing, key)
         self.history = reports.history
+        leadership.before_proposal = FirstProposals(state, leadership, self.history, rng).precede
         self.monitor = monitor = ReplicationMonitor(state, view, reports, healing, leadership)
         self.backups = backups = BackupCoordinator(state, view, reports, leadership, replicated, key)
         self.administration = ServerAdministration(state, view, monitor, reports, leadership, backups.depends_on)

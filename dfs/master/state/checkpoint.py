@@ -30,6 +30,7 @@ from dfs.master.state.commands import UPGRADE, refuse_unknown
 from dfs.master.state.extent_pages import PageRows
 from dfs.master.state.index_build import IndexBuild
 from dfs.master.state.inline import on_servers
+from dfs.master.state.lineage import Lineage
 from dfs.master.state.nodes import NANOSECONDS, Directory, File, Node, account, time_us
 from dfs.master.state.parts import StateParts
 from dfs.master.state.quotas import Quota
@@ -106,6 +107,7 @@ def dump(parts: StateParts) -> Iterator[bytes]:
         (dumped.HoldRows, ((32, row) for row in parts.holds.rows())),
         (dumped.InlineRows, ((24 + len(row[1]), dumped.InlineRow(*row)) for row in parts.chunks.inline.items())),
         (dumped.Clocks, iter(clocks)),
+        (dumped.LineageRows, ((40, row) for row in parts.lineage.rows())),
         (dumped.HolderRows, ((32, dumped.HolderRow(*row)) for row in parts.locks.holders())),
         (dumped.LockRows, _lock_rows(parts)),
         (dumped.FencedRows, ((40, dumped.FencedRow(holder)) for holder in parts.locks.fenced())),
@@ -462,6 +464,9 @@ class Loader:
     def _take_clock(self, row: dumped.ClockRow) -> None:
         self.parts.now_us = row.next_us - 1
 
+    def _take_lineage(self, row: dumped.LineageRow) -> None:
+        self.parts.lineage = Lineage(row)
+
     def _take_holder(self, row: dumped.HolderRow) -> None:
         _require(len(row.holder) in (ID_SIZE, 2 * ID_SIZE), "invalid lock holder ID")
         self.parts.locks.restore_holder(row.holder, row.silent_ms)
@@ -702,6 +707,7 @@ _TAKERS: dict[type[dumped.Table], Callable[[Loader, Any], None]] = {  # in check
     dumped.HoldRows: Loader._take_hold,
     dumped.InlineRows: Loader._take_inline,
     dumped.Clocks: Loader._take_clock,
+    dumped.LineageRows: Loader._take_lineage,
     dumped.HolderRows: Loader._take_holder,
     dumped.LockRows: Loader._take_lock,
     dumped.FencedRows: Loader._take_fenced,

@@ -214,6 +214,19 @@ class Clocks(msgspec.Struct, frozen=True, array_like=True, tag=16):
     rows: list[ClockRow]  # exactly one row; absent before LEVEL_ATTRIBUTES
 
 
+class LineageRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """See dfs.master.state.lineage."""
+
+    first_id: int
+    change_count: int
+    changed_ms: int
+    base_ms: int
+
+
+class LineageRows(msgspec.Struct, frozen=True, array_like=True, tag=140):
+    rows: list[LineageRow]  # at most one row; absent before LEVEL_ID_SKIPS
+
+
 class TrashRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A trash entry; its subtree is among the trees of `Nodes`."""
 
@@ -450,6 +463,7 @@ Row: TypeAlias = (
     | NodeRow
     | FullNodeRow
     | ClockRow
+    | LineageRow
     | TrashRow
     | SnapshotRow
     | ScheduleRow
@@ -482,6 +496,7 @@ Table: TypeAlias = (
     | Nodes
     | FullNodes
     | Clocks
+    | LineageRows
     | TrashRows
     | SnapshotRows
     | ScheduleRows

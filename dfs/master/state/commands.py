@@ -249,6 +249,17 @@ class ClearRollback(m.Message, frozen=True, array_like=True):
     """Accept the current state: marks from before now no longer count as evidence of a rollback. Reply: Done."""
 
 
+@m.message(0x08E0)
+class SkipIdentifiers(m.Message, frozen=True, array_like=True):
+    """Continue inode numbers, versions and trash IDs at `floor`, or `step` further on if they are past it. Reply: Done.
+
+    `floor` grows with the wall clock. `step` is random, for the case that a clock is or was wrong.
+    """
+
+    floor: int
+    step: int
+
+
 class InlineMove(Part, frozen=True, array_like=True, gc=False):
     """An inline chunk and the chunk servers that now store it."""
 

@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 from dfs.errors import InvalidArgument
+from dfs.feature_level import LEVEL_ID_SKIPS
 from dfs.master.state.checkpoint_rows import HistoryRow
 from dfs.master.state.commands import AddMark, ClearRollback, RecordRollback
 from dfs.master.state.sessions import WRITER_ID_MAX
@@ -38,6 +39,10 @@ class History:
     def __contains__(self, mark: m.HistoryMark) -> bool:
         last = self._epochs.get(mark.epoch)
         return last is not None and mark.count <= last.count
+
+    def time_before(self, time_ms: int) -> int:
+        """Return the time of the last epoch that ended before `time_ms`, or 0."""
+        return max((mark.time_ms for mark in self._epochs.values() if mark.time_ms < time_ms), default=0)
 
     def add(self, epoch: int, time_ms: int) -> None:
         last = self._epochs.pop(epoch, None)
@@ -82,6 +87,8 @@ def record_rollback(parts: StateParts, command: RecordRollback) -> m.Done:
         parts.history.rollback = m.RollbackStatus(command.server, command.lost_ms, max(1, parts.clock_ms))
         parts.born_ms, parts.writers.life, parts.writers.is_imported = parts.clock_ms, command.life, True
         parts.keys.disable_all(parts.clock_ms)
+        if parts.level >= LEVEL_ID_SKIPS:  # clients may have changed the state since it went back
+            parts.lineage.base_ms = min(parts.lineage.changed_ms, parts.history.time_before(command.lost_ms))
     return m.Done()
 
 

@@ -25,6 +25,7 @@ from dfs.master.state.holds import HoldTable
 from dfs.master.state.index_build import IndexBuild
 from dfs.master.state.inodes import InodeIndex
 from dfs.master.state.keys import KeyTable
+from dfs.master.state.lineage import Lineage
 from dfs.master.state.locks import LockTable
 from dfs.master.state.moves import MoveLog
 from dfs.master.state.namespace import Namespace, ResolvedPath
@@ -81,6 +82,7 @@ class StateParts:
         self.backups = Backups()
         self.kept_copies = KeptCopies()
         self.history = History()
+        self.lineage = Lineage()
         self.holds = HoldTable()
         self.locks = LockTable()
         self.keys = KeyTable()

@@ -1,0 +1,82 @@
+"""Where the replicated state came from, when users last changed it, and the skips in its identifiers.
+
+A restore, an import or a rollback replaces the state with an older copy, while clients still hold inode numbers,
+versions and trash IDs of the lost state. Such an event cannot always be detected, but it always starts new master
+processes. Each master therefore skips all counters ahead the first time that it leads (docs/internals/backup.md).
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from dfs.errors import InvalidArgument
+from dfs.feature_level import LEVEL_ID_SKIPS
+from dfs.master.state.checkpoint_rows import LineageRow
+from dfs.master.state.commands import CommitTail, SkipIdentifiers
+from dfs.master.state.namespace import FIRST_ID
+from dfs.net import messages as m
+
+if TYPE_CHECKING:
+    from dfs.master.state.parts import StateParts
+
+IDS_PER_MS: Final = 1000  # ten times the fastest rate of allocation; the result is exact in JSON until the year 2255
+STEP_MIN: Final = 1 << 32
+STEP_MAX: Final = 1 << 40
+FLOOR_MAX: Final = 1 << 59  # a mount needs the higher bits of a node ID
+# Idle clients send these, and they leave nothing that is worth recovering.
+_NOT_CHANGES: Final = frozenset({m.LockFile, m.UnlockFile, m.KeepLocks, m.AcquireDelegation, m.ReturnDelegation})
+
+
+class Lineage:
+    """The facts by which copies of the state are compared. All keep their initial values below `LEVEL_ID_SKIPS`."""
+
+    def __init__(self, row: LineageRow | None = None) -> None:
+        row = row or LineageRow(FIRST_ID, 0, 0, 0)
+        self.first_id = row.first_id  # the value of the inode counter while nothing has been created
+        self.change_count = row.change_count  # of changes by users
+        self.changed_ms = row.changed_ms  # the state clock at the last of them
+        self.base_ms = row.base_ms  # `changed_ms` of the older copy that this incarnation began with
+
+    def rows(self) -> list[LineageRow]:
+        row = LineageRow(self.first_id, self.change_count, self.changed_ms, self.base_ms)
+        return [] if row == LineageRow(FIRST_ID, 0, 0, 0) else [row]
+
+
+def is_change(command: m.Message) -> bool:
+    """Return whether a command is a change by a user, as opposed to a lock or the masters' own maintenance."""
+    if isinstance(command, m.Mutation):
+        return type(command) not in _NOT_CHANGES
+    return isinstance(command, CommitTail) and command.length > 0
+
+
+def record_change(parts: StateParts, command: m.Message) -> None:
+    """Count a command that has succeeded."""
+    if parts.level >= LEVEL_ID_SKIPS and is_change(command):
+        parts.lineage.change_count += 1
+        parts.lineage.changed_ms = parts.clock_ms
+
+
+def skip_identifiers(parts: StateParts, command: SkipIdentifiers) -> m.Done:
+    if not (0 <= command.floor <= FLOOR_MAX and STEP_MIN <= command.step <= STEP_MAX):
+        raise InvalidArgument(f"cannot skip identifiers to {command.floor} or by {command.step}")
+    highest = _highest_counter(parts)
+    _continue_at(parts, command.floor if command.floor > highest else highest + command.step)
+    return m.Done()
+
+
+def begin_restored(parts: StateParts) -> None:
+    """Prepare a copy of the state for a restore or an import. The result depends only on the copy."""
+    if parts.level >= LEVEL_ID_SKIPS:
+        parts.lineage.base_ms = parts.lineage.changed_ms = parts.lineage.changed_ms or parts.clock_ms
+    elif parts.namespace.next_id != FIRST_ID:  # older masters cannot apply `SkipIdentifiers`
+        _continue_at(parts, _highest_counter(parts) + STEP_MAX)
+
+
+def _highest_counter(parts: StateParts) -> int:
+    return max(parts.namespace.next_id, parts.trash.next_id, parts.unlinked.next_id)
+
+
+def _continue_at(parts: StateParts, number: int) -> None:
+    if parts.namespace.next_id == parts.lineage.first_id:
+        parts.lineage.first_id = number
+    parts.namespace.next_id = parts.trash.next_id = parts.unlinked.next_id = number
