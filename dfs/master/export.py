@@ -36,10 +36,11 @@ from dfs.master.state.extent_pages import PageRow, PageRows
 from dfs.master.state.views import Extent
 from dfs.net.messages import KeyRecord
 from dfs.paths import SNAPSHOTS, join
-from dfs.raft.checkpoint import CheckpointDirectory, CheckpointHead, write_checkpoint
+from dfs.raft.checkpoint import CheckpointDirectory, CheckpointHead, read_pieces, write_checkpoint
 from dfs.raft.journal import Journal, disk_error, sync_directory
 from dfs.raft.membership import write_marker
 from dfs.raft.offline import LogEnd, read_data_dir
+from dfs.raft.origin import Origin, digest_of, save_origin
 from dfs.raft.records import Entry
 
 FORMAT = "dfs-export"
@@ -493,8 +494,11 @@ def replace_state(state: MasterState, data_dir: Path, name: str) -> None:
     install(state, data_dir, name)
 
 
-def install(state: MasterState, data_dir: Path, name: str) -> int:
-    """Write the state as a master's checkpoint, journal and membership marker; return the checkpoint size in bytes."""
+def install(state: MasterState, data_dir: Path, name: str, source: str = "") -> int:
+    """Write the state as a master's checkpoint, journal and membership marker; return the checkpoint size in bytes.
+
+    `source`, such as "backup ID" or "export NAME", is recorded in the origin of the state (dfs.raft.origin).
+    """
     check_empty(data_dir, name)
     draft = data_dir / DRAFT
     try:
@@ -504,6 +508,8 @@ def install(state: MasterState, data_dir: Path, name: str) -> int:
         file = checkpoints.root / "imported.tmp"
         write_checkpoint(file, CheckpointHead(PREVIOUS, LAST), state.dump(), fsync=True)
         size = file.stat().st_size
+        source = source.encode(errors="replace").decode()  # a file name need not be valid UTF-8
+        save_origin(draft, Origin(digest_of(read_pieces(file)), state.clock_ms, source, LAST[1]), fsync=True)
         checkpoints.publish(file, LAST[1])
         _write_journal(draft / "log", name)
         write_marker(draft, name, fsync=True)

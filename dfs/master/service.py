@@ -397,6 +397,7 @@ class MasterService:
                 LEVEL,
                 self.state.level,
                 self._clock.own_ms(),
+                excluded=status.excluded,
             ),
             self._config.name,
             self.leadership.member_list(),

@@ -374,6 +374,7 @@ class MasterStatus(Part, frozen=True, array_like=True):
     level: int = 1  # the highest feature level that the daemon supports
     state_level: int = 1  # the feature level of its replicated state
     clock_ms: int = 0  # its wall-clock time when it replied; 0 from older masters
+    excluded: str = ""  # why it serves nothing, if its origin or state checksum differs from the other masters'
 
 
 class BalanceStatus(Part, frozen=True, array_like=True):

@@ -98,7 +98,7 @@ def _add(current: Configuration, change: MemberChange, member: Member | None, pe
     if member.is_voter:
         return None
     if report is None or not report.has_answered:
-        return Wait(f"master {name} does not answer at {member.raft_address}; start it with an empty data_dir")
+        return Wait(f"master {name} does not answer at {member.raft_address}; start it")
     if report.disk != member.disk:
         if report.may_vote:
             raise Conflict(foreign_state_text(name))
@@ -116,7 +116,8 @@ def is_caught_up(report: PeerReport) -> bool:
 def foreign_state_text(name: str) -> str:
     return (
         f"master {name} cannot be added, because its data_dir holds the state of a removed master or of another "
-        "cluster. Stop it, move its data_dir away, and start it with a cluster.ini that also lists the current masters"
+        "cluster. Stop it, move its data_dir aside (do not delete it), and start it with a cluster.ini that also "
+        "lists the current masters"
     )
 
 

@@ -19,6 +19,7 @@ import msgspec
 from dfs.errors import ConfigError, StorageCorrupt
 from dfs.raft.configuration import EPOCH_SHIFT, FIRST_CHANGE, Member
 from dfs.raft.journal import replace_file
+from dfs.raft.records import RECOVER
 from dfs.raft.wire import Life, Refusal
 
 FILE = "identity.json"
@@ -215,11 +216,9 @@ class Identity:
             return None  # it cannot vote until all masters have recorded its disk
         if self.is_replaced(peer, introduction):
             return Refusal.OTHER, (
-                f"this disk of master {peer} was replaced and holds stale votes, so {self._name} rejects "
-                f"it. If `dfs status` nevertheless shows {peer} as working, the stale master is {self._name}: restart "
-                "that one with an empty data_dir, not this one. Otherwise stop this process and leave its data_dir "
-                f"unchanged. To make this machine {peer} again, stop the other {peer} and start this one with an empty "
-                "data_dir"
+                f"this disk of master {peer} was replaced or restored, so {self._name} rejects its votes. Either of "
+                "the two masters may hold the newest copy of the metadata: keep both data directories, make sure that "
+                f"only one process runs as {peer}, and {RECOVER}"
             )
         # Terms only increase, and acknowledged entries are never truncated within a term, so `seen` is a lower bound.
         # A restarted process is checked by what it found on disk at startup, since its term may have increased since.

@@ -493,7 +493,7 @@ class RaftLog:
             self.node.transport.put(leader, question, self.node.journal.vote_sequence)
 
     def staleness_s(self) -> float | None:
-        if not self.node.is_running:
+        if not self.node.is_running or self.node.filter.origins.exclusion:
             return None
         if self.node.is_solo and self.is_leader:
             return 0.0
@@ -525,9 +525,12 @@ class RaftLog:
         if not engine.is_leader and time.monotonic() - engine.leader_seen_at_s > 2 * self.node.timeouts_s[1]:
             leader = None  # the last known leader is unresponsive
         role = ROLES[engine.role] if engine.is_voter else "learner"
+        excluded = self.node.filter.origins.exclusion
         if not self.node.membership.is_member:
             role = "joining"
-        return LogStatus(role, self.node.journal.term, engine.commit_index, engine.applied_index, leader)
+        elif excluded:
+            role = "stopped"
+        return LogStatus(role, self.node.journal.term, engine.commit_index, engine.applied_index, leader, excluded)
 
     def _not_leader(self) -> DfsError:
         if self.node.failure is not None:

@@ -28,7 +28,7 @@ from dfs.errors import StorageCorrupt
 from dfs.log import get_logger
 from dfs.raft.configuration import EPOCH_SHIFT, Configuration
 from dfs.raft.journal import replace_file, sync_directory
-from dfs.raft.records import RECOVERY_ADVICE
+from dfs.raft.records import RECOVER, RECOVERY_ADVICE
 
 MARKER = "member"
 QUERY_INTERVAL_S = 0.1
@@ -37,9 +37,9 @@ WARNING_INTERVAL_S = 10.0  # between warnings from a master that cannot join
 
 ONLY_COPIES = (
     "the data directories of all masters are copies or new, so the last acknowledged change is unknown. If the "
-    "original directories still exist, stop all masters and put them back. Otherwise, {longest} has the longest log: "
-    "stop all masters, run `dfs admin export --folder` on its data_dir, and import the result on all masters "
-    "(docs/admin/operating.md). Changes acknowledged after that copy was made will be lost"
+    "original directories still exist, stop all masters and put them back. Otherwise, {longest} has the longest log, "
+    "and changes acknowledged after that copy was made are lost: stop all masters, keep every data_dir, and "
+    f"{RECOVER}"
 )
 
 _log = get_logger(__name__)
@@ -216,6 +216,14 @@ class Membership:
         """Whether a master that may not vote has log entries, in which case the cluster is not new."""
         logs = (answer.has_log for answer in self._answers.values() if answer.standing is PeerStatus.EMPTY)
         return self.log_end[1] > 1 or any(logs)
+
+    def start_over(self) -> None:
+        """Forget all replies, because they came from the masters of another cluster."""
+        self._answers.clear()
+        self._announced.clear()
+        self.round += 1
+        self.term, self._goal, self._peers = 0, None, self._listed
+        self.configurations, self._configurations_end, self.is_cluster_known = (), (0, 0), False
 
     def forget_answer(self, peer: str) -> None:
         self._answers.pop(peer, None)

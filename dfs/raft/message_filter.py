@@ -29,11 +29,14 @@ from dfs.raft.engine import Engine, EngineStopped
 from dfs.raft.identity import Identity
 from dfs.raft.journal import INLINE_SYNC_S, disk_error
 from dfs.raft.membership import Membership, PeerStatus
+from dfs.raft.origin_guard import OriginGuard
 from dfs.raft.peers import Peers
+from dfs.raft.records import RECOVER
 from dfs.raft.replicated_log import out_of_memory
 from dfs.raft.transport import RaftTransport
 
-_ALWAYS_HANDLED = (w.JoinQuery, w.JoinConfiguration, w.JoinReply, w.Ping, w.Refused)  # even before joining
+# These are handled even before this master has joined.
+_ALWAYS_HANDLED = (w.JoinQuery, w.JoinConfiguration, w.JoinReply, w.Ping, w.Refused, w.OriginUpdate)
 _log = get_logger(__name__)
 
 
@@ -55,6 +58,7 @@ class MessageFilter:
         self._engine, self._transport, self._owner = engine, transport, owner
         self._membership, self._identity = membership, identity
         self.peers = Peers(engine, transport, membership, identity)
+        self.origins = OriginGuard(engine, transport, membership, self.peers, self.introduction)
         self._introductions = self.peers.introductions
         self._journal = engine.journal
         self._run, self._begun = membership.round, (engine.journal.term, engine.journal.last_index)
@@ -81,6 +85,7 @@ class MessageFilter:
             w.AgeReply: lambda _peer, message: owner.on_age_reply(message.number, message.commit_index),
             w.Ping: lambda _peer, _message: None,
             w.Refused: self._refused,
+            w.OriginUpdate: self._origin_update,
         }
 
     # --- transport callbacks ---------------------------------------------------------------------------------
@@ -99,10 +104,13 @@ class MessageFilter:
             self._run,
             self._begun,
             latest if latest.version else None,
+            self.origins.origin,
         )
 
     def refusal(self, peer: str, introduction: w.Life | None) -> tuple[w.Refusal, str] | None:
         """Return the reason to reject a peer, or None to accept it."""
+        if introduction is not None and (why := self._origin_refusal(peer, introduction)):
+            return w.Refusal.OTHER, f"{why}. Keep the data_dir of both, and {RECOVER}"
         level, common = LEVEL_FIRST if introduction is None else introduction.level, self._engine.machine.level
         if level < common:
             return w.Refusal.OTHER, (
@@ -111,6 +119,22 @@ class MessageFilter:
         if refusal := self.peers.refusal(peer, introduction):
             return refusal
         return None if introduction is None else self._identity.refusal(peer, introduction)
+
+    def _origin_refusal(self, peer: str, introduction: w.Life) -> str:
+        try:
+            return self.origins.refusal(peer, introduction)
+        except OSError as error:
+            self._origin_not_saved(error)
+            return "the origin of the state could not be recorded"
+
+    def _origin_update(self, peer: str, message: w.OriginUpdate) -> None:
+        try:
+            self.origins.updated(peer, message)
+        except OSError as error:
+            self._origin_not_saved(error)
+
+    def _origin_not_saved(self, error: OSError) -> None:
+        self._fail(disk_error(error, self._journal.directory.parent, "recording the origin of the state"))
 
     def refused(self, reason: w.Refusal, why: str) -> w.Refused:
         return self.peers.refused(reason, why)
@@ -132,6 +156,10 @@ class MessageFilter:
         self.levels[peer] = LEVEL_FIRST if introduction is None else introduction.level
         if introduction is not None:
             self._introductions[peer] = introduction
+            try:
+                self.origins.link_made(peer, introduction)
+            except OSError as error:
+                self._origin_not_saved(error)
             self.peers.take_hint(introduction.configuration)
             self._identity.record_process(peer, introduction)
             if introduction.is_member:
@@ -235,8 +263,7 @@ class MessageFilter:
         """Stop permanently, because this master and its leader have committed different histories."""
         why = (
             f"the Raft logs have diverged: leader {peer} {how}. Keep the data_dir of every master. This one may hold "
-            'changes that the others have lost; save them with `dfs admin export --folder` (see "Replace a master" in '
-            "docs/admin/operating.md)"
+            f"changes that the others have lost; {RECOVER}"
         )
         self._engine.fail(StorageCorrupt(why))
 

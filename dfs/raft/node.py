@@ -398,6 +398,7 @@ class RaftNode:
         due_s = min(self._user.timers_due(now), now + interval_s)
         self._schedule_timers(max(due_s - now, 0.0))
         self.transport.check_links()
+        self.filter.origins.log_exclusion(now)
         engine.resume_followers()  # also on a former leader: the library campaigns only while a peer is connected
         if engine.is_leader or now - self._full_turn_at_s >= FOLLOWER_TURN_S or engine.checkpoints.writer.is_writing:
             self.wake()
@@ -454,6 +455,8 @@ class RaftNode:
                 self.filter.peers.update()  # a joining master adopts more of the configuration's disk IDs
                 if self.engine.configurations.latest.version < FIRST_CHANGE:
                     self.identity.record_listed()
+                if is_founder:
+                    self.filter.origins.forget()
                 membership.admit()
                 self.identity.is_member = True
             except OSError as error:

@@ -1,7 +1,7 @@
 """Read-only access to the state in a stopped master's data directory: its checkpoint plus all later log entries.
 
 This serves disaster recovery when only copies of the masters' data directories remain: the copy with the longest log is
-exported, and the export is imported on all masters (docs/admin/operating.md). The end of the log may contain changes
+exported, and the export is imported on all masters (docs/admin/recovery.md). The end of the log may contain changes
 that were never acknowledged.
 """
 
@@ -19,6 +19,7 @@ from dfs.errors import ConfigError, DfsError, NotFound, StorageCorrupt
 from dfs.raft.checkpoint import open_checkpoint, read_pieces, verify_checkpoint
 from dfs.raft.configuration import Configuration, ConfigurationHistory
 from dfs.raft.journal import disk_error
+from dfs.raft.origin import Origin, load_origin
 from dfs.raft.records import SEGMENT_GLOB, Replay, parse_head
 from dfs.raft.replicated_log import StateMachine, apply_entry
 
@@ -47,6 +48,19 @@ def read_data_dir(data_dir: Path, machine: StateMachine) -> LogEnd:
         if isinstance(error, DfsError):
             raise
         raise disk_error(error, directory, "reading the state") from error
+
+
+def read_origin(data_dir: Path) -> Origin | None:
+    """Return the restore or import that a data directory descends from, or None if it has no record of one.
+
+    Its master may be running. Raise `StorageCorrupt` if the record is damaged.
+    """
+    try:
+        return load_origin(data_dir / "raft")
+    except OSError as error:
+        if isinstance(error, DfsError):
+            raise
+        raise disk_error(error, data_dir, "reading the origin of the state") from error
 
 
 def read_configuration(directory: Path) -> Configuration:

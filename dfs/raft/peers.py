@@ -34,6 +34,16 @@ class Peers:
             self._membership.is_cluster_known, self._identity.version = True, configuration.version
             self._update_addresses()
 
+    def start_over(self) -> None:
+        """On an empty master, forget the cluster that it was joining, and take a new disk ID. Raise `OSError`."""
+        self.hint, self._identity.version = Configuration(0, ()), 0
+        self._membership.start_over()
+        self._identity.others.clear()
+        self._identity.reset_disk_id()
+        self._membership.disk = self._identity.disk
+        self._transport.drop_all()
+        self._update_addresses()
+
     def update(self) -> None:
         """Apply the current configuration, and disconnect removed masters and replaced disks. Raise `OSError`."""
         latest, committed = self._engine.configurations.latest, self._engine.committed_configuration
@@ -67,8 +77,8 @@ class Peers:
     def _stranger_refusal(self, peer: str) -> tuple[Refusal, str]:
         reason = Refusal.REMOVED if self._engine.committed_configuration.version else Refusal.OTHER
         return reason, (
-            f"{peer} is not a master of this cluster; to add it, start it with an empty data_dir and run `dfs admin "
-            f"add-master {peer}`"
+            f"{peer} is not a master of this cluster; to add it, move any contents of its data_dir aside (do not "
+            f"delete them), start it, and run `dfs admin add-master {peer}`"
         )
 
     def refused(self, reason: Refusal, why: str) -> Refused:
@@ -97,7 +107,7 @@ class Peers:
         ):
             return Refusal.REMOVED, (
                 f"master {peer} has started a separate cluster, because its cluster.ini lacks the other masters. Stop "
-                "it, move its data_dir away, and start it with a cluster.ini that lists all masters"
+                "it, move its data_dir aside (do not delete it), and start it with a cluster.ini that lists all masters"
             )
         return None
 

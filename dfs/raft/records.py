@@ -36,8 +36,9 @@ FORMAT_FIRST = 1  # segment format that feature level 1 can read (dfs.feature_le
 FORMAT_NEWEST = 2  # same records, but the log may hold commands that feature level 1 cannot interpret
 Entry: TypeAlias = tuple[bytes, int, int]  # command, log index, term; the shape that pysyncobj uses
 
+RECOVER = "run `dfs admin recover`, which compares all copies of the metadata (docs/admin/recovery.md)"
 RECOVERY_ADVICE = (  # an old copy is worse than an empty directory: it has lost votes and acknowledged entries
-    "replace this master as docs/admin/operating.md describes (the others have the data); do not restore an old copy"
+    f"keep this data_dir, do not put an old copy in its place, and {RECOVER}"
 )
 _HEADER = struct.Struct("<4sIIBQQ")
 _CHECKED = struct.Struct("<IBQQ")  # the header fields that the CRC covers

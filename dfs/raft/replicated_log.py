@@ -37,6 +37,14 @@ class StateMachine(Protocol):
         """Replace the whole state with a dump; if the dump is damaged, raise `StorageCorrupt` and change nothing."""
 
 
+@runtime_checkable
+class TimedState(Protocol):
+    """A state machine that knows the time of its last change."""
+
+    @property
+    def clock_ms(self) -> int: ...
+
+
 class Loading(Protocol):
     """An incremental load of a new state, during which the state machine keeps serving its current state."""
 
@@ -59,7 +67,8 @@ class IncrementalLoader(Protocol):
 class LogStatus:
     """A node's Raft status. `leader` is a name or None.
 
-    `role` is leader, follower, candidate, joining, learner, removed or stopped.
+    `role` is leader, follower, candidate, joining, learner, removed or stopped. `excluded` says why the master serves
+    nothing, if that is because its state differs from the other masters'.
     """
 
     role: str
@@ -67,6 +76,7 @@ class LogStatus:
     commit_index: int
     applied_index: int
     leader: str | None
+    excluded: str = ""
 
 
 @dataclass(frozen=True, slots=True)

@@ -123,6 +123,9 @@ class RaftTransport:
             dialer.cancel()
         if self._server is not None:
             self._server.close()
+        self.drop_all()
+
+    def drop_all(self) -> None:
         for link in [*self._links.values(), *self._pending_links]:
             link.abort()
 

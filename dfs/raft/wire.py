@@ -163,6 +163,21 @@ class AgeReply(RaftMessage, frozen=True, tag=16):
     commit_index: int
 
 
+class Origin(msgspec.Struct, frozen=True):
+    """The restored or imported state that a cluster began with (dfs.raft.origin).
+
+    `digest` depends only on that state, `time_ms` is its clock, and `index` its log index. `source` is a text such as
+    "backup ID". `disks` holds the ID of the data directory that each master was restored into, as far as is known; it
+    tells two restores of the same state apart.
+    """
+
+    digest: str
+    time_ms: int
+    source: str
+    index: int
+    disks: dict[str, str] = {}
+
+
 class Life(RaftMessage, frozen=True, tag=17):
     """The first message on a connection, which identifies the sender's process and disk.
 
@@ -170,7 +185,7 @@ class Life(RaftMessage, frozen=True, tag=17):
     that this master is known to have had. `level` is the highest feature level it supports. `masters` maps the other
     masters to (generation, disk ID), with an empty ID if unknown. `run` is a random number generated at process start
     (0 from older versions), and `begun` the (term, last log index) found on disk at that time. `configuration` is the
-    latest one in its log, once the membership has been changed.
+    latest one in its log, once the membership has been changed. `origin` is None unless it has recorded one.
     """
 
     last_index: int
@@ -182,6 +197,7 @@ class Life(RaftMessage, frozen=True, tag=17):
     run: int = 0
     begun: tuple[int, int] = (0, 0)
     configuration: Configuration | None = None
+    origin: Origin | None = None
 
     @property
     def version(self) -> int:
@@ -212,6 +228,12 @@ class JoinConfiguration(RaftMessage, frozen=True, tag=19):
     latest: Configuration
 
 
+class OriginUpdate(RaftMessage, frozen=True, tag=20):
+    """A voting master's origin, sent whenever it has learned of more restored disks."""
+
+    origin: Origin
+
+
 READ_INDEX_MESSAGES: Final = (ReadRound, ReadRoundReply)  # sent for every unbatched read, so they get a fast path
 _KINDS: Final = RaftMessage.__subclasses__()
 _ANY_KIND: Any = functools.reduce(operator.or_, _KINDS)
@@ -227,10 +249,11 @@ def encode_raft(message: RaftMessage) -> bytes:
 
 
 def encode_greeting(message: Life | Refused) -> bytes:
-    """Encode a message without its last field if that is None, as it is until the membership has changed."""
-    if message.configuration is not None:
-        return encode_raft(message)
-    return _ENCODER.encode((message.__struct_config__.tag, *msgspec.structs.astuple(message)[:-1]))
+    """Encode a message without its trailing None fields, as the releases without those fields do."""
+    fields = list(msgspec.structs.astuple(message))
+    while fields[-1] is None:
+        fields.pop()
+    return _ENCODER.encode((message.__struct_config__.tag, *fields))
 
 
 SINGLE_MESSAGE_HEADER: Final = b"\xdd\0\0\0\x01"  # msgpack array header for a body with exactly one message

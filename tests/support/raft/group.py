@@ -49,7 +49,7 @@ class RaftGroup:
     """`size` masters named m1, m2 and so on. `logs` holds the running ones, `machines` each one's latest state."""
 
     ELECTION_TIMEOUT_S = (1.0, 2.0)  # long, because all masters stall together when this process waits for a CPU
-    MACHINE: type[CommandList] = CommandList
+    MACHINE: Callable[[], Any] = CommandList
 
     def __init__(self, directory: Path, size: int = 3) -> None:
         self.directory = directory

@@ -122,7 +122,7 @@ def test_member_stays_a_member_and_sends_no_join_query(tmp_path: Path) -> None:
 
 def test_a_member_without_its_journal_refuses_to_start(tmp_path: Path) -> None:
     write_marker(tmp_path, "a", fsync=False)
-    with pytest.raises(StorageCorrupt, match=r"journal is missing; replace this master as docs/admin/operating\.md"):
+    with pytest.raises(StorageCorrupt, match=r"journal is missing; keep this data_dir.*dfs admin recover"):
         Membership(tmp_path, "a", ("b", "c"), fsync=False).check(has_journal=False)
 
 

@@ -1,0 +1,121 @@
+"""Applies the rules of dfs.raft.origin to this master's connections, and keeps its recorded origin up to date."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from typing import Final
+
+from msgspec.structs import replace
+
+from dfs.log import get_logger
+from dfs.raft.engine import Engine
+from dfs.raft.membership import Membership
+from dfs.raft.origin import conflict, exclusion_text, load_origin, merged, save_origin
+from dfs.raft.peers import Peers
+from dfs.raft.replicated_log import TimedState
+from dfs.raft.transport import LOG_REPEAT_S, RaftTransport
+from dfs.raft.wire import Life, Origin, OriginUpdate
+
+CONFLICT_KEEP_S: Final = 15.0  # a refused master that is still running connects again well within this time
+
+_log = get_logger(__name__)
+
+
+class OriginGuard:
+    """This master's `origin`. `introduce` returns its first message. Methods that save the origin raise `OSError`."""
+
+    def __init__(
+        self,
+        engine: Engine,
+        transport: RaftTransport,
+        membership: Membership,
+        peers: Peers,
+        introduce: Callable[[], Life],
+    ) -> None:
+        self._engine, self._transport, self._membership, self._peers = engine, transport, membership, peers
+        self._introduce = introduce
+        self._directory = engine.journal.directory.parent
+        self._conflicts: dict[str, tuple[float, str, Origin | None]] = {}  # by peer: when, why, and its origin
+        self._logged_at_s = float("-inf")
+        self.origin = load_origin(self._directory)
+        if self.origin is not None and not self.origin.disks and membership.is_member:  # the first start
+            self._save(replace(self.origin, disks={engine.name: membership.disk}))
+
+    def _save(self, origin: Origin | None) -> None:
+        if origin != self.origin:
+            save_origin(self._directory, origin, fsync=self._engine.checkpoints.directory.fsync)
+            self.origin = origin
+
+    def forget(self) -> None:
+        """Remove the origin that an empty master has adopted, because it starts a new cluster instead."""
+        self._save(None)
+
+    def refusal(self, peer: str, introduction: Life) -> str:
+        """Return why a peer's origin excludes it, or "".
+
+        An empty master is never refused. It keeps to the origin of the first voting master that it meets, so that it
+        cannot link two clusters, until no master of that origin is connected.
+        """
+        is_empty = not self._membership.may_follow and self._engine.journal.last_index <= 1
+        if not introduction.is_member and (is_empty or introduction.last_index <= 1):
+            return ""
+        why = conflict(self._engine.name, self._introduce(), peer, introduction)
+        if not why:
+            self._conflicts.pop(peer, None)
+        elif is_empty and not any(other.is_member for other in self._peers.introductions.values()):
+            self._save(introduction.origin)
+            self._peers.start_over()
+        else:
+            self._conflicts[peer] = time.monotonic(), why, introduction.origin
+        return why
+
+    def link_made(self, peer: str, introduction: Life) -> None:
+        """Adopt or merge the origin of an accepted peer."""
+        if introduction.is_member and introduction.origin is not None:
+            self._learn(introduction.origin)
+        self._announce(peer)  # it may have changed since this master introduced itself
+
+    def updated(self, peer: str, message: OriginUpdate) -> None:
+        """Handle a change of a peer's origin. After a conflict, the next connection is refused by both."""
+        introduction = self._peers.introductions.get(peer)
+        if introduction is None:
+            return
+        if conflict(self._engine.name, self._introduce(), peer, replace(introduction, origin=message.origin)):
+            self._transport.drop(peer)
+        else:
+            self._learn(message.origin)
+
+    def _learn(self, other: Origin) -> None:
+        before = self.origin
+        if before is not None:
+            self._save(merged(before, other))
+        elif not self._membership.is_member:
+            self._save(other)
+        if self.origin is not before:
+            for peer in self._peers.introductions:
+                self._announce(peer)
+
+    def _announce(self, peer: str) -> None:
+        if self.origin is not None and self._membership.is_member:
+            self._transport.put(peer, OriginUpdate(self._engine.journal.term, self.origin), 0)
+
+    @property
+    def exclusion(self) -> str:
+        """Why this master cannot serve, if it refuses masters of another origin and lacks a quorum without them."""
+        if not self._conflicts:
+            return ""
+        engine, connected, oldest_s = self._engine, self._transport.connected, time.monotonic() - CONFLICT_KEEP_S
+        recent = [found for _, found in sorted(self._conflicts.items()) if found[0] > oldest_s]
+        voter_count = 1 + sum(peer in connected for peer in engine.other_voters)
+        has_quorum = self._membership.may_follow and 2 * voter_count > len(engine.other_voters) + 1
+        if has_quorum or not recent:
+            return ""
+        _, why, other = recent[0]
+        state_ms = engine.machine.clock_ms if isinstance(engine.machine, TimedState) else 0
+        return exclusion_text(why, engine.name, state_ms, other)
+
+    def log_exclusion(self, now_s: float) -> None:
+        if now_s - self._logged_at_s >= LOG_REPEAT_S and (why := self.exclusion):
+            self._logged_at_s = now_s
+            _log.error("master_excluded", node=self._engine.name, why=why)
