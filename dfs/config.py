@@ -139,6 +139,7 @@ class ClusterConfig:
     garbage_grace_s: float = 600.0
     orphan_grace_s: float = 86400.0
     backup_interval_s: float = 3600.0  # between metadata backups; 0 = never
+    backup_count: int = 3  # metadata backups that are kept, including the newest
     export_keep_s: float = 25 * 3600.0  # how long the chunks that an export references are kept
     scrub_period_s: float = 14 * 86400.0  # each replica is verified once per period; 0 = never
     scrub_rate: int = 10 * MIB  # the scrubber's read limit in bytes per second
@@ -358,6 +359,7 @@ _CLUSTER_VALUES: dict[str, tuple[str, Callable[[str], object]]] = {  # key in th
     "garbage_grace": ("garbage_grace_s", parse_duration),
     "orphan_grace": ("orphan_grace_s", _positive_duration),
     "backup_interval": ("backup_interval_s", parse_duration),
+    "backup_count": ("backup_count", _count(1, 64)),
     "export_keep": ("export_keep_s", parse_duration),
     "scrub_period": ("scrub_period_s", parse_duration),
     "scrub_rate": ("scrub_rate", _scrub_rate),

@@ -13,7 +13,7 @@ import contextlib
 import os
 import re
 import threading
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -21,13 +21,14 @@ from dfs.checksum import crc32c
 from dfs.chunk.descriptors import opened_fd
 from dfs.chunk.disk import Disk
 from dfs.chunk.identity import sync_directory
-from dfs.errors import ChunkCorrupt, Conflict, DfsError, DiskFailed, DiskFull, InvalidArgument, NotFound
+from dfs.errors import ChunkCorrupt, Conflict, DfsError, DiskFailed, DiskFull, InvalidArgument, NotFound, Unsupported
 from dfs.ids import ServerId
 from dfs.log import get_logger
 from dfs.net import messages as m
+from dfs.net.parts import ReplicaReport
 from dfs.system.file_handle import write_at
 
-BACKUP_MESSAGES: Final = (m.WriteBackup, m.PublishBackup, m.ListBackups, m.ReadBackup, m.DeleteBackup)
+BACKUP_MESSAGES: Final = (m.WriteBackup, m.PublishBackup, m.ListBackups, m.ReadBackup, m.DeleteBackup, m.FindChunks)
 DIRECTORY: Final = "backups"
 DRAFT: Final = "draft"
 HEADROOM_MIN: Final = 1024 * 1024  # bytes by which the preallocated draft exceeds the last backup; else half its size
@@ -50,7 +51,8 @@ def backups_in(data_dir: Path) -> list[m.BackupFile]:
     return [m.BackupFile(int(it[1]), int(it[2], 16), int(it[3]), int(it[4], 16), bool(it[5])) for it in names if it]
 
 
-def _is_intact(path: Path, backup: m.BackupFile) -> bool:
+def is_intact(path: Path, backup: m.BackupFile) -> bool:
+    """Return whether a file has the size and checksum of a backup. May raise `OSError`."""
     crc = size = 0
     with path.open("rb") as file:
         while data := file.read(m.BACKUP_PIECE_MAX):
@@ -61,17 +63,22 @@ def _is_intact(path: Path, backup: m.BackupFile) -> bool:
 class BackupStore:
     """Answers the backup requests of one chunk server, after dfs.chunk.admission has authorized them. Thread-safe."""
 
-    def __init__(self, server_id: ServerId, disks: Sequence[Disk]) -> None:
-        self._server_id, self._disks = server_id, disks
+    def __init__(
+        self, server_id: ServerId, disks: Sequence[Disk], holds: Callable[[ReplicaReport], bool] | None = None
+    ) -> None:
+        """`holds` returns whether the server has a replica, as `FindChunks` describes it."""
+        self._server_id, self._disks, self._holds = server_id, disks, holds
         self._lock = threading.Lock()  # guards the draft
         self._draft: tuple[m.BackupFile, Disk] | None = None
         self._is_verified = False
 
     def answer(
-        self, request: m.WriteBackup | m.PublishBackup | m.ListBackups | m.ReadBackup | m.DeleteBackup
+        self, request: m.WriteBackup | m.PublishBackup | m.ListBackups | m.ReadBackup | m.DeleteBackup | m.FindChunks
     ) -> m.Message:
         if isinstance(request, m.ListBackups):
             return self._list(request.verify)
+        if isinstance(request, m.FindChunks):
+            return self._find(request.replicas)
         if not _NAME.fullmatch(backup_path(Path(), request.backup).name):
             raise InvalidArgument("the time, incarnation, size or checksum of the backup is out of range")
         if isinstance(request, m.ReadBackup):
@@ -85,6 +92,14 @@ class BackupStore:
                 self._delete(request.backup)
         return m.Done()
 
+    def _find(self, replicas: Sequence[ReplicaReport]) -> m.FindChunksReply:
+        if self._holds is None:
+            raise Unsupported("this chunk server cannot look up replicas")
+        if len(replicas) > m.FIND_CHUNKS_MAX:
+            raise InvalidArgument(f"a request can look up at most {m.FIND_CHUNKS_MAX} replicas")
+        absent = tuple(index for index, replica in enumerate(replicas) if not self._holds(replica))
+        return m.FindChunksReply(self._server_id, absent, not all(disk.is_usable() for disk in self._disks))
+
     def _stored(self) -> Iterator[tuple[m.BackupFile, Disk]]:
         for disk in self._disks:
             if disk.is_usable():
@@ -96,7 +111,7 @@ class BackupStore:
         for backup, disk in stored:
             if backup == verify and not is_verified:
                 with contextlib.suppress(OSError):  # an unreadable copy is a damaged copy
-                    is_verified = _is_intact(backup_path(disk.path, backup), backup)
+                    is_verified = is_intact(backup_path(disk.path, backup), backup)
         backups = sorted({backup for backup, _ in stored}, key=lambda backup: -backup.taken_ms)
         return m.ListBackupsReply(self._server_id, tuple(backups[: m.BACKUPS_LISTED_MAX]), is_verified)
 
@@ -130,7 +145,7 @@ class BackupStore:
                     return
                 os.ftruncate(fd, backup.size)
                 os.fsync(fd)
-            self._is_verified = _is_intact(path, backup)
+            self._is_verified = is_intact(path, backup)
         if not self._is_verified:
             raise ChunkCorrupt(f"backup {backup.id} does not match its checksum after it was written to {disk.path}")
 

@@ -214,6 +214,14 @@ class ClusterAdmin(Caller):
         deadline = Deadline.after(max(self._timeout_s, CHECKPOINT_TIMEOUT_S))
         return self._masters.call(m.TakeBackup(), m.TakeBackupReply, deadline).status
 
+    def delete_backup(self, backup_id: str, *, force: bool = False) -> None:
+        """Delete a metadata backup. A chunk server that is down deletes its copy when it returns.
+
+        Raise `Conflict` for the newest backup, and for one that is newer than the restored state and was not given up.
+        A backup from before the masters started with an empty namespace needs `force`.
+        """
+        self._ask(m.RemoveBackup(backup_id, force), m.Done)
+
     def accept_rollback(self) -> m.RollbackStatus | None:
         """Keep the masters' state after it went back in time, and resume garbage collection.
 

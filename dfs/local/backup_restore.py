@@ -15,11 +15,12 @@ from pathlib import Path
 from typing import Final
 
 from dfs.checksum import crc32c
-from dfs.chunk.backups import backup_path, backups_in
+from dfs.chunk.backups import backup_path, backups_in, is_intact
 from dfs.chunk.identity import IDENTITY_FILE
 from dfs.clock import SYSTEM_CLOCK, Deadline
 from dfs.config import ChunkServerConfig, ClusterConfig
 from dfs.errors import Conflict, DfsError, DiskFailed, NotFound, StorageCorrupt, VersionMismatch
+from dfs.master.backup.copies import DISK_RATE_MIN
 from dfs.master.backup.pins import allocation_times
 from dfs.master.backup.schedule import COPIES_DURABLE
 from dfs.master.raft_state import MasterState
@@ -66,8 +67,8 @@ def search(config: ClusterConfig, key: ClusterKey) -> Search:
 
     def ask(server: ChunkServerConfig) -> list[Copy] | str:
         try:
-            with contextlib.closing(_connect(server, key)) as channel:
-                reply = channel.call(m.ListBackups(_token(key)), Deadline.after(CALL_TIMEOUT_S))
+            with contextlib.closing(connect(server.address, key)) as channel:
+                reply = channel.call(m.ListBackups(backups_token(key)), Deadline.after(CALL_TIMEOUT_S))
                 return [Copy(backup, server) for backup in expect(reply, m.ListBackupsReply).backups]
         except DfsError as error:
             # Several machines may use the same paths, so a directory counts only if its server's address is local.
@@ -117,7 +118,8 @@ def choose(found: Search, wanted_id: str | None) -> m.BackupFile:
 def load(found: Search, backup: m.BackupFile, key: ClusterKey, scratch: Path) -> MasterState:
     """Return the state in the first intact copy of a backup, as a new incarnation that keeps the backup pinned.
 
-    The copy is downloaded to an unnamed file in the directory `scratch`. Raise `StorageCorrupt` if no copy is usable.
+    The copy is downloaded to an unnamed file in the directory `scratch`. Raise `DiskFailed` if that fails, and
+    `StorageCorrupt` if no copy is usable.
     """
     errors = []
     for copy in (copy for copy in found.copies if copy.backup == backup):
@@ -128,45 +130,65 @@ def load(found: Search, backup: m.BackupFile, key: ClusterKey, scratch: Path) ->
         except DfsError as error:
             errors.append(f"{copy.server.name}: {error.message}")
             continue
+        except OSError as error:
+            raise DiskFailed(f"copying the backup to {scratch} failed: {error.strerror}") from None
         table, pin = state.backups, Pin(backup.taken_ms, max(allocation_times(state)))
         state.replace_backups(Backups(backup, pin, None, table.retired, table.export_pins))
         state.begin_new_incarnation()
         return state
-    raise StorageCorrupt(f"no copy of backup {backup.id} is usable, and nothing was changed: {'; '.join(errors)}")
+    older = next((other for other in found.backups if other.taken_ms < backup.taken_ms), None)
+    todo = "see `dfs admin recover` for other copies of the metadata"
+    if older is not None:
+        todo = f"an older backup remains: choose it with `--backup {older.id}`, or {todo}"
+    raise StorageCorrupt(
+        f"no copy of backup {backup.id} is usable, and nothing was changed: {'; '.join(errors)}; {todo}"
+    )
+
+
+def verify(copy: Copy, key: ClusterKey) -> str:
+    """Check the checksum of a copy where it is stored; return "intact", "damaged" or "unknown"."""
+    try:
+        if copy.path is not None:
+            return "intact" if is_intact(copy.path, copy.backup) else "damaged"
+        with contextlib.closing(connect(copy.server.address, key)) as channel:
+            deadline = Deadline.after(CALL_TIMEOUT_S + copy.backup.size / DISK_RATE_MIN)
+            reply = expect(channel.call(m.ListBackups(backups_token(key), copy.backup), deadline), m.ListBackupsReply)
+    except (DfsError, OSError):
+        return "unknown"
+    return "intact" if reply.is_verified else "damaged" if copy.backup in reply.backups else "unknown"
 
 
 def _load_copy(copy: Copy, key: ClusterKey, scratch: Path) -> MasterState:
+    """Raise `DfsError` if the copy is unusable, and another `OSError` if `scratch` is."""
     state, crc = MasterState(), 0
-    try:
-        with tempfile.TemporaryFile(dir=scratch) as file:
-            for data in _pieces(copy, key):
-                crc = crc32c(data, crc)
-                file.write(data)
-            if (file.tell(), crc) != (copy.backup.size, copy.backup.crc):
-                raise StorageCorrupt("the copy does not match its checksum")
-            file.seek(0)
-            state.load(read_pieces(Path(f"/dev/fd/{file.fileno()}")))
-    except OSError as error:
-        if isinstance(error, DfsError):
-            raise
-        raise DiskFailed(f"copying the backup to {scratch} failed: {error.strerror}") from None
+    with tempfile.TemporaryFile(dir=scratch) as file:
+        for data in _pieces(copy, key):
+            crc = crc32c(data, crc)
+            file.write(data)
+        if (file.tell(), crc) != (copy.backup.size, copy.backup.crc):
+            raise StorageCorrupt("the copy does not match its checksum")
+        file.seek(0)
+        state.load(read_pieces(Path(f"/dev/fd/{file.fileno()}")))
     return state
 
 
 def _pieces(copy: Copy, key: ClusterKey) -> Iterator[bytes]:
     if copy.path is not None:
-        with copy.path.open("rb") as file:
-            yield from iter(lambda: file.read(m.BACKUP_PIECE_MAX), b"")
+        try:
+            with copy.path.open("rb") as file:
+                yield from iter(lambda: file.read(m.BACKUP_PIECE_MAX), b"")
+        except OSError as error:
+            raise DiskFailed(f"reading {copy.path} failed: {error.strerror}") from None
         return
-    with contextlib.closing(_connect(copy.server, key)) as channel:
+    with contextlib.closing(connect(copy.server.address, key)) as channel:
         for offset in range(0, copy.backup.size, m.BACKUP_PIECE_MAX):
-            reply = channel.call(m.ReadBackup(_token(key), copy.backup, offset), Deadline.after(CALL_TIMEOUT_S))
+            reply = channel.call(m.ReadBackup(backups_token(key), copy.backup, offset), Deadline.after(CALL_TIMEOUT_S))
             yield expect(reply, m.ReadBackupReply).data
 
 
-def _connect(server: ChunkServerConfig, key: ClusterKey) -> Channel:
-    return Channel.connect(server.address, key, Deadline.after(CONNECT_TIMEOUT_S))
+def connect(address: str, key: ClusterKey) -> Channel:
+    return Channel.connect(address, key, Deadline.after(CONNECT_TIMEOUT_S))
 
 
-def _token(key: ClusterKey) -> bytes:
+def backups_token(key: ClusterKey) -> bytes:
     return sign_token(key, m.BACKUPS_HANDLE, Rights.SEAL, SYSTEM_CLOCK.wall_ms() + TOKEN_MS)

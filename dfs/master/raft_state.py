@@ -543,6 +543,8 @@ class MasterState:
 
     def replace_backups(self, backups: Backups) -> None:
         """Record the backup that this state was restored from. Call this only before any log entry is applied."""
+        if self.level >= LEVEL_KEPT_COPIES:
+            self._parts.kept_copies = self.kept_copies.superseding(self.backups)
         self._parts.backups = backups
 
     @property

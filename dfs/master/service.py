@@ -189,6 +189,7 @@ class MasterService:
             m.WriteCheckpoint: lambda message, context: self.backups.checkpoint(message, context, admin.write),
             m.TakeBackup: self.backups.take_now,
             m.KeepExport: self.backups.keep_export,
+            m.RemoveBackup: self.backups.remove,
             m.ListNewerCopies: self.backups.newer.list_requested,
             m.ReadCheckpoint: admin.read,
             m.DecommissionServer: self.administration.decommission,

@@ -2,7 +2,7 @@
 
 A backup is a Raft checkpoint, which a forked child writes; the event loop only forwards the file to chunk servers. The
 steps are ordered so that after a crash at any point, the newest backup that a restore can find is complete and pinned:
-hold new garbage, write the checkpoint, write the drafts, `StageBackup`, publish, `FinishBackup`, delete the old backup.
+hold new garbage, write the checkpoint, write the drafts, `StageBackup`, publish, `FinishBackup`, delete old backups.
 """
 
 from __future__ import annotations
@@ -13,11 +13,11 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from itertools import islice
 from typing import Final
 
-from dfs.errors import Conflict, DfsError, DiskFailed, NotEnoughServers, Overloaded, Unsupported
+from dfs.errors import Conflict, DfsError, DiskFailed, NotEnoughServers, NotFound, Overloaded, Unsupported
 from dfs.feature_level import LEVEL_BACKUPS
 from dfs.ids import ServerId
 from dfs.log import get_logger
-from dfs.master.backup import schedule
+from dfs.master.backup import retention, schedule
 from dfs.master.backup.copies import BackupCopies, file_crc
 from dfs.master.backup.newer_copies import NewerCopies
 from dfs.master.backup.pins import SLICE_SIZE, GarbageUsage, allocation_times
@@ -28,7 +28,7 @@ from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
 from dfs.master.reports import Reports
 from dfs.master.state.backups import Pin
-from dfs.master.state.commands import DropBackup, FinishBackup, PinExport, StageBackup, UnpinExports
+from dfs.master.state.commands import DiscardBackups, DropBackup, FinishBackup, PinExport, StageBackup, UnpinExports
 from dfs.net import messages as m
 from dfs.net.aio_server import RequestContext
 from dfs.net.auth import ClusterKey
@@ -40,6 +40,7 @@ SERVERS_TRIED_MAX: Final = 32  # per backup
 USAGE_PAUSE_FACTOR: Final = 10  # the pause between two scans of the garbage, in multiples of the last scan's duration
 FULL_BEFORE_UNPIN_S: Final = 10.0  # lets heartbeats show freed space before an export loses its pin
 ERRORS_SHOWN_MAX: Final = 5
+KEPT_LISTED_MAX: Final = 100  # backups in the status
 
 log = get_logger(__name__)
 
@@ -96,8 +97,46 @@ class BackupCoordinator:
                 await self._take(Reason(f"requested by {context.peer}"))
             except NotEnoughServers as error:
                 raise Conflict(error.message) from None  # unlike NotEnoughServers, the client does not retry this
+            await self._discard_surplus()
             await self._check_copies()
         return m.TakeBackupReply(self.status())
+
+    async def remove(self, message: m.RemoveBackup, context: RequestContext) -> m.Message:
+        """Delete a backup at an administrator's request, unless it may be the last copy of some state."""
+        await self._leadership.barrier(context.deadline)
+        async with self._lock:
+            await self._search_newer_copies()
+            if not self._is_inventory_complete(self._servers()):
+                raise Overloaded("the new leader has not listed the backups yet; try again in a moment")
+            known = (*self._copies.known_backups(), *self._state.kept_copies.discarded)
+            backups = {backup for backup in known if backup.id == message.backup_id}
+            if not backups:
+                raise NotFound(
+                    f"no running chunk server has the backup {message.backup_id!r}; see `dfs admin backup --list`"
+                )
+            for backup in backups:
+                if why := self._why_kept(backup, is_forced=message.is_forced):
+                    raise Conflict(f"backup {backup.id} was not deleted: {why}")
+            await self._leadership.propose_or_raise(DiscardBackups(tuple(backups)))
+            log.warning("backup_deleted", backup=message.backup_id, asked_by=context.peer)
+            await self._check_copies()
+        return m.Done()
+
+    def _why_kept(self, backup: m.BackupFile, *, is_forced: bool) -> str:
+        state = self._state
+        if backup in (state.backups.newest, state.backups.staged):
+            return "it is the newest backup; take another with `dfs admin backup` first"
+        is_foreign = backup.incarnation != state.life
+        if (is_foreign or not self._history.may_delete) and (why := self.newer.objection()):
+            return why
+        if is_foreign and not state.is_imported and not is_forced:
+            return (
+                "the masters started with an empty namespace, so it may be the last copy of the one before; see "
+                "`dfs admin recover`, or add --force to give up its files"
+            )
+        if self._config.backup_interval_s and not self._is_newest_durable():
+            return "the newest backup is missing or lacks copies; take one with `dfs admin backup` first"
+        return ""
 
     async def checkpoint(
         self,
@@ -181,17 +220,29 @@ class BackupCoordinator:
             self._error,
             max(others, key=lambda backup: backup.taken_ms, default=None),
             self.newer.copies,
+            self._kept_backups(servers),
+        )
+
+    def _kept_backups(self, servers: Sequence[Server]) -> tuple[m.KeptBackup, ...]:
+        state, names = self._state, dict[m.BackupFile, list[str]]()
+        table, intact = state.backups, self._copies.holders(state.backups.newest)
+        for server in sorted((server for server in servers if server.is_live), key=lambda server: server.name):
+            for backup in set(self._copies.on(server.server_id)):
+                if backup != table.newest or server.server_id in intact:
+                    names.setdefault(backup, []).append(server.name)
+        return tuple(
+            m.KeptBackup(it, tuple(names[it]), retention.chunks_state(it, table, state.kept_copies, state.life))
+            for it in sorted(names, key=lambda backup: -backup.taken_ms)[:KEPT_LISTED_MAX]
         )
 
     # --- the background task --------------------------------------------------------------------------
 
     async def run_once(self) -> None:
-        await self.newer.ask_masters()
         async with self._lock:
-            await self._check_copies()
-            await self._record_newer_copies()
+            await self._search_newer_copies()
             if self._state.level < LEVEL_BACKUPS or not self._history.may_delete:
                 return  # masters that went back in time must not supersede the backup of their newer state
+            await self._discard_surplus()
             await self._measure_garbage()
             servers = self._servers()
             is_known = self._has_heard_from_all()
@@ -203,6 +254,7 @@ class BackupCoordinator:
                     await self._leadership.propose_or_raise(DropBackup())
             elif is_known and (reason := self._reason(servers, full)) is not None and self._may_start(reason):
                 await self._take(reason)
+                await self._discard_surplus()
 
     def _reason(self, servers: Sequence[Server], full: Sequence[Server]) -> Reason | None:
         state, config, now_s = self._state, self._config, self._clock.monotonic()
@@ -239,10 +291,41 @@ class BackupCoordinator:
     async def _check_copies(self) -> None:
         views = {server: self._view.get(server.server_id) for server in self._servers() if server.is_reachable}
         processes = {server: seen.incarnation for server, seen in views.items() if seen is not None}
-        table = self._state.backups
-        await self._copies.check(processes, table.newest, lambda it: self._history.may_delete and table.is_obsolete(it))
+        table, kept, is_durable = self._state.backups, self._state.kept_copies, self._is_newest_durable()
 
-    async def _record_newer_copies(self) -> None:
+        def is_obsolete(server: Server, backup: m.BackupFile) -> bool:
+            if not self._history.may_delete or self.newer.is_newer(backup):
+                return False
+            return retention.is_obsolete(backup, table, kept, is_space_short=is_durable and server.shortfall > 0)
+
+        await self._copies.check(processes, table.newest, is_obsolete)
+
+    def _is_newest_durable(self) -> bool:
+        """Whether enough live servers have an intact copy of the newest backup that older ones are not needed."""
+        servers, holders = self._servers(), self._copies.holders(self._state.backups.newest)
+        needed = min(schedule.copies_wanted(servers, self._config.replication), schedule.COPIES_DURABLE)
+        return sum(server.is_live and server.server_id in holders for server in servers) >= needed
+
+    async def _discard_surplus(self) -> None:
+        """Discard the older backups beyond `backup_count`, and forget those that no server has any more."""
+        state, config, servers = self._state, self._config, self._servers()
+        newest = state.backups.newest
+        older = [it.backup for it in state.kept_copies.older if it.backup != newest]
+        if newest is None or not older or not (self._is_inventory_complete(servers) and self._is_newest_durable()):
+            return
+        stored = set(self._copies.known_backups())
+        if any(server.is_live and not self._copies.has_answered(server.server_id) for server in servers):
+            stored.update(older)
+        backups = [backup for backup in older if backup not in stored]
+        candidates = [*(backup for backup in older if backup in stored), newest]
+        backups += retention.surplus(candidates, config.backup_count, round(1000 * config.backup_interval_s))
+        if backups:
+            await self._leadership.propose_or_raise(DiscardBackups(tuple(backups)))
+
+    async def _search_newer_copies(self) -> None:
+        """Update the inventory of backups, and record the copies that are newer than the restored state."""
+        await self.newer.ask_masters()
+        await self._check_copies()
         servers = self._servers()
         absent = sum(not self._copies.has_answered(server.server_id) for server in servers)
         await self.newer.record(

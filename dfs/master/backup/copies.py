@@ -95,9 +95,9 @@ class BackupCopies:
         self,
         processes: Mapping[Server, bytes],
         newest: m.BackupFile | None,
-        is_obsolete: Callable[[m.BackupFile], bool],
+        is_obsolete: Callable[[Server, m.BackupFile], bool],
     ) -> None:
-        """Ask the servers that are due for their backups, verify `newest`, and delete obsolete backups.
+        """Ask the servers that are due for their backups, verify `newest`, and delete obsolete copies.
 
         `processes` maps each reachable server to the ID of its running process.
         """
@@ -108,6 +108,8 @@ class BackupCopies:
             listing = self._listings.get(server.server_id)
             if listing is None or listing.process != processes[server]:
                 return True
+            if any(is_obsolete(server, backup) for backup in listing.backups):
+                return True
             wait_s = CHECK_INTERVAL_MIN_S if listing.has_failed else interval_s
             return (bool(listing.backups) or listing.has_failed) and now_s - listing.checked_s >= wait_s
 
@@ -115,18 +117,22 @@ class BackupCopies:
         await asyncio.gather(*(self._check(server, processes[server], newest, is_obsolete) for server in due))
 
     async def _check(
-        self, server: Server, process: bytes, newest: m.BackupFile | None, is_obsolete: Callable[[m.BackupFile], bool]
+        self,
+        server: Server,
+        process: bytes,
+        newest: m.BackupFile | None,
+        is_obsolete: Callable[[Server, m.BackupFile], bool],
     ) -> None:
         listings, listing = self._listings, _Listing(process, self._clock.monotonic())
         try:
             async with self._connected(server) as channel:
                 reply = await self._list(channel, server, newest)
                 listing.intact = newest if reply.is_verified else None
-                listing.backups = tuple(backup for backup in reply.backups if not is_obsolete(backup))
+                listing.backups = tuple(backup for backup in reply.backups if not is_obsolete(server, backup))
                 if newest in reply.backups and not reply.is_verified:
                     log.warning("backup_copy_damaged", server=server.name)
                 for backup in reply.backups:
-                    if is_obsolete(backup):
+                    if is_obsolete(server, backup):
                         await channel.call(m.DeleteBackup(self._token(), backup), _deadline(backup))
         except DfsError as error:
             listing.has_failed = True

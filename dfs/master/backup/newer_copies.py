@@ -25,7 +25,7 @@ from dfs.master.connections import call_once
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
 from dfs.master.reports import Reports
-from dfs.master.state.backups import merge_copies
+from dfs.master.state.backups import merge_copies, merge_examined
 from dfs.master.state.commands import AcceptNewerCopies, KeepNewerCopies
 from dfs.net import messages as m
 from dfs.net.aio_server import RequestContext
@@ -35,26 +35,30 @@ REQUEST_FILE: Final = Path("raft", "newer-copies.json")
 ASK_TIMEOUT_S: Final = 2.0
 ASK_PAUSE_FACTOR: Final = 10  # the pause before a master is asked again, in multiples of the last attempt's duration
 ABSENT_WAIT_MS: Final = 3_600_000  # from the start of an incarnation; until then, an absent node may have a newer copy
+_NO_REQUEST: Final = m.ListNewerCopiesReply(())
 
 log = get_logger(__name__)
 
 
-def request_keep(data_dir: Path, copies: Iterable[m.NewerCopy]) -> None:
+def request_keep(data_dir: Path, copies: Iterable[m.NewerCopy], examined: Iterable[m.BackupFile] = ()) -> None:
     """Ask a stopped master to have newer copies of the metadata kept; raise `DfsError`.
 
-    Call this after the restored state is installed in `data_dir`. Repeated calls add to the request.
+    `examined` are the backups whose contents the caller has compared with the restored state; the leader does not add
+    those by itself. Call this after the restored state is installed in `data_dir`. Repeated calls add to the request.
     """
     path = data_dir / REQUEST_FILE
-    if merged := merge_copies(copies, _read(path) or ()):
-        write_request(path, merged, "recording the newer copies of the metadata")
+    old = _read(path) or _NO_REQUEST
+    request = m.ListNewerCopiesReply(merge_copies(copies, old.copies), merge_examined(examined, old.examined))
+    if request != _NO_REQUEST:
+        write_request(path, request, "recording the newer copies of the metadata")
 
 
-def _read(path: Path) -> tuple[m.NewerCopy, ...] | None:
-    """Return the copies in a request file, or None if it exists but cannot be read."""
+def _read(path: Path) -> m.ListNewerCopiesReply | None:
+    """Return the content of a request file, or None if it exists but cannot be read."""
     try:
-        return msgspec.json.decode(path.read_bytes(), type=tuple[m.NewerCopy, ...])
+        return msgspec.json.decode(path.read_bytes(), type=m.ListNewerCopiesReply)
     except FileNotFoundError:
-        return ()
+        return _NO_REQUEST
     except (OSError, msgspec.MsgspecError) as error:
         log.warning("keep_request_unreadable", path=path, reason=error)
         return None
@@ -73,6 +77,7 @@ class NewerCopies:
 
     def reset(self) -> None:
         self._found: tuple[m.NewerCopy, ...] = ()  # not in the replicated state: it may be below LEVEL_KEPT_COPIES
+        self._examined: tuple[m.BackupFile, ...] = ()
         self._answered: set[str] = set()
         self._ask_at_s = 0.0
         self._has_searched = False
@@ -121,14 +126,13 @@ class NewerCopies:
     # --- requests -------------------------------------------------------------------------------------
 
     async def list_requested(self, _message: m.ListNewerCopies, _context: RequestContext) -> m.Message:
-        return m.ListNewerCopiesReply(self._requested())
+        return self._requested()
 
-    def _requested(self) -> tuple[m.NewerCopy, ...]:
+    def _requested(self) -> m.ListNewerCopiesReply:
         name = self._leadership.name
         path = self._leadership.config.master(name).data_dir / REQUEST_FILE
-        if (copies := _read(path)) is None:
-            return (m.NewerCopy(f"a copy that the unreadable file {path} of master {name} names", self._state.born_ms),)
-        return copies
+        unknown = m.NewerCopy(f"a copy that the unreadable file {path} of master {name} names", self._state.born_ms)
+        return _read(path) or m.ListNewerCopiesReply((unknown,))
 
     async def accept(self, message: m.AcceptRollback, context: RequestContext) -> m.Message:
         """Accept a rollback, and give up the newer copies, at an administrator's request."""
@@ -157,16 +161,19 @@ class NewerCopies:
             return
 
         async def ask(name: str, address: str) -> None:
+            reply: m.Message = _NO_REQUEST
             try:
                 if name == self._leadership.name:
-                    self._add(self._requested())
+                    reply = self._requested()
                 else:
                     reply = await call_once(address, self._key, m.ListNewerCopies(), Deadline.after(ASK_TIMEOUT_S))
-                    self._add(reply.copies if isinstance(reply, m.ListNewerCopiesReply) else ())
             except ProtocolError:
                 pass  # an older release, which records no newer copies
             except DfsError:
                 return
+            if isinstance(reply, m.ListNewerCopiesReply):
+                self._add(reply.copies)
+                self._examined = merge_examined(self._examined, reply.examined)
             answered.add(name)
 
         await asyncio.gather(*(ask(it.name, it.address) for it in self._leadership.masters if it.name not in answered))
@@ -178,17 +185,19 @@ class NewerCopies:
 
         `are_backups_hidden` means that enough chunk servers are absent to hold all copies of a backup.
         """
-        state = self._state
+        state, kept = self._state, self._state.kept_copies
+        examined = merge_examined(kept.examined, self._examined)
         if state.is_imported and not self._history.is_held:
             listed = {copy.time_ms for copy in self.copies}
             others = {it for it in self._inventory.known_backups() if it.incarnation != state.life}
+            others.difference_update(examined)
             restored_ms = _restored_ms(state) if others else 0
             self._add(it.as_newer_copy() for it in others if it.taken_ms > restored_ms and it.taken_ms not in listed)
         if is_inventory_complete and self._leadership.name in self._answered:
             is_absent = are_backups_hidden or any(it.name not in self._answered for it in self._leadership.masters)
             self._has_searched |= not is_absent or self._clock.wall_ms() - state.born_ms >= ABSENT_WAIT_MS
-        if state.level >= LEVEL_KEPT_COPIES and (copies := self.copies) != state.kept_copies.newer:
-            await self._leadership.propose_or_raise(KeepNewerCopies(copies))
+        if state.level >= LEVEL_KEPT_COPIES and (self.copies, examined) != (kept.newer, kept.examined):
+            await self._leadership.propose_or_raise(KeepNewerCopies(self.copies, examined))
 
     def _add(self, copies: Iterable[m.NewerCopy]) -> None:
         known = self.copies

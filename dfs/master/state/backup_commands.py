@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any, Final
 
 from msgspec.structs import replace
 
 from dfs.errors import Conflict
-from dfs.master.state.backups import EXPORT_PINS_MAX, Pin, merge_copies
+from dfs.feature_level import LEVEL_KEPT_COPIES
+from dfs.ids import ChunkHandle
+from dfs.master.state.backups import EXPORT_PINS_MAX, Pin, merge_copies, merge_examined
 from dfs.master.state.commands import (
     AcceptNewerCopies,
+    DiscardBackups,
     DropBackup,
     FinishBackup,
     KeepNewerCopies,
@@ -29,6 +32,8 @@ def stage_backup(parts: StateParts, command: StageBackup) -> m.Done:
     if any(known is not None and known.taken_ms >= backup.taken_ms for known in (table.newest, table.staged)):
         raise Conflict(f"backup {backup.id} is not newer than the previous backup")
     pin = Pin(backup.taken_ms, command.allocated_max_ms)
+    if parts.level >= LEVEL_KEPT_COPIES:  # now, while the pin covers only the previous backup
+        parts.kept_copies = parts.kept_copies.superseding(table)
     parts.backups = replace(table, staged=backup, pin=pin if table.pin is None else table.pin.union(pin))
     return m.Done()
 
@@ -47,6 +52,7 @@ def finish_backup(parts: StateParts, command: FinishBackup) -> m.Done:
 def drop_backup(parts: StateParts, _command: DropBackup) -> m.Done:
     table = parts.backups
     parts.backups = replace(table, newest=None, pin=None, staged=None, retired=table.staged or table.newest)
+    parts.kept_copies = parts.kept_copies.discarding([older.backup for older in parts.kept_copies.older])
     return m.Done()
 
 
@@ -63,10 +69,34 @@ def unpin_exports(parts: StateParts, command: UnpinExports) -> m.Done:
     return m.Done()
 
 
+def discard_backups(parts: StateParts, command: DiscardBackups) -> m.Done:
+    for backup in command.backups:
+        if backup in (parts.backups.newest, parts.backups.staged):
+            raise Conflict(f"backup {backup.id} is the newest backup")
+    parts.kept_copies = parts.kept_copies.discarding(command.backups)
+    return m.Done()
+
+
+def record_collection(parts: StateParts, handles: Iterable[ChunkHandle]) -> None:
+    """Mark the older backups that may reference garbage which a server has deleted. Call this before forgetting it."""
+    kept = parts.kept_copies
+    if all(older.is_collected for older in kept.older):
+        return
+    garbage = list(filter(None, map(parts.chunks.garbage_of, handles)))
+    marked = (
+        replace(older, is_collected=True)
+        if not older.is_collected and any(older.references(item.handle, item.since_ms) for item in garbage)
+        else older
+        for older in kept.older
+    )
+    parts.kept_copies = replace(kept, older=tuple(marked))
+
+
 def keep_newer_copies(parts: StateParts, command: KeepNewerCopies) -> m.Done:
     kept = parts.kept_copies
     added = (copy for copy in command.copies if copy.time_ms > kept.accepted_ms)
-    parts.kept_copies = replace(kept, newer=merge_copies(kept.newer, added))
+    examined = merge_examined(kept.examined, command.examined)
+    parts.kept_copies = replace(kept, newer=merge_copies(kept.newer, added), examined=examined)
     return m.Done()
 
 
@@ -85,6 +115,7 @@ HANDLERS: Final[dict[type[m.Message], Callable[[StateParts, Any], m.Message]]] =
     UnpinExports: unpin_exports,
 }
 KEPT_COPY_HANDLERS: Final[dict[type[m.Message], Callable[[StateParts, Any], m.Message]]] = {
+    DiscardBackups: discard_backups,
     KeepNewerCopies: keep_newer_copies,
     AcceptNewerCopies: accept_newer_copies,
 }

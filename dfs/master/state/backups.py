@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from typing import Final
 
 import msgspec
@@ -11,6 +11,9 @@ from dfs.ids import ChunkHandle, allocated_ms
 from dfs.net.messages import BackupFile, NewerCopy
 
 EXPORT_PINS_MAX: Final = 32  # further exports extend the newest pin
+OLDER_BACKUPS_MAX: Final = 100  # more than any `backup_count`, which the leader applies after each backup
+DISCARDED_MAX: Final = 100  # if a server is absent for more deletions, it may keep backups of other incarnations
+EXAMINED_MAX: Final = 200  # any further backup counts as newer if it was taken later
 NEWER_COPIES_MAX: Final = 32  # only the newest are listed; the chunks of all are kept
 DESCRIPTION_MAX: Final = 500  # characters; a longer description of a newer copy is truncated
 
@@ -52,7 +55,7 @@ class Backups(msgspec.Struct, frozen=True, array_like=True):
         yield from self.export_pins
 
     def is_obsolete(self, backup: BackupFile) -> bool:
-        """Whether a stored backup may be deleted.
+        """Whether a stored backup is superseded. It may then be deleted, unless `KeptCopies` lists it.
 
         A backup of an unrelated incarnation is never obsolete: it may be all that is left of lost masters.
         """
@@ -71,21 +74,58 @@ class Backups(msgspec.Struct, frozen=True, array_like=True):
         assert len(self.export_pins) <= EXPORT_PINS_MAX, f"{len(self.export_pins)} exports are pinned"
 
 
+class OlderBackup(msgspec.Struct, frozen=True, array_like=True):
+    """A superseded backup that is kept, but whose chunks are no longer pinned."""
+
+    backup: BackupFile
+    allocated_max_ms: int
+    is_collected: bool = False  # a replica of a chunk that it may reference was deleted as garbage
+
+    def references(self, handle: ChunkHandle, released_ms: int) -> bool:
+        return Pin(self.backup.taken_ms, self.allocated_max_ms).covers(handle, released_ms)
+
+
 class KeptCopies(msgspec.Struct, frozen=True, array_like=True):
     """The copies of the metadata that are kept besides the newest backup. Empty below `LEVEL_KEPT_COPIES`."""
 
     newer: tuple[NewerCopy, ...] = ()  # newer than a state that was restored, and not given up; newest first
     accepted_ms: int = 0  # this incarnation has given up the newer copies up to this time
+    older: tuple[OlderBackup, ...] = ()  # oldest first; includes the newest backup while the next one is staged
+    discarded: tuple[BackupFile, ...] = ()  # deleted; a server that still has one deletes it when it returns
+    examined: tuple[BackupFile, ...] = ()  # the restore has compared their contents, so their times do not matter
+
+    def find(self, backup: BackupFile) -> OlderBackup | None:
+        return next((older for older in self.older if older.backup == backup), None)
+
+    def superseding(self, table: Backups) -> KeptCopies:
+        """Return the table with the newest backup of `table` added to the older ones."""
+        if table.newest is None or table.pin is None or self.find(table.newest) is not None:
+            return self
+        older = (*self.older, OlderBackup(table.newest, table.pin.allocated_max_ms))
+        return msgspec.structs.replace(self, older=older[-OLDER_BACKUPS_MAX:])
+
+    def discarding(self, backups: Collection[BackupFile]) -> KeptCopies:
+        older = tuple(it for it in self.older if it.backup not in backups)
+        discarded = tuple(dict.fromkeys((*self.discarded, *backups)))
+        return msgspec.structs.replace(self, older=older, discarded=discarded[-DISCARDED_MAX:])
 
     def inherited(self) -> KeptCopies:
         """Return the table that a new incarnation begins with."""
-        return msgspec.structs.replace(self, accepted_ms=0)
+        return msgspec.structs.replace(self, accepted_ms=0, examined=())
 
     def check_invariants(self) -> None:
         assert self.newer == merge_copies(self.newer), "the newer copies are unsorted, repeated or too many"
+        assert len(self.older) <= OLDER_BACKUPS_MAX, f"{len(self.older)} older backups are kept"
+        assert not any(map(self.find, self.discarded)), "a backup is both kept and discarded"
 
 
 def merge_copies(*groups: Iterable[NewerCopy]) -> tuple[NewerCopy, ...]:
     """Return the distinct copies, newest first and within the limits."""
     copies = {NewerCopy(copy.description[:DESCRIPTION_MAX], copy.time_ms) for group in groups for copy in group}
     return tuple(sorted(copies, key=lambda copy: (-copy.time_ms, copy.description))[:NEWER_COPIES_MAX])
+
+
+def merge_examined(*groups: Iterable[BackupFile]) -> tuple[BackupFile, ...]:
+    """Return the distinct backups, newest first and within the limit."""
+    backups = {backup for group in groups for backup in group}
+    return tuple(sorted(backups, key=msgspec.structs.astuple, reverse=True)[:EXAMINED_MAX])

@@ -216,6 +216,7 @@ class KeepNewerCopies(m.Message, frozen=True, array_like=True):
     """Record copies of the metadata that are newer than the restored state, unless they were given up. Reply: Done."""
 
     copies: tuple[m.NewerCopy, ...]
+    examined: tuple[m.BackupFile, ...] = ()  # backups that do not count as newer merely because they were taken later
 
 
 @m.message(0x0859)
@@ -223,6 +224,13 @@ class AcceptNewerCopies(m.Message, frozen=True, array_like=True):
     """Give up the newer copies of the metadata up to `time_ms`, including any that are found later. Reply: Done."""
 
     time_ms: int
+
+
+@m.message(0x085A)
+class DiscardBackups(m.Message, frozen=True, array_like=True):
+    """Have backups deleted from the chunk servers. Fails with `Conflict` for the newest or the staged backup."""
+
+    backups: tuple[m.BackupFile, ...]
 
 
 @m.message(0x08D0)

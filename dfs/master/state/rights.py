@@ -170,6 +170,7 @@ NODE_ONLY: Final[frozenset[type[m.Message]]] = frozenset(
         m.TakeBackup,
         m.KeepExport,
         m.ListNewerCopies,
+        m.RemoveBackup,
         m.AcceptRollback,
         m.GetTransportStatus,
         # chunk servers

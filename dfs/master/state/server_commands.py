@@ -11,7 +11,7 @@ from dfs.errors import Conflict, InvalidArgument, NotFound
 from dfs.feature_level import LEVEL_COMPACTION
 from dfs.ids import ServerId, id_text
 from dfs.master.state import commands
-from dfs.master.state.backup_commands import pin_export
+from dfs.master.state.backup_commands import pin_export, record_collection
 from dfs.master.state.backups import Pin
 from dfs.master.state.content_commands import check_replication
 from dfs.master.state.holds import hold_all
@@ -118,6 +118,7 @@ def expire_trash(parts: StateParts, command: commands.ExpireTrash) -> EmptyTrash
 
 
 def forget_garbage(parts: StateParts, command: commands.ForgetGarbage) -> Done:
+    record_collection(parts, command.handles)
     for handle in command.handles:
         parts.chunks.forget_garbage(handle, command.server_id)
     return Done()

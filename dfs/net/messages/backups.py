@@ -10,11 +10,12 @@ from typing import Final
 
 from dfs.ids import ChunkHandle, ServerId
 from dfs.net.messages.base import Message, message
-from dfs.net.parts import Part
+from dfs.net.parts import Part, ReplicaReport
 
 BACKUPS_HANDLE: Final = ChunkHandle(b"metadata backups")  # the subject of backup tokens; no chunk has this handle
 BACKUP_PIECE_MAX: Final = 1024 * 1024  # bytes in one WriteBackup or ReadBackupReply
 BACKUPS_LISTED_MAX: Final = 1000  # backups in one ListBackupsReply
+FIND_CHUNKS_MAX: Final = 20_000  # replicas in one FindChunks: about 0.6 MiB
 
 
 class NewerCopy(Part, frozen=True, array_like=True):
@@ -41,6 +42,23 @@ class BackupFile(Part, frozen=True, array_like=True):
         return NewerCopy(f"backup {self.id}", self.taken_ms)
 
 
+class KeptBackup(Part, frozen=True, array_like=True):
+    """A backup on the chunk servers, as the leader knows it.
+
+    `chunks` is "pinned" (its chunks are not collected), "complete" (not pinned, but none was collected so far),
+    "collected" (some were) or "unknown" (another incarnation may have collected some).
+    """
+
+    backup: BackupFile
+    servers: tuple[str, ...]  # names of the live servers with a copy
+    chunks: str
+
+    @property
+    def is_restorable(self) -> bool:
+        """Whether a copy is available and garbage collection is known to have deleted none of its chunks."""
+        return bool(self.servers) and self.chunks in ("pinned", "complete")
+
+
 class BackupStatus(Part, frozen=True, array_like=True):
     """The leader's view of the newest metadata backup.
 
@@ -58,6 +76,7 @@ class BackupStatus(Part, frozen=True, array_like=True):
     error: str = ""  # why the last attempt failed
     foreign: BackupFile | None = None  # the newest backup of another incarnation of the masters' state
     newer_copies: tuple[NewerCopy, ...] = ()  # kept until `AcceptRollback`; newest first
+    kept: tuple[KeptBackup, ...] = ()  # the backups of all incarnations, newest first
 
 
 @message(0x0720)
@@ -145,3 +164,27 @@ class ListNewerCopies(Message, frozen=True, array_like=True):
 @message(0x0A41)
 class ListNewerCopiesReply(Message, frozen=True, array_like=True):
     copies: tuple[NewerCopy, ...]
+    examined: tuple[BackupFile, ...] = ()  # loaded and compared; newer only if they are in `copies`
+
+
+@message(0x0A42)
+class FindChunks(Message, frozen=True, array_like=True):
+    """Ask a chunk server which of these replicas it lacks. Length 0 stands for a tail, whether open or sealed."""
+
+    token: bytes
+    replicas: tuple[ReplicaReport, ...]
+
+
+@message(0x0A43)
+class FindChunksReply(Message, frozen=True, array_like=True):
+    server_id: ServerId
+    absent: tuple[int, ...]  # indexes into `replicas`
+    has_failed_disk: bool = False  # an absent replica may be on that disk
+
+
+@message(0x0A44)
+class RemoveBackup(Message, frozen=True, array_like=True):
+    """Ask the leader to delete a backup from all chunk servers. Reply: Done."""
+
+    backup_id: str
+    is_forced: bool = False  # even if it may be the last copy of a namespace that the masters lost

@@ -49,7 +49,7 @@ GRACE_S = 600
 
 
 def test_backups_are_taken_on_schedule_and_replace_each_other(tmp_path: Path) -> None:
-    with BackupCluster(tmp_path, chunk_servers=4, backup_interval_s=1000.0) as cluster:
+    with BackupCluster(tmp_path, chunk_servers=4, backup_interval_s=1000.0, backup_count=1) as cluster:
         cluster.pass_time(100)
         cluster.pass_time(100)
         assert (cluster.leader.backups.status().state, cluster.stored_backups()) == ("empty", {})
@@ -144,7 +144,7 @@ def test_export_pins_its_chunks_until_export_keep_ends_or_the_cluster_is_full(tm
 
 @pytest.mark.parametrize("fault", ["dead", "damaged", "deleted", "draining"])
 def test_lost_copy_of_the_backup_is_replaced(tmp_path: Path, fault: str) -> None:
-    with BackupCluster(tmp_path, chunk_servers=4) as cluster, cluster.client() as client:
+    with BackupCluster(tmp_path, chunk_servers=4, backup_count=1) as cluster, cluster.client() as client:
         files = {"/a": cluster.put("/a")}
         backup = cluster.take_backup()
         name = min(cluster.stored_backups())
@@ -206,7 +206,7 @@ def test_backup_of_another_incarnation_is_kept_and_makes_the_restore_ask(tmp_pat
         foreign = msgspec.structs.replace(own, taken_ms=own.taken_ms - 1, incarnation=own.incarnation ^ 1)
         os.link(backup_path(tmp_path / "c1", own), backup_path(tmp_path / "c1", foreign))
         newest = cluster.take_backup()
-        assert set(cluster.stored_backups()["c1"]) == {foreign, newest}
+        assert set(cluster.stored_backups()["c1"]) == {foreign, own, newest}
         assert cluster.leader.backups.status().foreign == foreign
         with pytest.raises(errors.Conflict, match="started with an empty namespace"):
             cluster.restored_state()
@@ -358,7 +358,7 @@ class Crash:
 @pytest.mark.long
 def test_leader_crash_at_every_step_of_a_backup_loses_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     crash, outcomes = Crash(monkeypatch), set()
-    with BackupCluster(tmp_path, backup_interval_s=100.0, garbage_grace_s=0.0) as cluster:
+    with BackupCluster(tmp_path, backup_interval_s=100.0, garbage_grace_s=0.0, backup_count=1) as cluster:
         for step in itertools.count():
             old = {"/f": cluster.put("/f")}
             cluster.take_backup()

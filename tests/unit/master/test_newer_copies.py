@@ -10,7 +10,7 @@ from dfs import errors
 from dfs.master.backup.newer_copies import ABSENT_WAIT_MS, REQUEST_FILE, request_keep
 from dfs.master.export import export_lines, load_export
 from dfs.master.raft_state import MasterState
-from dfs.master.state.backups import NEWER_COPIES_MAX
+from dfs.master.state.backups import NEWER_COPIES_MAX, KeptCopies
 from dfs.master.state.commands import AcceptNewerCopies, KeepNewerCopies
 from dfs.net import messages as m
 from tests.support.in_process.backups import BackupCluster
@@ -79,7 +79,8 @@ def test_leader_finds_a_newer_backup_and_keeps_it_restorable(tmp_path: Path, lev
         files = {"/a": cluster.put("/a")}
         cluster.take_backup()
         older = imported(cluster.leader.state)
-        older.parts.level = level
+        if level == 3:
+            older.parts.level, older.parts.kept_copies = level, KeptCopies()
         files["/b"] = cluster.put("/b")
         newer = cluster.take_backup()
         cluster.install(older)
@@ -90,8 +91,10 @@ def test_leader_finds_a_newer_backup_and_keeps_it_restorable(tmp_path: Path, lev
             cluster.lead(leader)
             cluster.pass_time(GRACE_S + 1)
             assert (newer_copies(cluster), cluster.restored_files(newer)) == ((newer.as_newer_copy(),), files)
+        with cluster.client() as client, pytest.raises(errors.Conflict, match="newer than the restored state"):
+            client.admin.delete_backup(newer.id, force=True)
         if level == 3:
-            assert not cluster.leader.state.kept_copies.newer, "the previous release cannot read this table"
+            assert cluster.leader.state.kept_copies == KeptCopies(), "the previous release cannot read this table"
             with pytest.raises(errors.Conflict, match="finish-upgrade"):
                 accept(cluster)
             cluster.run(cluster.leader.upgrade.raise_level("a test"))
@@ -99,6 +102,9 @@ def test_leader_finds_a_newer_backup_and_keeps_it_restorable(tmp_path: Path, lev
         cluster.lead("m2")
         cluster.pass_time(1)
         assert (newer_copies(cluster), cluster.replica_count()) == ((), 3), "/b is a stray, and /a is collected"
+        with cluster.client() as client:
+            client.admin.delete_backup(newer.id)
+        assert newer not in cluster.stored_backups()["c1"]
 
 
 def test_restore_of_the_newest_backup_keeps_nothing(tmp_path: Path) -> None:
@@ -109,6 +115,19 @@ def test_restore_of_the_newest_backup_keeps_nothing(tmp_path: Path) -> None:
             cluster.install(cluster.restored_state())
             cluster.pass_time(1)
             assert (newer_copies(cluster), cluster.leader.backups.newer.objection()) == ((), "")
+
+
+def test_later_backup_that_the_restore_has_examined_is_not_added(tmp_path: Path) -> None:
+    with BackupCluster(tmp_path) as cluster:
+        cluster.put("/a")
+        first, unchanged = cluster.take_backup(), cluster.take_backup()
+        cluster.install(cluster.restored_state(first))
+        request_keep(tmp_path / "m3", [], examined=[unchanged])
+        cluster.pass_time(1)
+        cluster.stop_master("m3")
+        cluster.lead("m2")
+        cluster.pass_time(1)
+        assert newer_copies(cluster) == ()
 
 
 def test_unreadable_request_counts_as_a_newer_copy(tmp_path: Path) -> None:
