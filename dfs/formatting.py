@@ -3,15 +3,25 @@
 from __future__ import annotations
 
 import shlex
+import time
+from collections.abc import Iterable
 
 from dfs.paths import encode_name
 
+NAMES_MAX = 8  # names listed in one message
 _BINARY_UNITS = "KMGTPE"
 
 
 def count_text(count: int, noun: str, plural: str = "") -> str:
     """Format a count with its noun, as in `1 file` or `2 files`; `plural` defaults to the noun plus an s."""
     return f"{count} {noun if count == 1 else plural or noun + 's'}"
+
+
+def names_text(names: Iterable[str]) -> str:
+    """Format a sorted list of names, as in `c1, c2 and 5 more`."""
+    found = sorted(names)
+    more = f" and {len(found) - NAMES_MAX} more" if len(found) > NAMES_MAX else ""
+    return ", ".join(found[:NAMES_MAX]) + more
 
 
 def size_text(size: float) -> str:
@@ -53,6 +63,11 @@ def duration_text(seconds: float) -> str:
     if whole < 86400:
         return f"{whole // 3600}h{whole % 3600 // 60:02d}m"
     return f"{whole // 86400}d{whole % 86400 // 3600:02d}h"
+
+
+def utc_time(time_ms: int) -> str:
+    """Format a timestamp for JSON: ISO 8601 in UTC, with milliseconds."""
+    return f"{time.strftime('%Y-%m-%dT%H:%M:%S', time.gmtime(time_ms // 1000))}.{time_ms % 1000:03d}Z"
 
 
 def shell_quote(name: str) -> str:

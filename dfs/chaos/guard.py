@@ -7,15 +7,21 @@ the run did not cause aborts it.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
-from dataclasses import dataclass
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, replace
 
 from dfs.chaos.scenario import Fault, FaultKind
 from dfs.formatting import count_text
+from dfs.health.codes import Code
+from dfs.health.diagnosis import diagnose
+from dfs.health.findings import Finding
+from dfs.health.observation import Observation
+from dfs.health.selections import CHAOS_AWAITS, CHAOS_REFUSES
 
 UNRESPONSIVE_S_MAX = 10.0  # how long a master without an injected fault may be unresponsive
 SINGLE_S_MAX = 15.0  # how long a chunk may have one replica; a write during a fault can briefly leave only one
 STATUS_AGE_S_MAX = 30.0  # how long the run may go without a status from a leader; far longer than any election
+_VOTING = ("leader", "follower")
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,7 +40,6 @@ class ServerView:
     name: str
     state: str
     mode: str = ""
-    has_bad_disk: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,6 +58,7 @@ class ClusterView:
     single: int = 0  # chunks awaiting repair with one live replica
     single_s: float = 0.0  # how long `single` has been nonzero
     status_age_s: float = 0.0
+    findings: Sequence[Finding] = ()
 
     @property
     def leader(self) -> str:
@@ -65,6 +71,28 @@ class ClusterView:
         return len(self.masters) // 2 + 1
 
 
+def view_of(at_s: float, seen: Observation, unresponsive_s: Mapping[str, float]) -> ClusterView:
+    """Summarize an observation. `unresponsive_s` says for how long each unresponsive master has not replied."""
+    masters = [MasterView(master.name, master.role) for master in seen.masters]
+    masters += [MasterView(master.name, "", unresponsive_s[master.name]) for master in seen.unresponsive]
+    servers = [ServerView(server.info.name, server.state, server.mode) for server in seen.servers]
+    view = ClusterView(
+        at_s,
+        tuple(sorted(masters, key=lambda master: master.name)),
+        tuple(sorted(servers, key=lambda server: server.name)),
+        findings=diagnose(seen).findings,
+    )
+    if (status := seen.cluster) is None:
+        return view
+    return replace(
+        view,
+        replication=status.replication,
+        under_replicated=status.space.under_replicated_live,
+        missing=status.space.missing,
+        single=status.healing.waiting[1] if status.healing.is_surveyed else 0,
+    )
+
+
 @dataclass(frozen=True, slots=True)
 class LeastReplicated:
     """The existing file whose chunk has the fewest live replicas. `path` is empty if the cluster has no chunks."""
@@ -73,33 +101,20 @@ class LeastReplicated:
     replicas: int = 0
 
 
-def health_problems(view: ClusterView, faulted: Collection[str] = ()) -> list[str]:
-    """Return the reasons why the cluster is not healthy.
+def health_problems(view: ClusterView, faulted: Collection[str] = (), ignored: Collection[Code] = ()) -> list[str]:
+    """Return the reasons why the cluster is not ready for a fault, except findings with an `ignored` code.
 
     Nodes in `faulted` have an injected fault and are ignored, as is the under-replication that they cause.
     """
-    masters = [master for master in view.masters if master.name not in faulted]
-    servers = [server for server in view.servers if server.name not in faulted]
-    found = [
-        f"master {master.name} {f'is {master.role}' if master.role else 'does not respond'}"
-        for master in masters
-        if master.role not in ("leader", "follower")
-    ]
-    if not view.leader:
-        return [*found, "there is no leader"]
-    if view.status_age_s > 0:
-        return [*found, "the leader does not respond"]
+    codes = CHAOS_AWAITS.difference(ignored)
+    if any(server.name in faulted for server in view.servers):
+        codes -= {Code.CHUNKS_UNDER_REPLICATED}
+    found = [finding.summary for finding in view.findings if finding.code in codes and finding.node not in faulted]
     found += [
-        f"chunk server {server.name} is {server.state}" for server in servers if server.state not in ("alive", "slow")
+        f"chunk server {it.name} is in mode {it.mode}" for it in view.servers if it.mode and it.name not in faulted
     ]
-    found += [f"chunk server {server.name} is in mode {server.mode}" for server in servers if server.mode]
-    found += [f"chunk server {server.name} has a failed disk" for server in servers if server.has_bad_disk]
-    if not view.servers:
-        found.append("no chunk server has registered")
-    if view.missing:
-        found.append(f"{count_text(view.missing, 'chunk has', 'chunks have')} no live replica")
-    if view.under_replicated and len(servers) == len(view.servers):
-        found.append(f"{count_text(view.under_replicated, 'chunk is', 'chunks are')} under-replicated")
+    if not found and not (view.leader and all(it.role in _VOTING or it.name in faulted for it in view.masters)):
+        return ["the masters have not agreed on a leader"]
     return found
 
 
@@ -107,7 +122,7 @@ def refusals(
     view: ClusterView, kinds: Collection[FaultKind], servers_max: int, least_replicated: LeastReplicated
 ) -> list[str]:
     """Return the reasons why a chaos run that injects these kinds of faults must not start on this cluster."""
-    found = health_problems(view)
+    found = health_problems(view) + [finding.summary for finding in view.findings if finding.code in CHAOS_REFUSES]
     if any(kind.target.is_master for kind in kinds) and len(view.masters) - 1 < view.quorum:
         found.append(
             f"a cluster with {count_text(len(view.masters), 'master')} loses its quorum if one fails; use --fault to"

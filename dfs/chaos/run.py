@@ -15,7 +15,7 @@ from functools import partial
 
 from dfs.chaos import guard
 from dfs.chaos.clients import Clients
-from dfs.chaos.guard import ClusterView, LeastReplicated, MasterView, ServerView
+from dfs.chaos.guard import ClusterView, LeastReplicated, view_of
 from dfs.chaos.journal import Journal
 from dfs.chaos.nodes import Node
 from dfs.chaos.scenario import Fault, Target
@@ -24,8 +24,8 @@ from dfs.client import ClusterAccess, DfsClient
 from dfs.client.fsck import classify_chunk
 from dfs.config import ClusterConfig
 from dfs.errors import DfsError
+from dfs.health.collector import observe
 from dfs.net.messages import GetClusterStatusReply
-from dfs.net.parts import MasterStatus
 
 TICK_S = 0.05
 POLL_TIMEOUT_S = 3.0  # a paused master delays a poll by this long
@@ -44,7 +44,7 @@ class Monitor:
     def __init__(self, config: ClusterConfig) -> None:
         self.crash: Exception | None = None
         self._client = DfsClient(ClusterAccess.from_config(config), timeout_s=POLL_TIMEOUT_S)
-        self._names = {master.address: master.name for master in config.masters}
+        self._config = config
         self._last_reply_s: dict[str, float] = {}
         self._status: GetClusterStatusReply | None = None
         self._status_s = time.monotonic()
@@ -77,42 +77,21 @@ class Monitor:
     def look(self) -> ClusterView:
         """Query every master for its role, and the leader for the state of the servers and chunks."""
         begun_s, least_s = time.monotonic(), POLL_TIMEOUT_S / 1000  # nonzero, because 0 means responsive
-        masters = []
-        for answer in self._client.master_statuses():
-            if isinstance(answer, MasterStatus):
-                self._last_reply_s[answer.name] = begun_s
-                masters.append(MasterView(answer.name, answer.role))
-            else:
-                name = self._names.get(answer[0], answer[0])
-                unresponsive_s = begun_s - self._last_reply_s.setdefault(name, begun_s)
-                masters.append(MasterView(name, "", max(unresponsive_s, least_s)))
-        view = ClusterView(begun_s, tuple(sorted(masters, key=lambda master: master.name)))
-        try:
-            if not any(master.role == "leader" for master in masters):
-                raise DfsError("there is no leader")
-            self._status, self._status_s = self._client.cluster_status(), begun_s
-        except DfsError:
-            view = replace(view, status_age_s=max(begun_s - self._status_s, least_s))
-        if self._status is None:
-            return view
-        view = _with_servers(view, self._status)
+        seen = observe(self._client, self._config, awaits_election=False)
+        self._last_reply_s |= {master.name: begun_s for master in seen.masters}
+        unresponsive_s = {
+            master.name: max(begun_s - self._last_reply_s.setdefault(master.name, begun_s), least_s)
+            for master in seen.unresponsive
+        }
+        if seen.cluster is not None:
+            self._status, self._status_s = seen.cluster, begun_s
+        view = view_of(begun_s, replace(seen, cluster=self._status), unresponsive_s)
         self._single_since_s = (self._single_since_s or begun_s) if view.single else None
-        return replace(view, single_s=begun_s - self._single_since_s if self._single_since_s else 0.0)
-
-
-def _with_servers(view: ClusterView, status: GetClusterStatusReply) -> ClusterView:
-    servers = [
-        ServerView(server.info.name, server.state, server.mode, any(disk.state == "failed" for disk in server.disks))
-        for server in status.servers
-    ]
-    return replace(
-        view,
-        servers=tuple(sorted(servers, key=lambda server: server.name)),
-        replication=status.replication,
-        under_replicated=status.space.under_replicated_live,
-        missing=status.space.missing,
-        single=status.healing.waiting[1] if status.healing.is_surveyed else 0,
-    )
+        return replace(
+            view,
+            single_s=begun_s - self._single_since_s if self._single_since_s else 0.0,
+            status_age_s=0.0 if seen.cluster is not None else max(begun_s - self._status_s, least_s),
+        )
 
 
 def find_least_replicated(client: DfsClient) -> LeastReplicated:

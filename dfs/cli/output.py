@@ -5,18 +5,14 @@ from __future__ import annotations
 import json
 import os
 import re
-import stat
 import sys
 import time
 import unicodedata
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
-from dfs import formatting
+from dfs import documents, formatting
 from dfs.paths import decode_name, encode_name
-
-if TYPE_CHECKING:
-    from dfs.net.parts import FileStatus
 
 # Control characters, invisible and direction-changing format characters, line separators, lone surrogates.
 _CONTROLS: Final = (
@@ -30,13 +26,6 @@ _UNSAFE_NAME: Final = re.compile(f"[{_CONTROLS}{_BYTES}\\\\]")
 _UNSAFE_TEXT: Final = re.compile(f"[{_CONTROLS}{_BYTES}]")
 _UNSAFE_JSON: Final = re.compile(f"(?!\n)[{_CONTROLS}]")  # a literal newline is indentation, not part of a string
 _SHORT_ESCAPES: Final = {"\n": "\\n", "\t": "\\t", "\r": "\\r", "\\": "\\\\"}
-_TYPES: Final = {
-    stat.S_IFLNK: "link",
-    stat.S_IFIFO: "pipe",
-    stat.S_IFSOCK: "socket",
-    stat.S_IFCHR: "device",
-    stat.S_IFBLK: "device",
-}
 _COLOUR: Final = re.compile("\x1b\\[[0-9;]*m")
 COLOURS: Final = {"directory": "1;34", "good": "32", "doubtful": "33", "bad": "1;31"}
 
@@ -45,6 +34,10 @@ count_text = formatting.count_text  # re-exported, so that commands find all for
 size_text = formatting.size_text
 human_size = formatting.human_size
 duration_text = formatting.duration_text
+utc_time = formatting.utc_time
+fields = documents.fields
+type_name = documents.type_name
+file_json = documents.file_json
 
 
 def _escape(match: re.Match[str]) -> str:
@@ -125,11 +118,6 @@ def size_column(size: int, *, human: bool) -> str:
 def local_time(time_ms: int) -> str:
     """Format a timestamp in the local time zone, to the minute."""
     return time.strftime("%Y-%m-%d %H:%M", time.localtime(time_ms / 1000))
-
-
-def utc_time(time_ms: int) -> str:
-    """Format a timestamp for JSON: ISO 8601 in UTC, with milliseconds."""
-    return f"{time.strftime('%Y-%m-%dT%H:%M:%S', time.gmtime(time_ms // 1000))}.{time_ms % 1000:03d}Z"
 
 
 def sentence(text: str, indent: int = 0) -> str:
@@ -228,35 +216,3 @@ def print_json_array(values: Iterable[Any]) -> None:
             array.add(value)
     finally:
         array.close()
-
-
-def fields(value: object, names: str) -> dict[str, Any]:
-    """Return the attributes of `value` listed in the space-separated `names` as a dict."""
-    return {name: getattr(value, name) for name in names.split()}
-
-
-def type_name(status: FileStatus) -> str:
-    """Return file, directory, link, pipe, socket or device."""
-    return _TYPES.get(status.mode & ~0o7777) or status.kind.name.lower()
-
-
-def file_json(status: FileStatus, path: str) -> dict[str, Any]:
-    """Return the stable JSON representation of the file or directory at the absolute `path`."""
-    return {
-        "path": path,
-        "name": path.rpartition("/")[2],
-        "type": type_name(status),
-        "mtime": utc_time(status.mtime_ms),
-        **fields(status, "mtime_ms size stored_size inode version replication"),
-        **fields(status, "extent_count file_count directory_count"),
-        **(_attributes_json(status) if status.mode else {}),
-    }
-
-
-def _attributes_json(status: FileStatus) -> dict[str, Any]:
-    link = {"link": decode_name(status.link)} if status.link else {}
-    return {
-        "mode": f"{status.mode & 0o7777:04o}",
-        **fields(status, "uid gid mtime_us ctime_us mtime_ns link_count hole_size"),
-        **link,
-    }

@@ -44,7 +44,6 @@ def web_command(
         click.echo(f"{origin(listen.rpartition(':')[2])}/#login={links.create()}")
         return
 
-    from dfs.cli.web_documents import CliDocuments
     from dfs.http.server import ServerOptions, serve
     from dfs.web.dashboard import Dashboard
 
@@ -58,7 +57,7 @@ def web_command(
         role="web", address=listen, certificate=certificate, private_key=private_key, allows_plaintext=plain
     )
     log.configure("web", "supervisor", "info", None)
-    serve(partial(Dashboard, client, CliDocuments(cli.find_config()), listen, public), options, announce)
+    serve(partial(Dashboard, client, cli.find_config(), listen, public), options, announce)
 
 
 def _browser_host(listen: str) -> str:

@@ -6,7 +6,6 @@ import enum
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
 
 from dfs import paths
 from dfs.client.rpc.connections import ChannelPool, exchange
@@ -17,6 +16,9 @@ from dfs.ids import ChunkHandle, ServerId
 from dfs.net import messages as m
 from dfs.net.blocking import expect
 from dfs.net.parts import ServerInfo, SurveyedChunk
+from dfs.net.probes import PROBE_PINGS, NodeAnswer, probe_failure
+
+__all__ = ["Finding", "Findings", "Inspection", "NodeAnswer"]
 
 VERIFY_TIMEOUT_S = 120.0  # for one replica; allows for the largest chunk on a slow, busy disk
 VERIFY_SERVERS_MAX = 32  # chunk servers that verify concurrently, one replica each
@@ -40,22 +42,6 @@ class Finding(enum.Enum):
 
 
 Findings = dict[tuple[ChunkHandle, ServerId], Finding]
-
-
-@dataclass(frozen=True, slots=True)
-class NodeAnswer:
-    """The reply of the node at `address` to a ping, or the `error` if the ping failed.
-
-    `clock_offset_s` is the node's wall clock minus the client's, accurate to ±`clock_error_s`.
-    """
-
-    address: str
-    node: str = ""
-    role: str = ""
-    version: str = ""
-    clock_offset_s: float | None = None
-    clock_error_s: float = 0.0
-    error: DfsError | None = None
 
 
 class Inspection(Caller):
@@ -186,6 +172,26 @@ class Inspection(Caller):
             return []
         with ThreadPoolExecutor(min(len(wanted), NODES_MAX), "dfs-ping") as executor:
             return [*executor.map(lambda address: self._ping(address, timeout_s), wanted)]
+
+    def probe(self, servers: Mapping[str, str], timeout_s: float) -> dict[str, str]:
+        """Test the network path to the chunk servers, given as addresses by name, concurrently.
+
+        Return the failures by name: `connection`, or `large_packets` if only small messages get through.
+        """
+
+        def probe(address: str) -> str:
+            deadline, ping = Deadline.after(timeout_s), None
+            try:
+                with self._pool.channel(address, deadline) as channel:
+                    for ping in PROBE_PINGS:
+                        exchange(channel, ping, deadline)
+            except DfsError as error:
+                return probe_failure(error, ping)
+            return ""
+
+        with ThreadPoolExecutor(NODES_MAX, "dfs-probe") as executor:
+            failures = zip(servers, executor.map(probe, servers.values()), strict=True)
+            return {name: failure for name, failure in failures if failure}
 
     def transport(self, nodes: Mapping[str, str], timeout_s: float) -> dict[str, m.TransportStatus | DfsError]:
         """Ask the nodes, given as addresses by name, about their encryption and secrets. `timeout_s` covers all."""

@@ -19,8 +19,8 @@ from dfs.clock import Deadline
 from dfs.config import ClusterConfig
 from dfs.errors import AlreadyExists, ConfigError, DeadlineExceeded, DfsError, InvalidArgument, Overloaded
 from dfs.formatting import shell_quote
-from dfs.local.findings import exit_reason_in, group_by_message, join_failure_in
 from dfs.local.health import masters_with_leader, wait_until_healthy
+from dfs.local.log_reasons import exit_reason_in, group_by_message, join_failure_in
 from dfs.local.ports import other_port_prefix
 from dfs.local.process import ProcessIdentity, spawn
 from dfs.local.progress import StartupWatch
@@ -310,3 +310,11 @@ class LocalCluster:
             except BlockingIOError:
                 raise Overloaded(f"another dfs up or down is running in {self.config.run_dir}; try again") from None
             yield
+
+
+def local_log_reasons(config: ClusterConfig | None) -> dict[str, str]:
+    """Return `LocalCluster.log_reasons`, or nothing without a cluster.ini or if the cluster belongs to another user."""
+    try:
+        return {} if config is None else LocalCluster(config).log_reasons()
+    except (DfsError, OSError):
+        return {}

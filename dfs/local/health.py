@@ -1,8 +1,7 @@
 """Wait for a cluster to become healthy, and describe why it is not.
 
-A cluster is healthy when the expected masters agree on a leader and every expected chunk server sends heartbeats and
-responds to pings. It is settled when, in addition, no effect of an earlier start or failure is still pending.
-`check_state` verifies that the masters' metadata belongs to the stored chunks.
+Only the `wanted` nodes are expected to run, so findings about the others are ignored. The cluster is settled when, in
+addition, no effect of an earlier start or failure is still pending.
 """
 
 from __future__ import annotations
@@ -15,11 +14,18 @@ from dfs.chunk.backups import backups_in
 from dfs.client import ClusterAccess, DfsClient
 from dfs.clock import Deadline
 from dfs.config import ClusterConfig
-from dfs.errors import AuthenticationFailed, DeadlineExceeded, DfsError
+from dfs.errors import DeadlineExceeded, DfsError
 from dfs.feature_level import LEVEL_FIRST
 from dfs.formatting import count_text
-from dfs.local import state_findings
-from dfs.local.cluster_findings import LEADERLESS_MASTER_HINT, full_text, leaderless_masters
+from dfs.health.checks.nodes import Upgrade
+from dfs.health.checks.servers import unregistered_servers
+from dfs.health.checks.state import may_be_missing
+from dfs.health.codes import Code
+from dfs.health.collector import Extra, observe
+from dfs.health.diagnosis import Diagnosis, diagnose
+from dfs.health.findings import Finding
+from dfs.health.observation import Observation
+from dfs.health.selections import SETTLED_AWAITS, STATUS_EXPLAINS, UP_AWAITS, UP_REPORTS
 from dfs.net.messages import GetClusterStatusReply, TransportStatus
 from dfs.net.parts import MasterStatus
 
@@ -44,9 +50,7 @@ def wait_until_healthy(
     wait_s = deadline.remaining_s()
     with DfsClient(ClusterAccess.from_config(config), timeout_s=_CALL_TIMEOUT_S) as client:
         while True:
-            missing = describe_missing(config, wanted, client)
-            if missing is None and must_settle:
-                missing = describe_unsettled(config, wanted, client)
+            missing = describe_missing(config, wanted, client, must_settle=must_settle)
             if check():
                 deadline = Deadline.after(wait_s)
             if missing is None:
@@ -65,19 +69,21 @@ def masters_with_leader(config: ClusterConfig) -> frozenset[str]:
     return frozenset(master.name for master in found if master.leader in leaders)
 
 
-def check_state(config: ClusterConfig, client: DfsClient, wait_s: float = REPORT_WAIT_S) -> None:
-    """Raise `DfsError` if the masters are running without the metadata for the chunks that the servers hold."""
+def check_started(config: ClusterConfig, client: DfsClient, wait_s: float = REPORT_WAIT_S) -> list[str]:
+    """Describe the problems of a cluster that has started, such as failed disks.
+
+    Raise `DfsError` if the masters are running without the metadata for the chunks that the servers hold.
+    """
     deadline = Deadline.after(wait_s)
     while True:
-        cluster = client.cluster_status()
-        if state_findings.is_state_missing(cluster):
-            raise DfsError(
-                f"{state_findings.missing_state_text(cluster)}."
-                f" To recover, {state_findings.recovery_text(config.masters)}"
-            )
+        diagnosis = diagnose(observe(client, config))
+        if (cluster := diagnosis.seen.cluster) is None:
+            raise diagnosis.seen.error or DfsError("the leader does not respond")
+        if missing := diagnosis.select({Code.STATE_MISSING}):
+            raise DfsError(f"{missing[0].what}. To recover, {missing[0].todo}")
         is_backup_unseen = cluster.backup.state == "empty" and not cluster.is_imported and _has_local_backup(config)
-        if deadline.has_passed or not (is_backup_unseen or state_findings.may_be_missing(cluster)):
-            return
+        if deadline.has_passed or not (is_backup_unseen or may_be_missing(cluster)):
+            return [_describe(finding) for finding in diagnosis.select(UP_REPORTS)]
         time.sleep(POLL_INTERVAL_S)
 
 
@@ -87,74 +93,68 @@ def _has_local_backup(config: ClusterConfig) -> bool:
     return False
 
 
-def describe_disks(config: ClusterConfig, client: DfsClient) -> list[str]:
-    """Describe failed and full disks, which do not prevent a chunk server from starting."""
-    status = client.cluster_status()
-    found = [
-        f"disk {disk.path} of chunk server {server.info.name} is {disk.state}: {disk.reason}"
-        for server in status.servers
-        for disk in server.disks
-        if disk.state != "ok"
-    ]
-    return [*found, *filter(None, [full_text(status, config)])]
+def _describe(finding: Finding) -> str:
+    if finding.code in (Code.DISK_FAILED, Code.DISK_FULL):
+        return f"{finding.summary}: {finding.what.partition(': ')[2]}"
+    if finding.code is Code.MASTER_REJECTS_CLIENT:
+        why = "the secret or the cluster name in cluster.ini has changed since the master started"
+        return f"{finding.summary}: {why}; run `dfs down`, then `dfs up`"
+    is_explained = finding.code in STATUS_EXPLAINS or finding.code is Code.MASTER_ISOLATED
+    return f"{finding.summary}; {finding.todo}" if is_explained else finding.summary
 
 
-def describe_missing(config: ClusterConfig, wanted: Collection[str], client: DfsClient) -> str | None:
-    """Return why the `wanted` nodes are not healthy, or None if they are."""
-    names = {master.address: master.name for master in config.masters}
-    leaders: dict[str, str] = {}
-    found: list[MasterStatus] = []
-    for answer in client.master_statuses():
-        if isinstance(answer, MasterStatus):
-            leaders[answer.name] = answer.leader
-            found.append(answer)
-        else:
-            address, error = answer
-            if names.get(address) in wanted and isinstance(error, AuthenticationFailed):
-                why = "the secret or the cluster name in cluster.ini has changed since the master started"
-                return f"master {names[address]} rejects this client: {why}; run `dfs down`, then `dfs up`"
-            if names.get(address) in wanted:
-                return f"master {names[address]} does not respond ({error})"
-    masters = [name for name in names.values() if name in wanted]
-    if (members := client.inspection.members()) is not None:  # ignore masters that are removed or not added yet
-        voters = [member.name for member in members.members if member.is_voter]
-        masters = [name for name in voters if name in wanted or (members.version and name in leaders)]
-    leading = {leaders.get(name, "") for name in masters}
-    if len(leading) != 1 or "" in leading or not leading <= set(masters):
-        seen = ", ".join(f"{name} follows {leaders.get(name) or 'no leader'}" for name in masters)
-        empty = state_findings.empty_masters_text(found, config.masters)
-        todo = empty or (LEADERLESS_MASTER_HINT if leaderless_masters(found) else "")
-        return f"the masters have no common leader ({seen}){f'; {todo}' if todo else ''}"
+def describe_missing(
+    config: ClusterConfig, wanted: Collection[str], client: DfsClient, *, must_settle: bool = False
+) -> str | None:
+    """Return why the `wanted` nodes are not healthy or, with `must_settle`, not settled; otherwise None."""
+    # The leader reports a server as alive until it has missed several heartbeats, so ping each server too.
     servers = {server.name for server in config.chunk_servers if server.name in wanted}
-    if not servers:
-        return None
-    try:
-        cluster = client.cluster_status()
-    except DfsError as error:
-        return f"the leader does not respond ({error})"
-    absent = sorted(servers - {one.info.name for one in cluster.servers if one.state in ("alive", "slow")})
-    if absent:
-        return f"the leader receives no heartbeat from chunk server {', '.join(absent)}"
-    # The leader reports a server as alive until `dead_after` has passed, so ping each server too.
-    addresses = {server.address: server.name for server in config.chunk_servers if server.name in servers}
-    for pong in client.inspection.ping(addresses, _CALL_TIMEOUT_S):
-        if pong.error is not None:
-            return f"chunk server {addresses[pong.address]} does not respond ({pong.error})"
-    if len(found) == len(config.masters) and state_findings.is_bootstrapping(found, cluster):
+    seen = observe(client, config, Extra.PINGS, pinged=servers, awaits_election=False)
+    masters = _expected_masters(config, seen, wanted)
+    codes = UP_AWAITS | SETTLED_AWAITS if must_settle else UP_AWAITS
+    if found := _concerning(diagnose(seen), codes, masters | servers):
+        return "; ".join(map(_describe, found))
+    following = {master.name: master.leader for master in seen.masters if master.name in masters}
+    if seen.cluster is None or seen.leader is None or set(following.values()) != {seen.leader.name}:
+        leaders = ", ".join(f"{name} follows {leader or 'no leader'}" for name, leader in following.items())
+        return f"the masters have no common leader ({leaders})"
+    if servers and len(seen.masters) == len(config.masters) and _is_bootstrapping(seen, seen.cluster):
         return "the masters are still setting the feature level of the new cluster"
-    return None
+    if not must_settle:
+        return None
+    stopped = {server.name for server in config.chunk_servers} - servers
+    return pending_healing(seen.cluster, stopped) or _pending_level(config, wanted, client, seen)
 
 
-def describe_unsettled(config: ClusterConfig, wanted: Collection[str], client: DfsClient) -> str | None:
-    """Return what is still changing in a healthy cluster in which only the `wanted` nodes run, or None."""
-    try:
-        cluster = client.cluster_status()
-    except DfsError as error:
-        return f"the leader does not respond ({error})"
-    if pending := pending_healing(cluster, {node.name for node in config.chunk_servers} - set(wanted)):
-        return pending
-    masters = [answer for answer in client.master_statuses() if isinstance(answer, MasterStatus)]
-    level = max((master.state_level for master in masters), default=LEVEL_FIRST)
+def _expected_masters(config: ClusterConfig, seen: Observation, wanted: Collection[str]) -> set[str]:
+    """Return the masters that must follow the leader. This excludes those that are removed or not added yet."""
+    if (members := seen.members) is None:
+        return {master.name for master in config.masters if master.name in wanted}
+    added = {master.name for master in seen.masters} if members.version else set()
+    return {member.name for member in members.members if member.is_voter and member.name in {*wanted, *added}}
+
+
+def _concerning(diagnosis: Diagnosis, codes: Collection[Code], nodes: Collection[str]) -> list[Finding]:
+    """Return the findings with these codes that are about one of `nodes` or about the whole cluster."""
+    found = [finding for finding in diagnosis.select(codes) if not finding.node or finding.node in nodes]
+    if not any(name in nodes for name in unregistered_servers(diagnosis.seen)):
+        return [finding for finding in found if finding.code is not Code.SERVER_UNREGISTERED]
+    return found
+
+
+def _is_bootstrapping(seen: Observation, cluster: GetClusterStatusReply) -> bool:
+    """Return whether a new cluster is about to move to the newest feature level.
+
+    Storing anything before then would keep it at level 1. Every master must have responded. If a node is older or
+    down, the cluster stays at its current level.
+    """
+    is_new = cluster.level > max(master.state_level for master in seen.masters)  # the leader reports the target level
+    all_alive = all(server.state == "alive" for server in cluster.servers)
+    return is_new and all_alive and not Upgrade.of(seen, cluster.level).older
+
+
+def _pending_level(config: ClusterConfig, wanted: Collection[str], client: DfsClient, seen: Observation) -> str | None:
+    level = max((master.state_level for master in seen.masters), default=LEVEL_FIRST)
     nodes = {name: config.nodes[name].address for name in wanted}
     for name, reply in client.inspection.transport(nodes, _CALL_TIMEOUT_S).items():
         if level > LEVEL_FIRST and isinstance(reply, TransportStatus) and 0 <= reply.known_level < level:

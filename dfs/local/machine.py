@@ -1,6 +1,6 @@
 """Inspect this machine's data directories, disks, resource limits and memory, in bounded time and leaving no files.
 
-dfs.local.machine_findings evaluates the results.
+dfs.health.checks.machine evaluates the results.
 """
 
 from __future__ import annotations
@@ -16,8 +16,8 @@ from statistics import median
 
 from dfs.config import ClusterConfig, split_address
 from dfs.errors import DfsError
+from dfs.health.checks.machine import DirectoryFacts, MachineFacts
 from dfs.local.cluster import LocalCluster
-from dfs.local.machine_findings import DirectoryFacts, MachineFacts
 from dfs.net.sockets import NAME_WAIT_S, is_own_address, loopback_address_of
 
 SYNC_ROUNDS = 25  # fsync calls per measurement

@@ -375,6 +375,8 @@ class MasterStatus(Part, frozen=True, array_like=True):
     state_level: int = 1  # the feature level of its replicated state
     clock_ms: int = 0  # its wall-clock time when it replied; 0 from older masters
     excluded: str = ""  # why it serves nothing, if its origin or state checksum differs from the other masters'
+    disk_capacity: int = 0  # of the disk that holds its data directory; 0 if unknown
+    disk_free: int = 0
 
 
 class BalanceStatus(Part, frozen=True, array_like=True):
@@ -445,6 +447,7 @@ class ServerStatus(Part, frozen=True, array_like=True):
     unexpected_count: int = 0  # unexpected exceptions logged since the daemon started
     level: int = 1  # the highest feature level that the daemon supports
     clock_ahead_ms: int = 0  # how far its clock is ahead of the cluster's; negative if behind
+    probe_failure: str = ""  # why the leader cannot reach it despite its heartbeats: connection or large_packets
 
 
 class SpaceStatus(Part, frozen=True, array_like=True):

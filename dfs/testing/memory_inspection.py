@@ -41,6 +41,7 @@ class MemoryInspection:
     transports: Mapping[str, TransportStatus | DfsError] = field(default_factory=dict)  # by node name
     broken: DfsError | None = None  # raised by `survey` after its first page
     failure: DfsError | None = None  # raised by `report`
+    probe_failures: Mapping[str, str] = field(default_factory=dict)  # by chunk server name
 
     def members(self) -> None:
         """Report no list of masters, so that cluster.ini applies."""
@@ -93,6 +94,9 @@ class MemoryInspection:
 
     def transport(self, nodes: Mapping[str, str], _timeout_s: float) -> dict[str, TransportStatus | DfsError]:
         return {name: self.transports.get(name, TransportStatus(False, True, ((0, b""),), 0, ())) for name in nodes}
+
+    def probe(self, servers: Mapping[str, str], _timeout_s: float) -> dict[str, str]:
+        return {name: self.probe_failures[name] for name in servers if name in self.probe_failures}
 
     def ping(self, addresses: Iterable[str], _timeout_s: float) -> list[NodeAnswer]:
         """Return the configured `answers`; all other addresses fail with `ConnectionFailed`."""

@@ -1,30 +1,12 @@
-"""The JSON documents that the dashboard shares with the `--json` options. dfs.cli, a higher layer, builds them."""
+"""The former location of `Json`, and the type of the dashboard's path of cluster.ini."""
 
 from __future__ import annotations
 
-from typing import Any, NamedTuple, Protocol, TypeAlias
+from pathlib import Path
+from typing import TypeAlias
 
-from dfs.client import DfsClient
-from dfs.net.messages import GetClusterStatusReply
-from dfs.net.parts import FileStatus, QuotaStatus, TrashEntry
+from dfs.documents import Json
 
-Json: TypeAlias = dict[str, Any]
+__all__ = ["Documents", "Json"]
 
-
-class ClusterSample(NamedTuple):
-    document: Json  # the keys `status`, `df` and `findings`
-    cluster: GetClusterStatusReply | None  # None if no leader answered
-    term: int  # the highest Raft term that a master reported
-
-
-class Documents(Protocol):
-    """An implementation must be picklable."""
-
-    def cluster(self, client: DfsClient) -> ClusterSample:
-        """Query the cluster. An unreachable cluster is a result, not an error."""
-
-    def file(self, status: FileStatus, path: str) -> Json: ...
-
-    def trash_entry(self, entry: TrashEntry) -> Json: ...
-
-    def quota(self, quota: QuotaStatus) -> Json: ...
+Documents: TypeAlias = Path | None

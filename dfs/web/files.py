@@ -12,10 +12,10 @@ from urllib.parse import quote
 
 from dfs import paths
 from dfs.client import DfsFile
+from dfs.documents import Json, file_json, trash_entry_json
 from dfs.http.messages import Response
 from dfs.net.parts import Kind
 from dfs.web.calls import Call
-from dfs.web.documents import Json
 from dfs.web.sessions import Session
 
 PAGE_SIZE: Final = 100  # entries of a directory or of the trash in one response
@@ -24,7 +24,7 @@ _RESUMED: Final = re.compile(r"bytes=([0-9]{1,18})-")
 
 
 def stat(call: Call) -> Json:
-    return call.documents.file(call.client.stat(call.path), call.path)
+    return file_json(call.client.stat(call.path), call.path)
 
 
 def list_page(call: Call) -> Json:
@@ -35,21 +35,21 @@ def list_page(call: Call) -> Json:
     if status.kind is Kind.DIRECTORY:
         entries = [*call.client.list(path, after=call.query.get("after", ""), limit=PAGE_SIZE + 1)]
     return {
-        "self": call.documents.file(status, path),
-        "entries": [call.documents.file(entry, paths.join(path, entry.path)) for entry in entries[:PAGE_SIZE]],
+        "self": file_json(status, path),
+        "entries": [file_json(entry, paths.join(path, entry.path)) for entry in entries[:PAGE_SIZE]],
         "has_more": len(entries) > PAGE_SIZE,
     }
 
 
 def make_directory(call: Call) -> Json:
-    return call.documents.file(call.client.make_directory(call.path, parents="parents" in call.query), call.path)
+    return file_json(call.client.make_directory(call.path, parents="parents" in call.query), call.path)
 
 
 def upload(call: Call) -> Json:
     """Store the body as a new file, atomically. Only with `version` does it replace a file, and only that version."""
     body = cast("BinaryIO", _BodyStream(call.session, call.request.body))
     status = call.client.put(body, call.path, parents=True, version=call.number("version"))
-    return call.documents.file(status, call.path)
+    return file_json(status, call.path)
 
 
 class _BodyStream:
@@ -102,10 +102,10 @@ def trash_page(call: Call) -> Json:
     before, search = call.number("before"), call.query.get("search", "").casefold()
     older = itertools.takewhile(lambda entry: not before or entry.trash_id < before, call.client.list_trash())
     newest = deque((entry for entry in older if search in entry.path.casefold()), maxlen=PAGE_SIZE + 1)
-    entries = [call.documents.trash_entry(entry) for entry in reversed(newest)]
+    entries = [trash_entry_json(entry) for entry in reversed(newest)]
     return {"entries": entries[:PAGE_SIZE], "has_more": len(entries) > PAGE_SIZE}
 
 
 def restore(call: Call) -> Json:
     status = call.client.undelete(call.path, trash_id=call.number("trash_id"))
-    return call.documents.file(status, status.path)
+    return file_json(status, status.path)

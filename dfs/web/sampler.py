@@ -8,17 +8,24 @@ import itertools
 import threading
 import time
 from collections import deque
+from pathlib import Path
 from typing import Final, NamedTuple
 
 from msgspec.structs import asdict
 
 from dfs import paths
 from dfs.client import DfsClient
-from dfs.errors import DfsError
+from dfs.client.servers import room
+from dfs.config import load_config
+from dfs.documents import Json, df_json, file_json, quota_json
+from dfs.errors import ConfigError, DfsError
 from dfs.feature_level import LEVEL_STATISTICS
+from dfs.health.collector import Extra, observe
+from dfs.health.diagnosis import diagnose
+from dfs.health.documents import status_json
+from dfs.local.cluster import local_log_reasons
 from dfs.log import get_logger
-from dfs.net.messages import GetStatisticsReply
-from dfs.web.documents import ClusterSample, Documents, Json
+from dfs.net.messages import GetClusterStatusReply, GetStatisticsReply
 from dfs.web.errors import busy
 
 WATCHED_PAUSE_S: Final = 1.0  # between samples while a browser shows them
@@ -31,6 +38,12 @@ SPACE_ROWS_MAX: Final = 12  # of the largest directories, and of the fullest quo
 SPACE_SCAN_MAX: Final = 10_000  # entries of the root directory, and quotas, from which those are chosen
 
 log = get_logger(__name__)
+
+
+class ClusterSample(NamedTuple):
+    document: Json  # the keys `status`, `df` and `findings`
+    cluster: GetClusterStatusReply | None  # None if no leader answered
+    term: int  # the highest Raft term that a master reported
 
 
 class Reading(NamedTuple):
@@ -64,8 +77,9 @@ def history_point(before: Reading | None, now: Reading) -> Json:
 class Sampler:
     """Thread-safe. `client` holds the cluster secret and has a short timeout; the sampler closes it."""
 
-    def __init__(self, client: DfsClient, documents: Documents) -> None:
-        self._client, self._documents = client, documents
+    def __init__(self, client: DfsClient, config_path: Path | None) -> None:
+        self._client, self._config_path = client, config_path
+        self._config = None if config_path is None else load_config(config_path)
         self._latest: Reading | None = None
         self._charted: Reading | None = None
         self._history: deque[Json] = deque(maxlen=int(HISTORY_S / HISTORY_STEP_S))
@@ -115,10 +129,20 @@ class Sampler:
             ),
         )
         return {
-            "largest": [self._documents.file(entry, paths.join(paths.ROOT, entry.path)) for entry in largest],
+            "largest": [file_json(entry, paths.join(paths.ROOT, entry.path)) for entry in largest],
             "is_partial": len(entries) == SPACE_SCAN_MAX,
-            "quotas": [self._documents.quota(quota) for quota in quotas],
+            "quotas": [quota_json(quota) for quota in quotas],
         }
+
+    def _sample_cluster(self) -> ClusterSample:
+        if self._config_path is not None:
+            with contextlib.suppress(ConfigError):  # keep the last valid version while the file is being edited
+                self._config = load_config(self._config_path)
+        seen = observe(self._client, self._config, Extra.REPORT, log_reasons=local_log_reasons(self._config))
+        status, live = status_json(diagnose(seen)), [server for server in seen.servers if server.state != "dead"]
+        df = None if seen.cluster is None else df_json(seen.cluster, *room(live))
+        term = max((master.term for master in seen.masters), default=0)
+        return ClusterSample({"status": status, "df": df, "findings": status["findings"]}, seen.cluster, term)
 
     def _run(self) -> None:
         while not self._is_stopped.is_set():
@@ -133,7 +157,7 @@ class Sampler:
 
     def run_once(self) -> float:
         """Take a sample, and return the shortest pause before the next."""
-        sample, statistics, cost_s = self._documents.cluster(self._client), None, 0.0
+        sample, statistics, cost_s = self._sample_cluster(), None, 0.0
         if sample.cluster is not None and sample.cluster.level >= LEVEL_STATISTICS:
             with contextlib.suppress(DfsError):  # the leader has just failed, which the next sample shows
                 began_s = time.monotonic()

@@ -9,11 +9,12 @@ from typing import Any, Final
 import click
 from msgspec.structs import asdict
 
-from dfs.cli.cluster.status import healing_json, healing_lines, mode_text, server_json
+from dfs.cli.cluster.status import healing_lines, mode_text
 from dfs.cli.context import Cli
 from dfs.cli.group import Command, json_option, pass_cli
 from dfs.cli.output import count_text, display, duration_text, fields, line, local_time, print_json, size_text, utc_time
 from dfs.client.servers import room
+from dfs.health.documents import healing_json, server_json
 from dfs.net.messages import GetClusterStatusReply
 from dfs.net.parts import MasterStatus, ServerLoad, ServerStatus
 

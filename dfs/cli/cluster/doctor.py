@@ -1,45 +1,30 @@
 """The `doctor` command: diagnose the configuration, the local machine and the cluster.
 
-The checks are in `dfs.local`: the `*_findings` modules evaluate what `machine` measures.
+The checks are in dfs.health.checks.
 """
 
 from __future__ import annotations
 
-import contextlib
 from collections import Counter
-from collections.abc import Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
-from dataclasses import replace
+from collections.abc import Iterator
 from typing import Any, Final
 
 import click
 
-from dfs import __version__
 from dfs.cli import exit_codes, output
-from dfs.cli.cluster.encryption import diagnose_encryption
-from dfs.cli.cluster.status import ask_masters, is_intentionally_offline, local_log_reasons
 from dfs.cli.context import Cli, default_config
 from dfs.cli.group import command, json_option, pass_cli
-from dfs.client import DfsClient
-from dfs.clock import Deadline
 from dfs.config import BYTE_ORDER_MARKS, ClusterConfig, load_config
 from dfs.errors import ConfigError, DfsError
-from dfs.local.backup_findings import diagnose_backup
-from dfs.local.cluster import LocalCluster
-from dfs.local.cluster_findings import diagnose_cluster, diagnose_masters, diagnose_nodes, outdated_config_finding
-from dfs.local.findings import Finding, Level, fail, ok, warn
+from dfs.health.checks.machine import diagnose_config, diagnose_machine, diagnose_secret
+from dfs.health.codes import Code, Level
+from dfs.health.collector import Extra, observe
+from dfs.health.diagnosis import diagnose
+from dfs.health.findings import Finding, ok, problem
+from dfs.local.cluster import LocalCluster, local_log_reasons
 from dfs.local.machine import inspect_machine, is_writable_by_others
-from dfs.local.machine_findings import diagnose_config, diagnose_machine, diagnose_secret
-from dfs.local.schedule_findings import diagnose_schedules
-from dfs.local.state_findings import diagnose_empty_masters, diagnose_state
-from dfs.members import differences, with_members
 from dfs.net.auth import ClusterKey
 from dfs.net.messages import KeyRights
-from dfs.net.parts import MasterStatus
-from dfs.net.stream import SocketStream
-
-NODE_TIMEOUT_S: Final = 3.0  # per node; all nodes are queried concurrently
-CONNECTIONS_MAX: Final = 64  # concurrent connection attempts
 
 _COLOUR: Final = {Level.OK: "good", Level.WARN: "doubtful", Level.FAIL: "bad"}
 
@@ -100,12 +85,14 @@ def _run_checks(cli: Cli, *, offline: bool) -> Iterator[Finding]:
             yield _unstarted_finding(config)
             offline = True  # a different cluster may be listening on its addresses
         elif path is None:
-            yield fail("config", "cluster.ini", error.message, "commands cannot find a cluster", "`dfs up`")
+            yield problem(
+                Code.CONFIG_UNUSABLE, "cluster.ini", error.message, "commands cannot find a cluster", "`dfs up`"
+            )
             return
         else:
             why = "daemons cannot start and clients cannot find the cluster"
             todo = "fix the file, section and key named in the message"
-            yield fail("config", str(path), error.message, why, todo)
+            yield problem(Code.CONFIG_UNUSABLE, str(path), error.message, why, todo)
             return
     if config is not None:
         yield from diagnose_config(config)
@@ -113,10 +100,11 @@ def _run_checks(cli: Cli, *, offline: bool) -> Iterator[Finding]:
     for finding in _check_secret(cli, config):
         has_valid_secret = has_valid_secret and finding.level is not Level.FAIL
         yield finding
-    if config is not None:
-        yield from diagnose_machine(inspect_machine(config), config)
-    if has_valid_secret and not offline:
-        yield from _check_cluster(cli, config)
+    local = [] if config is None else [*diagnose_machine(inspect_machine(config), config)]
+    remote = [*_check_cluster(cli, config)] if has_valid_secret and not offline else []
+    reported = {finding.where for finding in remote if finding.topic == "disk"}  # running masters measure their own
+    yield from (finding for finding in local if finding.where not in reported)
+    yield from remote
 
 
 def _check_access_key(cli: Cli, where: str, *, offline: bool) -> Iterator[Finding]:
@@ -130,7 +118,13 @@ def _check_access_key(cli: Cli, where: str, *, offline: bool) -> Iterator[Findin
                 "key", key.name, f"accepted by the cluster: {', '.join(KeyRights(key.rights).names)} in {key.root}"
             )
     except DfsError as error:
-        yield fail("key", where, error.message, "commands cannot use the cluster", "ask the cluster's administrator")
+        yield problem(
+            Code.KEY_UNUSABLE,
+            where,
+            error.message,
+            "commands cannot use the cluster",
+            "ask the cluster's administrator",
+        )
 
 
 def _unstarted() -> ClusterConfig | None:
@@ -148,7 +142,7 @@ def _unstarted_finding(config: ClusterConfig) -> Finding:
     what = "no cluster is known: `dfs up` has not started this one" + (f": {obstacle}" if obstacle else "")
     why = "commands use the last cluster started by `dfs up`, or the one given by --config, DFS_CONFIG or `dfs config`"
     todo = f"{'fix the problem above, then run ' if obstacle else ''}`dfs up`"
-    return fail("config", str(config.source), what, why, todo)
+    return problem(Code.CONFIG_UNUSABLE, str(config.source), what, why, todo)
 
 
 def _check_secret(cli: Cli, config: ClusterConfig | None) -> Iterator[Finding]:
@@ -167,92 +161,17 @@ def _check_secret(cli: Cli, config: ClusterConfig | None) -> Iterator[Finding]:
         error = caught
     if error is not None and (hint := cli.local_config_hint()):
         why = "commands run in this directory use its cluster"
-        yield warn("config", "cluster.ini", "differs from the cluster.ini in your settings", why, hint)
+        yield problem(Code.CONFIG_AMBIGUOUS, "cluster.ini", "differs from the cluster.ini in your settings", why, hint)
     is_directory_writable = is_writable_by_others(path.parent)
     yield from diagnose_secret(str(path), error, is_directory_writable=is_directory_writable, is_edited=is_edited)
 
 
 def _check_cluster(cli: Cli, config: ClusterConfig | None) -> Iterator[Finding]:
-    client = cli.client
-    masters, unresponsive, asked_ms = ask_masters(client, config)
-    if not masters and (hint := cli.system_cluster_hint()):
-        what = "no master answers, but this machine has its own cluster"
-        yield warn("config", str(cli.settings_path), what, "commands use the cluster in your settings", hint)
-    unlisted = _unlisted_leader(client, masters)
-    log_reasons = local_log_reasons(config)
-    rafts: dict[str, DfsError | None] = {}
-    if config is not None:
-        members = client.inspection.members()
-        if found := differences(config, members):
-            why = "`dfs admin restore` and a master that has lost its data directory start from this file"
-            todo = "replace the [master:NAME] sections on every machine; `dfs admin masters --ini` prints them"
-            yield warn("config", str(config.source), f"out of date: it {'; it '.join(found)}", why, todo)
-        config = with_members(config, members)
-        nodes = {node.name: node.address for node in config.nodes.values()}
-        pongs = client.inspection.ping(nodes.values(), NODE_TIMEOUT_S)
-        names, excused = {master.name for master in config.masters}, _intentionally_offline(client, masters)
-        answers = {
-            name: pong if pong.error is None else replace(pong, role="master" if name in names else "chunk")
-            for name, pong in zip(nodes, pongs, strict=True)
-            if pong.error is None or name not in excused
-        }
-        yield from diagnose_nodes(answers, __version__, log_reasons)
-        reported = [name for name, answer in answers.items() if answer.error is not None]
-        log_reasons = {name: words for name, words in log_reasons.items() if name not in reported}
-        rafts = _reach({master.name: master.raft_address for master in config.masters})
-    if unlisted:
-        yield outdated_config_finding(unlisted, "the settings" if config is None else str(config.source))
-    else:
-        yield from diagnose_masters(masters, {one.name: one.error for one in unresponsive}, rafts, log_reasons)
-        if not any(master.role == "leader" for master in masters):
-            yield from diagnose_empty_masters(masters, config)
-            return
-    try:
-        status, report = client.cluster_status(), client.inspection.report()
-        schedules = [*client.snapshots.schedules()]
-    except DfsError as error:
-        yield fail("servers", "leader", error.message, "the chunk servers cannot be checked", "try again")
-        return
-    yield from diagnose_cluster(status, report, config, log_reasons)
-    yield from diagnose_backup(status.backup)
-    yield from diagnose_state(masters, asked_ms, status, config)
-    yield from diagnose_schedules(schedules, asked_ms[0])
-    yield from diagnose_encryption(client, config, status)
-
-
-def _intentionally_offline(client: DfsClient, masters: Sequence[MasterStatus]) -> frozenset[str]:
-    """Return the chunk servers that are intentionally offline and should not be reported as down."""
-    if any(master.leader for master in masters):
-        with contextlib.suppress(DfsError):
-            return frozenset(
-                server.info.name for server in client.cluster_status().servers if is_intentionally_offline(server)
-            )
-    return frozenset()
-
-
-def _unlisted_leader(client: DfsClient, masters: Sequence[MasterStatus]) -> str:
-    """Return the leader's name if its address is missing from this client's configuration, else an empty string."""
-    if any(master.role == "leader" for master in masters) or not any(master.leader for master in masters):
-        return ""
-    try:
-        client.cluster_status()  # follows the followers' redirect to the leader
-    except DfsError:
-        return ""
-    now = [answer for answer in client.master_statuses() if isinstance(answer, MasterStatus)]
-    if any(master.role == "leader" for master in now):
-        return ""  # an election was in progress
-    return next((master.leader for master in now if master.leader), "")
-
-
-def _reach(addresses: dict[str, str]) -> dict[str, DfsError | None]:
-    """Try to connect to each address; return the error, or None on success, keyed by node name."""
-
-    def reach(address: str) -> DfsError | None:
-        try:
-            SocketStream.connect(address, Deadline.after(NODE_TIMEOUT_S), is_bulk=False).close()
-        except DfsError as error:
-            return error
-        return None
-
-    with ThreadPoolExecutor(CONNECTIONS_MAX, "dfs-reach") as executor:
-        return dict(zip(addresses, executor.map(reach, addresses.values()), strict=True))
+    seen = observe(cli.client, config, Extra.ALL, log_reasons=local_log_reasons(config))
+    if not seen.masters and (hint := cli.system_cluster_hint()):
+        what, why = (
+            "no master answers, but this machine has its own cluster",
+            "commands use the cluster in your settings",
+        )
+        yield problem(Code.CONFIG_AMBIGUOUS, str(cli.settings_path), what, why, hint)
+    yield from diagnose(seen).findings

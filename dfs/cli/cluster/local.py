@@ -21,7 +21,7 @@ from dfs.config import DEFAULT_CONFIG, load_config
 from dfs.errors import ConfigError, DfsError
 from dfs.formatting import shell_quote
 from dfs.local.cluster import LocalCluster
-from dfs.local.health import check_state, describe_disks
+from dfs.local.health import check_started
 from dfs.net.parts import NewAttributes
 
 WAIT: Final = (
@@ -64,9 +64,8 @@ def up_command(cli: Cli, wait_s: float) -> None:
         if local.pids():  # do not make a cluster the default if it never started
             _remember(cli, path)
     with DfsClient(ClusterAccess.from_config(config)) as client:
-        check_state(config, client)
+        failed = check_started(config, client)
         chown_root(client, os.geteuid(), os.getegid())
-        failed = describe_disks(config, client)
     health = "degraded" if failed else "healthy"
     masters, servers = len(config.masters), len(config.chunk_servers)
     nodes = f"{output.count_text(masters, 'master')}, {output.count_text(servers, 'chunk server')}"

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import Final
 
 import click
 
@@ -11,6 +11,7 @@ from dfs.cli.context import Cli
 from dfs.cli.group import Command, SubcommandGroup, human_option, json_option, pass_cli
 from dfs.cli.operands import REMOTE
 from dfs.cli.quantities import Count, Size
+from dfs.documents import quota_json
 from dfs.net.parts import QuotaStatus
 
 HEADER: Final = ("NAMES", "USED", "BYTES", "USED")
@@ -98,8 +99,3 @@ def columns(quota: QuotaStatus | None, *, human: bool) -> tuple[str, str, str, s
         output.size_column(quota.stored_size, human=human) if quota.stored_size else "-",
         output.size_column(quota.stored_size_used, human=human),
     )
-
-
-def quota_json(quota: QuotaStatus) -> dict[str, Any]:
-    limits = {"names": quota.names or None, "stored_size": quota.stored_size or None}
-    return {**output.fields(quota, "path names_used stored_size_used"), **limits}

@@ -12,9 +12,9 @@ from dfs.cli.context import Cli
 from dfs.cli.group import Command, SubcommandGroup, command, human_option, json_option, pass_cli
 from dfs.cli.operands import REMOTE
 from dfs.cli.quantities import Count
+from dfs.documents import trash_entry_json
 from dfs.errors import DfsError, NotFound
 from dfs.formatting import shell_quote
-from dfs.net.parts import TrashEntry
 
 
 @command("undelete")
@@ -91,15 +91,6 @@ def trash_ls(cli: Cli, path: str | None, human: bool, as_json: bool) -> None:
         output.lines(output.table([("ID", "DELETED", "EXPIRES", "TYPE", "SIZE", "PATH"), *rows], right=(0, 4)))
     else:
         output.line("the trash is empty" if root == "/" else f"nothing from {output.display(root)} is in the trash")
-
-
-def trash_entry_json(entry: TrashEntry) -> dict[str, Any]:
-    times = {"deleted": output.utc_time(entry.deleted_ms), "expires": output.utc_time(entry.expires_ms)}
-    return {
-        **output.fields(entry, "trash_id path size deleted_ms expires_ms"),
-        "type": entry.kind.name.lower(),
-        **times,
-    }
 
 
 @trash_command.command("empty", cls=Command)

@@ -9,14 +9,14 @@ import click
 
 from dfs import paths as path_rules
 from dfs.cli import output
-from dfs.cli.cluster.compaction import usage_json
 from dfs.cli.context import Cli
-from dfs.cli.files.quota import HEADER, columns, quota_json
+from dfs.cli.files.quota import HEADER, columns
 from dfs.cli.group import command, human_option, json_option, pass_cli, stale_option
 from dfs.cli.operands import REMOTE, Operand, statuses
 from dfs.cli.output import count_text
 from dfs.client.servers import room
-from dfs.net.messages import CompactionStatus, GetClusterStatusReply
+from dfs.documents import df_json, quota_json
+from dfs.net.messages import CompactionStatus
 from dfs.net.parts import FileStatus, Kind, QuotaStatus, SpaceStatus
 
 DEPTH_MAX: Final = 100  # upper bound of `du --max-depth`
@@ -101,7 +101,7 @@ def df_command(cli: Cli, path: str | None, human: bool, inodes: bool, as_json: b
     capacity, free = room(alive)
     space = status.space
     if as_json:
-        output.print_json(df_json(status))
+        output.print_json(df_json(status, capacity, free))
         return
     if inodes:
         output.lines(output.table(_inode_rows(space), right=(0, 1, 2, 3)))
@@ -136,17 +136,6 @@ def df_command(cli: Cli, path: str | None, human: bool, inodes: bool, as_json: b
         ("unfinished", space.unclaimed_stored_size, f"{kept} of active uploads, or interrupted ones awaiting cleanup"),
     )
     output.lines(output.table([(label, size(value), text) for label, value, text in what_fills_them], right=(1,)))
-
-
-def df_json(status: GetClusterStatusReply) -> dict[str, Any]:
-    capacity, free = room(server for server in status.servers if server.state != "dead")
-    sizes = "live_size trash_size chunk_stored_size snapshot_size garbage_stored_size unclaimed_stored_size inline_size"
-    counts = "file_count directory_count trash_count chunk_count snapshot_count garbage_count unclaimed_count"
-    counts += " inline_count unlinked_count unlinked_size inode_count inode_limit"
-    disks = {"capacity": capacity, "used": capacity - free, "free": free}
-    cluster = output.fields(status, "replication chunk_size")
-    usage = {**usage_json(status.compaction), "pinned_stored_size": status.backup.pinned_size}
-    return {**disks, **output.fields(status.space, f"{sizes} {counts}"), **usage, **cluster}
 
 
 def _usage_rows(compaction: CompactionStatus) -> list[tuple[str, int, str]]:

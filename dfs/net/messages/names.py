@@ -58,6 +58,7 @@ class GetClusterStatusReply(Message, frozen=True, array_like=True):
     backup: BackupStatus = BackupStatus()
     compaction: CompactionStatus = CompactionStatus()
     rollback: RollbackStatus | None = None  # the masters went back in time, so no replica is deleted
+    time_ahead_ms: int = 0  # how far the time of the replicated state is ahead of the clocks
 
 
 @message(0x0105)

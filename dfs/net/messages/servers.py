@@ -231,6 +231,8 @@ class EndTailReply(Message, frozen=True, array_like=True):
 
 # --- every daemon
 
+PING_PADDING_MAX = 20_000  # bytes that a Pong returns; fills two jumbo frames
+
 
 @message(0x0001)
 class ErrorReply(Message, frozen=True, array_like=True):
@@ -252,6 +254,8 @@ class ErrorReply(Message, frozen=True, array_like=True):
 class Ping(Message, frozen=True, array_like=True):
     """Check that a daemon is running. Every daemon answers in every state. Reply: Pong."""
 
+    padding: bytes = b""  # tests whether the network passes large packets
+
 
 @message(0x0003)
 class Pong(Message, frozen=True, array_like=True):
@@ -259,6 +263,7 @@ class Pong(Message, frozen=True, array_like=True):
     role: str  # master, chunk
     version: str
     now_ms: int = 0  # the daemon's wall-clock time; 0 from older daemons
+    padding: bytes = b""  # from a chunk server: the padding of the Ping, at most PING_PADDING_MAX bytes
 
 
 @message(0x0004)

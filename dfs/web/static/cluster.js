@@ -16,7 +16,7 @@ const CHARTS = [
 ];
 
 const isLive = (server) => server.state === "alive" || server.state === "slow";
-const isWell = (server) => server.state === "alive" && !server.mode && server.disks.every((disk) => disk.state === "ok");
+const isWell = (server) => server.state === "alive" && !server.probe_failure && !server.mode && server.disks.every((disk) => disk.state === "ok");
 const eta = (seconds) => (seconds === null ? "no estimate" : `about ${duration(seconds)}`);
 const unknown = (title) => card(title, "", empty("Unknown until the masters have a leader."));
 
@@ -28,7 +28,7 @@ function health({ status, findings }) {
   const advice = findings.slice(0, OVERVIEW_ROWS_MAX).map((finding) =>
     h("li", badge(finding.level), h("div",
       h("p", h("strong", name(finding.where), ":"), " ", prose(finding.what), ". ", h("span.muted", prose(finding.why), ".")),
-      h("p.todo", prose(finding.todo), "."))));
+      h("p.todo", prose(finding.todo), ". ", h("code.muted", finding.code)))));
   if (findings.length > advice.length) advice.push(h("li.muted", h("p", prose(`${findings.length - advice.length} more; \`dfs doctor\` lists all`))));
   return h(`section.card.health.${tone(status.health)}`, { id: "health" },
     h("div.verdict", icon(status.health), h("div",
@@ -69,7 +69,8 @@ function matrix({ status, durability }) {
 
 function serverState(server) {
   const mode = server.mode === "draining" ? `draining, ${number(server.left_count)} left` : server.mode;
-  return [badge(server.state), mode && [" ", badge(mode, "warn")]];
+  const network = server.probe_failure && (server.probe_failure === "large_packets" ? "drops large packets" : "unreachable");
+  return [badge(server.state), network && [" ", badge(network, "bad")], mode && [" ", badge(mode, "warn")]];
 }
 
 const usage = (part) => h("div.usage", fill(part.capacity - part.free, part.capacity), h("span", percent(part.capacity - part.free, part.capacity)));
@@ -83,10 +84,10 @@ function serverSummary({ status }) {
 function masters({ status }) {
   const leader = status.masters.find((master) => master.role === "leader");
   const row = (master) => (master.is_reachable
-    ? [badge(master.role), number(master.term), number(master.applied), leader ? number(Math.max(0, leader.commit - master.applied)) : "–", duration(master.uptime_s), master.version]
-    : [h("span", { title: master.error }, badge("unreachable")), "–", "–", "–", "–", "–"]);
+    ? [badge(master.role), number(master.term), number(master.applied), leader ? number(Math.max(0, leader.commit - master.applied)) : "–", duration(master.uptime_s), master.disk_free === null ? "–" : size(master.disk_free), master.version]
+    : [h("span", { title: master.error }, badge("unreachable")), "–", "–", "–", "–", "–", "–"]);
   return card("Masters", `${status.masters.filter((master) => master.is_reachable).length} of ${status.masters.length} reachable`,
-    table("masters", ["Name", "Role", "Term|num", "Applied|num wide", "Lag|num", "Uptime|num wide", "Version|num wide"],
+    table("masters", ["Name", "Role", "Term|num", "Applied|num wide", "Lag|num", "Uptime|num wide", "Disk free|num wide", "Version|num wide"],
       status.masters.toSorted((a, b) => a.name.localeCompare(b.name)).map((master) => [h("strong", master.name), ...row(master)])));
 }
 

@@ -13,7 +13,6 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable, Collection, Sequence
-from dataclasses import replace
 from pathlib import Path
 
 import msgspec
@@ -28,6 +27,7 @@ from dfs.chaos.scenario import Fault, plan_faults
 from dfs.chaos.session import conclude
 from dfs.client import ClusterAccess, DfsClient
 from dfs.clock import SYSTEM_CLOCK
+from dfs.health.codes import Code
 from dfs.testing.cluster import ClusterUnderTest
 from tests.support.chaos import clocks, databases, faults, mounts, namespaces, sabotage, small_disks
 from tests.support.chaos.clocks import Clocks
@@ -61,7 +61,7 @@ class UnrestrictedRun(ChaosRun):
         return "a target already has a fault" if self.faulted & set(targets) else ""
 
     def health_problems(self, view: ClusterView, faulted: Collection[str] = ()) -> list[str]:
-        return health_problems(replace(view, under_replicated=0), faulted)  # repair may take longer than a run
+        return health_problems(view, faulted, {Code.CHUNKS_UNDER_REPLICATED})  # repair may take longer than a run
 
 
 def run_chaos(

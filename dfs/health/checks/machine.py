@@ -1,4 +1,4 @@
-"""The `dfs doctor` checks of cluster.ini and this machine: layout, secret, disks, resource limits and memory."""
+"""Checks of cluster.ini and this machine: layout, secret, disks, resource limits and memory."""
 
 from __future__ import annotations
 
@@ -9,14 +9,15 @@ from pathlib import Path
 
 from dfs.config import ClusterConfig, host_of, is_loopback
 from dfs.errors import DfsError
-from dfs.formatting import count_text, shell_quote, size_text
-from dfs.local import findings
-from dfs.local.findings import Finding, duration_text, fail, names_text, ok, warn
+from dfs.formatting import NAMES_MAX, count_text, names_text, shell_quote, size_text
+from dfs.health.checks.masters import check_master_space
+from dfs.health.checks.nodes import PLAINTEXT_RISK
+from dfs.health.codes import Code
+from dfs.health.findings import Finding, ok, problem
 
 SYNC_FAST_S = 10e-6  # no medium persists a write faster, so a cache must be acknowledging early
 SYNC_FAST_SPINNING_S = 1e-3  # one rotation of a hard disk takes 4 to 11 ms
 SYNC_SLOW_S = 0.05  # every metadata change waits for an fsync
-MASTER_FREE_WARN, MASTER_FREE_FAIL = 1 << 30, 128 << 20  # bytes: the journal and two checkpoints must fit
 FILES_LEFT_MIN = 10_000  # inodes
 DESCRIPTORS_MIN = 4096 + 256  # per daemon, for connections and files
 SWAPPINESS_MAX = 10
@@ -71,7 +72,6 @@ class MachineFacts:
 
 
 # --- configuration
-PLAINTEXT_RISK = "anyone on the network can read and change files in transit, and access keys are refused"
 
 
 def diagnose_config(config: ClusterConfig) -> Iterator[Finding]:
@@ -81,18 +81,28 @@ def diagnose_config(config: ClusterConfig) -> Iterator[Finding]:
     for text in config.warnings:
         what = text.removeprefix(f"{config.source}: ")
         if not what.startswith("fsync"):
-            yield warn("config", where, what, "this is valid but rarely intended", "change it unless it is deliberate")
+            yield problem(
+                Code.CONFIG_UNUSUAL,
+                where,
+                what,
+                "this is valid but rarely intended",
+                "change it unless it is deliberate",
+            )
     if not config.warnings:
         nodes = f"{count_text(masters, 'master')}, {count_text(servers, 'chunk server')}"
         yield ok("config", where, f"{nodes}, replication {config.replication}")
     if not config.fsync:
         why = "a power failure loses acknowledged writes and can corrupt the masters' journals"
-        yield warn("fsync", where, "fsync = no", why, "set fsync = yes, then restart the daemons one at a time")
+        yield problem(
+            Code.FSYNC_DISABLED, where, "fsync = no", why, "set fsync = yes, then restart the daemons one at a time"
+        )
     hosts = [host_of(node.address) for node in config.nodes.values()]
     hosts += [host_of(master.raft_address) for master in config.masters]
     if not config.encrypt and not all(map(is_loopback, hosts)):
         todo = "set encrypt = yes in [cluster] on all machines, then restart the daemons one at a time"
-        yield warn("tls", where, "traffic between machines is not encrypted", PLAINTEXT_RISK, todo)
+        yield problem(
+            Code.ENCRYPTION_DISABLED, where, "traffic between machines is not encrypted", PLAINTEXT_RISK, todo
+        )
     yield from _check_layout(config)
 
 
@@ -109,16 +119,20 @@ def _check_layout(config: ClusterConfig) -> Iterator[Finding]:
         if crowded:
             what = f"a majority of the masters is on one machine ({crowded[0]})"
             why = "if that machine fails, the namespace cannot be read or changed"
-            yield warn("layout", where, what, why, "run each master on a separate machine")
+            yield problem(Code.MASTERS_SHARE_MACHINE, where, what, why, "run each master on a separate machine")
         if wanted > 1 and len(set(hosts)) < min(wanted, len(servers)):
             machines = count_text(len(set(hosts)), "machine")
             what = f"{len(servers)} chunk servers are on {machines}, replication is {wanted}"
             todo = "give chunk servers on the same machine the same rack, and use more machines than replicas"
-            yield warn("layout", where, what, "one machine failure may lose two replicas of a chunk", todo)
+            yield problem(
+                Code.SERVERS_SHARE_MACHINE, where, what, "one machine failure may lose two replicas of a chunk", todo
+            )
     if wanted > 1 and len(servers) > wanted and len(racks) == 1:
         what = f"all {len(servers)} chunk servers are in one rack ({next(iter(racks))})"
         why = "one switch or power failure can make all replicas of a chunk unavailable"
-        yield warn("layout", where, what, why, "set `rack` in each [chunk:NAME] section to the server's failure domain")
+        yield problem(
+            Code.SINGLE_RACK, where, what, why, "set `rack` in each [chunk:NAME] section to the server's failure domain"
+        )
     elif len(racks) > 1:
         summary = ", ".join(f"{name} {count}" for name, count in racks.items())
         yield ok("layout", where, f"{len(racks)} racks: {summary}")
@@ -127,7 +141,7 @@ def _check_layout(config: ClusterConfig) -> Iterator[Finding]:
             "if a server fails, there is no spare to re-replicate to, so chunks stay under-replicated until it returns"
         )
         todo = "add a chunk server"
-        yield warn("layout", where, f"replication {wanted} with {len(servers)} chunk servers", why, todo)
+        yield problem(Code.NO_SPARE_SERVER, where, f"replication {wanted} with {len(servers)} chunk servers", why, todo)
 
 
 def diagnose_secret(
@@ -135,8 +149,8 @@ def diagnose_secret(
 ) -> Iterator[Finding]:
     """Check the secret file. `is_edited` means that it starts with a byte-order mark, as some editors add."""
     if error is not None:
-        yield fail(
-            "secret",
+        yield problem(
+            Code.SECRET_UNUSABLE,
             where,
             error.message,
             "nodes reject clients without the secret, and any user who can read it has full access",
@@ -145,10 +159,12 @@ def diagnose_secret(
     elif is_directory_writable:
         why = "they can replace the secret, which locks every node out at its next start"
         todo = f"run `chmod go-w {shell_quote(str(Path(where).parent))}`"
-        yield warn("secret", where, "its directory is writable by other users", why, todo)
+        yield problem(Code.SECRET_REPLACEABLE, where, "its directory is writable by other users", why, todo)
     elif is_edited:
         why = "the byte-order mark counts as part of the secret, so copies with and without it do not match"
-        yield warn("secret", where, "begins with a byte-order mark", why, "copy the file itself from another node")
+        yield problem(
+            Code.SECRET_EDITED, where, "begins with a byte-order mark", why, "copy the file itself from another node"
+        )
     else:
         yield ok("secret", where, "readable, and protected from other users")
 
@@ -165,7 +181,7 @@ def diagnose_machine(facts: MachineFacts, config: ClusterConfig) -> Iterator[Fin
         if limit < DESCRIPTORS_MIN:
             why = "when file descriptors run out, connections are refused and disks appear to have failed"
             todo = "raise `ulimit -n` (LimitNOFILE in the unit) to 65536"
-            yield warn("limits", process, f"at most {limit} open files", why, todo)
+            yield problem(Code.OPEN_FILE_LIMIT_LOW, process, f"at most {limit} open files", why, todo)
         else:
             yield ok("limits", process, f"{limit} open files")
     if facts.has_master:
@@ -173,7 +189,7 @@ def diagnose_machine(facts: MachineFacts, config: ClusterConfig) -> Iterator[Fin
     for name, address in facts.loopback_names.items():
         why = "a node that listens there cannot be reached from other machines"
         todo = f"map {name} to its real address in /etc/hosts (the Debian installer writes 127.0.1.1)"
-        yield warn("ports", name, f"the host name resolves to {address} on this machine", why, todo)
+        yield problem(Code.HOST_IS_LOOPBACK, name, f"the host name resolves to {address} on this machine", why, todo)
 
 
 def _check_memory(facts: MachineFacts) -> Iterator[Finding]:
@@ -181,12 +197,12 @@ def _check_memory(facts: MachineFacts) -> Iterator[Finding]:
     if facts.overcommit == 2:
         what = "2: memory overcommit is disabled"
         why = "a master forks to write checkpoints, and the fork fails when its state is large"
-        yield warn("memory", "vm.overcommit_memory", what, why, "sysctl vm.overcommit_memory=0")
+        yield problem(Code.OVERCOMMIT_DISABLED, "vm.overcommit_memory", what, why, "sysctl vm.overcommit_memory=0")
     if swaps:
         what = f"{facts.swappiness}, with {facts.swap_size >> 20} MiB of swap"
         why = "a master that is swapped out stalls and loses leadership"
         todo = "sysctl vm.swappiness=1, or swapoff -a on machines with masters"
-        yield warn("memory", "vm.swappiness", what, why, todo)
+        yield problem(Code.SWAP_ENABLED, "vm.swappiness", what, why, todo)
     if not swaps and facts.overcommit != 2:
         yield ok("memory", "this machine", "swap and overcommit settings are suitable for masters")
 
@@ -196,7 +212,13 @@ def _check_directory(directory: DirectoryFacts, config: ClusterConfig) -> Iterat
     misread = {str(path): looks_like for path, looks_like in config.misread_folders}
     if not directory.exists and directory.path in misread:
         why = f"the path looks like {misread[directory.path]}, so the daemon refuses to create it and does not start"
-        yield fail("disk", where, "does not exist", why, "use a plain path, or create the directory if it is correct")
+        yield problem(
+            Code.DIRECTORY_UNUSABLE,
+            where,
+            "does not exist",
+            why,
+            "use a plain path, or create the directory if it is correct",
+        )
         return
     if not directory.exists:
         yield ok("disk", where, "does not exist yet; the daemon creates it at its first start")
@@ -207,13 +229,13 @@ def _check_directory(directory: DirectoryFacts, config: ClusterConfig) -> Iterat
     if directory.error or not directory.is_writable:
         why = "the daemon cannot start, or stops using this disk"
         todo = "repair or mount the disk, and chown the directory to the daemon's user"
-        yield fail("disk", where, directory.error or "not writable by the current user", why, todo)
+        yield problem(Code.DIRECTORY_UNUSABLE, where, directory.error or "not writable by the current user", why, todo)
         return
     yield _check_free_space(directory, where, config)
     if directory.files_left < FILES_LEFT_MIN:
         what = f"{count_text(directory.files_left, 'free inode')} on the file system"
         why = "chunks are stored as files, so the disk is full when inodes run out, even with free space"
-        yield warn("disk", where, what, why, "delete other files, or create a file system with more inodes")
+        yield problem(Code.INODES_LOW, where, what, why, "delete other files, or create a file system with more inodes")
 
 
 def _check_fsync_per_disk(directories: Sequence[DirectoryFacts]) -> Iterator[Finding]:
@@ -228,51 +250,66 @@ def _check_fsync_per_disk(directories: Sequence[DirectoryFacts]) -> Iterator[Fin
 
 
 def _check_free_space(directory: DirectoryFacts, where: str, config: ClusterConfig) -> Finding:
+    if directory.is_master:
+        return check_master_space(directory.node, directory.free, directory.capacity)
     file_system = directory.file_system or "unknown file system"
     shown = f"{size_text(directory.free)} of {size_text(directory.capacity)} free ({file_system})"
-    if directory.is_master:
-        if directory.free >= MASTER_FREE_WARN:
-            return ok("disk", where, shown)
-        make, why = fail if directory.free < MASTER_FREE_FAIL else warn, "a master stops if it cannot write its journal"
-        return make("disk", where, shown, why, "free some space, or move data_dir to a larger disk")
     left = directory.free - config.disk_reserve
     if left < config.chunk_size:
         what = f"full: {shown}, {size_text(config.disk_reserve)} of it reserved (disk_reserve)"
         todo = "free space with `dfs expunge`, add a disk to data_dirs, or add a chunk server"
-        return fail("disk", where, what, "the disk receives no new chunks", todo)
+        return problem(Code.DIRECTORY_FULL, where, what, "the disk receives no new chunks", todo)
     if left < max(10 * config.chunk_size, directory.capacity // 20):
         why = "when a server fails, re-replication needs free space on the remaining servers"
-        return warn("disk", where, f"nearly full: {shown}", why, "add a disk or a chunk server before it is full")
+        return problem(
+            Code.DIRECTORY_NEARLY_FULL,
+            where,
+            f"nearly full: {shown}",
+            why,
+            "add a disk or a chunk server before it is full",
+        )
     return ok("disk", where, shown)
 
 
 def _check_fsync(directory: DirectoryFacts, where: str) -> Finding:
     """Check whether fsync is durable on a disk, based on its file system, mount options and measured latency."""
-    topic, fix = "fsync", "put data_dir or data_dirs on a local disk"
+    fix = "put data_dir or data_dirs on a local disk"
     lost = "a power failure loses acknowledged writes"
     if directory.file_system in MEMORY_FILE_SYSTEMS:
-        return fail(
-            topic, where, f"in-memory file system ({directory.file_system})", f"{lost} and all other data on it", fix
+        return problem(
+            Code.FSYNC_NOT_DURABLE,
+            where,
+            f"in-memory file system ({directory.file_system})",
+            f"{lost} and all other data on it",
+            fix,
         )
     if directory.file_system in NETWORK_FILE_SYSTEMS:
         what = f"network file system ({directory.file_system})"
-        return warn(topic, where, what, "it is a single point of failure, and fsync may not be durable", fix)
+        return problem(
+            Code.FSYNC_DOUBTFUL, where, what, "it is a single point of failure, and fsync may not be durable", fix
+        )
     if bad := sorted(directory.mount_options & NO_BARRIERS):
         why = f"the disk's cache is never flushed: {lost}"
-        return fail(topic, where, f"mounted with {bad[0]}", why, "remount without this option")
+        return problem(Code.FSYNC_NOT_DURABLE, where, f"mounted with {bad[0]}", why, "remount without this option")
     if directory.sync_s is None:
-        return ok(topic, where, "not measured: the file system does not support O_TMPFILE")
-    rate = f"a write with fsync takes {duration_text(directory.sync_s)}"
+        return ok("fsync", where, "not measured: the file system does not support O_TMPFILE")
+    rate = f"a write with fsync takes {_latency_text(directory.sync_s)}"
     limit_s = SYNC_FAST_SPINNING_S if directory.is_spinning else SYNC_FAST_S
     if directory.sync_s < limit_s:
         medium = "a hard disk (4 to 11 ms per rotation)" if directory.is_spinning else "any medium"
         why = f"a write cache acknowledges early; unless that cache is non-volatile, {lost}"
         todo = "disable the write cache (hdparm -W 0) or check its battery; for a virtual disk, check the host"
-        return warn(topic, where, f"{rate}: too fast for {medium}", why, todo)
+        return problem(Code.FSYNC_DOUBTFUL, where, f"{rate}: too fast for {medium}", why, todo)
     if directory.sync_s > SYNC_SLOW_S:
         why = "metadata changes wait for fsync on a majority of masters, and data writes wait for it on every replica"
-        return warn(topic, where, f"{rate}: slow", why, "use a faster disk, or stop other processes that write to it")
-    return ok(topic, where, rate)
+        return problem(
+            Code.FSYNC_SLOW, where, f"{rate}: slow", why, "use a faster disk, or stop other processes that write to it"
+        )
+    return ok("fsync", where, rate)
+
+
+def _latency_text(seconds: float) -> str:
+    return f"{seconds * 1000:.1f} ms" if seconds >= 1e-3 else f"{seconds * 1e6:.0f} µs"
 
 
 def _check_shared_disks(directories: Sequence[DirectoryFacts]) -> Iterator[Finding]:
@@ -282,6 +319,6 @@ def _check_shared_disks(directories: Sequence[DirectoryFacts]) -> Iterator[Findi
             by_disk.setdefault((directory.node, directory.device), []).append(directory)
     for (node, _), shared in by_disk.items():
         if len(shared) > 1:
-            what = f"{', '.join(directory.path for directory in shared[: findings.NAMES_MAX])} are on one disk"
+            what = f"{', '.join(directory.path for directory in shared[:NAMES_MAX])} are on one disk"
             why = "they share space and bandwidth and fail together, so the extra directories have no benefit"
-            yield warn("disk", node, what, why, "list one directory per disk in data_dirs")
+            yield problem(Code.DIRECTORIES_SHARE_DISK, node, what, why, "list one directory per disk in data_dirs")

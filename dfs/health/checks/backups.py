@@ -1,11 +1,13 @@
-"""Describe the newest metadata backup for `dfs status` and `dfs doctor`."""
+"""The check of the metadata backups."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 
 from dfs.formatting import duration_text, size_text
-from dfs.local.findings import Finding, ok, warn
+from dfs.health.codes import Code
+from dfs.health.findings import Finding, ok, problem
+from dfs.health.observation import Observation
 from dfs.net.messages import BackupStatus
 
 _RISK = "if all masters lose their disks, only the files in the newest metadata backup can be recovered"
@@ -32,13 +34,19 @@ def backup_text(status: BackupStatus) -> str:
     return f"{text}; the last attempt failed: {status.error}" if status.error else text
 
 
+def check_backups(seen: Observation) -> Iterator[Finding]:
+    if seen.cluster is not None:
+        yield from diagnose_backup(seen.cluster.backup)
+
+
 def diagnose_backup(status: BackupStatus) -> Iterator[Finding]:
     text = backup_text(status)
     if status.state == "off":
-        yield warn("backup", "metadata", text, _RISK, "set backup_interval, or run `dfs admin export` regularly")
+        todo = "set backup_interval, or run `dfs admin export` regularly"
+        yield problem(Code.BACKUP_DISABLED, "metadata", text, _RISK, todo)
     elif status.state == "overdue" or status.error or _lacks_copies(status):
         todo = "start stopped chunk servers and free space on full disks; `dfs admin backup` retries now"
-        yield warn("backup", "metadata", text, _RISK, todo)
+        yield problem(Code.BACKUP_FAILING, "metadata", text, _RISK, todo)
     elif status.state:  # otherwise the unfinished upgrade is reported
         yield ok("backup", "metadata", text)
 

@@ -1,0 +1,90 @@
+"""The JSON documents of files, quotas and space, shared by the `--json` options and the dashboard. Keys are stable."""
+
+from __future__ import annotations
+
+import stat
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
+
+from dfs.formatting import utc_time
+from dfs.paths import decode_name
+
+if TYPE_CHECKING:
+    from dfs.net.messages import CompactionStatus, GetClusterStatusReply
+    from dfs.net.parts import FileStatus, QuotaStatus, TrashEntry
+
+Json: TypeAlias = dict[str, Any]
+
+_TYPES: Final = {
+    stat.S_IFLNK: "link",
+    stat.S_IFIFO: "pipe",
+    stat.S_IFSOCK: "socket",
+    stat.S_IFCHR: "device",
+    stat.S_IFBLK: "device",
+}
+
+
+def fields(value: object, names: str) -> Json:
+    """Return the attributes of `value` listed in the space-separated `names` as a dict."""
+    return {name: getattr(value, name) for name in names.split()}
+
+
+def type_name(status: FileStatus) -> str:
+    """Return file, directory, link, pipe, socket or device."""
+    return _TYPES.get(status.mode & ~0o7777) or status.kind.name.lower()
+
+
+def file_json(status: FileStatus, path: str) -> Json:
+    """Return the stable JSON representation of the file or directory at the absolute `path`."""
+    return {
+        "path": path,
+        "name": path.rpartition("/")[2],
+        "type": type_name(status),
+        "mtime": utc_time(status.mtime_ms),
+        **fields(status, "mtime_ms size stored_size inode version replication"),
+        **fields(status, "extent_count file_count directory_count"),
+        **(_attributes_json(status) if status.mode else {}),
+    }
+
+
+def _attributes_json(status: FileStatus) -> Json:
+    link = {"link": decode_name(status.link)} if status.link else {}
+    return {
+        "mode": f"{status.mode & 0o7777:04o}",
+        **fields(status, "uid gid mtime_us ctime_us mtime_ns link_count hole_size"),
+        **link,
+    }
+
+
+def trash_entry_json(entry: TrashEntry) -> Json:
+    times = {"deleted": utc_time(entry.deleted_ms), "expires": utc_time(entry.expires_ms)}
+    return {
+        **fields(entry, "trash_id path size deleted_ms expires_ms"),
+        "type": entry.kind.name.lower(),
+        **times,
+    }
+
+
+def quota_json(quota: QuotaStatus) -> Json:
+    limits = {"names": quota.names or None, "stored_size": quota.stored_size or None}
+    return {**fields(quota, "path names_used stored_size_used"), **limits}
+
+
+def df_json(status: GetClusterStatusReply, capacity: int, free: int) -> Json:
+    """Return the document of `dfs df`. `capacity` and `free` are the totals of the live servers."""
+    sizes = "live_size trash_size chunk_stored_size snapshot_size garbage_stored_size unclaimed_stored_size inline_size"
+    counts = "file_count directory_count trash_count chunk_count snapshot_count garbage_count unclaimed_count"
+    counts += " inline_count unlinked_count unlinked_size inode_count inode_limit"
+    disks = {"capacity": capacity, "used": capacity - free, "free": free}
+    cluster = fields(status, "replication chunk_size")
+    usage = {**usage_json(status.compaction), "pinned_stored_size": status.backup.pinned_size}
+    return {**disks, **fields(status.space, f"{sizes} {counts}"), **usage, **cluster}
+
+
+def usage_json(status: CompactionStatus) -> Json:
+    """Return the survey's figures, which are None before the first survey. Their age is 0 while they are current."""
+    from dfs.net.messages import SpaceUsage  # noqa: PLC0415 - keeps the startup of the command line short
+
+    if status.usage is None:
+        return dict.fromkeys((*SpaceUsage.__struct_fields__, "usage_age_s"))
+    age_s = round(status.usage_age_s, 3) if status.is_usage_stale else 0.0
+    return {**fields(status.usage, " ".join(SpaceUsage.__struct_fields__)), "usage_age_s": age_s}

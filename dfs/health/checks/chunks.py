@@ -1,0 +1,83 @@
+"""Checks of the stored data: space for new chunks, live replicas and repair."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from dfs.config import ClusterConfig
+from dfs.formatting import count_text, size_text
+from dfs.health.codes import Code
+from dfs.health.findings import Finding, ok, problem
+from dfs.health.observation import Observation, is_running
+from dfs.net.messages import GetClusterStatusReply
+
+
+def check_chunks(seen: Observation) -> Iterator[Finding]:
+    if (status := seen.cluster) is None:
+        return
+    if count := status.healing.blocked_count:
+        what = f"{count_text(count, 'chunk')} cannot be re-replicated: {status.healing.blocked_reason}"
+        why = "these chunks stay under-replicated, and another failure may make them unreadable"
+        todo = "restart stopped chunk servers, or add a server or disk space"
+        yield problem(Code.REPAIR_BLOCKED, "cluster", what, why, todo)
+    if full := full_text(status, seen.config):
+        why = "writes fail; existing data is safe and readable"
+        todo = "delete files and run `dfs expunge`, which reports when the space is free, or add disks or chunk servers"
+        yield problem(Code.CLUSTER_FULL, "cluster", full, why, todo, summary=full)
+    if found := [*_check_replicas(status)]:
+        yield from found
+    elif (count := status.space.chunk_count) < 2:
+        yield ok("chunks", "cluster", "the only chunk is fully replicated" if count else "no chunks yet")
+    else:
+        yield ok("chunks", "cluster", f"all {count} chunks are fully replicated")
+    if status.space.unclaimed_count:
+        size = size_text(status.space.unclaimed_stored_size)
+        yield ok("space", "cluster", f"{size} in unfinished uploads; interrupted uploads are removed within minutes")
+
+
+def full_text(status: GetClusterStatusReply, config: ClusterConfig | None) -> str:
+    """Return a message if the cluster is too full to store a new file, otherwise an empty string."""
+    servers = [server for server in status.servers if is_running(server) and not server.mode]
+    free_sizes = [
+        min(server.free, max((disk.free for disk in server.disks if disk.state == "ok"), default=server.free))
+        for server in servers
+    ]
+    count = sum(size >= status.chunk_size for size in free_sizes)  # a chunk must fit on a single disk
+    all_reported = all(server.disks or server.free for server in servers)  # unknown until the first heartbeat
+    needed = (config.replicas_min if config is not None else 0) or 2
+    if not all_reported or count >= min(needed, status.replication, len(servers)):
+        return ""
+    known = count_text(len(servers), "chunk server has", "chunk servers have")
+    return f"full: {count} of {known} space for another chunk, so no file can be stored"
+
+
+def lost_count(status: GetClusterStatusReply) -> int:
+    """Return the number of chunks that have no replica on a live server, not even a damaged one."""
+    return max(0, status.space.missing - status.healing.salvage_count)
+
+
+def _check_replicas(status: GetClusterStatusReply) -> Iterator[Finding]:
+    def share(count: int, singular: str = "has", plural: str = "have") -> str:
+        return f"{count} of {count_text(status.space.chunk_count, 'chunk')} {singular if count == 1 else plural}"
+
+    if count := lost_count(status):
+        what, why = f"{share(count)} no live replica", "the affected files cannot be read"
+        todo = "`dfs fsck` lists the affected files; `dfs explain FILE` shows which servers to restart"
+        summary = f"{count_text(count, 'chunk')} without any live replica"
+        yield problem(Code.CHUNKS_MISSING, "cluster", what, why, todo, summary=summary)
+    if count := status.healing.salvage_count:
+        what = f"{share(count)} only damaged replicas"
+        why = "a block that is corrupt in every replica cannot be read; all other blocks are kept and readable"
+        todo = "the chunks are rebuilt automatically; if this persists, restore the files that `dfs fsck` lists"
+        summary = f"{count_text(count, 'chunk')} with only damaged replicas"
+        yield problem(Code.CHUNKS_DAMAGED, "cluster", what, why, todo, summary=summary)
+    if count := status.space.under_replicated_live:
+        what, why = f"{share(count, 'is', 'are')} under-replicated", "further failures may make these chunks unreadable"
+        todo = "`dfs fsck` lists the affected files; `dfs explain FILE` shows the pending repair"
+        summary = f"{count_text(count, 'chunk')} under-replicated"
+        yield problem(Code.CHUNKS_UNDER_REPLICATED, "cluster", what, why, todo, summary=summary)
+    if count := status.space.single:
+        what, why = f"{share(count)} only one replica", "a single machine failure can make these chunks unreadable"
+        todo = "restart or add chunk servers; `dfs status` shows repair progress, `dfs fsck` lists the affected files"
+        summary = f"{count_text(count, 'chunk has', 'chunks have')} only one replica"
+        yield problem(Code.CHUNKS_SINGLE_REPLICA, "cluster", what, why, todo, summary=summary)

@@ -1,0 +1,134 @@
+"""Checks of the chunk servers: registration, heartbeats, reachability and disks."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+from dfs.formatting import count_text, names_text
+from dfs.health.checks.nodes import unreported_log_reason
+from dfs.health.codes import Code
+from dfs.health.findings import Finding, ok, problem
+from dfs.health.observation import Observation, is_intentionally_offline, is_running
+from dfs.net.parts import ServerStatus
+from dfs.net.probes import LARGE_PACKETS
+
+DISK_WAIT_SLOW_MS: Final = 200
+_FIREWALL_HINT: Final = "check that the firewall allows the server's port, and that its address resolves to its machine"
+_MTU_HINT: Final = (
+    "use the same MTU on all interfaces and switches between the machines, and allow ICMP; `ping -M do -s SIZE HOST`"
+    " finds the limit"
+)
+
+
+def check_servers(seen: Observation) -> Iterator[Finding]:
+    if seen.cluster is None:
+        return
+    yield from _check_registration(seen)
+    for server in seen.servers:
+        yield from _check_heartbeats(server, unreported_log_reason(seen, server.info.name))
+        if is_running(server):
+            yield from _check_probes(server, seen.probe_failures.get(server.info.name, ""))
+    if up := [server.info.name for server in seen.servers if is_running(server) and not server.probe_failure]:
+        yield ok("servers", names_text(up), "alive")
+    for server in seen.servers:
+        yield from _check_disks(server)
+    yield from _check_disk_activity(seen)
+
+
+def unregistered_servers(seen: Observation) -> list[str]:
+    known = {server.info.name for server in seen.servers}
+    return [] if seen.config is None else [it.name for it in seen.config.chunk_servers if it.name not in known]
+
+
+def _check_registration(seen: Observation) -> Iterator[Finding]:
+    todo = "start the server, or check its log for why it cannot register"
+    if missing := unregistered_servers(seen):
+        names, why = names_text(missing), "no data can be stored on this server"
+        subject = count_text(len(missing), "chunk server of cluster.ini is", "chunk servers of cluster.ini are")
+        summary = f"servers: {subject} not in the cluster: {names}; start them, or remove them from cluster.ini"
+        what = "listed in cluster.ini but never registered"
+        yield problem(Code.SERVER_UNREGISTERED, names, what, why, todo, summary=summary)
+    if not seen.servers:
+        what = "no chunk server has registered"
+        yield problem(Code.NO_SERVERS, "cluster", what, "no file can be stored", "start a chunk server", summary=what)
+
+
+def _check_heartbeats(server: ServerStatus, log_reason: str) -> Iterator[Finding]:
+    name, age_s = server.info.name, server.heartbeat_age_s
+    summary = f"chunk server {name} is {server.state}"
+    if server.state == "alive":
+        return
+    if server.state == "slow":
+        code, what = Code.SERVER_SLOW, f"slow: a small write with fsync takes {server.disk_wait_ms} ms"
+        why = "the server gets no new chunks while faster ones are available, because writes would wait for it"
+        todo = "check its disks (smartctl) and other processes that use them"
+    elif is_intentionally_offline(server):
+        code, what = Code.SERVER_OFFLINE, f"{server.state}, as expected in mode {server.mode}"
+        why = "chunks of a server in maintenance are not re-replicated; a drained server can be removed permanently"
+        todo = "end maintenance with `dfs admin maintenance`, or remove the server with `dfs admin remove`"
+    else:
+        code = Code.SERVER_DEAD if server.state == "dead" else Code.SERVER_LATE
+        silence = f"no heartbeat for {age_s:.0f} s" if age_s >= 0 else "no heartbeat to the current leader yet"
+        what = f"{server.state}: {silence}{f'; {log_reason}' if log_reason else ''}"
+        why = "its replicas are unavailable; another failure may make chunks unreadable"
+        todo = "start the server; if it stays down, its chunks are re-replicated automatically"
+        if log_reason:
+            todo = "fix the logged cause, then restart the server (for a local cluster: `dfs down`, then `dfs up`)"
+        if code is Code.SERVER_LATE and age_s < 0:
+            summary = f"chunk server {name} has not reported to the new leader yet"
+    yield problem(code, f"{name} ({server.info.address})", what, why, todo, summary=summary, node=name)
+
+
+def _check_probes(server: ServerStatus, own_failure: str) -> Iterator[Finding]:
+    """Report the failure of the leader's probes, or else that of the observer's own probe."""
+    failure = server.probe_failure or own_failure
+    if not failure:
+        return
+    is_mtu, source = failure == LARGE_PACKETS, "the leader" if server.probe_failure else "this machine"
+    what = f"cannot exchange large packets with {source}" if is_mtu else f"cannot be reached from {source}"
+    todo = _MTU_HINT if is_mtu else _FIREWALL_HINT
+    if server.probe_failure:
+        code, what = (
+            Code.SERVER_DROPS_LARGE_PACKETS if is_mtu else Code.SERVER_UNREACHABLE,
+            f"sends heartbeats but {what}",
+        )
+        why = "its replicas may be unreadable and are not re-replicated; it gets no new chunks while other servers can"
+    else:
+        code, why = Code.SERVER_UNREACHABLE_FROM_CLIENT, "reads and writes from this machine are slow or fail"
+        todo = todo if is_mtu else f"unless the server has just stopped, {todo}"
+    name = server.info.name
+    yield problem(
+        code, f"{name} ({server.info.address})", what, why, todo, summary=f"chunk server {name} {what}", node=name
+    )
+
+
+def _check_disks(server: ServerStatus) -> Iterator[Finding]:
+    name = server.info.name
+    for disk in server.disks:
+        if disk.state == "ok":
+            continue
+        code, why = Code.DISK_FULL, "the disk receives no new chunks"
+        todo = "free some space, or add a disk or a chunk server"
+        if disk.state == "failed":
+            code, why = Code.DISK_FAILED, f"{why}, and its replicas are unavailable"
+            todo = "fix the cause; for a broken disk, see 'Replace a chunk server or disk' in docs/admin/operating.md"
+        summary = f"disk {disk.path} of chunk server {name} is {disk.state}"
+        what = f"{disk.state}: {disk.reason}"
+        yield problem(code, f"{name}: {disk.path}", what, why, todo, summary=summary, node=name)
+
+
+def _check_disk_activity(seen: Observation) -> Iterator[Finding]:
+    names = {server.info.server_id: server.info.name for server in seen.servers}
+    for load in () if seen.report is None else seen.report.loads:
+        name = names.get(load.server_id, load.server_id.hex())
+        if load.disk_wait_ms > DISK_WAIT_SLOW_MS:
+            what = f"a small write with fsync takes {load.disk_wait_ms} ms on its slowest disk"
+            why = "every write waits for the slowest server in its replication chain"
+            todo = "check the disk (smartctl) and other processes that use it"
+            yield problem(Code.DISK_SLOW, name, what, why, todo, node=name)
+        if count := load.scrub.corrupt_count:
+            what = f"{count_text(count, 'replica was', 'replicas were')} found corrupt since the server started"
+            why = "corrupt replicas are replaced from good ones, but repeated corruption indicates a failing disk"
+            todo = "if it recurs, search the server's log for replica_quarantined and replace that disk"
+            yield problem(Code.REPLICAS_CORRUPT, name, what, why, todo, node=name)

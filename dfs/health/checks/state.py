@@ -1,0 +1,105 @@
+"""Checks of the masters' metadata: missing, rolled back, or older than the replicas on the chunk servers.
+
+The metadata is missing when the chunk servers hold replicas that it does not know, or when some masters have an empty
+data directory. This happens if the masters' disks are not mounted or their directories were replaced: the cluster looks
+new and empty although all data is intact. Importing an older export has the same effect on the files written after it.
+
+No hint advises deleting or replacing a data directory, because any of them may be the newest copy of the metadata.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from datetime import UTC, datetime
+from typing import Final
+
+from dfs.formatting import count_text
+from dfs.health.codes import Code
+from dfs.health.findings import Finding, problem
+from dfs.health.observation import Observation
+from dfs.net.messages import GetClusterStatusReply
+
+RECOVER_HINT: Final = (
+    "run `dfs admin recover`, which changes nothing: it lists the copies of the metadata and the commands to run (see"
+    " docs/admin/recovery.md)"
+)
+
+
+def time_text(time_ms: int) -> str:
+    return datetime.fromtimestamp(time_ms // 1000, UTC).strftime("%Y-%m-%d %H:%M:%S UTC")
+
+
+def check_metadata(seen: Observation) -> Iterator[Finding]:
+    if (cluster := seen.cluster) is None:
+        return
+    if (rollback := cluster.rollback) is not None:
+        newer = f"chunk server {rollback.server} has seen a newer state, of {time_text(rollback.lost_ms)}"
+        what = f"the masters went back in time: {newer}"
+        why = "changes since then are missing; no replica is deleted, so the disks can fill"
+        todo = (
+            f"no replica is deleted; store nothing, keep every data directory, and {RECOVER_HINT}. Only if no newer"
+            " copy exists, run `dfs admin accept-rollback`"
+        )
+        yield problem(Code.ROLLED_BACK, "masters", what, why, todo, summary=what)
+    elif _is_state_missing(cluster):
+        yield _missing_state(seen, cluster)
+    elif cluster.stray_count:
+        yield _stray_replicas(cluster)
+
+
+def _is_state_missing(cluster: GetClusterStatusReply) -> bool:
+    """Return whether the masters seem to have lost their metadata.
+
+    This is assumed if the chunk servers hold more unknown replicas than there are chunks in the metadata, or if
+    they hold a metadata backup although the masters have never stored a file.
+    """
+    if cluster.backup.state == "empty" and cluster.backup.foreign is not None and not cluster.is_imported:
+        return True
+    return cluster.stray_count > cluster.space.chunk_count and not cluster.is_imported
+
+
+def may_be_missing(cluster: GetClusterStatusReply) -> bool:
+    """Return whether the masters may prove to lack their metadata once all servers have reported their replicas."""
+    has_chunks = any(server.chunk_count for server in cluster.servers)
+    return has_chunks and not cluster.space.chunk_count and not cluster.is_imported
+
+
+def _missing_state(seen: Observation, cluster: GetClusterStatusReply) -> Finding:
+    files, strays = count_text(cluster.space.file_count, "file"), count_text(cluster.stray_count, "replica")
+    held = strays if cluster.stray_count else "a metadata backup"
+    known = f"the masters know {files}, but the chunk servers hold {held} from a different master state"
+    what = f"{known}: the masters' disks are missing"
+    why = "the masters started a new, empty cluster; the file data is on the chunk servers but has no metadata"
+    sections = () if seen.config is None else seen.config.masters
+    locations = ", ".join(f"{master.name} in {master.data_dir}" for master in sections)
+    expected = f" (they expect their state here: {locations})" if locations else ""
+    todo = (
+        "do not store anything or erase any disk. If the masters' disks are only unmounted, stop all masters, mount"
+        f" their disks{expected}, and start them again; all files then reappear. Otherwise {RECOVER_HINT}"
+    )
+    return problem(Code.STATE_MISSING, "masters", what, why, todo, summary=what)
+
+
+def _stray_replicas(cluster: GetClusterStatusReply) -> Finding:
+    replicas = count_text(cluster.stray_count, "replica")
+    what = f"keeping {replicas} from a different master state"
+    if cluster.is_imported:
+        what = f"keeping {replicas} from after an import, a restore or a rollback; no file refers to them"
+    why = "files written after the imported export, or before a master's data_dir was replaced, have no metadata"
+    todo = f"a newer copy of the metadata may refer to them; before storing anything else, {RECOVER_HINT}"
+    return problem(Code.STRAY_REPLICAS, "masters", what, why, todo, summary=f"strays: {what}: {todo}")
+
+
+def check_empty_masters(seen: Observation) -> Iterator[Finding]:
+    """Check whether masters without a state prevent an election. With a leader, they would fetch the state from it."""
+    empty = [master.name for master in seen.masters if master.role == "joining"]
+    if not empty or len(empty) == len(seen.masters) or seen.leader is not None or seen.cluster is not None:
+        return
+    directories = {} if seen.config is None else {it.name: f" ({it.data_dir})" for it in seen.config.masters}
+    what = f"{', '.join(name + directories.get(name, '') for name in empty)} found no state in data_dir"
+    why = "too few masters have the metadata to elect a leader"
+    todo = (
+        "if a disk is not mounted, stop that master, mount the disk, and start it again. If the disks are lost, the"
+        f" other masters may hold the only current metadata: keep their data directories, and {RECOVER_HINT}"
+    )
+    yield problem(Code.MASTERS_EMPTY, "masters", what, why, todo, summary=what)

@@ -1,0 +1,130 @@
+"""The conditions that the health checks can report (docs/reference/health.md).
+
+Scripts and alert rules depend on the codes. Add new ones, but never rename one or change its meaning.
+"""
+
+from __future__ import annotations
+
+import enum
+
+
+class Level(enum.Enum):
+    """The severity of a finding: OK needs no action, WARN is a risk, FAIL is a current failure."""
+
+    OK = "OK"
+    WARN = "WARN"
+    FAIL = "FAIL"
+
+
+class Effect(enum.Enum):
+    """How the text and the exit code of `dfs status` reflect a finding."""
+
+    DEGRADED = "degraded"
+    NOTE = "note"
+    NONE = "-"
+
+
+_WARN, _FAIL = Level.WARN, Level.FAIL
+_DEGRADED, _NOTE, _NONE = Effect.DEGRADED, Effect.NOTE, Effect.NONE
+
+
+class Code(enum.Enum):
+    """A condition: its stable name (`text`), its category in `dfs doctor` (`topic`), its severity and its effect."""
+
+    def __init__(self, text: str, topic: str, level: Level, effect: Effect) -> None:
+        self.text, self.topic, self.level, self.effect = text, topic, level, effect
+
+    # metadata
+    ROLLED_BACK = "rolled_back", "state", _FAIL, _DEGRADED
+    STATE_MISSING = "state_missing", "state", _FAIL, _DEGRADED
+    MASTERS_EMPTY = "masters_empty", "state", _FAIL, _DEGRADED
+    STRAY_REPLICAS = "stray_replicas", "state", _WARN, _NOTE
+    BACKUP_DISABLED = "backup_disabled", "backup", _WARN, _NONE
+    BACKUP_FAILING = "backup_failing", "backup", _WARN, _NONE
+    SCHEDULE_FAILING = "schedule_failing", "schedule", _FAIL, _NONE
+    SCHEDULE_LATE = "schedule_late", "schedule", _WARN, _NONE
+
+    # masters
+    NO_LEADER = "no_leader", "quorum", _FAIL, _DEGRADED
+    LEADER_UNRESPONSIVE = "leader_unresponsive", "servers", _FAIL, _DEGRADED
+    ELECTION_BLOCKED = "election_blocked", "quorum", _FAIL, _NONE
+    QUORUM_REDUCED = "quorum_reduced", "quorum", _WARN, _NONE
+    MASTER_DOWN = "master_down", "quorum", _WARN, _DEGRADED
+    MASTER_REJECTS_CLIENT = "master_rejects_client", "quorum", _WARN, _DEGRADED
+    MASTER_NOT_VOTING = "master_not_voting", "journal", _WARN, _DEGRADED
+    MASTER_ISOLATED = "master_isolated", "quorum", _FAIL, _DEGRADED
+    MASTER_LAGGING = "master_lagging", "journal", _WARN, _NONE
+    MASTER_DISK_FULL = "master_disk_full", "disk", _FAIL, _DEGRADED
+    MASTER_DISK_LOW = "master_disk_low", "disk", _WARN, _NOTE
+    CHECKPOINTS_FAILING = "checkpoints_failing", "journal", _WARN, _NONE
+
+    # chunk servers
+    NO_SERVERS = "no_servers", "servers", _WARN, _DEGRADED
+    SERVER_UNREGISTERED = "server_unregistered", "servers", _WARN, _NOTE
+    SERVER_DEAD = "server_dead", "servers", _FAIL, _DEGRADED
+    SERVER_LATE = "server_late", "servers", _WARN, _DEGRADED
+    SERVER_SLOW = "server_slow", "servers", _WARN, _DEGRADED
+    SERVER_OFFLINE = "server_offline", "servers", _WARN, _NONE
+    SERVER_UNREACHABLE = "server_unreachable", "servers", _FAIL, _DEGRADED
+    SERVER_DROPS_LARGE_PACKETS = "server_drops_large_packets", "servers", _FAIL, _DEGRADED
+    SERVER_UNREACHABLE_FROM_CLIENT = "server_unreachable_from_client", "ports", _FAIL, _DEGRADED
+    DISK_FAILED = "disk_failed", "disk", _FAIL, _DEGRADED
+    DISK_FULL = "disk_full", "disk", _WARN, _DEGRADED
+    DISK_SLOW = "disk_slow", "disk", _WARN, _NONE
+    REPLICAS_CORRUPT = "replicas_corrupt", "disk", _WARN, _NONE
+
+    # chunks
+    CLUSTER_FULL = "cluster_full", "space", _FAIL, _DEGRADED
+    CHUNKS_MISSING = "chunks_missing", "chunks", _FAIL, _DEGRADED
+    CHUNKS_DAMAGED = "chunks_damaged", "chunks", _FAIL, _DEGRADED
+    CHUNKS_UNDER_REPLICATED = "chunks_under_replicated", "chunks", _WARN, _DEGRADED
+    CHUNKS_SINGLE_REPLICA = "chunks_single_replica", "chunks", _WARN, _DEGRADED
+    REPAIR_BLOCKED = "repair_blocked", "repair", _FAIL, _NONE
+
+    # clocks
+    CLOCK_SKEW = "clock_skew", "clocks", _WARN, _NOTE
+    CLOCK_WRONG = "clock_wrong", "clocks", _FAIL, _DEGRADED
+    CLIENT_CLOCK_WRONG = "client_clock_wrong", "clocks", _FAIL, _NOTE
+    CLUSTER_TIME_AHEAD = "cluster_time_ahead", "clocks", _FAIL, _DEGRADED
+
+    # any node
+    NODE_UNREACHABLE = "node_unreachable", "ports", _FAIL, _NONE
+    NODE_REJECTS_CLIENT = "node_rejects_client", "ports", _FAIL, _NONE
+    NODE_MISMATCH = "node_mismatch", "ports", _FAIL, _NONE
+    RAFT_PORT_UNREACHABLE = "raft_port_unreachable", "ports", _WARN, _NONE
+    VERSIONS_DIFFER = "versions_differ", "versions", _WARN, _NONE
+    NODES_OUTDATED = "nodes_outdated", "upgrade", _WARN, _NOTE
+    UPGRADE_UNFINISHED = "upgrade_unfinished", "upgrade", _WARN, _NOTE
+    PLAINTEXT_ACCEPTED = "plaintext_accepted", "tls", _WARN, _NONE
+    UNEXPECTED_ERRORS = "unexpected_errors", "errors", _WARN, _NONE
+
+    # configuration
+    CONFIG_UNUSABLE = "config_unusable", "config", _FAIL, _NONE
+    CONFIG_UNUSUAL = "config_unusual", "config", _WARN, _NONE
+    CONFIG_AMBIGUOUS = "config_ambiguous", "config", _WARN, _NONE
+    CONFIG_OUTDATED = "config_outdated", "config", _WARN, _NONE
+    CONFIG_LACKS_LEADER = "config_lacks_leader", "config", _FAIL, _NONE
+    FSYNC_DISABLED = "fsync_disabled", "fsync", _WARN, _NONE
+    ENCRYPTION_DISABLED = "encryption_disabled", "tls", _WARN, _NONE
+    MASTERS_SHARE_MACHINE = "masters_share_machine", "layout", _WARN, _NONE
+    SERVERS_SHARE_MACHINE = "servers_share_machine", "layout", _WARN, _NONE
+    SINGLE_RACK = "single_rack", "layout", _WARN, _NONE
+    NO_SPARE_SERVER = "no_spare_server", "layout", _WARN, _NONE
+    SECRET_UNUSABLE = "secret_unusable", "secret", _FAIL, _NONE
+    SECRET_REPLACEABLE = "secret_replaceable", "secret", _WARN, _NONE
+    SECRET_EDITED = "secret_edited", "secret", _WARN, _NONE
+    KEY_UNUSABLE = "key_unusable", "key", _FAIL, _NONE
+
+    # the local machine
+    DIRECTORY_UNUSABLE = "directory_unusable", "disk", _FAIL, _NONE
+    DIRECTORY_FULL = "directory_full", "disk", _FAIL, _NONE
+    DIRECTORY_NEARLY_FULL = "directory_nearly_full", "disk", _WARN, _NONE
+    DIRECTORIES_SHARE_DISK = "directories_share_disk", "disk", _WARN, _NONE
+    INODES_LOW = "inodes_low", "disk", _WARN, _NONE
+    FSYNC_NOT_DURABLE = "fsync_not_durable", "fsync", _FAIL, _NONE
+    FSYNC_DOUBTFUL = "fsync_doubtful", "fsync", _WARN, _NONE
+    FSYNC_SLOW = "fsync_slow", "fsync", _WARN, _NONE
+    OPEN_FILE_LIMIT_LOW = "open_file_limit_low", "limits", _WARN, _NONE
+    OVERCOMMIT_DISABLED = "overcommit_disabled", "memory", _WARN, _NONE
+    SWAP_ENABLED = "swap_enabled", "memory", _WARN, _NONE
+    HOST_IS_LOOPBACK = "host_is_loopback", "ports", _WARN, _NONE

@@ -1,0 +1,182 @@
+"""Collect an `Observation` from a cluster. This is the only module of dfs.health that performs I/O."""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Collection, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from typing import Final
+
+from dfs.client import DfsClient
+from dfs.clock import SYSTEM_CLOCK, Deadline
+from dfs.config import ClusterConfig
+from dfs.errors import DfsError, NoQuorum
+from dfs.feature_level import LEVEL_TLS
+from dfs.formatting import count_text
+from dfs.health.observation import (
+    Encryption,
+    Observation,
+    UnresponsiveMaster,
+    is_intentionally_offline,
+    is_running,
+    may_be_offline,
+)
+from dfs.members import with_members
+from dfs.net.messages import GetClusterStatusReply, TransportStatus
+from dfs.net.parts import MasterStatus
+from dfs.net.probes import PROBE_TIMEOUT_S, NodeAnswer
+from dfs.net.stream import SocketStream
+
+NODE_TIMEOUT_S: Final = 3.0  # per node; all nodes are queried concurrently
+TRANSPORT_TIMEOUT_S: Final = 2.0  # for the replies of all nodes
+CONNECTIONS_MAX: Final = 64  # concurrent connection attempts
+
+
+class Extra(enum.Flag):
+    """The optional parts of an observation. Each costs a request to the leader or a connection to every node."""
+
+    NONE = 0
+    PROBES = enum.auto()
+    ENCRYPTION = enum.auto()
+    REPORT = enum.auto()
+    SCHEDULES = enum.auto()
+    RAFT_PORTS = enum.auto()
+    PINGS = enum.auto()
+    ALL = PROBES | ENCRYPTION | REPORT | SCHEDULES | RAFT_PORTS | PINGS
+
+
+def observe(
+    client: DfsClient,
+    config: ClusterConfig | None,
+    extras: Extra = Extra.NONE,
+    *,
+    log_reasons: Mapping[str, str] | None = None,
+    pinged: Collection[str] | None = None,
+    awaits_election: bool = True,
+) -> Observation:
+    """Ask each master for its own status and the leader for the cluster's. A failure is a result, not an error.
+
+    `pinged` limits `Extra.PINGS` to these nodes. With `awaits_election`, the request to the leader waits for an
+    election among masters that all respond.
+    """
+    seen = _ask_masters(client, Observation(config=config, log_reasons=log_reasons or {}))
+    if any(master.leader for master in seen.masters) or (awaits_election and not seen.unresponsive):
+        seen = _ask_leader(client, seen, extras)
+    else:
+        seen = replace(seen, error=_why_no_leader(seen.masters, seen.unresponsive))
+    if config is not None and Extra.PINGS in extras:
+        seen = replace(seen, pings=_ping(client, seen, with_members(config, seen.members), pinged))
+    if config is not None and Extra.RAFT_PORTS in extras:
+        ports = {master.name: master.raft_address for master in with_members(config, seen.members).masters}
+        seen = replace(seen, raft_errors=_connect(ports))
+    if Extra.PROBES in extras:
+        seen = replace(seen, probe_failures=_probe(client, seen))
+    if seen.cluster is not None and Extra.ENCRYPTION in extras and not client.access.uses_key:
+        down = [master.address for master in seen.unresponsive]
+        down += [server.info.address for server in seen.servers if server.info.name in seen.probe_failures]
+        seen = replace(seen, encryption=ask_encryption(client, config, seen.cluster, down))
+    return seen
+
+
+def _ask_masters(client: DfsClient, seen: Observation) -> Observation:
+    names = {} if seen.config is None else {master.address: master.name for master in seen.config.masters}
+    begun_ms = SYSTEM_CLOCK.wall_ms()
+    answers = client.master_statuses()
+    asked_ms = begun_ms, SYSTEM_CLOCK.wall_ms()
+    if (members := client.inspection.members()) is not None and members.version:
+        names = {member.address: member.name for member in members.members}
+    masters = [answer for answer in answers if isinstance(answer, MasterStatus)]
+    unresponsive = [
+        UnresponsiveMaster(names.get(answer[0], answer[0]), *answer)
+        for answer in answers
+        if not isinstance(answer, MasterStatus)
+    ]
+    masters.sort(key=lambda master: master.name)
+    unresponsive.sort(key=lambda master: master.name)
+    return replace(seen, masters=masters, unresponsive=unresponsive, members=members, asked_ms=asked_ms)
+
+
+def _ask_leader(client: DfsClient, seen: Observation, extras: Extra) -> Observation:
+    try:
+        seen = replace(seen, cluster=client.cluster_status())
+        if seen.leader is None:  # it may just have been elected
+            seen = _ask_masters(client, seen)
+        if Extra.REPORT in extras:
+            seen = replace(seen, report=client.inspection.report())
+        if Extra.SCHEDULES in extras:
+            seen = replace(seen, schedules=[*client.snapshots.schedules()])
+    except DfsError as error:
+        return replace(seen, error=error)
+    return seen
+
+
+def _why_no_leader(masters: Sequence[MasterStatus], unresponsive: Sequence[UnresponsiveMaster]) -> DfsError:
+    """Return the error that explains why no leader replied; if no master accepted the client, prefer a rejection."""
+    refusals = [master.error for master in unresponsive if master.is_refusal]
+    if refusals and not masters:
+        return refusals[0]
+    known = count_text(len(masters) + len(unresponsive), "master")
+    return NoQuorum(f"{len(masters)} of {known} {'answers' if len(masters) == 1 else 'answer'} and there is no leader")
+
+
+def _ping(
+    client: DfsClient, seen: Observation, config: ClusterConfig, wanted: Collection[str] | None
+) -> dict[str, NodeAnswer]:
+    """Ping the nodes of `config`. One that fails gets its configured role, or is omitted if it is meant to be down."""
+    nodes = {name: node.address for name, node in config.nodes.items() if wanted is None or name in wanted}
+    masters = {master.name for master in config.masters}
+    excused = {server.info.name for server in seen.servers if is_intentionally_offline(server)}
+    return {
+        name: answer if answer.error is None else replace(answer, role="master" if name in masters else "chunk")
+        for name, answer in zip(nodes, client.inspection.ping(nodes.values(), NODE_TIMEOUT_S), strict=True)
+        if answer.error is None or name not in excused
+    }
+
+
+def _probe(client: DfsClient, seen: Observation) -> dict[str, str]:
+    """Probe the chunk servers that the leader considers usable and that have not just failed a ping."""
+    failed = {name for name, answer in seen.pings.items() if answer.error is not None}
+    usable = [it for it in seen.servers if is_running(it) and not (may_be_offline(it) or it.probe_failure)]
+    addresses = {server.info.name: server.info.address for server in usable if server.info.name not in failed}
+    return client.inspection.probe(addresses, PROBE_TIMEOUT_S)
+
+
+def _connect(addresses: Mapping[str, str]) -> dict[str, DfsError]:
+    """Try to connect to each address; return the errors by node name."""
+
+    def connect(address: str) -> DfsError | None:
+        try:
+            SocketStream.connect(address, Deadline.after(NODE_TIMEOUT_S), is_bulk=False).close()
+        except DfsError as error:
+            return error
+        return None
+
+    with ThreadPoolExecutor(CONNECTIONS_MAX, "dfs-reach") as executor:
+        errors = zip(addresses, executor.map(connect, addresses.values()), strict=True)
+        return {name: error for name, error in errors if error is not None}
+
+
+def node_addresses(client: DfsClient, config: ClusterConfig | None, cluster: GetClusterStatusReply) -> dict[str, str]:
+    """Return the addresses of all masters and registered chunk servers, by name."""
+    masters = {address: address for address in client.access.masters}
+    if (members := client.inspection.members()) is not None and members.version:
+        masters = {member.name: member.address for member in members.members}
+    elif config is not None:
+        masters = {master.name: master.address for master in config.masters}
+    return masters | dict(sorted((server.info.name, server.info.address) for server in cluster.servers))
+
+
+def ask_encryption(
+    client: DfsClient, config: ClusterConfig | None, cluster: GetClusterStatusReply, down: Collection[str] = ()
+) -> Encryption:
+    """Ask all nodes whether they accept plaintext, except unusable chunk servers and the addresses in `down`."""
+    nodes = node_addresses(client, config, cluster)
+    if cluster.level < LEVEL_TLS:
+        return Encryption(tuple(nodes), (), len(nodes), False)
+    skipped = {*down, *(it.info.address for it in cluster.servers if it.probe_failure or not is_running(it))}
+    asked = {name: address for name, address in nodes.items() if address not in skipped}
+    replies = client.inspection.transport(asked, TRANSPORT_TIMEOUT_S)
+    known = {name: reply.accepts_plaintext for name, reply in replies.items() if isinstance(reply, TransportStatus)}
+    unknown = tuple(name for name in nodes if name not in known)
+    return Encryption(tuple(name for name in known if known[name]), unknown, len(nodes), True)

@@ -1,0 +1,72 @@
+"""Run all checks on an observation, and derive the verdict from the findings."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from dfs.health.checks import backups, chunks, clocks, masters, nodes, schedules, servers, state
+from dfs.health.codes import Code, Effect
+from dfs.health.findings import Finding
+from dfs.health.observation import Observation, is_running
+
+_CHECKS: Final = (  # in the order of their findings: causes before their effects
+    nodes.check_reachability,
+    state.check_metadata,
+    masters.check_masters,
+    state.check_empty_masters,
+    servers.check_servers,
+    chunks.check_chunks,
+    backups.check_backups,
+    schedules.check_schedules,
+    clocks.check_clocks,
+    clocks.check_cluster_time,
+    nodes.check_versions,
+    nodes.check_upgrade,
+    nodes.check_encryption,
+    nodes.check_unexpected_errors,
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Diagnosis:
+    """An observation with the results of all checks, including those that passed."""
+
+    seen: Observation
+    findings: Sequence[Finding]
+
+    def select(self, codes: Collection[Code]) -> list[Finding]:
+        return [finding for finding in self.findings if finding.code in codes]
+
+    @property
+    def problems(self) -> list[str]:
+        """The summaries of the findings that make the cluster degraded."""
+        return [finding.summary for finding in self.findings if finding.effect is Effect.DEGRADED]
+
+    @property
+    def notes(self) -> list[str]:
+        """Maintenance advice that does not affect the verdict."""
+        return [finding.summary for finding in self.findings if finding.effect is Effect.NOTE]
+
+    @property
+    def verdict(self) -> str:
+        if self.seen.cluster is None:
+            return "unreachable"
+        return "degraded" if self.problems else "healthy"
+
+    @property
+    def reasons(self) -> dict[str, str]:
+        """By node name, the reason in the local log why a node is down or has not joined the cluster."""
+        seen = self.seen
+        away = [master.name for master in seen.unresponsive if not master.is_refusal]
+        is_led = any(master.leader for master in seen.masters)
+        away += [master.name for master in seen.masters if not is_led or master.role not in ("leader", "follower")]
+        if seen.cluster is not None and seen.config is not None:
+            heard = {server.info.name for server in seen.servers if is_running(server)}
+            away += [server.name for server in seen.config.chunk_servers if server.name not in heard]
+        return {name: seen.log_reasons[name] for name in away if name in seen.log_reasons}
+
+
+def diagnose(seen: Observation) -> Diagnosis:
+    return Diagnosis(seen, [finding for check in _CHECKS for finding in check(seen)])

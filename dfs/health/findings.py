@@ -1,0 +1,52 @@
+"""The result of one health check."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from dfs.health.codes import Code, Effect, Level
+
+
+@dataclass(frozen=True, slots=True)
+class Finding:
+    """`what` was found `where`, `why` it matters, and the fix (`todo`). `code` is None if the check passed.
+
+    `summary` is a phrase that names its subject, for lists such as the first line of `dfs status`. `node` is the name
+    of the node that the finding is about, if there is exactly one.
+    """
+
+    code: Code | None
+    topic: str
+    where: str
+    what: str
+    why: str = ""
+    todo: str = ""
+    summary: str = ""
+    node: str = ""
+
+    @property
+    def level(self) -> Level:
+        return Level.OK if self.code is None else self.code.level
+
+    @property
+    def effect(self) -> Effect:
+        return Effect.NONE if self.code is None else self.code.effect
+
+    def as_json(self) -> dict[str, str | None]:
+        return {
+            "code": None if self.code is None else self.code.text,
+            "level": self.level.value,
+            "topic": self.topic,
+            "where": self.where,
+            "what": self.what,
+            "why": self.why or None,
+            "todo": self.todo or None,
+        }
+
+
+def ok(topic: str, where: str, what: str) -> Finding:
+    return Finding(None, topic, where, what)
+
+
+def problem(code: Code, where: str, what: str, why: str, todo: str, *, summary: str = "", node: str = "") -> Finding:
+    return Finding(code, code.topic, where, what, why, todo, summary or f"{where}: {what}", node)

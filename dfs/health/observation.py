@@ -1,0 +1,93 @@
+"""Everything that the health checks know about a running cluster. dfs.health.collector gathers it."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+
+from dfs.config import ClusterConfig
+from dfs.errors import AuthenticationFailed, DfsError, TokenInvalid, VersionMismatch
+from dfs.feature_level import LEVEL_TLS
+from dfs.formatting import names_text
+from dfs.net.messages import GetClusterStatusReply, GetReportReply, MemberList, ScheduleStatus
+from dfs.net.parts import MasterStatus, ServerStatus
+from dfs.net.probes import NodeAnswer
+
+
+@dataclass(frozen=True, slots=True)
+class UnresponsiveMaster:
+    """A master that did not respond; `name` falls back to its address."""
+
+    name: str
+    address: str
+    error: DfsError
+
+    @property
+    def is_refusal(self) -> bool:
+        """Whether the master is reachable but rejected this client."""
+        return isinstance(self.error, AuthenticationFailed | TokenInvalid | VersionMismatch)
+
+
+@dataclass(frozen=True, slots=True)
+class Encryption:
+    """The nodes that accept plaintext, and those that did not answer. All accept it until `is_upgraded`."""
+
+    plaintext_nodes: tuple[str, ...]
+    unknown_nodes: tuple[str, ...]
+    node_count: int
+    is_upgraded: bool
+
+    @property
+    def text(self) -> str:
+        if not self.is_upgraded:
+            return f"all nodes accept plaintext below feature level {LEVEL_TLS}"
+        unknown = f"; unknown for {names_text(self.unknown_nodes)}" if self.unknown_nodes else ""
+        if len(self.plaintext_nodes) == self.node_count:
+            return "all nodes accept plaintext (encrypt = no)"
+        if self.plaintext_nodes:
+            return f"plaintext is accepted by {names_text(self.plaintext_nodes)}{unknown}"
+        return f"TLS is required by all nodes that answered{unknown}" if unknown else "TLS is required by all nodes"
+
+
+@dataclass(frozen=True, slots=True)
+class Observation:
+    """The replies of a cluster's nodes at one time. A part that was not collected is empty and yields no finding."""
+
+    masters: Sequence[MasterStatus] = ()  # those that responded, sorted by name
+    unresponsive: Sequence[UnresponsiveMaster] = ()
+    cluster: GetClusterStatusReply | None = None  # None if no leader responded
+    error: DfsError | None = None  # why a request to the leader failed
+    config: ClusterConfig | None = None  # cluster.ini, if the observer has one
+    members: MemberList | None = None  # the masters, as the leader lists them
+    asked_ms: tuple[int, int] = (0, 0)  # the observer's wall-clock time before and after it asked the masters
+    log_reasons: Mapping[str, str] = field(default_factory=dict)  # why local daemons exited or cannot join
+    probe_failures: Mapping[str, str] = field(default_factory=dict)  # of the observer's probes, by chunk server
+    pings: Mapping[str, NodeAnswer] = field(default_factory=dict)  # by node name
+    raft_errors: Mapping[str, DfsError] = field(default_factory=dict)  # from connecting to the masters' Raft ports
+    report: GetReportReply | None = None
+    schedules: Sequence[ScheduleStatus] = ()
+    encryption: Encryption | None = None
+
+    @property
+    def leader(self) -> MasterStatus | None:
+        """The master that reports itself as the leader; if several do, the one with the highest term."""
+        leaders = [master for master in self.masters if master.role == "leader"]
+        return max(leaders, key=lambda master: master.term, default=None)
+
+    @property
+    def servers(self) -> Sequence[ServerStatus]:
+        return () if self.cluster is None else self.cluster.servers
+
+
+def is_running(server: ServerStatus) -> bool:
+    """Whether the leader receives the server's heartbeats."""
+    return server.state in ("alive", "slow")
+
+
+def may_be_offline(server: ServerStatus) -> bool:
+    return server.mode in ("maintenance", "drained")
+
+
+def is_intentionally_offline(server: ServerStatus) -> bool:
+    """Whether the server is offline while in maintenance or drained."""
+    return may_be_offline(server) and not is_running(server)

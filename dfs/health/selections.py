@@ -1,0 +1,87 @@
+"""The codes that each consumer of the health model acts on (docs/reference/health.md).
+
+`dfs status` selects by `Code.effect`. `dfs doctor` and the dashboard show every finding.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from dfs.health.codes import Code
+
+_LEADER: Final = frozenset({Code.NO_LEADER, Code.LEADER_UNRESPONSIVE})
+_MASTER: Final = frozenset({Code.MASTER_DOWN, Code.MASTER_REJECTS_CLIENT, Code.MASTER_NOT_VOTING, Code.MASTER_ISOLATED})
+_HEARTBEAT: Final = frozenset({Code.SERVER_DEAD, Code.SERVER_LATE, Code.SERVER_OFFLINE})
+_NETWORK: Final = frozenset({Code.SERVER_UNREACHABLE, Code.SERVER_DROPS_LARGE_PACKETS})
+_METADATA: Final = frozenset({Code.ROLLED_BACK, Code.STATE_MISSING})
+_UNREADABLE: Final = frozenset({Code.CHUNKS_MISSING, Code.CHUNKS_DAMAGED})
+
+# `dfs status` prints the fix for these, because the obvious reaction would not help or would lose data.
+STATUS_EXPLAINS: Final = (
+    _METADATA
+    | _NETWORK
+    | {
+        Code.MASTERS_EMPTY,
+        Code.MASTER_DISK_FULL,
+        Code.SERVER_UNREACHABLE_FROM_CLIENT,
+        Code.CLUSTER_TIME_AHEAD,
+    }
+)
+
+# `dfs up` waits until none of these concerns the leader or a node that it has started.
+UP_AWAITS: Final = (
+    _LEADER
+    | _MASTER
+    | _HEARTBEAT
+    | {
+        Code.MASTERS_EMPTY,
+        Code.SERVER_UNREGISTERED,
+        Code.NODE_UNREACHABLE,
+        Code.NODE_REJECTS_CLIENT,
+    }
+)
+
+# `dfs up` then lists these, which waiting does not resolve, and calls the cluster degraded.
+UP_REPORTS: Final = _NETWORK | {
+    Code.ROLLED_BACK,
+    Code.MASTER_DISK_FULL,
+    Code.DISK_FAILED,
+    Code.DISK_FULL,
+    Code.CLUSTER_FULL,
+    Code.CLUSTER_TIME_AHEAD,
+}
+
+# `ClusterUnderTest.wait_settled` also waits until none of these concerns a running node.
+SETTLED_AWAITS: Final = _NETWORK | {Code.SERVER_SLOW}
+
+# `dfs chaos` injects no fault while one of these has another cause than its own faults. A slow server is still a
+# working replica, and the load of a run can make one slow.
+CHAOS_AWAITS: Final = (_LEADER | _MASTER | _HEARTBEAT | _NETWORK | _UNREADABLE) | {
+    Code.NO_SERVERS,
+    Code.DISK_FAILED,
+    Code.CHUNKS_UNDER_REPLICATED,
+}
+
+# `dfs chaos` also refuses to start with one of these.
+CHAOS_REFUSES: Final = _METADATA | {Code.MASTER_DISK_FULL}
+
+# Every master exports these about itself.
+MASTER_EXPORTS: Final = frozenset({Code.MASTER_DISK_FULL, Code.MASTER_DISK_LOW, Code.CHECKPOINTS_FAILING})
+
+# The leader also exports these, which need no reply from another master.
+LEADER_EXPORTS: Final = (_METADATA | _HEARTBEAT | _NETWORK | _UNREADABLE) | {
+    Code.STRAY_REPLICAS,
+    Code.BACKUP_DISABLED,
+    Code.BACKUP_FAILING,
+    Code.NO_SERVERS,
+    Code.SERVER_SLOW,
+    Code.DISK_FAILED,
+    Code.DISK_FULL,
+    Code.CLUSTER_FULL,
+    Code.CHUNKS_UNDER_REPLICATED,
+    Code.CHUNKS_SINGLE_REPLICA,
+    Code.REPAIR_BLOCKED,
+    Code.CLOCK_SKEW,
+    Code.CLOCK_WRONG,
+    Code.CLUSTER_TIME_AHEAD,
+}
