@@ -38,7 +38,21 @@ groups:
         labels: {severity: page}
         annotations:
           summary: "The masters went back in time; recent changes are missing and no replica is deleted"
-          action: "Run dfs status; restore the newer data directories, or run dfs admin accept-rollback"
+          action: "Keep all data directories, and run dfs admin recover; see docs/admin/recovery.md"
+      - alert: DfsMetadataMissing
+        expr: max(dfs_health_findings{code="state_missing"}) > 0
+        for: 1m
+        labels: {severity: page}
+        annotations:
+          summary: "The masters run without the metadata for the stored chunks"
+          action: "Store and erase nothing, and run dfs admin recover; see docs/admin/recovery.md"
+      - alert: DfsNewerMetadataKept
+        expr: max(dfs_health_findings{code="newer_copy_kept"}) > 0
+        for: 1h
+        labels: {severity: ticket}
+        annotations:
+          summary: "A copy of the metadata is newer than the restored state"
+          action: "Run dfs admin recover to compare them, or dfs admin accept-rollback to give up the newer copy"
       - alert: DfsReplicasQuarantined
         expr: increase(dfs_chunk_quarantined_replicas_total[1d]) > 2
         labels: {severity: ticket}
@@ -87,6 +101,33 @@ groups:
         annotations:
           summary: "The leader changed {{ $value }} times in one hour"
           action: "Check dfs_master_loop_lag_seconds, dfs_master_journal_sync_seconds and the network"
+      - alert: DfsMasterDiskFull
+        expr: dfs_health_findings{code="master_disk_full"} > 0
+        labels: {severity: page}
+        annotations:
+          summary: "The disk of {{ $labels.instance }} is nearly full, and the master stops when it is full"
+          action: "Delete other data on that disk or enlarge it; never delete files in data_dir"
+      - alert: DfsMasterDiskLow
+        expr: dfs_health_findings{code="master_disk_low"} > 0
+        for: 15m
+        labels: {severity: ticket}
+        annotations:
+          summary: "The disk of {{ $labels.instance }} has little free space"
+          action: "Delete other data on that disk or enlarge it; never delete files in data_dir"
+      - alert: DfsClusterTimeAhead
+        expr: max(dfs_health_findings{code="cluster_time_ahead"}) > 0
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: "The cluster time is in the future, so files are misdated and access keys expire early"
+          action: "Check the clocks, then run dfs admin reset-time"
+      - alert: DfsClockWrong
+        expr: max(dfs_health_findings{code="clock_wrong"}) > 0
+        for: 15m
+        labels: {severity: ticket}
+        annotations:
+          summary: "A clock differs from the others by more than a minute"
+          action: "Run dfs status to find it; run NTP on every machine"
       - alert: DfsMasterDiskSlow
         expr: histogram_quantile(0.99, rate(dfs_master_journal_sync_seconds_bucket[10m])) > 0.25
         for: 10m
@@ -117,6 +158,20 @@ groups:
         annotations:
           summary: "{{ $value }} chunk servers are dead"
           action: "Run dfs status to list them; their chunks are re-replicated after repair_after"
+      - alert: DfsChunkServerUnreachable
+        expr: max(dfs_health_findings{code="server_unreachable"}) > 0
+        for: 2m
+        labels: {severity: page}
+        annotations:
+          summary: "{{ $value }} chunk servers send heartbeats but accept no connections"
+          action: "Run dfs status to list them; check the firewall and their addresses"
+      - alert: DfsChunkServerDropsLargePackets
+        expr: max(dfs_health_findings{code="server_drops_large_packets"}) > 0
+        for: 2m
+        labels: {severity: page}
+        annotations:
+          summary: "{{ $value }} chunk servers cannot exchange large packets with the leader"
+          action: "Run dfs status to list them; check the MTU of all interfaces and switches"
       - alert: DfsDiskFailed
         expr: dfs_chunk_disk_state{state="failed"} == 1
         labels: {severity: ticket}

@@ -113,7 +113,8 @@ def health_problems(view: ClusterView, faulted: Collection[str] = (), ignored: C
     found += [
         f"chunk server {it.name} is in mode {it.mode}" for it in view.servers if it.mode and it.name not in faulted
     ]
-    if not found and not (view.leader and all(it.role in _VOTING or it.name in faulted for it in view.masters)):
+    is_led = view.leader and all(it.role in _VOTING or it.name in faulted for it in view.masters)
+    if not found and (view.status_age_s or not is_led):
         return ["the masters have not agreed on a leader"]
     return found
 

@@ -38,6 +38,7 @@ class Code(enum.Enum):
     ROLLED_BACK = "rolled_back", "state", _FAIL, _DEGRADED
     STATE_MISSING = "state_missing", "state", _FAIL, _DEGRADED
     MASTERS_EMPTY = "masters_empty", "state", _FAIL, _DEGRADED
+    NEWER_COPY_KEPT = "newer_copy_kept", "state", _WARN, _NOTE
     STRAY_REPLICAS = "stray_replicas", "state", _WARN, _NOTE
     BACKUP_DISABLED = "backup_disabled", "backup", _WARN, _NONE
     BACKUP_FAILING = "backup_failing", "backup", _WARN, _NONE
@@ -70,6 +71,7 @@ class Code(enum.Enum):
     SERVER_UNREACHABLE_FROM_CLIENT = "server_unreachable_from_client", "ports", _FAIL, _DEGRADED
     DISK_FAILED = "disk_failed", "disk", _FAIL, _DEGRADED
     DISK_FULL = "disk_full", "disk", _WARN, _DEGRADED
+    DISK_DRAINING = "disk_draining", "disk", Level.OK, _NOTE
     DISK_SLOW = "disk_slow", "disk", _WARN, _NONE
     REPLICAS_CORRUPT = "replicas_corrupt", "disk", _WARN, _NONE
 

@@ -70,6 +70,7 @@ MASTER_EXPORTS: Final = frozenset({Code.MASTER_DISK_FULL, Code.MASTER_DISK_LOW, 
 
 # The leader also exports these, which need no reply from another master.
 LEADER_EXPORTS: Final = (_METADATA | _HEARTBEAT | _NETWORK | _UNREADABLE) | {
+    Code.NEWER_COPY_KEPT,
     Code.STRAY_REPLICAS,
     Code.BACKUP_DISABLED,
     Code.BACKUP_FAILING,

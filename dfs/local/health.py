@@ -112,18 +112,25 @@ def describe_missing(
     seen = observe(client, config, Extra.PINGS, pinged=servers, awaits_election=False)
     masters = _expected_masters(config, seen, wanted)
     codes = UP_AWAITS | SETTLED_AWAITS if must_settle else UP_AWAITS
-    if found := _concerning(diagnose(seen), codes, masters | servers):
-        return "; ".join(map(_describe, found))
-    following = {master.name: master.leader for master in seen.masters if master.name in masters}
-    if seen.cluster is None or seen.leader is None or set(following.values()) != {seen.leader.name}:
-        leaders = ", ".join(f"{name} follows {leader or 'no leader'}" for name, leader in following.items())
-        return f"the masters have no common leader ({leaders})"
+    found = _concerning(diagnose(seen), codes, masters | servers)
+    following = {master.leader for master in seen.masters if master.name in masters}
+    if found or seen.cluster is None or seen.leader is None or following != {seen.leader.name}:
+        election = _describe_election(seen, masters)
+        texts = [election if it.code in (Code.NO_LEADER, Code.MASTER_DOWN) else _describe(it) for it in found]
+        return "; ".join(dict.fromkeys(texts)) or election
     if servers and len(seen.masters) == len(config.masters) and _is_bootstrapping(seen, seen.cluster):
         return "the masters are still setting the feature level of the new cluster"
     if not must_settle:
         return None
     stopped = {server.name for server in config.chunk_servers} - servers
     return pending_healing(seen.cluster, stopped) or _pending_level(config, wanted, client, seen)
+
+
+def _describe_election(seen: Observation, masters: Collection[str]) -> str:
+    down = [it for it in seen.unresponsive if it.name in masters and not it.is_refusal]
+    leaders = ", ".join(f"{it.name} follows {it.leader or 'no leader'}" for it in seen.masters if it.name in masters)
+    text = "; ".join(f"master {master.name} does not respond ({master.error})" for master in down)
+    return text or f"the masters have no common leader{f' ({leaders})' if leaders else ''}"
 
 
 def _expected_masters(config: ClusterConfig, seen: Observation, wanted: Collection[str]) -> set[str]:

@@ -37,6 +37,7 @@ COMMIT_MARGIN = 0.9  # fraction of orphan_grace offered to writers; the rest cov
 KEEP_WITHIN_S = 300  # a put expires after this long without a keepalive; clients send five per period
 SERVERS_NAMED_MAX = 12  # maximum number of servers listed in an error message
 SLOW_PENALTY = 0.5  # ranks a slow server after responsive servers and before late ones
+UNREACHABLE_PENALTY = 1.75  # ranks an unreachable server after late servers and before dead ones
 READ_TOKEN_STEPS = 8  # steps per token lifetime; all READ tokens issued for a chunk within one step are identical
 _ONE_CHUNK = m.Allocate(1, is_kept=True)
 _READ_ORDER = (Liveness.ALIVE, Liveness.LATE, Liveness.DEAD)
@@ -61,7 +62,9 @@ class ServerTable:
             liveness = Liveness.ALIVE if self._view is None else self._view.liveness(server_id, self._now_s)
             index = self._indexes[server_id] = len(self._infos)
             is_slow = self._view is not None and self._view.is_slow(server_id)
-            self._ranks.append(_READ_ORDER.index(liveness) + (SLOW_PENALTY if is_slow or server.is_leaving else 0))
+            rank = _READ_ORDER.index(liveness) + (SLOW_PENALTY if is_slow or server.is_leaving else 0)
+            is_unreachable = self._view is not None and self._view.is_unreachable(server_id)
+            self._ranks.append(max(rank, UNREACHABLE_PENALTY) if is_unreachable else rank)
             self._infos.append(server_info(server, is_alive=liveness is not Liveness.DEAD))
         return index
 
@@ -309,11 +312,20 @@ class ChunkLocator:
     def _chains(self, count: int, replication: int, exclude: Collection[ServerId]) -> list[tuple[ServerId, ...]]:
         if (chains := self._sampler.chains(count, replication, exclude)) is not None:
             return chains
-        candidates, refused = self._candidates(frozenset(exclude), replication)
+        candidates, refused = self._candidates(frozenset(exclude))
         needed = replication if self._awaits_first_heartbeats() else self._needed(replication)
         if len(candidates) < needed:
             raise self._not_enough_servers(replication, needed, len(candidates), refused)
-        return plan_chains(candidates, count, replication, self._config.chunk_size, self._rng.random)
+        preferred = self._preferred(candidates, replication, needed)
+        return plan_chains(preferred, count, replication, self._config.chunk_size, self._rng.random)
+
+    def _preferred(self, candidates: list[Candidate], replication: int, needed: int) -> list[Candidate]:
+        """Drop the slow servers if the others can hold all replicas, and the unreachable ones if they hold `needed`."""
+        reachable = [candidate for candidate in candidates if not self._view.is_unreachable(candidate.server_id)]
+        responsive = [candidate for candidate in reachable if not self._view.is_slow(candidate.server_id)]
+        if len(responsive) >= replication:
+            return responsive
+        return reachable if len(reachable) >= needed else candidates
 
     def _uses_writer_id(self, message: m.Allocate) -> bool:
         """Return whether new chunk handles embed a writer ID, which identifies the upload that they belong to.
@@ -353,11 +365,8 @@ class ChunkLocator:
         seen = (self._view.get(server.server_id) for server in self._state.servers())
         return not all(server is not None and server.has_heartbeat for server in seen)
 
-    def _candidates(self, exclude: Collection[ServerId], needed: int) -> tuple[list[Candidate], list[str]]:
-        """Return the servers that can accept a chunk, and the reason why each other server cannot.
-
-        Slow servers are included only if there are fewer than `needed` servers without them.
-        """
+    def _candidates(self, exclude: Collection[ServerId]) -> tuple[list[Candidate], list[str]]:
+        """Return the servers that can accept a chunk, and the reason why each other server cannot."""
         now_s, wall_ms = self._clock.monotonic(), max(self._clock.wall_ms(), self._state.clock_ms)
         candidates, refused = [], []
         for server in self._state.servers():
@@ -370,8 +379,7 @@ class ChunkLocator:
                 continue
             load = seen.active_streams + seen.promised_count
             candidates.append(Candidate(server.server_id, server.rack, seen.free, seen.promised_size, load))
-        responsive = [candidate for candidate in candidates if not self._view.is_slow(candidate.server_id)]
-        return (responsive if len(responsive) >= needed else candidates), refused
+        return candidates, refused
 
     def _not_enough_servers(self, replication: int, needed: int, usable: int, refused: list[str]) -> NotEnoughServers:
         named = "; ".join(refused[:SERVERS_NAMED_MAX]) or "no chunk server has registered"

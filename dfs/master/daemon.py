@@ -7,6 +7,7 @@ import contextlib
 import gc
 import signal
 from collections.abc import Callable, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -17,6 +18,7 @@ from dfs.feature_level import LEVEL_BOUND_HELLO, LEVEL_FIRST
 from dfs.log import configure, get_logger
 from dfs.master.audit import AuditFile
 from dfs.master.backup.offline_exports import send_request
+from dfs.master.healing.probes import ProbeTask, probe
 from dfs.master.raft_state import MasterState
 from dfs.master.service import MasterService
 from dfs.master.tails import TailTask
@@ -128,6 +130,7 @@ async def _serve(config: ClusterConfig, master: MasterConfig, key: ClusterKey) -
         background_tasks.append(service.schedules)
         background_tasks.append(WritersTask(service.writers, state, service.reports, service.leadership))
         background_tasks.append(service.backups)
+        background_tasks.append(ProbeTask(state, service.view, SYSTEM_CLOCK, partial(probe, key)))
         loop = asyncio.get_running_loop()
         tasks = [
             loop.create_task(run_periodically(task, service.leadership), name=f"task-{task.name}")

@@ -6,10 +6,12 @@ serve other requests between pages.
 
 from __future__ import annotations
 
+import shutil
 from collections.abc import Callable
 
 from dfs import paths
-from dfs.errors import InvalidArgument
+from dfs.config import ClusterConfig
+from dfs.errors import ConfigError, InvalidArgument
 from dfs.ids import ChunkHandle
 from dfs.master.chunk_locator import ServerTable
 from dfs.master.healing.servers import ClusterView
@@ -23,6 +25,15 @@ from dfs.net import messages as m
 from dfs.net.aio_server import RequestContext
 from dfs.net.auth import ClusterKey, Rights, sign_token
 from dfs.net.parts import HealingRules, ServerLoad, SurveyedChunk, SurveyedExtent, SurveyedFile
+
+
+def disk_space(config: ClusterConfig, name: str) -> tuple[int, int]:
+    """Return the capacity and the free bytes of the disk of a master's data directory, or zeros if they are unknown."""
+    try:
+        usage = shutil.disk_usage(config.master(name).data_dir)
+    except (ConfigError, OSError):
+        return 0, 0
+    return usage.total, usage.free
 
 
 class Diagnosis:

@@ -14,8 +14,11 @@ from typing import TYPE_CHECKING, Final
 from msgspec.structs import astuple
 
 import dfs
+from dfs.health.diagnosis import diagnose
+from dfs.health.observation import Observation
+from dfs.health.selections import LEADER_EXPORTS, MASTER_EXPORTS
 from dfs.log import unexpected
-from dfs.net.messages import BackupStatus, CompactionStatus
+from dfs.net.messages import BackupStatus, CompactionStatus, GetClusterStatusReply
 from dfs.net.metrics_port import Family, counter, gauge, histogram
 from dfs.net.parts import HealingStatus
 from dfs.raft.journal import CHECKPOINTS, SYNCS
@@ -63,8 +66,14 @@ class MasterMetrics:
         yield from self._raft()
         yield from self._work()
         yield from self._files()
-        if self._leadership.is_leader:
-            yield from self._servers()
+        status = self._service.own_status()
+        if status.disk_capacity:
+            yield gauge("dfs_master_disk_capacity_bytes", "Size of the disk of data_dir.", status.disk_capacity)
+            yield gauge("dfs_master_disk_free_bytes", "Free space on the disk of data_dir.", status.disk_free)
+        view = self._service.cluster_view() if self._leadership.is_leader else None
+        if view is not None:
+            yield from self._servers(view)
+        yield findings_family(Observation([status], cluster=view, config=self._leadership.config))
 
     def _raft(self) -> Iterator[Family]:
         status, checkpoint, stale_s = self._leadership.status(), self._log.checkpoint_file(), self._log.staleness_s()
@@ -122,8 +131,7 @@ class MasterMetrics:
         yield gauge("dfs_garbage_chunks", "Unreferenced chunks that still have replicas.", space.garbage_count)
         yield gauge("dfs_garbage_bytes", "Size of all replicas of unreferenced chunks.", space.garbage_stored_size)
 
-    def _servers(self) -> Iterator[Family]:
-        view = self._service.cluster_view()
+    def _servers(self, view: GetClusterStatusReply) -> Iterator[Family]:
         live = {server.info.server_id for server in view.servers if server.state != "dead"}
         counts = enumerate(self._state.live_replica_counts(live, REPLICAS_LABEL_MAX))
         by_replicas = {f"{count}{'+' if count == REPLICAS_LABEL_MAX else ''}": chunks for count, chunks in counts}
@@ -152,6 +160,11 @@ class MasterMetrics:
         yield gauge("dfs_chunk_servers_set_aside", "Chunk servers by administrative mode.", *_by("mode", modes))
         text = "Time since the leader's last heartbeat from the server."
         yield gauge("dfs_chunk_server_heartbeat_age_seconds", text, *_by("server", ages))
+        failing = {server.info.name: bool(server.probe_failure) for server in view.servers}
+        text = "1 if the server sends heartbeats, but the leader cannot connect to it or exchange large packets."
+        yield gauge("dfs_chunk_server_unreachable", text, *_by("server", failing))
+        text = "How far the cluster time is ahead of the clocks."
+        yield gauge("dfs_cluster_time_ahead_seconds", text, view.time_ahead_ms / 1000)
         yield gauge("dfs_capacity_bytes", "Capacity of the live chunk servers.", capacity)
         yield gauge("dfs_free_bytes", "Free space on the live chunk servers.", free)
         yield from backup_families(view.backup)
@@ -164,6 +177,15 @@ class MasterMetrics:
 def _by(label: str, values: Mapping[str, float]) -> tuple[dict[tuple[str, ...], float], tuple[str, ...]]:
     """Convert values keyed by one label into the arguments for `gauge` and `counter`."""
     return {(key,): float(value) for key, value in values.items()}, (label,)
+
+
+def findings_family(seen: Observation) -> Family:
+    """Count the findings about this master and, if it is the leader, about the cluster."""
+    codes = MASTER_EXPORTS if seen.cluster is None else MASTER_EXPORTS | LEADER_EXPORTS
+    counts = Counter(finding.code for finding in diagnose(seen).findings)
+    values: dict[tuple[str, ...], float] = {(code.text, code.level.value.lower()): counts[code] for code in codes}
+    text = "Current findings of the health checks, by code."
+    return gauge("dfs_health_findings", text, dict(sorted(values.items())), ("code", "severity"))
 
 
 def backup_families(backup: BackupStatus) -> Iterator[Family]:

@@ -30,7 +30,7 @@ from dfs.master.chunk_locator import ChunkLocator, server_info
 from dfs.master.cluster_clock import ClocksTask, ClusterClock
 from dfs.master.compaction.compactor import Compactor
 from dfs.master.compaction.mover import Mover
-from dfs.master.diagnosis import Diagnosis
+from dfs.master.diagnosis import Diagnosis, disk_space
 from dfs.master.first_proposals import FirstProposals
 from dfs.master.healing.monitor import ReplicationMonitor
 from dfs.master.healing.orders import Healing
@@ -377,31 +377,32 @@ class MasterService:
         return m.Pong(self.name, "master", dfs.__version__, self._clock.own_ms())
 
     async def _master_status(self, _message: m.GetMasterStatus, _context: RequestContext) -> m.Message:
-        status = self.leadership.status()
+        return m.GetMasterStatusReply(self.own_status(), self._config.name, self.leadership.member_list())
+
+    def own_status(self) -> MasterStatus:
+        status, (capacity, free) = self.leadership.status(), disk_space(self._config, self.name)
         uptime_s = self._clock.monotonic() - self._began_s
         checkpoint, stale_s = self.replicated.checkpoint_file(), self.replicated.staleness_s()
-        return m.GetMasterStatusReply(
-            MasterStatus(
-                self.name,
-                status.role,
-                status.term,
-                status.applied_index,
-                status.commit_index,
-                status.leader or "",
-                dfs.__version__,
-                uptime_s,
-                checkpoint.index if checkpoint else 0,
-                checkpoint.size if checkpoint else 0,
-                checkpoint.age_s if checkpoint else -1.0,
-                -1.0 if stale_s is None else stale_s,
-                sum(unexpected().values()),
-                LEVEL,
-                self.state.level,
-                self._clock.own_ms(),
-                excluded=status.excluded,
-            ),
-            self._config.name,
-            self.leadership.member_list(),
+        return MasterStatus(
+            self.name,
+            status.role,
+            status.term,
+            status.applied_index,
+            status.commit_index,
+            status.leader or "",
+            dfs.__version__,
+            uptime_s,
+            checkpoint.index if checkpoint else 0,
+            checkpoint.size if checkpoint else 0,
+            checkpoint.age_s if checkpoint else -1.0,
+            -1.0 if stale_s is None else stale_s,
+            sum(unexpected().values()),
+            LEVEL,
+            self.state.level,
+            self._clock.own_ms(),
+            excluded=status.excluded,
+            disk_capacity=capacity,
+            disk_free=free,
         )
 
     # --- reads --------------------------------------------------------------------------------------------
@@ -472,6 +473,7 @@ class MasterService:
             backup=self.backups.status(),
             compaction=self.compactor.status(space),
             rollback=self.history.rollback,
+            time_ahead_ms=max(0, self.state.clock_ms - self._clock.wall_ms()),
         )
 
     def _server_status(self, server: RegisteredServer, now_s: float) -> ServerStatus:
@@ -500,6 +502,7 @@ class MasterService:
             seen.unexpected_count,
             seen.level,
             self._clock.ahead_ms(server.server_id),
+            probe_failure=seen.probes.failure if liveness is Liveness.ALIVE else "",
         )
 
     # --- writes ---------------------------------------------------------------------------------------------

@@ -20,7 +20,7 @@ LARGE_PACKETS: Final = "large_packets"
 
 
 def probe_failure(error: DfsError, ping: Ping | None) -> str:
-    """Classify the error of a probe's `ping`, or of connecting. A node that refuses a request was reached: return ""."""
+    """Classify the error of a probe's `ping`, or of connecting. A node that refuses a request was reached."""
     if isinstance(error, DeadlineExceeded) and ping is not None and ping.padding:
         return LARGE_PACKETS
     return CONNECTION if isinstance(error, ConnectionFailed | DeadlineExceeded) else ""

@@ -69,7 +69,7 @@ def test_dfs_up_points_to_the_restore_which_brings_back_the_files(tmp_path: Path
         assert "may be newer than the backup" in dfs(cluster, "admin", "restore", code=1)
         shutil.rmtree(cluster.config.master("m1").data_dir)
         newest = max(copies(cluster)["c1"], key=lambda backup: backup.taken_ms)
-        assert "dfs admin restore" in dfs(cluster, "up", code=1)
+        assert "dfs admin recover" in dfs(cluster, "up", code=1)
         assert "stop its master first" in dfs(cluster, "admin", "restore", code=6)
         dfs(cluster, "down")
         restored = json.loads(dfs(cluster, "admin", "restore", "--json"))

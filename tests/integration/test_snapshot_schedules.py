@@ -12,8 +12,9 @@ from click.testing import CliRunner
 from dfs.cli.context import Cli
 from dfs.cli.group import cli
 from dfs.errors import InvalidArgument, LimitExceeded, NotADirectory, NotFound, ReadOnly
-from dfs.local.findings import Level
-from dfs.local.schedule_findings import diagnose_schedules
+from dfs.health.checks.schedules import check_schedules
+from dfs.health.codes import Level
+from dfs.health.observation import Observation
 from dfs.master import schedules
 from dfs.master.export import export_lines, load_export
 from dfs.master.state import schedule_commands, snapshot_commands
@@ -138,7 +139,7 @@ def test_failing_schedule_is_reported_and_recovers(world, monkeypatch):
     world.snapshots.set_schedule("/d", hourly=2)
     world.run()
     world.run(1)
-    (finding,) = diagnose_schedules([*world.snapshots.schedules()], world.now_ms)
+    (finding,) = check_schedules(Observation(schedules=[*world.snapshots.schedules()], asked_ms=(world.now_ms, 0)))
     assert (finding.level, finding.where, "limit of 2 snapshots" in finding.what) == (Level.FAIL, "/d", True)
     assert world.names() == ["hourly-20400101-2230", "manual"]
     world.snapshots.remove("/d", "manual")
@@ -146,7 +147,8 @@ def test_failing_schedule_is_reported_and_recovers(world, monkeypatch):
     world.run(1)  # at the limit, a snapshot can still replace an expired one
     assert world.names() == ["hourly-20400101-2330", "hourly-20400102-0030"]
     found = [*world.snapshots.schedules()]
-    levels = [one.level for late in (0, HOUR_MS) for one in diagnose_schedules(found, world.now_ms + late)]
+    seen = [Observation(schedules=found, asked_ms=(world.now_ms + late, 0)) for late in (0, HOUR_MS)]
+    levels = [one.level for observation in seen for one in check_schedules(observation)]
     assert levels == [Level.OK, Level.WARN]
 
 

@@ -12,7 +12,6 @@ from urllib.parse import unquote
 
 import pytest
 
-from dfs.cli.web_documents import CliDocuments
 from dfs.client import ClusterAccess, DfsClient
 from dfs.errors import AccessDenied, ConfigError
 from dfs.http.messages import Request
@@ -177,7 +176,7 @@ def test_requests_from_other_origins_are_refused(client, dashboard, operator):
 
 
 def test_login_through_a_tls_proxy(cluster):
-    with closing(Dashboard(cluster.client(), CliDocuments(None), "127.0.0.1:1", "https://files.example")) as proxied:
+    with closing(Dashboard(cluster.client(), None, "127.0.0.1:1", "https://files.example")) as proxied:
         for host in ("files.example", "127.0.0.1:1"):  # the proxy may or may not pass on the Host header
             body = json.dumps({"code": LoginLinks(cluster.access, "127.0.0.1:1").create()}).encode()
             headers = {"host": host, "origin": "https://files.example"}

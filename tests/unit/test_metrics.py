@@ -275,6 +275,8 @@ def all_names() -> set[str]:
 
 
 OF_THE_LOG = {  # absent with the in-memory Raft log
+    "dfs_master_disk_capacity_bytes",
+    "dfs_master_disk_free_bytes",
     "dfs_master_checkpoint_age_seconds",
     "dfs_master_checkpoint_size_bytes",
     "dfs_master_checkpoint_index",

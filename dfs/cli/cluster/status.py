@@ -69,7 +69,7 @@ def _lines(diagnosis: Diagnosis) -> Iterator[str]:
         yield from _cluster_lines(seen.cluster)
     elif seen.error is not None:
         yield f"chunk servers unknown: {exit_codes.describe(seen.error)}"
-    yield from diagnosis.notes
+    yield from map(output.escape_controls, diagnosis.notes)
     if seen.encryption is not None:
         yield f"encryption: {seen.encryption.text}"
 
@@ -80,8 +80,9 @@ def _master_lines(seen: Observation) -> Iterator[str]:
         numbers, uptime = (str(master.term), str(master.applied)), duration_text(master.uptime_s)
         free = output.human_size(master.disk_free) if master.disk_capacity else "-"
         rows.append((master.name, master.role, *numbers, master.leader or "-", uptime, free))
-    for it in seen.unresponsive:
-        rows.append((it.name, "refuses us" if it.is_refusal else "unreachable", "-", "-", "-", "-", "-"))
+    rows += [
+        (it.name, "refuses us" if it.is_refusal else "unreachable", "-", "-", "-", "-", "-") for it in seen.unresponsive
+    ]
     return table(rows, (2, 3, 6))
 
 

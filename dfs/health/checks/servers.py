@@ -108,14 +108,17 @@ def _check_disks(server: ServerStatus) -> Iterator[Finding]:
     for disk in server.disks:
         if disk.state == "ok":
             continue
+        where, what = f"{name}: {disk.path}", f"{disk.state}: {disk.reason}"
+        summary = f"disk {disk.path} of chunk server {name} is {disk.state}"
+        if disk.state in ("draining", "drained"):
+            yield problem(Code.DISK_DRAINING, where, what, "", "", summary=f"{summary}: {disk.reason}", node=name)
+            continue
         code, why = Code.DISK_FULL, "the disk receives no new chunks"
         todo = "free some space, or add a disk or a chunk server"
         if disk.state == "failed":
             code, why = Code.DISK_FAILED, f"{why}, and its replicas are unavailable"
             todo = "fix the cause; for a broken disk, see 'Replace a chunk server or disk' in docs/admin/operating.md"
-        summary = f"disk {disk.path} of chunk server {name} is {disk.state}"
-        what = f"{disk.state}: {disk.reason}"
-        yield problem(code, f"{name}: {disk.path}", what, why, todo, summary=summary, node=name)
+        yield problem(code, where, what, why, todo, summary=summary, node=name)
 
 
 def _check_disk_activity(seen: Observation) -> Iterator[Finding]:

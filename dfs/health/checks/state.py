@@ -45,6 +45,16 @@ def check_metadata(seen: Observation) -> Iterator[Finding]:
         yield _missing_state(seen, cluster)
     elif cluster.stray_count:
         yield _stray_replicas(cluster)
+    for copy in cluster.backup.newer_copies:
+        what = (
+            f"a copy of the metadata is newer than the restored state: {copy.description}, of {time_text(copy.time_ms)}"
+        )
+        why = "its chunks are kept, so deleting older files frees no space, and a draining server may not finish"
+        todo = (
+            "to return to it, run `dfs admin recover` (see docs/admin/recovery.md); to give it up, run"
+            " `dfs admin accept-rollback`"
+        )
+        yield problem(Code.NEWER_COPY_KEPT, "masters", what, why, todo, summary=f"metadata: {what}; {todo}")
 
 
 def _is_state_missing(cluster: GetClusterStatusReply) -> bool:
@@ -87,6 +97,8 @@ def _stray_replicas(cluster: GetClusterStatusReply) -> Finding:
         what = f"keeping {replicas} from after an import, a restore or a rollback; no file refers to them"
     why = "files written after the imported export, or before a master's data_dir was replaced, have no metadata"
     todo = f"a newer copy of the metadata may refer to them; before storing anything else, {RECOVER_HINT}"
+    if not cluster.backup.newer_copies:
+        todo += "; if there is none, `dfs admin delete-strays` frees their space"
     return problem(Code.STRAY_REPLICAS, "masters", what, why, todo, summary=f"strays: {what}: {todo}")
 
 

@@ -125,6 +125,7 @@ class Mover:
             )
         largest = max(sources, key=lambda view: view.length)
         servers.sort(key=lambda server: (server.server_id not in largest.servers, -self._room(server)))
+        servers.sort(key=lambda server: self._view.is_unreachable(server.server_id))
         return servers[:replication], Rights.WRITE | Rights.RESERVE
 
     def _writable(self, failed: Collection[ServerId]) -> list[RegisteredServer]:

@@ -77,7 +77,7 @@ class ReplicationMonitor:
             shifted[server_id] -= chunk.length if chunk else 0
         fills = []
         for server in server_set or self.server_set():
-            if server.availability is Availability.PRESENT and server.is_known:
+            if server.availability is Availability.PRESENT and server.is_known and server.is_reachable:
                 shift = shifted[server.server_id]
                 stored = max(0, self.survey.stored[server.server_id] + shift)
                 fills.append(Filled(server.server_id, stored, max(0, server.free - shift)))

@@ -75,7 +75,7 @@ def choose_target(
         (server_set.eligible_servers, set()),
     ):
         able = [server for server in servers if server.room >= chunk.length and server.server_id not in avoided]
-        if able:
+        if able := [server for server in able if server.is_reachable] or able:
             return able[failures.count % len(able)]
     return None
 

@@ -70,9 +70,9 @@ class ChainSampler:
         return max(self._clock.wall_ms(), self._state.clock_ms)
 
     def _candidate(self, server_id: ServerId, now_s: float, wall_ms: int) -> Candidate | None:
-        """Return a server as a candidate, or None if it is slow or cannot accept a chunk."""
+        """Return a server as a candidate, or None if it is slow, is unreachable or cannot accept a chunk."""
         server, seen = self._state.server(server_id), self._view.get(server_id)
-        if server is None or seen is None or self._view.is_slow(server_id):
+        if server is None or seen is None or self._view.is_slow(server_id) or self._view.is_unreachable(server_id):
             return None
         if why_ineligible(server, self._view, now_s, wall_ms, self._config.chunk_size):
             return None

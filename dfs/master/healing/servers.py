@@ -76,6 +76,30 @@ def slow_servers(latencies: Mapping[ServerId, LatencyStats], before: Collection[
     return frozenset(worst[: len(latencies) // SHARE_MAX])
 
 
+PROBE_INTERVAL_S = 5.0  # between probes of a server that answers them
+PROBE_FAILURES_MIN = 3  # consecutive failures that make a server unreachable; a busy machine causes isolated ones
+
+
+@dataclass(slots=True)
+class ProbeHistory:
+    """The results of the leader's probes of one server. `failure` is why it is unreachable, or "" if it is not.
+
+    A failure counts only if the server has sent a heartbeat since the previous probe. A server that has stopped or
+    stalled is late, not unreachable.
+    """
+
+    failure: str = ""
+    failure_count: int = 0
+    has_new_heartbeat: bool = False
+    due_s: float = 0.0
+
+    def record(self, failure: str, now_s: float) -> None:
+        self.failure_count = self.failure_count + self.has_new_heartbeat if failure else 0
+        self.failure = failure if self.failure_count >= PROBE_FAILURES_MIN else ""
+        self.has_new_heartbeat = False
+        self.due_s = now_s if failure else now_s + PROBE_INTERVAL_S
+
+
 LATE_INTERVALS = 3  # consecutive missed heartbeats after which a server gets no new chunks
 RESTART_INTERVALS = 2  # missed heartbeats after which another process may take over a server's ID
 NOT_SCRUBBED = ScrubStatus()
@@ -116,6 +140,7 @@ class ServerView:
     unexpected_count: int = 0
     scrub: ScrubStatus = NOT_SCRUBBED
     level: int = LEVEL_FIRST  # the newest feature level that the server supports
+    probes: ProbeHistory = field(default_factory=ProbeHistory)
 
 
 @dataclass(frozen=True, slots=True)
@@ -213,7 +238,7 @@ class ClusterView:
         server.disks = heartbeat.disks
         server.copying, server.disk_wait_ms, server.scrub = heartbeat.copying, heartbeat.disk_wait_ms, heartbeat.scrub
         server.unexpected_count = heartbeat.unexpected_count
-        server.has_heartbeat = True
+        server.has_heartbeat = server.probes.has_new_heartbeat = True
         server.promised_size //= 2  # decay, because a new chunk takes a few heartbeats to show up in `free`
         server.promised_count //= 2
         return True
@@ -269,6 +294,14 @@ class ClusterView:
         """Return whether the server was slow at the last evaluation."""
         return server_id in self._slow
 
+    def is_unreachable(self, server_id: ServerId) -> bool:
+        """Return whether the leader's probes of the server fail although it sends heartbeats.
+
+        Clients may still reach it, so it is used last rather than never.
+        """
+        server = self._servers.get(server_id)
+        return server is not None and bool(server.probes.failure)
+
     def forget(self, server_id: ServerId) -> None:
         """Drop a server that was removed from the registry."""
         self._servers.pop(server_id, None)
@@ -315,11 +348,12 @@ class ServerSnapshot:
     room: int = 0
     free: int = 0
     load: int = 0  # active streams plus chunks allocated to writers
-    is_responsive: bool = True  # alive and not slow
+    is_responsive: bool = True  # alive, reachable and not slow
     is_confirmed: bool = False  # this leader has processed its full report
     is_staying: bool = True  # neither draining nor replaced, so it should hold replicas even if it is dead now
     is_known: bool = True  # this leader has received a heartbeat from it or has declared it dead
     is_verified: bool = True  # a full report since its last start has been reconciled with the chunk map
+    is_reachable: bool = True  # see `ClusterView.is_unreachable`
 
 
 class ServerSet:
@@ -375,7 +409,7 @@ def make_server_set(
     for server in servers:
         seen = view.get(server.server_id)
         liveness = view.liveness(server.server_id, now_s)
-        is_replaced = server.server_id in replaced
+        is_replaced, is_reachable = server.server_id in replaced, not view.is_unreachable(server.server_id)
         if is_replaced:  # a different server ID runs at its address, so its data is gone
             availability = Availability.LOST
         else:
@@ -391,11 +425,12 @@ def make_server_set(
                 room=room_of(seen) if seen is not None and not why_ineligible(server, view, now_s, wall_ms) else 0,
                 free=seen.free if seen is not None else 0,
                 load=seen.active_streams + seen.promised_count if seen is not None else 0,
-                is_responsive=liveness is Liveness.ALIVE and not view.is_slow(server.server_id),
+                is_responsive=liveness is Liveness.ALIVE and is_reachable and not view.is_slow(server.server_id),
                 is_confirmed=server.server_id in confirmed,
                 is_staying=not (server.is_leaving or is_replaced),
                 is_known=is_replaced or liveness is Liveness.DEAD or (seen is not None and seen.has_heartbeat),
                 is_verified=server.server_id not in unverified,
+                is_reachable=is_reachable,
             )
         )
     return ServerSet(members)

@@ -92,13 +92,14 @@ def choose_surplus_replica(
 ) -> ServerSnapshot | None:
     """Choose the replica to remove from an over-replicated chunk, or None if the chunk has no surplus.
 
-    Prefer a rack that has several replicas, then the server `wanted`, then the fullest server.
+    Prefer an unreachable server, then a rack that has several replicas, then the server `wanted`, then the fullest.
     """
     if not assessment.surplus:
         return None
     confirmed = [member for member in assessment.kept if member.is_confirmed]
     racks = Counter(member.rack for member in confirmed)
-    crowded = [member for member in confirmed if racks[member.rack] > 1] or confirmed
+    unreachable = [member for member in confirmed if not member.is_reachable]
+    crowded = unreachable or [member for member in confirmed if racks[member.rack] > 1] or confirmed
     return max(crowded, key=lambda member: (member.server_id == wanted, fills.get(member.server_id, 0.0), member.name))
 
 

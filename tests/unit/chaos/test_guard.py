@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from typing import Any
 
+import msgspec
 import pytest
 
 from dfs.chaos.guard import (
@@ -18,8 +20,13 @@ from dfs.chaos.guard import (
     reason_to_abort,
     reason_to_delay,
     refusals,
+    view_of,
 )
 from dfs.chaos.scenario import KINDS, Fault
+from dfs.errors import ConnectionFailed, DeadlineExceeded
+from dfs.health.observation import Observation, UnresponsiveMaster
+from dfs.net.parts import DiskReport, MasterStatus
+from dfs.testing.memory_client import NO_SPACE, healthy_status
 
 SERVERS = tuple(ServerView(f"c{n}", "alive") for n in (1, 2, 3, 4))
 MASTERS = (MasterView("m1", "leader"), MasterView("m2", "follower"), MasterView("m3", "follower"))
@@ -39,6 +46,35 @@ def master(name: str, role: str, unresponsive_s: float = 0.0) -> tuple[MasterVie
     return tuple(MasterView(name, role, unresponsive_s) if one.name == name else one for one in MASTERS)
 
 
+def observed(
+    masters: tuple[MasterView, ...] = MASTERS,
+    *,
+    c2: dict[str, Any] | None = None,
+    space: dict[str, int] | None = None,
+    error: DeadlineExceeded | None = None,
+    **changes: Any,
+) -> ClusterView:
+    """Return the view of a cluster with these changes to server c2, its space figures and its status."""
+    status = healthy_status(msgspec.structs.replace(NO_SPACE, **space or {}))
+    servers = tuple(msgspec.structs.replace(it, **c2 or {}) if it.info.name == "c2" else it for it in status.servers)
+    seen = Observation(
+        [MasterStatus(it.name, it.role, 1, 9, 9, "m1", "1.0", 60.0) for it in masters if it.role],
+        [UnresponsiveMaster(it.name, "127.0.0.1:1", ConnectionFailed("refused")) for it in masters if not it.role],
+        msgspec.structs.replace(status, **{"servers": servers, **changes}),
+        error,
+    )
+    return view_of(1.0, seen, {it.name: it.unresponsive_s for it in masters})
+
+
+def test_slow_server_does_not_delay_a_fault() -> None:
+    assert health_problems(observed(c2={"state": "slow"})) == []
+
+
+def test_cluster_without_its_metadata_is_refused() -> None:
+    assert refusals(observed(), KINDS.values(), 1, STRONG) == []
+    assert "disks are missing" in refusals(observed(stray_count=9), KINDS.values(), 1, STRONG)[0]
+
+
 def test_healthy_cluster_allows_every_fault() -> None:
     assert refusals(HEALTHY, KINDS.values(), 1, STRONG) == []
     assert [
@@ -50,17 +86,19 @@ def test_healthy_cluster_allows_every_fault() -> None:
 @pytest.mark.parametrize(
     ("view", "words"),
     [
-        (replace(HEALTHY, masters=master("m3", "", 0.1)), "m3 does not respond"),
-        (replace(HEALTHY, masters=master("m3", "joining")), "m3 is joining"),
-        (replace(HEALTHY, masters=master("m1", "follower")), "no leader"),
-        (replace(HEALTHY, servers=server("c2", "late")), "c2 is late"),
-        (replace(HEALTHY, servers=server("c2", "alive", "draining")), "mode draining"),
-        (replace(HEALTHY, servers=server("c2", "alive", "maintenance")), "mode maintenance"),
-        (replace(HEALTHY, servers=(ServerView("c1", "alive", has_bad_disk=True),)), "disk"),
-        (replace(HEALTHY, servers=()), "no chunk server"),
-        (replace(HEALTHY, under_replicated=1), "under-replicated"),
-        (replace(HEALTHY, missing=2), "no live replica"),
-        (replace(HEALTHY, status_age_s=0.5), "leader does not respond"),
+        (observed(master("m3", "", 0.1)), "m3 does not answer"),
+        (observed(master("m3", "joining")), "m3 is joining"),
+        (observed(master("m3", "candidate")), "not agreed on a leader"),
+        (observed(master("m1", "follower")), "not agreed on a leader"),
+        (observed(c2={"state": "late"}), "c2 is late"),
+        (observed(c2={"mode": "draining"}), "mode draining"),
+        (observed(c2={"mode": "maintenance"}), "mode maintenance"),
+        (observed(c2={"probe_failure": "connection"}), "cannot be reached"),
+        (observed(c2={"disks": (DiskReport("/d", 0, 0, 0, "failed"),)}), "disk"),
+        (observed(servers=()), "no chunk server"),
+        (observed(space={"under_replicated_live": 1}), "under-replicated"),
+        (observed(space={"missing": 2}), "without any live replica"),
+        (observed(error=DeadlineExceeded("timed out")), "leader does not respond"),
     ],
 )
 def test_unhealthy_cluster_is_refused(view: ClusterView, words: str) -> None:
@@ -82,10 +120,10 @@ def test_run_that_risks_the_last_replica_or_the_quorum_is_refused() -> None:
 
 
 def test_nouns_agree_with_their_numbers() -> None:
-    alone = replace(HEALTHY, masters=MASTERS[:1], missing=1, under_replicated=1)
+    alone = observed(MASTERS[:1], space={"missing": 1, "under_replicated_live": 1})
     assert refusals(alone, [KINDS["kill-leader"]], 1, STRONG) == [
-        "1 chunk has no live replica",
-        "1 chunk is under-replicated",
+        "1 chunk without any live replica",
+        "1 chunk under-replicated",
         "a cluster with 1 master loses its quorum if one fails; use --fault to select chunk server faults only",
     ]
     assert reason_to_abort(replace(HEALTHY, missing=2), (), 1) == "2 chunks have no live replica"
@@ -153,6 +191,6 @@ def test_single_replica_is_expected_at_replication_two_with_a_server_down() -> N
 
 
 def test_health_check_ignores_only_faulted_nodes() -> None:
-    view = replace(HEALTHY, servers=server("c1", "dead"), masters=master("m2", "", 1.0))
-    assert health_problems(view, {"c1", "m2"}) == []
-    assert health_problems(view, {"c1"}) == ["master m2 does not respond"]
+    view = observed(master("m2", "", 1.0), c2={"state": "dead"}, space={"under_replicated_live": 4})
+    assert health_problems(view, {"c2", "m2"}) == []
+    assert health_problems(view, {"c2"}) == ["master m2 does not answer"]

@@ -6,9 +6,11 @@ from pathlib import Path
 
 import pytest
 
-from dfs.cli.cluster.status import healing_json, healing_lines, is_intentionally_offline, mode_text
+from dfs.cli.cluster.status import healing_lines, mode_text
 from dfs.config import DEFAULT_CONFIG, MIB, parse_config, parse_rate
 from dfs.errors import ConfigError
+from dfs.health.documents import healing_json
+from dfs.health.observation import is_intentionally_offline
 from dfs.ids import ServerId
 from dfs.net.parts import BalanceStatus, HealingStatus, ServerInfo, ServerStatus
 

@@ -17,7 +17,7 @@ from dfs.client.inspection import NodeAnswer
 from dfs.config import DEFAULT_CONFIG, parse_config
 from dfs.errors import AuthenticationFailed, ConnectionFailed, DfsError
 from dfs.local.cluster import LocalCluster
-from dfs.local.health import check_state, describe_disks, describe_missing
+from dfs.local.health import check_started, describe_missing
 from dfs.mount import device
 from dfs.mount.device import Mount
 from dfs.net.parts import DiskReport, MasterStatus, ServerStatus
@@ -162,7 +162,8 @@ def test_empty_metadata_with_populated_servers_is_never_healthy(client: MemoryCl
     assert result.exit_code == 1
     first, second = result.output.splitlines()[:2]
     assert "hold 1204 replicas from a different master state: the masters' disks are missing" in first
-    assert "mount their disks or restore their data directories" in second
+    assert "mount their disks" in second
+    assert "`dfs admin recover`" in second
     assert f"m1 in {tmp_path}/dfs-data/m1" in second
     assert "do not store anything" in second
 
@@ -179,7 +180,7 @@ def test_many_chunks_newer_than_an_imported_export_are_identified(client: Memory
     result = run("status")
     assert result.exit_code == 0
     assert "strays: keeping 1204 replicas from after an import" in result.output
-    check_state(
+    check_started(
         parse_config(DEFAULT_CONFIG.read_text("utf-8"), Path("/srv/cluster.ini")), cast(DfsClient, client), wait_s=0.0
     )
 
@@ -191,18 +192,19 @@ def test_up_explains_daemons_started_under_another_name(client: MemoryClient) ->
 
 def test_up_does_not_report_healthy_with_empty_metadata(client: MemoryClient) -> None:
     change_cluster(client, space={"chunk_count": 0})
-    check_state(CONFIG, cast(DfsClient, client), wait_s=0.0)
+    check_started(CONFIG, cast(DfsClient, client), wait_s=0.0)
     change_cluster(client, stray_count=7)
     with pytest.raises(DfsError, match=r"7 replicas from a different master state.*m1 in /srv/dfs-data/m1"):
-        check_state(CONFIG, cast(DfsClient, client))
+        check_started(CONFIG, cast(DfsClient, client))
 
 
 def test_up_does_not_report_healthy_with_an_unused_disk(client: MemoryClient) -> None:
-    assert describe_disks(CONFIG, cast(DfsClient, client)) == []
+    assert check_started(CONFIG, cast(DfsClient, client), 0.0) == []
     failed = DiskReport("/disk1", 0, 0, 0, "failed", "mount its disk")
     change_cluster(client, lambda server: msgspec.structs.replace(server, disks=(failed,)))
     assert (
-        describe_disks(CONFIG, cast(DfsClient, client))[0] == "disk /disk1 of chunk server c1 is failed: mount its disk"
+        check_started(CONFIG, cast(DfsClient, client), 0.0)[0]
+        == "disk /disk1 of chunk server c1 is failed: mount its disk"
     )
 
 
@@ -211,7 +213,7 @@ def test_a_full_cluster_is_not_healthy(client: MemoryClient, run: Run) -> None:
     result = run("status")
     assert result.exit_code == 1
     assert result.output.startswith("degraded: full: 0 of 4 chunk servers have space")
-    assert describe_disks(CONFIG, cast(DfsClient, client))[0].startswith("full")
+    assert check_started(CONFIG, cast(DfsClient, client), 0.0)[0].startswith("full")
 
 
 def test_never_started_server_is_a_note(client: MemoryClient, run: Run, tmp_path: Path) -> None:

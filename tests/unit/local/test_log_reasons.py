@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from dfs.local.findings import exit_reason_in, group_by_message, join_failure_in
+from dfs.local.log_reasons import exit_reason_in, group_by_message, join_failure_in
 
 STAMP = "2026-12-18T03:00:00.000Z"
 STARTED = f"{STAMP} INFO m1 master master_started address=127.0.0.1:7401"

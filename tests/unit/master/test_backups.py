@@ -24,10 +24,10 @@ from dfs.chunk.identity import DataDirectory
 from dfs.chunk.replicas import Space
 from dfs.clock import SYSTEM_CLOCK, Deadline
 from dfs.config import ChunkServerConfig
+from dfs.health.checks.backups import diagnose_backup
+from dfs.health.codes import Level
 from dfs.ids import new_chunk_handle, new_server_id
 from dfs.local import backup_restore
-from dfs.local.backup_findings import diagnose_backup
-from dfs.local.findings import Level
 from dfs.master.backup.pins import allocation_times
 from dfs.master.backup.schedule import FIRST_DELAY_S
 from dfs.master.export import needs_restore, replace_state

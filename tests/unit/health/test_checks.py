@@ -1,4 +1,4 @@
-"""`dfs doctor` reports each problem with its impact and fix, and reports nothing for a healthy setup."""
+"""The health checks report each problem with its impact and fix, and report nothing for a healthy setup."""
 
 from __future__ import annotations
 
@@ -13,15 +13,21 @@ from tempfile import TemporaryDirectory
 import msgspec
 import pytest
 
+from dfs import __version__
 from dfs.client.inspection import NodeAnswer
 from dfs.config import ClusterConfig, parse_config
 from dfs.errors import AuthenticationFailed, ConfigError, ConnectionFailed, DeadlineExceeded, DfsError
+from dfs.health.checks import clocks, state
+from dfs.health.checks import nodes as node_checks
+from dfs.health.checks.chunks import check_chunks, full_text
+from dfs.health.checks.machine import DirectoryFacts, MachineFacts, diagnose_config, diagnose_machine, diagnose_secret
+from dfs.health.checks.masters import check_masters
+from dfs.health.checks.servers import check_servers
+from dfs.health.codes import Code, Level
+from dfs.health.findings import Finding
+from dfs.health.observation import Observation, UnresponsiveMaster
 from dfs.ids import ServerId
-from dfs.local.cluster_findings import diagnose_cluster, diagnose_masters, diagnose_nodes, full_text
-from dfs.local.findings import Finding, Level
 from dfs.local.machine import inspect_machine, is_writable_by_others, measure_sync
-from dfs.local.machine_findings import DirectoryFacts, MachineFacts, diagnose_config, diagnose_machine, diagnose_secret
-from dfs.local.state_findings import diagnose_empty_masters, diagnose_state
 from dfs.net.messages import GetClusterStatusReply, GetReportReply
 from dfs.net.parts import (
     DiskReport,
@@ -239,7 +245,12 @@ def test_world_writable_directory_is_detected(tmp_path: Path) -> None:
 # --- nodes --------------------------------------------------------------------------------------------
 
 
-def answer(name: str, *, version: str = "1.0", offset_s: float = 0.0, node: str = "") -> NodeAnswer:
+def diagnose_nodes(answers: dict[str, NodeAnswer], log_reasons: dict[str, str] | None = None) -> list[Finding]:
+    seen = Observation(pings=answers, log_reasons=log_reasons or {})
+    return [*node_checks.check_reachability(seen), *node_checks.check_versions(seen), *clocks.check_clocks(seen)]
+
+
+def answer(name: str, *, version: str = __version__, offset_s: float = 0.0, node: str = "") -> NodeAnswer:
     return NodeAnswer(f"{name}:1", node or name, "chunk", version, offset_s, 0.001)
 
 
@@ -262,8 +273,8 @@ def nodes(*answers: NodeAnswer) -> dict[str, NodeAnswer]:
         (nodes(unreachable("c1", AuthenticationFailed("wrong secret"))), ["FAIL ports: wrong secret"]),
         (nodes(answer("m1", node="m2")), ["FAIL ports: chunk m2 responds at this address"]),
         (
-            nodes(answer("m1"), answer("c1", version="0.9")),
-            ["WARN versions: this client is 1.0, nodes are 0.9: c1; 1.0: m1"],
+            nodes(answer("m1"), answer("c1", version="0.0.9")),
+            [f"WARN versions: this client is {__version__}, nodes are 0.0.9: c1; {__version__}: m1"],
         ),
         (
             nodes(answer("m1"), answer("m2"), answer("c1", offset_s=-5.0)),
@@ -285,7 +296,7 @@ def nodes(*answers: NodeAnswer) -> dict[str, NodeAnswer]:
     ],
 )
 def test_node_findings(answers: dict[str, NodeAnswer], expected: list[str]) -> None:
-    assert problems(diagnose_nodes(answers, "1.0")) == expected
+    assert problems(diagnose_nodes(answers)) == expected
 
 
 def test_exited_daemon_is_reported_with_its_reason() -> None:
@@ -293,7 +304,7 @@ def test_exited_daemon_is_reported_with_its_reason() -> None:
         unreachable("m1", ConnectionFailed("connection refused")),
         unreachable("m2", ConnectionFailed("connection refused")),
     )
-    assert problems(diagnose_nodes(answers, "1.0", {"m1": "exited: no room"})) == [
+    assert problems(diagnose_nodes(answers, {"m1": "exited: no room"})) == [
         "FAIL ports: exited: no room",
         "FAIL ports: connection refused",
     ]
@@ -301,7 +312,7 @@ def test_exited_daemon_is_reported_with_its_reason() -> None:
 
 def test_wrong_secret_takes_precedence_over_a_logged_reason() -> None:
     answers = nodes(unreachable("m1", AuthenticationFailed("wrong secret")))
-    assert problems(diagnose_nodes(answers, "1.0", {"m1": "its log says: start with an empty data_dir"})) == [
+    assert problems(diagnose_nodes(answers, {"m1": "its log says: start with an empty data_dir"})) == [
         "FAIL ports: wrong secret"
     ]
 
@@ -309,33 +320,42 @@ def test_wrong_secret_takes_precedence_over_a_logged_reason() -> None:
 def test_unreachable_node_is_reported_with_its_start_command() -> None:
     refused = ConnectionFailed("connection refused")
     several = nodes(*(replace(unreachable(name, refused), role="master") for name in ("m1", "m2")))
-    assert "`systemctl start dfs-master@m2`" in list(diagnose_nodes(several, "1.0"))[1].todo
+    assert "`systemctl start dfs-master@m2`" in list(diagnose_nodes(several))[1].todo
     here = {name: NodeAnswer(f"127.0.0.1:{port}", error=refused) for name, port in (("m1", 7401), ("c1", 7421))}
-    assert all("`dfs up`" in found.todo and "systemctl" not in found.todo for found in diagnose_nodes(here, "1.0"))
+    assert all("`dfs up`" in found.todo and "systemctl" not in found.todo for found in diagnose_nodes(here))
 
 
 def test_advice_for_a_hung_process_is_to_kill_it_first() -> None:
-    (found,) = diagnose_nodes(
-        nodes(unreachable("m1", DeadlineExceeded("waited; allow more time with --timeout"))), "1.0"
-    )
+    (found,) = diagnose_nodes(nodes(unreachable("m1", DeadlineExceeded("waited; allow more time with --timeout"))))
     assert "--timeout" not in found.what
     assert found.todo.index("kill it") < found.todo.index("`dfs up`")
 
 
 def test_unresolvable_host_does_not_suggest_starting_the_node() -> None:
     error = connect_error("m1:1", socket.gaierror(socket.EAI_AGAIN, "Temporary failure in name resolution"))
-    (found,) = diagnose_nodes(nodes(unreachable("m1", error)), "1.0")
+    (found,) = diagnose_nodes(nodes(unreachable("m1", error)))
     assert "/etc/hosts" in found.todo
     assert "start" not in found.todo
 
 
 def test_local_clock_skew_is_reported() -> None:
     answers = nodes(answer("m1", offset_s=9.0), answer("m2", offset_s=9.0))
-    (bad,) = [finding for finding in diagnose_nodes(answers, "1.0") if finding.level is not Level.OK]
+    (bad,) = [finding for finding in diagnose_nodes(answers) if finding.level is not Level.OK]
     assert (bad.where, bad.what) == ("this machine", "9.0 s behind the others")
 
 
 # --- masters ------------------------------------------------------------------------------------------
+
+
+def diagnose_masters(
+    masters: list[MasterStatus],
+    down: dict[str, DfsError],
+    rafts: dict[str, DfsError],
+    log_reasons: dict[str, str] | None = None,
+) -> list[Finding]:
+    unresponsive = [UnresponsiveMaster(name, f"{name}:1", error) for name, error in down.items()]
+    seen = Observation(masters, unresponsive, raft_errors=rafts, log_reasons=log_reasons or {})
+    return [*check_masters(seen), *node_checks.check_reachability(seen), *node_checks.check_unexpected_errors(seen)]
 
 
 def master(name: str, role: str = "follower", *, applied: int = 500, checkpoint: int = 0) -> MasterStatus:
@@ -344,7 +364,7 @@ def master(name: str, role: str = "follower", *, applied: int = 500, checkpoint:
 
 def test_full_quorum_is_ok() -> None:
     masters = [master("m1", "leader"), master("m2"), master("m3")]
-    findings = list(diagnose_masters(masters, {}, {"m1": None}))
+    findings = list(diagnose_masters(masters, {}, {}))
     assert problems(findings) == []
     assert findings[0].what == "3 of 3 masters are voting, 2 are needed; m1 is the leader"
 
@@ -352,10 +372,12 @@ def test_full_quorum_is_ok() -> None:
 def test_master_findings() -> None:
     down = ConnectionFailed("connection refused")
     two = [master("m1", "leader"), master("m2")]
-    (lost,) = [finding for finding in diagnose_masters(two, {"m3": down}, {}) if finding.level is not Level.OK]
-    assert lost.why == "one more failure stops all writes"
+    m3, quorum = [finding for finding in diagnose_masters(two, {"m3": down}, {}) if finding.level is not Level.OK]
+    assert (m3.code, m3.node) == (Code.MASTER_DOWN, "m3")
+    assert quorum.why == "one more failure stops all writes"
     assert problems(diagnose_masters([master("m2", "candidate")], {"m1": down, "m3": down}, {})) == [
-        "FAIL quorum: 1 of 3 masters is voting, 2 are needed; no leader"
+        *["WARN quorum: does not answer"] * 2,
+        "FAIL quorum: 1 of 3 masters is voting, 2 are needed; no leader",
     ]
     old = [msgspec.structs.replace(master(name), leader="") for name in ("m1", "m2", "m3")]
     assert problems(diagnose_masters(old, {}, {}, {"m1": "its log says: this disk was replaced"})) == [
@@ -363,11 +385,11 @@ def test_master_findings() -> None:
         "FAIL quorum: its log says: this disk was replaced",
     ]
     assert problems(diagnose_masters([*two, master("m3", "joining")], {}, {})) == [
-        "WARN quorum: 2 of 3 masters are voting, 2 are needed; m1 is the leader",
         "WARN journal: the master is joining",
+        "WARN quorum: 2 of 3 masters are voting, 2 are needed; m1 is the leader",
     ]
     joining = [*two, master("m3", "joining")]
-    assert problems(diagnose_masters(joining, {}, {}, {"m3": "its log says: this disk was replaced"}))[1:] == [
+    assert problems(diagnose_masters(joining, {}, {}, {"m3": "its log says: this disk was replaced"}))[:1] == [
         "WARN journal: the master is joining; its log says: this disk was replaced"
     ]
     lagging = [master("m1", "leader", applied=3_000_000, checkpoint=2_900_000), master("m2", applied=10), master("m3")]
@@ -380,8 +402,8 @@ def test_master_findings() -> None:
     assert problems(diagnose_masters(two, {}, {"m2": down})) == ["WARN ports: connection refused"]
     lost = msgspec.structs.replace(master("m3"), leader="")
     assert problems(diagnose_masters([*two, lost], {}, {})) == [
-        "WARN quorum: 2 of 3 masters are voting, 2 are needed; m1 is the leader",
         "FAIL quorum: has no contact with the leader, m1",
+        "WARN quorum: 2 of 3 masters are voting, 2 are needed; m1 is the leader",
     ]
 
 
@@ -399,6 +421,16 @@ def chunk_server(number: int, state: str = "alive", disk: str = "ok", free: int 
     return ServerStatus(info, state, 31.0, 1 << 40, free, 1, reports)
 
 
+def diagnose_cluster(
+    cluster: GetClusterStatusReply,
+    loads: GetReportReply,
+    config: ClusterConfig | None,
+    log_reasons: dict[str, str] | None = None,
+) -> list[Finding]:
+    seen = Observation(cluster=cluster, report=loads, config=config, log_reasons=log_reasons or {})
+    return [*check_servers(seen), *check_chunks(seen), *node_checks.check_unexpected_errors(seen)]
+
+
 def report(*loads: ServerLoad) -> GetReportReply:
     return GetReportReply(0, 60.0, RULES, loads)
 
@@ -413,6 +445,7 @@ def test_server_and_chunk_findings() -> None:
         "WARN servers: late: no heartbeat for 31 s",
         "FAIL disk: failed: why",
         "FAIL chunks: 2 of 9 chunks have no live replica",
+        "WARN chunks: 3 of 9 chunks are under-replicated",
     ]
     full = status(chunk_server(1, disk="full"), under=3)
     assert problems(diagnose_cluster(full, report(), None)) == [
@@ -436,7 +469,7 @@ def test_cluster_is_full_when_too_few_servers_fit_a_chunk() -> None:
 def test_a_cluster_that_is_stopped_is_one_finding() -> None:
     refused = ConnectionFailed("connection refused")
     here = {name: NodeAnswer(f"127.0.0.1:{port}", error=refused) for name, port in (("m1", 7401), ("c1", 7421))}
-    (found,) = diagnose_nodes(here, "1.0")
+    (found,) = diagnose_nodes(here)
     assert (found.where, found.what) == ("c1, m1", "no node responds")
 
 
@@ -452,7 +485,8 @@ def test_chunks_with_one_replica_are_reported() -> None:
     known = status(chunk_server(1), chunk_server(2), under=3)
     single = msgspec.structs.replace(known, space=msgspec.structs.replace(known.space, single=2))
     assert problems(diagnose_cluster(single, report(), None)) == [
-        "WARN chunks: 2 of 9 chunks have only one replica, 3 are under-replicated"
+        "WARN chunks: 3 of 9 chunks are under-replicated",
+        "WARN chunks: 2 of 9 chunks have only one replica",
     ]
 
 
@@ -488,7 +522,8 @@ def test_findings_use_correct_singular_forms() -> None:
 def state_findings(
     cluster: GetClusterStatusReply, masters: list[MasterStatus], config: ClusterConfig | None
 ) -> list[Finding]:
-    found = list(diagnose_state(masters, (0, 0), cluster, config))
+    seen = Observation(masters, cluster=cluster, config=config)
+    found = [*state.check_metadata(seen), *node_checks.check_upgrade(seen)]
     problems(found)
     return found
 
@@ -502,6 +537,10 @@ def test_missing_master_state_fails_with_recovery_steps() -> None:
     assert "m1 in /m1, m2 in /m2, m3 in /m3" in missing.todo
     (some,) = state_findings(msgspec.structs.replace(known, stray_count=2), three, None)
     assert some.level is Level.WARN
+
+
+def diagnose_empty_masters(masters: list[MasterStatus], config: ClusterConfig | None) -> Iterable[Finding]:
+    return state.check_empty_masters(Observation(masters, config=config))
 
 
 def test_empty_masters_are_reported_with_their_directories() -> None:
@@ -531,13 +570,24 @@ def test_upgrade_findings_at_each_stage() -> None:
     assert at(2, 2, 2, 2, server=2) == []
 
 
-def test_clock_skew_comes_from_heartbeats_without_cluster_ini() -> None:
+def test_clock_skew_is_reported_once_from_the_most_precise_measurement() -> None:
     off = msgspec.structs.replace(chunk_server(1), clock_ahead_ms=90_000)
-    one = [master("m1", "leader")]
-    assert [(found.level, found.where) for found in state_findings(status(off), one, None)] == [
-        (Level.FAIL, "chunk server c1")
-    ]
-    assert state_findings(status(off), one, config_of()) == []
+    seen = Observation([master("m1", "leader")], cluster=status(off))
+    assert [(found.code, found.node) for found in clocks.check_clocks(seen)] == [(Code.CLOCK_WRONG, "c1")]
+    pinged = replace(seen, pings=nodes(answer("m1"), answer("c1", offset_s=88.0)))
+    assert problems(clocks.check_clocks(pinged)) == ["FAIL clocks: 88.0 s ahead of the others"]
+
+
+def test_delay_of_a_heartbeat_is_not_clock_skew() -> None:
+    delayed = msgspec.structs.replace(chunk_server(1), clock_ahead_ms=-4_500)
+    assert list(clocks.check_clocks(Observation(cluster=status(delayed)))) == []
+
+
+def test_releases_with_the_same_version_number_are_told_apart() -> None:
+    masters = [msgspec.structs.replace(master(f"m{n}", "follower" if n < 3 else "leader"), level=n) for n in (1, 2, 3)]
+    pings = nodes(*(answer(it.name, version="0.1.0") for it in masters), answer("c1"))
+    (found,) = node_checks.check_versions(Observation(masters, pings=pings))
+    assert found.what.endswith(f"0.1.0 (format 1): m1; 0.1.0 (format 2): m2; 0.1.0 (format 3): m3; {__version__}: c1")
 
 
 def test_unexpected_errors_are_reported() -> None:
