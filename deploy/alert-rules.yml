@@ -88,6 +88,12 @@ groups:
         annotations:
           summary: "The masters have no leader, so metadata cannot be read or changed"
           action: "Run dfs doctor; start any stopped masters, and check the network between their raft_address ports"
+      - alert: DfsMasterStateDiffers
+        expr: dfs_health_findings{code="master_state_differs"} > 0
+        labels: {severity: page}
+        annotations:
+          summary: "{{ $labels.instance }} has stopped serving, because its state differs from that of the other masters"
+          action: "Keep its data_dir; run dfs status for the reason, then dfs admin recover"
       - alert: DfsMasterLags
         expr: scalar(max(dfs_master_commit_index)) - dfs_master_applied_index > 10000
         for: 10m

@@ -65,7 +65,8 @@ class Diagnosis:
         if seen.cluster is not None and seen.config is not None:
             heard = {server.info.name for server in seen.servers if is_running(server)}
             away += [server.name for server in seen.config.chunk_servers if server.name not in heard]
-        return {name: seen.log_reasons[name] for name in away if name in seen.log_reasons}
+        explained = {master.name for master in seen.masters if master.excluded}
+        return {name: seen.log_reasons[name] for name in away if name in seen.log_reasons and name not in explained}
 
 
 def diagnose(seen: Observation) -> Diagnosis:

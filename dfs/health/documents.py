@@ -56,6 +56,7 @@ def _master_json(master: MasterStatus) -> Json:
         "is_reachable": True,
         "leader": master.leader or None,
         "uptime_s": round(master.uptime_s, 3),
+        "excluded": master.excluded or None,
         "disk_capacity": master.disk_capacity if is_measured else None,
         "disk_free": master.disk_free if is_measured else None,
         "error": None,

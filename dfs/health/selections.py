@@ -10,7 +10,15 @@ from typing import Final
 from dfs.health.codes import Code
 
 _LEADER: Final = frozenset({Code.NO_LEADER, Code.LEADER_UNRESPONSIVE})
-_MASTER: Final = frozenset({Code.MASTER_DOWN, Code.MASTER_REJECTS_CLIENT, Code.MASTER_NOT_VOTING, Code.MASTER_ISOLATED})
+_MASTER: Final = frozenset(
+    {
+        Code.MASTER_DOWN,
+        Code.MASTER_REJECTS_CLIENT,
+        Code.MASTER_NOT_VOTING,
+        Code.MASTER_ISOLATED,
+        Code.MASTER_STATE_DIFFERS,
+    }
+)
 _HEARTBEAT: Final = frozenset({Code.SERVER_DEAD, Code.SERVER_LATE, Code.SERVER_OFFLINE})
 _NETWORK: Final = frozenset({Code.SERVER_UNREACHABLE, Code.SERVER_DROPS_LARGE_PACKETS})
 _METADATA: Final = frozenset({Code.ROLLED_BACK, Code.STATE_MISSING})
@@ -22,6 +30,7 @@ STATUS_EXPLAINS: Final = (
     | _NETWORK
     | {
         Code.MASTERS_EMPTY,
+        Code.MASTER_STATE_DIFFERS,
         Code.MASTER_DISK_FULL,
         Code.SERVER_UNREACHABLE_FROM_CLIENT,
         Code.CLUSTER_TIME_AHEAD,
@@ -66,7 +75,9 @@ CHAOS_AWAITS: Final = (_LEADER | _MASTER | _HEARTBEAT | _NETWORK | _UNREADABLE) 
 CHAOS_REFUSES: Final = _METADATA | {Code.MASTER_DISK_FULL}
 
 # Every master exports these about itself.
-MASTER_EXPORTS: Final = frozenset({Code.MASTER_DISK_FULL, Code.MASTER_DISK_LOW, Code.CHECKPOINTS_FAILING})
+MASTER_EXPORTS: Final = frozenset(
+    {Code.MASTER_DISK_FULL, Code.MASTER_DISK_LOW, Code.MASTER_STATE_DIFFERS, Code.CHECKPOINTS_FAILING}
+)
 
 # The leader also exports these, which need no reply from another master.
 LEADER_EXPORTS: Final = (_METADATA | _HEARTBEAT | _NETWORK | _UNREADABLE) | {

@@ -39,7 +39,7 @@ class Call:
     request: Request
     query: dict[str, str]
     session: Session
-    documents: Documents
+    documents: Documents = None
 
     @property
     def client(self) -> DfsClient:

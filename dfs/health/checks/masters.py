@@ -77,7 +77,11 @@ def _is_isolated(seen: Observation, master: MasterStatus) -> bool:
 
 def _check_member(seen: Observation, master: MasterStatus) -> Iterator[Finding]:
     name, why = master.name, "it cannot vote and does not count towards the quorum"
-    if master.role in ("joining", "stopped"):
+    if master.excluded:
+        what = "has stopped serving, because its state differs from that of the other masters"
+        todo, summary = f"{name}: {master.excluded}", f"master {name} {what}"
+        yield problem(Code.MASTER_STATE_DIFFERS, name, what, why, todo, summary=summary, node=name)
+    elif master.role in ("joining", "stopped"):
         reason = unreported_log_reason(seen, name)
         what = f"the master is {master.role}{f'; {reason}' if reason else ''}"
         default_hint = "check its log; a joining master needs one reply from each of the other masters"

@@ -104,7 +104,7 @@ def _stray_replicas(cluster: GetClusterStatusReply) -> Finding:
 
 def check_empty_masters(seen: Observation) -> Iterator[Finding]:
     """Check whether masters without a state prevent an election. With a leader, they would fetch the state from it."""
-    empty = [master.name for master in seen.masters if master.role == "joining"]
+    empty = [master.name for master in seen.masters if master.role == "joining" and not master.excluded]
     if not empty or len(empty) == len(seen.masters) or seen.leader is not None or seen.cluster is not None:
         return
     directories = {} if seen.config is None else {it.name: f" ({it.data_dir})" for it in seen.config.masters}

@@ -25,12 +25,13 @@ from dfs.chaos.guard import (
 from dfs.chaos.scenario import KINDS, Fault
 from dfs.errors import ConnectionFailed, DeadlineExceeded
 from dfs.health.observation import Observation, UnresponsiveMaster
-from dfs.net.parts import DiskReport, MasterStatus
-from dfs.testing.memory_client import NO_SPACE, healthy_status
+from dfs.net.parts import DiskReport, MasterStatus, SpaceStatus
+from dfs.testing.memory_client import healthy_status
 
 SERVERS = tuple(ServerView(f"c{n}", "alive") for n in (1, 2, 3, 4))
 MASTERS = (MasterView("m1", "leader"), MasterView("m2", "follower"), MasterView("m3", "follower"))
 HEALTHY = ClusterView(1.0, MASTERS, SERVERS, replication=3)
+NO_SPACE = SpaceStatus(0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0)
 STRONG = LeastReplicated("/f", 3)
 
 

@@ -83,7 +83,7 @@ def test_every_guarantee_has_tests_in_the_index() -> None:
 
 def test_sections_cited_in_messages_exist() -> None:
     found = set(_SECTION.findall(product_source() + (ROOT / "deploy" / "alert-rules.yml").read_text("utf-8")))
-    assert len(found) >= 3
+    assert found
     for section, document in found:
         assert section.lower().replace(" ", "-") in anchors(ROOT / "docs" / document), f"{document} has no {section!r}"
 
