@@ -12,7 +12,6 @@ from urllib.parse import urlencode
 
 import pytest
 
-from dfs.cli.web_documents import CliDocuments
 from dfs.client import DfsClient
 from dfs.http.messages import Request
 from dfs.net.secret_file import Secret, SecretState, format_secrets, read_secrets, replace_secrets, write_private_file
@@ -64,7 +63,7 @@ def other(cluster, tmp_path):
 
 @pytest.fixture
 def dashboard(cluster, other):
-    with closing(Dashboard(cluster.client(), CliDocuments(None), ADDRESS, "")) as made:
+    with closing(Dashboard(cluster.client(), None, ADDRESS, "")) as made:
         yield made
 
 
