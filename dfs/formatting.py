@@ -86,3 +86,11 @@ def _ansi_c_escape(character: str) -> str:
     if character.isprintable():
         return character
     return "".join(f"\\{byte:03o}" for byte in encode_name(character))
+
+
+def rough_duration(duration_ms: int) -> str:
+    """Format a duration of at least two seconds in one unit, such as `365 days`."""
+    for unit, size_ms in (("days", 86_400_000), ("hours", 3_600_000), ("minutes", 60_000)):
+        if duration_ms >= 2 * size_ms:
+            return f"{round(duration_ms / size_ms)} {unit}"
+    return f"{round(duration_ms / 1000)} seconds"

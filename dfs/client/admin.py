@@ -233,6 +233,13 @@ class ClusterAdmin(Caller):
         """Do the same as `accept_rollback`, and also return the newer copies of the metadata that were given up."""
         return self._ask(m.AcceptRollback(), m.AcceptRollbackReply)
 
+    def reset_time(self, *, is_plan: bool = False) -> m.ResetTimeReply:
+        """Set a cluster time that is in the future back to the time of the clocks, or with `is_plan` only describe it.
+
+        Raise `Conflict` if the clocks of the running nodes disagree.
+        """
+        return self._ask(m.ResetTime(is_plan), m.ResetTimeReply)
+
     def write_checkpoint(self, address: str, *, is_current: bool = False) -> CheckpointStatus:
         """Make the master at `address` write a checkpoint, and wait until it is on disk.
 

@@ -11,7 +11,7 @@ from typing import Final
 from dfs import paths
 from dfs.client.attributes import creator
 from dfs.client.rpc.masters import Caller, Calls, Masters
-from dfs.clock import Deadline
+from dfs.clock import SYSTEM_CLOCK, Deadline
 from dfs.errors import InvalidArgument, Unsupported
 from dfs.feature_level import LEVEL_KEYS
 from dfs.net import messages as m
@@ -88,6 +88,10 @@ class Keys(Caller):
             found += reply.keys
             if not reply.has_more:
                 return sorted(found, key=lambda key: (key.name, key.created_ms))
+
+    def now_ms(self) -> int:
+        """Return the time by which the masters expire keys, for `KeyRecord.status`."""
+        return self._ask(m.ListKeys(b"\xff" * KEY_ID_SIZE), m.ListKeysReply).now_ms or SYSTEM_CLOCK.wall_ms()
 
     def get(self, key_id: bytes) -> m.KeyRecord:
         """Return the key with this ID, even if it is no longer valid; raise `NotFound`."""

@@ -15,7 +15,7 @@ from typing import Final, TypeAlias
 from msgspec.structs import replace
 
 from dfs.clock import Clock
-from dfs.errors import AuthenticationFailed, DfsError, InternalError, OutcomeUnknown, Overloaded
+from dfs.errors import AuthenticationFailed, DfsError, InternalError, InvalidArgument, OutcomeUnknown, Overloaded
 from dfs.master.audit import DENIALS, AuditLog
 from dfs.master.key_feeds import KeyFeeds
 from dfs.master.key_grants import KeyGrants
@@ -23,6 +23,7 @@ from dfs.master.key_limits import KeyLimits
 from dfs.master.key_replies import redacted
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
+from dfs.master.state import calendar
 from dfs.master.state.authorization import check_request, is_known, valid_key
 from dfs.net import messages as m
 from dfs.net.aio_server import CONNECTIONS_MAX, DirectFuture, RequestContext
@@ -76,7 +77,30 @@ class AccessControl:
 
     def valid_key(self, caller: Caller) -> m.KeyRecord:
         """Return the record of a key; raise `AuthenticationFailed` if it is not valid now."""
-        return valid_key(self._state.keys, caller, max(self._clock.wall_ms(), self._state.clock_ms))
+        wall_ms = self._clock.wall_ms()
+        try:
+            return valid_key(self._state.keys, caller, self._state.calendar_at(wall_ms))
+        except AuthenticationFailed:
+            key = valid_key(self._state.keys, caller, wall_ms)  # raises unless only the cluster time has expired it
+            if hint := self._offset_hint(key.expires_ms):
+                raise AuthenticationFailed(f"access key {key.name!r} counts as expired, because {hint}") from None
+            raise
+
+    def _offset_hint(self, expires_ms: int) -> str:
+        """Return an explanation if an expiry time has passed only because the cluster time is ahead, or else ""."""
+        wall_ms, calendar_ms = self._clock.wall_ms(), self._state.calendar_ms
+        is_cause = wall_ms < expires_ms <= calendar_ms and calendar_ms - wall_ms > calendar.TOLERANCE_MS
+        return calendar.offset_hint(calendar_ms - wall_ms) if is_cause else ""
+
+    def _explained(self, request: m.Message, reply: m.Message) -> m.Message:
+        """Add the reason to the refusal of an expiry time. The replicated state does not know the wall-clock time."""
+        if not isinstance(request, m.CreateKey | m.RotateKey) or not isinstance(reply, m.ErrorReply):
+            return reply
+        expires_ms, keys = request.expires_ms, self._state.keys
+        if expires_ms is None and keys.has_name(request.name):
+            expires_ms = keys.named(request.name).expires_ms
+        hint = self._offset_hint(expires_ms or 0) if reply.code == InvalidArgument.code else ""
+        return replace(reply, text=f"{reply.text}; {hint}") if hint else reply
 
     # --- connections ------------------------------------------------------------------------------------
 
@@ -118,7 +142,8 @@ class AccessControl:
             if type(request) in self._unaudited:
                 return self._dispatch(request, context)
             self._expect(request)
-            return _then(self._dispatch(request, context), lambda reply: self._audited(request, context, reply))
+            answer = self._dispatch(request, context)
+            return _then(answer, lambda reply: self._audited(request, context, self._explained(request, reply)))
         if not is_known(self._state.keys, context.caller):
             return self._handle_after_barrier(request, context)
         return self._handle_key(request, context)

@@ -268,7 +268,7 @@ class ChunkLocator:
         chains = self._chains(message.count, replication, message.exclude)
         table = ServerTable(self._state, self._view, self._clock.monotonic())
         expires_ms = self._expiry_ms()
-        now_ms = max(self._clock.wall_ms(), self._state.clock_ms)  # not before the horizon, even if the clock lags
+        now_ms = self._state.clock_at(self._clock.wall_ms())  # not before the horizon, even if the clock lags
         chunks = []
         for chain in chains:
             handle = self._new_handle(message, now_ms)
@@ -302,7 +302,7 @@ class ChunkLocator:
 
     def new_handle(self) -> ChunkHandle:
         """Return a handle for a chunk that is committed immediately."""
-        return self._new_handle(_ONE_CHUNK, max(self._clock.wall_ms(), self._state.clock_ms))
+        return self._new_handle(_ONE_CHUNK, self._state.clock_at(self._clock.wall_ms()))
 
     def chain(self, replication: int, exclude: Collection[ServerId] = ()) -> tuple[RegisteredServer, ...]:
         """Choose the servers on which to store a chunk; raise `NotEnoughServers`."""
@@ -367,7 +367,7 @@ class ChunkLocator:
 
     def _candidates(self, exclude: Collection[ServerId]) -> tuple[list[Candidate], list[str]]:
         """Return the servers that can accept a chunk, and the reason why each other server cannot."""
-        now_s, wall_ms = self._clock.monotonic(), max(self._clock.wall_ms(), self._state.clock_ms)
+        now_s, wall_ms = self._clock.monotonic(), self._state.clock_at(self._clock.wall_ms())
         candidates, refused = [], []
         for server in self._state.servers():
             seen = self._view.get(server.server_id)
@@ -393,7 +393,7 @@ class ChunkLocator:
 
     def _full_count(self) -> int:
         """Return how many servers could accept a chunk if space were freed. A failed disk is not a full one."""
-        now_s, wall_ms = self._clock.monotonic(), max(self._clock.wall_ms(), self._state.clock_ms)
+        now_s, wall_ms = self._clock.monotonic(), self._state.clock_at(self._clock.wall_ms())
         return sum(
             room_of(seen) < self._config.chunk_size and any(disk.state != "failed" for disk in seen.disks)
             for server in self._state.servers()

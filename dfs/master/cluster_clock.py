@@ -78,6 +78,15 @@ class ClusterClock:
             self._samples[node] = clock_ms - now_s * 1000, now_s
         if len(self._samples) > EAGER_COMPARISON_MAX and now_s - self._compared_s < COMPARED_EVERY_S:
             return
+        self._compare(now_s)
+
+    def forget_ahead(self) -> None:
+        """Discard the samples that are ahead of the local clock. A clock that is still ahead is sampled again."""
+        kept = (node for node in self._samples if self.ahead_of_own_ms(node) <= TOLERANCE_MS)
+        self._samples = {node: self._samples[node] for node in kept}
+        self._compare(self._steady_s())
+
+    def _compare(self, now_s: float) -> None:
         self._compared_s = now_s
         self._samples = {known: sample for known, sample in self._samples.items() if now_s - sample[1] <= MEMORY_S}
         least_ms, greatest_ms = bounds_of(ahead_ms for ahead_ms, _ in self._samples.values())
@@ -85,8 +94,22 @@ class ClusterClock:
 
     def ahead_ms(self, node: str | ServerId) -> int:
         """Return how far a node's clock is ahead of the cluster time: negative if behind, 0 if unknown."""
+        return self._ahead_of_ms(node, self.wall_ms())
+
+    def ahead_of_own_ms(self, node: str | ServerId) -> int:
+        """Like `ahead_ms`, but relative to the local machine's clock."""
+        return self._ahead_of_ms(node, self.own_ms())
+
+    def _ahead_of_ms(self, node: str | ServerId, time_ms: int) -> int:
         sample = self._samples.get(node)
-        return 0 if sample is None else round(sample[0] + self._steady_s() * 1000) - self.wall_ms()
+        return 0 if sample is None else round(sample[0] + self._steady_s() * 1000) - time_ms
+
+
+async def poll_clock(name: str, address: str, key: ClusterKey, clock: ClusterClock) -> None:
+    """Sample the clock of another master; raise `DfsError`."""
+    answer = await call_once(address, key, Ping(), Deadline.after(POLL_TIMEOUT_S))
+    if isinstance(answer, Pong):
+        clock.record(name, answer.now_ms)
 
 
 class ClocksTask:
@@ -113,15 +136,11 @@ class ClocksTask:
         self._log_transition()
 
     async def _poll(self, master: MasterConfig) -> None:
-        deadline = Deadline.after(POLL_TIMEOUT_S)
         try:
-            answer = await call_once(master.address, self._key, Ping(), deadline)
+            await poll_clock(master.name, master.address, self._key, self._clock)
         except DfsError as error:
             self._due_s[master.name] = self._clock.monotonic() + POLL_TIMEOUT_S
             log.debug("clock_not_heard", master=master.name, code=error.code)
-            return
-        if isinstance(answer, Pong):
-            self._clock.record(master.name, answer.now_ms)
 
     def _log_transition(self) -> None:
         ahead_ms = self._clock.own_ms() - self._clock.wall_ms()

@@ -121,6 +121,7 @@ _TABLES: dict[str, tuple[type[Any], type[msgspec.Struct]]] = {
     "hold": (rows.HoldRows, rows.HoldRow),
     "inline": (rows.InlineRows, rows.InlineRow),
     "clock": (rows.Clocks, rows.ClockRow),
+    "calendar": (rows.CalendarRows, rows.CalendarRow),
     "lineage": (rows.LineageRows, rows.LineageRow),
     "holder": (rows.HolderRows, rows.HolderRow),
     "lock": (rows.LockRows, rows.LockRow),

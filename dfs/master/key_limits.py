@@ -142,7 +142,7 @@ class KeyLimits:
 
     def _recheck(self, usage: _Usage, limit: int) -> None:
         """Update the sizes of up to `limit` of a key's uncommitted chunks, in rotation."""
-        state, unused_before_ms = self._state, self._clock.wall_ms() - UNUSED_AFTER_MS
+        state, unused_before_ms = self._state, self._state.clock_at(self._clock.wall_ms()) - UNUSED_AFTER_MS
         for _ in range(min(limit, len(usage.uncommitted))):
             handle, size = usage.uncommitted.popleft()
             usage.uncommitted_size -= size

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import Protocol
 
 from dfs.clock import Deadline
 from dfs.config import ClusterConfig, MasterConfig
@@ -27,14 +28,23 @@ SLEW_STEP_MAX_S = 10.0  # most elapsed time counted per reading; an active leade
 log = get_logger(__name__)
 
 
+class StateClock(Protocol):
+    """The clock of the replicated state, and how far it is meant to be ahead of wall-clock time."""
+
+    @property
+    def clock_ms(self) -> int: ...
+
+    @property
+    def clock_offset_ms(self) -> int: ...
+
+
 class Leadership:
     """This master's interface to the replicated log."""
 
     def __init__(
-        self, log: ReplicatedLog, config: ClusterConfig, name: str, clock: ClusterClock, state_ms: Callable[[], int]
+        self, log: ReplicatedLog, config: ClusterConfig, name: str, clock: ClusterClock, state: StateClock
     ) -> None:
-        """`state_ms` returns the clock of the replicated state."""
-        self._log, self._state_ms = log, state_ms
+        self._log, self._state = log, state
         self.config, self.name, self.clock = config, name, clock
         self._last_slew = 0.0, 0.0  # monotonic time and value of the last reading while the state clock was ahead
         self.before_proposal: Callable[[Message], None] = lambda _: None  # may propose, or raise `DfsError`
@@ -137,7 +147,7 @@ class Leadership:
 
         Timestamps advance the clock of the replicated state, which never goes back and determines what expires.
         """
-        now_ms, state_ms = self.clock.wall_ms(), self._state_ms()
+        now_ms, state_ms = self._unslewed_ms(), self._state.clock_ms
         if now_ms < state_ms:
             return self._slewed_ms(state_ms)
         return state_ms if self._is_withheld(now_ms) else now_ms
@@ -145,10 +155,13 @@ class Leadership:
     @property
     def is_time_withheld(self) -> bool:
         """Whether commands get the state's old time, because no other node has confirmed a much later local clock."""
-        return self._is_withheld(self.clock.wall_ms())
+        return self._is_withheld(self._unslewed_ms())
+
+    def _unslewed_ms(self) -> int:
+        return self.clock.wall_ms() + self._state.clock_offset_ms
 
     def _is_withheld(self, now_ms: int) -> bool:
-        state_ms = self._state_ms()
+        state_ms = self._state.clock_ms
         return bool(state_ms) and now_ms - state_ms > CLOCK_JUMP_MAX_MS and not self.clock.is_trusted
 
     def _slewed_ms(self, state_ms: int) -> int:

@@ -36,6 +36,7 @@ from dfs.feature_level import (
     LEVEL_ATTRIBUTES,
     LEVEL_BACKUPS,
     LEVEL_BATCHES,
+    LEVEL_CLOCK_RESET,
     LEVEL_COMPACTION,
     LEVEL_DELEGATIONS,
     LEVEL_FIRST,
@@ -61,6 +62,7 @@ from dfs.master.state import (
     attribute_commands,
     backup_commands,
     batch_commands,
+    calendar,
     checkpoint,
     commands,
     content_commands,
@@ -173,6 +175,7 @@ _HANDLERS: dict[type[m.Message], Callable[[StateParts, Any], m.Message]] = {
     commands.RecordRollback: history.record_rollback,
     commands.ClearRollback: history.clear_rollback,
     commands.SkipIdentifiers: lineage.skip_identifiers,
+    commands.SetCalendar: calendar.set_calendar,
     commands.MoveInline: server_commands.move_inline,
     relocation.RelocateExtents: relocation.relocate_extents,
     commands.HoldFile: holds.hold_file,
@@ -204,6 +207,7 @@ SINCE: dict[type[m.Message], int] = {  # minimum feature level of each command t
     commands.RecordRollback: LEVEL_HISTORY,
     commands.ClearRollback: LEVEL_HISTORY,
     commands.SkipIdentifiers: LEVEL_ID_SKIPS,
+    commands.SetCalendar: LEVEL_CLOCK_RESET,
     commands.MoveInline: LEVEL_INLINE,
     **dict.fromkeys(backup_commands.HANDLERS, LEVEL_BACKUPS),
     **dict.fromkeys(backup_commands.KEPT_COPY_HANDLERS, LEVEL_KEPT_COPIES),
@@ -308,7 +312,7 @@ class MasterState:
         parts = self._parts
         if caller.is_node:
             return followed(parts, message)
-        return authorize(parts, valid_key(parts.keys, caller, parts.clock_ms), message)
+        return authorize(parts, valid_key(parts.keys, caller, parts.calendar_ms), message)
 
     def subtree(self, root: str) -> Subtree:
         """Return the view of the state that an access key for the directory `root` has."""
@@ -371,7 +375,7 @@ class MasterState:
     ) -> m.Message:
         """Apply a command of an access key. A key that is no longer valid does not even get a stored reply."""
         parts = self._parts
-        key = valid_key(parts.keys, Caller(origin.key_id, origin.generation, origin.secret_number), parts.clock_ms)
+        key = valid_key(parts.keys, Caller(origin.key_id, origin.generation, origin.secret_number), parts.calendar_ms)
 
         def restricted(_: StateParts, found: m.Message) -> m.Message:
             if origin.is_trash_full:
@@ -476,6 +480,24 @@ class MasterState:
         return self._parts.clock_ms
 
     @property
+    def clock_offset_ms(self) -> int:
+        """How far the state clock is ahead of the calendar time; 0 unless the cluster time was ever reset."""
+        return self._parts.clock_offset_ms
+
+    @property
+    def calendar_ms(self) -> int:
+        """The state clock as a date: the time of files, snapshots, schedules and key expiry."""
+        return self._parts.calendar_ms
+
+    def clock_at(self, wall_ms: int) -> int:
+        """Return the state clock at the wall-clock time `wall_ms`. Compare stored times with this."""
+        return max(wall_ms + self._parts.clock_offset_ms, self._parts.clock_ms)
+
+    def calendar_at(self, wall_ms: int) -> int:
+        """Return the calendar time for the current wall-clock time."""
+        return max(wall_ms, self._parts.calendar_ms)
+
+    @property
     def trash_keep_ms(self) -> int:
         return self._parts.trash_keep_ms
 
@@ -527,7 +549,7 @@ class MasterState:
         """
         self._parts.born_ms = self._parts.writers.life = 0
         self._parts.writers.is_imported = self.level >= LEVEL_IMPORTS
-        self._parts.keys.disable_all(self.clock_ms)
+        self._parts.keys.disable_all(self.calendar_ms)
         self._parts.kept_copies = self._parts.kept_copies.inherited()
         lineage.begin_restored(self._parts)
 
@@ -768,7 +790,7 @@ class MasterState:
     def list_trash(self, after: int, limit: int) -> tuple[tuple[TrashEntry, ...], bool]:
         """Return up to `limit` trash entries with IDs above `after`, oldest first, and whether more follow."""
         _check_limit(limit, m.LIST_LIMIT_MAX)
-        return self._parts.trash.page(after, limit, self._parts.trash_keep_ms)
+        return self._parts.trash.page(after, limit, self._parts.trash_keep_ms, self.clock_offset_ms)
 
     def list_snapshots(self, path: str, after: tuple[str, str]) -> tuple[tuple[SnapshotStatus, ...], bool]:
         """Return a page of the snapshots of `path` and its subdirectories, and whether more follow."""
@@ -779,7 +801,7 @@ class MasterState:
         return schedule_commands.list_schedules(self._parts, query)
 
     def due_schedules(self, now_ms: int) -> Iterator[schedule_commands.RunSchedule]:
-        return schedule_commands.due_schedules(self._parts, now_ms)
+        return schedule_commands.due_schedules(self._parts, now_ms - self.clock_offset_ms)
 
     def list_quotas(self, path: str, after: str, *, is_effective: bool) -> tuple[tuple[QuotaStatus, ...], bool]:
         """Return a page of the quotas at or below `path` (at or above if `is_effective`), and whether more follow."""
@@ -816,7 +838,8 @@ class MasterState:
         """Return the current paths of files that may have been renamed or deleted recently."""
         if len(query.files) > m.FOUND_FILES_MAX:
             raise errors.LimitExceeded(f"request names {len(query.files)} files, the limit is {m.FOUND_FILES_MAX}")
-        paths = tuple(self._find_again(file, query.as_of_us) for file in query.files)
+        as_of_us = query.as_of_us - 1000 * self.clock_offset_ms  # it may predate a reset; an earlier time is safe
+        paths = tuple(self._find_again(file, as_of_us) for file in query.files)
         return m.FindFilesReply(paths, self._parts.now_us)
 
     def _find_again(self, file: m.SeenFile, as_of_us: int) -> str | None:

@@ -62,7 +62,7 @@ class ReleasedReaders:
             return None
         if len(file.extents) in (0, ID_SIZE) and self._state.tails.at(path) is None:
             return None  # compaction has no reason to move a whole chunk
-        until_ms = max(self._leadership.clock.wall_ms(), self._state.clock_ms) + HOLD_MS
+        until_ms = self._state.clock_at(self._leadership.clock.wall_ms()) + HOLD_MS
         if self._state.parts.holds.until_ms(file.inode, file.version) >= until_ms:
             return None
         return HoldFile(file.inode, file.version, until_ms + RENEW_MS)

@@ -86,7 +86,7 @@ class RollbackGuard:
             if self._is_lost(mark) and not self.is_held:
                 server = self._state.server(server_id)
                 name = id_text(server_id) if server is None else server.name
-                self._found = m.RollbackStatus(name, mark.time_ms, self._clock.wall_ms())
+                self._found = m.RollbackStatus(name, mark.time_ms, self._state.clock_at(self._clock.wall_ms()))
                 log.error("masters_rolled_back", server=name, lost_ms=mark.time_ms, action="see `dfs status`")
                 await self._record()
         if self._state.server(server_id) is not None:

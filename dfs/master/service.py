@@ -58,6 +58,7 @@ from dfs.master.state.views import RegisteredServer
 from dfs.master.statistics import Statistics
 from dfs.master.tails import TailCoordinator
 from dfs.master.tasks import BackgroundTask
+from dfs.master.time_reset import TimeReset
 from dfs.master.upgrade import UpgradeCoordinator
 from dfs.master.writers import OpenWrites
 from dfs.net import messages as m
@@ -92,7 +93,7 @@ class MasterService:
         self._began_s = clock.monotonic()
         self._rng = rng = rng or random.Random()  # noqa: S311 - used for load balancing, not for secrets
         self.meter = MasterMeter()
-        self.leadership = leadership = Leadership(replicated, config, name, clock, lambda: state.clock_ms)
+        self.leadership = leadership = Leadership(replicated, config, name, clock, state)
         self.view = view = ClusterView(
             heartbeat_interval_s=config.heartbeat_interval_s, dead_after_s=config.dead_after_s
         )
@@ -110,6 +111,7 @@ class MasterService:
         self.compactor = Compactor(state, leadership, Mover(state, view, access, leadership, key))
         self._released_readers = ReleasedReaders(state, leadership, key)
         self._diagnosis = Diagnosis(state, view, reports, leadership, key)
+        self._time_reset = TimeReset(state, view, leadership, key)
         self.upgrade = UpgradeCoordinator(config, state, view, leadership, replicated)
         feed = (crc32(name.encode()) & 0xFFFFF) << 43 | clock.own_ms()  # unique to this master process
         self._changes = RecentChanges(feed, leadership, clock)
@@ -161,7 +163,9 @@ class MasterService:
                 *self.state.list_quotas(message.path, message.after, is_effective=message.is_effective)
             ),
             m.GetKey: self._get_key,
-            m.ListKeys: lambda message: m.ListKeysReply(*self.state.keys.page(message.after)),
+            m.ListKeys: lambda message: m.ListKeysReply(
+                *self.state.keys.page(message.after), self.state.calendar_at(self._clock.wall_ms())
+            ),
             m.GetLock: self._lock_queues.get_lock,
             m.ListLocks: self.state.list_locks,
             m.FindFiles: self.state.find_files,
@@ -198,6 +202,7 @@ class MasterService:
             m.BalanceServers: self.administration.balance,
             m.FinishUpgrade: self.upgrade.finish,
             m.AcceptRollback: self.backups.newer.accept,
+            m.ResetTime: self._time_reset.reset,
             m.SurveyFiles: self._survey,
             m.Compact: self.compactor.compact,
             m.SurveySpace: self._survey_space,
@@ -218,6 +223,7 @@ class MasterService:
 
     def _record_change(self, command: m.Message | None) -> None:
         self._changes.record(command)
+        self._time_reset.record_change(command)
         self._recalls.record_change(command)
         self._lock_queues.record_change(command)
         self._relocations.record(command)
@@ -481,7 +487,7 @@ class MasterService:
         info = server_info(server, is_alive=liveness is not Liveness.DEAD)
         seen = self.view.get(server.server_id) or ServerView(server.server_id, b"", server.address, now_s, 0)
         age_s = self.view.age_s(server.server_id, now_s)
-        survey, wall_ms = self.monitor.survey, max(self._clock.wall_ms(), self.state.clock_ms)
+        survey, wall_ms = self.monitor.survey, self.state.clock_at(self._clock.wall_ms())
         mode = server_mode(self.state, server, survey, wall_ms, self.backups.depends_on)
         left_count, left_size = survey.left.get(server.server_id, (0, 0)) if survey is not None else (0, 0)
         is_slow = liveness is Liveness.ALIVE and self.view.is_slow(server.server_id)
@@ -494,7 +500,7 @@ class MasterService:
             seen.chunk_count,
             seen.disks,
             mode,
-            server.maintenance_until_ms if mode == "maintenance" else 0,
+            server.maintenance_until_ms - self.state.clock_offset_ms if mode == "maintenance" else 0,
             left_count,
             left_size,
             survey.stored[server.server_id] if survey is not None else 0,

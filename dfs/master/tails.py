@@ -458,7 +458,7 @@ class TailCoordinator:
 
         Without this check, the last chunk of a slowly growing file could keep a draining server in use for months.
         """
-        now_s, now_ms = self._clock.monotonic(), max(self._clock.wall_ms(), self._state.clock_ms)
+        now_s, now_ms = self._clock.monotonic(), self._state.clock_at(self._clock.wall_ms())
         for server_id in tail.servers:
             server = self._state.server(server_id)
             if server is None or server.is_leaving or now_ms < server.maintenance_until_ms:

@@ -134,7 +134,7 @@ class TrashTask:
         before = self._state.trash_count
         for _ in range(TRASH_ROUNDS_MAX):
             due_ms = self._state.next_trash_expiry_ms()
-            if due_ms is None or due_ms > max(self._clock.wall_ms(), self._state.clock_ms):
+            if due_ms is None or due_ms > self._state.clock_at(self._clock.wall_ms()):
                 break
             await self._leadership.propose_or_raise(ExpireTrash(TRASH_BATCH))
         while self._state.is_blocked:  # each command advances the work that requests are waiting for
@@ -195,7 +195,7 @@ class GarbageTask:
     async def run_once(self) -> None:
         now_s = self._clock.monotonic()
         delete_queues = self._reports.delete_queues()
-        live, now_ms = self._view.offered(delete_queues, now_s), max(self._clock.wall_ms(), self._state.clock_ms)
+        live, now_ms = self._view.offered(delete_queues, now_s), self._state.clock_at(self._clock.wall_ms())
         spaces = {
             server_id: (seen.capacity, seen.free, room_of(seen), self._chunk_size)
             for server_id in live

@@ -37,7 +37,7 @@ from dfs.mount.layers import NOTHING_NEW, Layers
 from dfs.mount.nodes import Node
 from dfs.mount.packs import Pack
 from dfs.mount.reader import Reader
-from dfs.mount.status import GONE, NO_VERSION, GrowingStatus, Version, version_of
+from dfs.mount.status import GONE, NO_VERSION, GrowingStatus, Version, is_set_back, version_of
 from dfs.mount.truncation import Layout
 from dfs.net.parts import SIZE_TOTAL_MAX, FileStatus, NewAttributes
 
@@ -162,11 +162,14 @@ class Content:
         """Show the ctime that other clients see from now on."""
         self._layers.show_stored_ctime()
 
-    def update(self, status: FileStatus, asked_s: float = NEVER, before: FileStatus | None = None) -> Version:
+    def update(
+        self, status: FileStatus, asked_s: float = NEVER, before: FileStatus | None = None, *, is_own: bool = False
+    ) -> Version:
         """Take in a status that was requested at `asked_s`. Return its version, or `NO_VERSION` if the file is dirty.
 
         `before` is the base at the time of the request. An even older status means that the file was restored in place,
-        which happens before feature level 3. Raise `Conflict` if the status is of another file.
+        which happens before feature level 3. `is_own` marks the reply to a change by this mount. Raise `Conflict` if
+        the status is of another file.
         """
         layers, version = self._layers, version_of(status)
         if status.inode != layers.base.inode:
@@ -174,10 +177,14 @@ class Content:
         with self._lock:
             base, is_dirty = layers.base, layers.is_dirty
             self._reader.newest_version = max(self._reader.newest_version, status.version)
-            if version == version_of(base) and status.ctime_us > base.ctime_us:
+            is_later = status.ctime_us > base.ctime_us or (
+                is_set_back(status.ctime_us, base.ctime_us)
+                and (is_own or (asked_s >= self._asked_s and self._nodes.freshness.is_latest(asked_s, self.node)))
+            )
+            if version == version_of(base) and is_later:
                 layers.base = status  # only the attributes have changed
                 layers.journal.save_state()
-            elif status.link_count != base.link_count and status.ctime_us >= base.ctime_us:
+            elif status.link_count != base.link_count and (is_later or status.ctime_us == base.ctime_us):
                 layers.base = structs.replace(base, link_count=status.link_count)
             is_restored = before is base and version < version_of(base) and not is_dirty
             if is_restored or (version > version_of(base) and self._may_follow()):
@@ -406,7 +413,7 @@ class Content:
         with self._commit.lock:
             if any(name in ACCESS_XATTRS and value is not None for name, value in new.xattrs):
                 self.commit()
-            self.update(send_attributes(self._client, self._nodes, self.node, new))
+            self.update(send_attributes(self._client, self._nodes, self.node, new), is_own=True)
             self.may_have_capability |= any(name == CAPABILITY for name, _ in new.xattrs)
 
     def _is_redundant(self, new: NewAttributes) -> bool:

@@ -394,7 +394,7 @@ class Names:
     def _changed(self, node: Node, status: FileStatus, asked_s: float) -> None:
         self._nodes.cache_change(node, status, asked_s)
         if (content := self._contents.get(node)) is not None and status.inode == node.inode:
-            content.update(status)
+            content.update(status, is_own=True)
 
     # --- removing and renaming ------------------------------------------------------------------------------
 

@@ -29,7 +29,7 @@ from dfs.errors import Conflict
 from dfs.mount.freshness import NEVER, Freshness
 from dfs.mount.handover.state import HandoverState, NodeNote, Orphan
 from dfs.mount.protocol import ROOT
-from dfs.mount.status import NO_VERSION, GrowingStatus, growing, is_growing
+from dfs.mount.status import NO_VERSION, GrowingStatus, growing, is_growing, is_set_back
 from dfs.net.parts import FileStatus, Kind
 
 LISTED_MAX: Final = 100_000  # entries in all cached listings, about 50 MiB
@@ -566,7 +566,7 @@ class Nodes:
         directory.changes += 1
         directory.changed_s = time.monotonic()
         cached = self._cached.pop(directory.id, None)
-        if cached is not None and changed_us:
+        if cached is not None and changed_us and not is_set_back(changed_us, cached[0].ctime_us):
             status, asked_s = cached
             if changed_us > status.ctime_us:
                 status = replace(status, mtime_us=changed_us, mtime_rest_ns=0, ctime_us=changed_us)
@@ -595,7 +595,7 @@ class Nodes:
             is_latest = is_undisturbed and (cached is None or status.ctime_us >= cached[0].ctime_us)
             if is_latest:
                 self._store(node, status, node.changed_s if self.freshness.is_tracked(asked_s) else asked_s)
-            elif not is_undisturbed:
+            elif not is_undisturbed or (cached is not None and is_set_back(status.ctime_us, cached[0].ctime_us)):
                 self._cached.pop(node.id, None)
             parent = node.parent
             entries = {} if parent is None or parent.listing is None else parent.listing.entries

@@ -18,11 +18,17 @@ GONE: Final = (errors.Conflict, errors.NotFound, errors.IsADirectory, errors.Not
 Version: TypeAlias = tuple[int, int]  # version and size, because record appends grow a file within one version
 NO_VERSION: Final[Version] = (0, 0)
 DIRTY_VERSION: Final[Version] = (-1, 0)  # content that exists only on this mount
+SET_BACK_MIN_US: Final = 1_000_000  # a reset of the cluster time moves it back by several seconds at least
 
 
 def version_of(status: FileStatus) -> Version:
     """Return the content version of a file. Later content has a greater one."""
     return status.version, status.size
+
+
+def is_set_back(ctime_us: int, known_us: int) -> bool:
+    """Return whether a ctime is so far before a known one that the cluster time may have been reset in between."""
+    return known_us - ctime_us > SET_BACK_MIN_US
 
 
 class GrowingStatus(FileStatus, frozen=True, array_like=True, gc=False):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+import time
 from collections.abc import Iterator
 
 import pytest
@@ -39,3 +40,23 @@ def test_early_time_is_stored_for_open_and_closed_files(folders: Folders, time_n
     assert folders.run(sys.executable, "-c", program).split() == [str(time_ns)] * 3
     with folders.cluster.client() as client:
         assert [client.stat(f"/{name}{time_ns}").mtime_ns for name in ("open", "closed")] == [time_ns] * 2
+
+
+def test_changes_after_a_reset_of_the_cluster_time_are_visible(folders: Folders) -> None:
+    """The ctime of each file then moves back. Both mounts keep the files open, and have cached their attributes."""
+    leader = folders.cluster.master("m1").service.leadership
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(leader, "now_ms", lambda: leader.clock.wall_ms() + 3_600_000)
+        folders.shell("mkdir reset; echo data >reset/own; echo data >reset/other")
+    script = f"""
+        exec 3<>reset/own 4<>reset/other
+        {sys.executable} -P -m dfs admin reset-time >/dev/null
+        stat reset reset/own reset/other >/dev/null
+        chmod 601 reset/own; chmod 602 {folders.second}/reset/other; touch reset/new
+        stat -c %a reset/own; stat -c %Y reset
+        until [ "$(stat -c %a reset/other)" = 602 ]; do sleep 0.05; done
+        echo x >&3; echo x >&4; stat -c %a reset/own reset/other
+    """
+    own, mtime_s, *dirty = folders.shell(script).split()
+    assert [own, *dirty] == ["601", "601", "602"]
+    assert int(mtime_s) <= time.time()

@@ -22,6 +22,7 @@ from dfs.cli.cluster.admin_members import MEMBER_COMMANDS, ini_lines
 from dfs.cli.cluster.admin_report import admin_report
 from dfs.cli.cluster.admin_rollback import admin_accept_rollback
 from dfs.cli.cluster.admin_servers import SERVER_COMMANDS
+from dfs.cli.cluster.admin_time import admin_reset_time
 from dfs.cli.cluster.encryption import plaintext_connection_lines
 from dfs.cli.context import Cli
 from dfs.cli.exit_codes import EXIT_FAILED, LocalError, exit_code_of
@@ -55,6 +56,7 @@ for _subcommand in (
     admin_backup,
     admin_restore,
     admin_report,
+    admin_reset_time,
 ):
     admin_command.add_command(_subcommand)
 

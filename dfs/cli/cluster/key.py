@@ -25,11 +25,12 @@ from dfs.cli.owners import group_number, user_number
 from dfs.client.keys import parse_rights
 from dfs.clock import SYSTEM_CLOCK
 from dfs.errors import DfsError, InvalidArgument, NotFound
-from dfs.formatting import shell_quote
+from dfs.formatting import rough_duration, shell_quote
 from dfs.net.access_key import KEY_ID_SIZE
 from dfs.net.messages import KeyRecord, KeyRights, KeyState
 from dfs.net.parts import TIME_MS_MAX
 
+AHEAD_SHOWN_MS: Final = 5_000  # a smaller difference between the clocks may be message delay
 _DURATION: Final = re.compile(r"(\d{1,12}) ?(s|min|h|d|w|y)")
 _UNITS_S: Final = {"s": 1, "min": 60, "h": 3600, "d": 86_400, "w": 7 * 86_400, "y": 365 * 86_400}
 
@@ -197,13 +198,14 @@ def key_revoke(cli: Cli, name: str, as_json: bool) -> None:
 def key_ls(cli: Cli, with_revoked: bool, as_json: bool) -> None:
     """List the access keys."""
     keys = [key for key in cli.client.keys.list() if with_revoked or key.state is not KeyState.REVOKED]
+    now_ms = cli.client.keys.now_ms()
     if as_json:
-        output.print_json_array(map(key_json, keys))
+        output.print_json_array(key_json(key, now_ms) for key in keys)
         return
     rows = [
         (
             key.name,
-            key.status(SYSTEM_CLOCK.wall_ms()),
+            key.status(now_ms),
             ",".join(KeyRights(key.rights).names),
             "{}:{}".format(*key.owner) if key.owner else "-",
             output.local_time(key.expires_ms) if key.expires_ms else "never",
@@ -214,6 +216,10 @@ def key_ls(cli: Cli, with_revoked: bool, as_json: bool) -> None:
     table = output.table([("NAME", "STATUS", "RIGHTS", "OWNER", "EXPIRES", "DIRECTORY"), *rows])
     output.lines(table if rows else ["there are no access keys"])
     output.lines(disabled_keys_notice(keys))
+    own_ms = SYSTEM_CLOCK.wall_ms()
+    if now_ms - own_ms > AHEAD_SHOWN_MS and (early := sum(key.status(own_ms) != key.status(now_ms) for key in keys)):
+        why = f"the cluster time is {rough_duration(now_ms - own_ms)} ahead of this machine's clock"
+        output.line(f"{output.count_text(early, 'access key')} expired early: {why}; see `dfs admin reset-time --plan`")
 
 
 def disabled_keys(keys: Iterable[KeyRecord]) -> list[str]:
@@ -228,11 +234,12 @@ def disabled_keys_notice(keys: Iterable[KeyRecord]) -> list[str]:
     return [text] if count else []
 
 
-def key_json(key: KeyRecord) -> dict[str, Any]:
+def key_json(key: KeyRecord, now_ms: int = 0) -> dict[str, Any]:
+    """Describe a key. Its status is that at `now_ms`, by default at the time of its last change."""
     return {
         "name": key.name,
         "id": key.key_id.hex(),
-        "status": key.status(SYSTEM_CLOCK.wall_ms()),
+        "status": key.status(now_ms or key.changed_ms),
         "path": key.root,
         "rights": KeyRights(key.rights).names,
         "uid": key.owner[0] if key.owner else None,

@@ -130,7 +130,7 @@ class Mover:
 
     def _writable(self, failed: Collection[ServerId]) -> list[RegisteredServer]:
         """Return the servers that could store a chunk if they had the space."""
-        now_s, wall_ms = self._clock.monotonic(), max(self._clock.wall_ms(), self._state.clock_ms)
+        now_s, wall_ms = self._clock.monotonic(), self._state.clock_at(self._clock.wall_ms())
         servers = (server for server in self._state.servers() if server.server_id not in failed)
         return [server for server in servers if not why_ineligible(server, self._view, now_s, wall_ms, 0)]
 

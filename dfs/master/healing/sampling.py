@@ -67,7 +67,7 @@ class ChainSampler:
         return chains
 
     def _wall_ms(self) -> int:
-        return max(self._clock.wall_ms(), self._state.clock_ms)
+        return self._state.clock_at(self._clock.wall_ms())
 
     def _candidate(self, server_id: ServerId, now_s: float, wall_ms: int) -> Candidate | None:
         """Return a server as a candidate, or None if it is slow, is unreachable or cannot accept a chunk."""

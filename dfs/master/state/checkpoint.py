@@ -107,6 +107,7 @@ def dump(parts: StateParts) -> Iterator[bytes]:
         (dumped.HoldRows, ((32, row) for row in parts.holds.rows())),
         (dumped.InlineRows, ((24 + len(row[1]), dumped.InlineRow(*row)) for row in parts.chunks.inline.items())),
         (dumped.Clocks, iter(clocks)),
+        (dumped.CalendarRows, ((16, dumped.CalendarRow(ms)) for ms in [parts.clock_offset_ms] if ms)),
         (dumped.LineageRows, ((40, row) for row in parts.lineage.rows())),
         (dumped.HolderRows, ((32, dumped.HolderRow(*row)) for row in parts.locks.holders())),
         (dumped.LockRows, _lock_rows(parts)),
@@ -464,6 +465,10 @@ class Loader:
     def _take_clock(self, row: dumped.ClockRow) -> None:
         self.parts.now_us = row.next_us - 1
 
+    def _take_calendar(self, row: dumped.CalendarRow) -> None:
+        _require(0 < row.offset_ms < self.parts.clock_ms, "invalid offset of the calendar time")
+        self.parts.clock_offset_ms = row.offset_ms
+
     def _take_lineage(self, row: dumped.LineageRow) -> None:
         self.parts.lineage = Lineage(row)
 
@@ -707,6 +712,7 @@ _TAKERS: dict[type[dumped.Table], Callable[[Loader, Any], None]] = {  # in check
     dumped.HoldRows: Loader._take_hold,
     dumped.InlineRows: Loader._take_inline,
     dumped.Clocks: Loader._take_clock,
+    dumped.CalendarRows: Loader._take_calendar,
     dumped.LineageRows: Loader._take_lineage,
     dumped.HolderRows: Loader._take_holder,
     dumped.LockRows: Loader._take_lock,

@@ -214,6 +214,16 @@ class Clocks(msgspec.Struct, frozen=True, array_like=True, tag=16):
     rows: list[ClockRow]  # exactly one row; absent before LEVEL_ATTRIBUTES
 
 
+class CalendarRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """See dfs.master.state.calendar."""
+
+    offset_ms: int
+
+
+class CalendarRows(msgspec.Struct, frozen=True, array_like=True, tag=138):
+    rows: list[CalendarRow]  # one row after a reset of the cluster time
+
+
 class LineageRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """See dfs.master.state.lineage."""
 
@@ -463,6 +473,7 @@ Row: TypeAlias = (
     | NodeRow
     | FullNodeRow
     | ClockRow
+    | CalendarRow
     | LineageRow
     | TrashRow
     | SnapshotRow
@@ -496,6 +507,7 @@ Table: TypeAlias = (
     | Nodes
     | FullNodes
     | Clocks
+    | CalendarRows
     | LineageRows
     | TrashRows
     | SnapshotRows

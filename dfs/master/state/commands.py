@@ -268,6 +268,13 @@ class SkipIdentifiers(m.Message, frozen=True, array_like=True):
     step: int
 
 
+@m.message(0x0880)
+class SetCalendar(m.Message, frozen=True, array_like=True):
+    """Set the calendar time back to `time_ms` (dfs.master.state.calendar). Reply: ResetTimeReply."""
+
+    time_ms: int
+
+
 class InlineMove(Part, frozen=True, array_like=True, gc=False):
     """An inline chunk and the chunk servers that now store it."""
 

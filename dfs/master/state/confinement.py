@@ -75,7 +75,7 @@ class Subtree:
             if len(found) == m.LIST_LIMIT_MAX:
                 break
             if self.has_trash_entry(trash_id):
-                found += trash.page(after, 1, self._parts.trash_keep_ms)[0]
+                found += trash.page(after, 1, self._parts.trash_keep_ms, self._parts.clock_offset_ms)[0]
             after = trash_id
         return m.ListTrashReply(tuple(found), has_more=True, after=after)
 

@@ -86,7 +86,7 @@ def record_rollback(parts: StateParts, command: RecordRollback) -> m.Done:
     if parts.history.rollback is None:
         parts.history.rollback = m.RollbackStatus(command.server, command.lost_ms, max(1, parts.clock_ms))
         parts.born_ms, parts.writers.life, parts.writers.is_imported = parts.clock_ms, command.life, True
-        parts.keys.disable_all(parts.clock_ms)
+        parts.keys.disable_all(parts.calendar_ms)
         if parts.level >= LEVEL_ID_SKIPS:  # clients may have changed the state since it went back
             parts.lineage.base_ms = min(parts.lineage.changed_ms, parts.history.time_before(command.lost_ms))
     return m.Done()

@@ -56,8 +56,8 @@ def create_key(parts: StateParts, command: m.CreateKey) -> m.KeyReply:
         FIRST_GENERATION,
         command.secret_number,
         m.KeyState.ACTIVE,
-        parts.clock_ms,
-        parts.clock_ms,
+        parts.calendar_ms,
+        parts.calendar_ms,
         command.expires_ms,
         command.owner,
     )
@@ -68,18 +68,18 @@ def rotate_key(parts: StateParts, command: m.RotateKey) -> m.KeyReply:
     """Move a key to a new generation.
 
     A disabled key comes from an older copy of the state, so its next generations may have been issued and leaked since.
-    It skips them by continuing at the current time in seconds.
+    It skips them by continuing at the state clock in seconds.
     """
     key = parts.keys.named(command.name)
     expires_ms = key.expires_ms if command.expires_ms is None else command.expires_ms
-    if command.expires_ms is None and 0 < expires_ms <= parts.clock_ms:
+    if command.expires_ms is None and 0 < expires_ms <= parts.calendar_ms:
         raise InvalidArgument(f"access key {key.name!r} has expired; rotate it with a new expiry time (--expires)")
     _check_validity(parts, command.secret_number, expires_ms)
     generation = max(key.generation + 1, parts.clock_ms // 1000 if key.state is m.KeyState.DISABLED else 0)
     if generation > GENERATION_MAX:
         raise LimitExceeded(f"access key {key.name!r} cannot be rotated again; revoke it and create a new one")
     key = replace(key, generation=generation, secret_number=command.secret_number, expires_ms=expires_ms)
-    return _store(parts, replace(key, state=m.KeyState.ACTIVE, changed_ms=parts.clock_ms))
+    return _store(parts, replace(key, state=m.KeyState.ACTIVE, changed_ms=parts.calendar_ms))
 
 
 def revoke_key(parts: StateParts, command: m.RevokeKey) -> m.KeyReply:
@@ -88,13 +88,13 @@ def revoke_key(parts: StateParts, command: m.RevokeKey) -> m.KeyReply:
         raise NotFound(f"access key {key.name!r} has another ID")
     parts.sessions.forget_key(key.key_id)
     parts.locks.forget_key(key.key_id)
-    return _store(parts, replace(key, state=m.KeyState.REVOKED, changed_ms=parts.clock_ms))
+    return _store(parts, replace(key, state=m.KeyState.REVOKED, changed_ms=parts.calendar_ms))
 
 
 def _check_validity(parts: StateParts, secret_number: int, expires_ms: int) -> None:
     if not 0 <= secret_number <= SECRET_NUMBER_MAX:
         raise InvalidArgument(f"the secret number must be between 0 and {SECRET_NUMBER_MAX}, got {secret_number}")
-    if expires_ms and not parts.clock_ms < expires_ms <= TIME_MAX_MS:
+    if expires_ms and not parts.calendar_ms < expires_ms <= TIME_MAX_MS:
         raise InvalidArgument("the expiry time of an access key must be in the future, and not after the year 9999")
 
 

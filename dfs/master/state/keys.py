@@ -75,6 +75,14 @@ class KeyTable:
         for key in [key for key in self if key.state is KeyState.ACTIVE]:
             self.put(replace(key, state=KeyState.DISABLED, changed_ms=now_ms))
 
+    def limit_times(self, now_ms: int) -> None:
+        """Move creation and change times that are in the future back to `now_ms`. Expiry times stay."""
+        self._keys = {
+            key_id: replace(key, created_ms=min(key.created_ms, now_ms), changed_ms=min(key.changed_ms, now_ms))
+            for key_id, key in self._keys.items()
+        }
+        self._revocations = None
+
     def revocations(self) -> tuple[tuple[bytes, int], ...]:
         """Return (key ID, lowest valid generation) for the keys that were most recently revoked or rotated."""
         if self._revocations is None:

@@ -54,6 +54,7 @@ class StateParts:
     def __init__(self, trash_keep_ms: int, replication: int) -> None:
         self.level = LEVEL_FIRST  # the cluster's feature level (dfs.feature_level); never decreases
         self.clock_ms = 0  # the state clock: the highest leader timestamp seen; never decreases
+        self.clock_offset_ms = 0  # how far it is ahead of the calendar time (dfs.master.state.calendar)
         self.now_us = 0  # the timestamp that the current command gives to files; unique from LEVEL_ATTRIBUTES on
         self.born_ms = 0  # creation time: the state clock at the first command of this incarnation
         self.horizon_ms = 0  # chunks allocated before this time can no longer be committed; never decreases
@@ -106,13 +107,19 @@ class StateParts:
         self.born_ms = self.born_ms or self.clock_ms
         self.horizon_ms = max(self.horizon_ms, self.clock_ms - self.orphan_grace_ms)
 
+    @property
+    def calendar_ms(self) -> int:
+        """The time for everything that users know as a date. Only a reset moves it back."""
+        return self.clock_ms - self.clock_offset_ms
+
     def begin_change(self) -> None:
         """Choose the file timestamp for the next command. Timestamps strictly increase, so `make` can order changes.
 
-        At feature level 1, timestamps are whole milliseconds and may repeat.
+        At feature level 1, timestamps are whole milliseconds and may repeat. A reset of the calendar moves them back.
         """
         later_us = self.now_us + (self.level >= LEVEL_ATTRIBUTES)
-        self.now_us = time_us(self.clock_ms, max(0, later_us - self.clock_ms * 1000))
+        now_ms = self.clock_ms - self.clock_offset_ms
+        self.now_us = time_us(now_ms, max(0, later_us - now_ms * 1000))
 
     def changed_us(self, mtime_us: int) -> int:
         """Return the ctime for a node that is changed now. Feature level 1 has no ctime and uses `mtime_us`."""

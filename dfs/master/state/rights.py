@@ -172,6 +172,7 @@ NODE_ONLY: Final[frozenset[type[m.Message]]] = frozenset(
         m.ListNewerCopies,
         m.RemoveBackup,
         m.AcceptRollback,
+        m.ResetTime,
         m.GetTransportStatus,
         # chunk servers
         m.DecommissionServer,

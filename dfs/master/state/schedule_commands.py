@@ -51,13 +51,13 @@ def set_schedule(parts: StateParts, command: m.SetSchedule) -> m.ListSchedulesRe
         elif keep > 0 and (known := table.get(inode, period)) is not None:
             known.keep = keep
         elif keep > 0:
-            table.add(Schedule(inode, period, keep, parts.clock_ms))
+            table.add(Schedule(inode, period, keep, parts.calendar_ms))
     return m.ListSchedulesReply(tuple(_status(command.path, schedule) for schedule in table.of(inode)))
 
 
 def run_schedule(parts: StateParts, command: RunSchedule) -> m.SnapshotReply | m.Done:
     schedule = parts.schedules.get(command.inode, command.period)
-    if schedule is None or parts.clock_ms < schedule.due_ms:
+    if schedule is None or parts.calendar_ms < schedule.due_ms:
         return m.Done()
     path = parts.namespace.path_of(schedule.inode)
     if path is None:
@@ -68,12 +68,12 @@ def run_schedule(parts: StateParts, command: RunSchedule) -> m.SnapshotReply | m
         parts.restore.check(path)  # the tree is partly restored, or an expired snapshot is the restore's source
     if parts.tails.below(path):
         raise TailOpen(f"records are being appended at or below {shown(path)}; the tail must be sealed first")
-    directory, name = live_directory(parts, path), _free_name(parts, path, schedule.name_at(parts.clock_ms))
+    directory, name = live_directory(parts, path), _free_name(parts, path, schedule.name_at(parts.calendar_ms))
     expired = schedule.names[: max(0, len(schedule.names) + 1 - schedule.keep)]
     check_new_snapshot(parts, path, name, directory, replaced=len(expired))
     add_snapshot(parts, path, name, directory)
     schedule.names.append(name)
-    schedule.due_ms = schedule.period_end_ms(parts.clock_ms)
+    schedule.due_ms = schedule.period_end_ms(parts.calendar_ms)
     for old in expired:
         drop_snapshot(parts, path, old, directory)
     return m.SnapshotReply(parts.snapshots.status(path, name))

@@ -125,13 +125,13 @@ def check_new_snapshot(parts: StateParts, path: str, name: str, directory: Direc
 
 def add_snapshot(parts: StateParts, path: str, name: str, directory: Directory) -> None:
     if parts.snapshots.snapshot_dir(path) is None:
-        parts.snapshots.create_snapshot_dir(path, parts.namespace.allocate_id(), parts.clock_ms)
-    parts.snapshots.add(path, name, share(directory), parts.clock_ms)
+        parts.snapshots.create_snapshot_dir(path, parts.namespace.allocate_id(), parts.calendar_ms)
+    parts.snapshots.add(path, name, share(directory), parts.calendar_ms)
     _report(parts, directory)
 
 
 def drop_snapshot(parts: StateParts, path: str, name: str, directory: Directory) -> None:
-    parts.release(parts.snapshots.remove(path, name, parts.clock_ms))
+    parts.release(parts.snapshots.remove(path, name, parts.calendar_ms))
     parts.schedules.forget_snapshot(directory.inode, name)
     _report(parts, directory)
 

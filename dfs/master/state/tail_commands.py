@@ -114,8 +114,9 @@ def _time_of_last_record(parts: StateParts, command: CommitTail, tail: TailRecor
     kept. Otherwise the time at which the leader saw the chunk reach its final length is used.
     """
     is_known = tail.begun_ms <= command.written_ms <= parts.clock_ms
-    written_us = max(command.written_ms * 1000, file.mtime_us + 1) if is_known else parts.now_us
-    if file.mtime_ms > max(tail.begun_ms, written_us // 1000 - TOUCH_LAG_MS) and file.mtime_us <= parts.now_us:
+    begun_ms, written_ms = tail.begun_ms - parts.clock_offset_ms, command.written_ms - parts.clock_offset_ms
+    written_us = max(written_ms * 1000, file.mtime_us + 1) if is_known else parts.now_us
+    if file.mtime_ms > max(begun_ms, written_us // 1000 - TOUCH_LAG_MS) and file.mtime_us <= parts.now_us:
         return file.mtime_us, file.mtime_rest_ns
     return min(written_us, parts.now_us), 0
 

@@ -70,15 +70,16 @@ class Trash:
     def oldest_ms(self) -> int | None:
         return self._entries[self._ids[0]].deleted_ms if self._ids else None
 
-    def page(self, after: int, limit: int, keep_ms: int) -> tuple[tuple[TrashEntry, ...], bool]:
+    def page(self, after: int, limit: int, keep_ms: int, offset_ms: int) -> tuple[tuple[TrashEntry, ...], bool]:
+        """Return entries with calendar times, which are `offset_ms` behind the state clock."""
         start = bisect_right(self._ids, after)
         ids = self._ids[start : start + limit]
-        return tuple(self._status(trash_id, keep_ms) for trash_id in ids), start + limit < len(self._ids)
+        return tuple(self._status(trash_id, keep_ms, offset_ms) for trash_id in ids), start + limit < len(self._ids)
 
-    def _status(self, trash_id: int, keep_ms: int) -> TrashEntry:
+    def _status(self, trash_id: int, keep_ms: int, offset_ms: int) -> TrashEntry:
         entry = self._entries[trash_id]
         kind = Kind.FILE if isinstance(entry.node, File) else Kind.DIRECTORY
-        deleted_ms = entry.deleted_ms
+        deleted_ms = max(0, entry.deleted_ms - offset_ms)
         return TrashEntry(trash_id, entry.path, kind, entry.node.size, deleted_ms, deleted_ms + keep_ms)
 
     def add(self, entry: Trashed) -> int:

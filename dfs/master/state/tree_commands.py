@@ -73,7 +73,7 @@ def delete(parts: StateParts, command: m.Delete) -> m.DeleteReply:
         parts.namespace.discard(resolved, parts.now_us)
         return m.DeleteReply(kind, 0 if has_other_names else file_count, node.size, 0, 0, parts.now_us)
     trash_id = parts.namespace.move_to_trash(resolved, parts.now_us, parts.clock_ms)
-    return m.DeleteReply(kind, file_count, node.size, parts.clock_ms + parts.trash_keep_ms, trash_id, parts.now_us)
+    return m.DeleteReply(kind, file_count, node.size, parts.calendar_ms + parts.trash_keep_ms, trash_id, parts.now_us)
 
 
 def rename(parts: StateParts, command: m.Rename) -> m.StatReply:

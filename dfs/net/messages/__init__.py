@@ -8,6 +8,7 @@ from dfs.net.messages.base import *
 from dfs.net.messages.batches import *
 from dfs.net.messages.changes import *
 from dfs.net.messages.chunks import *
+from dfs.net.messages.cluster_time import *
 from dfs.net.messages.compaction import *
 from dfs.net.messages.delegations import *
 from dfs.net.messages.keys import *

@@ -126,3 +126,4 @@ class ListKeys(Message, frozen=True, array_like=True):
 class ListKeysReply(Message, frozen=True, array_like=True):
     keys: tuple[KeyRecord, ...]
     has_more: bool
+    now_ms: int = 0  # the time by which the masters expire keys; 0 from older masters

@@ -11,7 +11,7 @@ from random import Random
 import pytest
 
 from dfs.errors import InvalidName
-from dfs.feature_level import LEVEL
+from dfs.feature_level import LEVEL, LEVEL_CLOCK_RESET
 from dfs.ids import ChunkHandle, ServerId, SessionId
 from dfs.master.export import export_lines, import_pieces
 from dfs.master.raft_state import MasterState
@@ -22,6 +22,7 @@ from dfs.master.state.commands import (
     ExpireTrash,
     PutServer,
     RaiseLevel,
+    SetCalendar,
     as_caller,
     encode_command,
 )
@@ -265,6 +266,8 @@ class Mixture:
         chooser, first = self.chooser, self.first
         what, session, passed_ms, extra = chooser.mixed()
         self.now_ms += passed_ms
+        if first.level >= LEVEL_CLOCK_RESET and self.rng.random() < 0.02:
+            self.reset_time()
         if isinstance(what, m.Message):
             command, caller = what, NODE
         else:
@@ -291,6 +294,16 @@ class Mixture:
         first.check_invariants()
         self.second.check_invariants()
         self.contents.check(first)
+
+    def reset_time(self) -> None:
+        """Set the calendar back, as after clocks that were ahead since an earlier command."""
+        first, time_ms = self.first, self.rng.randint(1, max(1, self.first.calendar_ms))
+        horizon_ms = first.horizon_ms
+        reply = self.apply_once(SetCalendar(time_ms))
+        assert isinstance(reply, m.ResetTimeReply)
+        assert not reply.ahead_ms or first.calendar_ms == time_ms
+        assert first.clock_ms >= self.now_ms
+        assert first.horizon_ms >= horizon_ms
 
     waits = 0
 

@@ -1,0 +1,73 @@
+"""The leader's side of `dfs admin reset-time`: check that all clocks agree, then propose the reset."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+
+from dfs.errors import Conflict, DfsError
+from dfs.log import get_logger
+from dfs.master.cluster_clock import TOLERANCE_MS, poll_clock
+from dfs.master.healing.servers import ClusterView, Liveness
+from dfs.master.leadership import Leadership
+from dfs.master.raft_state import MasterState
+from dfs.master.state.calendar import plan_reset
+from dfs.master.state.commands import SetCalendar
+from dfs.net import messages as m
+from dfs.net.aio_server import RequestContext
+from dfs.net.auth import ClusterKey
+
+NAMES_SHOWN_MAX = 10
+
+log = get_logger(__name__)
+
+
+class TimeReset:
+    """Answers `ResetTime`. Pass every applied command to `record_change`, on all masters."""
+
+    def __init__(self, state: MasterState, view: ClusterView, leadership: Leadership, key: ClusterKey) -> None:
+        self._state, self._view, self._leadership, self._key = state, view, leadership, key
+        self._clock = leadership.clock
+
+    def record_change(self, command: m.Message | None) -> None:
+        """Drop samples from before the clocks were corrected. They would move the time ahead again on a new leader."""
+        if type(command) is SetCalendar or (command is None and self._state.clock_offset_ms):
+            self._clock.forget_ahead()
+
+    async def reset(self, message: m.ResetTime, context: RequestContext) -> m.Message:
+        await self._leadership.barrier(context.deadline)
+        await self._require_agreement()
+        self._clock.forget_ahead()
+        plan = plan_reset(self._state.parts, self._clock.own_ms())
+        if not plan.ahead_ms:
+            return plan
+        command = SetCalendar(plan.time_ms)
+        self._state.require_level(command)
+        if message.is_plan:
+            return plan
+        reply = await self._leadership.propose_or_raise(command)
+        log.warning("cluster_time_reset", ahead_s=round(plan.ahead_ms / 1000), asked_by=context.peer)
+        return reply
+
+    async def _require_agreement(self) -> None:
+        """Raise `Conflict` if the clock of a running master or chunk server differs from that of this machine."""
+        clock, name = self._clock, self._leadership.name
+        offsets_ms: dict[str, int] = {}
+
+        async def ask(master: str, address: str) -> None:
+            with contextlib.suppress(DfsError):  # a master that is down issues no timestamps
+                await poll_clock(master, address, self._key, clock)
+                offsets_ms[f"master {master}"] = clock.ahead_of_own_ms(master)
+
+        await asyncio.gather(*(ask(it.name, it.address) for it in self._leadership.masters if it.name != name))
+        now_s = clock.monotonic()
+        for server in self._state.servers():
+            if self._view.liveness(server.server_id, now_s) is Liveness.ALIVE:
+                offsets_ms[f"chunk server {server.name}"] = clock.ahead_of_own_ms(server.server_id)
+        wrong = [f"{node} by {ms / 1000:+.0f} s" for node, ms in sorted(offsets_ms.items()) if abs(ms) > TOLERANCE_MS]
+        if wrong:
+            listed = ", ".join(wrong[:NAMES_SHOWN_MAX]) + (", …" if len(wrong) > NAMES_SHOWN_MAX else "")
+            raise Conflict(
+                f"the clocks disagree, and nothing was changed; these differ from the clock of master {name}: {listed};"
+                " run NTP on all machines and try again"
+            )
