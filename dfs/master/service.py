@@ -479,7 +479,7 @@ class MasterService:
             backup=self.backups.status(),
             compaction=self.compactor.status(space),
             rollback=self.history.rollback,
-            time_ahead_ms=max(0, self.state.clock_ms - self._clock.wall_ms()),
+            time_ahead_ms=max(0, self.state.calendar_ms - self._clock.wall_ms()),
         )
 
     def _server_status(self, server: RegisteredServer, now_s: float) -> ServerStatus:

@@ -90,7 +90,7 @@ def test_new_files_get_the_right_time_on_every_leader(cluster: BackupCluster, cl
             assert snapshot.created_ms == cluster.clock.wall_ms()
             assert client.stat("/new").mtime_ms == cluster.clock.wall_ms() - 60_010
         assert client.stat(f"/ahead{round_number}") == future
-        assert not client.admin.reset_time().ahead_ms
+        assert client.admin.reset_time().ahead_ms == client.cluster_status().time_ahead_ms == 0
 
 
 def test_plan_and_right_time_change_nothing(cluster: BackupCluster, client: DfsClient, tmp_path: Path) -> None:
