@@ -14,7 +14,7 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import closing
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from multiprocessing.connection import Connection, wait
 from multiprocessing.process import BaseProcess
@@ -28,7 +28,7 @@ from dfs.errors import ConfigError, DfsError, InternalError
 from dfs.http.bridge import Bridge
 from dfs.http.limits import LimitedProtocol, Limits
 from dfs.http.messages import ApplicationFactory
-from dfs.net.sockets import address_text, listening_socket, resolve_listen_address
+from dfs.net.sockets import MOVED_EVERY_S, ListenAddress, address_text, listening_socket, resolve_listen_address
 from dfs.system import signals
 from dfs.system.descriptor_limit import raise_descriptor_limit
 
@@ -53,31 +53,58 @@ class ServerOptions:
 
 
 def serve(factory: ApplicationFactory, options: ServerOptions, on_ready: Callable[[str], None]) -> None:
-    """Serve until SIGTERM or SIGINT, replacing workers that die. Call `on_ready` with the URL once all have started."""
+    """Serve until SIGTERM or SIGINT. Call `on_ready` with the URL once all workers have started.
+
+    If the host name moves to another address of this machine, the workers are restarted on that address.
+    """
     _check_certificate(options)
-    with closing(_listen(options)) as listener, signals.handled(signal.default_int_handler):
-        workers: list[_Worker] = []
-        try:
-            workers.extend(_Worker(factory, options, listener, number) for number in range(options.workers))
-            for worker in workers:
-                worker.wait_until_ready()
-            on_ready(f"{'https' if options.certificate else 'http'}://{address_text(listener.getsockname())}")
-            while True:
-                wait([worker.process.sentinel for worker in workers])
+    first = _listen(options)
+    port = first.getsockname()[1]  # differs from the configured one if that is 0
+    options = replace(options, address=f"{options.address.rpartition(':')[0]}:{port}")
+    listener: socket.socket | None = first
+    with signals.handled(signal.default_int_handler):
+        while listener is not None:
+            with closing(listener):
+                listener = _supervise(factory, options, listener, on_ready)
+            on_ready = _log_ready
+
+
+def _log_ready(url: str) -> None:
+    log.info("serving", url=url)
+
+
+def _supervise(
+    factory: ApplicationFactory, options: ServerOptions, listener: socket.socket, on_ready: Callable[[str], None]
+) -> socket.socket | None:
+    """Run workers, replacing those that die. Return a new listener if the address has moved, or None to stop."""
+    bound, workers = ListenAddress(options.address), list[_Worker]()
+    try:
+        workers.extend(_Worker(factory, options, listener, number) for number in range(options.workers))
+        for worker in workers:
+            worker.wait_until_ready()
+        on_ready(f"{'https' if options.certificate else 'http'}://{address_text(listener.getsockname())}")
+        while True:
+            if wait([worker.process.sentinel for worker in workers], MOVED_EVERY_S):
                 time.sleep(RESTART_PAUSE_S)
-                for number, worker in enumerate(workers):
-                    if not worker.process.is_alive():
-                        log.error("worker_died", worker=number, exit_code=worker.process.exitcode, action="restarting")
-                        worker.pipe.close()
-                        workers[number] = _Worker(factory, options, listener, number)
-        except KeyboardInterrupt:
-            log.info("stopping")
-        finally:
-            for worker in workers:
-                worker.pipe.close()
-            for worker in workers:
-                worker.process.join(SHUTDOWN_S + 5)
-                worker.process.kill()
+            elif bound.has_moved():
+                try:
+                    return _listen(options)
+                except ConfigError as error:
+                    log.error("address_refused", reason=error.message, action="staying on the old address")
+            for number, worker in enumerate(workers):
+                if not worker.process.is_alive():
+                    log.error("worker_died", worker=number, exit_code=worker.process.exitcode, action="restarting")
+                    worker.pipe.close()
+                    workers[number] = _Worker(factory, options, listener, number)
+    except KeyboardInterrupt:
+        log.info("stopping")
+        return None
+    finally:
+        for worker in workers:
+            worker.pipe.close()
+        for worker in workers:
+            worker.process.join(SHUTDOWN_S + 5)
+            worker.process.kill()
 
 
 def _listen(options: ServerOptions) -> socket.socket:

@@ -29,7 +29,7 @@ from dfs.clock import Deadline
 from dfs.errors import DfsError
 from dfs.log import get_logger
 from dfs.metrics import BOUNDS_S, HistogramSnapshot
-from dfs.net.sockets import BIND_RETRY_S, AddressNotReady, address_text, listening_socket
+from dfs.net.sockets import BIND_RETRY_S, MOVED_EVERY_S, AddressNotReady, ListenAddress, address_text, listening_socket
 
 CONNECTIONS_MAX = 4
 REQUEST_SIZE_MAX = 8192  # bytes of a request with its headers
@@ -46,7 +46,7 @@ log = get_logger(__name__)
 
 
 class MetricsPort:
-    """An HTTP port that serves one page. It listens as soon as its address is available, until `close`."""
+    """An HTTP port that serves one page. It listens as soon as its address is available, and follows its host name."""
 
     def __init__(self, address: str, make_page: Callable[[], bytes]) -> None:
         """Raise `ConfigError` if binding fails permanently. Port 0 selects any port; `make_page` runs in a thread."""
@@ -75,6 +75,7 @@ class MetricsPort:
             self._socket.close()
 
     def _open(self) -> socket.socket:
+        self._bound = ListenAddress(self._configured)
         sock = self._socket = listening_socket(self._configured, is_bulk=False)
         sock.settimeout(ACCEPT_TIMEOUT_S)
         self.address = address_text(sock.getsockname())
@@ -82,13 +83,22 @@ class MetricsPort:
         return sock
 
     def _run(self) -> None:
-        sock = self._socket
-        while sock is None:
-            if self._stop.wait(BIND_RETRY_S):
-                return
-            with contextlib.suppress(DfsError):
-                sock = self._open()
+        while not self._stop.is_set():
+            if self._socket is not None:
+                self._accept_until_moved(self._socket)
+            elif not self._stop.wait(BIND_RETRY_S):
+                with contextlib.suppress(DfsError):
+                    self._open()
+
+    def _accept_until_moved(self, sock: socket.socket) -> None:
+        checked_s = time.monotonic()
         while not self._stop.wait(ACCEPT_PAUSE_S):
+            if time.monotonic() - checked_s >= MOVED_EVERY_S:
+                if self._bound.has_moved():
+                    self._socket = None
+                    sock.close()
+                    return
+                checked_s = time.monotonic()
             try:
                 connection, _ = sock.accept()
             except OSError:  # the accept timed out, or the peer has already disconnected

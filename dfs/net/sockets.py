@@ -1,7 +1,7 @@
 """Socket helpers for both transports: options, address formats, listening sockets and error messages.
 
 After a reboot, a daemon may start before the network. `LateAddresses` checks whether its addresses are available, and
-whether its host names later resolve differently.
+`ListenAddress` whether a host name later moves to another address of this machine.
 """
 
 from __future__ import annotations
@@ -33,6 +33,7 @@ OWN_ADDRESS_AGE_S: Final = 30.0  # how long to cache that decision, because name
 BIND_RETRY_S: Final = 1.0  # the interval between attempts to bind an unavailable address
 WARN_INTERVAL_S: Final = 60.0  # the interval between log warnings about it
 MOVED_EVERY_S: Final = 5.0  # the interval between checks whether a host name resolves differently
+STABLE_CHECKS: Final = 6  # consecutive checks that must agree before a daemon leaves an address that still works
 
 _CREDENTIALS = struct.Struct("@iII")  # struct ucred of SO_PEERCRED: PID, UID, GID
 # Bind errors that may be transient: the address is not configured yet, or another process still uses it.
@@ -103,10 +104,14 @@ def listening_socket(address: str, *, is_bulk: bool) -> socket.socket:
 
 
 def resolve_listen_address(address: str) -> ResolvedAddress:
-    """Resolve the address to bind for `host:port`; raise the same errors as `listening_socket`."""
+    """Resolve the address to bind for `host:port`; raise the same errors as `listening_socket`.
+
+    If the name has several addresses, return the first one that this machine has.
+    """
     host = split_bind_address(address)[0]
     try:
-        return NAMES.resolve(host, NAME_WAIT_S)[0]
+        found = NAMES.resolve(host, NAME_WAIT_S)
+        return next(filter(_is_local, found), found[0])
     except OSError as error:
         raise bind_error(address, error) from None
     except UnicodeError:
@@ -176,17 +181,23 @@ def is_own_address(address: str, wait_s: float = OWN_NAME_WAIT_S) -> bool:
 
 @lru_cache(maxsize=1024)
 def _is_own(address: str, wait_s: float, _period: int) -> bool:
-    return _can_bind(address, wait_s)
-
-
-def _can_bind(address: str, wait_s: float) -> bool:
     try:
-        resolved = resolve_address(address, Deadline.after(wait_s))[0]
+        return _is_local(resolve_address(address, Deadline.after(wait_s))[0])
+    except DfsError:
+        return False
+
+
+def _is_local(resolved: ResolvedAddress) -> bool:
+    try:
         with socket.socket(resolved.family, resolved.kind, resolved.protocol) as probe:
             probe.bind(resolved.at(0))
-    except (OSError, DfsError):
+    except OSError:
         return False
     return True
+
+
+def _is_loopback(resolved: ResolvedAddress) -> bool:
+    return ipaddress.ip_address(resolved.host).is_loopback
 
 
 def connect_error(address: str, error: OSError) -> DfsError:
@@ -251,6 +262,41 @@ def is_self_connected(sock: socket.socket) -> bool:
     return bool(sock.getsockname() == sock.getpeername())
 
 
+class ListenAddress:
+    """An address on which a daemon listens. Poll `has_moved` every MOVED_EVERY_S; it may block on the name service."""
+
+    def __init__(self, address: str) -> None:
+        """Record the IP address that is bound now; raise like `resolve_listen_address`."""
+        self._address, self._host = address, split_bind_address(address)[0]
+        self._bound = resolve_listen_address(address)
+        self._absent_count = 0  # consecutive answers that had another local address instead of the bound one
+        self._is_rotating = False  # the name service returns the addresses of the name one at a time
+
+    def has_moved(self) -> bool:
+        """Return whether the host name now resolves to another address of this machine, and not to the bound one.
+
+        A daemon that no other machine can reach moves immediately. Otherwise the answer must be stable, so that
+        round-robin DNS causes no restart loop. A daemon never moves from a network address to loopback.
+        """
+        try:
+            found = NAMES.resolve(self._host, NAME_WAIT_S)
+        except (OSError, UnicodeError):
+            return False
+        if any(resolved.host == self._bound.host for resolved in found):
+            self._is_rotating = self._is_rotating or self._absent_count > 0
+            self._absent_count = 0
+            return False
+        new = next(filter(_is_local, found), None)
+        if new is None or (_is_loopback(new) and not _is_loopback(self._bound)):
+            return False
+        self._absent_count += 1
+        is_unreachable = not _is_local(self._bound) or (_is_loopback(self._bound) and not _is_loopback(new))
+        if not is_unreachable and (self._is_rotating or self._absent_count < STABLE_CHECKS):
+            return False
+        log.info("address_moved", address=self._address, old=self._bound.host, new=new.host)
+        return True
+
+
 class LateAddresses:
     """Waits for the listen addresses of a daemon to become available.
 
@@ -259,26 +305,26 @@ class LateAddresses:
 
     def __init__(self, addresses: Sequence[str]) -> None:
         self._missing = list(dict.fromkeys(addresses))
-        self._hosts = {split_bind_address(address)[0]: address for address in addresses}
+        self._hosts = dict.fromkeys(split_bind_address(address)[0] for address in addresses)
         self._warned_s = -WARN_INTERVAL_S
         self._began_s = time.monotonic()
         self._is_late = False
-        self._on_loopback: list[str] = []  # addresses whose host names resolved to loopback at startup
+        self._bound: list[ListenAddress] = []
 
     def are_ready(self) -> bool:
         """Return whether all addresses can be bound; raise `ConfigError` if the failure is permanent."""
         while self._missing:
             try:
                 listening_socket(self._missing[0], is_bulk=False).close()
+                self._bound.append(ListenAddress(self._missing[0]))
             except AddressNotReady as error:
                 self._warn(self._missing[0], error)
                 return False
             del self._missing[0]
         if self._is_late:
             log.info("address_ready", waited_s=round(time.monotonic() - self._began_s, 1))
-        for host, address in self._hosts.items():
+        for host in self._hosts:
             if found := loopback_address_of(host):
-                self._on_loopback.append(address)
                 effect = "other machines cannot reach this node"
                 advice = "in /etc/hosts (Debian's installer writes 127.0.1.1); this node then restarts automatically"
                 action = f"give {host} its real address {advice}"
@@ -286,12 +332,8 @@ class LateAddresses:
         return True
 
     def have_moved(self) -> bool:
-        """Return whether a host name that resolved to loopback now resolves to another local address."""
-        for address in self._on_loopback:
-            if not loopback_address_of(split_bind_address(address)[0]) and _can_bind(address, NAME_WAIT_S):
-                log.info("address_moved", address=address, action="restarting to listen on the new address")
-                return True
-        return False
+        """Return whether the daemon must restart, because one of its host names has moved to another address."""
+        return any(address.has_moved() for address in self._bound)
 
     def _warn(self, address: str, error: AddressNotReady) -> None:
         self._is_late = True

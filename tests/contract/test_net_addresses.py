@@ -14,7 +14,7 @@ import pytest
 
 from dfs.clock import Deadline
 from dfs.local.ports import free_ports
-from dfs.net import sockets
+from dfs.net import metrics_port, sockets
 from dfs.net.aio_channel import AioChannel
 from dfs.net.aio_server import AioServer, RequestContext
 from dfs.net.auth import ClusterKey
@@ -22,6 +22,7 @@ from dfs.net.messages import Done, Message, Ping
 from dfs.net.resolver import NAMES, ResolvedAddress, ResolvedAddresses, look_up
 from dfs.net.sockets import LateAddresses, loopback_address_of
 from dfs.net.stream import SocketStream
+from tests.support.waiting import wait_until
 
 KEY = ClusterKey.from_secret(b"s" * 32, "demo")
 TIMEOUT_S = 20.0
@@ -133,7 +134,7 @@ def test_own_name_on_loopback_logs_a_warning(
 
 
 def test_move_away_from_loopback_is_detected_once_the_address_is_local(
-    known: dict[str, ResolvedAddresses | Exception], monkeypatch: pytest.MonkeyPatch
+    known: dict[str, ResolvedAddresses | Exception], local: set[str]
 ) -> None:
     known["node1"] = addresses("127.0.1.1")
     late = LateAddresses([f"node1:{free_ports(1)[0]}"])
@@ -143,11 +144,82 @@ def test_move_away_from_loopback_is_detected_once_the_address_is_local(
     known["node1"] = addresses("192.0.2.1")
     assert not late.have_moved(), "this machine has no such address yet"
     NAMES.forget()
-    known["node1"] = addresses(GOOD)
-    monkeypatch.setattr(
-        sockets, "loopback_address_of", lambda _host: ""
-    )  # treat GOOD as an externally reachable address
+    known["node1"] = addresses(NEW)
     assert late.have_moved()
+
+
+def checks(late: LateAddresses, known: dict[str, ResolvedAddresses | Exception], *answers: str) -> list[bool]:
+    """Run one check per answer, which lists the addresses of node1 or is empty for a failed lookup."""
+    results = []
+    for answer in answers:
+        NAMES.forget()
+        known["node1"] = addresses(*answer.split()) or socket.gaierror(socket.EAI_AGAIN, "no name server")
+        results.append(late.have_moved())
+    return results
+
+
+OLD, NEW, FOREIGN = "198.18.0.1", "198.18.0.2", "198.18.0.3"
+
+
+@pytest.fixture
+def local(monkeypatch: pytest.MonkeyPatch) -> set[str]:
+    """The addresses of a simulated machine."""
+    hosts = {OLD, NEW, "127.0.1.1"}
+    monkeypatch.setattr(sockets, "_is_local", lambda resolved: resolved.host in hosts)
+    monkeypatch.setattr(sockets, "listening_socket", lambda *_, **__: socket.socket())
+    return hosts
+
+
+@pytest.fixture
+def late(known: dict[str, ResolvedAddresses | Exception], local: set[str]) -> LateAddresses:
+    known["node1"] = addresses(OLD)
+    late = LateAddresses(["node1:7421"])
+    assert late.are_ready()
+    return late
+
+
+def test_node_moves_at_once_if_its_old_address_is_gone(
+    late: LateAddresses, known: dict[str, ResolvedAddresses | Exception], local: set[str]
+) -> None:
+    local.remove(OLD)
+    assert checks(late, known, OLD, "", FOREIGN, "127.0.1.1", f"{FOREIGN} {NEW}") == [False] * 4 + [True]
+    assert sockets.resolve_listen_address("node1:7421").host == NEW
+
+
+def test_node_moves_between_two_local_addresses_once_the_answer_is_stable(
+    late: LateAddresses, known: dict[str, ResolvedAddresses | Exception]
+) -> None:
+    assert checks(late, known, *[NEW] * sockets.STABLE_CHECKS) == [False] * (sockets.STABLE_CHECKS - 1) + [True]
+
+
+@pytest.mark.parametrize(
+    "answers",
+    [[""], [FOREIGN], ["127.0.1.1"], [f"{NEW} {OLD}", f"{OLD} {NEW}"], [NEW, OLD, *[NEW] * 10]],
+    ids=["no answer", "another machine", "loopback", "round robin", "one address at a time"],
+)
+def test_node_stays_at_an_address_that_works(
+    late: LateAddresses, known: dict[str, ResolvedAddresses | Exception], answers: list[str]
+) -> None:
+    assert not any(checks(late, known, *answers * 10))
+
+
+def accepts(host: str, port: int) -> bool:
+    with socket.socket() as sock:
+        return sock.connect_ex((host, port)) == 0
+
+
+def test_metrics_port_follows_its_name(
+    known: dict[str, ResolvedAddresses | Exception], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(metrics_port, "MOVED_EVERY_S", 0.0)
+    monkeypatch.setattr(sockets, "STABLE_CHECKS", 1)
+    known["node1"], port = addresses("127.0.0.1"), free_ports(1)[0]
+    with contextlib.closing(metrics_port.MetricsPort(f"node1:{port}", bytes)):
+        assert accepts("127.0.0.1", port)
+        known["node1"] = addresses(GOOD)
+        NAMES.forget()
+        wait_until(lambda: accepts(GOOD, port), TIMEOUT_S, "the metrics port to move")
+        assert not accepts("127.0.0.1", port)
 
 
 @pytest.mark.parametrize(
