@@ -30,6 +30,7 @@ LONG = (
     "tests/compat/",
     "tests/sim/",
     "tests/differential/",
+    "tests/unit/chunk/test_power_cuts.py::test_drain_",
     "tests/integration/test_benchmarks.py",
     "tests/integration/test_chaos_tool.py",
     "tests/integration/test_chunk_disks.py",

@@ -28,6 +28,7 @@ ALL_KEYS_CONNECTIONS_MAX: Final = CONNECTIONS_MAX * 3 // 4  # the rest is reserv
 KEY_SHARE: Final = 2  # one key may use 1/KEY_SHARE of the concurrent reads, concurrent writes and buffer memory
 REVOKED_KEEP_MS: Final = round(2 * KEY_TOKEN_LIFETIME_S * 1000)
 KEY_VERIFICATIONS_MAX: Final = 1  # concurrent VerifyReplica requests of one key; each reads a whole replica
+DISK_MESSAGES: Final = (m.SetDiskMode, m.ListStored, m.DeleteStored)
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,6 +52,7 @@ RULES: Final[dict[type[m.Message], Rule]] = {
     m.ReplicateRecords: Rule(Rights.APPEND, forwarded=Operation.APPEND),
     m.StoreMany: Rule(Rights.WRITE),
     **dict.fromkeys(BACKUP_MESSAGES, Rule(Rights.SEAL)),
+    **dict.fromkeys(DISK_MESSAGES, Rule(Rights.SEAL)),
     m.CreateTail: Rule(Rights.SEAL),
     m.FenceTail: Rule(Rights.SEAL),
     m.PublishTail: Rule(Rights.SEAL),
@@ -62,6 +64,8 @@ def handle_of(request: Any) -> ChunkHandle:
     """Return the handle that the token of a request covers."""
     if isinstance(request, m.StoreMany):
         return joint_handle(chunk.handle for chunk in request.chunks)
+    if isinstance(request, DISK_MESSAGES):
+        return m.DISKS_HANDLE
     handle: ChunkHandle = m.BACKUPS_HANDLE if isinstance(request, BACKUP_MESSAGES) else request.handle
     return handle
 

@@ -14,6 +14,7 @@ from typing import Final
 
 from dfs.chunk.disk import CachedSpaceProbe
 from dfs.chunk.disk_watch import DiskMonitor
+from dfs.chunk.drain import DiskDrain
 from dfs.chunk.heartbeat import ClusterFacts, DeletionOrders, Heartbeats, LeaderConnection, ServerRegistration
 from dfs.chunk.marks import MarkFiles
 from dfs.chunk.master_addresses import MasterAddresses
@@ -76,7 +77,7 @@ def serve(
 ) -> bool:
     """Serve until `stop` is set. On return, every thread has exited or been abandoned after a timeout.
 
-    Return whether the process must restart because a missing disk or address has become available.
+    Return whether the process must restart because a missing disk has become available or its address has moved.
     """
     must_restart = threading.Event()
 
@@ -106,6 +107,7 @@ def serve(
             tail_disks=store.data_disks,
         )
         stack.callback(service.close)
+        drain = service.drain = DiskDrain(server.name, store, service.tails, config.repair_rate)
         orders = DeletionOrders(store)
         replicator = Replicator(store, key, server.address, is_serving_clients=service.meter.is_serving_clients)
         watch = DiskMonitor(store.data_disks, on_return=request_restart)
@@ -129,6 +131,7 @@ def serve(
             active_streams=lambda: service.active_streams,
             disk_wait_ms=watch.wait_ms,
             scrub=scrubber.status,
+            evicting=lambda: drain.evicting,
             marks=MarkFiles(store.usable_directories, fsync=fsync),
         )
         tail_reports = TailReports(service.tails, store.server_id, masters, key)
@@ -142,6 +145,7 @@ def serve(
             ("compaction", store.compactor.run),
             ("scrubber", scrubber.run),
             ("disk watch", watch.run),
+            ("drain", drain.run),
             ("address watch", watch_addresses),
             *((f"copier {number}", replicator.run) for number in range(1, COPY_WORKERS + 1)),
         ]

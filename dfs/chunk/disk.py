@@ -2,7 +2,7 @@
 
 `chunks/xx/<32 hex>` holds sealed replicas, where xx is the first two digits of the handle. `tmp/` holds replicas being
 written and is emptied at startup. `quarantine/` holds damaged replicas (dfs.chunk.quarantine). `ballast` reserves
-space for deletions and compaction on a full disk.
+space for deletions and compaction on a full disk. The empty file `draining` marks a disk that takes no new data.
 """
 
 from __future__ import annotations
@@ -13,16 +13,18 @@ import os
 import stat
 import threading
 from collections.abc import Callable, Hashable, Iterable, Iterator
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, TypeVar
 
 from dfs.chunk.descriptors import opened_fd
-from dfs.chunk.identity import DataDirectory, check_returned, sync_directory
+from dfs.chunk.identity import DRAINING_FILE, DataDirectory, check_returned, sync_directory
 from dfs.chunk.layout import CHUNK_SIZE_MAX, TRAILER_SIZE, Footer, data_length, decode_footer, file_size
 from dfs.chunk.quarantine import Quarantine
 from dfs.chunk.replicas import Replica, Space, SpaceProbe
 from dfs.clock import SYSTEM_CLOCK, Clock
 from dfs.errors import ChunkCorrupt, DfsError, DiskFailed, DiskFull, Overloaded
+from dfs.formatting import count_text, size_text
 from dfs.ids import ID_SIZE, ChunkHandle, id_text
 from dfs.log import get_logger
 from dfs.net.parts import DiskReport
@@ -34,6 +36,7 @@ UNREADABLE_MAX = 16  # unreadable locations tolerated within UNREADABLE_S before
 UNREADABLE_S = 86400.0
 PROBE_SIZE = 4096  # bytes
 PROBE_FILE = "probe"  # in tmp/, which is emptied at startup
+EMPTY_PASSES_MIN = 2  # before a disk counts as drained; a write may have chosen it just before the first one
 
 _FULL_ERRORS = frozenset({errno.ENOSPC, errno.EDQUOT})
 _BUSY_ERRORS = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.EAGAIN})
@@ -64,6 +67,31 @@ class CachedSpaceProbe:
         return space
 
 
+@dataclass(slots=True)
+class DrainProgress:
+    """What a draining disk still holds. Only the thread of dfs.chunk.drain changes it."""
+
+    is_counted: bool = False
+    left_count: int = 0  # replicas
+    left_size: int = 0
+    file_count: int = 0  # tails, metadata backups, quarantined files and replicas that are being written
+    empty_passes: int = 0  # consecutive passes that found nothing
+    problem: str = ""
+
+    @property
+    def is_done(self) -> bool:
+        return self.empty_passes >= EMPTY_PASSES_MIN
+
+    def text(self) -> str:
+        if self.is_done:
+            return "safe to remove; delete it from data_dirs and restart the server"
+        if not self.is_counted:
+            return "starting"
+        files = f" and {count_text(self.file_count, 'other file')}" if self.file_count else ""
+        left = f"{count_text(self.left_count, 'replica')} ({size_text(self.left_size)}){files} left to move"
+        return f"{left}; {self.problem}" if self.problem else left
+
+
 class Disk:
     """One data directory of a running chunk server, with its health and free space. Thread-safe.
 
@@ -86,6 +114,7 @@ class Disk:
         self.writers = 0  # replicas being written; maintained by the store
         self.chunk_count = 0  # maintained by the store
         self.was_unmounted = claimed.is_unmounted  # the disk appeared to be unmounted at startup
+        self.drain = DrainProgress() if claimed.is_draining else None
         self._claimed = claimed
         self._reserve = reserve
         self._probe = probe
@@ -180,6 +209,26 @@ class Disk:
         self.check_mounted()
         return not self._failure
 
+    def takes_data(self) -> bool:
+        """Return whether new data may be placed on the disk. Writes in progress may finish on a draining disk."""
+        return self.drain is None and self.is_usable()
+
+    def set_draining(self, is_draining: bool) -> None:
+        """Durably start or stop draining the disk; raise `DfsError` if that cannot be recorded."""
+        if is_draining == (self.drain is not None):
+            return
+        marker = self.path / DRAINING_FILE
+        try:
+            if is_draining:
+                marker.touch(mode=0o600)
+            else:
+                marker.unlink(missing_ok=True)
+            sync_directory(self.path)
+        except OSError as error:
+            raise self.handle_error(error, f"changing {marker}") from None
+        self.drain = DrainProgress() if is_draining else None
+        log.info("disk_draining_begins" if is_draining else "disk_draining_cancelled", disk=self.path)
+
     def check_mounted(self) -> None:
         """Mark the disk failed if its data directory was unmounted, replaced or removed since startup."""
         if not self._failure and self._stat_identity() != self._identity:
@@ -248,9 +297,13 @@ class Disk:
         space = self.space()
         state = "failed" if self._failure else "ok" if space.free else "full"
         reason = self._failure or ("" if space.free else f"less than disk_reserve ({self._reserve} bytes) is free")
-        kept = self.damaged.usage
+        kept, drain = self.damaged.usage, None if self._failure else self.drain
+        left = (0, 0, False)
+        if drain is not None:
+            state, reason = "drained" if drain.is_done else "draining", drain.text()
+            left = drain.left_count, drain.left_size, bool(drain.problem)
         return DiskReport(
-            str(self.path), space.capacity, space.free, self.chunk_count, state, reason, kept.count, kept.size
+            str(self.path), space.capacity, space.free, self.chunk_count, state, reason, kept.count, kept.size, *left
         )
 
     # --- files ------------------------------------------------------------------------------------------

@@ -64,6 +64,7 @@ class Heartbeats:
     active_streams: Callable[[], int]
     disk_wait_ms: Callable[[], int]
     scrub: Callable[[], ScrubStatus]
+    evicting: Callable[[], tuple[ChunkHandle, ...]] = tuple
     marks: MarkFiles = field(default_factory=MarkFiles)
     clock: Clock = SYSTEM_CLOCK
     page_max: int = m.REPORT_PAGE_MAX
@@ -150,6 +151,7 @@ class Heartbeats:
                 damaged=tuple(handle for handle, is_damaged in damage.items() if is_damaged),
                 damaged_removed=tuple(handle for handle, is_damaged in damage.items() if not is_damaged),
                 mark=self.marks.mark,
+                evicting=self.evicting(),
             ),
             m.HeartbeatReply,
             max(REPLY_TIMEOUT_S, self.interval_s),

@@ -11,8 +11,11 @@ file handle (name_to_handle_at(2)), which survives a rename, remount or restart 
 from __future__ import annotations
 
 import contextlib
+import errno
 import fcntl
+import grp
 import os
+import pwd
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -32,6 +35,8 @@ IDENTITY_FILE = "server.json"
 LOCK_FILE = "lock"
 NEW_DISK_FILE = "new-disk"  # created by the operator: this empty directory replaces a lost disk
 MOVED_FILE = "moved-here"  # created by the operator: this copy permanently replaces its original
+ADOPT_FILE = "adopt-disk"  # created by the operator: this directory of a lost server now belongs to this one
+DRAINING_FILE = "draining"  # the disk is being emptied (dfs.chunk.drain)
 TAIL_DIRECTORY = "tails"
 TAIL_SUFFIX = ".tail"  # the file of an open tail
 COPY_SUFFIX = ".copy"  # an empty marker next to a copied tail, whose original may have received more records
@@ -79,6 +84,8 @@ class DataDirectory:
     is_unmounted: bool = False  # probably unmounted: empty although it held chunks, or missing on an existing server
     is_declared_new: bool = False
     is_declared_moved: bool = False
+    is_declared_adopted: bool = False
+    is_draining: bool = False
 
     def fail(self, reason: str) -> None:
         self.failure = reason
@@ -94,8 +101,8 @@ class DataDirectory:
 def claim(paths: Sequence[Path], cluster: str) -> tuple[ServerId, list[DataDirectory]]:
     """Lock the data directories, and return the server ID and all directories, including failed ones.
 
-    If no directory has a `server.json`, generate a new server ID. Raise `ConfigError` on a conflict, or `DiskFailed` if
-    no directory is usable.
+    If no directory has a `server.json`, or all that do are being adopted, generate a new server ID. Raise `ConfigError`
+    on a conflict, or `DiskFailed` if no directory is usable.
     """
     directories: list[DataDirectory] = []
     try:
@@ -103,7 +110,9 @@ def claim(paths: Sequence[Path], cluster: str) -> tuple[ServerId, list[DataDirec
         server_id = _common_server_id(directories, cluster)
         for found in directories:
             _refuse_copy(found)
-        known = {name for found in directories if found.identity for name in found.identity.data_dirs}
+            _refuse_open_tails(found, server_id)
+        own = [found.identity for found in directories if found.identity and not found.is_declared_adopted]
+        known = {name for identity in own for name in identity.data_dirs}
         is_new_server = not any(found.identity for found in directories)
         for found in directories:
             if not found.failure and found.identity is None:
@@ -127,13 +136,13 @@ def check_returned(path: Path, directories: Sequence[DataDirectory]) -> None:
     The directory is not locked, because this process may already hold its lock.
     """
     found = DataDirectory(path, lock=file_handle(path / LOCK_FILE).hex())
-    found.is_declared_moved = path_exists(path / MOVED_FILE)
+    found.is_declared_moved, found.is_declared_adopted = path_exists(path / MOVED_FILE), path_exists(path / ADOPT_FILE)
     try:
         found.identity, found.fields = _read_identity(path)
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
         raise error if isinstance(error, ConfigError) else ConfigError(_corrupt_identity_message(path, error)) from None
     clusters = [known.identity.cluster for known in directories if known.identity is not None]
-    _common_server_id([*directories, found], clusters[0])
+    _refuse_open_tails(found, _common_server_id([*directories, found], clusters[0]))
     _refuse_copy(found)
 
 
@@ -150,7 +159,7 @@ def _examine(path: Path) -> DataDirectory:
         found.exists = False
         return found
     except OSError as error:
-        found.fail(f"data directory {path} cannot be read: {folder_reason(error)}")
+        found.fail(f"data directory {path} cannot be read: {_reason(path, error)}")
         return found
     if IDENTITY_FILE not in names and not names <= _EMPTY_NAMES:
         unexpected_name = min(names - _EMPTY_NAMES)
@@ -159,18 +168,41 @@ def _examine(path: Path) -> DataDirectory:
             "set data_dirs to an empty directory"
         )
     found.is_declared_new, found.is_declared_moved = NEW_DISK_FILE in names, MOVED_FILE in names
+    found.is_declared_adopted, found.is_draining = ADOPT_FILE in names, DRAINING_FILE in names
     try:
         _lock(found)
         if IDENTITY_FILE in names:
             found.identity, found.fields = _read_identity(path)
     except OSError as error:
-        found.fail(f"data directory {path} cannot be used: {folder_reason(error)}")
+        found.fail(f"data directory {path} cannot be used: {_reason(path, error)}")
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
         if isinstance(error, ConfigError):
             found.release()
             raise
         found.fail(_corrupt_identity_message(path, error))
     return found
+
+
+def _owner() -> tuple[str, str]:
+    """Return the user and group of this process, quoted for a shell."""
+    try:
+        return shell_quote(pwd.getpwuid(os.geteuid()).pw_name), shell_quote(grp.getgrgid(os.getegid()).gr_name)
+    except KeyError:
+        return str(os.geteuid()), str(os.getegid())
+
+
+def _install_command(path: Path) -> str:
+    user, group = _owner()
+    return f"install -d -o {user} -g {group} -m 700 {shell_quote(str(path))}"
+
+
+def _touch_command(path: Path, marker: str) -> str:
+    return f"touch {shell_quote(str(path / marker))}"
+
+
+def _reason(path: Path, error: OSError) -> str:
+    advice = f"; run as root: chown -R {':'.join(_owner())} {shell_quote(str(path))}"
+    return folder_reason(error) + (advice if error.errno == errno.EACCES else "")
 
 
 def _lock(found: DataDirectory) -> None:
@@ -218,12 +250,16 @@ def _common_server_id(directories: Sequence[DataDirectory], cluster: str) -> Ser
                 f"{cluster!r}; a cluster cannot be renamed, so restore the name in cluster.ini if it was changed, or "
                 "else correct data_dirs"
             )
+        if found.is_declared_adopted:
+            continue
         if first is None or first.identity is None:
             first = found
         elif found.identity.server_id != first.identity.server_id:
             raise ConfigError(
                 f"data directory {found.path} belongs to chunk server {found.identity.server_id}, but {first.path} to "
-                f"{first.identity.server_id}; check which disk is mounted where"
+                f"{first.identity.server_id}; check which disk is mounted where. To add the disk of a lost server to "
+                f"this one, run: {_touch_command(found.path, ADOPT_FILE)} (or the same in {first.path}, if that is "
+                "the added disk; see docs/admin/recovery.md)"
             )
     if first is None or first.identity is None:
         server_id = new_server_id()
@@ -248,29 +284,51 @@ def _refuse_copy(found: DataDirectory) -> None:
         raise ConfigError(
             f"data directory {found.path} is a copy (its {LOCK_FILE!r} file is not the original); start chunk server "
             f"{found.identity.server_id} with the original directory. To use the copy for a new server, empty it. If "
-            f"the original is permanently lost, run: touch {shell_quote(str(found.path / MOVED_FILE))}"
+            f"the original is permanently lost, run: {_touch_command(found.path, MOVED_FILE)}"
         )
     log.warning("data_directory_moved", folder=found.path, server=found.identity.server_id)
+
+
+def _refuse_open_tails(found: DataDirectory, server_id: ServerId) -> None:
+    """Raise `ConfigError` if a directory that is about to change its server ID holds unsealed records.
+
+    The masters look for those only under the old ID, and they may be the last copy.
+    """
+    if found.identity is None or found.identity.server_id == id_text(server_id):
+        return
+    if any(path.suffix in ("", TAIL_SUFFIX) for path in (found.path / TAIL_DIRECTORY).glob("*")):
+        raise ConfigError(
+            f"data directory {found.path} cannot be adopted yet: it holds appended records that the masters look for "
+            f"only on chunk server {found.identity.server_id}. Remove {ADOPT_FILE!r} from it, and run it as a chunk "
+            f"server of its own until {found.path / TAIL_DIRECTORY} is empty (see docs/admin/recovery.md)"
+        )
 
 
 def _check_new_directory(found: DataDirectory, known: set[str], *, is_new_server: bool) -> None:
     """Accept a directory without `server.json` as a new disk, or mark it failed if its disk may be unmounted."""
     path = found.path
+    prepare = _install_command(path) + (f" && {_touch_command(path, NEW_DISK_FILE)}" if str(path) in known else "")
     if not found.exists:
         if not is_new_server:
             found.is_unmounted = True
-            found.fail(f"data directory {path} does not exist; mount its disk, or create it if the disk is new")
+            found.fail(
+                f"data directory {path} does not exist; mount its disk or, if the disk is new, run as root: {prepare}; "
+                "then restart the server"
+            )
             return
         try:
             _create_directory(path)
             _lock(found)
         except OSError as error:
-            found.fail(f"data directory {path} cannot be created: {folder_reason(error)}")
+            advice = (
+                f"; mount its disk, then run as root: {_install_command(path)}" if error.errno == errno.EACCES else ""
+            )
+            found.fail(f"data directory {path} cannot be created: {folder_reason(error)}{advice}")
     elif str(path) in known and not found.is_declared_new:
         found.is_unmounted = True
         found.fail(
             f"data directory {path} is empty but previously held chunks of this server; mount its disk or, if the "
-            f"disk was replaced, run: touch {shell_quote(str(path / NEW_DISK_FILE))}"
+            f"disk was replaced, run as root: {prepare}; then restart the server"
         )
 
 
@@ -289,15 +347,17 @@ def _write_identities(directories: Sequence[DataDirectory], server_id: ServerId,
             continue
         listed = sorted(paths | {str(found.path)})[:DATA_DIRS_KNOWN_MAX]
         identity = Identity(DIRECTORY_FORMAT, cluster, id_text(server_id), listed, locks)
-        if found.identity == identity and not found.is_declared_moved:
+        if found.identity == identity and not (found.is_declared_moved or found.is_declared_adopted):
             continue
         try:
             _write_identity(found, identity)
         except OSError as error:
-            if found.identity is None:
-                found.fail(f"data directory {found.path} cannot be written: {folder_reason(error)}")
+            if found.identity is None or found.identity.server_id != identity.server_id:
+                found.fail(f"data directory {found.path} cannot be written: {_reason(found.path, error)}")
             continue  # a full or read-only directory keeps its old list, and its chunks are still served
-        found.identity = identity
+        if found.identity is not None and found.identity.server_id != identity.server_id:
+            log.warning("data_directory_adopted", folder=found.path, old_server=found.identity.server_id)
+        found.identity, found.is_declared_adopted = identity, False
         paths.add(str(found.path))
 
 
@@ -310,7 +370,7 @@ def _write_identity(found: DataDirectory, identity: Identity) -> None:
         os.write(fd, msgspec.json.format(msgspec.json.encode(found.fields | msgspec.structs.asdict(identity))) + b"\n")
         os.fsync(fd)
     temporary.rename(path / IDENTITY_FILE)
-    for marker in (NEW_DISK_FILE, MOVED_FILE):  # markers apply once: a later copy must not inherit them
+    for marker in (NEW_DISK_FILE, MOVED_FILE, ADOPT_FILE):  # markers apply once: a later copy must not inherit them
         (path / marker).unlink(missing_ok=True)
     sync_directory(path)
 

@@ -31,9 +31,10 @@ class MarkFiles:
     def __init__(self, directories: Callable[[], Iterable[Path]] = tuple, *, fsync: bool = True) -> None:
         """Load the newest mark from `directories`."""
         self._directories, self._fsync = directories, fsync
-        marks = (_load(directory / MARK_FILE) for directory in directories())
+        marks = [_load(directory / MARK_FILE) for directory in directories()]
         self.mark: HistoryMark | None = max(filter(None, marks), key=lambda mark: mark.time_ms, default=None)
-        self._saved = self.mark
+        # A new disk needs the mark too, because the other disks may be drained and removed.
+        self._saved = self.mark if all(mark == self.mark for mark in marks) else None
 
     def save(self) -> None:
         """Write the mark if it has changed. Never raises."""

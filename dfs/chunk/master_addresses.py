@@ -22,8 +22,9 @@ class MasterAddresses:
 
     def __init__(self, configured: Sequence[str], directories: Callable[[], Iterable[Path]] = tuple) -> None:
         self._configured, self._directories = tuple(configured), directories
-        stored = (address for directory in directories() for address in load_addresses(directory / ADDRESS_FILE))
-        self._learned = self._saved = tuple(dict.fromkeys(stored))
+        stored = [tuple(load_addresses(directory / ADDRESS_FILE)) for directory in directories()]
+        self._learned = tuple(dict.fromkeys(address for addresses in stored for address in addresses))
+        self._saved = self._learned if all(stored) else ()  # a new disk needs them too
 
     @property
     def all(self) -> tuple[str, ...]:

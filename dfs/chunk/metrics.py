@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from dfs.chunk.service import ChunkService
     from dfs.net.messages import Heartbeat
 
-DISK_STATES: Final = ("ok", "full", "failed")
+DISK_STATES: Final = ("ok", "full", "failed", "draining", "drained")
 
 
 @dataclass(frozen=True, kw_only=True)

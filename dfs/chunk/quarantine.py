@@ -47,19 +47,19 @@ class Quarantine:
     def handles(self) -> list[ChunkHandle]:
         return list(self._files)
 
-    def take(self, path: Path) -> Path:
-        """Move a file into the quarantine directory, durably, and return its new path."""
+    def take(self, path: Path, name: str = "") -> Path:
+        """Move a file into the quarantine directory, durably, and return its new path. `name` replaces its own."""
         with self._lock:
             status = path.lstat()
             with contextlib.suppress(FileExistsError):
                 self.directory.mkdir(mode=0o700)
                 sync_directory(self.directory.parent)
             number = 0
-            while os.path.lexists(target := self.directory / f"{path.name}.{number}"):
+            while os.path.lexists(target := self.directory / f"{name or path.name}.{number}"):
                 number += 1
             path.rename(target)
             self.usage = QuarantineUsage(self.usage.count + 1, self.usage.size + status.st_size)
-            if (handle := _handle_of(target.name, status)) is not None:
+            if (handle := replica_handle(target.name, status)) is not None:
                 self._files[handle] = (*self._files.get(handle, ()), (target.name, status.st_size))
                 self.on_change(handle)
             sync_directory(self.directory)  # the caller may now delete the record that the file was copied from
@@ -87,7 +87,7 @@ class Quarantine:
                 with contextlib.suppress(FileNotFoundError):
                     status = (self.directory / name).lstat()
                     count, size = count + 1, size + status.st_size
-                    if (handle := _handle_of(name, status)) is not None:
+                    if (handle := replica_handle(name, status)) is not None:
                         files[handle] = (*files.get(handle, ()), (name, status.st_size))
             changed = files.keys() ^ self._files.keys()
             self._files, self.usage = files, QuarantineUsage(count, size)
@@ -95,7 +95,7 @@ class Quarantine:
                 self.on_change(handle)
 
 
-def _handle_of(name: str, status: os.stat_result) -> ChunkHandle | None:
+def replica_handle(name: str, status: os.stat_result) -> ChunkHandle | None:
     """Return the chunk that a quarantined file belongs to, or None if the file is not a replica."""
     text, _, number = name.partition(".")
     try:

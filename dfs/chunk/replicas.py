@@ -155,7 +155,7 @@ class ChunkStore(Protocol):
     def disks(self) -> tuple[DiskReport, ...]: ...
 
     def space(self) -> Space:
-        """Return the total space of the healthy disks, counting a device with several data directories once."""
+        """Return the total space of the disks in service, counting a device with several data directories once."""
 
     def close(self) -> None: ...
 
@@ -295,6 +295,13 @@ class DamageChanges:
         with self._lock:
             self._pending[handle] = is_damaged(handle)
             (self._damaged.add if self._pending[handle] else self._damaged.discard)(handle)
+
+    def __contains__(self, handle: ChunkHandle) -> bool:
+        return handle in self._damaged
+
+    def handles(self) -> list[ChunkHandle]:
+        with self._lock:
+            return list(self._damaged)
 
     def restart(self) -> None:
         """Queue all damaged replicas again, for a leader that knows none of them."""

@@ -17,10 +17,12 @@ from dfs.chunk.admission import Admission, handle_of
 from dfs.chunk.backups import BACKUP_MESSAGES, BackupStore
 from dfs.chunk.chain import STALL_MAX_S, ChunkTransfer, PeerConnections, Upstream, check_chain
 from dfs.chunk.disk import Disk
+from dfs.chunk.drain import DiskDrain
 from dfs.chunk.heartbeat import ClusterFacts
 from dfs.chunk.local_socket import LocalSocketService
 from dfs.chunk.masking import MaskedReplica
 from dfs.chunk.replicas import ChunkStore, ReplicaReader, checksums_of, ranges_size, read_bytes, read_ranges
+from dfs.chunk.strays import StoredChunks
 from dfs.chunk.streams import (
     BUFFER_SIZE,
     RANGES_MEMORY_MAX,
@@ -88,6 +90,8 @@ class ChunkService:
         self.meter = ChunkMeter()
         self.local = LocalSocketService(store, self._admission, self._reads, self.meter)
         self.tails = TailService(tail_disks, store, self._peers)
+        self.drain: DiskDrain | None = None  # set by the daemon, which runs it
+        self._stored_chunks = StoredChunks(store, self.tails)
         self._backups = BackupStore(store.server_id, tail_disks)
 
     @property
@@ -185,6 +189,12 @@ class ChunkService:
                 return m.Pong(self._name, "chunk", __version__, self._clock.wall_ms())
             case _ if isinstance(request, BACKUP_MESSAGES):
                 return self._backups.answer(request)
+            case m.SetDiskMode() if self.drain is not None:
+                return self.drain.answer(request)
+            case m.ListStored():
+                return self._stored_chunks.list_page(request)
+            case m.DeleteStored():
+                return self._stored_chunks.delete(request)
             case m.VerifyReplica():
                 return self._verify(request)
             case _:

@@ -25,7 +25,17 @@ from dfs.chunk.descriptors import FD_CACHE_MAX, DescriptorCache, OpenReplica, op
 from dfs.chunk.disk import CHUNK_DIRECTORY_COUNT, Disk, measure_space, read_open_footer
 from dfs.chunk.identity import claim, sync_directory
 from dfs.chunk.layout import Footer, encode_footer, file_size
-from dfs.chunk.replicas import BlockSequence, Pace, Replica, ReplicaChanges, ReplicaWriter, Space, SpaceProbe
+from dfs.chunk.replicas import (
+    BlockSequence,
+    Pace,
+    Replica,
+    ReplicaChanges,
+    ReplicaWriter,
+    Space,
+    SpaceProbe,
+    checksums_of,
+    read_bytes,
+)
 from dfs.chunk.scrubber import find_corruption
 from dfs.chunk.volumes.compaction import Compactor
 from dfs.chunk.volumes.volumes import VOLUME_CHUNK_MAX, VOLUME_SIZE, OpenRecord, VolumeSet
@@ -40,6 +50,7 @@ from dfs.system.file_handle import write_at
 
 SCAN_THREADS = 8  # directories scanned concurrently at startup
 WRITEBACK_SIZE = 8 * 1024 * 1024  # start writeback after this many bytes, to keep the final fsync short
+MOVE_PIECE_SIZE = 16 * BLOCK_SIZE  # bytes read at a time when a replica moves to another disk
 
 Entry = tuple[Replica, Disk]
 
@@ -79,7 +90,7 @@ class FileStore:
         self._lock = threading.Lock()
         self._index: dict[ChunkHandle, Entry] = {}
         self._busy: set[ChunkHandle] = set()  # being written
-        self._removing: set[ChunkHandle] = set()  # being removed
+        self._removing: set[ChunkHandle] = set()  # being removed, or moved to another disk
         self._stranded: set[ChunkHandle] = set()  # damaged, but still indexed because the quarantine had no space
         self._open: DescriptorCache[OpenReplica] = DescriptorCache(fd_cache_max)
         self._disks = tuple(
@@ -142,7 +153,14 @@ class FileStore:
         for replica, disk in records:
             with contextlib.suppress(DfsError):
                 self.verify(replica.handle)
-            if not self._add_to_index(replica, disk):
+            if self._add_to_index(replica, disk):
+                continue
+            kept = self.replica(replica.handle)
+            is_same = kept is not None and (kept.length, kept.crc) == (replica.length, replica.crc)
+            # The disk of another server can hold a tail that was sealed at another length.
+            if is_same or self._volumes[disk].copy_to_quarantine(
+                replica.handle, "another disk has a different replica"
+            ):
                 handles[disk].append(replica.handle)
         for disk, spare in handles.items():
             try:
@@ -197,8 +215,17 @@ class FileStore:
         raise self._corrupt(handle, f"the replica of chunk {id_text(handle)} is damaged: {reason}")
 
     def _open_indexed(self, handle: ChunkHandle) -> OpenReplica | OpenRecord:
-        replica, disk = entry = self._entry(handle)
-        volumes = self._volumes[disk]
+        while True:
+            entry = self._entry(handle)
+            try:
+                return self._open_entry(entry)
+            except ChunkNotFound:
+                if self._index.get(handle, entry) is entry:  # otherwise it has just moved to another disk
+                    raise
+
+    def _open_entry(self, entry: Entry) -> OpenReplica | OpenRecord:
+        replica, disk = entry
+        handle, volumes = replica.handle, self._volumes[disk]
         is_record = volumes.holds(handle)
         path = volumes.directory if is_record else disk.chunk_path(handle)
         opened: OpenReplica | OpenRecord
@@ -351,9 +378,10 @@ class FileStore:
     def _choose_disk(self, *, uses_reserve: bool = False) -> Disk:
         """Return the disk with the most free space per active writer, which spreads concurrent writes over disks."""
         # A failed disk reports no space.
-        scores = {disk: disk.space(uses_reserve=uses_reserve).free / (disk.writers + 1) for disk in self._disks}
-        best = max(self._disks, key=scores.__getitem__)
-        if scores[best] > 0:
+        disks = [disk for disk in self._disks if disk.drain is None]
+        scores = {disk: disk.space(uses_reserve=uses_reserve).free / (disk.writers + 1) for disk in disks}
+        best = max(disks, key=scores.__getitem__, default=None)
+        if best is not None and scores[best] > 0:
             return best
         reasons = "; ".join(f"{report.path}: {report.reason}" for report in self.disks())
         if all(disk.has_failed for disk in self._disks):
@@ -371,9 +399,97 @@ class FileStore:
         with self._lock:
             if disk.has_failed:
                 raise DiskFailed(f"disk {disk.path} failed while chunk {id_text(replica.handle)} was being published")
+            original = self._index.get(replica.handle)
             self._index[replica.handle] = (replica, disk)
             disk.chunk_count += 1
-            self.changes.published(replica)  # under the lock, so that an immediate removal is reported after this
+            if original is None:
+                self.changes.published(replica)  # under the lock, so that an immediate removal is reported after this
+            else:  # a move between disks, which the leader need not know about
+                original[1].chunk_count -= 1
+
+    # --- moving between disks -----------------------------------------------------------------------------
+
+    def replicas_on(self, disk: Disk) -> list[Replica]:
+        """Return the replicas on a disk, including damaged ones that could not be quarantined."""
+        with self._lock:
+            entries = list(self._index.values())
+        return [replica for replica, home in entries if home is disk]
+
+    def has_unsaved_damage(self, disk: Disk) -> bool:
+        """Return whether startup found a damaged record on the disk, and could not copy it to the quarantine."""
+        return self._volumes[disk].has_pinned
+
+    def move(self, handles: Sequence[ChunkHandle], source: Disk, target: Disk) -> list[Replica]:
+        """Move replicas to another disk, and return those that moved. Raise like `publish`.
+
+        They stay readable. A deletion is ignored meanwhile, and the leader repeats it. A corrupt replica is
+        quarantined instead of being moved.
+        """
+        for handle in self._stranded.intersection(handles):
+            self.quarantine(handle, "it was found corrupt while the disk was full")
+        with self._lock:
+            idle = (self._index.get(it) for it in handles if it not in self._removing and it not in self._stranded)
+            entries = [entry for entry in idle if entry is not None and entry[1] is source]
+            self._removing.update(replica.handle for replica, _ in entries)
+        writers: list[FileReplicaWriter] = []
+        suspects: list[ChunkHandle] = []
+        try:
+            for entry in entries:
+                try:
+                    writers.append(self._copy_to(target, entry))
+                except (ChunkCorrupt, ChunkNotFound, DiskFailed):
+                    suspects.append(entry[0].handle)
+            self.publish(writers)
+        finally:
+            for writer in writers:
+                writer.discard()
+            try:
+                moved = self._remove_originals([replica for replica, _ in entries], source, target)
+            finally:
+                with self._lock:
+                    self._removing.difference_update(replica.handle for replica, _ in entries)
+            for handle in suspects:
+                with contextlib.suppress(ChunkNotFound):
+                    self.verify(handle)
+        return moved
+
+    def _copy_to(self, target: Disk, entry: Entry) -> FileReplicaWriter:
+        """Return a writer on `target` that holds a verified copy of a replica and is ready to be published."""
+        replica = entry[0]
+        with self._lock:
+            target.writers += 1
+        writer = FileReplicaWriter(self, target, self._volumes[target], replica.handle)
+        try:
+            with self._open_entry(entry) as opened:
+                for start in range(0, replica.length, MOVE_PIECE_SIZE):
+                    size = min(MOVE_PIECE_SIZE, replica.length - start)
+                    writer.write(memoryview(read_bytes(opened, start, size)), checksums_of(opened.footer, start, size))
+            writer.check(replica.length, replica.crc)
+        except BaseException:
+            writer.discard()
+            raise
+        return writer
+
+    def _remove_originals(self, replicas: Sequence[Replica], source: Disk, target: Disk) -> list[Replica]:
+        """Delete from `source` the replicas that the index now has on `target`, and return them."""
+        target.check_mounted()  # a failed target leaves the index, and the originals return at the next startup
+        with self._lock:
+            moved = [it for it in replicas if (entry := self._index.get(it.handle)) is not None and entry[1] is target]
+        volumes = self._volumes[source]
+        records = [replica.handle for replica in moved if volumes.holds(replica.handle)]
+        try:
+            for replica in moved:
+                self._open.evict(replica.handle)
+                if not volumes.holds(replica.handle):
+                    source.chunk_path(replica.handle).unlink(missing_ok=True)
+            if records:
+                volumes.delete_all(records, self.clock.wall_ms())
+        except (DfsError, OSError) as error:  # the next startup finds the duplicates
+            if not isinstance(error, DfsError):
+                source.handle_error(error, "removing a moved replica")
+            for handle in records:
+                volumes.forget(handle)
+        return moved
 
     # --- removing ---------------------------------------------------------------------------------------
 
@@ -540,8 +656,10 @@ class FileStore:
         return tuple(disk.report() for disk in self._disks)
 
     def space(self) -> Space:
-        spaces = {disk.device: disk.space() for disk in self._disks if not disk.has_failed}.values()
-        return Space(sum(space.capacity for space in spaces), sum(space.free for space in spaces))
+        working = [disk for disk in self._disks if not disk.has_failed]
+        staying = [disk for disk in working if disk.drain is None]
+        spaces = {disk.device: disk.space() for disk in staying or working}.values()  # registration needs a capacity
+        return Space(sum(space.capacity for space in spaces), sum(space.free for space in spaces) if staying else 0)
 
     def close(self) -> None:
         """Close all files and unlock the data directories. Nothing needs to be flushed."""

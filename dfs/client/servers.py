@@ -1,4 +1,4 @@
-"""Administration of chunk servers: decommissioning, maintenance, removal and balancing."""
+"""Administration of chunk servers: decommissioning, maintenance, removal, balancing, disks and strays."""
 
 from __future__ import annotations
 
@@ -6,10 +6,13 @@ import contextlib
 from collections.abc import Iterable
 from pathlib import Path
 
+import msgspec
+
 from dfs import paths
 from dfs.client.rpc.masters import Caller
 from dfs.clock import Deadline
 from dfs.config import host_of, is_loopback
+from dfs.ids import id_text
 from dfs.net import messages as m
 from dfs.net.parts import ServerStatus
 
@@ -27,6 +30,18 @@ def room(servers: Iterable[ServerStatus]) -> tuple[int, int]:
                 own = {Path(disk.path).stat().st_dev: (disk.capacity, disk.free) for disk in disks}
         rooms.update(own)
     return sum(capacity for capacity, _ in rooms.values()), sum(free for _, free in rooms.values())
+
+
+class StrayCount(msgspec.Struct, frozen=True):
+    """The stray replicas that were found or deleted on one chunk server. `server_id` is in hex."""
+
+    name: str
+    server_id: str
+    born_ms: int  # identifies the state of the masters to which they are strays
+    count: int = 0
+    size: int = 0
+    kept_count: int = 0  # strays that cannot be deleted now
+    failure: str = ""  # why the server could not be asked
 
 
 class ServerAdmin(Caller):
@@ -58,6 +73,35 @@ class ServerAdmin(Caller):
         `threshold` is the tolerated spread in disk utilization, as a fraction.
         """
         return self._ask(m.BalanceServers(action, threshold), m.BalanceServersReply)
+
+    def drain_disk(self, name: str, path: str, *, is_plan: bool = False, is_cancel: bool = False) -> m.DrainDiskReply:
+        """Start emptying the data directory `path` of a server; raise `Conflict` if its data fits nowhere else.
+
+        `is_plan` only reports the disk's state. `is_cancel` stops the draining.
+        """
+        return self._ask(m.DrainDisk(name, path, is_plan, is_cancel), m.DrainDiskReply)
+
+    def count_strays(self) -> list[StrayCount]:
+        """Count the replicas of another state of the masters; raise `Conflict` if they must not be deleted."""
+        servers = self._ask(m.GetClusterStatus(), m.GetClusterStatusReply).servers
+        named = sorted((server.info.name, id_text(server.info.server_id)) for server in servers)
+        return [self._scan_strays(StrayCount(name, server_id, 0), is_plan=True) for name, server_id in named]
+
+    def delete_strays(self, counted: Iterable[StrayCount]) -> list[StrayCount]:
+        """Delete the strays on the servers in the result of `count_strays`. This cannot be undone."""
+        return [
+            self._scan_strays(StrayCount(it.name, it.server_id, it.born_ms), is_plan=False) if it.count else it
+            for it in counted
+        ]
+
+    def _scan_strays(self, total: StrayCount, *, is_plan: bool) -> StrayCount:
+        after = b""
+        while True:
+            page = self._ask(m.DeleteStrays(total.server_id, after, total.born_ms, is_plan), m.DeleteStraysReply)
+            sums = total.count + page.count, total.size + page.size, total.kept_count + page.kept_count
+            total = StrayCount(total.name, total.server_id, total.born_ms or page.born_ms, *sums, page.failure)
+            if not (after := page.after):
+                return total
 
     def end_tail(self, path: str, *, gives_up: bool = False, is_forced: bool = False) -> m.EndTailReply:
         """Seal the chunk of a file that is open for record append, or with `gives_up` discard that chunk's records.

@@ -54,8 +54,8 @@ class ServerAdministration:
     async def decommission(self, message: m.DecommissionServer, context: RequestContext) -> m.Message:
         """Start, plan or cancel the draining of a chunk server. The request is idempotent."""
         await self._leadership.barrier(context.deadline)
-        server = self._find(message.name)
-        server_set = self._known_servers()
+        server = self.find(message.name)
+        server_set = self.known_servers()
         left = [member for member in server_set if member.room > 0 and member.server_id != server.server_id]
         count, size = self._to_copy(server.server_id, server_set)
         if not message.is_cancel and not server.is_leaving:
@@ -69,12 +69,12 @@ class ServerAdministration:
             log.info(event, server=server.name, chunks=count, size=size, asked_by=context.peer)
         survey = await self._monitor.refresh()
         mode = server_mode(
-            self._state, self._find(id_text(server.server_id)), survey, self._wall_ms(), self._backups_depend_on
+            self._state, self.find(id_text(server.server_id)), survey, self._wall_ms(), self._backups_depend_on
         )
         eta_s = seconds(size, self._config.repair_rate * len(left))
         return m.DecommissionServerReply(server.name, mode, count, size, len(left), eta_s)
 
-    def _known_servers(self) -> ServerSet:
+    def known_servers(self) -> ServerSet:
         """Return a snapshot of all servers; raise `Overloaded` while a new leader does not know which are alive."""
         server_set = self._monitor.server_set()
         if not server_set.is_complete:
@@ -120,9 +120,9 @@ class ServerAdministration:
                 "for a longer outage, drain the server (dfs admin decommission)"
             )
         await self._leadership.barrier(context.deadline)
-        server = self._find(message.name)
+        server = self.find(message.name)
         if message.duration_s:
-            self._known_servers()  # the reply counts the chunks that will have no other live replica
+            self.known_servers()  # the reply counts the chunks that will have no other live replica
         until_ms = self._wall_ms() + round(message.duration_s * 1000) if message.duration_s else 0
         await self._leadership.propose_or_raise(SetServerMode(server.server_id, server.is_leaving, until_ms))
         log.info("maintenance_set", server=server.name, until_ms=until_ms, asked_by=context.peer)
@@ -137,7 +137,7 @@ class ServerAdministration:
         await self._leadership.barrier(context.deadline)
         now_s = self._clock.monotonic()
         dead = [server for server in self._named(message.name) if self._is_dead(server, now_s)]
-        server = dead[0] if len(dead) == 1 else self._find(message.name)
+        server = dead[0] if len(dead) == 1 else self.find(message.name)
         if not self._is_dead(server, now_s):
             age_s = self._view.age_s(server.server_id, now_s)
             if age_s == NEVER_SEEN_S:
@@ -169,7 +169,7 @@ class ServerAdministration:
             raise InvalidArgument(f"balance threshold must be greater than 0 and at most 1, got {message.threshold:g}")
         await self._leadership.barrier(context.deadline)
         if message.action != "stop":
-            self._known_servers()
+            self.known_servers()
         threshold_ppm = max(1, round(message.threshold * 1_000_000))
         if message.action != "plan":
             mode = BALANCE_ASKED if message.action == "start" else BALANCE_STOPPED
@@ -189,7 +189,7 @@ class ServerAdministration:
     def _named(self, name: str) -> list[RegisteredServer]:
         return [server for server in self._state.servers() if name in (server.name, id_text(server.server_id))]
 
-    def _find(self, name: str) -> RegisteredServer:
+    def find(self, name: str) -> RegisteredServer:
         """Return the server with this name or ID. If several share the name, prefer the one that is not dead."""
         found = self._named(name)
         now_s = self._clock.monotonic()

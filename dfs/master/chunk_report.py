@@ -105,6 +105,9 @@ class ReportTally:
             count + len(verdicts),
         )
 
+    def clear_strays(self) -> None:
+        self._pages = {page: (0, 0, count) for page, (_, _, count) in self._pages.items()}
+
     @property
     def has_too_many_orphans(self) -> bool:
         """Whether so many replicas look like orphans that metadata may have been lost, making deletion unsafe."""

@@ -39,6 +39,7 @@ from dfs.feature_level import (
     LEVEL_CLOCK_RESET,
     LEVEL_COMPACTION,
     LEVEL_DELEGATIONS,
+    LEVEL_DISKS,
     LEVEL_FIRST,
     LEVEL_HISTORY,
     LEVEL_ID_SKIPS,
@@ -171,6 +172,7 @@ _HANDLERS: dict[type[m.Message], Callable[[StateParts, Any], m.Message]] = {
     commands.RaiseLevel: server_commands.raise_level,
     commands.BeginLife: server_commands.begin_incarnation,
     commands.GiveUpWrites: server_commands.abandon_writes,
+    commands.FenceStrays: server_commands.fence_strays,
     commands.AddMark: history.add_mark,
     commands.RecordRollback: history.record_rollback,
     commands.ClearRollback: history.clear_rollback,
@@ -203,6 +205,7 @@ MUTATIONS: frozenset[type[m.Message]] = frozenset(kind for kind in _HANDLERS if 
 SINCE: dict[type[m.Message], int] = {  # minimum feature level of each command that needs more than level 1
     commands.BeginLife: LEVEL_WRITERS,
     commands.GiveUpWrites: LEVEL_WRITERS,
+    commands.FenceStrays: LEVEL_DISKS,
     commands.AddMark: LEVEL_HISTORY,
     commands.RecordRollback: LEVEL_HISTORY,
     commands.ClearRollback: LEVEL_HISTORY,

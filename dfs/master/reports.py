@@ -154,6 +154,35 @@ class Reports:
         """The number of replicas that appear to belong to lost or replaced master metadata, and so are not deleted."""
         return sum(session.tally.stray_count for session in self._sessions.values())
 
+    def is_stray(self, server_id: ServerId, handle: ChunkHandle) -> bool:
+        """Return whether a chunk on this server is of the kind that `stray_count` counts."""
+        verdict, session = self._classify(server_id, ReplicaReport(handle, 0, 0)), self._sessions.get(server_id)
+        has_too_many_orphans = session is not None and session.tally.has_too_many_orphans
+        return verdict is Verdict.FOREIGN or (verdict is Verdict.ORPHAN and has_too_many_orphans)
+
+    def recount_strays(self, server_id: ServerId) -> None:
+        """Presume that a server has no strays left, and request a full report that confirms it."""
+        if (session := self._sessions.get(server_id)) is not None and session.tally.stray_count:
+            session.tally.clear_strays()
+            session.needs_report = True
+
+    def may_be_pinned(self, server_id: ServerId, handle: ChunkHandle) -> bool:
+        """Return whether a backup or an export may refer to an unknown chunk of which a server has a damaged replica.
+
+        A chunk without intact replicas leaves no garbage record, so its release time is unknown.
+        """
+        session = self._sessions.get(server_id)
+        unused_since_ms = {} if session is None else session.unused_since_ms
+        return self.pins.covers(handle, unused_since_ms.setdefault(handle, self._state.clock_ms))
+
+    def has_reported(self, server_id: ServerId) -> bool:
+        session = self._sessions.get(server_id)
+        return session is not None and (session.was_compared or not session.needs_report)
+
+    def has_draining_disk(self, server_id: ServerId) -> bool:
+        seen = self._view.get(server_id)
+        return seen is not None and any(disk.is_leaving for disk in seen.disks)
+
     # --- registration -------------------------------------------------------------------------------
 
     async def register(self, message: m.RegisterServer, deadline: Deadline) -> m.RegisterServerReply:
@@ -232,6 +261,8 @@ class Reports:
             session.recent.forget_before(now_s - CHANGE_MEMORY_S)
         await self._apply_changes(message, session)
         has_ended = self._end_copies(message)
+        if message.evicting:
+            self._healing.evicting[server_id] = message.evicting[: m.EVICTING_MAX]
         if has_ended and self._healing.plan_more and len(self._healing.copies.of(server_id)) < COPIES_LOW:
             await self._healing.plan_more()  # otherwise the server would idle until the next repair run
         copies, rate_max = self._copy_orders(server_id) if self._leadership.is_leader else ((), 0)
@@ -449,8 +480,7 @@ class Reports:
             verdict = self._classify(server_id, ReplicaReport(handle, 0, 0))
             is_orphan = verdict is Verdict.ORPHAN and not session.tally.has_too_many_orphans
             if is_orphan or verdict is Verdict.GIVEN_UP:
-                # A chunk without intact replicas leaves no garbage record, so its release time is unknown.
-                if not self.pins.covers(handle, session.unused_since_ms.setdefault(handle, self._state.clock_ms)):
+                if not self.may_be_pinned(server_id, handle):
                     orders.append(m.DeleteDamaged(handle, is_replaced=False))
             elif verdict is Verdict.KEEP:
                 orders.append(m.DeleteDamaged(handle, is_replaced=True))

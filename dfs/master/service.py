@@ -31,7 +31,9 @@ from dfs.master.cluster_clock import ClocksTask, ClusterClock
 from dfs.master.compaction.compactor import Compactor
 from dfs.master.compaction.mover import Mover
 from dfs.master.diagnosis import Diagnosis, disk_space
+from dfs.master.disks import DiskAdministration
 from dfs.master.first_proposals import FirstProposals
+from dfs.master.healing.eviction import EvictionTask
 from dfs.master.healing.monitor import ReplicationMonitor
 from dfs.master.healing.orders import Healing
 from dfs.master.healing.salvage import SalvageTask
@@ -104,6 +106,9 @@ class MasterService:
         self.monitor = monitor = ReplicationMonitor(state, view, reports, healing, leadership)
         self.backups = backups = BackupCoordinator(state, view, reports, leadership, replicated, key)
         self.administration = ServerAdministration(state, view, monitor, reports, leadership, backups.depends_on)
+        self.disks = DiskAdministration(
+            state, view, reports, leadership, self.administration, key, self.cluster_view, backups.newer.objection
+        )
         self._access = access = ChunkLocator(config, state, view, key, clock, rng, lambda: leadership.masters)
         self.tails = TailCoordinator(config, state, view, leadership, access, key, clock)
         self.schedules = ScheduleTask(state, leadership, self.tails)
@@ -200,6 +205,8 @@ class MasterService:
             m.SetMaintenance: self.administration.maintenance,
             m.RemoveServer: self.administration.remove,
             m.BalanceServers: self.administration.balance,
+            m.DrainDisk: self.disks.drain,
+            m.DeleteStrays: self.disks.delete_strays,
             m.FinishUpgrade: self.upgrade.finish,
             m.AcceptRollback: self.backups.newer.accept,
             m.ResetTime: self._time_reset.reset,
@@ -262,6 +269,7 @@ class MasterService:
             SalvageTask(state, self.view, monitor),
             SurplusTask(state, monitor, self.reports, leadership),
             BalanceTask(state, monitor, leadership, scheduler),
+            EvictionTask(state, monitor, scheduler, self._rng),
             ReplacedServersTask(self._config, state, self.view, self.administration.removal, self._clock),
             self.history,
             InlineTask(self.inline, state),

@@ -283,7 +283,10 @@ class ReplicaReport(Part, frozen=True, array_like=True, gc=False):
 
 
 class DiskReport(Part, frozen=True, array_like=True):
-    """One data directory. `state` is ok, full or failed. `quarantined_*` count its quarantined corrupt files."""
+    """One data directory. `state` is ok, full, failed, draining or drained.
+
+    `quarantined_*` count its quarantined corrupt files.
+    """
 
     path: str
     capacity: int
@@ -293,6 +296,13 @@ class DiskReport(Part, frozen=True, array_like=True):
     reason: str = ""
     quarantined_count: int = 0
     quarantined_size: int = 0  # bytes
+    left_count: int = 0  # replicas that a draining disk still holds
+    left_size: int = 0
+    is_blocked: bool = False  # a draining disk cannot move something to the other disks; `reason` says why
+
+    @property
+    def is_leaving(self) -> bool:
+        return self.state in ("draining", "drained")
 
 
 class DeleteReplica(Part, frozen=True, array_like=True):

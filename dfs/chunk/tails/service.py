@@ -84,9 +84,15 @@ class TailService:
         for path in self._directories.load():
             if (handle := tail_handle(path)) is not None:
                 is_of_format_1 = not path.suffix
-                self._paths[handle] = path if is_of_format_1 else path.with_suffix(TAIL_SUFFIX)
+                self._add_found(handle, path if is_of_format_1 else path.with_suffix(TAIL_SUFFIX))
         if self._paths:
             log.info("tails_found", count=len(self._paths))
+
+    def _add_found(self, handle: ChunkHandle, path: Path) -> None:
+        """Record a tail at startup. After an interrupted move between disks, the copy with more files is complete."""
+        other = self._paths.get(handle, path)
+        if other.parent == path.parent or len(tail_files(path.parent, handle)) > len(tail_files(other.parent, handle)):
+            self._paths[handle] = path
 
     # --- messages -------------------------------------------------------------------------------------------
 
@@ -392,8 +398,36 @@ class TailService:
         """Return up to TAIL_REPORT_MAX of this server's record append chunks (tails), to report to the leader."""
         with self._lock:
             handles = list(self._paths)[: m.TAIL_REPORT_MAX]
-            lengths = {handle: tail.durable for handle, tail in self._open.items()}
+            # The leader seals a tail that has no length, as after a restart. That frees a draining disk.
+            staying = (it for it in self._open.items() if self._directories.disk_of(it[1].file.path).drain is None)
+            lengths = {handle: tail.durable for handle, tail in staying}
         return tuple(HeldTail(handle, lengths.get(handle, -1)) for handle in handles)
+
+    def paths(self) -> dict[ChunkHandle, Path]:
+        with self._lock:
+            return dict(self._paths)
+
+    def path_of(self, handle: ChunkHandle) -> Path | None:
+        return self._paths.get(handle)
+
+    def move(self, handle: ChunkHandle, copy: Callable[[Sequence[Path]], Path]) -> None:
+        """Close a tail, as a restart would, and switch to a copy of it. The caller removes the original files.
+
+        `copy` must durably copy the given files to the `tails/` directory of another disk, and return that directory.
+        """
+        with self._lock:
+            path, tail = self._paths.get(handle), self._open.pop(handle, None)
+        if tail is not None:
+            tail.end()
+        with self._publishing:
+            if path is None or not (files := tail_files(path.parent, handle)):
+                return
+            directory = copy(files)
+            with self._lock:
+                if handle in self._paths:
+                    self._paths[handle] = directory / path.name
+                    return
+        self._directories.remove(handle)  # it was dropped meanwhile
 
     def drop(self, handle: ChunkHandle) -> None:
         """Delete a record append chunk from `tails/` because the leader ordered it."""
@@ -402,10 +436,7 @@ class TailService:
         if tail is not None:
             tail.fence()
         if path is not None:
-            with contextlib.suppress(OSError):  # the next startup finds and reports it again
-                path.with_suffix(COPY_SUFFIX).unlink(missing_ok=True)  # first, or a crash would leak the marker
-                path.unlink(missing_ok=True)
-                seal_path(path, handle).unlink(missing_ok=True)
+            self._directories.remove(handle)
             log.info("tail_dropped", handle=handle)
 
 
@@ -488,7 +519,7 @@ def _attribute_failure(address: str, failure: str = "failed in the replication c
 class TailDirectories:
     """The `tails/` directories, one per disk, that store the chunks open for record append. Thread-safe.
 
-    They are used round-robin, skipping failed disks.
+    They are used round-robin, skipping failed and draining disks.
     """
 
     def __init__(self, disks: Sequence[Disk]) -> None:
@@ -523,7 +554,7 @@ class TailDirectories:
         for number in range(len(self._directories)):
             directory = self._directories[(first + number) % len(self._directories)]
             disk = self._disks[directory]
-            if disk.is_usable():
+            if disk.takes_data():
                 is_any_in_use = True
                 if disk.space().free >= size:
                     return directory
@@ -533,6 +564,13 @@ class TailDirectories:
             )
         raise errors.DiskFailed("no disk of this server can store record append chunks; retry on another server")
 
+    def remove(self, handle: ChunkHandle) -> None:
+        """Delete the files of a tail on every disk. The marker goes first, or a crash would leak it."""
+        for directory in self._directories:
+            with contextlib.suppress(OSError):  # the next startup finds and reports it again
+                for path in tail_files(directory, handle):
+                    path.unlink(missing_ok=True)
+
     def disk_of(self, path: Path) -> Disk:
         return self._disks[path.parent]
 
@@ -541,6 +579,12 @@ class TailDirectories:
         if isinstance(error, FileNotFoundError | FileExistsError):
             return errors.DiskFailed(f"{operation} failed: {error.strerror or error}; retry on another server")
         return self.disk_of(path).handle_error(error, operation)
+
+
+def tail_files(directory: Path, handle: ChunkHandle) -> list[Path]:
+    """Return the files of a tail in one `tails/` directory: its marker, its data and its seal, if they exist."""
+    paths = (directory / f"{id_text(handle)}{suffix}" for suffix in (COPY_SUFFIX, "", TAIL_SUFFIX, SEAL_SUFFIX))
+    return [path for path in paths if path_exists(path)]
 
 
 def tail_handle(path: Path) -> ChunkHandle | None:

@@ -628,6 +628,12 @@ class VolumeSet:
                 if location.volume is volume
             ]
 
+    @property
+    def has_pinned(self) -> bool:
+        """Whether a volume holds a damaged record that could not be copied to the quarantine."""
+        with self._lock:
+            return any(volume.is_pinned for volume in self._volumes.values())
+
     def forget(self, handle: ChunkHandle) -> None:
         """Drop a replica from memory only, because its tombstone could not be written.
 

@@ -18,6 +18,7 @@ from msgspec.structs import asdict
 
 from dfs.cli import output
 from dfs.cli.cluster.admin_backup import admin_backup, admin_restore
+from dfs.cli.cluster.admin_disks import DISK_COMMANDS
 from dfs.cli.cluster.admin_members import MEMBER_COMMANDS, ini_lines
 from dfs.cli.cluster.admin_report import admin_report
 from dfs.cli.cluster.admin_rollback import admin_accept_rollback
@@ -51,6 +52,7 @@ def admin_command() -> None:
 
 for _subcommand in (
     *SERVER_COMMANDS,
+    *DISK_COMMANDS,
     *MEMBER_COMMANDS,
     admin_accept_rollback,
     admin_backup,

@@ -43,6 +43,7 @@ class Healing:
         self.moves = CopyMeter()
         self.damaged_count = self.salvage_count = 0  # as in HealingStatus
         self.is_settled = False  # balancing cannot move anything more, although utilization still differs
+        self.evicting: dict[ServerId, tuple[ChunkHandle, ...]] = {}  # from each server's last heartbeat
         self.move_sources: dict[
             ChunkHandle, ServerId
         ] = {}  # moved chunk -> the source server, whose replica is trimmed

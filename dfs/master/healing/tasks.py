@@ -20,7 +20,7 @@ from dfs.master.healing.balance import MoveBudget, plan_balance
 from dfs.master.healing.monitor import ReplicationMonitor
 from dfs.master.healing.orders import MOVE_SOURCES_MAX, UNSEEN_MAX_S, FailureHistory
 from dfs.master.healing.repair import CopyCandidate, CopyPlan, plan_repairs
-from dfs.master.healing.servers import Availability, ClusterView, Liveness, ServerSet
+from dfs.master.healing.servers import Availability, ClusterView, Liveness, ServerSet, ServerSnapshot
 from dfs.master.healing.survey import Assessment, Bucket, Survey, Work, assess, choose_surplus_replica
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
@@ -206,7 +206,10 @@ class SurplusTask:
                 if chunk is None or handle in self._healing.copies:
                     continue
                 move_source = self._healing.move_sources.get(handle)
-                victim = choose_surplus_replica(assess(chunk.servers, chunk.goal, server_set), fills, move_source)
+                assessment = assess(chunk.servers, chunk.goal, server_set)
+                victim = self._evicted(assessment, move_source) or choose_surplus_replica(
+                    assessment, fills, move_source
+                )
                 if victim is not None and len(chosen[victim.server_id]) < self._healing.trims.room(victim.server_id):
                     chosen[victim.server_id].append(handle)
                     self._healing.move_sources.pop(handle, None)
@@ -220,6 +223,12 @@ class SurplusTask:
                 if chunk is not None and server_id not in chunk.servers:
                     self._healing.trims.add(server_id, handle, due_s)
             log.info("surplus_unlisted", server=server_set[server_id].name, count=len(handles))
+
+    def _evicted(self, assessment: Assessment, move_source: ServerId | None) -> ServerSnapshot | None:
+        """Return the source of a move if it has a draining disk. Removing another replica would repeat the move."""
+        if move_source is None or not (assessment.surplus and self._reports.has_draining_disk(move_source)):
+            return None
+        return next((it for it in assessment.kept if it.server_id == move_source and it.is_confirmed), None)
 
     async def _settle(self) -> None:
         """Return surplus replicas to the chunk map if they are needed again, or delete them after the grace period."""

@@ -167,6 +167,11 @@ class GiveUpWrites(m.Message, frozen=True, array_like=True):
     living: tuple[int, ...] = ()
 
 
+@m.message(0x08F0)
+class FenceStrays(m.Message, frozen=True, array_like=True):
+    """Reject all later commits of chunks that were allocated before this incarnation of the state. Reply: Done."""
+
+
 @m.message(0x0842)
 class HoldFile(m.Message, frozen=True, array_like=True):
     """Exempt a version of a file from background compaction until `until_ms` (dfs.master.state.holds). Reply: Done."""

@@ -179,6 +179,8 @@ NODE_ONLY: Final[frozenset[type[m.Message]]] = frozenset(
         m.SetMaintenance,
         m.RemoveServer,
         m.BalanceServers,
+        m.DrainDisk,
+        m.DeleteStrays,
         m.RegisterServer,
         m.Heartbeat,
         m.ChunkReport,

@@ -146,6 +146,11 @@ def abandon_writes(parts: StateParts, command: commands.GiveUpWrites) -> Done:
     return Done()
 
 
+def fence_strays(parts: StateParts, _command: commands.FenceStrays) -> Done:
+    parts.horizon_ms = max(parts.horizon_ms, min(parts.born_ms, parts.clock_ms))
+    return Done()
+
+
 def expire_sessions(parts: StateParts, command: commands.ExpireSessions) -> Done:
     if command.idle_ms < 1:
         raise InvalidArgument(f"session idle timeout must be positive, got {command.idle_ms} ms")

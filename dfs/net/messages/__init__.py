@@ -11,6 +11,7 @@ from dfs.net.messages.chunks import *
 from dfs.net.messages.cluster_time import *
 from dfs.net.messages.compaction import *
 from dfs.net.messages.delegations import *
+from dfs.net.messages.disks import *
 from dfs.net.messages.keys import *
 from dfs.net.messages.members import *
 from dfs.net.messages.names import *

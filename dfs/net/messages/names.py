@@ -60,6 +60,16 @@ class GetClusterStatusReply(Message, frozen=True, array_like=True):
     rollback: RollbackStatus | None = None  # the masters went back in time, so no replica is deleted
     time_ahead_ms: int = 0  # how far the time of the replicated state is ahead of the clocks
 
+    @property
+    def is_state_missing(self) -> bool:
+        """Whether the masters seem to have lost their metadata.
+
+        This is assumed if the chunk servers hold more unknown replicas than there are chunks in the metadata, or if
+        they hold a metadata backup although the masters have never stored a file.
+        """
+        has_only_foreign_backup = self.backup.state == "empty" and self.backup.foreign is not None
+        return not self.is_imported and (has_only_foreign_backup or self.stray_count > self.space.chunk_count)
+
 
 @message(0x0105)
 class TransferLeadership(Message, frozen=True, array_like=True):

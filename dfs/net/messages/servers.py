@@ -72,6 +72,7 @@ class Heartbeat(Message, frozen=True, array_like=True):
     damaged: tuple[ChunkHandle, ...] = ()  # newly damaged replicas; all of them again after a registration
     damaged_removed: tuple[ChunkHandle, ...] = ()  # with `damaged`, at most DAMAGE_CHANGES_MAX
     mark: HistoryMark | None = None  # the last mark that any leader sent to this server
+    evicting: tuple[ChunkHandle, ...] = ()  # on a draining disk, and to be moved to other servers; at most EVICTING_MAX
 
 
 @message(0x0303)

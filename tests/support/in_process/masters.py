@@ -165,6 +165,7 @@ class FakeChunkServer:
         self.free = free
         self.disk_state = "ok"
         self.disk_wait_ms = 0
+        self.evicting: tuple[ChunkHandle, ...] = ()
         self.replicas: dict[ChunkHandle, ReplicaReport] = {}
         self.fetched: list[CopyReplica] = []  # copy orders that `work` has executed
         self._added: list[ReplicaReport] = []
@@ -212,6 +213,7 @@ class FakeChunkServer:
                 tuple(copying),
                 tuple(copy_failures),
                 disk_wait_ms=self.disk_wait_ms,
+                evicting=self.evicting,
             ),
         )
 

@@ -7,16 +7,18 @@ import errno
 import json
 import os
 import shutil
+import subprocess
 from contextlib import closing
 from pathlib import Path
 
 import pytest
 
 from dfs.chunk import identity
-from dfs.chunk.identity import IDENTITY_FILE, LOCK_FILE, MOVED_FILE, DataDirectory
+from dfs.chunk.identity import ADOPT_FILE, IDENTITY_FILE, LOCK_FILE, MOVED_FILE, DataDirectory
 from dfs.chunk.store import FileStore
 from dfs.errors import ConfigError, DiskFailed
 from dfs.ids import ServerId
+from dfs.testing.replicas import content, put, quarantined
 
 REFUSAL = rf"is a copy .* start chunk server .* touch .*{MOVED_FILE}"
 
@@ -146,3 +148,53 @@ def test_interrupted_first_startup_does_not_fail_any_disk(
     directories[2].rename(tmp_path / "unmounted")
     directories[2].mkdir()
     assert failed_directories(*directories) == [directories[2]], "an unmounted disk is not a new disk"
+
+
+def run_advice(text: str, before: str, after: str) -> None:
+    """Run the shell command that a message gives between two phrases."""
+    subprocess.run(["sh", "-c", text.partition(before)[2].partition(after)[0]], check=True)
+
+
+def test_replaced_disk_works_after_the_command_in_its_error(tmp_path: Path) -> None:
+    directories = tmp_path / "disk1" / "dfs", tmp_path / "disk 2" / "dfs"
+    server_id = start(*directories)
+    shutil.rmtree(directories[1])
+    with closing(FileStore(directories, "test", disk_reserve=0)) as store:
+        run_advice(store.disks()[1].reason, "run as root: ", "; then restart")
+    assert start(*directories) == server_id
+
+
+def test_disk_of_a_lost_server_joins_another_after_the_command_in_the_refusal(tmp_path: Path) -> None:
+    own, lost = tmp_path / "own", tmp_path / "lost"
+    with closing(FileStore([own], "test", disk_reserve=0)) as store:
+        server_id, stale = store.server_id, put(store, b"sealed").handle
+    with closing(FileStore([lost], "test", disk_reserve=0)) as store:
+        only = put(store, b"only copy").handle
+        put(store, b"sealed at another length", stale)
+    with pytest.raises(ConfigError, match="check which disk is mounted where") as refusal:
+        start(own, lost)
+    run_advice(refusal.value.message, "run: ", " (or")
+    for _ in range(2):
+        with closing(FileStore([lost, own], "test", disk_reserve=0)) as store:
+            assert (store.server_id, content(store, only)) == (server_id, b"only copy")
+    assert not (lost / ADOPT_FILE).exists()
+    assert len(quarantined(own) + quarantined(lost)) == 1, "the masters decide between two different replicas"
+
+
+def test_disks_of_a_lost_server_can_become_two_servers(tmp_path: Path) -> None:
+    server_id = start(tmp_path / "a", tmp_path / "b")
+    (tmp_path / "b" / ADOPT_FILE).touch()
+    assert start(tmp_path / "a") == server_id != start(tmp_path / "b") == start(tmp_path / "b")
+
+
+def test_disk_with_unsealed_records_is_not_adopted(tmp_path: Path) -> None:
+    own, lost = tmp_path / "own", tmp_path / "lost"
+    start(own)
+    server_id = start(lost)
+    (lost / "tails").mkdir()
+    (lost / "tails" / f"{'ab' * 16}.tail").touch()
+    (lost / ADOPT_FILE).touch()
+    with pytest.raises(ConfigError, match="server of its own"):
+        start(own, lost)
+    (lost / ADOPT_FILE).unlink()
+    assert start(lost) == server_id

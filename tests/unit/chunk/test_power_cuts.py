@@ -10,15 +10,18 @@ import itertools
 import os
 import random
 import stat
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 
+from dfs.chunk import identity
 from dfs.chunk.store import FileStore
 from dfs.ids import ID_SIZE, ChunkHandle
 from dfs.testing.replicas import content, put, roomy
+from tests.support.in_process.draining import DrainingServer
 
 SMALL_MAX = 1000  # largest chunk stored in a volume
 INCARNATIONS = 10
@@ -167,3 +170,44 @@ def test_acknowledged_chunks_survive_a_power_failure(
         disk.lose_power()
     assert kills
     assert found
+
+
+def test_drain_loses_nothing_if_the_power_fails_at_any_step(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(identity, "file_handle", lambda _: b"")  # `lose_power` replaces the lock files
+    monkeypatch.setattr("dfs.chunk.tails.log.JOURNAL_START", 1 << 14)  # `Disk` reads the holes in files
+    for module in ("disk", "store"):
+        monkeypatch.setattr(f"dfs.chunk.{module}.CHUNK_DIRECTORY_COUNT", 1)
+    chunks = {ChunkHandle(bytes(ID_SIZE - 1) + bytes([n])): os.urandom(size) for n, size in enumerate((10, 20, 5000))}
+    damaged = ChunkHandle(bytes(ID_SIZE - 1) + b"d")
+    for step in itertools.count():
+        paths = tmp_path / str(step) / "a", tmp_path / str(step) / "b"
+        with closing(DrainingServer(*paths, fsync=True)) as server, monkeypatch.context() as patch:
+            server.free[paths[1]] = 0
+            for handle, data in {**chunks, damaged: bytes(5000)}.items():
+                put(server.store, data, handle)
+            server.store.quarantine(damaged, "a test")
+            with mock.patch.object(server.store, "space", return_value=roomy(paths[0])):  # the disks share a device
+                tails = server.append(b"open"), server.append(b"sealed" * 200)
+            server.seal(tails[1])
+            for path in paths:
+                (path / "backups").mkdir()
+            (paths[0] / "backups" / "1.backup").write_bytes(b"metadata")
+            server.free.clear()
+            server.set_mode(is_draining=True)
+            disk = Disk(tmp_path / str(step), patch, random.Random(step))
+            disk.calls_left = step
+            with suppress(KilledError):
+                server.run()
+            was_killed, disk.calls_left = disk.calls_left < 0, None
+            server.close()
+            disk.lose_power()
+        with closing(DrainingServer(*paths)) as server:
+            assert server.run(4).state == "drained", step
+        with closing(DrainingServer(paths[1])) as rest:
+            assert {handle: content(rest.store, handle) for handle in chunks} == chunks, step
+            assert [rest.seal(tail) for tail in tails] == [b"open", b"sealed" * 200], step
+            assert content(rest.store, damaged) == bytes(5000), step
+            assert (paths[1] / "backups" / "1.backup").read_bytes() == b"metadata", step
+        if not was_killed:
+            break
+    assert step > 25

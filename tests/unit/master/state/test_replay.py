@@ -147,6 +147,7 @@ def _about_clients(calls: Iterator[CallId]) -> Iterator[m.Message]:
     yield m.Concat(next(calls), "/appended 1", ("/appended 2",))
     yield commands.BeginLife(7)
     yield commands.GiveUpWrites((3, 4))
+    yield commands.FenceStrays()
     yield commands.GiveUpWrites((), 1_500, (3, 5))
 
 

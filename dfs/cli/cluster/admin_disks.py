@@ -1,0 +1,157 @@
+"""The `admin` subcommands that free space on chunk servers: `drain-disk` and `delete-strays`."""
+
+from __future__ import annotations
+
+import sys
+import time
+from collections.abc import Iterator, Sequence
+from typing import Final
+
+import click
+from msgspec.structs import asdict
+
+from dfs.cli import output
+from dfs.cli.cluster.admin_servers import POLL_INTERVAL_S
+from dfs.cli.context import Cli
+from dfs.cli.exit_codes import EXIT_FAILED, EXIT_REFUSED, LocalError
+from dfs.cli.group import Command, json_option, pass_cli
+from dfs.client.servers import ServerAdmin, StrayCount
+from dfs.errors import Conflict
+from dfs.formatting import count_text, size_text
+from dfs.net.messages import DrainDiskReply
+
+STRAYS_WARNING: Final = (
+    "Any other copy of the metadata that refers to them (an export, a backup, a master's data directory) loses those"
+    " files for good. `dfs admin recover` lists such copies."
+)
+
+
+@click.command("drain-disk", cls=Command)
+@click.argument("name")
+@click.argument("path")
+@click.option("--plan", "is_plan", is_flag=True, help="Only show how much data would be moved, or is left.")
+@click.option("--cancel", "is_cancel", is_flag=True, help="Stop draining and return the disk to service.")
+@click.option("--wait", "must_wait", is_flag=True, help="Wait until the disk is safe to remove.")
+@json_option
+@pass_cli
+def drain_disk(cli: Cli, name: str, path: str, is_plan: bool, is_cancel: bool, must_wait: bool, as_json: bool) -> None:
+    """Empty the data directory PATH of chunk server NAME so that its disk can be removed.
+
+    The disk serves reads but receives no new data. Its contents move to the server's other disks at `repair_rate`, or
+    to other servers if those are full. No chunk has fewer replicas meanwhile, and draining resumes after a restart.
+    When `dfs status` shows the disk as drained, delete PATH from `data_dirs` and restart the server.
+    """
+    if is_plan + is_cancel + must_wait > 1:
+        raise click.UsageError("specify only one of --plan, --cancel and --wait")
+    servers = cli.client.servers
+    reply = servers.drain_disk(name, path, is_plan=is_plan, is_cancel=is_cancel)
+    if must_wait:
+        reply = _wait_until_drained(servers, name, reply)
+    disk = reply.disk
+    where = f"{reply.name}: {output.display(disk.path)}"
+    if as_json:
+        facts = output.fields(disk, "path state left_count left_size is_blocked")
+        output.print_json({"name": reply.name, **facts, "room": reply.room, "is_plan": is_plan})
+    elif is_cancel:
+        output.line(f"{where} stays in service")
+    elif disk.state == "drained":
+        output.line(f"{where} is drained: {disk.reason}")
+    elif is_plan and disk.is_leaving:
+        output.line(f"{where} is draining: {output.display(disk.reason)}")
+    elif is_plan:
+        output.line(f"{where}: {_work_text(reply)}; nothing was changed")
+    else:
+        output.line(f"{where} is draining: {_work_text(reply)}")
+        output.line("see `dfs status`, or wait with --wait; undo with --cancel")
+
+
+def _work_text(reply: DrainDiskReply) -> str:
+    disk = reply.disk
+    rest = ", and the rest to other servers" if disk.left_size > reply.room else ""
+    replicas = f"{count_text(disk.left_count, 'replica')} ({size_text(disk.left_size)})"
+    return f"{replicas} to move to the server's other disks ({size_text(reply.room)} free){rest}"
+
+
+def _wait_until_drained(servers: ServerAdmin, name: str, reply: DrainDiskReply) -> DrainDiskReply:
+    """Poll the disk, also across restarts of its server. Each kind of delay is reported once."""
+    reported: set[str] = set()
+
+    def report(kind: str, text: str) -> None:
+        if kind not in reported:
+            reported.add(kind)
+            click.echo(f"waiting: {output.escape_controls(text)}", err=True)
+
+    while reply.disk.state != "drained":
+        if not reply.disk.is_leaving:
+            raise LocalError(f"the draining of {output.display(reply.disk.path)} was cancelled", EXIT_FAILED)
+        if reply.disk.is_blocked:
+            report("blocked", reply.disk.reason)
+        time.sleep(POLL_INTERVAL_S)
+        try:
+            reply = servers.drain_disk(name, reply.disk.path, is_plan=True)
+        except Conflict as error:
+            if "unreachable" not in error.details:
+                raise
+            report("unreachable", error.message)
+    return reply
+
+
+@click.command("delete-strays", cls=Command)
+@click.option("--plan", "is_plan", is_flag=True, help="Only count the strays on each chunk server.")
+@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
+@json_option
+@pass_cli
+def delete_strays(cli: Cli, is_plan: bool, yes: bool, as_json: bool) -> None:
+    """Delete the replicas that belong to another state of the masters.
+
+    After a restore, an import or a rollback, chunk servers keep the data of the files that the masters no longer know,
+    in case a newer copy of the metadata is found. This command deletes that data, and cannot be undone. It is refused
+    while the masters' state looks missing, and while a rollback or a newer copy of the metadata has not been accepted.
+
+    If a server is down or keeps some strays, the exit status is 1; run the command again later.
+    """
+    servers = cli.client.servers
+    counts = servers.count_strays()
+    if not is_plan and any(server.count for server in counts):
+        if not yes:
+            _confirm(counts)
+        counts = servers.delete_strays(counts)
+    is_complete = not any(server.failure or server.kept_count for server in counts)
+    if as_json:
+        rows = [{**asdict(server), "failure": server.failure or None} for server in counts]
+        count, size = sum(server.count for server in counts), sum(server.size for server in counts)
+        output.print_json(
+            {"is_plan": is_plan, "count": count, "size": size, "is_complete": is_complete, "servers": rows}
+        )
+    else:
+        output.lines(_stray_lines(counts, "would delete" if is_plan else "deleted"))
+    if not (is_plan or is_complete):
+        raise LocalError("some strays may be left; run `dfs admin delete-strays` again later", EXIT_FAILED)
+
+
+def _stray_lines(counts: Sequence[StrayCount], verb: str) -> Iterator[str]:
+    for server in counts:
+        if server.count:
+            yield f"{server.name}: {verb} {count_text(server.count, 'stray replica')} ({size_text(server.size)})"
+        if server.kept_count:
+            kept = count_text(server.kept_count, "stray replica")
+            yield f"{server.name}: keeping {kept}: in use, or damaged and kept until the next metadata backup"
+        if server.failure:
+            yield f"{server.name}: skipped: {output.escape_controls(server.failure)}"
+    if not any(server.count or server.kept_count for server in counts):
+        yield "no stray replicas were found"
+
+
+def _confirm(counts: Sequence[StrayCount]) -> None:
+    if sys.stdin is None or not sys.stdin.isatty():
+        raise LocalError(
+            "refused: no terminal to ask for confirmation; review `dfs admin delete-strays --plan`, then use --yes",
+            EXIT_REFUSED,
+        )
+    for text in (*_stray_lines(counts, "would delete"), STRAYS_WARNING):
+        click.echo(text, err=True)
+    if not click.confirm("Delete the strays?", err=True):
+        raise LocalError("refused: not confirmed; nothing was changed", EXIT_REFUSED)
+
+
+DISK_COMMANDS: Final = (drain_disk, delete_strays)

@@ -1,0 +1,177 @@
+"""Handlers for the administrative requests that the leader checks and passes on to a chunk server.
+
+They drain one disk (dfs.chunk.drain) and delete stray replicas (dfs.chunk.strays). The leader keeps no state for them,
+so a request can be repeated on any leader.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final, TypeVar
+
+from dfs import errors
+from dfs.clock import Deadline
+from dfs.feature_level import LEVEL_DISKS
+from dfs.formatting import size_text
+from dfs.ids import allocated_ms
+from dfs.log import get_logger
+from dfs.master.administration import ServerAdministration
+from dfs.master.connections import call_once
+from dfs.master.healing.servers import ClusterView, Liveness
+from dfs.master.healing.survey import may_move
+from dfs.master.leadership import Leadership
+from dfs.master.raft_state import MasterState
+from dfs.master.reports import Reports
+from dfs.master.state.commands import FenceStrays
+from dfs.master.state.views import RegisteredServer
+from dfs.net import messages as m
+from dfs.net.aio_server import RequestContext
+from dfs.net.auth import ClusterKey, Rights, sign_token
+from dfs.net.blocking import expect
+
+CALL_TIMEOUT_S: Final = 5.0  # for a chunk server to answer a question
+DELETE_TIMEOUT_S: Final = 20.0  # for it to delete one page of strays; also the lifetime of the tokens
+STATE_MISSING: Final = (
+    "strays cannot be deleted: the masters started with an empty state beside existing data, so their disks may not be "
+    "mounted; run `dfs admin recover` (see docs/admin/recovery.md)"
+)
+_NOT_REACHED: Final = (errors.ConnectionFailed, errors.DeadlineExceeded, errors.AuthenticationFailed)
+
+T = TypeVar("T", bound=m.Message)
+log = get_logger(__name__)
+
+
+class DiskAdministration:
+    """Handles `DrainDisk` and `DeleteStrays` on the leader."""
+
+    def __init__(
+        self,
+        state: MasterState,
+        view: ClusterView,
+        reports: Reports,
+        leadership: Leadership,
+        servers: ServerAdministration,
+        key: ClusterKey,
+        status: Callable[[], m.GetClusterStatusReply],
+        objection: Callable[[], str],
+    ) -> None:
+        """`objection` returns why a newer copy of the metadata may still need the strays, or ""."""
+        self._state, self._view, self._reports, self._leadership = state, view, reports, leadership
+        self._servers, self._key, self._status, self._objection = servers, key, status, objection
+        self._clock = leadership.clock
+
+    # --- draining a disk ----------------------------------------------------------------------------------
+
+    async def drain(self, message: m.DrainDisk, context: RequestContext) -> m.Message:
+        await self._leadership.barrier(context.deadline)
+        self._check_level("a disk cannot be drained")
+        server = self._servers.find(message.name)
+        if message.is_cancel and not message.is_plan:
+            reply = await self._set_mode(server, message.path, is_draining=False)
+            log.info("disk_draining_cancelled", server=server.name, disk=message.path, asked_by=context.peer)
+            return reply
+        reply = await self._set_mode(server, message.path, is_draining=None)
+        if reply.disk.is_leaving:
+            return reply
+        if reply.disk.left_size > reply.room:
+            self._check_room_elsewhere(server, reply)
+        if message.is_plan:
+            return reply
+        log.info("disk_draining_begins", server=server.name, disk=message.path, asked_by=context.peer)
+        return await self._set_mode(server, message.path, is_draining=True)
+
+    async def _set_mode(self, server: RegisteredServer, path: str, *, is_draining: bool | None) -> m.DrainDiskReply:
+        try:
+            return await self._call(server, m.SetDiskMode(self._token(), path, is_draining), m.DrainDiskReply)
+        except _NOT_REACHED as error:
+            raise errors.Conflict(
+                f"chunk server {server.name} must be running to drain its disk: {error.message}", unreachable="yes"
+            ) from None
+
+    def _check_room_elsewhere(self, server: RegisteredServer, reply: m.DrainDiskReply) -> None:
+        """Raise `Conflict` if other servers cannot take what the server's own disks have no room for."""
+        server_set = self._servers.known_servers()
+        source = server_set[server.server_id]
+        movable, targets = 0, set()
+        for row in self._state.chunks.sets_on(server.server_id):
+            able = {it for it in server_set.eligible_servers if may_move(row.servers, source, it, server_set)}
+            movable += row.size if able else 0
+            targets |= able
+        elsewhere = min(movable, sum(target.free for target in targets))
+        if reply.disk.left_size > reply.room + elsewhere:
+            raise errors.Conflict(
+                f"cannot drain disk {reply.disk.path} of chunk server {server.name}: it holds "
+                f"{size_text(reply.disk.left_size)}, but the server's other disks have {size_text(reply.room)} free, "
+                f"and servers that lack these chunks can take {size_text(elsewhere)}; add a disk or a server first"
+            )
+
+    # --- deleting strays ------------------------------------------------------------------------------------
+
+    async def delete_strays(self, message: m.DeleteStrays, context: RequestContext) -> m.Message:
+        await self._check_deletable(message, context.deadline)
+        server, born_ms = self._servers.find(message.name), self._state.born_ms
+        if self._view.liveness(server.server_id, self._clock.monotonic()) is Liveness.DEAD:
+            return m.DeleteStraysReply(born_ms, failure="it is not running")
+        try:
+            page = await self._call(server, m.ListStored(self._token(), message.after), m.ListStoredReply)
+        except _NOT_REACHED as error:
+            return m.DeleteStraysReply(born_ms, failure=error.message)
+        if not message.is_plan and self._state.horizon_ms < born_ms:
+            # A client that outlived the restore could otherwise commit a chunk after its replicas were deleted.
+            await self._leadership.propose_or_raise(FenceStrays())
+        await self._check_deletable(message, context.deadline)
+        found = [chunk for chunk in page.chunks if self._reports.is_stray(server.server_id, chunk.handle)]
+        if found and self._state.is_untouched:  # `stray_count` includes neither tails nor damaged replicas
+            raise errors.Conflict(STATE_MISSING)
+        strays = [
+            it for it in found if not (it.is_damaged and self._reports.may_be_pinned(server.server_id, it.handle))
+        ]
+        if strays and not message.is_plan:
+            handles = tuple(it.handle for it in strays if allocated_ms(it.handle) < self._state.horizon_ms)
+            try:
+                request = m.DeleteStored(self._token(), handles)
+                kept = (await self._call(server, request, m.DeleteStoredReply, DELETE_TIMEOUT_S)).kept
+            except _NOT_REACHED as error:
+                return m.DeleteStraysReply(born_ms, failure=error.message)
+            deleted = set(handles).difference(kept)
+            strays = [chunk for chunk in strays if chunk.handle in deleted]
+            log.warning("strays_deleted", server=server.name, count=len(strays), asked_by=context.peer)
+        if not (message.is_plan or page.after):
+            self._reports.recount_strays(server.server_id)
+        size = sum(chunk.size for chunk in strays)
+        return m.DeleteStraysReply(born_ms, len(strays), size, len(found) - len(strays), page.after)
+
+    async def _check_deletable(self, message: m.DeleteStrays, deadline: Deadline) -> None:
+        """Raise unless the current state is the one to keep. On return, the local state is up to date."""
+        await self._leadership.barrier(deadline)
+        status = self._status()
+        has_lost_state = status.backup.foreign is not None and not status.is_imported  # even if it has new files by now
+        if status.is_state_missing or has_lost_state:
+            raise errors.Conflict(STATE_MISSING)
+        now_s = self._clock.monotonic()
+        running = self._view.offered((server.server_id for server in self._state.servers()), now_s)
+        if status.rollback is None and not (self._view.may_delete() and all(map(self._reports.has_reported, running))):
+            raise errors.Overloaded("the leader is waiting for the reports of the chunk servers; retry shortly")
+        if why := self._objection():
+            raise errors.Conflict(f"strays cannot be deleted: {why}")
+        self._check_level("strays cannot be deleted")
+        if not message.is_plan and message.born_ms != self._state.born_ms:
+            raise errors.Conflict(
+                "strays cannot be deleted: the masters' state was replaced after they were counted; run "
+                "`dfs admin recover` to check that it is the right one, then run this command again"
+            )
+
+    # --- calls to a chunk server ------------------------------------------------------------------------------
+
+    def _check_level(self, refusal: str) -> None:
+        if self._state.level < LEVEL_DISKS:
+            raise errors.Unsupported(f"{refusal} before the upgrade is finished; run `dfs admin finish-upgrade`")
+
+    def _token(self) -> bytes:
+        expires_ms = self._clock.wall_ms() + round(1000 * DELETE_TIMEOUT_S)
+        return sign_token(self._key, m.DISKS_HANDLE, Rights.SEAL, expires_ms)
+
+    async def _call(
+        self, server: RegisteredServer, request: m.Message, reply: type[T], timeout_s: float = CALL_TIMEOUT_S
+    ) -> T:
+        return expect(await call_once(server.address, self._key, request, Deadline.after(timeout_s)), reply)

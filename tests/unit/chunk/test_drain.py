@@ -1,0 +1,117 @@
+"""A draining disk takes no new data, and is reported as drained only when everything on it is elsewhere."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from dfs.chunk.store import FileStore
+from dfs.errors import Conflict, NotFound
+from dfs.net import messages as m
+from dfs.testing.replicas import content, put, quarantined, stored_in
+from tests.support.in_process.draining import DrainingServer
+
+SIZES = (10, 900, 5000, 200_000)
+
+
+@pytest.fixture
+def server(tmp_path: Path) -> Iterator[DrainingServer]:
+    """A server whose second disk is full, so that all data goes to the first one until `free` is cleared."""
+    with closing(DrainingServer(tmp_path / "a", tmp_path / "b")) as server:
+        server.free[tmp_path / "b"] = 0
+        yield server
+
+
+def test_server_has_everything_after_the_drained_disk_is_removed(server: DrainingServer, tmp_path: Path) -> None:
+    chunks = {put(server.store, data).handle: data for data in map(os.urandom, SIZES * 2)}
+    damaged = list(chunks)[:4]
+    for stored in stored_in(server.path):
+        if stored.handle in damaged:  # the drain is the first to read them
+            stored.damage()
+    server.free.clear()
+    server.append(b"the disks take turns")
+    tail = server.append(b"record")
+    assert server.tails.paths()[tail].is_relative_to(server.path)
+    (server.path / "backups").mkdir()
+    (server.path / "backups" / "1.backup").write_bytes(b"metadata")
+    (server.path / "quarantine" / "unknown").mkdir()
+    server.store.changes.acknowledge(server.store.changes.batch(100))
+    assert server.set_mode(is_draining=True).left_count == 8
+    assert [held.length for held in server.tails.held()] == [20, -1], "the leader seals a tail without a length"
+    chunks[put(server.store, b"new").handle], new_tail = b"new", server.append(b"new record")
+    assert server.run(1).state == "draining"
+    report = server.run()
+    assert (report.state, report.chunk_count, stored_in(server.path)) == ("drained", 0, [])
+    assert sorted(server.store.changes.batch(100).removed) == sorted(damaged)
+    server.close()
+    shutil.rmtree(server.path)
+    with closing(DrainingServer(tmp_path / "b")) as rest:
+        assert [disk.state for disk in rest.store.disks()] == ["ok"]
+        assert rest.store.server_id == server.store.server_id
+        for handle, data in chunks.items():  # a damaged replica lacks only its first byte
+            assert content(rest.store, handle)[1:] == data[1:]
+            assert rest.store.verify(handle) == (handle not in damaged)
+        assert (rest.seal(tail), rest.seal(new_tail)) == (b"record", b"new record")
+        assert (rest.path / "backups" / "1.backup").read_bytes() == b"metadata"
+        assert "unknown.0" in quarantined(rest.path)
+
+
+def test_replicas_that_do_not_fit_stay_and_are_offered_to_the_leader(
+    server: DrainingServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(m, "EVICTING_MAX", 2)
+    large = {put(server.store, bytes(5000)).handle for _ in range(3)}
+    put(server.store, b"small")
+    server.free[tmp_path / "b"] = 4000
+    server.set_mode(is_draining=True)
+    offered = set()
+    for _ in range(2):
+        report = server.run(1)
+        offered.update(server.drain.evicting)
+    assert (report.state, report.left_count, report.is_blocked, offered) == ("draining", 3, True, large)
+    assert "no room for 3 replicas" in report.reason
+    assert server.store.space().free == 4000
+    for handle in large:
+        server.store.delete(handle)
+    assert (server.run().state, server.drain.evicting) == ("drained", ())
+
+
+def test_draining_survives_a_restart_until_it_is_cancelled(server: DrainingServer, tmp_path: Path) -> None:
+    server.set_mode(is_draining=True)
+    server.close()
+    for expected in ("draining", "ok"):
+        with closing(DrainingServer(tmp_path / "a", tmp_path / "b")) as restarted:
+            assert restarted.store.disks()[0].state == expected
+            assert restarted.set_mode(is_draining=False).state == "ok"
+
+
+def test_last_disk_and_unknown_path_are_refused(server: DrainingServer, tmp_path: Path) -> None:
+    server.set_mode(is_draining=True)
+    with pytest.raises(Conflict, match="dfs admin decommission c1"):
+        server.drain.answer(m.SetDiskMode(b"", f"{tmp_path}/b/", is_draining=True))
+    with pytest.raises(NotFound, match=f"it has {tmp_path}/a, {tmp_path}/b"):
+        server.drain.answer(m.SetDiskMode(b"", "/disk9", is_draining=True))
+
+
+@pytest.mark.parametrize("size", [10, 5000], ids=["in a volume", "in a file"])
+def test_read_that_races_with_a_move_finds_the_replica(
+    server: DrainingServer, monkeypatch: pytest.MonkeyPatch, size: int
+) -> None:
+    data, store, open_entry = os.urandom(size), server.store, FileStore._open_entry
+    handle = put(store, data).handle
+    server.free.clear()
+
+    def move_first(entry: Any) -> Any:
+        monkeypatch.undo()
+        assert store.move([handle], *store.data_disks)
+        return open_entry(store, entry)
+
+    monkeypatch.setattr(store, "_open_entry", move_first)
+    assert content(store, handle) == data
+    assert not store.changes.corrupt_count
