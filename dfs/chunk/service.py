@@ -42,7 +42,7 @@ from dfs.net import messages as m
 from dfs.net.auth import ClusterKey
 from dfs.net.blocking import Channel, Received
 from dfs.net.key_tokens import Grant
-from dfs.net.parts import CRC_HIDDEN
+from dfs.net.parts import CRC_HIDDEN, ReplicaReport
 
 CONNECTION_IDLE_S = 300.0  # idle timeout of a connection
 REPLY_TIMEOUT_S = 30.0  # timeout for sending a small reply
@@ -92,7 +92,14 @@ class ChunkService:
         self.tails = TailService(tail_disks, store, self._peers)
         self.drain: DiskDrain | None = None  # set by the daemon, which runs it
         self._stored_chunks = StoredChunks(store, self.tails)
-        self._backups = BackupStore(store.server_id, tail_disks)
+        self._backups = BackupStore(store.server_id, tail_disks, self._holds)
+
+    def _holds(self, wanted: ReplicaReport) -> bool:
+        """Return whether this server has a replica. Length 0 stands for a tail, whether open or sealed."""
+        if not wanted.length:
+            return self.tails.path_of(wanted.handle) is not None or self._store.replica(wanted.handle) is not None
+        replica = self._store.replica(wanted.handle)
+        return replica is not None and (replica.length, replica.crc) == (wanted.length, wanted.crc)
 
     @property
     def active_streams(self) -> int:
