@@ -193,7 +193,8 @@ class ChunkService:
     def _reply(self, request: m.Message) -> m.Message:
         match request:
             case m.Ping():
-                return m.Pong(self._name, "chunk", __version__, self._clock.wall_ms())
+                padding = request.padding[: m.PING_PADDING_MAX]
+                return m.Pong(self._name, "chunk", __version__, self._clock.wall_ms(), padding)
             case _ if isinstance(request, BACKUP_MESSAGES):
                 return self._backups.answer(request)
             case m.SetDiskMode() if self.drain is not None:

@@ -15,8 +15,8 @@ from dfs.cli.group import Command, json_option, pass_cli
 from dfs.config import parse_duration
 from dfs.errors import ConfigError
 from dfs.formatting import shell_quote
+from dfs.health.documents import balance_json, eta_json
 from dfs.net.messages import BalanceServersReply
-from dfs.net.parts import BalanceStatus
 
 PERCENT: Final = click.FloatRange(0, 100, min_open=True)
 THRESHOLD_HELP: Final = "Allowed difference in disk usage, in percentage points (default 10)."
@@ -46,10 +46,6 @@ def done_text(seconds: float) -> str:
 
 def _at_least(seconds: float) -> str:
     return f"at least {'unknown' if seconds < 0 else output.duration_text(seconds)}"
-
-
-def eta_json(seconds: float) -> float | None:
-    return None if seconds < 0 else round(seconds, 1)
 
 
 @click.command("decommission", cls=Command)
@@ -161,10 +157,6 @@ def balance(cli: Cli, is_plan: bool, is_stop: bool, threshold: float, as_json: b
         output.print_json({"action": action, "balance": balance_json(reply.status), "moves": moves, "eta_s": eta_s})
     else:
         output.lines(_balance_lines(action, reply, threshold))
-
-
-def balance_json(status: BalanceStatus) -> dict[str, Any]:
-    return {**asdict(status), "spread": round(status.spread, 4), "eta_s": eta_json(status.eta_s)}
 
 
 def _balance_lines(action: str, reply: BalanceServersReply, threshold: float) -> Iterator[str]:
