@@ -157,7 +157,8 @@ class BackupCoordinator:
 
     async def keep_export(self, message: m.KeepExport, context: RequestContext) -> m.Message:
         await self._leadership.barrier(context.deadline)
-        until_ms = min(message.exported_ms, self._now_ms()) + round(1000 * self._config.export_keep_s)
+        exported_ms = message.exported_ms + self._state.clock_offset_ms  # from a wall clock to the state clock
+        until_ms = min(exported_ms, self._now_ms()) + round(1000 * self._config.export_keep_s)
         pin = Pin(message.since_ms, message.allocated_max_ms, until_ms)
         if (
             self._state.level >= LEVEL_BACKUPS
@@ -465,6 +466,7 @@ class BackupCoordinator:
         for server in registered:
             seen, liveness = view.get(server.server_id), view.liveness(server.server_id, now_s)
             is_heard = seen is not None and seen.has_heartbeat and liveness is Liveness.ALIVE
+            is_heard = is_heard and not view.is_unreachable(server.server_id)
             room = 0 if seen is None else room_of(seen)
             servers.append(
                 Server(
@@ -492,7 +494,7 @@ class BackupCoordinator:
         return is_listed and self._has_heard_from_all()
 
     def _now_ms(self) -> int:
-        return max(self._clock.wall_ms(), self._state.clock_ms)
+        return self._state.clock_at(self._clock.wall_ms())
 
 
 def _staying(servers: Sequence[Server]) -> frozenset[ServerId]:

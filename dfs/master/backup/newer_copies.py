@@ -195,7 +195,8 @@ class NewerCopies:
             self._add(it.as_newer_copy() for it in others if it.taken_ms > restored_ms and it.taken_ms not in listed)
         if is_inventory_complete and self._leadership.name in self._answered:
             is_absent = are_backups_hidden or any(it.name not in self._answered for it in self._leadership.masters)
-            self._has_searched |= not is_absent or self._clock.wall_ms() - state.born_ms >= ABSENT_WAIT_MS
+            age_ms = state.clock_at(self._clock.wall_ms()) - state.born_ms
+            self._has_searched |= not is_absent or age_ms >= ABSENT_WAIT_MS
         if state.level >= LEVEL_KEPT_COPIES and (self.copies, examined) != (kept.newer, kept.examined):
             await self._leadership.propose_or_raise(KeepNewerCopies(self.copies, examined))
 

@@ -29,7 +29,7 @@ class Server:
     rack: str
     is_live: bool  # not dead
     is_staying: bool  # neither draining nor replaced
-    is_reachable: bool  # sends heartbeats, and its release supports backups
+    is_reachable: bool  # sends heartbeats, answers probes, and its release supports backups
     room: int  # bytes free for a chunk
     shortfall: int  # bytes by which it is below its low watermark (dfs.master.healing.garbage)
 
