@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import sys
-import time
 from collections.abc import Iterator
 
 import pytest
@@ -43,20 +42,21 @@ def test_early_time_is_stored_for_open_and_closed_files(folders: Folders, time_n
 
 
 def test_changes_after_a_reset_of_the_cluster_time_are_visible(folders: Folders) -> None:
-    """The ctime of each file then moves back. Both mounts keep the files open, and have cached their attributes."""
+    """The ctime of each file then moves back. A dirty file shows the attributes that its mount has recorded."""
     leader = folders.cluster.master("m1").service.leadership
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(leader, "now_ms", lambda: leader.clock.wall_ms() + 3_600_000)
         folders.shell("mkdir reset; echo data >reset/own; echo data >reset/other")
-    script = f"""
-        exec 3<>reset/own 4<>reset/other
-        {sys.executable} -P -m dfs admin reset-time >/dev/null
-        stat reset reset/own reset/other >/dev/null
-        chmod 601 reset/own; chmod 602 {folders.second}/reset/other; touch reset/new
-        stat -c %a reset/own; stat -c %Y reset
-        until [ "$(stat -c %a reset/other)" = 602 ]; do sleep 0.05; done
-        echo x >&3; echo x >&4; stat -c %a reset/own reset/other
+    program = f"""if True:
+        import os, subprocess, sys, time
+        files = [os.open(f"reset/{{name}}", os.O_RDWR) for name in ("own", "other")]
+        subprocess.run([sys.executable, "-P", "-m", "dfs", "admin", "reset-time"], check=True, capture_output=True)
+        os.fchmod(files[0], 0o601)
+        os.chmod("{folders.second}/reset/other", 0o602)
+        while os.fstat(files[1]).st_mode & 0o777 != 0o602:
+            time.sleep(0.01)
+        for file in files:
+            os.write(file, b"dirty")
+            print(oct(os.fstat(file).st_mode & 0o777))
     """
-    own, mtime_s, *dirty = folders.shell(script).split()
-    assert [own, *dirty] == ["601", "601", "602"]
-    assert int(mtime_s) <= time.time()
+    assert folders.run(sys.executable, "-c", program).split() == ["0o601", "0o602"]

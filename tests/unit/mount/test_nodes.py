@@ -6,6 +6,7 @@ import os
 import time
 
 import pytest
+from msgspec.structs import replace
 
 from dfs.errors import Conflict
 from dfs.mount.handover.records import make_memory
@@ -97,3 +98,19 @@ def test_a_gap_in_the_change_feed_invalidates_inherited_attributes() -> None:
     assert nodes.freshness.is_undisturbed(asked_s, directory)
     nodes.track(0.0)
     assert not nodes.freshness.is_undisturbed(asked_s, directory)
+
+
+def test_change_after_a_reset_of_the_cluster_time_drops_the_cached_status() -> None:
+    nodes = Nodes(status(1, Kind.DIRECTORY, "/"))
+    nodes.track(0.0)
+    future = replace(status(2, Kind.DIRECTORY), ctime_us=9_000_000_000)
+    directory = nodes.refer(nodes.root, "d", future)
+    earlier = replace(status(3), ctime_us=1_000_000_000)
+    for change in (
+        lambda: nodes.cache_change(directory, replace(future, ctime_us=earlier.ctime_us), time.monotonic()),
+        lambda: nodes.entry_added(directory, "f", earlier),
+    ):
+        nodes.cache(directory, future, time.monotonic())
+        assert nodes.cached(directory) is not None
+        change()
+        assert nodes.cached(directory) is None
