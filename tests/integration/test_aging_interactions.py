@@ -15,7 +15,7 @@ from dfs.errors import NotEnoughServers
 from dfs.master.backup.offline_exports import REQUEST_FILE, request_pin, send_request
 from dfs.master.compaction.compactor import Compactor
 from dfs.master.released_readers import HOLD_MS, RENEW_MS
-from dfs.master.state.commands import ChangeReplicas, RaiseLevel, RecordRollback, ReplicaChange
+from dfs.master.state.commands import ChangeReplicas, KeepNewerCopies, RaiseLevel, RecordRollback, ReplicaChange
 from dfs.master.upgrade import UpgradeCoordinator
 from dfs.net import messages as m
 from dfs.net.blocking import Channel
@@ -175,9 +175,12 @@ def test_compaction_does_not_undo_replication_that_was_raised_during_the_copy(
     assert not compacts(cluster)
 
 
-def test_no_background_compaction_after_a_rollback(cluster: BackupCluster, client: DfsClient) -> None:
+@pytest.mark.parametrize("command", [RecordRollback("c1", 1, 99), KeepNewerCopies((m.NewerCopy("an export", 1),))])
+def test_no_background_compaction_after_a_rollback(
+    cluster: BackupCluster, client: DfsClient, command: m.Message
+) -> None:
     mostly_dead(client)
-    cluster.run(cluster.leader.leadership.propose_or_raise(RecordRollback("c1", 1, 99)))
+    cluster.run(cluster.leader.leadership.propose_or_raise(command))
     assert not compacts(cluster)
 
 

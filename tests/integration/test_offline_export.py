@@ -16,7 +16,8 @@ pytestmark = pytest.mark.timeout(240)
 
 def records(export: bytes) -> list[bytes]:
     """Return an export's records without the header, trailer, and the records that change in an idle cluster."""
-    volatile = {"session", "writer", "backups", "history", "clock"}  # an export's own pin follows its checkpoint
+    # An export's own pin follows its checkpoint.
+    volatile = {"session", "writer", "backups", "kept_copies", "history", "clock"}
     return [line for line in export.splitlines()[1:-1] if json.loads(line)["type"] not in volatile]
 
 

@@ -208,8 +208,8 @@ class Compactor:
         state, now_s = self._state, self._clock.monotonic()
         if state.level < LEVEL_COMPACTION or state.is_blocked or not len(state.chunks) or self._lock.locked():
             return
-        if state.history.rollback is not None:
-            return  # no replica is deleted after a rollback, so every copy would only use more space
+        if state.history.rollback is not None or state.kept_copies.newer:
+            return  # the chunks of a newer state are not deleted, so every copy would only use more space
         self._unreadable = {handle: until_s for handle, until_s in self._unreadable.items() if until_s > now_s}
         hour = state.clock_ms // HOLDS_RECHECK_MS if state.parts.holds else 0
         seen = self._fingerprint(), self._mover.live_servers(), self._mover.is_full(), len(self._unreadable), hour

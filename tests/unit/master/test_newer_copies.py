@@ -107,6 +107,20 @@ def test_leader_finds_a_newer_backup_and_keeps_it_restorable(tmp_path: Path, lev
         assert newer not in cluster.stored_backups()["c1"]
 
 
+def test_draining_server_stays_while_it_may_hold_chunks_of_a_newer_copy(tmp_path: Path) -> None:
+    with BackupCluster(tmp_path, backup_interval_s=0.0) as cluster:
+        cluster.put("/a")
+        older = imported(cluster.leader.state)
+        cluster.put("/stray")
+        cluster.install(older)
+        request_keep(tmp_path / "m1", [m.NewerCopy("an export", cluster.clock.wall_ms())])
+        cluster.pass_time(1)
+        server_id = cluster.chunk_server("c1").store.server_id
+        assert cluster.leader.backups.depends_on(server_id), "a drain does not copy strays"
+        accept(cluster)
+        assert not cluster.leader.backups.depends_on(server_id)
+
+
 def test_restore_of_the_newest_backup_keeps_nothing(tmp_path: Path) -> None:
     with BackupCluster(tmp_path) as cluster:
         cluster.put("/a")
