@@ -21,7 +21,7 @@ from dfs.checksum import crc32c
 from dfs.chunk.descriptors import opened_fd
 from dfs.chunk.disk import Disk
 from dfs.chunk.identity import sync_directory
-from dfs.errors import ChunkCorrupt, Conflict, DfsError, DiskFailed, DiskFull, InvalidArgument, NotFound, Unsupported
+from dfs.errors import ChunkCorrupt, Conflict, DfsError, DiskFailed, DiskFull, InvalidArgument, NotFound
 from dfs.ids import ServerId
 from dfs.log import get_logger
 from dfs.net import messages as m
@@ -63,9 +63,7 @@ def is_intact(path: Path, backup: m.BackupFile) -> bool:
 class BackupStore:
     """Answers the backup requests of one chunk server, after dfs.chunk.admission has authorized them. Thread-safe."""
 
-    def __init__(
-        self, server_id: ServerId, disks: Sequence[Disk], holds: Callable[[ReplicaReport], bool] | None = None
-    ) -> None:
+    def __init__(self, server_id: ServerId, disks: Sequence[Disk], holds: Callable[[ReplicaReport], bool]) -> None:
         """`holds` returns whether the server has a replica, as `FindChunks` describes it."""
         self._server_id, self._disks, self._holds = server_id, disks, holds
         self._lock = threading.Lock()  # guards the draft
@@ -93,8 +91,6 @@ class BackupStore:
         return m.Done()
 
     def _find(self, replicas: Sequence[ReplicaReport]) -> m.FindChunksReply:
-        if self._holds is None:
-            raise Unsupported("this chunk server cannot look up replicas")
         if len(replicas) > m.FIND_CHUNKS_MAX:
             raise InvalidArgument(f"a request can look up at most {m.FIND_CHUNKS_MAX} replicas")
         absent = tuple(index for index, replica in enumerate(replicas) if not self._holds(replica))
@@ -151,9 +147,9 @@ class BackupStore:
 
     def _choose_disk(self, size: int) -> Disk:
         """Return a disk on which `size` bytes fit, preferring the one with a preallocated draft."""
-        drafts = {disk: _draft_size(disk) for disk in self._disks if disk.is_usable()}
+        drafts = {disk: _draft_size(disk) for disk in self._disks if disk.takes_data()}
         if not drafts:
-            raise DiskFailed("all disks of this chunk server have failed")
+            raise DiskFailed("all disks of this chunk server have failed or are draining")
         for disk in sorted(drafts, key=lambda disk: (drafts[disk], disk.space().free), reverse=True):
             with contextlib.suppress(DfsError), _translated(disk, "querying free space"):
                 if size <= drafts[disk] + disk.free_with_reserve():
@@ -161,7 +157,7 @@ class BackupStore:
         raise DiskFull(f"no disk of this chunk server has {size} bytes free for a metadata backup")
 
     def _publish(self, backup: m.BackupFile) -> None:
-        if self._draft is None or self._draft[0] != backup or not self._is_verified:
+        if self._draft is None or self._draft[0] != backup or not self._is_verified or self._draft[1].drain is not None:
             if any(found == backup for found, _ in self._stored()):
                 return
             raise Conflict(f"backup {backup.id} was not completely written to this chunk server")

@@ -8,13 +8,13 @@ replicas are missing there, so the cost is proportional to the number of replica
 from __future__ import annotations
 
 import contextlib
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from itertools import chain, islice
 from pathlib import Path
-from typing import Final
+from typing import Final, TypeAlias
 
 from dfs.clock import Deadline
 from dfs.config import ClusterConfig
@@ -35,6 +35,8 @@ from dfs.paths import ROOT, SNAPSHOTS, join
 
 PATHS_MAX: Final = 1000  # listed per kind of problem; all are counted
 UNDER_REPLICATED, UNKNOWN, UNREADABLE = 1, 2, 3  # a file has the highest value among its chunks
+
+_Groups: TypeAlias = dict[tuple[tuple[ServerId, ...], int], list[ReplicaReport]]  # by servers and replica count
 
 
 @dataclass(slots=True)
@@ -101,15 +103,16 @@ def rehearse(state: MasterState, config: ClusterConfig, key: ClusterKey) -> Rehe
     """Look for every chunk and open tail of `state` on the chunk servers that it or cluster.ini lists."""
     addresses = {server.name: server.address for server in state.servers()}
     addresses |= {server.name: server.address for server in config.chunk_servers}
+    groups = _by_placement(state)
     with ThreadPoolExecutor(SEARCH_THREADS, "dfs-verify") as pool:
         servers = _Servers(addresses, key, pool)
-        problems = _chunk_problems(state, servers)
+        problems = _chunk_problems(groups, servers)
     files = {problem: Files() for problem in (UNREADABLE, UNKNOWN, UNDER_REPLICATED)}
     for path, problem in _file_problems(state, problems) if problems else ():
         files[problem].count += 1
         if files[problem].count <= PATHS_MAX:
             files[problem].paths.append(path)
-    chunk_count = len(state.chunks) - len(state.inline) + sum(1 for _ in state.tails.all())
+    chunk_count = sum(map(len, groups.values()))
     file_count = state.space(None).file_count
     return Rehearsal(
         file_count, chunk_count, files[UNREADABLE], files[UNKNOWN], files[UNDER_REPLICATED], servers.unsearched
@@ -164,39 +167,34 @@ class _Servers:
                 unanswered += (replica.handle for replica in batch)
 
 
-def _stored(state: MasterState) -> Iterator[tuple[ChunkHandle, tuple[ServerId, ...], int]]:
-    """Yield the handle, listed servers and replication factor of each open tail and each chunk that is not inline."""
+def _by_placement(state: MasterState) -> _Groups:
+    """Group the open tails and the chunks that are not inline by their listed servers and replication factor."""
+    groups: _Groups = defaultdict(list)
     for handle, chunk in state.chunks.chunks():
         if not is_inline(chunk.replicas.servers):
-            yield handle, chunk.replicas.servers, chunk.replicas.goal
+            groups[chunk.replicas.servers, chunk.replicas.goal].append(ReplicaReport(handle, chunk.length, chunk.crc))
     for tail in state.tails.all():
-        yield tail.handle, tail.servers, len(tail.servers)
+        groups[tail.servers, len(tail.servers)].append(ReplicaReport(tail.handle, 0, 0))
+    return groups
 
 
-def _chunk_problems(state: MasterState, servers: _Servers) -> dict[ChunkHandle, int]:
+def _chunk_problems(groups: _Groups, servers: _Servers) -> dict[ChunkHandle, int]:
     """Return the problem of each chunk that has fewer replicas than it should."""
-
-    def replica(handle: ChunkHandle) -> ReplicaReport:
-        chunk = state.chunk(handle)
-        return ReplicaReport(handle, 0, 0) if chunk is None else ReplicaReport(handle, chunk.length, chunk.crc)
-
-    listed: dict[ServerId, list[ChunkHandle]] = {server_id: [] for server_id in servers.names}
-    for handle, holders, _ in _stored(state):
-        for server_id in holders:
-            if server_id in listed:
-                listed[server_id].append(handle)
-    absent = servers.absent(lambda server_id: map(replica, listed[server_id]))
-    answering = frozenset(listed)
-    short = [
-        (handle, holders, wanted)
-        for handle, holders, goal in _stored(state)
-        if len(answering.intersection(holders)) - absent.get(handle, 0) < (wanted := max(1, min(goal, servers.count)))
-    ]
+    absent = servers.absent(lambda it: chain.from_iterable(groups[key] for key in groups if it in key[0]))
+    short: _Groups = defaultdict(list)
+    for (listed, goal), chunks in groups.items():
+        wanted, asked = max(1, min(goal, servers.count)), len(servers.names.keys() & listed)
+        if found := [chunk for chunk in chunks if asked - absent.get(chunk.handle, 0) < wanted]:
+            short[listed, wanted] += found
     if short:
-        absent += servers.absent(lambda it: (replica(handle) for handle, holders, _ in short if it not in holders))
+        absent.update(servers.absent(lambda it: chain.from_iterable(short[key] for key in short if it not in key[0])))
     not_found = UNKNOWN if servers.unsearched else UNREADABLE
-    counts = ((handle, len(answering) - absent[handle], wanted) for handle, _, wanted in short)
-    return {handle: UNDER_REPLICATED if count else not_found for handle, count, wanted in counts if count < wanted}
+    return {
+        chunk.handle: UNDER_REPLICATED if count else not_found
+        for (_, wanted), chunks in short.items()
+        for chunk in chunks
+        if (count := len(servers.names) - absent.get(chunk.handle, 0)) < wanted
+    }
 
 
 def _file_problems(state: MasterState, problems: Mapping[ChunkHandle, int]) -> Iterator[tuple[str, int]]:

@@ -113,7 +113,8 @@ class NewerCopies:
 
     @property
     def _is_searching(self) -> bool:
-        return not self._has_searched and self._may_be_restored
+        """A state below `LEVEL_IMPORTS` does not record a restore, so only `garbage_grace` covers its search."""
+        return not self._has_searched and self._state.is_imported
 
     def _keeps_earlier(self) -> bool:
         return bool(self._state.kept_copies.newer or self._is_searching or self._unaccepted(self._found[:1]))

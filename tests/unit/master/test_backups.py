@@ -249,6 +249,7 @@ def test_tokens_for_chunks_give_no_access_to_backups(tmp_path: Path) -> None:
                     m.WriteBackup(token, backup, 0, b"x"),
                     m.PublishBackup(token, backup),
                     m.DeleteBackup(token, backup),
+                    m.FindChunks(token, ()),
                 ):
                     with pytest.raises(errors.TokenInvalid):
                         channel.call(request, deadline)
@@ -288,7 +289,7 @@ def open_store(path: Path, free: Callable[[], int]) -> BackupStore:
         clock=SYSTEM_CLOCK,
         on_failed=print,
     )
-    return BackupStore(new_server_id(), [disk])
+    return BackupStore(new_server_id(), [disk], lambda _: False)
 
 
 def test_backups_use_the_reserve_and_then_preallocated_space(tmp_path: Path) -> None:
@@ -303,6 +304,16 @@ def test_backups_use_the_reserve_and_then_preallocated_space(tmp_path: Path) -> 
     with pytest.raises(errors.DiskFull):
         store_backup(store, 5, bytes(2000))
     assert store.answer(m.ListBackups(b"", previous)).is_verified
+
+
+def test_draining_disk_gets_no_backup(tmp_path: Path) -> None:
+    store, backup = open_store(tmp_path, lambda: 1 << 30), m.BackupFile(1, 1, 4, crc32c(b"abcd"))
+    store.answer(m.WriteBackup(b"", backup, 0, b"abcd"))
+    store._disks[0].set_draining(True)
+    with pytest.raises(errors.Conflict):
+        store.answer(m.PublishBackup(b"", backup))
+    with pytest.raises(errors.DiskFailed, match="draining"):
+        store.answer(m.WriteBackup(b"", backup, 0, b"abcd"))
 
 
 def test_incomplete_or_corrupt_backup_is_never_published(tmp_path: Path) -> None:
