@@ -183,7 +183,7 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "Disk {{ $labels.disk }} of {{ $labels.instance }} has failed"
-          action: "See 'Replace a chunk server or disk' in docs/admin/operating.md"
+          action: "See 'One disk' in docs/admin/recovery.md"
       - alert: DfsNearlyFull
         expr: max(dfs_free_bytes) / max(dfs_capacity_bytes) < 0.1
         for: 30m

@@ -1,4 +1,4 @@
-"""Rebuild the masters' data directories from a metadata backup on the chunk servers (docs/admin/backup.md).
+"""Rebuild the masters' data directories from a metadata backup on the chunk servers (docs/admin/recovery.md).
 
 A running chunk server is asked over the network. The data directories of a stopped one are read directly if they are on
 this machine. Nothing on a chunk server is modified, so a restore can be repeated with the same or another backup.
@@ -99,7 +99,7 @@ def choose(found: Search, wanted_id: str | None) -> m.BackupFile:
     unreachable = "; ".join(f"{name}: {reason}" for name, reason in found.unreachable.items())
     if not backups:
         what = "a metadata backup" if wanted_id is None else f"the backup {wanted_id!r}"
-        todo = f"start the unreachable servers ({unreachable})" if unreachable else "see docs/admin/backup.md"
+        todo = f"start the unreachable servers ({unreachable})" if unreachable else "see docs/admin/recovery.md"
         raise NotFound(f"no chunk server has {what}; {todo}")
     newest = backups[0]
     if wanted_id is not None:
@@ -116,7 +116,16 @@ def choose(found: Search, wanted_id: str | None) -> m.BackupFile:
 
 
 def load(found: Search, backup: m.BackupFile, key: ClusterKey, scratch: Path) -> MasterState:
-    """Return the state in the first intact copy of a backup, as a new incarnation that keeps the backup pinned.
+    """Return the state in a backup as a new incarnation that keeps the backup pinned; raise like `read`."""
+    state = read(found, backup, key, scratch)
+    table, pin = state.backups, Pin(backup.taken_ms, max(allocation_times(state)))
+    state.replace_backups(Backups(backup, pin, None, table.retired, table.export_pins))
+    state.begin_new_incarnation()
+    return state
+
+
+def read(found: Search, backup: m.BackupFile, key: ClusterKey, scratch: Path) -> MasterState:
+    """Return the state in the first intact copy of a backup.
 
     The copy is downloaded to an unnamed file in the directory `scratch`. Raise `DiskFailed` if that fails, and
     `StorageCorrupt` if no copy is usable.
@@ -124,18 +133,13 @@ def load(found: Search, backup: m.BackupFile, key: ClusterKey, scratch: Path) ->
     errors = []
     for copy in (copy for copy in found.copies if copy.backup == backup):
         try:
-            state = _load_copy(copy, key, scratch)
+            return _load_copy(copy, key, scratch)
         except VersionMismatch:
             raise
         except DfsError as error:
             errors.append(f"{copy.server.name}: {error.message}")
-            continue
         except OSError as error:
             raise DiskFailed(f"copying the backup to {scratch} failed: {error.strerror}") from None
-        table, pin = state.backups, Pin(backup.taken_ms, max(allocation_times(state)))
-        state.replace_backups(Backups(backup, pin, None, table.retired, table.export_pins))
-        state.begin_new_incarnation()
-        return state
     older = next((other for other in found.backups if other.taken_ms < backup.taken_ms), None)
     todo = "see `dfs admin recover` for other copies of the metadata"
     if older is not None:

@@ -79,10 +79,11 @@ class Child:
 
 
 @contextlib.asynccontextmanager
-async def fork_state(leadership: Leadership, produce: Callable[[], Iterable[bytes]]) -> AsyncIterator[Child]:
+async def fork_state(leadership: Leadership | None, produce: Callable[[], Iterable[bytes]]) -> AsyncIterator[Child]:
     """Run `produce` in a forked child, which sends each item as a frame. Nothing is awaited before the fork.
 
-    `produce` must not log or use the event loop: other threads may hold locks at the time of the fork.
+    `produce` must not log or use the event loop: other threads may hold locks at the time of the fork. Without
+    `leadership`, the child does not depend on this master's role.
     """
     ours, theirs = socket.socketpair()
     with ours, theirs:
@@ -120,11 +121,13 @@ async def start_worker(leadership: Leadership, module: str, *, source: Child | N
 
 @contextlib.asynccontextmanager
 async def _supervised(
-    leadership: Leadership, connection: socket.socket, kill: Callable[[], None], reap: Callable[[], object]
+    leadership: Leadership | None, connection: socket.socket, kill: Callable[[], None], reap: Callable[[], object]
 ) -> AsyncIterator[Child]:
-    child, term = Child(connection), leadership.status().term
+    child, term = Child(connection), 0 if leadership is None else leadership.status().term
 
     async def watch() -> None:
+        if leadership is None:
+            return
         while leadership.is_leader and leadership.status().term == term:  # noqa: ASYNC110 - there is no event for it
             await asyncio.sleep(LEADERSHIP_POLL_S)
         child.is_deposed = True

@@ -18,6 +18,7 @@ from dfs.feature_level import LEVEL_BOUND_HELLO, LEVEL_FIRST
 from dfs.log import configure, get_logger
 from dfs.master.audit import AuditFile
 from dfs.master.backup.offline_exports import send_request
+from dfs.master.export import RAFT_DIRECTORY, foreign_names
 from dfs.master.healing.probes import ProbeTask, probe
 from dfs.master.raft_state import MasterState
 from dfs.master.service import MasterService
@@ -35,7 +36,6 @@ from dfs.system.descriptor_limit import raise_descriptor_limit
 from dfs.system.restart import restart_in_place
 
 DESCRIPTORS_WANTED = CONNECTIONS_MAX + 256  # 256 for the journal, Raft connections and logs
-RAFT_DIRECTORY = "raft"  # the subdirectory that the Raft log creates in the data directory
 STEP_DOWN_TIMEOUT_S = (
     2.0  # timeout for the leadership transfer at shutdown; if it fails, the other masters hold an election
 )
@@ -218,7 +218,7 @@ def _check_folder(master: MasterConfig) -> None:
 
     In either case the master would otherwise start with an empty namespace.
     """
-    names = _names_in(master.data_dir) - {"lost+found"}
+    names = foreign_names(_names_in(master.data_dir))
     for part in ("log", "checkpoints"):
         _names_in(master.data_dir / RAFT_DIRECTORY / part)
     if names and RAFT_DIRECTORY not in names:

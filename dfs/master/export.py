@@ -10,6 +10,7 @@ the same state at the same log index, so each can import independently (docs/int
 
 from __future__ import annotations
 
+import contextlib
 import os
 import shutil
 import struct
@@ -23,7 +24,7 @@ from typing import Any
 import msgspec
 
 from dfs.checksum import crc32c
-from dfs.errors import AlreadyExists, DfsError, StorageCorrupt, VersionMismatch
+from dfs.errors import AlreadyExists, DfsError, NotFound, StorageCorrupt, VersionMismatch
 from dfs.feature_level import LEVEL_ATTRIBUTES, LEVEL_FIRST, LEVEL_INODES
 from dfs.ids import ChunkHandle
 from dfs.master.audit import FILE_NAME as AUDIT_FILE
@@ -39,7 +40,7 @@ from dfs.paths import SNAPSHOTS, join
 from dfs.raft.checkpoint import CheckpointDirectory, CheckpointHead, read_pieces, write_checkpoint
 from dfs.raft.journal import Journal, disk_error, sync_directory
 from dfs.raft.membership import write_marker
-from dfs.raft.offline import LogEnd, read_data_dir
+from dfs.raft.offline import LogEnd, read_data_dir, require_stopped
 from dfs.raft.origin import Origin, digest_of, save_origin
 from dfs.raft.records import Entry
 
@@ -88,6 +89,7 @@ _FIELDS: dict[str, tuple[str, Callable[[Any], Any], Callable[[Any], Any]]] = {  
     "children": ("children", list, tuple),
     "versions": ("versions", list, tuple),
     "offsets": ("offsets", list, tuple),
+    "gaps": ("gaps", _same, lambda gaps: tuple(map(tuple, gaps))),
     "link": ("link", bytes.hex, bytes.fromhex),
     "xattrs": (
         "xattrs",
@@ -424,14 +426,12 @@ PREVIOUS: Entry = (NOTHING, FIRST_INDEX, 1)
 LAST: Entry = (NOTHING, FIRST_INDEX + 1, 1)  # the imported state replaces the log up to this entry
 RAFT_DIRECTORY = "raft"
 DRAFT = "raft.import"
-REPLACED = "raft.empty."  # prefix of the Raft directory of an empty namespace that a restore has replaced
 
 
-def load_export(lines: Iterable[bytes], source: str) -> MasterState:
+def read_export(lines: Iterable[bytes], source: str) -> MasterState:
     """Load and fully validate an export; raise `StorageCorrupt` if it is invalid.
 
-    Raise `VersionMismatch` if its feature level is newer than this version supports. The returned state starts a new
-    cluster incarnation, so chunks stored after the export count as foreign and are not deleted.
+    Raise `VersionMismatch` if its feature level is newer than this version supports.
     """
     state = MasterState()
     try:
@@ -439,18 +439,34 @@ def load_export(lines: Iterable[bytes], source: str) -> MasterState:
     except (StorageCorrupt, VersionMismatch) as error:
         why = error.__cause__ if isinstance(error.__cause__, DfsError) else error
         raise type(error)(f"{source} cannot be imported, and nothing was changed: {why}") from error
+    return state
+
+
+def load_export(lines: Iterable[bytes], source: str) -> MasterState:
+    """Like `read_export`, but begin a new incarnation, so that chunks stored after the export are kept as foreign."""
+    state = read_export(lines, source)
     state.begin_new_incarnation()
     return state
 
 
+def is_set_aside(name: str) -> bool:
+    """Return whether a name in a data directory is that of a former Raft directory, such as raft.replaced.1."""
+    return name.startswith(f"{RAFT_DIRECTORY}.") and name != DRAFT
+
+
+def foreign_names(names: Iterable[str]) -> list[str]:
+    """Return the names in a data directory that keep it from being empty."""
+    ignored = DRAFT, "lost+found"
+    return sorted(name for name in names if not (name in ignored or is_set_aside(name) or name.startswith(AUDIT_FILE)))
+
+
 def check_empty(data_dir: Path, name: str) -> None:
-    """Raise `AlreadyExists` unless the data directory is empty, apart from an unfinished import."""
+    """Raise `AlreadyExists` unless the data directory is empty, apart from an unfinished import and former states."""
     if found := _names_in(data_dir):
-        raise AlreadyExists(
-            f"data directory {data_dir} of master {name} is not empty ({', '.join(found[:5])}); an import creates a "
-            "new cluster: stop all masters, move their data directories elsewhere (do not delete them), and import "
-            "again"
-        )
+        todo = "correct data_dir, or move these files elsewhere"
+        if found == [RAFT_DIRECTORY]:
+            todo = "it may hold the newest metadata. `dfs admin recover` compares the copies; --replace sets it aside"
+        raise AlreadyExists(f"data directory {data_dir} of master {name} is not empty ({', '.join(found[:5])}); {todo}")
 
 
 def _names_in(data_dir: Path) -> list[str]:
@@ -458,41 +474,40 @@ def _names_in(data_dir: Path) -> list[str]:
         names = [path.name for path in data_dir.iterdir()] if data_dir.exists() else []
     except OSError as error:
         raise disk_error(error, data_dir, "listing the data directory") from error
-    return sorted(
-        name for name in names if name not in (DRAFT, "lost+found") and not name.startswith((REPLACED, AUDIT_FILE))
-    )
+    return foreign_names(names)
 
 
-def needs_restore(state: MasterState, data_dir: Path, name: str) -> bool:
+def needs_restore(state: MasterState, data_dir: Path, name: str, *, replaces: bool = False) -> bool:
     """Return whether `replace_state` must write a data directory; False if an earlier restore has already done so.
 
-    Raise `AlreadyExists` unless it is empty or its state never held a file, and `ConfigError` if its master is running.
+    Raise `ConfigError` if its master is running. Raise `AlreadyExists` if it holds other files, or, without `replaces`,
+    a state that has ever held a file.
     """
-    found = _names_in(data_dir)
-    if found == [RAFT_DIRECTORY]:
+    if _names_in(data_dir) == [RAFT_DIRECTORY]:
+        require_stopped(data_dir)
         present = MasterState()
-        end = read_data_dir(data_dir, present)
-        if present.is_untouched:
+        with contextlib.suppress(StorageCorrupt, NotFound):
+            end = read_data_dir(data_dir, present)
+            if end == LogEnd(LAST[2], LAST[1]) and all(a == b for a, b in zip_longest(present.dump(), state.dump())):
+                return False
+            replaces |= present.is_untouched
+        if replaces:
             return True
-        if end == LogEnd(LAST[2], LAST[1]) and all(a == b for a, b in zip_longest(present.dump(), state.dump())):
-            return False
-    if found:
-        raise AlreadyExists(
-            f"data directory {data_dir} of master {name} is not empty ({', '.join(found[:5])}) and may be newer than "
-            "the backup; see docs/admin/backup.md, or move it elsewhere (do not delete it) and restore again"
-        )
+    check_empty(data_dir, name)
     return True
 
 
-def replace_state(state: MasterState, data_dir: Path, name: str) -> None:
-    """Install the state in a data directory that `needs_restore`, moving an empty namespace aside."""
+def replace_state(state: MasterState, data_dir: Path, name: str, source: str = "") -> Path | None:
+    """Install the state in a data directory that `needs_restore`; return where its former state is kept, if any."""
+    kept = None
     try:
         if (data_dir / RAFT_DIRECTORY).exists():
-            unused = next(path for number in count(1) if not (path := data_dir / f"{REPLACED}{number}").exists())
-            (data_dir / RAFT_DIRECTORY).rename(unused)
+            names = (data_dir / f"{RAFT_DIRECTORY}.replaced.{number}" for number in count(1))
+            kept = (data_dir / RAFT_DIRECTORY).rename(next(path for path in names if not path.exists()))
     except OSError as error:
-        raise disk_error(error, data_dir, "moving the empty state aside") from error
-    install(state, data_dir, name)
+        raise disk_error(error, data_dir, "setting the former state aside") from error
+    install(state, data_dir, name, source)
+    return kept
 
 
 def install(state: MasterState, data_dir: Path, name: str, source: str = "") -> int:

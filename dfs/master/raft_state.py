@@ -550,11 +550,11 @@ class MasterState:
 
         The next command sets the creation time. Unknown chunks older than that are kept, not deleted as orphans.
         """
+        lineage.begin_restored(self._parts)
         self._parts.born_ms = self._parts.writers.life = 0
         self._parts.writers.is_imported = self.level >= LEVEL_IMPORTS
         self._parts.keys.disable_all(self.calendar_ms)
         self._parts.kept_copies = self._parts.kept_copies.inherited()
-        lineage.begin_restored(self._parts)
 
     @property
     def backups(self) -> Backups:

@@ -57,6 +57,7 @@ from dfs.master.reports import Reports
 from dfs.master.schedules import ScheduleTask
 from dfs.master.state.attributes import without_attributes, without_nanoseconds
 from dfs.master.state.views import RegisteredServer
+from dfs.master.state_summary import summarize_state
 from dfs.master.statistics import Statistics
 from dfs.master.tails import TailCoordinator
 from dfs.master.tasks import BackgroundTask
@@ -185,6 +186,7 @@ class MasterService:
         return {
             m.Ping: self._ping,
             m.GetMasterStatus: self._master_status,
+            m.SummarizeState: lambda _message, _context: summarize_state(self.state, self.leadership),
             m.Allocate: self._allocate,
             m.OpenTail: lambda message, context: self.tails.open(message, context.deadline, context.caller),
             m.CloseTail: lambda message, context: self.tails.close(message, context.deadline, context.caller),

@@ -32,16 +32,17 @@ class LogEnd:
     index: int
 
 
-def read_data_dir(data_dir: Path, machine: StateMachine) -> LogEnd:
+def read_data_dir(data_dir: Path, machine: StateMachine, *, is_own: bool = False) -> LogEnd:
     """Load the checkpoint and the whole log of a data directory into an empty state machine.
 
     Raise `ConfigError` if its master is running, `NotFound` if it has no log, and `StorageCorrupt` if it is damaged.
+    `is_own` means that the caller is that master.
     """
-    directory = data_dir / "raft"
+    directory = _raft_directory(data_dir)
     if not (directory / "log").is_dir():
         raise NotFound(f"{data_dir} is not the data directory of a master: it has no raft/log")
     try:
-        with _locked(directory):
+        with contextlib.nullcontext() if is_own else _locked(directory):
             replay = _read_log(directory / "log")
             return _replay(directory / "checkpoints", replay, machine)
     except OSError as error:
@@ -56,11 +57,27 @@ def read_origin(data_dir: Path) -> Origin | None:
     Its master may be running. Raise `StorageCorrupt` if the record is damaged.
     """
     try:
-        return load_origin(data_dir / "raft")
+        return load_origin(_raft_directory(data_dir))
     except OSError as error:
         if isinstance(error, DfsError):
             raise
         raise disk_error(error, data_dir, "reading the origin of the state") from error
+
+
+def require_stopped(data_dir: Path) -> None:
+    """Raise `ConfigError` if a master is using a data directory."""
+    try:
+        with _locked(data_dir / "raft"):
+            pass
+    except OSError as error:
+        if isinstance(error, DfsError):
+            raise
+        raise disk_error(error, data_dir, "reading the state") from error
+
+
+def _raft_directory(path: Path) -> Path:
+    """Return the `raft` directory of a data directory, or `path` itself if it is one that was set aside."""
+    return path if (path / "log").is_dir() and not (path / "raft").exists() else path / "raft"
 
 
 def read_configuration(directory: Path) -> Configuration:

@@ -66,7 +66,7 @@ def test_dfs_up_points_to_the_restore_which_brings_back_the_files(tmp_path: Path
 
         wait_until(is_reported, 60, "`dfs status` reports the backup of a healthy cluster")
         stop_masters(cluster)
-        assert "may be newer than the backup" in dfs(cluster, "admin", "restore", code=1)
+        assert "may hold the newest metadata" in dfs(cluster, "admin", "restore", code=1)
         shutil.rmtree(cluster.config.master("m1").data_dir)
         newest = max(copies(cluster)["c1"], key=lambda backup: backup.taken_ms)
         assert "dfs admin recover" in dfs(cluster, "up", code=1)

@@ -1,46 +1,39 @@
-"""The `admin` command: manage masters, seal append chunks, repack small files, export metadata, finish upgrades.
+"""The `admin` command: manage masters, seal append chunks, repack small files, finish upgrades.
 
-The subcommands for chunk servers are in admin_servers.py.
+The subcommands for chunk servers, backups and recovery are in the admin_*.py modules.
 """
 
 from __future__ import annotations
 
-import contextlib
-import os
-import sys
-import tempfile
 from collections.abc import Iterator
-from pathlib import Path
-from typing import Any, BinaryIO, Final, cast
+from typing import Any, Final
 
 import click
 from msgspec.structs import asdict
 
 from dfs.cli import output
-from dfs.cli.cluster.admin_backup import admin_backup, admin_restore
+from dfs.cli.cluster.admin_backup import admin_backup
 from dfs.cli.cluster.admin_disks import DISK_COMMANDS
+from dfs.cli.cluster.admin_export import admin_export
 from dfs.cli.cluster.admin_members import MEMBER_COMMANDS, ini_lines
+from dfs.cli.cluster.admin_recover import admin_recover
 from dfs.cli.cluster.admin_report import admin_report
+from dfs.cli.cluster.admin_restore import admin_import, admin_restore
 from dfs.cli.cluster.admin_rollback import admin_accept_rollback
 from dfs.cli.cluster.admin_servers import SERVER_COMMANDS
 from dfs.cli.cluster.admin_time import admin_reset_time
 from dfs.cli.cluster.encryption import plaintext_connection_lines
 from dfs.cli.context import Cli
-from dfs.cli.exit_codes import EXIT_FAILED, LocalError, exit_code_of
+from dfs.cli.exit_codes import EXIT_FAILED, exit_code_of
 from dfs.cli.group import Command, SubcommandGroup, json_option, pass_cli
 from dfs.cli.operands import REMOTE
-from dfs.cli.transfer.targets import check_target, is_stdout
 from dfs.client.admin import MasterAnswer
-from dfs.client.local_files import is_special, local_error, replacing
-from dfs.clock import SYSTEM_CLOCK, Deadline
+from dfs.clock import Deadline
 from dfs.config import MasterConfig
-from dfs.errors import ConfigError, DfsError, InvalidArgument, ProtocolError, Unsupported, VersionMismatch
+from dfs.errors import DfsError, InvalidArgument, ProtocolError, Unsupported, VersionMismatch
 from dfs.feature_level import LEVEL_TLS
 from dfs.net.messages import FinishUpgradeReply
 
-DATA_DIR: Final = click.Path(file_okay=False, path_type=Path)
-DATA_DIR_HELP: Final = "Read the state from the data directory of a stopped master instead of the leader."
-EXPORT_MODE: Final = 0o600  # an export lists every path, so only its owner may read it
 UPGRADE_WAIT_S: Final = 30.0  # default wait for every master to persist the new feature level
 IRREVERSIBLE: Final = "older versions will then refuse to start, so no node can be rolled back"
 
@@ -56,6 +49,9 @@ for _subcommand in (
     *MEMBER_COMMANDS,
     admin_accept_rollback,
     admin_backup,
+    admin_export,
+    admin_import,
+    admin_recover,
     admin_restore,
     admin_report,
     admin_reset_time,
@@ -266,121 +262,6 @@ def _select_master(masters: dict[str, MasterAnswer], name: str | None) -> str:
     if name not in masters:
         raise InvalidArgument(f"unknown master {name!r}; known masters: {', '.join(sorted(masters))}")
     return name
-
-
-@admin_command.command("export", cls=Command)
-@click.argument("file", required=False, default="-", type=click.Path(dir_okay=False))
-@click.option("-f", "--force", is_flag=True, help="Overwrite FILE if it exists.")
-@click.option("--folder", "data_dir", type=DATA_DIR, metavar="DATA_DIR", help=DATA_DIR_HELP)
-@pass_cli
-def admin_export(cli: Cli, file: str, force: bool, data_dir: Path | None) -> None:
-    """Export a consistent copy of the cluster's metadata to FILE as JSON lines.
-
-    FILE defaults to `-` (stdout). The export contains the namespace, extents, chunk map, servers, trash and sessions,
-    but no chunk data. Its last line has record counts and a checksum. The leader keeps serving requests during the
-    export, and keeps the chunks that it references for export_keep.
-    """
-    from dfs.master.backup.offline_exports import request_pin
-    from dfs.master.export import export_lines
-    from dfs.master.raft_state import MasterState
-    from dfs.raft.checkpoint import read_pieces, verify_checkpoint
-    from dfs.raft.offline import read_data_dir
-
-    file = "-" if is_stdout(file) else file
-    if file != "-":
-        check_target(cli, Path(file))
-    is_file = file != "-" and not is_special(Path(file))
-    if is_file and not force and Path(file).exists():
-        raise LocalError(f"{file!r} exists; add -f to replace it")
-    with contextlib.ExitStack() as stack:
-        if data_dir is None:
-            directory = Path(file).parent if is_file else None
-            try:
-                fetched = stack.enter_context(
-                    tempfile.TemporaryFile(dir=directory)
-                )  # unlinked, so nothing is left behind
-            except OSError as error:
-                raise local_error(error, "create", file) from None
-            cli.client.admin.fetch_state(cast(BinaryIO, fetched))
-            fetched.flush()
-            index = verify_checkpoint(_rewound_path(fetched.fileno())).index
-            pieces = read_pieces(_rewound_path(fetched.fileno()))
-        else:
-            state = MasterState()
-            index = read_data_dir(data_dir, state).index
-            pieces = state.dump()
-            try:
-                request_pin(state, data_dir, SYSTEM_CLOCK.wall_ms())
-            except DfsError as error:
-                click.echo(f"dfs: {cli.command}: warning: the export will not be pinned: {error.message}", err=True)
-        count = size = 0
-        target = stack.enter_context(_export_target(file))
-        for line in export_lines(pieces, cluster=cli.access()[0].cluster, log_index=index):
-            count, size = count + 1, size + target.write(line)
-    if file != "-":
-        records, name = output.count_text(count - 2, "record"), output.display(file)
-        output.line(f"exported {records} of log index {index} to {name} ({output.size_text(size)})")
-
-
-def _rewound_path(fd: int) -> Path:
-    """Return a path that opens an unnamed file at its start."""
-    os.lseek(fd, 0, os.SEEK_SET)  # on macOS, opening /dev/fd/N duplicates the descriptor and shares its offset
-    path = Path(f"/proc/self/fd/{fd}")
-    return path if path.exists() else Path(f"/dev/fd/{fd}")
-
-
-@contextlib.contextmanager
-def _export_target(file: str) -> Iterator[BinaryIO]:
-    """Yield stdout, or a temporary file that is renamed to `file` on success."""
-    if file == "-":
-        sys.stdout.flush()
-        yield sys.stdout.buffer
-        sys.stdout.buffer.flush()
-        return
-    with replacing(Path(file), EXPORT_MODE) as stream:
-        yield stream
-
-
-@admin_command.command("import", cls=Command)
-@click.argument("file", type=click.Path(dir_okay=False))
-@click.option(
-    "--name", "names", multiple=True, metavar="NAME", help="Import only for this master (repeatable; default: all)."
-)
-@pass_cli
-def admin_import(cli: Cli, file: str, names: tuple[str, ...]) -> None:
-    """Import the metadata export FILE into the empty data directories of stopped masters.
-
-    Import the same FILE for every master before starting any of them. If the masters are on different machines, run the
-    command on each with --name. Nothing is written unless FILE is complete and valid and every data directory is empty.
-    """
-    from dfs.cli.cluster.key import disabled_keys_notice
-    from dfs.master.backup.offline_exports import request_pin
-    from dfs.master.export import check_empty, install, load_export
-
-    config = cli.cluster_config()
-    if not config.masters:
-        raise ConfigError(f"{config.source} has no [master:NAME] section")
-    masters = [config.master(name) for name in names] or list(config.masters)
-    for master in masters:
-        config.check_folders(master.data_dir)
-        check_empty(master.data_dir, master.name)
-    try:
-        with Path(file).open("rb") as source:
-            state = load_export(source, file)
-    except OSError as error:
-        if isinstance(error, DfsError):
-            raise
-        raise local_error(error, "read", file) from None
-    for master in masters:
-        size = install(state, master.data_dir, master.name)
-        request_pin(state, master.data_dir, state.clock_ms)
-        output.line(f"{master.name}: {output.size_text(size)} in {output.display(str(master.data_dir))}")
-    output.lines(disabled_keys_notice(state.keys))
-    others = [master.name for master in config.masters if master not in masters]
-    if others:
-        output.line(f"import the same file for {', '.join(others)} before starting any master")
-    else:
-        output.line("start the masters: `dfs up`, or `dfs master --name NAME` on each machine")
 
 
 @admin_command.command("finish-upgrade", cls=Command)

@@ -117,7 +117,7 @@ def _check_disks(server: ServerStatus) -> Iterator[Finding]:
         todo = "free some space, or add a disk or a chunk server"
         if disk.state == "failed":
             code, why = Code.DISK_FAILED, f"{why}, and its replicas are unavailable"
-            todo = "fix the cause; for a broken disk, see 'Replace a chunk server or disk' in docs/admin/operating.md"
+            todo = "fix the cause; for a broken disk, see 'One disk' in docs/admin/recovery.md"
         yield problem(code, where, what, why, todo, summary=summary, node=name)
 
 

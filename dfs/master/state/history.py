@@ -14,6 +14,7 @@ from dfs.errors import InvalidArgument
 from dfs.feature_level import LEVEL_ID_SKIPS
 from dfs.master.state.checkpoint_rows import HistoryRow
 from dfs.master.state.commands import AddMark, ClearRollback, RecordRollback
+from dfs.master.state.lineage import end_incarnation
 from dfs.master.state.sessions import WRITER_ID_MAX
 from dfs.net import messages as m
 
@@ -85,10 +86,10 @@ def record_rollback(parts: StateParts, command: RecordRollback) -> m.Done:
         raise InvalidArgument(f"incarnation ID {command.life} is out of range")
     if parts.history.rollback is None:
         parts.history.rollback = m.RollbackStatus(command.server, command.lost_ms, max(1, parts.clock_ms))
+        if parts.level >= LEVEL_ID_SKIPS:  # clients may have changed the state since it went back
+            end_incarnation(parts, min(parts.lineage.changed_ms, parts.history.time_before(command.lost_ms)))
         parts.born_ms, parts.writers.life, parts.writers.is_imported = parts.clock_ms, command.life, True
         parts.keys.disable_all(parts.calendar_ms)
-        if parts.level >= LEVEL_ID_SKIPS:  # clients may have changed the state since it went back
-            parts.lineage.base_ms = min(parts.lineage.changed_ms, parts.history.time_before(command.lost_ms))
     return m.Done()
 
 

@@ -2,7 +2,7 @@
 
 A restore, an import or a rollback replaces the state with an older copy, while clients still hold inode numbers,
 versions and trash IDs of the lost state. Such an event cannot always be detected, but it always starts new master
-processes. Each master therefore skips all counters ahead the first time that it leads (docs/internals/backup.md).
+processes. Each master therefore skips all counters ahead the first time that it leads (docs/internals/recovery.md).
 """
 
 from __future__ import annotations
@@ -23,6 +23,8 @@ IDS_PER_MS: Final = 1000  # ten times the fastest rate of allocation; the result
 STEP_MIN: Final = 1 << 32
 STEP_MAX: Final = 1 << 40
 FLOOR_MAX: Final = 1 << 59  # a mount needs the higher bits of a node ID
+NEVER_MS: Final = (1 << 53) - 1
+GAPS_MAX: Final = 32  # the oldest are merged, so that older copies seem to have diverged
 # Idle clients send these, and they leave nothing that is worth recovering.
 _NOT_CHANGES: Final = frozenset({m.LockFile, m.UnlockFile, m.KeepLocks, m.AcquireDelegation, m.ReturnDelegation})
 
@@ -36,9 +38,10 @@ class Lineage:
         self.change_count = row.change_count  # of changes by users
         self.changed_ms = row.changed_ms  # the state clock at the last of them
         self.base_ms = row.base_ms  # `changed_ms` of the older copy that this incarnation began with
+        self.gaps = row.gaps  # (base_ms, born_ms) of each earlier incarnation, oldest first
 
     def rows(self) -> list[LineageRow]:
-        row = LineageRow(self.first_id, self.change_count, self.changed_ms, self.base_ms)
+        row = LineageRow(self.first_id, self.change_count, self.changed_ms, self.base_ms, self.gaps)
         return [] if row == LineageRow(FIRST_ID, 0, 0, 0) else [row]
 
 
@@ -67,9 +70,43 @@ def skip_identifiers(parts: StateParts, command: SkipIdentifiers) -> m.Done:
 def begin_restored(parts: StateParts) -> None:
     """Prepare a copy of the state for a restore or an import. The result depends only on the copy."""
     if parts.level >= LEVEL_ID_SKIPS:
-        parts.lineage.base_ms = parts.lineage.changed_ms = parts.lineage.changed_ms or parts.clock_ms
+        parts.lineage.changed_ms = parts.lineage.changed_ms or parts.clock_ms
+        end_incarnation(parts, parts.lineage.changed_ms)
     elif parts.namespace.next_id != FIRST_ID:  # older masters cannot apply `SkipIdentifiers`
         _continue_at(parts, _highest_counter(parts) + STEP_MAX)
+
+
+def end_incarnation(parts: StateParts, base_ms: int) -> None:
+    """Record that the state lacks the changes after `base_ms`. Call this before `born_ms` is replaced."""
+    gaps = _gaps(parts, 0) if parts.born_ms else parts.lineage.gaps
+    parts.lineage.gaps = ((gaps[0][0], gaps[1][1]), *gaps[2:]) if len(gaps) > GAPS_MAX else gaps
+    parts.lineage.base_ms = base_ms
+
+
+def summarize(parts: StateParts, origin_ms: int = 0) -> m.StateSummary:
+    """Describe the state. `origin_ms` is the clock of the copy that it was restored from, if that is known."""
+    lineage, born_ms = parts.lineage, parts.born_ms or NEVER_MS
+    changed_ms = 0 if parts.namespace.next_id == lineage.first_id else lineage.changed_ms or parts.clock_ms
+    return m.StateSummary(
+        parts.writers.life,
+        born_ms,
+        parts.clock_ms,
+        changed_ms,
+        lineage.change_count,
+        _gaps(parts, origin_ms),
+        parts.namespace.root.file_count,
+        max(parts.kept_copies.accepted_ms, parts.history.floor_ms),
+        parts.clock_offset_ms,
+    )
+
+
+def _gaps(parts: StateParts, origin_ms: int) -> tuple[tuple[int, int], ...]:
+    base_ms = parts.lineage.base_ms
+    if not base_ms and not parts.born_ms:
+        base_ms = parts.clock_ms
+    elif not base_ms and parts.writers.is_imported:  # below `LEVEL_ID_SKIPS`, which does not record it
+        base_ms = max(origin_ms, parts.history.time_before(parts.born_ms))
+    return (*parts.lineage.gaps, (base_ms, parts.born_ms or NEVER_MS))
 
 
 def _highest_counter(parts: StateParts) -> int:

@@ -168,6 +168,7 @@ NODE_ONLY: Final[frozenset[type[m.Message]]] = frozenset(
         m.ReadCheckpoint,
         m.FinishUpgrade,
         m.TakeBackup,
+        m.SummarizeState,
         m.KeepExport,
         m.ListNewerCopies,
         m.RemoveBackup,

@@ -184,7 +184,7 @@ def test_import_gives_all_masters_identical_checkpoints(state: MasterState, tmp_
 def test_import_refuses_data_directory_in_use(state: MasterState, tmp_path: Path) -> None:
     install(state, tmp_path / "m1", "m1")
     before = sorted(tmp_path.rglob("*"))
-    with pytest.raises(AlreadyExists, match="move their data directories elsewhere"):
+    with pytest.raises(AlreadyExists, match="may hold the newest metadata"):
         install(state, tmp_path / "m1", "m1")
     assert sorted(tmp_path.rglob("*")) == before
 

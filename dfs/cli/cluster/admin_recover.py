@@ -1,0 +1,220 @@
+"""The `admin recover` command: list the copies of the metadata, and print the way back to the newest."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import asdict
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from dfs.cli import output
+from dfs.cli.context import Cli
+from dfs.cli.group import Command, json_option, pass_cli
+from dfs.clock import SYSTEM_CLOCK
+from dfs.errors import ConfigError, InvalidArgument, NotFound
+from dfs.formatting import shell_quote
+
+if TYPE_CHECKING:
+    from dfs.config import ClusterConfig
+    from dfs.recovery.commands import CommandWriter, MachineCommand
+    from dfs.recovery.copies import MetadataCopy
+    from dfs.recovery.inventory import Inventory
+    from dfs.recovery.plan import RecoveryPlan, RecoveryStep
+
+GUIDE = "docs/admin/recovery.md"
+
+
+@click.command("recover", cls=Command)
+@click.argument("paths", nargs=-1, type=click.Path(exists=True, path_type=Path), metavar="[EXPORT|DIRECTORY]...")
+@click.option("--use", "name", metavar="COPY", help="Print the steps for this copy instead of the newest.")
+@json_option
+@pass_cli
+def admin_recover(cli: Cli, paths: tuple[Path, ...], name: str | None, as_json: bool) -> None:
+    """List every reachable copy of the metadata, and print the commands that recover the newest. Nothing is changed.
+
+    The command compares the running masters, the masters' data directories on this machine, the backups on the chunk
+    servers, and any EXPORT or DIRECTORY that you name. Run it on a master's machine, and again after any step that
+    fails. It exits with 3 if it finds no copy.
+    """
+    from dfs.local import backup_restore
+    from dfs.net.auth import ClusterKey
+    from dfs.recovery.copies import newest_copies
+    from dfs.recovery.plan import RecoveryPlan, plan_recovery
+    from dfs.recovery.search import take_inventory
+
+    config = masters_config(cli)
+    key = ClusterKey.load(config.secret_file, config.name)
+    found = take_inventory(config, key, backup_restore.search(config, key), paths=paths)
+    newest, write = newest_copies(found.copies), command_writer(cli, config)
+    wanted = _named(found, name) if name is not None else next(iter(newest), None)
+    plan = RecoveryPlan("none") if wanted is None else plan_recovery(found, wanted, write, SYSTEM_CLOCK.wall_ms())
+    if as_json:
+        output.print_json(_document(found, newest, wanted, plan))
+    else:
+        output.lines(_copy_lines(found, newest))
+        if wanted is not None:
+            again = " ".join([write.program, "admin recover", *(shell_quote(str(path)) for path in paths)])
+            output.lines(map(output.escape_controls, _advice_lines(found, newest, wanted, plan, again, write)))
+    if wanted is None and (found.leader is None or found.unread):
+        raise NotFound(
+            "found no copy of the metadata that holds files; start the chunk servers and any master whose disk"
+            f" survives, mount the masters' disks, or name an export (see {GUIDE})"
+        )
+
+
+def masters_config(cli: Cli) -> ClusterConfig:
+    config = cli.cluster_config()
+    if not config.masters:
+        raise ConfigError(f"{config.source} has no [master:NAME] section")
+    return config
+
+
+def command_writer(cli: Cli, config: ClusterConfig) -> CommandWriter:
+    from dfs import config as configuration
+    from dfs.net.sockets import is_own_address
+    from dfs.recovery.commands import CommandWriter, Supervisor
+
+    local = frozenset(master.name for master in config.masters if is_own_address(master.address))
+    if config.source == configuration.SYSTEM_CONFIG:
+        return CommandWriter(config.masters, local, Supervisor.SYSTEMD)
+    supervisor = Supervisor.UP if len(local) == len(config.masters) else Supervisor.OTHER
+    program = "dfs" if cli.config is None else f"dfs --config {shell_quote(str(config.source))}"
+    return CommandWriter(config.masters, local, supervisor, program)
+
+
+def command_lines(commands: Iterable[MachineCommand], write: CommandWriter, indent: str = "  ") -> Iterator[str]:
+    """Yield each command on a line of its own, below the name of its machine if there are several."""
+    has_hosts, host = len(write.local) < len(write.masters), None
+    for command in commands:
+        if has_hosts and command.host != host:
+            host = command.host
+            own = host == write.own_host
+            yield f"{indent}on {host or 'this machine'}{' (this machine)' if own and host else ''}:"
+        yield f"{indent}  {command.line}"
+
+
+def state_text(copy: MetadataCopy) -> str:
+    state = copy.summary
+    return f"last change {output.utc_time(state.changed_date_ms)}, {output.count_text(state.file_count, 'file')}"
+
+
+def _named(found: Inventory, name: str) -> MetadataCopy:
+    from dfs.recovery.copies import is_empty
+
+    copies = [copy for copy in found.copies if not is_empty(copy.summary)]
+    for copy in copies:
+        if copy.name in (name, str(Path(name).absolute())):
+            return copy
+    known = ", ".join(copy.name for copy in copies) or "none"
+    raise InvalidArgument(f"{name!r} is not a copy of the metadata that holds files; the copies are: {known}")
+
+
+def _standing(copy: MetadataCopy, found: Inventory, newest: Sequence[MetadataCopy]) -> str:
+    """Return how a copy compares: newest, diverged (it has changes that the newest lacks), given up, older or empty."""
+    from dfs.recovery.copies import contains, is_empty, is_given_up
+
+    if is_empty(copy.summary):
+        return "empty"
+    if is_given_up(copy, found.copies):
+        return "given up"
+    if contains(copy.summary, newest[0].summary):
+        return "newest"
+    return "older" if contains(newest[0].summary, copy.summary) else "diverged"
+
+
+def _unread(found: Inventory) -> dict[str, str]:
+    return {**{f"master {it.master.name}": it.problem for it in found.masters if it.problem}, **found.unread}
+
+
+def _copy_lines(found: Inventory, newest: Sequence[MetadataCopy]) -> Iterator[str]:
+    rows = [("COPY", "KIND", "LAST CHANGE", "FILES", "STATE")]
+    for copy in sorted(found.copies, key=lambda copy: -copy.summary.changed_ms):
+        state = copy.summary
+        kind = str(copy.kind) if copy.master is None else " ".join(copy.description.split()[:2])
+        changed = output.utc_time(state.changed_date_ms) if state.changed_ms else "-"
+        rows.append((output.display(copy.name), kind, changed, str(state.file_count), _standing(copy, found, newest)))
+    rows += [
+        (it.master.name, f"{it.presence} master", "-", "0", "empty")
+        for it in found.masters
+        if it.copy is None and not it.problem
+    ]
+    yield from output.table(rows, right=(3,))
+    yield from (output.escape_controls(f"not read: {place}: {reason}") for place, reason in _unread(found).items())
+
+
+def _advice_lines(
+    found: Inventory,
+    newest: Sequence[MetadataCopy],
+    wanted: MetadataCopy,
+    plan: RecoveryPlan,
+    again: str,
+    write: CommandWriter,
+) -> Iterator[str]:
+    from dfs.recovery.copies import contains
+
+    yield ""
+    for other in newest:
+        if not contains(wanted.summary, other.summary):
+            yield f"Warning: {other.description} ({state_text(other)}) has changes that {wanted.name} lacks."
+            yield f"Copies cannot be merged. For the steps to that one, run: {again} --use {shell_quote(other.name)}"
+            yield ""
+    for kept in found.out_of_reach():
+        yield f"Warning: a newer copy is not in this list: {kept.description} ({output.utc_time(kept.time_ms)})."
+        yield "If it still exists, run this command on its machine, with its path as an argument."
+        yield ""
+    yield from _plan_lines(found, wanted, plan, write)
+    if found.leader is not None and found.leader.newer_copies:
+        yield ""
+        yield f"To keep the present state and give up the newer copies, run: {write.program} admin accept-rollback"
+
+
+def _plan_lines(found: Inventory, wanted: MetadataCopy, plan: RecoveryPlan, write: CommandWriter) -> Iterator[str]:
+    if plan.action != "restore":
+        verb = "serves" if found.leader is not None else "will serve"
+        yield f"The cluster {verb} the state of {wanted.name} ({state_text(wanted)}); it needs no restore."
+        yield from _step_lines(plan.steps, write)
+        return
+    if empty := [it.master.name for it in found.masters if not (it.has_state or it.problem)]:
+        yield f"No state was found for {', '.join(empty)}. If a disk is only unmounted, stop its master,"
+        yield "mount the disk, and run this command again."
+        yield ""
+    for step in plan.first:
+        yield "A master that was not read may have a newer state."
+        yield step.title
+        yield from command_lines(step.commands, write)
+        yield ""
+    if found.leader is None and sum(bool(it.role) and it.has_state for it in found.masters) > len(found.masters) // 2:
+        yield "Most masters run and have a state, but there is no leader. Check the network first, with `dfs doctor`."
+        yield ""
+    yield f"{'Otherwise, to' if plan.first or empty else 'To'} recover {wanted.description}, {state_text(wanted)}:"
+    yield from _step_lines(plan.steps, write)
+
+
+def _step_lines(steps: Sequence[RecoveryStep], write: CommandWriter) -> Iterator[str]:
+    for number, step in enumerate(steps, 1):
+        yield f"{number}. {step.title}"
+        yield from command_lines(step.commands, write, "   ")
+
+
+def _document(
+    found: Inventory, newest: Sequence[MetadataCopy], wanted: MetadataCopy | None, plan: RecoveryPlan
+) -> dict[str, Any]:
+    copies = [
+        {
+            "name": copy.name,
+            "kind": str(copy.kind),
+            "changed_ms": copy.summary.changed_date_ms,
+            "file_count": copy.summary.file_count,
+            "state": _standing(copy, found, newest),
+        }
+        for copy in found.copies
+    ]
+    return {
+        "copies": copies,
+        "unread": _unread(found),
+        "out_of_reach": [output.fields(copy, "description time_ms") for copy in found.out_of_reach()],
+        "use": wanted and wanted.name,
+        **asdict(plan),
+    }

@@ -1,0 +1,97 @@
+"""The shell commands of a recovery, for each machine. They depend on how the masters are run."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from enum import Enum, auto
+
+from dfs.config import MasterConfig, host_of
+from dfs.formatting import shell_quote
+from dfs.recovery.copies import MetadataCopy
+
+THIS_MACHINE = "this machine"
+
+
+class Supervisor(Enum):
+    SYSTEMD = auto()  # after `dfs install`
+    UP = auto()  # `dfs up`, with all masters on this machine
+    OTHER = auto()
+
+
+@dataclass(frozen=True, slots=True)
+class MachineCommand:
+    """A command to run on `host`, which is empty for this machine if it has no master. `#` begins an instruction."""
+
+    host: str
+    line: str
+
+
+@dataclass(frozen=True, slots=True)
+class CommandWriter:
+    """`local` names the masters of this machine. `program` is `dfs` with the global options that select the cluster."""
+
+    masters: Sequence[MasterConfig]
+    local: frozenset[str]
+    supervisor: Supervisor
+    program: str = "dfs"
+
+    @property
+    def own_host(self) -> str:
+        return next((host_of(master.address) for master in self.masters if master.name in self.local), "")
+
+    def host(self, master: MasterConfig) -> str:
+        return self.own_host if master.name in self.local else host_of(master.address)
+
+    def here(self, arguments: str) -> list[MachineCommand]:
+        return [MachineCommand(self.own_host, f"{self.program} {arguments}")]
+
+    def on_each_machine(self, masters: Iterable[MasterConfig], line: str) -> list[MachineCommand]:
+        return [MachineCommand(host, line) for host in dict.fromkeys(map(self.host, masters))]
+
+    def stop(self, masters: Sequence[MasterConfig]) -> list[MachineCommand]:
+        return self._control(masters, "stop", "down", lambda name: f"# stop the process `dfs master --name {name}`")
+
+    def start(self, masters: Sequence[MasterConfig]) -> list[MachineCommand]:
+        return self._control(masters, "start", "up", lambda name: f"{self.program} master --name {name} &")
+
+    def _control(
+        self, masters: Sequence[MasterConfig], verb: str, command: str, by_hand: Callable[[str], str]
+    ) -> list[MachineCommand]:
+        if self.supervisor is Supervisor.UP:
+            return self.here(command) if masters else []
+        if self.supervisor is Supervisor.SYSTEMD:
+            return [MachineCommand(self.host(it), f"systemctl {verb} dfs-master@{it.name}") for it in masters]
+        return [MachineCommand(self.host(it), by_hand(it.name)) for it in masters]
+
+    def set_aside(self, masters: Sequence[MasterConfig], now_ms: int) -> list[MachineCommand]:
+        """Return the commands that make masters start empty. A repetition fails instead of replacing the kept state."""
+        paths = [(master, shell_quote(str(master.data_dir / "raft"))) for master in masters]
+        return [MachineCommand(self.host(it), f"mv -T {path} {path}.replaced.{now_ms // 1000}") for it, path in paths]
+
+    def export(self, copy: MetadataCopy) -> tuple[list[MachineCommand], str, str]:
+        """Return the commands that write a copy to a file, if it is not one, and the host and path of that file."""
+        host = self.own_host if copy.master is None else self.host(copy.master)
+        directory = copy.path if copy.master is None else copy.master.data_dir
+        stamp = datetime.fromtimestamp(copy.summary.changed_ms / 1000, UTC).strftime("%Y%m%d-%H%M%S-%f")[:-3]
+        file = f"~/dfs-state-{stamp}.jsonl"
+        line = f"{self.program} admin export --folder {shell_quote(str(directory))} {file}"
+        return [MachineCommand(host, line)], host, file
+
+    def send(self, host: str, file: str, name: str, masters: Iterable[MasterConfig]) -> list[MachineCommand]:
+        """Return the commands that copy a file from `host` to the home directory on the other masters' machines."""
+        others = [other for other in dict.fromkeys(map(self.host, masters)) if other != host]
+        targets = (f"[{other}]" if ":" in other else other for other in others)
+        return [MachineCommand(host, f"scp {file} {shell_quote(f'{target}:{name}')}") for target in targets]
+
+    def restore(self, backup_id: str, masters: Iterable[MasterConfig], options: str) -> list[MachineCommand]:
+        return self.on_each_machine(masters, f"{self.program} admin restore --backup {backup_id}{options}")
+
+    def import_file(
+        self, host: str, file: str, name: str, masters: Sequence[MasterConfig], options: str
+    ) -> list[MachineCommand]:
+        """Return the commands that import `file`, a quoted path on `host` whose last component is `name`."""
+        paths = {other: file if other == host else f"~/{shell_quote(name)}" for other in map(self.host, masters)}
+        imports = [MachineCommand(it, f"{self.program} admin import {path}{options}") for it, path in paths.items()]
+        return [*self.send(host, file, name, masters), *imports]

@@ -1,0 +1,105 @@
+"""Copies of the metadata, and which of them hold changes that others lack (docs/internals/recovery.md).
+
+A later date does not make a copy better. Masters that started empty, or from an old backup, have the latest date and
+lack the most. Each state therefore records its gaps: the periods whose changes it lost.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from enum import StrEnum
+from pathlib import Path
+
+from dfs.config import MasterConfig, host_of
+from dfs.net.messages import BackupFile, StateSummary
+
+
+class CopyKind(StrEnum):
+    """Where a copy is stored. Of copies with the same changes, the earlier kind takes fewer steps to restore."""
+
+    BACKUP = "backup"
+    EXPORT = "export"
+    DIRECTORY = "directory"
+    RUNNING = "running"
+
+
+@dataclass(frozen=True, slots=True)
+class MetadataCopy:
+    """A readable copy of the metadata. `master` is set if it is the state that this master runs or starts with."""
+
+    kind: CopyKind
+    summary: StateSummary
+    path: Path | None = None  # of an export or a directory on this machine
+    master: MasterConfig | None = None
+    backup: BackupFile | None = None
+
+    @property
+    def name(self) -> str:
+        """The word that selects the copy on the command line: a backup ID, the name of a master or a path."""
+        if self.backup is not None:
+            return self.backup.id
+        return str(self.path) if self.master is None else self.master.name
+
+    @property
+    def description(self) -> str:
+        if self.master is None:
+            return f"{self.kind} {self.name}"
+        state = "running" if self.kind is CopyKind.RUNNING else "stopped"
+        return f"{state} master {self.name} ({host_of(self.master.address)}:{self.master.data_dir})"
+
+
+def is_empty(state: StateSummary) -> bool:
+    return not state.changed_ms
+
+
+def is_same_incarnation(one: StateSummary, other: StateSummary) -> bool:
+    """Return whether masters with these states can form a cluster. Before its first leader, a state has no ID."""
+    if one.incarnation and other.incarnation:
+        return one.incarnation == other.incarnation
+    return one.gaps[-1][0] == other.gaps[-1][0] and (one.born_ms == other.born_ms or not _have_run(one, other))
+
+
+def _have_run(*states: StateSummary) -> bool:
+    return all(state.born_ms <= state.clock_ms for state in states)
+
+
+def contains(one: StateSummary, other: StateSummary) -> bool:
+    """Return whether `one` has every change that users made to `other`."""
+    if is_empty(other) or is_empty(one):
+        return is_empty(other)
+    if one.incarnation and one.incarnation == other.incarnation and one.change_count and other.change_count:
+        return one.change_count >= other.change_count  # exact, even if the cluster time was reset
+    if one.born_ms != other.born_ms and other.changed_ms >= max(one.born_ms, other.born_ms):
+        return False  # both incarnations ran at the same time
+    is_lost = any(after_ms < other.changed_ms < until_ms for after_ms, until_ms in one.gaps)
+    return other.changed_ms <= one.changed_ms and not is_lost
+
+
+def is_given_up(copy: MetadataCopy, copies: Sequence[MetadataCopy]) -> bool:
+    """Return whether `dfs admin accept-rollback` has chosen a later incarnation in `copies` over a stored copy."""
+    state = copy.summary
+    return copy.kind is not CopyKind.RUNNING and any(
+        state.born_ms < other.born_ms and state.changed_ms <= other.accepted_ms and not contains(other, state)
+        for other in (it.summary for it in copies)
+    )
+
+
+def newest_copies(copies: Sequence[MetadataCopy]) -> list[MetadataCopy]:
+    """Return the copies that together hold all changes: one, unless histories have diverged. The best comes first.
+
+    That is the one with the latest change, except that a namespace which began after another copy comes last.
+    """
+    copies = [copy for copy in copies if not is_empty(copy.summary) and not is_given_up(copy, copies)]
+    earliest_ms = min((copy.summary.changed_ms for copy in copies), default=0)
+
+    def rank(copy: MetadataCopy) -> tuple[bool, int, int, int, int]:
+        state = copy.summary
+        began_empty = state.gaps[0][0] == 0 and state.gaps[0][1] > earliest_ms
+        return began_empty, -state.changed_ms, -state.change_count, list(CopyKind).index(copy.kind), -state.clock_ms
+
+    found: list[MetadataCopy] = []
+    for copy in sorted(copies, key=rank):
+        if not any(contains(known.summary, copy.summary) for known in found):
+            found = [*(known for known in found if not contains(copy.summary, known.summary)), copy]
+    return found

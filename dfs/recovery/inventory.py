@@ -1,0 +1,79 @@
+"""The result of a search for copies of the metadata, and what it means for a restore or an import."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from enum import StrEnum
+
+from dfs.config import MasterConfig
+from dfs.net.messages import NewerCopy, StateSummary
+from dfs.recovery.copies import CopyKind, MetadataCopy, contains, is_empty
+
+
+class Presence(StrEnum):
+    RUNNING = "running"
+    STOPPED = "stopped"  # on this machine, so its data directory was read
+    SILENT = "silent"  # on another machine, and it does not respond
+
+
+@dataclass(frozen=True, slots=True)
+class MasterCondition:
+    """One master of cluster.ini. Without a `copy`, its state is unknown if there is a `problem`, and else missing."""
+
+    master: MasterConfig
+    is_local: bool
+    presence: Presence
+    role: str = ""
+    copy: MetadataCopy | None = None
+    problem: str = ""
+    is_excluded: bool = False  # it runs, but the other masters reject its state
+    newer_copies: tuple[NewerCopy, ...] = ()  # that it keeps as the leader, including the state lost in a rollback
+
+    @property
+    def is_leader(self) -> bool:
+        return self.role == "leader"
+
+    @property
+    def has_state(self) -> bool:
+        return self.copy is not None and not is_empty(self.copy.summary)
+
+
+@dataclass(frozen=True, slots=True)
+class Inventory:
+    """`copies` includes those of the masters. `unread` has the reason for each other place that could not be read."""
+
+    masters: Sequence[MasterCondition]
+    copies: Sequence[MetadataCopy]
+    unread: Mapping[str, str]
+
+    @property
+    def leader(self) -> MasterCondition | None:
+        return next((master for master in self.masters if master.is_leader), None)
+
+    def out_of_reach(self) -> list[NewerCopy]:
+        """Return the newer copies that the leader knows of, unless a copy that was found is as new."""
+        times = [max(it.summary.clock_ms, it.backup.taken_ms if it.backup else 0) for it in self._passed_over()]
+        kept = () if self.leader is None else self.leader.newer_copies
+        return [copy for copy in kept if copy.time_ms > max(times, default=0)]
+
+    def _passed_over(self) -> list[MetadataCopy]:
+        served = self.leader and self.leader.copy
+        return [copy for copy in self.copies if served and not contains(served.summary, copy.summary)]
+
+    def running_ahead_of(self, state: StateSummary) -> list[MasterCondition]:
+        """Return the running masters whose state is, or may be, newer than the one that is about to be restored."""
+
+        def is_ahead(master: MasterCondition) -> bool:
+            if master.copy is None:
+                return bool(master.problem)
+            own = master.copy.summary
+            return not is_empty(own) and (own.clock_ms > state.clock_ms or not contains(state, own))
+
+        return [master for master in self.masters if master.presence is Presence.RUNNING and is_ahead(master)]
+
+    def newer_than(self, state: StateSummary) -> list[MetadataCopy]:
+        """Return the stored copies with changes that `state` lacks, latest first."""
+        found = [it for it in self.copies if it.kind is not CopyKind.RUNNING and not contains(state, it.summary)]
+        later = [it for it in found if it.summary.changed_ms > state.changed_ms]  # the others were given up earlier
+        return sorted(later, key=lambda copy: -copy.summary.changed_ms)

@@ -1,0 +1,118 @@
+"""Tests of the comparison of metadata copies, against a model that knows which changes each copy holds."""
+
+import random
+from dataclasses import dataclass
+
+import pytest
+
+from dfs.feature_level import LEVEL
+from dfs.ids import new_session_id
+from dfs.master.raft_state import MasterState
+from dfs.master.state import lineage
+from dfs.master.state.commands import AddMark, BeginLife, RaiseLevel
+from dfs.net import messages as m
+from dfs.net.parts import CallId
+from dfs.recovery.copies import CopyKind, MetadataCopy, contains, newest_copies
+
+
+@dataclass
+class Saved:
+    pieces: list
+    summary: m.StateSummary
+    names: frozenset
+
+
+class World:
+    """One cluster at a time, in which every change creates a file with a new name."""
+
+    def __init__(self, level=LEVEL):
+        self.level, self.now_ms = level, 1000
+        self.start_empty()
+
+    def apply(self, command):
+        self.now_ms += 10
+        assert not isinstance(self.state.apply(self.now_ms, command), m.ErrorReply)
+
+    def start_empty(self):
+        self.state = MasterState()
+        self.apply(RaiseLevel(self.level))
+        self.maintain()
+
+    def maintain(self):
+        self.apply(BeginLife(self.now_ms))
+        self.apply(AddMark(self.now_ms))
+
+    def change(self):
+        self.maintain()
+        self.apply(m.Touch(CallId(new_session_id(), 1, 1), f"/{self.now_ms}"))
+
+    def save(self):
+        names = frozenset(status.path for status in self.state.list_directory("/", "", 1000)[0])
+        return Saved(list(self.state.dump()), lineage.summarize(self.state.parts), names)
+
+    def restore(self, saved):
+        self.state = MasterState()
+        self.state.load(saved.pieces)
+        self.state.begin_new_incarnation()
+
+
+def history(seed, level=LEVEL):
+    rng, world, saved = random.Random(seed), World(level), []
+    for _ in range(25):
+        match rng.choices(["change", "maintain", "restore", "empty"], [4, 3, 3, 0.5])[0]:
+            case "change":
+                world.change()
+            case "maintain":
+                world.maintain()
+            case "restore" if saved:
+                world.restore(rng.choice(saved))
+            case "empty":
+                world.start_empty()
+        saved.append(world.save())
+    return saved
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_one_copy_contains_another_exactly_if_it_has_all_its_changes(seed):
+    saved = history(seed)
+    for one in saved:
+        for other in saved:
+            assert contains(one.summary, other.summary) == (one.names >= other.names), (one.summary, other.summary)
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_the_newest_copies_hold_all_changes_and_none_is_redundant(seed):
+    saved = {it.summary: it.names for it in history(seed)}
+    newest = [saved[copy.summary] for copy in newest_copies([MetadataCopy(CopyKind.EXPORT, it) for it in saved])]
+    assert frozenset().union(*newest) == frozenset().union(*saved.values())
+    assert not any(one <= other for one in newest for other in newest if one is not other)
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_merged_gaps_never_hide_a_change(seed, monkeypatch):
+    monkeypatch.setattr(lineage, "GAPS_MAX", 1)
+    saved = history(seed)
+    assert all(one.names >= other.names for one in saved for other in saved if contains(one.summary, other.summary))
+
+
+@pytest.mark.parametrize("level", [3, LEVEL])
+def test_masters_that_run_on_from_an_older_copy_do_not_hide_the_newer_one(level):
+    world = World(level)
+    world.change()
+    older = world.save()
+    world.change()
+    newer = world.save()
+    world.restore(older)
+    world.maintain()
+    assert not contains(world.save().summary, newer.summary)
+    assert contains(newer.summary, older.summary)
+
+
+def test_a_namespace_that_began_empty_is_not_preferred_for_its_date():
+    world = World()
+    world.change()
+    lost = MetadataCopy(CopyKind.BACKUP, world.save().summary)
+    world.start_empty()
+    world.change()
+    accident = MetadataCopy(CopyKind.RUNNING, world.save().summary)
+    assert newest_copies([accident, lost]) == [lost, accident]

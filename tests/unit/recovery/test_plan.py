@@ -1,0 +1,116 @@
+"""Tests of the steps that `dfs admin recover` prints for masters on three machines."""
+
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from dfs.config import MasterConfig
+from dfs.master.state.lineage import NEVER_MS
+from dfs.net.messages import BackupFile, NewerCopy, StateSummary
+from dfs.recovery.commands import CommandWriter, Supervisor
+from dfs.recovery.copies import CopyKind, MetadataCopy, newest_copies
+from dfs.recovery.inventory import Inventory, MasterCondition, Presence
+from dfs.recovery.plan import plan_recovery
+
+MASTERS = [
+    MasterConfig(name=f"m{n}", address=f"host{n}:7401", raft_address=f"host{n}:7411", data_dir=Path(f"/data/m{n}"))
+    for n in (1, 2, 3)
+]
+WRITE = CommandWriter(MASTERS, frozenset({"m1"}), Supervisor.SYSTEMD)
+OLD = StateSummary(7, 10, 150, 100, 1, ((0, 10),), 1)
+NEW = StateSummary(7, 10, 250, 200, 2, ((0, 10),), 2)
+RESTORED_OLD = StateSummary(8, 300, 400, 100, 1, ((0, 10), (100, 300)), 1)
+UNSTARTED_OLD = StateSummary(0, NEVER_MS, 150, 100, 1, ((0, 10), (100, NEVER_MS)), 1)
+RESTORED_NEW = StateSummary(9, 300, 400, 200, 2, ((0, 10), (200, 300)), 2)
+UNSTARTED_NEW = StateSummary(0, NEVER_MS, 250, 200, 2, ((0, 10), (200, NEVER_MS)), 2)
+FILE = "dfs-state-19700101-000000-200.jsonl"
+
+
+def backup(summary):
+    return MetadataCopy(CopyKind.BACKUP, summary, backup=BackupFile(summary.clock_ms, 7, 1, 1))
+
+
+def inventory(*masters, others=()):
+    """Each master is (role, state, more fields); the role may be "stopped" or "silent"."""
+    found = []
+    for master, (role, state, *more) in zip(MASTERS, masters, strict=True):
+        presence = Presence(role) if role in ("stopped", "silent") else Presence.RUNNING
+        kind = CopyKind.RUNNING if presence is Presence.RUNNING else CopyKind.DIRECTORY
+        fields = {"problem": "no route" if role == "silent" else "", **dict(*more)}
+        fields["role"] = role if presence is Presence.RUNNING else ""
+        copy = state and MetadataCopy(kind, state, master=master)
+        found.append(MasterCondition(master, master is MASTERS[0], presence, copy=copy, **fields))
+    return Inventory(found, [*(it.copy for it in found if it.copy), *others], {})
+
+
+def lines(steps):
+    return [f"{command.host}: {command.line}" for step in steps for command in step.commands]
+
+
+def plan(*masters, others=()):
+    found = inventory(*masters, others=others)
+    return plan_recovery(found, newest_copies(found.copies)[0], WRITE, 5000)
+
+
+def test_a_working_cluster_needs_nothing():
+    assert plan(("leader", NEW), ("follower", NEW), ("joining", None), others=[backup(NEW)]).action == "none"
+
+
+def test_a_stopped_quorum_is_started_instead_of_restored():
+    found = plan(("stopped", NEW), ("candidate", OLD), ("silent", None), others=[backup(NEW)])
+    assert lines(found.steps) == ["host1: systemctl start dfs-master@m1", "host3: systemctl start dfs-master@m3"]
+
+
+def test_the_surviving_master_is_exported_and_sent_to_the_others():
+    found = plan(("stopped", None), ("joining", None), ("candidate", NEW), others=[backup(OLD)])
+    assert lines(found.steps)[3:9] == [
+        f"host3: dfs admin export --folder /data/m3 ~/{FILE}",
+        f"host3: scp ~/{FILE} host1:{FILE}",
+        f"host3: scp ~/{FILE} host2:{FILE}",
+        *(f"host{n}: dfs admin import ~/{FILE} --replace" for n in (1, 2, 3)),
+    ]
+
+
+def test_a_backup_is_preferred_to_an_older_survivor_after_the_silent_master_was_tried():
+    found = plan(("stopped", OLD), ("joining", None), ("silent", None), others=[backup(NEW)])
+    assert lines(found.first) == ["host3: systemctl start dfs-master@m3"]
+    assert "host2: dfs admin restore --backup 250-00000007 --replace" in lines(found.steps)
+
+
+def test_a_lost_master_that_returns_with_newer_changes_is_recovered():
+    found = plan(("leader", RESTORED_OLD), ("follower", RESTORED_OLD), ("candidate", NEW, {"is_excluded": True}))
+    assert f"host3: dfs admin export --folder /data/m3 ~/{FILE}" in lines(found.steps)
+
+
+@pytest.mark.parametrize("state", [OLD, UNSTARTED_OLD, UNSTARTED_NEW])
+def test_an_excluded_master_with_nothing_new_is_set_aside(state):
+    found = plan(("leader", RESTORED_NEW), ("follower", RESTORED_NEW), ("candidate", state, {"is_excluded": True}))
+    assert lines(found.steps) == [
+        "host3: systemctl stop dfs-master@m3",
+        "host3: mv -T /data/m3/raft /data/m3/raft.replaced.5",
+        "host3: systemctl start dfs-master@m3",
+    ]
+
+
+def test_a_master_that_was_restored_late_is_only_started():
+    found = plan(("stopped", UNSTARTED_NEW), ("leader", RESTORED_NEW), ("follower", RESTORED_NEW))
+    assert lines(found.steps) == ["host1: systemctl start dfs-master@m1"]
+
+
+def test_only_running_masters_that_may_be_ahead_prevent_a_restore():
+    found = inventory(("candidate", UNSTARTED_OLD), ("candidate", NEW), ("follower", None, {"problem": "too old"}))
+    assert [it.master.name for it in found.running_ahead_of(UNSTARTED_OLD)] == ["m2", "m3"]
+    assert [it.master.name for it in found.running_ahead_of(UNSTARTED_NEW)] == ["m3"]
+
+
+def test_a_kept_copy_on_another_machine_is_named():
+    kept = NewerCopy("directory /data/m3/raft.replaced.1 on host3", 200)
+    masters = ("leader", RESTORED_OLD, {"newer_copies": (kept,)}), ("follower", RESTORED_OLD), ("silent", None)
+    assert inventory(*masters).out_of_reach() == [kept]
+    assert inventory(*masters, others=[backup(NEW)]).out_of_reach() == []
+
+
+def test_a_copy_that_was_given_up_is_not_recommended_again():
+    for state, action in (RESTORED_OLD, "restore"), (replace(RESTORED_OLD, accepted_ms=250), "none"):
+        assert plan(("leader", state), ("follower", state), ("follower", state), others=[backup(NEW)]).action == action
