@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from dfs.errors import Conflict, DfsError, LimitExceeded, NotFound
-from dfs.local.findings import names_text
+from dfs.formatting import names_text
 from dfs.net.access_key import SECRET_NUMBER_MAX
 from dfs.net.keyring import DerivedKeys
 from dfs.net.messages import TransportStatus

@@ -5,20 +5,20 @@ from __future__ import annotations
 import socket
 from collections.abc import Callable
 from importlib import resources
-from pathlib import PurePath
+from pathlib import Path, PurePath
 from typing import Final
 
 import msgspec
 
 from dfs import __version__, paths
 from dfs.client import DfsClient
+from dfs.documents import Json
 from dfs.errors import AuthenticationFailed, DfsError
 from dfs.http.messages import BodyIncomplete, Request, Response
 from dfs.log import get_logger
 from dfs.net.messages import KeyRights
 from dfs.web import files
 from dfs.web.calls import Call, json_response, parse_query
-from dfs.web.documents import Documents, Json
 from dfs.web.errors import WebError, bad_request, busy, from_dfs, login_required
 from dfs.web.links import LoginLinks
 from dfs.web.origins import Origins
@@ -59,8 +59,8 @@ class Dashboard:
     origin of `--url` or empty.
     """
 
-    def __init__(self, node: DfsClient, documents: Documents, address: str, public: str, _worker: int = 0) -> None:
-        self._node, self._documents = node, documents
+    def __init__(self, node: DfsClient, config_path: Path | None, address: str, public: str, _worker: int = 0) -> None:
+        self._node = node
         self._origins = Origins((address, socket.gethostname()), public)
         self._links, self._sessions = LoginLinks(node.access, address), Sessions(node)
         self._static = {
@@ -68,7 +68,7 @@ class Dashboard:
             for file in resources.files(__package__).joinpath("static").iterdir()
             if (suffix := PurePath(file.name).suffix) in _TYPES
         }
-        sampler = self._sampler = Sampler(DfsClient(node.access, timeout_s=SAMPLE_TIMEOUT_S), documents)
+        sampler = self._sampler = Sampler(DfsClient(node.access, timeout_s=SAMPLE_TIMEOUT_S), config_path)
         self._routes: dict[tuple[str, str], Callable[[Call], Json | Response]] = {
             ("GET", "/api/session"): self._describe_session,
             ("POST", "/api/logout"): self._log_out,
@@ -120,7 +120,7 @@ class Dashboard:
         session = self._sessions.find(_cookie(request), request.headers.get("x-dfs-token") or query.get("token", ""))
         try:
             with slot(session.slots, "requests of this session"):
-                result = handler(Call(request, query, session, self._documents))
+                result = handler(Call(request, query, session))
         except AuthenticationFailed as error:
             if session.key is None:
                 raise

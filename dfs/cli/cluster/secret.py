@@ -9,14 +9,14 @@ from typing import Final
 import click
 
 from dfs.cli import exit_codes, output
-from dfs.cli.cluster.encryption import node_addresses
 from dfs.cli.context import Cli
 from dfs.cli.group import Command, SubcommandGroup, json_option, pass_cli
 from dfs.clock import SYSTEM_CLOCK
 from dfs.config import ClusterConfig
 from dfs.errors import Unsupported
 from dfs.feature_level import LEVEL_TLS
-from dfs.local.findings import names_text
+from dfs.formatting import names_text
+from dfs.health.collector import node_addresses
 from dfs.local.rotation import Rotation
 from dfs.members import with_members
 from dfs.net.access_key import SECRET_NUMBER_MAX
