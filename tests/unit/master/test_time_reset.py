@@ -346,3 +346,18 @@ def test_import_keeps_the_chunks_of_the_lost_state(*, has_offset: bool) -> None:
         assert [set(server.replicas) for server in scene.servers.values()] == held
 
     run(test())
+
+
+def test_backups_and_the_pins_of_exports_follow_their_intervals(cluster: BackupCluster, client: DfsClient) -> None:
+    jump(cluster)
+    first = cluster.take_backup()
+    client.admin.reset_time()
+    cluster.put("/after")
+    state, request = cluster.leader.state, m.KeepExport(0, 0, cluster.clock.wall_ms())
+    cluster.run(cluster.leader.handle(request, RequestContext("test:1", 1, Deadline.after(30), NODE)))
+    cluster.pass_time(cluster.config.backup_interval_s - 60)
+    assert (state.backups.newest, len(state.backups.export_pins)) == (first, 1)
+    cluster.pass_time(120)
+    assert state.backups.newest != first
+    cluster.pass_time(cluster.config.export_keep_s)
+    assert not state.backups.export_pins
