@@ -131,7 +131,7 @@ class ServerAdministration:
         for row in self._state.chunks.sets_on(server.server_id):
             others = [member for member in server_set.members_of(row.servers) if member.server_id != server.server_id]
             single += 0 if any(member.availability.is_live for member in others) else row.count
-        return m.SetMaintenanceReply(server.name, until_ms, single)
+        return m.SetMaintenanceReply(server.name, until_ms and until_ms - self._state.clock_offset_ms, single)
 
     async def remove(self, message: m.RemoveServer, context: RequestContext) -> m.Message:
         await self._leadership.barrier(context.deadline)
@@ -208,7 +208,7 @@ class ServerAdministration:
         return id_text(server_id) if server is None else server.name
 
     def _wall_ms(self) -> int:
-        return max(self._clock.wall_ms(), self._state.clock_ms)
+        return self._state.clock_at(self._clock.wall_ms())
 
 
 class MasterAdmin:
