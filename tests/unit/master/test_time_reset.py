@@ -361,3 +361,14 @@ def test_backups_and_the_pins_of_exports_follow_their_intervals(cluster: BackupC
     assert state.backups.newest != first
     cluster.pass_time(cluster.config.export_keep_s)
     assert not state.backups.export_pins
+
+
+def test_maintenance_ends_on_time(cluster: BackupCluster, client: DfsClient) -> None:
+    jump(cluster)
+    client.admin.reset_time()
+    cluster.clock.advance(5)
+    until_ms = cluster.clock.wall_ms() + 60_000
+    assert client.servers.maintain("c1", 60).until_ms == until_ms
+    for seconds, expected in ((59, until_ms), (2, 0)):
+        cluster.pass_time(seconds, runs_backups=False)
+        assert max(server.mode_until_ms for server in client.cluster_status().servers) == expected
