@@ -15,7 +15,7 @@ from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
 from dfs.master.rollback import RollbackGuard
 from dfs.master.state.commands import AsKey, BeginTail, RecordRollback, SkipIdentifiers
-from dfs.master.state.lineage import IDS_PER_MS, STEP_MAX, STEP_MIN
+from dfs.master.state.lineage import IDS_PER_MS, SKIP_MAX, SKIP_MIN
 from dfs.master.state.parts import TIME_MAX_MS
 from dfs.net import messages as m
 
@@ -49,7 +49,7 @@ class FirstProposals:
                 self._has_skipped = True  # a new cluster, not masters that have lost their disks
                 return
         floor = min(self._leadership.clock.wall_ms(), TIME_MAX_MS) * IDS_PER_MS
-        self._leadership.submit(SkipIdentifiers(floor, self._rng.randint(STEP_MIN, STEP_MAX)), self)
+        self._leadership.submit(SkipIdentifiers(floor, self._rng.randint(SKIP_MIN, SKIP_MAX)), self)
         self._has_skipped = True
 
     def on_complete(self, _result: Any, error: DfsError | None) -> None:

@@ -284,6 +284,9 @@ class MasterState:
         """Whether no file or directory has ever been created."""
         return self._parts.namespace.next_id == self._parts.lineage.first_id
 
+    def check_version(self, message: m.CheckVersion) -> m.VersionCheck:
+        return m.VersionCheck(lineage.is_lost(self._parts, message.version))
+
     def require_level(self, command: m.Message) -> None:
         """Validate a command before the leader proposes it.
 

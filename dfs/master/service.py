@@ -176,6 +176,7 @@ class MasterService:
             m.ListLocks: self.state.list_locks,
             m.FindFiles: self.state.find_files,
             m.TraceExtents: self._relocations.trace,
+            m.CheckVersion: self.state.check_version,
             m.Locate: lambda message: self._access.locate(message, has_heartbeats=self.leadership.is_leader),
             m.LocateMany: lambda message: self._access.locate_many(message, has_heartbeats=self.leadership.is_leader),
             m.LocateFiles: lambda message: self._access.locate_files(message, has_heartbeats=self.leadership.is_leader),

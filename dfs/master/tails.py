@@ -44,6 +44,7 @@ SEAL_TOKEN_MS = 600_000
 IDLE_S = 60.0  # seal a tail after this long without appends, so that the masters know its length
 SEARCH_EVERY_S = 60.0  # interval between cluster-wide searches for an imported tail that its chain does not have
 SEALS_PER_RUN = 20  # the rest wait for the next run
+FENCES_PER_REPORT = 64  # each needs a connection; the rest wait for the server's next report
 APPENDER_IDLE_MS = 24 * 60 * 60 * 1000  # an appender that was never closed expires after this idle time
 FORGET_BATCH = 1000  # appenders expired per command
 FORGET_EVERY = 60  # runs between two checks for expired appenders
@@ -80,6 +81,7 @@ class TailCoordinator:
         self._searched: dict[ChunkHandle, float] = {}  # time of the last search for an imported tail
         self._held: Counter[str] = Counter()  # paths with pending mutations: no new tails at or below them
         self._missed_seals: dict[tuple[ChunkHandle, ServerId], float] = {}  # tails that missed the seal -> next attempt
+        self._fenced: dict[ServerId, set[ChunkHandle]] = {}  # the reported tails of a lost state that are fenced
 
     # --- requests -------------------------------------------------------------------------------------
 
@@ -223,11 +225,26 @@ class TailCoordinator:
                 is_restarted = before is not None and before < 0  # sticky: later reports from the head do not clear it
                 if before != tail.length and not is_restarted:
                     self._seen[tail.handle] = (tail.length, now_s)
+        await self._fence_lost(message.server_id, {tail.handle for tail in held if tail.length >= 0})
         over = [tail.handle for tail in held if self._is_finished(tail.handle)]
         needed = {handle for handle in over if self._is_needed(handle, message.server_id)}
         for handle in needed:
             self._missed_seals.setdefault((handle, message.server_id), now_s)
         return m.TailReportReply(tuple(handle for handle in over if handle not in needed and self._view.may_delete()))
+
+    async def _fence_lost(self, server_id: ServerId, handles: set[ChunkHandle]) -> None:
+        """Fence the open tails that a state before a restore has created. Their records would be in no file."""
+        state = self._state
+        lost = {one for one in handles if allocated_ms(one) < state.born_ms and state.tails.of_handle(one) is None}
+        fenced = self._fenced[server_id] = self._fenced.get(server_id, set()) & lost
+
+        async def fence(handle: ChunkHandle) -> None:
+            request = m.FenceTail(handle, self._seal_token(handle))
+            if await self._ask_all((server_id,), request, m.FenceTailReply, FENCE_TIMEOUT_S, []):
+                fenced.add(handle)
+                log.warning("lost_tail_fenced", handle=handle, server_id=server_id)
+
+        await asyncio.gather(*map(fence, sorted(lost - fenced)[:FENCES_PER_REPORT]))
 
     def with_tail_sizes(self, directory: str, entries: tuple[FileStatus, ...]) -> tuple[FileStatus, ...]:
         """Add the last reported length of unsealed chunks to listed file sizes.

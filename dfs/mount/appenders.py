@@ -14,9 +14,10 @@ from dataclasses import dataclass
 from typing import Final
 
 from dfs.client.appender import Appender
-from dfs.errors import DfsError
+from dfs.errors import AppenderUnknown, Conflict, DfsError
 from dfs.log import get_logger
 from dfs.mount.client import MountClient
+from dfs.mount.lost_versions import lost_error
 from dfs.net.messages import RECORDS_PER_CHUNK_MIN
 from dfs.net.parts import FileStatus
 
@@ -50,11 +51,26 @@ class Appenders:
         is_fenced = bool(self._client.delegations.fence())  # records bypass the masters, which check the token
         return is_log and size <= self._record_size_max and not is_fenced
 
-    def append(self, inode: int, path: str, data: bytes, before_send: Callable[[bytes, int], None]) -> int:
+    def append(self, base: FileStatus, path: str, data: bytes, before_send: Callable[[bytes, int], None]) -> int:
         """Append one record exactly once, and return its offset. The caller serializes the records of a file.
 
         `before_send` is called first, with the appender's identity and the record's sequence number.
         """
+        if (base.inode, path) in self._kept:
+            try:
+                return self._append(base.inode, path, data, before_send)
+            except (AppenderUnknown, Conflict) as error:  # a restore may have lost the appender's earlier records
+                if error.may_have_happened:
+                    raise
+        self._require_kept(base, path)
+        return self._append(base.inode, path, data, before_send)
+
+    def _require_kept(self, base: FileStatus, path: str) -> None:
+        """Raise `Conflict` if `base` is lost. A new appender would not notice that earlier records are missing."""
+        if self._client.committer.is_lost(path, base):
+            raise lost_error(base.path)
+
+    def _append(self, inode: int, path: str, data: bytes, before_send: Callable[[bytes, int], None]) -> int:
         key = inode, path
         with self._lock:
             kept = self._kept.get(key)
@@ -76,10 +92,11 @@ class Appenders:
                 kept.user_count -= 1
                 kept.used_s = time.monotonic()
 
-    def append_again(self, inode: int, path: str, data: bytes, identity: bytes, number: int) -> int | None:
+    def append_again(self, base: FileStatus, path: str, data: bytes, identity: bytes, number: int) -> int | None:
         """Repeat the append of a record with this identity and sequence number. Return its offset, or None if the
         earlier attempt succeeded."""
-        with self._client.appender_to(path, inode, identity) as appender:
+        self._require_kept(base, path)
+        with self._client.appender_to(path, base.inode, identity) as appender:
             return None if appender.last_sequence >= number else appender.append(data).result()
 
     def close_idle(self, idle_s: float = IDLE_S) -> None:

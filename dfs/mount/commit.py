@@ -6,6 +6,7 @@ A file is in one of these states:
 - *Dirty*: a write, truncation or append is waiting. A commit starts at close or fsync, after `COMMIT_AFTER_S`, or when
   a chunk or the memory limit is full.
 - *Committing*: the ranges are frozen, and programs write on into a new layer. On success the result becomes the base.
+- *Stale*: a restore of the masters has lost the base. This is final: the changes go to the trash, and all calls fail.
 - *Failed*: after an error the frozen ranges are merged back, and the file is dirty. If the outcome is unknown, they
   stay frozen and the same calls are replayed. The next close or fsync retries, and reports the error.
 
@@ -27,8 +28,9 @@ from typing import Final
 
 from msgspec import structs
 
+from dfs import paths
 from dfs.client.open_file import DfsFile
-from dfs.errors import DeadlineExceeded, DfsError, QuotaExceeded, Retry
+from dfs.errors import AccessDenied, DeadlineExceeded, DfsError, LimitExceeded, NotFound, QuotaExceeded, Retry
 from dfs.log import get_logger
 from dfs.mount.appenders import Appenders
 from dfs.mount.changes import Changes
@@ -38,13 +40,14 @@ from dfs.mount.dirty_ranges import DirtyRanges
 from dfs.mount.fencing import Scope, changing
 from dfs.mount.handover.state import FileState, HandoverState
 from dfs.mount.layers import NOTHING_NEW, Layers
+from dfs.mount.lost_versions import lost_error
 from dfs.mount.memory import Memory
 from dfs.mount.nodes import Node, Nodes
 from dfs.mount.packs import Member, Pack
 from dfs.mount.reader import Reader
-from dfs.mount.status import DIRTY_VERSION, NO_VERSION, version_of, with_mtime
+from dfs.mount.status import DIRTY_VERSION, GONE, NO_VERSION, version_of, with_mtime
 from dfs.mount.truncation import Layout
-from dfs.net.parts import TIME_NOW, FileStatus, NewAttributes
+from dfs.net.parts import TIME_NOW, FileStatus, Kind, NewAttributes
 
 COMMIT_AFTER_S: Final = 5.0  # the age of the oldest dirty change at which a background commit starts
 BACKOFF_MAX: Final = 12  # times that age, while the cluster refuses the commit
@@ -65,6 +68,7 @@ class Services:
     appenders: Appenders
     background: Executor
     chunk_size: int
+    on_stale: Callable[[Node], None]  # a restore has lost the version of the node's open file
     failed: set[Commit] = field(default_factory=set)
 
 
@@ -98,6 +102,7 @@ class Commit:
         self.is_cut_refused = False
         self.is_late = False  # the file was closed after a failed commit, and not written since
         self._is_guarded = False  # a failed attempt depended on a lock
+        self.is_stale = False
 
     # --- state ----------------------------------------------------------------------------------------------
 
@@ -172,22 +177,31 @@ class Commit:
 
     def run(self) -> None:
         """Commit all earlier changes."""
-        layers = self._layers
         with self.lock:
-            self.is_first = False
-            if self._is_over_quota:
-                self._check_room()
-            self._commit_frozen()
-            with layers.lock:
-                if layers.dirty.is_dirty:
-                    self._freeze()
-            self._commit_frozen()
-            if layers.appended.sending_size:  # a replay
-                self._send_appended()
+            self.require_usable()
+            try:
+                self._run()
+            except GONE:
+                with suppress(DfsError):  # the next attempt checks again
+                    self.check_lost()
+                self.require_usable()
+                raise
+
+    def _run(self) -> None:
+        layers, self.is_first = self._layers, False
+        if self._is_over_quota:
+            self._check_room()
+        self._commit_frozen()
+        with layers.lock:
+            if layers.dirty.is_dirty:
+                self._freeze()
+        self._commit_frozen()
+        if layers.appended.sending_size:  # a replay
             self._send_appended()
-            self._send_queued()
-            self._mark_succeeded()
-            self.count += 1
+        self._send_appended()
+        self._send_queued()
+        self._mark_succeeded()
+        self.count += 1
 
     def _check_room(self) -> None:
         """Fail without uploading the data again. The chunks of refused commits count against an access key's quota."""
@@ -223,6 +237,54 @@ class Commit:
                     return  # another thread was faster
                 self._freeze()
         self._services.background.submit(self.run_quietly, self._commit_frozen)
+
+    # --- a base that a restore has lost ---------------------------------------------------------------------
+
+    def require_usable(self) -> None:
+        if self.is_stale:
+            raise lost_error(self._node.shown_path)
+
+    def check_lost(self) -> None:
+        """Make the file stale if its base is lost. Its changes would otherwise mix with the restored content."""
+        node, layers = self._node, self._layers
+        if node.is_in_snapshot or not self._client.committer.is_lost(node.path, layers.base):
+            return
+        with self.lock:
+            with layers.lock:
+                was_stale, self.is_stale = self.is_stale, True
+            if was_stale:
+                return
+            try:
+                log.error("mount_version_lost", path=node.shown_path, saved_as=self._save_changes())
+            except (QuotaExceeded, LimitExceeded, AccessDenied, NotFound) as error:
+                log.error("mount_changes_discarded", path=node.shown_path, reason=error.message)
+            except BaseException:  # keep the changes; the next use of the file finds the loss again
+                self.is_stale = False
+                raise
+            with layers.lock:
+                self.discard()
+                self._reader.file = None
+            self._services.on_stale(node)
+
+    def _save_changes(self) -> str | None:
+        """Store the uncommitted data of a stale file in the trash, and return its path there."""
+        layers, ranges = self._layers, DirtyRanges(0)
+        with layers.lock:
+            for layer in (layers.frozen or DirtyRanges(0), layers.dirty):
+                for offset, run in layer.runs():
+                    ranges.write(offset, memoryview(run))
+            if layers.appended:
+                ranges.write(ranges.size, memoryview(bytes(layers.appended.data)))
+        if not ranges.written:
+            return None
+        directories = (one for one in self._node.lineage() if one.kind is Kind.DIRECTORY)
+        for directory in (*directories, self._services.nodes.root):
+            with suppress(*GONE), changing(None):  # the directory and the writer's locks may be lost too
+                path = paths.join(self._client.lookup(directory.path).path, self._node.name or "unnamed")
+                return self._client.committer.store_in_trash(
+                    path, "lost", layers.base, ranges, self._services.chunk_size
+                )
+        raise NotFound("the mounted directory no longer exists")
 
     # --- ranges ---------------------------------------------------------------------------------------------
 
@@ -434,12 +496,12 @@ class Commit:
                 layers.appended.record = identity, sequence
                 self._journal.save_state()
 
-        inode, path = layers.base.inode, self._node.path
+        base, path = layers.base, self._node.path
         if layers.appended.record is not None:
-            offset = appenders.append_again(inode, path, data, *layers.appended.record)
+            offset = appenders.append_again(base, path, data, *layers.appended.record)
         else:
             try:
-                offset = appenders.append(inode, path, data, save)
+                offset = appenders.append(base, path, data, save)
             except DfsError as error:
                 if not error.may_have_happened:
                     layers.appended.record = None

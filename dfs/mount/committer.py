@@ -23,9 +23,10 @@ from dfs.mount.changes import Changes
 from dfs.mount.commit_plan import Rules, Write, plan_safe_writes, plan_writes, rules_for, uncommitted
 from dfs.mount.dirty_ranges import DirtyRanges, Part, Range
 from dfs.mount.handover.calls import CallJournal
+from dfs.mount.lost_versions import is_lost, lost_error
 from dfs.mount.path_adapter import PathAdapter
 from dfs.mount.shared_chunks import store_parts
-from dfs.mount.status import with_mtime
+from dfs.mount.status import GONE, version_of, with_mtime
 from dfs.mount.truncation import Erase, Extent, Layout, layout_of, resolve
 from dfs.net import messages as m
 from dfs.net.parts import (
@@ -204,20 +205,26 @@ class Committer:
         base, ranges, path = superseded.base, superseded.ranges, now.path
         if not (ranges.written and now.size and now.link_count):
             return False
+        try:
+            saved = self.store_in_trash(path, "superseded", base, ranges, target.chunk_size)
+        except errors.QuotaExceeded:  # keeping them would hide the later version on this mount
+            log.error("mount_changes_discarded", path=path, reason="a later version exists, and the quota is full")
+        else:
+            log.error("mount_changes_superseded", path=path, saved_as=saved)
+        return True
+
+    def store_in_trash(self, path: str, label: str, base: FileStatus, ranges: DirtyRanges, chunk_size: int) -> str:
+        """Store uncommitted changes of `base` as a deleted file, whose name extends `path`. Return its path."""
         parts = (part._replace(is_zero=part.data is None) for part in ranges.parts(0, ranges.size))
-        name = f"{paths.basename(path)[:SAVED_NAME_MAX]}.superseded-{base.inode}-{base.version}"
-        saved = target._replace(path=paths.join(paths.parent(path), name))
+        name = f"{paths.basename(path)[:SAVED_NAME_MAX]}.{label}-{base.inode}-{base.version}"
+        rules = rules_for(ranges, may_keep=self._adapter.has_inodes)
+        saved = _Target(paths.join(paths.parent(path), name), chunk_size, rules=rules)
         new = NewAttributes(mode=stat.S_IMODE(base.mode) & 0o700, creator=(base.uid, base.gid))
         with contextlib.nullcontext() if self._journal is None else self._journal.unrecorded():
-            try:
-                self._replace(saved, replace(base, version=0), parts, new, tries=1)
-            except errors.QuotaExceeded:  # keeping them would hide the later version on this mount
-                log.error("mount_changes_discarded", path=path, reason="a later version exists, and the quota is full")
-                return True
-            log.error("mount_changes_superseded", path=path, saved_as=saved.path)
+            self._replace(saved, replace(base, version=0), parts, new, tries=1)
             with contextlib.suppress(errors.DfsError):  # then the file stays visible
                 self._core.change(lambda call: m.Delete(call, saved.path), m.DeleteReply)
-        return True
+        return saved.path
 
     def _truncate_late(
         self, target: _Target, emptied: Layout, changes: DirtyRanges, new: NewAttributes
@@ -413,16 +420,28 @@ class Committer:
         raise errors.Conflict(f"{base.path!r} changes too often to be written")
 
     def _refreshed(self, path: str, old: FileStatus) -> FileStatus:
-        """Return the current status of a file; raise `Conflict` if it no longer exists."""
+        """Return the current status of a file; raise `Conflict` if it no longer exists, or `old` is lost."""
         now = self._lookup(path)
         if now.inode != old.inode:
             raise errors.Conflict(f"{now.path!r} has been replaced by another file")
+        if self._adapter.has_inodes and is_lost(self._core, old, now):
+            raise lost_error(now.path)
         return now
+
+    def is_lost(self, path: str, seen: FileStatus) -> bool:
+        """Return whether a restore of the masters has lost a version of a file."""
+        if not self._adapter.has_inodes:
+            return False
+        try:
+            now = self._lookup(path)
+        except GONE:
+            return is_lost(self._core, seen, None)
+        return is_lost(self._core, seen, now)
 
     def append_to(self, path: str, base: FileStatus, data: bytes, mtime_ns: int) -> FileStatus:
         """Append bytes atomically, as new extents."""
         mtime_ns = _Target(path, mtime_ns=mtime_ns).mtime_after(base)
-        commit = m.AppendExtents(NO_CALL, path, (), (), inode=base.inode, mtime_ns=mtime_ns)
+        commit = m.AppendExtents(NO_CALL, path, (), (), inode=base.inode, mtime_ns=mtime_ns, seen=version_of(base))
         return self._core.merged(path, self._core.upload.store(opened(data), commit, 0))
 
     def _store(

@@ -10,6 +10,8 @@ deleted file is read and committed like any other. The invariants:
    removes stored bytes is committed immediately, unless it empties the file and the removed extents are known
    (dfs.mount.truncation).
 4. Each change is in the handover state before its request is answered.
+5. The base never passes from a version that a restore has lost to one of the restored state. The content becomes
+   *stale* instead: its handles fail, and later opens get a new `Content`.
 """
 
 from __future__ import annotations
@@ -34,6 +36,7 @@ from dfs.mount.fencing import UNKNOWN, Scope, Sessions
 from dfs.mount.freshness import NEVER, is_end_current
 from dfs.mount.handover.state import APPENDED, FileState, Orphan, RecoveredFile
 from dfs.mount.layers import NOTHING_NEW, Layers
+from dfs.mount.lost_versions import is_distant
 from dfs.mount.nodes import Node
 from dfs.mount.packs import Pack
 from dfs.mount.reader import Reader
@@ -171,10 +174,21 @@ class Content:
         which happens before feature level 3. `is_own` marks the reply to a change by this mount. Raise `Conflict` if
         the status is of another file.
         """
-        layers, version = self._layers, version_of(status)
-        if status.inode != layers.base.inode:
+        if status.inode != self.status.inode:
             raise Conflict(f"{status.path!r} has been replaced by another file")
+        is_older = version_of(status) < version_of(self.status) and asked_s >= self.node.changed_s
+        if is_older or is_distant(self.status, status):
+            self.check_lost()
+        return self.take_in(status, asked_s, before, is_own=is_own)
+
+    def take_in(
+        self, status: FileStatus, asked_s: float = NEVER, before: FileStatus | None = None, *, is_own: bool = False
+    ) -> Version:
+        """Do what `update` does, for a status that no restore separates from the base. This makes no request."""
+        layers, version = self._layers, version_of(status)
         with self._lock:
+            if self.is_stale:
+                return NO_VERSION
             base, is_dirty = layers.base, layers.is_dirty
             self._reader.newest_version = max(self._reader.newest_version, status.version)
             is_later = status.ctime_us > base.ctime_us or (
@@ -192,6 +206,24 @@ class Content:
             if version <= version_of(layers.base):
                 self._asked_s = max(self._asked_s, asked_s)
             return NO_VERSION if is_dirty else version
+
+    @property
+    def is_stale(self) -> bool:
+        """Whether a restore of the masters has lost the base."""
+        return self._commit.is_stale
+
+    def check_lost(self) -> None:
+        """Ask the masters whether the base is lost, and become stale if it is."""
+        if not self.is_stale:
+            self._commit.check_lost()
+
+    def require_usable(self) -> None:
+        """Raise `Conflict` if this content is stale."""
+        self._commit.require_usable()
+
+    def resume_stale(self) -> None:
+        """Become stale, for a handle that was so under the previous daemon."""
+        self._commit.is_stale = True
 
     def _may_follow(self) -> bool:
         """Return whether the uncommitted changes mean the same on any base. The caller holds the lock."""
@@ -250,6 +282,7 @@ class Content:
         self.update(file.status, asked_s, before)
         self._nodes.cache(self.node, status_of(file), asked_s)
         with self._lock:
+            self.require_usable()
             self._reader.offer(file, self._layers.base)
         return file
 
@@ -276,6 +309,7 @@ class Content:
             with suppress(*GONE):  # reported below, if stored bytes are needed
                 self._locate(offset, size)
         with self._lock:
+            self.require_usable()
             size = max(0, min(size, layers.dirty.size - offset))
             wanted = [(offset, size)] if size else []
             buffers = self._services.memory.read_buffers  # they are not zeroed
@@ -308,6 +342,7 @@ class Content:
         self._commit_appended()
         self._make_room()
         with self._lock:
+            self.require_usable()
             if self._commit.is_late:
                 self._commit.is_late = False
                 self._layers.journal.save_state()
@@ -341,7 +376,10 @@ class Content:
         layers, commit = self._layers, self._commit
         self._check_size(size)
         self._commit_appended()
+        if layout is not None and is_distant(layers.base, layout.status):
+            self.check_lost()
         with self._lock:
+            self.require_usable()
             is_delayed = not size and layout is not None and self._start_from(layout)
             first = layers.frozen or layers.dirty
             is_retry = commit.emptied is None and size <= first.kept < layers.base.size
@@ -390,6 +428,7 @@ class Content:
             self._make_room()
         while True:
             with self._lock:
+                self.require_usable()
                 has_room = appended.has_room(len(data)) and not self._services.memory.is_full
                 if not layers.has_ranges and (has_room or not appended or appended.is_continued_by(thread)):
                     layers.append(data, request, thread)
@@ -407,6 +446,7 @@ class Content:
     def set_attributes(self, new: NewAttributes) -> None:
         """Change attributes, ordered after all earlier changes. `NOTHING_NEW` changes only the ctime."""
         with self._lock:
+            self.require_usable()
             if (self._layers.is_dirty or self._is_redundant(new)) and not new.xattrs and new != NOTHING_NEW:
                 self._layers.queue(new)
                 return
@@ -443,8 +483,8 @@ class Content:
 
     @property
     def has_failed(self) -> bool:
-        """Whether the last commit has failed."""
-        return self._commit.has_failed
+        """Whether the last commit has failed, or the next one will."""
+        return self._commit.has_failed or self.is_stale
 
     @property
     def losses(self) -> tuple[DfsError, ...]:
@@ -475,6 +515,11 @@ class Content:
             self._commit.is_late = bool(self._layers.written) or not self._commit.is_cut_refused
             self._layers.journal.save_state()
             return self._commit.is_late
+
+    def await_commit(self) -> None:
+        """Wait until no other thread holds the commit lock."""
+        with self._commit.lock:
+            pass
 
     def commit_quietly(self) -> bool:
         """Commit, and return whether that succeeded. After a failure the file stays dirty."""

@@ -79,7 +79,7 @@ current_change: ContextVar[Scope | None] = ContextVar("current_change", default=
 
 
 @contextmanager
-def changing(scope: Scope) -> Iterator[None]:
+def changing(scope: Scope | None) -> Iterator[None]:
     """Attribute this thread's mutations to `scope`. Mutations outside such a block, like lease renewals, change no
     user data and are never fenced."""
     token = current_change.set(scope)

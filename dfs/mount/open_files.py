@@ -137,7 +137,9 @@ class OpenFiles:
         self._background = ThreadPoolExecutor(COMMITTERS, "dfs-mount-commit")
         self._appenders = Appenders(client, chunk_size)
         self._batches = CloseBatches(client, handover, chunk_size)
-        self._services = Services(client, nodes, handover, memory, self._appenders, self._background, chunk_size)
+        self._services = Services(
+            client, nodes, handover, memory, self._appenders, self._background, chunk_size, self._detach
+        )
         self._pages = PageFollower(nodes.freshness, notify)
         self._lock = threading.Lock()  # guards `_contents` and the user counts
         self._files: dict[int, _OpenFile] = {}
@@ -167,9 +169,13 @@ class OpenFiles:
         packs: dict[int, Pack] = {}
         for node, record, note in handles:
             assert note.status is not None, "a directory handle"
-            content = self._contents.get(node) or self._resume(node, note.status, recovered, packs)
+            if note.is_stale:
+                content = Content(self._services, node, note.status, NEVER)
+                content.resume_stale()
+            else:
+                content = self._contents.get(node) or self._resume(node, note.status, recovered, packs)
             content.resume_writers(note.writers)
-            content.update(note.status)
+            content.take_in(note.status)
             content.user_count += 1
             content.is_writable |= note.flags & os.O_ACCMODE != os.O_RDONLY
             content.is_appended |= bool(note.flags & os.O_APPEND)
@@ -396,10 +402,31 @@ class OpenFiles:
                     # The dirty data pins an outdated base version, which would break close-to-open consistency.
                     self._stop_caching(node)
                     status = content.refresh() if content.commit_quietly() else status
-                return content, status, content.update(status, asked_s)
-            except BaseException:
-                self._put(content)
-                raise
+                version = content.update(status, asked_s)
+                if not content.is_stale:
+                    return content, status, version
+            except BaseException as error:
+                if not (content.is_stale and isinstance(error, errors.Conflict)):
+                    self._put(content)
+                    raise
+            self._put(content)
+            content.await_commit()  # the thread that has made it stale holds that lock until it is detached
+            status = None
+
+    def _detach(self, node: Node) -> None:
+        """Leave a stale content to its handles, so that the next open starts from the restored file."""
+        with self._lock:
+            content = self._contents.get(node)
+            if content is None or not content.is_stale:  # its last handle was closed meanwhile
+                return
+            for handle, file in tuple(self._files.items()):
+                if file.content is content:
+                    note = HandleNote(node.id, os.O_RDWR if file.is_writable else 0, content.status, is_stale=True)
+                    file.slot, file.version = self._handover.save_handle(handle, 0, note, file.slot), NO_VERSION
+            del self._contents[node]
+            node.is_open = node.is_uncached = False
+            node.cached_version = node.kernel_version = node.committed_version = NO_VERSION
+        self._pages.drop(node)
 
     def _open_reader(self, node: Node) -> DfsFile:
         asked_s, reader = time.monotonic(), self._client.open_range(node.path, range(0))
@@ -421,8 +448,9 @@ class OpenFiles:
                     return
                 if not content.is_dirty or self._is_closed or not (may_commit or content.keep_for_retry()):
                     content.user_count = 0
-                    node.is_open = node.is_uncached = False
-                    del self._contents[node]
+                    if self._contents.get(node) is content:  # otherwise it is stale
+                        node.is_open = node.is_uncached = False
+                        del self._contents[node]
                     break
                 if not may_commit:
                     self._nodes.hold(node)
@@ -435,7 +463,8 @@ class OpenFiles:
         self._client.adapter.release(node)
 
     def _release(self, _header: k.Header, body: k.Body) -> tuple[bytes, ...]:
-        file = self._files.pop(body[0], None)
+        with self._lock:  # `_detach` must not record the handle again
+            file = self._files.pop(body[0], None)
         if file is not None:
             self._nodes.hold(file.node)  # a FORGET can overtake the commit, and a lookup must still find this node
             try:
@@ -611,6 +640,7 @@ class OpenFiles:
         `is_killing`: clear the set-id bits first.
         """
         if handle is not None:
+            self._file(handle).content.require_usable()
             self._file(handle).content.add_writer(session_of(caller.pid))
             if is_killing:
                 self.drop_privileges(caller, node)
@@ -738,8 +768,14 @@ class OpenFiles:
             return False
         try:
             is_deleted = not self._names.status(content.node).link_count
-        except errors.DfsError as error:
-            is_deleted = isinstance(error, GONE)
+        except GONE:
+            try:
+                content.check_lost()  # the user has not deleted such a file, so its data is saved
+            except errors.DfsError:
+                return False
+            is_deleted = not content.is_stale
+        except errors.DfsError:
+            return False
         if is_deleted := is_deleted and content.user_count == 1:
             content.discard(errors.Conflict("the file was deleted before its changes could be committed"))
         return is_deleted

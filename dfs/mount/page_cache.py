@@ -10,6 +10,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from typing import Final
 
 from dfs.errors import DfsError
@@ -38,7 +39,8 @@ def refresh_pages(content: Content, notify: Callable[[Notification], None] | Non
     node, asked_s = content.node, time.monotonic()
     try:
         version = content.revalidate()
-    except GONE:  # what is cached is all that is left
+    except GONE:  # what is cached is all that is left, unless a restore has lost it
+        content.check_lost()
         node.pages_s = asked_s
         return True
     if not may_keep_pages(node.cached_version, version, is_dirty=False):
@@ -73,6 +75,11 @@ class PageFollower:
             if self._is_due(content.node) and content not in self._running:
                 self._running.add(content)
                 self._threads.submit(self._refresh, content)
+
+    def drop(self, node: Node) -> None:
+        """Drop the pages of a file in the background, because that waits for running reads."""
+        with suppress(RuntimeError):  # after the unmount
+            self._threads.submit(self._notify, k.invalidate_inode(node.id, with_pages=True))
 
     def _is_due(self, node: Node) -> bool:
         is_stale = node.is_open and node.has_pages and not self._freshness.is_content_current(node.pages_s, node)

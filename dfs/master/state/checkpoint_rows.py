@@ -232,6 +232,7 @@ class LineageRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
     changed_ms: int
     base_ms: int
     gaps: tuple[tuple[int, int], ...] = ()
+    skipped: tuple[tuple[int, int], ...] = ()
 
 
 class LineageRows(msgspec.Struct, frozen=True, array_like=True, tag=140):

@@ -21,9 +21,9 @@ from dfs.errors import (
     NotFound,
     Overloaded,
 )
-from dfs.feature_level import LEVEL_ATTRIBUTES, LEVEL_HOLES, LEVEL_KEPT_RANGES, LEVEL_OBJECTS
+from dfs.feature_level import LEVEL_ATTRIBUTES, LEVEL_HOLES, LEVEL_ID_SKIPS, LEVEL_KEPT_RANGES, LEVEL_OBJECTS
 from dfs.ids import ID_SIZE, ChunkHandle, ServerId, allocated_ms, id_text
-from dfs.master.state import extent_tree, file_extents
+from dfs.master.state import extent_tree, file_extents, lineage
 from dfs.master.state import extents as packing
 from dfs.master.state.attributes import Attributes, changed, new_file, with_replication, without_content_xattrs
 from dfs.master.state.chunkmap import CHUNK_LENGTH_MAX
@@ -315,6 +315,9 @@ def append_extents(parts: StateParts, command: m.AppendExtents) -> m.StatReply:
     if file is not None:
         require_expected(command.path, file, command.inode, 0)
         require_content(command.path, file)
+        seen = command.seen if parts.level >= LEVEL_ID_SKIPS else None
+        if seen is not None and ((file.version, file.size) < seen or lineage.is_lost(parts, seen[0])):
+            raise Conflict(f"version {seen[0]} of {shown(command.path)} was lost when the metadata was restored")
     content = check_content(parts, command.chunks, command.extents)
     attributes = new_file(parts.replication, command.attributes) if file is None else file.attributes
     replication, size = attributes.replication, content.size

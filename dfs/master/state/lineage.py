@@ -20,11 +20,12 @@ if TYPE_CHECKING:
     from dfs.master.state.parts import StateParts
 
 IDS_PER_MS: Final = 1000  # ten times the fastest rate of allocation; the result is exact in JSON until the year 2255
-STEP_MIN: Final = 1 << 32
-STEP_MAX: Final = 1 << 40
+SKIP_MIN: Final = 1 << 32
+SKIP_MAX: Final = 1 << 40
 FLOOR_MAX: Final = 1 << 59  # a mount needs the higher bits of a node ID
 NEVER_MS: Final = (1 << 53) - 1
 GAPS_MAX: Final = 32  # the oldest are merged, so that older copies seem to have diverged
+SKIPPED_MAX: Final = 1000  # ranges, one per start of a master; older ones are forgotten
 # Idle clients send these, and they leave nothing that is worth recovering.
 _NOT_CHANGES: Final = frozenset({m.LockFile, m.UnlockFile, m.KeepLocks, m.AcquireDelegation, m.ReturnDelegation})
 
@@ -39,9 +40,10 @@ class Lineage:
         self.changed_ms = row.changed_ms  # the state clock at the last of them
         self.base_ms = row.base_ms  # `changed_ms` of the older copy that this incarnation began with
         self.gaps = row.gaps  # (base_ms, born_ms) of each earlier incarnation, oldest first
+        self.skipped = row.skipped  # the ranges of inode numbers and versions that skips have passed over
 
     def rows(self) -> list[LineageRow]:
-        row = LineageRow(self.first_id, self.change_count, self.changed_ms, self.base_ms, self.gaps)
+        row = LineageRow(self.first_id, self.change_count, self.changed_ms, self.base_ms, self.gaps, self.skipped)
         return [] if row == LineageRow(FIRST_ID, 0, 0, 0) else [row]
 
 
@@ -60,11 +62,17 @@ def record_change(parts: StateParts, command: m.Message) -> None:
 
 
 def skip_identifiers(parts: StateParts, command: SkipIdentifiers) -> m.Done:
-    if not (0 <= command.floor <= FLOOR_MAX and STEP_MIN <= command.step <= STEP_MAX):
+    if not (0 <= command.floor <= FLOOR_MAX and SKIP_MIN <= command.step <= SKIP_MAX):
         raise InvalidArgument(f"cannot skip identifiers to {command.floor} or by {command.step}")
-    highest = _highest_counter(parts)
+    highest, start = _highest_counter(parts), parts.namespace.next_id
     _continue_at(parts, command.floor if command.floor > highest else highest + command.step)
+    parts.lineage.skipped = (*parts.lineage.skipped, (start, parts.namespace.next_id))[-SKIPPED_MAX:]
     return m.Done()
+
+
+def is_lost(parts: StateParts, version: int) -> bool:
+    """Return whether a version that a client has seen was issued by a state that this one has replaced."""
+    return version >= parts.namespace.next_id or any(start <= version < end for start, end in parts.lineage.skipped)
 
 
 def begin_restored(parts: StateParts) -> None:
@@ -73,11 +81,12 @@ def begin_restored(parts: StateParts) -> None:
         parts.lineage.changed_ms = parts.lineage.changed_ms or parts.clock_ms
         end_incarnation(parts, parts.lineage.changed_ms)
     elif parts.namespace.next_id != FIRST_ID:  # older masters cannot apply `SkipIdentifiers`
-        _continue_at(parts, _highest_counter(parts) + STEP_MAX)
+        _continue_at(parts, _highest_counter(parts) + SKIP_MAX)
 
 
 def end_incarnation(parts: StateParts, base_ms: int) -> None:
     """Record that the state lacks the changes after `base_ms`. Call this before `born_ms` is replaced."""
+    parts.locks.forget_all()
     gaps = _gaps(parts, 0) if parts.born_ms else parts.lineage.gaps
     parts.lineage.gaps = ((gaps[0][0], gaps[1][1]), *gaps[2:]) if len(gaps) > GAPS_MAX else gaps
     parts.lineage.base_ms = base_ms

@@ -99,6 +99,10 @@ class LockTable:
         for holder in gone:
             _count_for_key(self._key_holders, holder, -1)
 
+    def forget_all(self) -> None:
+        """Release all locks, in an older copy of the state. Its holders have since taken and released others."""
+        self.forget(*self._holders)
+
     def forget_key(self, key_id: bytes) -> None:
         """Release the locks of all clients of an access key."""
         if key_id in self._key_holders:

@@ -75,6 +75,7 @@ RULES: Final[dict[type[m.Message], Rule]] = {
     m.Locate: _on_path(READ),
     m.LocateFiles: lambda request: [Need(READ, path) for path in request.paths] or [Need(READ)],
     m.TraceExtents: _on_root(READ),
+    m.CheckVersion: _on_root(READ),
     m.LocateMany: _on_path(READ | LIST),
     m.CloseTail: _on_path(ANY),  # readers and appenders seal a tail whose first server is down; no data changes
     # listing

@@ -99,6 +99,7 @@ class HandleNote(msgspec.Struct, array_like=True):
     number: int = -1
     names: tuple[str, ...] = ()
     writers: tuple[int, ...] | None = None  # as in `FileState`, at the time of the open
+    is_stale: bool = False  # a restore has lost the version that it used
 
 
 class LockOwnerNote(msgspec.Struct, array_like=True):

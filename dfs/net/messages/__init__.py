@@ -13,6 +13,7 @@ from dfs.net.messages.compaction import *
 from dfs.net.messages.delegations import *
 from dfs.net.messages.disks import *
 from dfs.net.messages.keys import *
+from dfs.net.messages.lost_versions import *
 from dfs.net.messages.members import *
 from dfs.net.messages.names import *
 from dfs.net.messages.objects import *

@@ -370,6 +370,7 @@ class AppendExtents(Mutation, frozen=True, array_like=True):
     attributes: p.NewAttributes | None = None  # used only if the file is created
     inode: int = 0  # if not 0, fail with `Conflict` or `NotFound` unless the path has this inode
     mtime_ns: int = 0  # the time of the write; 0, or before feature level 3: the time of the commit
+    seen: tuple[int, int] | None = None  # a version and its size; from level 4 on, `Conflict` if a restore lost them
 
 
 @message(0x0208)

@@ -69,6 +69,7 @@ def cases(user: User, d: str, inode: int) -> list[tuple[str, m.Message]]:
         ("l", m.FollowChanges(0, 0, user.session, 0)),
         ("l", m.FindFiles((m.SeenFile("/", (inode,)),))),
         ("r", m.TraceExtents((), ())),
+        ("r", m.CheckVersion(1)),
         ("l", m.KeepOpen((inode,))),
         ("a", m.Allocate(1)),
         ("a", m.KeepWrites(HANDLE, receipt)),

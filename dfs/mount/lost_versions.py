@@ -1,0 +1,38 @@
+"""Tells whether a version of a file was lost when the masters returned to an older copy of their state.
+
+Within one history, the versions of a file only increase, so a lower one proves a loss. A higher one may have been
+written since the restore. The masters then know, because they have skipped all lost numbers.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from dfs.client.core import Core
+from dfs.errors import Conflict
+from dfs.feature_level import LEVEL_ID_SKIPS
+from dfs.mount.status import version_of
+from dfs.net import messages as m
+from dfs.net.parts import FileStatus
+
+# The masters continue far above the lost numbers: by 1,000 for each millisecond of the outage, or by billions.
+DISTANCE_MIN: Final = 10_000
+
+
+def is_distant(seen: FileStatus, later: FileStatus) -> bool:
+    """Return whether a restore may lie between two versions of a file."""
+    return later.version - seen.version >= DISTANCE_MIN
+
+
+def is_lost(core: Core, seen: FileStatus, now: FileStatus | None) -> bool:
+    """Return whether the version `seen` is lost. `now` was requested after it, and is None if the file is gone.
+
+    Requires feature level 3, before which the restore of a snapshot lowers versions too.
+    """
+    if now is not None and not is_distant(seen, now):
+        return version_of(now) < version_of(seen)
+    return core.has_feature_level(LEVEL_ID_SKIPS) and core.ask(m.CheckVersion(seen.version), m.VersionCheck).is_lost
+
+
+def lost_error(path: str) -> Conflict:
+    return Conflict(f"the open version of {path!r} was lost when the metadata was restored; open the file again")
