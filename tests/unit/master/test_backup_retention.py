@@ -13,6 +13,7 @@ from dfs.chunk.backups import backup_path
 from dfs.master.backup.retention import surplus
 from dfs.net import messages as m
 from tests.support.in_process.backups import BackupCluster
+from tests.support.in_process.commands import Dfs
 
 GRACE_S = 600
 
@@ -116,10 +117,12 @@ def test_delete_refuses_what_may_be_a_last_copy_and_reaches_a_server_that_was_do
             client.admin.delete_backup(own.id, force=True)
         with pytest.raises(errors.Conflict, match="may be the last copy"):
             client.admin.delete_backup(lost.id)
+        for options in (["--all"], ["--force"], ["--list", "--verify"], ["--verify", "--all", "--backup", own.id]):
+            assert "--help" in Dfs(client).error("admin", "backup", *options)
         with pytest.raises(errors.NotFound):
             client.admin.delete_backup("1-00000001")
         cluster.chunk_server("c2").intercept = lambda _: False
-        client.admin.delete_backup(lost.id, force=True)
+        Dfs(client)("admin", "backup", "--delete", lost.id, "--force")
         assert [lost in backups for backups in cluster.stored_backups().values()] == [False, True, False]
         cluster.chunk_server("c2").intercept = None
         cluster.pass_time(11)

@@ -14,6 +14,7 @@ from dfs.master.state.backups import NEWER_COPIES_MAX, KeptCopies
 from dfs.master.state.commands import AcceptNewerCopies, KeepNewerCopies
 from dfs.net import messages as m
 from tests.support.in_process.backups import BackupCluster
+from tests.support.in_process.commands import Dfs
 from tests.support.in_process.single_master import Master
 
 GRACE_S = 600
@@ -150,8 +151,9 @@ def test_unreadable_request_counts_as_a_newer_copy(tmp_path: Path) -> None:
         cluster.install(imported(cluster.leader.state))
         (tmp_path / "m2" / REQUEST_FILE).write_text("[[")
         cluster.pass_time(1)
-        (copy,) = accept(cluster)
-        assert "unreadable" in copy.description
+        with cluster.client() as client:
+            assert b"gave up a copy that the unreadable file" in Dfs(client)("admin", "accept-rollback")
+            assert b"nothing to do" in Dfs(client)("admin", "accept-rollback")
 
 
 def test_table_is_bounded_and_survives_checkpoint_and_export() -> None:
