@@ -2,29 +2,12 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import click
 
 from dfs.cli import output
 from dfs.cli.context import Cli
 from dfs.cli.group import Command, json_option, pass_cli
-from dfs.net.messages import BackupFile, BackupStatus
-
-
-def backup_json(status: BackupStatus) -> dict[str, Any]:
-    newest = status.newest
-    return {
-        "state": status.state or "unsupported",
-        "newest": None if newest is None else backup_file_json(newest, list(status.servers)),
-        "age_s": None if newest is None else round(status.age_s, 3),
-        **output.fields(status, "interval_s pinned_size"),
-        "error": status.error or None,
-    }
-
-
-def backup_file_json(backup: BackupFile, servers: list[str]) -> dict[str, Any]:
-    return {**output.fields(backup, "id taken_ms size"), "servers": servers}
+from dfs.health.documents import backup_json
 
 
 @click.command("backup", cls=Command)

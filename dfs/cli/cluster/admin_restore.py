@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 
 from dfs.cli import output
-from dfs.cli.cluster.admin_backup import backup_file_json
 from dfs.cli.cluster.admin_recover import command_lines, command_writer, masters_config, state_text
 from dfs.cli.context import Cli
 from dfs.cli.exit_codes import EXIT_FAILED, LocalError
@@ -22,6 +21,7 @@ from dfs.cli.group import Command, json_option, pass_cli
 from dfs.config import ClusterConfig, MasterConfig, host_of
 from dfs.errors import ConfigError, Conflict, DfsError, InvalidArgument
 from dfs.formatting import shell_quote
+from dfs.health.documents import backup_file_json
 from dfs.net.auth import ClusterKey
 from dfs.net.messages import BackupFile, NewerCopy
 

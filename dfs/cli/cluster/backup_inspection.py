@@ -14,10 +14,11 @@ from dfs.cli.cluster.rehearsal_report import rehearsal_json, rehearsal_lines
 from dfs.cli.context import Cli
 from dfs.client.filesystem import DfsClient
 from dfs.errors import DfsError
+from dfs.health.documents import backup_file_json
 from dfs.local import backup_restore
 from dfs.local.backup_rehearsal import BackupRehearsal, rehearse_backup
 from dfs.net.auth import ClusterKey
-from dfs.net.messages import BackupFile, KeptBackup
+from dfs.net.messages import KeptBackup
 
 LEADER_TIMEOUT_S: Final = 3.0  # without a leader, the list lacks only its last column
 _CHUNKS_TEXT: Final = {
@@ -39,7 +40,7 @@ def list_backups(cli: Cli, *, as_json: bool) -> None:
     known = {kept.backup: kept.chunks for kept in _leaders_view(cli)}
     backups = [(it, found.servers_of(it), known.get(it, "unknown")) for it in found.backups]
     if as_json:
-        output.print_json([{**_file_json(it), "servers": names, "chunks": chunks} for it, names, chunks in backups])
+        output.print_json([{**backup_file_json(it, names), "chunks": chunks} for it, names, chunks in backups])
         return
     rows = [
         (
@@ -91,13 +92,9 @@ def _leaders_view(cli: Cli) -> tuple[KeptBackup, ...]:
         return ()
 
 
-def _file_json(backup: BackupFile) -> dict[str, Any]:
-    return output.fields(backup, "id taken_ms size")
-
-
 def _result_json(result: BackupRehearsal) -> dict[str, Any]:
     return {
-        **_file_json(result.backup),
+        **output.fields(result.backup, "id taken_ms size"),
         "verdict": result.verdict,
         "copies": dict(result.copies),
         "files": None if result.files is None else rehearsal_json(result.files),
