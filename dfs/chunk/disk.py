@@ -290,8 +290,12 @@ class Disk:
 
     def is_nearly_full(self) -> bool:
         """Return whether the masters may soon stop placing chunks here, because the largest one would not fit."""
+        return self.spare_size() < 0
+
+    def spare_size(self) -> int:
+        """Return how many bytes the disk can take before it is nearly full; negative if it already is."""
         space = self.space()
-        return space.free < min(CHUNK_SIZE_MAX, space.capacity // 4)
+        return space.free - min(CHUNK_SIZE_MAX, space.capacity // 4)
 
     def report(self) -> DiskReport:
         space = self.space()

@@ -83,7 +83,7 @@ class DiskDrain:
         if disk.drain is None or not disk.drain.is_counted:
             replicas = self._store.replicas_on(disk)
             report = replace(report, left_count=len(replicas), left_size=sum(it.length for it in replicas))
-        return m.DrainDiskReply(self._name, report, sum({it.device: it.space().free for it in others}.values()))
+        return m.DrainDiskReply(self._name, report, sum({it.device: max(0, it.spare_size()) for it in others}.values()))
 
     def run(self, stop: threading.Event) -> None:
         while not stop.wait(PERIOD_S):
@@ -153,7 +153,8 @@ class DiskDrain:
         progress.is_counted = True
         while waiting and disk.drain is progress and not stop.is_set():
             target = self._emptiest()
-            room, size, batch = 0 if target is None else target.space().free, 0, list[Replica]()
+            room = 0 if target is None else target.spare_size()  # a full disk would make the cluster degraded
+            size, batch = 0, list[Replica]()
             while waiting and size < BATCH_SIZE and len(batch) < BATCH_COUNT_MAX:
                 replica = waiting.popleft()
                 if size + replica.length <= room:
@@ -169,13 +170,13 @@ class DiskDrain:
                 progress.left_size -= sum(replica.length for replica in moved)
         if count := len(unplaced) - unplaced_before:
             raise DiskFull(
-                f"the other disks have no room for {count_text(count, 'replica')}; those of files move to servers that "
-                "have room and lack them, and garbage stays until it is collected"
+                f"the other disks have no room for {count_text(count, 'replica')}, which must move to other servers or "
+                "be collected as garbage; if this persists, add a disk or a server"
             )
 
     def _emptiest(self) -> Disk | None:
         disks = (disk for disk in self._store.data_disks if disk.takes_data())
-        return max(disks, key=lambda disk: disk.space().free, default=None)
+        return max(disks, key=Disk.spare_size, default=None)
 
     # --- backups, tails and the quarantine ----------------------------------------------------------------
 

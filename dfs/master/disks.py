@@ -101,8 +101,8 @@ class DiskAdministration:
         if reply.disk.left_size > reply.room + elsewhere:
             raise errors.Conflict(
                 f"cannot drain disk {reply.disk.path} of chunk server {server.name}: it holds "
-                f"{size_text(reply.disk.left_size)}, but the server's other disks have {size_text(reply.room)} free, "
-                f"and servers that lack these chunks can take {size_text(elsewhere)}; add a disk or a server first"
+                f"{size_text(reply.disk.left_size)}, but the server's other disks can take {size_text(reply.room)}, "
+                f"and servers that lack these chunks {size_text(elsewhere)}; add a disk or a server first"
             )
 
     # --- deleting strays ------------------------------------------------------------------------------------

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import io
 import os
+import re
 import shutil
 import subprocess
 from collections.abc import Iterator
@@ -226,3 +227,35 @@ def test_unmounted_disk_fails_and_a_wiped_server_rejoins_empty(cluster: ClusterU
         for path in ("/before", "/meanwhile", "/after"):
             assert b"".join(client.read(path)) == data
         assert cluster.replicas("c1"), "the server accepts new chunks"
+
+
+def test_disk_is_drained_to_a_smaller_disk_and_to_another_server_despite_a_crash(tmp_path: Path) -> None:
+    settings = {"disk_reserve": "1 MiB", "garbage_grace": "0 s", "replication": "1"}
+    cluster = ClusterUnderTest(tmp_path, masters=1, chunk_servers=2, chunk_size=MIB, settings=settings)
+    old, small, data = disk_of(cluster, "c1"), tmp_path / "small", os.urandom(32 * MIB)
+
+    def restart_with(*directories: Path) -> None:
+        line = f"data_dirs = {', '.join(map(str, directories))}"
+        cluster.config.source.write_text(re.sub("data_dirs = .*", line, cluster.config.source.read_text(), count=1))
+        cluster.restart("c1")
+        cluster.wait_settled()
+
+    small.mkdir()
+    if error_text := run("mount", "-t", "tmpfs", "-o", f"size={8 * MIB}", "tmpfs", str(small)):
+        cluster.close()
+        pytest.skip(f"a tmpfs cannot be mounted here: {error_text}")
+    try:
+        with cluster, cluster.client() as client:
+            client.put(io.BytesIO(data), "/file")
+            restart_with(old, small)
+            plan = client.servers.drain_disk("c1", str(old))
+            assert plan.disk.left_size > plan.room > 0
+            cluster.kill("c1")
+            cluster.start("c1")
+            cluster.wait_settled()
+            wait_until(lambda: servers_named(client, "c1")[0].disks[0].state == "drained", WAIT_S, "the drain")
+            restart_with(small)
+            assert cluster.run_cli("status").stdout.startswith(b"healthy")
+            assert b"".join(client.read("/file")) == data
+    finally:
+        run("umount", "-l", str(small))

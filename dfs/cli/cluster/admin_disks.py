@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import sys
-import time
 from collections.abc import Iterator, Sequence
+from time import sleep
 from typing import Final
 
 import click
@@ -69,7 +69,7 @@ def _work_text(reply: DrainDiskReply) -> str:
     disk = reply.disk
     rest = ", and the rest to other servers" if disk.left_size > reply.room else ""
     replicas = f"{count_text(disk.left_count, 'replica')} ({size_text(disk.left_size)})"
-    return f"{replicas} to move to the server's other disks ({size_text(reply.room)} free){rest}"
+    return f"{replicas} to move to the server's other disks (room for {size_text(reply.room)}){rest}"
 
 
 def _wait_until_drained(servers: ServerAdmin, name: str, reply: DrainDiskReply) -> DrainDiskReply:
@@ -86,7 +86,7 @@ def _wait_until_drained(servers: ServerAdmin, name: str, reply: DrainDiskReply) 
             raise LocalError(f"the draining of {output.display(reply.disk.path)} was cancelled", EXIT_FAILED)
         if reply.disk.is_blocked:
             report("blocked", reply.disk.reason)
-        time.sleep(POLL_INTERVAL_S)
+        sleep(POLL_INTERVAL_S)
         try:
             reply = servers.drain_disk(name, reply.disk.path, is_plan=True)
         except Conflict as error:

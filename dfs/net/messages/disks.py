@@ -35,7 +35,7 @@ class DrainDisk(Message, frozen=True, array_like=True):
 class DrainDiskReply(Message, frozen=True, array_like=True):
     name: str
     disk: DiskReport  # its `left_count` and `left_size` are set in every state
-    room: int  # free bytes on the server's other disks
+    room: int  # bytes that the server's other disks can take
 
 
 @message(0x0A62)

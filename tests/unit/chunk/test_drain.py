@@ -68,7 +68,7 @@ def test_replicas_that_do_not_fit_stay_and_are_offered_to_the_leader(
     monkeypatch.setattr(m, "EVICTING_MAX", 2)
     large = {put(server.store, bytes(5000)).handle for _ in range(3)}
     put(server.store, b"small")
-    server.free[tmp_path / "b"] = 4000
+    server.free[tmp_path / "b"] = free = 10**9 // 4 + 4000  # a quarter of the disk stays free
     server.set_mode(is_draining=True)
     offered = set()
     for _ in range(2):
@@ -76,7 +76,7 @@ def test_replicas_that_do_not_fit_stay_and_are_offered_to_the_leader(
         offered.update(server.drain.evicting)
     assert (report.state, report.left_count, report.is_blocked, offered) == ("draining", 3, True, large)
     assert "no room for 3 replicas" in report.reason
-    assert server.store.space().free == 4000
+    assert server.store.space().free == free
     for handle in large:
         server.store.delete(handle)
     assert (server.run().state, server.drain.evicting) == ("drained", ())
