@@ -56,6 +56,7 @@ from dfs.raft.checkpoint import (
     read_pieces,
     verify_checkpoint,
 )
+from dfs.raft.checksum_child import ChecksumChild
 from tests.support.in_process.masters import FakeChunkServer, MasterTrio
 
 START_MS = 1_750_000_000_000
@@ -234,6 +235,26 @@ def measure_checkpoint(load: Load, directory: CheckpointDirectory) -> Path:
     return path
 
 
+def measure_checksum(load: Load) -> None:
+    """Compute the state checksum in a forked child, as a master does, while applying commands."""
+    child = ChecksumChild()
+    began_s, before = time.perf_counter(), os.times()
+    with measured("checksum: stall by the fork", "50 ms"):
+        child.start(load.state.canonical_dump)
+    longest_s, count = 0.0, 0
+    while (checksum := child.poll()) is None:
+        longest_s = max(longest_s, load.store(f"/during-checksum-{count}"))
+        count += 1
+        time.sleep(0.001)
+    spent_s = time.perf_counter() - began_s
+    child.close()
+    if not checksum:
+        raise SystemExit("the checksum failed")
+    cpu_s = sum(os.times()[2:4]) - sum(before[2:4])
+    print_result("checksum: computed after", f"{spent_s:.1f} s, {cpu_s:.1f} s of CPU time")
+    print_result("checksum: slowest commit meanwhile", ms(longest_s), "50 ms")
+
+
 def measure_restart(path: Path) -> MasterState:
     before = resident_bytes()
     began_s = time.perf_counter()
@@ -367,6 +388,7 @@ def measure_state(files: int, per_directory: int, directory: Path) -> None:
     load = measure_memory(files, per_directory)
     measure_walks(load)
     measure_checkpoint(load, CheckpointDirectory(directory, fsync=True))
+    measure_checksum(load)
     measure_commands(load)
     measure_garbage(load)
 

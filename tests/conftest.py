@@ -50,6 +50,7 @@ LONG = (
     "tests/integration/test_self_healing.py",
     "tests/integration/test_settled.py",
     "tests/integration/test_stale_reads.py",
+    "tests/unit/master/state/test_canonical.py::test_checksum_does_not_depend_on_loaded",
     "tests/unit/master/state/test_inodes.py::test_every_step_",
     "tests/unit/master/state/test_model.py",
     "tests/unit/raft/test_stock.py",

@@ -9,9 +9,10 @@ from dataclasses import dataclass
 from typing import BinaryIO
 
 from dfs.client.rpc.masters import Caller
+from dfs.client.verification import MasterChecksum, compare_masters
 from dfs.clock import Deadline
 from dfs.errors import ConnectionFailed, DeadlineExceeded, DfsError, InvalidArgument, NoQuorum, NotLeader, Unsupported
-from dfs.feature_level import LEVEL_MEMBERS
+from dfs.feature_level import LEVEL_MEMBERS, LEVEL_STATE_CHECKSUMS
 from dfs.net import messages as m
 from dfs.net.parts import CheckpointStatus, MasterStatus
 
@@ -81,6 +82,17 @@ class ClusterAdmin(Caller):
             elif answer is not None:
                 found.append(MasterAnswer(address, answer.master, None, listed.get(address)))
         return found
+
+    def verify_masters(self, *, wait_s: float = CHANGE_WAIT_S) -> list[MasterChecksum]:
+        """Have all masters compute the checksum of their state at the same log index, and return the results.
+
+        A master that differs from a quorum stops serving. One that has no result after `wait_s` is `unchecked`.
+        """
+        if not self._has_feature_level(LEVEL_STATE_CHECKSUMS):
+            raise Unsupported("the cluster's feature level is too low for this; run `dfs admin finish-upgrade`")
+        return compare_masters(
+            lambda: self._ask(m.VerifyMasters(), m.VerifyMastersReply).index, self.masters, Deadline.after(wait_s)
+        )
 
     def members(self) -> m.MemberList | None:
         """Return the names and addresses of the masters; None if no master replies or all run an older version."""

@@ -9,27 +9,25 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import gc
 import os
 import pickle
 import signal
 import socket
 import subprocess
 import sys
-import warnings
 from collections.abc import AsyncIterator, Callable, Iterable
 from dataclasses import replace
 from pathlib import Path
-from typing import Final, NoReturn
+from typing import Final
 
 from dfs.errors import NotLeader
 from dfs.master.leadership import Leadership
+from dfs.raft.forks import fork_child
 from dfs.system.child_frames import DATA, FINISHED, HEAD, ChildFailed, content_of, cut_short, send_failure, send_frame
 
 __all__ = ["Child", "ChildFailed", "fork_state", "start_worker"]
 
 LEADERSHIP_POLL_S: Final = 0.1
-NICENESS: Final = 10
 _PACKAGE_PARENT: Final = str(Path(__file__).resolve().parents[2])
 
 
@@ -87,11 +85,7 @@ async def fork_state(leadership: Leadership | None, produce: Callable[[], Iterab
     """
     ours, theirs = socket.socketpair()
     with ours, theirs:
-        with warnings.catch_warnings():  # Python 3.12+ warns about fork with threads; the child uses none of them
-            warnings.simplefilter("ignore", DeprecationWarning)
-            pid = os.fork()
-        if not pid:
-            _run_fork(theirs, produce)
+        pid = fork_child(lambda: _send_items(theirs, produce), keep=theirs.fileno())
         theirs.close()
         async with _supervised(leadership, ours, lambda: _kill(pid), lambda: _reap(pid)) as child:
             yield child
@@ -153,20 +147,11 @@ def _reap(pid: int) -> None:
         os.waitpid(pid, 0)
 
 
-def _run_fork(connection: socket.socket, produce: Callable[[], Iterable[bytes]]) -> NoReturn:
-    """In the forked child, send the items of `produce` and exit. If the master dies, the next send fails."""
+def _send_items(connection: socket.socket, produce: Callable[[], Iterable[bytes]]) -> None:
+    """In the forked child, send the items of `produce`. If the master dies, the next send fails."""
     try:
-        gc.disable()
-        signal.set_wakeup_fd(-1)
-        for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
-            signal.signal(number, signal.SIG_DFL)
-        os.closerange(3, connection.fileno())  # an inherited listening socket would keep the master's port bound
-        os.closerange(connection.fileno() + 1, min(os.sysconf("SC_OPEN_MAX"), 1 << 20))
-        os.nice(NICENESS)
         for item in produce():
             send_frame(connection, DATA, item)
         send_frame(connection, FINISHED)
     except Exception as error:  # noqa: BLE001 - reported to the master
         send_failure(connection, error)
-    finally:
-        os._exit(0)

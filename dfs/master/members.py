@@ -1,4 +1,4 @@
-"""The handler of requests that add, remove and move masters. The rules are in dfs.raft.change_plan."""
+"""The handler of requests that add, remove, move and compare masters. The rules are in dfs.raft."""
 
 from __future__ import annotations
 
@@ -54,6 +54,14 @@ class MemberAdministration:
         if not waiting_for:
             log.info("members_changed", action=change.action, master=change.name, asked_by=context.peer)
         return m.ChangeMembersReply(waiting_for, masters)
+
+    async def verify(self, _message: m.VerifyMasters, context: RequestContext) -> m.Message:
+        """Start a comparison of the masters' states."""
+        await self._leadership.barrier(context.deadline)
+        try:
+            return m.VerifyMastersReply(self._log.begin_comparison())
+        except NotLeader:
+            raise self._leadership.refusal() from None
 
     async def _check_config_file(self, change: MemberChange) -> None:
         """Refuse a second master while the first one's cluster.ini lists no other.

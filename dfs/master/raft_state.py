@@ -90,6 +90,7 @@ from dfs.master.state import (
 from dfs.master.state.attributes import check_new, xattrs_size
 from dfs.master.state.authorization import authorize, valid_key
 from dfs.master.state.backups import Backups, KeptCopies
+from dfs.master.state.canonical import canonical_dump
 from dfs.master.state.checkpoint import Loader
 from dfs.master.state.chunkmap import ChunkMap
 from dfs.master.state.confinement import Subtree, places_of
@@ -449,6 +450,10 @@ class MasterState:
                     "a command was applied during a dump; dump in a forked child or without interruption"
                 )
 
+    def canonical_dump(self) -> Iterator[bytes]:
+        """Serialize the state for a checksum. No command may be applied meanwhile."""
+        return canonical_dump(self._parts)
+
     def load(self, pieces: Iterable[bytes]) -> None:
         """Replace the state with a checkpoint.
 
@@ -465,7 +470,7 @@ class MasterState:
 
         `pieces` is consumed lazily. The effects of commands applied meanwhile are discarded by `StateLoading.install`.
         """
-        return StateLoading(pieces, self._exchange)
+        return StateLoading(pieces, self._exchange, self.history)
 
     def _exchange(self, parts: StateParts) -> StateParts:
         old, self._parts = self._parts, parts
@@ -942,7 +947,10 @@ class StateLoading:
     To cancel the load, drop this object. `exchange` installs the new state and returns the old one.
     """
 
-    def __init__(self, pieces: Iterable[bytes], exchange: Callable[[StateParts], StateParts]) -> None:
+    def __init__(
+        self, pieces: Iterable[bytes], exchange: Callable[[StateParts], StateParts], current: history.History
+    ) -> None:
+        self._current = current
         self._loader = Loader()
         self._pieces = iter(pieces)
         self._exchange = exchange
@@ -962,6 +970,12 @@ class StateLoading:
             self._parts = self._loader.finish()
             return True
         return next(self._remains, self) is self
+
+    @property
+    def loses_changes(self) -> bool:
+        """Whether the loaded state lacks the current state's last history mark, and so does not descend from it."""
+        mark = self._current.last
+        return self._parts is not None and mark is not None and mark not in self._parts.history
 
     def install(self) -> None:
         """Atomically replace the current state with the loaded one."""

@@ -184,6 +184,7 @@ class MasterService:
 
     def _make_handlers(self, admin: MasterAdmin) -> dict[type[m.Message], Handler]:
         """Return the table from message type to handler."""
+        members = MemberAdministration(self.state, self.leadership, self.replicated, self._key)
         return {
             m.Ping: self._ping,
             m.GetMasterStatus: self._master_status,
@@ -197,7 +198,8 @@ class MasterService:
             m.Heartbeat: lambda message, _: self.reports.heartbeat(message),
             m.ChunkReport: lambda message, context: self.reports.report(message, context.deadline),
             m.TransferLeadership: admin.transfer,
-            m.ChangeMembers: MemberAdministration(self.state, self.leadership, self.replicated, self._key).change,
+            m.ChangeMembers: members.change,
+            m.VerifyMasters: members.verify,
             m.WriteCheckpoint: lambda message, context: self.backups.checkpoint(message, context, admin.write),
             m.TakeBackup: self.backups.take_now,
             m.KeepExport: self.backups.keep_export,
@@ -398,7 +400,7 @@ class MasterService:
 
     def own_status(self) -> MasterStatus:
         status, (capacity, free) = self.leadership.status(), disk_space(self._config, self.name)
-        uptime_s = self._clock.monotonic() - self._began_s
+        uptime_s, checksums = self._clock.monotonic() - self._began_s, self.replicated.checksum_status
         checkpoint, stale_s = self.replicated.checkpoint_file(), self.replicated.staleness_s()
         return MasterStatus(
             self.name,
@@ -420,6 +422,10 @@ class MasterService:
             excluded=status.excluded,
             disk_capacity=capacity,
             disk_free=free,
+            checksum_index=checksums.index,
+            checksum=checksums.checksum,
+            checksum_pending=checksums.pending_index,
+            checksum_dispute=checksums.dispute,
         )
 
     # --- reads --------------------------------------------------------------------------------------------

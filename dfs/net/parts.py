@@ -387,6 +387,10 @@ class MasterStatus(Part, frozen=True, array_like=True):
     excluded: str = ""  # why it serves nothing, if its origin or state checksum differs from the other masters'
     disk_capacity: int = 0  # of the disk that holds its data directory; 0 if unknown
     disk_free: int = 0
+    checksum_index: int = 0  # log index of its latest state checksum, 0 when there is none
+    checksum: str = ""
+    checksum_pending: int = 0  # log index of the checksum that it is computing, 0 when there is none
+    checksum_dispute: str = ""  # set if the masters' checksums differ and no quorum agrees
 
 
 class BalanceStatus(Part, frozen=True, array_like=True):

@@ -28,6 +28,10 @@ A read appends nothing: the leader confirms its leadership with a ReadIndex roun
 In addition, `membership` keeps a master with an empty disk from voting, `identity` tracks the disk of each master,
 `records` defines the journal's file format, and `offline` reads the data directory of a stopped master.
 
+Agreement on the state: `origin` and `origin_guard` keep masters apart that were restored from different states.
+`checksums`, `checksum_plan` and `checksum_child` compare the states periodically. `superseded` keeps a copy of a log
+that a leader overwrites.
+
 Membership changes: `configuration` is the log entry, `change_plan` holds the rules, `reconfiguration` runs them on the
 leader, and `peers` decides which masters to dial and accept.
 """

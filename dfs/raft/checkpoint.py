@@ -13,15 +13,12 @@ whole file has been verified.
 from __future__ import annotations
 
 import contextlib
-import errno
-import gc
 import hashlib
 import os
 import re
 import signal
 import struct
 import time
-import warnings
 from collections.abc import Callable, Generator, Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -33,9 +30,10 @@ from dfs.checksum import crc32c
 from dfs.errors import StorageCorrupt
 from dfs.log import get_logger
 from dfs.raft.configuration import Configuration
+from dfs.raft.forks import EXIT_NOT_OS, check_parent, fork_child, while_child_of
 from dfs.raft.journal import CHECKPOINTS, make_directory, sync_directory
 from dfs.raft.records import Entry
-from dfs.raft.replicated_log import CheckpointFile, IncrementalLoader, Loading, StateMachine
+from dfs.raft.replicated_log import CheckedLoading, CheckpointFile, IncrementalLoader, Loading, StateMachine
 
 MAGIC = b"DFScp\r\n\x01"  # the last byte is the format version
 FRAME_SIZE_MAX = 64 * 1024 * 1024  # bytes; a state machine must dump its state in smaller pieces
@@ -47,7 +45,6 @@ _DIGEST_SIZE = 32
 _FRAME = struct.Struct("<II")  # size, crc
 _TRAILER = 0xFFFFFFFF  # value of the size field that marks the trailer
 _FILE_NAME = re.compile(r"checkpoint-(\d{20})\.dfs")
-_EXIT_NOT_OS = 120  # exit status of the child after any failure but an OSError, for which it exits with the errno
 
 _log = get_logger(__name__)
 
@@ -203,12 +200,7 @@ class CheckpointDirectory:
 
 
 class CheckpointWriter:
-    """A writer of one checkpoint at a time, using a forked child that sees the state as of the fork.
-
-    The child closes inherited descriptors, since an open listening socket would keep the port bound after the master
-    is killed. It does not use the event loop, does not log (another thread may have held the logging lock at the fork)
-    and exits with `os._exit`.
-    """
+    """A writer of one checkpoint at a time, using a forked child that sees the state as of the fork."""
 
     def __init__(self, directory: CheckpointDirectory) -> None:
         self._directory = directory
@@ -228,13 +220,14 @@ class CheckpointWriter:
         self._begun_s = time.monotonic()
         self._deadline_s = self._begun_s + WRITE_TIMEOUT_S
         parent = os.getpid()
-        with warnings.catch_warnings():  # Python 3.12+ warns about fork with threads; the child uses none of them
-            warnings.simplefilter("ignore", DeprecationWarning)
-            child = os.fork()
-        if child:
-            self._child = child
-        else:
-            _run_child(self._directory, head, dump, parent)
+        self._child = fork_child(lambda: self._write(head, dump, parent))
+
+    def _write(self, head: CheckpointHead, dump: Callable[[], Iterator[bytes]], parent: int) -> None:
+        """In the forked child, write the checkpoint and rename it into place."""
+        draft = self._draft(head.index)
+        write_checkpoint(draft, head, while_child_of(parent, dump()), fsync=self._directory.fsync)
+        check_parent(parent)  # after a restart of the master, the temporary file may belong to its new child
+        self._directory.publish(draft, head.index)
 
     def poll(self) -> bool | None:
         """Return True (once) if the checkpoint completed, False (once) if it failed, and None otherwise."""
@@ -255,7 +248,7 @@ class CheckpointWriter:
             CHECKPOINTS.observe(time.monotonic() - self._begun_s)
         else:
             code = os.waitstatus_to_exitcode(status)
-            why = os.strerror(code) if 0 < code < _EXIT_NOT_OS else f"exit status {code}"
+            why = os.strerror(code) if 0 < code < EXIT_NOT_OS else f"exit status {code}"
             _log.error("checkpoint_failed", index=self.index, folder=str(self._directory.root), why=why)
         return not status
 
@@ -270,41 +263,6 @@ class CheckpointWriter:
 
     def _draft(self, index: int) -> Path:
         return self._directory.root / f"checkpoint-{index:020d}.tmp"
-
-
-def _run_child(
-    directory: CheckpointDirectory, head: CheckpointHead, dump: Callable[[], Iterator[bytes]], parent: int
-) -> None:
-    """In the forked child process, write the checkpoint, rename it into place and exit."""
-    status = _EXIT_NOT_OS
-    try:
-        signal.set_wakeup_fd(-1)
-        for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
-            signal.signal(number, signal.SIG_DFL)
-        os.closerange(3, min(os.sysconf("SC_OPEN_MAX"), 1 << 20))
-        gc.disable()
-        os.nice(10)
-        draft = directory.root / f"checkpoint-{head.index:020d}.tmp"
-        write_checkpoint(draft, head, _while_child_of(parent, dump()), fsync=directory.fsync)
-        _check_parent(parent)  # after a restart of the master, the temporary file may belong to its new child
-        directory.publish(draft, head.index)
-        status = 0
-    except OSError as error:
-        status = min(error.errno or _EXIT_NOT_OS, _EXIT_NOT_OS)
-    finally:
-        os._exit(status)
-
-
-def _while_child_of(parent: int, pieces: Iterable[bytes]) -> Iterator[bytes]:
-    """Yield the serialized state, but raise once the parent process has exited, so that the child stops too."""
-    for piece in pieces:
-        _check_parent(parent)
-        yield piece
-
-
-def _check_parent(parent: int) -> None:
-    if os.getppid() != parent:
-        raise OSError(errno.ESRCH, "the master has exited")
 
 
 @dataclass(frozen=True, slots=True)
@@ -388,6 +346,11 @@ class Installation:
             self.loading = machine.begin_load(self._pieces)
         else:
             self.loading = _SingleStepLoading(machine.load, self._pieces)
+
+    @property
+    def loses_changes(self) -> bool:
+        """Whether the loaded state is known to lack changes of the current one, which Raft itself rules out."""
+        return isinstance(self.loading, CheckedLoading) and self.loading.loses_changes
 
     def close(self) -> None:
         """Stop loading the received checkpoint."""

@@ -43,6 +43,7 @@ from dfs.raft.library_storage import LibraryCheckpoints, LibraryJournal
 from dfs.raft.progress import Progress
 from dfs.raft.records import RECOVERY_ADVICE, Entry
 from dfs.raft.replicated_log import (
+    CHECKSUM,
     NOTHING,
     Loading,
     StateMachine,
@@ -165,6 +166,9 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
         self.name, self.journal = name, journal
         self.configurations = ConfigurationHistory(Configuration(0, tuple(map(Member, (name, *peers)))))
         self.on_configuration: Callable[[], None] = lambda: None  # a configuration took effect or was committed
+        self.on_checksum_entry: Callable[[int], None] = lambda _index: None  # the state is that of this log index
+        # Log entries or the state are about to be discarded; the argument is True if changes are known to be lost.
+        self.before_discard: Callable[[bool], None] = lambda _is_loss: None
         self._in_use = self.configurations.latest
         self.is_voter = True
         self.other_voters: tuple[str, ...] = tuple(peers)
@@ -278,10 +282,14 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
         return peer in self._nodes
 
     def append_configuration(self, configuration: Configuration) -> None:
-        """Append a configuration on the leader. It bypasses the command queue, so that it takes effect at once."""
+        self.append(encode_configuration(configuration))
+
+    def append(self, entry: bytes) -> int:
+        """Append an entry on the leader and return its index. It bypasses the command queue, so it is there at once."""
         self._check_running()
-        assert self.is_leader, "only the leader changes the configuration"
-        self._SyncObj__raftLog.add(encode_configuration(configuration), self.journal.last_index + 1, self.journal.term)
+        assert self.is_leader, "only the leader appends entries"
+        self._SyncObj__raftLog.add(entry, self.journal.last_index + 1, self.journal.term)
+        return self.journal.last_index
 
     def use_configuration(self) -> None:
         """Give the library the voters and learners of the latest configuration in the log."""
@@ -618,6 +626,8 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
         self._replay.reach(self.applied_index - self._replay_from)
         if command.startswith(CONFIGURATION):
             self.on_configuration()
+        elif command == CHECKSUM:
+            self.on_checksum_entry(self.applied_index + 1)
         try:
             return apply_entry(self.machine, command, self.applied_index + 1)
         except DfsError as error:  # continuing would make the masters diverge
@@ -674,6 +684,7 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
         if self.is_leader or not self._is_new(installation.head):
             return
         self.checkpoints.writer.stop()
+        self.before_discard(installation.loses_changes)
         directory = self.checkpoints.directory
         try:
             directory.publish(installation.draft, installation.head.index)

@@ -169,7 +169,7 @@ class Journal:
         self._is_stopped = False
         self._failure: DfsError | None = None
         self._queue: queue.SimpleQueue[_Batch | _Release | _MarkDue | None] = queue.SimpleQueue()
-        self._disk = threading.Lock()  # held by the writing thread; the event loop thread never blocks on it
+        self._disk = threading.Lock()  # held by the writing thread; the event loop blocks on it only in `paused`
         self._is_disk_broken = False  # a write or fsync has failed; protected by the lock
         self._sync_latency_s = _INITIAL_LATENCY_S  # moving average of the fdatasync latency
         self._writer: threading.Thread | None = None
@@ -392,6 +392,10 @@ class Journal:
             self._is_writing = True
             self._queue.put(batch)
         return False
+
+    def paused(self) -> contextlib.AbstractContextManager[bool]:
+        """Return a context in which the writer thread leaves the segment files alone. Entering it may block."""
+        return self._disk
 
     @property
     def is_disk_fast(self) -> bool:

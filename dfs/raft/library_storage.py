@@ -34,6 +34,8 @@ class LibraryJournal:
             self._engine.use_configuration()
 
     def deleteEntriesFrom(self, position: int) -> None:
+        if position < len(self._journal.entries):
+            self._engine.before_discard(False)
         self._journal.truncate_from(position)
         self._engine.configurations.truncate(self._journal.last_index + 1)
         self._engine.use_configuration()

@@ -26,7 +26,7 @@ from dfs.raft.configuration import Configuration
 from dfs.raft.engine import LEADER, ROLES
 from dfs.raft.node import RaftNode
 from dfs.raft.reconfiguration import Reconfiguration
-from dfs.raft.replicated_log import CheckpointFile, LogStatus, StateMachine, Waiter
+from dfs.raft.replicated_log import CheckpointFile, ChecksumStatus, LogStatus, StateMachine, Waiter
 from dfs.raft.rounds import Round, StalenessBound
 from dfs.raft.wire import AgeQuery, AgeReply, ReadRound
 
@@ -171,6 +171,18 @@ class RaftLog:
         if not self.is_leader:
             raise self._not_leader()
         await self.node.hand_over(target, timeout_s)
+
+    def begin_comparison(self) -> int:
+        if not self.is_leader:
+            raise self._not_leader()
+        if self.node.is_handing_over:
+            raise Overloaded(f"master {self.node.name} is transferring leadership; try again in a moment")
+        self.node.wake()
+        return self.node.filter.checksums.begin_round()
+
+    @property
+    def checksum_status(self) -> ChecksumStatus:
+        return self.node.filter.checksums.status if self.node.is_open else ChecksumStatus()
 
     @property
     def configuration(self) -> Configuration | None:
@@ -519,7 +531,8 @@ class RaftLog:
 
     def status(self) -> LogStatus:
         if not self.node.is_running:
-            return LogStatus("stopped" if self.node.removed_by is None else "removed", 0, 0, 0, None)
+            role = "stopped" if self.node.removed_by is None else "removed"
+            return LogStatus(role, 0, 0, 0, None, self.node.excluded)
         engine = self.node.engine
         leader = engine.leader_name
         if not engine.is_leader and time.monotonic() - engine.leader_seen_at_s > 2 * self.node.timeouts_s[1]:

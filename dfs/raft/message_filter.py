@@ -25,6 +25,7 @@ from dfs.errors import DfsError, InternalError, ProtocolError, StorageCorrupt
 from dfs.feature_level import LEVEL, LEVEL_FIRST
 from dfs.log import get_logger
 from dfs.raft import wire as w
+from dfs.raft.checksums import StateChecksums
 from dfs.raft.engine import Engine, EngineStopped
 from dfs.raft.identity import Identity
 from dfs.raft.journal import INLINE_SYNC_S, disk_error
@@ -36,7 +37,7 @@ from dfs.raft.replicated_log import out_of_memory
 from dfs.raft.transport import RaftTransport
 
 # These are handled even before this master has joined.
-_ALWAYS_HANDLED = (w.JoinQuery, w.JoinConfiguration, w.JoinReply, w.Ping, w.Refused, w.OriginUpdate)
+_ALWAYS_HANDLED = (w.JoinQuery, w.JoinConfiguration, w.JoinReply, w.Ping, w.Refused, w.OriginUpdate, w.StateChecksum)
 _log = get_logger(__name__)
 
 
@@ -59,6 +60,7 @@ class MessageFilter:
         self._membership, self._identity = membership, identity
         self.peers = Peers(engine, transport, membership, identity)
         self.origins = OriginGuard(engine, transport, membership, self.peers, self.introduction)
+        self.checksums = StateChecksums(engine, transport)
         self._introductions = self.peers.introductions
         self._journal = engine.journal
         self._run, self._begun = membership.round, (engine.journal.term, engine.journal.last_index)
@@ -86,6 +88,7 @@ class MessageFilter:
             w.Ping: lambda _peer, _message: None,
             w.Refused: self._refused,
             w.OriginUpdate: self._origin_update,
+            w.StateChecksum: self.checksums.received,
         }
 
     # --- transport callbacks ---------------------------------------------------------------------------------
@@ -168,6 +171,7 @@ class MessageFilter:
                 self._drop_replaced()
         self._reset_floors[peer] = self._engine.serials[peer]
         self._engine.peer_connected(peer)
+        self.checksums.link_made(peer)
 
     def _record_disk(self, peer: str) -> None:
         if peer in self._introductions:
@@ -201,6 +205,7 @@ class MessageFilter:
         for standings in self.peers.surveys.values():
             standings.pop(peer, None)
         self._engine.peer_lost(peer)
+        self.checksums.link_lost()
         self._held = [(other, reply) for other, reply in self._held if other != peer]
 
     def received(self, peer: str, message: w.RaftMessage) -> None:

@@ -22,6 +22,7 @@ from dfs.feature_level import LEVEL_FIRST
 from dfs.log import get_logger
 from dfs.net.auth import ClusterKey
 from dfs.raft.checkpoint import CheckpointDirectory
+from dfs.raft.checksums import load_exclusion, save_exclusion
 from dfs.raft.configuration import FIRST_CHANGE, Configuration
 from dfs.raft.engine import LEADER, ROLES, Engine, EngineStopped
 from dfs.raft.identity import FILE as IDENTITY_FILE
@@ -30,9 +31,10 @@ from dfs.raft.journal import Journal, disk_error, make_directory, sync_files
 from dfs.raft.membership import Membership
 from dfs.raft.message_filter import FilterOwner, MessageFilter
 from dfs.raft.offline import read_configuration
-from dfs.raft.records import handle_of, is_copy
+from dfs.raft.records import RECOVER, handle_of, is_copy
 from dfs.raft.replicated_log import CheckpointFile, StateMachine, out_of_memory
 from dfs.raft.rounds import Round
+from dfs.raft.superseded import keep_superseded
 from dfs.raft.transport import RaftTransport
 from dfs.raft.wire import JoinQuery, PreVote, TakeOver
 
@@ -96,6 +98,8 @@ class RaftNode:
         self.name, self.peers = name, dict(peers)
         self.is_solo = len(peers) == 1  # this master is the only voter
         self.removed_by: Configuration | None = None  # the configuration that excludes this master
+        self.excluded = ""  # why this master serves nothing, if its state checksum differed from a quorum's
+        self._is_log_doubtful = False  # it started without a vote, but with a log that no leader has matched yet
         self._other_voters = tuple(peer for peer in peers if peer != name)
         self.is_running = False
         self.failure: DfsError | None = None
@@ -156,6 +160,12 @@ class RaftNode:
             self.filter = MessageFilter(self.engine, self.transport, self._user, self.membership, self.identity)
             self._adopt_configuration()
             journal.attach(self.loop.call_soon_threadsafe, self._journal_synced, self._stop_failed)
+            self.filter.checksums.on_outvoted, self.engine.before_discard = self._exclude, self._keep_doubtful_log
+            self._is_log_doubtful = not self.membership.is_member and journal.last_index > 1
+            self.excluded = load_exclusion(self._directory)
+            if self.excluded:
+                _log.error("master_excluded", node=self.name, why=self.excluded)
+                return
             await self.transport.start(self.filter, journal, self.messages_handled)
         except OSError as error:
             self._release(journal)
@@ -230,6 +240,34 @@ class RaftNode:
         self.transport.close()
         self.engine.stop()
 
+    def _exclude(self, why: str) -> None:
+        """Leave the Raft group, because the state differs from a quorum's. The process keeps reporting its status."""
+        self.excluded = why
+        self._halt("the state of this master differs from that of the others")
+        _log.error("master_excluded", node=self.name, why=why)
+        self.transport.close()
+        self.engine.stop()
+        try:
+            save_exclusion(self._directory, why, fsync=self._fsync)
+        except OSError as error:
+            self._stop_failed(disk_error(error, self._directory, "recording the exclusion of this master"))
+
+    def _keep_doubtful_log(self, is_loss: bool) -> None:
+        """Before the leader overwrites the log or the state, keep a copy if they may hold the only copy of a change.
+
+        Raft guarantees that a voting master loses no committed entry, but not if disks were copied or rolled back.
+        """
+        if not (is_loss or self._is_log_doubtful):
+            return
+        try:
+            with self.journal.paused():
+                kept = keep_superseded(self._directory, fsync=self._fsync)
+        except OSError as error:
+            self.engine.fail(disk_error(error, self._directory, "keeping a copy of the log"))
+        self._is_log_doubtful = False
+        why = f"the leader overwrites a log that may hold changes that it lacks; before you remove the copy, {RECOVER}"
+        _log.warning("log_superseded", node=self.name, folder=str(kept), why=why)
+
     def _lock_directory(self) -> int:
         """Lock the directory, since two processes writing the same journal would corrupt it."""
         try:
@@ -282,6 +320,7 @@ class RaftNode:
         self.is_running = False
         if self._timer is not None:
             self._timer.cancel()
+        self.filter.checksums.close()
         self._user.halted(why, was_leader=was_leader)
 
     def _stop_failed(self, error: DfsError) -> None:
@@ -387,6 +426,9 @@ class RaftNode:
         now = self._timers_run_at_s = time.monotonic()
         self._schedule_timers(self.heartbeat_s)  # first, so that an exception below does not stop the timers
         engine, interval_s = self.engine, self.heartbeat_s
+        self._compare_states(now)
+        if self.excluded:
+            return
         if not self.membership.is_member:
             self._join(now)
             interval_s = JOIN_TICK_S
@@ -405,6 +447,12 @@ class RaftNode:
         else:
             self.transport.flush()
 
+    def _compare_states(self, now_s: float) -> None:
+        checksums = self.filter.checksums
+        checksums.run_timers(now_s)
+        if self.is_leader and not self.is_handing_over and checksums.is_round_due(now_s):
+            checksums.begin_round()
+
     def _schedule_timers(self, wait_s: float) -> None:
         if self._timer is not None:
             self._timer.cancel()
@@ -415,7 +463,7 @@ class RaftNode:
         if self.is_running:
             if self.engine.leader_seen_at_s - self._timers_run_at_s >= 0.9 * self.heartbeat_s:
                 self._run_timers()
-            if not self.journal.flush():
+            if not (self.excluded or self.journal.flush()):
                 self._send_and_schedule()
 
     def _send_and_schedule(self) -> None:
@@ -458,7 +506,7 @@ class RaftNode:
                 if is_founder:
                     self.filter.origins.forget()
                 membership.admit()
-                self.identity.is_member = True
+                self.identity.is_member, self._is_log_doubtful = True, False
             except OSError as error:
                 self._stop_failed(disk_error(error, self._directory, "recording the membership"))
                 return

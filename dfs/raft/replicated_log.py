@@ -45,6 +45,14 @@ class TimedState(Protocol):
     def clock_ms(self) -> int: ...
 
 
+@runtime_checkable
+class ComparableState(Protocol):
+    """A state machine whose copies on the masters can be compared (dfs.raft.checksums)."""
+
+    def canonical_dump(self) -> Iterator[bytes]:
+        """Yield bytes that depend only on the commands applied, whatever checkpoints were loaded in between."""
+
+
 class Loading(Protocol):
     """An incremental load of a new state, during which the state machine keeps serving its current state."""
 
@@ -56,11 +64,33 @@ class Loading(Protocol):
 
 
 @runtime_checkable
+class CheckedLoading(Protocol):
+    """A `Loading` that can tell, before `install`, whether the new state descends from the current one."""
+
+    @property
+    def loses_changes(self) -> bool: ...
+
+
+@runtime_checkable
 class IncrementalLoader(Protocol):
     """A state machine that loads incrementally, because a blocking load would make the master appear dead."""
 
     def begin_load(self, pieces: Iterable[bytes]) -> Loading:
         """Start loading a checkpoint in short steps, each of which consumes part of the serialized state."""
+
+
+@dataclass(frozen=True, slots=True)
+class ChecksumStatus:
+    """A master's latest state `checksum` and its log `index`; 0 if it has none.
+
+    `pending_index` is the log index of the checksum that is being computed, or 0. `dispute` describes checksums that
+    differ although no quorum agrees.
+    """
+
+    index: int = 0
+    checksum: str = ""
+    pending_index: int = 0
+    dispute: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -152,6 +182,15 @@ class ReplicatedLog(Protocol):
 
     def status(self) -> LogStatus: ...
 
+    @property
+    def checksum_status(self) -> ChecksumStatus: ...
+
+    def begin_comparison(self) -> int:
+        """Have all masters compute the checksum of their state, and return the log index at which they do.
+
+        Raise `NotLeader`, `Overloaded` or `Unsupported`.
+        """
+
     def staleness_s(self) -> float | None:
         """Return an upper bound on the staleness of the local state, in seconds, or None if it is unknown.
 
@@ -177,6 +216,7 @@ class ReplicatedLog(Protocol):
 
 COMMANDS: Final = b"\x00"  # first byte of a log entry; the library's REGULAR: a msgpack list of commands follows
 NOTHING: Final = b"\x01"  # the library's NO_OP
+CHECKSUM: Final = NOTHING + b"checksum"  # changes nothing; each master computes the checksum of its state here
 _DECODER = msgspec.msgpack.Decoder(list[bytes])
 
 

@@ -234,6 +234,14 @@ class OriginUpdate(RaftMessage, frozen=True, tag=20):
     origin: Origin
 
 
+class StateChecksum(RaftMessage, frozen=True, tag=21):
+    """The checksum of the sender's state at log index `index`. `level` is the highest feature level it supports."""
+
+    index: int
+    checksum: str
+    level: int
+
+
 READ_INDEX_MESSAGES: Final = (ReadRound, ReadRoundReply)  # sent for every unbatched read, so they get a fast path
 _KINDS: Final = RaftMessage.__subclasses__()
 _ANY_KIND: Any = functools.reduce(operator.or_, _KINDS)

@@ -22,6 +22,7 @@ from dfs.cli.cluster.admin_restore import admin_import, admin_restore
 from dfs.cli.cluster.admin_rollback import admin_accept_rollback
 from dfs.cli.cluster.admin_servers import SERVER_COMMANDS
 from dfs.cli.cluster.admin_time import admin_reset_time
+from dfs.cli.cluster.admin_verify import verify_masters
 from dfs.cli.cluster.encryption import plaintext_connection_lines
 from dfs.cli.context import Cli
 from dfs.cli.exit_codes import EXIT_FAILED, exit_code_of
@@ -123,15 +124,20 @@ def admin_repack(cli: Cli, path: str, as_json: bool) -> None:
 
 @admin_command.command("masters", cls=Command)
 @click.option("--ini", "as_ini", is_flag=True, help="Print the current [master:NAME] sections for cluster.ini.")
+@click.option("--verify", "is_verify", is_flag=True, help="Compare checksums of the masters' states now.")
 @json_option
 @pass_cli
-def admin_masters(cli: Cli, as_ini: bool, as_json: bool) -> None:
+def admin_masters(cli: Cli, as_ini: bool, is_verify: bool, as_json: bool) -> None:
     """Show each master's role, replication lag and last checkpoint.
 
-    Exits with 1 if a master is unreachable or there is no leader.
+    Exits with 1 if a master is unreachable or there is no leader. With --verify, exits with 1 unless all masters hold
+    the same state; a master that differs from a quorum stops serving.
     """
-    if as_ini and as_json:
-        raise click.UsageError("specify --ini or --json, not both")
+    if as_ini and (as_json or is_verify):
+        raise click.UsageError(f"specify --ini or {'--json' if as_json else '--verify'}, not both")
+    if is_verify:
+        verify_masters(cli, {address: node.name for address, node in _nodes(cli).items()}, as_json=as_json)
+        return
     if as_ini:
         if (masters := cli.client.admin.members()) is None:
             raise DfsError("no master reported the list of masters; see `dfs admin masters`")

@@ -165,6 +165,7 @@ NODE_ONLY: Final[frozenset[type[m.Message]]] = frozenset(
         m.GetStatistics,
         m.TransferLeadership,
         m.ChangeMembers,
+        m.VerifyMasters,
         m.WriteCheckpoint,
         m.ReadCheckpoint,
         m.FinishUpgrade,

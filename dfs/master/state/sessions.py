@@ -30,13 +30,13 @@ from dfs.net.parts import CallId
 SESSIONS_MAX = 100_000  # about 700 bytes each; each run of the command line tool is one session
 IDLE_KEPT_MS = 20 * 60 * 1000  # a full table evicts sessions idle this long; clients retry for at most 10 minutes
 RESULTS_SIZE_MAX = 8 * 1024 * 1024  # bytes of unacknowledged results per session; the last result may exceed it
-_TYPE_SIZE = 2  # bytes of the type code that precedes an encoded result
+TYPE_SIZE = 2  # bytes of the type code that precedes an encoded result
 _RESULT_SIZE = 512  # nominal bytes per result
 _FAILURE_SIZE = 512  # nominal bytes per failed file in a CommitManyReply
 _LEVEL_1_STATUS_FIELDS = 11  # fields of a FileStatus at feature level 1
 _LEVEL_1_DELETE_FIELDS = 5  # fields of a DeleteReply at feature level 1
-_MANY = m.CommitManyReply.type_code.to_bytes(_TYPE_SIZE, "big")
-_FILES = m.CommitFilesReply.type_code.to_bytes(_TYPE_SIZE, "big")
+_MANY = m.CommitManyReply.type_code.to_bytes(TYPE_SIZE, "big")
+_FILES = m.CommitFilesReply.type_code.to_bytes(TYPE_SIZE, "big")
 
 
 @dataclass(slots=True, eq=False)
@@ -209,15 +209,15 @@ def _level_1_result(reply: m.Message) -> bytes | None:
         fields = msgspec.structs.astuple(reply)[:_LEVEL_1_DELETE_FIELDS]
     else:
         return None
-    return reply.type_code.to_bytes(_TYPE_SIZE, "big") + msgspec.msgpack.encode(fields)
+    return reply.type_code.to_bytes(TYPE_SIZE, "big") + msgspec.msgpack.encode(fields)
 
 
 def encode_result(result: m.Message) -> bytes:
-    return result.type_code.to_bytes(_TYPE_SIZE, "big") + m.encode(result)
+    return result.type_code.to_bytes(TYPE_SIZE, "big") + m.encode(result)
 
 
 def _decode_result(data: bytes) -> m.Message:
-    return m.decode(int.from_bytes(data[:_TYPE_SIZE], "big"), data[_TYPE_SIZE:])
+    return m.decode(int.from_bytes(data[:TYPE_SIZE], "big"), data[TYPE_SIZE:])
 
 
 def _acknowledge(session: Session, first_unacked: int) -> None:

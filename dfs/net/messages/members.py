@@ -1,4 +1,4 @@
-"""Requests that add, remove and move masters."""
+"""Requests that add, remove, move and compare masters."""
 
 from __future__ import annotations
 
@@ -36,3 +36,13 @@ class ChangeMembers(Message, frozen=True, array_like=True):
 class ChangeMembersReply(Message, frozen=True, array_like=True):
     waiting_for: str  # why the change is not complete yet, or ""
     masters: MemberList
+
+
+@message(0x0A20)
+class VerifyMasters(Message, frozen=True, array_like=True):
+    """Have all masters compute the checksum of their state now. Each reports the result in its `MasterStatus`."""
+
+
+@message(0x0A21)
+class VerifyMastersReply(Message, frozen=True, array_like=True):
+    index: int  # the log index at which they compute it

@@ -18,7 +18,7 @@ from dfs.errors import DfsError, DiskFailed, InvalidArgument, NoQuorum, NotLeade
 from dfs.feature_level import LEVEL
 from dfs.raft.change_plan import MemberChange
 from dfs.raft.checkpoint import CheckpointDirectory, CheckpointHead, write_checkpoint
-from dfs.raft.replicated_log import CheckpointFile, LogStatus, StateMachine, Waiter
+from dfs.raft.replicated_log import CheckpointFile, ChecksumStatus, LogStatus, StateMachine, Waiter
 
 
 class MemoryGroup:
@@ -264,6 +264,11 @@ class MemoryLog:
 
     async def change_members(self, change: MemberChange, wait_s: float) -> str:
         raise NotImplementedError(f"the in-memory log has fixed masters, so it cannot do {change} in {wait_s} s")
+
+    checksum_status = ChecksumStatus()
+
+    def begin_comparison(self) -> int:
+        raise NotImplementedError("the in-memory log does not compare states")
 
     def staleness_s(self) -> float | None:
         return 0.0 if self._is_leader else self.age_s

@@ -25,7 +25,18 @@ from dfs.master.raft_state import MasterState
 from dfs.master.state import checkpoint
 from dfs.net.auth import ClusterKey
 from dfs.raft import checkpoint as raft_checkpoint
-from dfs.raft import engine, identity, link, membership, message_filter, node, reconfiguration, records, transport
+from dfs.raft import (
+    checksums,
+    engine,
+    identity,
+    link,
+    membership,
+    message_filter,
+    node,
+    reconfiguration,
+    records,
+    transport,
+)
 from dfs.raft import journal as raft_journal
 from dfs.raft import log as raft_log
 from dfs.raft.checkpoint import CheckpointHead, CheckpointWriter, write_checkpoint
@@ -268,6 +279,8 @@ class RaftWorld:
             (node, "os", system),
             (node, "fcntl", SimpleNamespace(flock=lambda *_: None, LOCK_EX=0, LOCK_NB=0)),
             (node, "Journal", self._make_journal),
+            (node, "keep_superseded", lambda directory, **_: directory),  # no master reads the copy
+            (checksums, "time", time),
             (node, "MessageFilter", self._make_filter),
             (node, "CHECKPOINT_ENTRIES", limits.checkpoint_entries),
             (engine, "time", time),

@@ -1,0 +1,45 @@
+"""Keeps a copy of a master's log and checkpoints before its leader overwrites changes that may exist nowhere else."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from itertools import count
+from pathlib import Path
+from typing import Final
+
+from dfs.raft import origin
+from dfs.raft.journal import make_directory, sync_directory, sync_files
+from dfs.raft.records import SEGMENT_GLOB
+
+PREFIX: Final = "raft.superseded."
+_DRAFT: Final = "superseded.tmp"
+
+
+def keep_superseded(directory: Path, *, fsync: bool) -> Path:
+    """Copy a `raft` directory, whose journal must be paused, to `raft.superseded.N` beside it. Raise `OSError`.
+
+    Files that are never written again are hard-linked. The copy has no membership marker, so it can never vote.
+    """
+    draft = directory / _DRAFT
+    shutil.rmtree(draft, ignore_errors=True)
+    *closed, active = sorted((directory / "log").glob(SEGMENT_GLOB))
+    for part in ("log", "checkpoints"):
+        make_directory(draft / part)
+    for path in (*closed, *directory.glob("checkpoints/checkpoint-*.dfs"), *directory.glob(origin.FILE)):
+        _link_or_copy(path, draft / path.relative_to(directory))
+    shutil.copyfile(active, draft / "log" / active.name)
+    for part in ("log", "checkpoints", "") if fsync else ():
+        sync_files(draft / part)
+    kept = next(path for number in count(1) if not (path := directory.parent / f"{PREFIX}{number}").exists())
+    draft.rename(kept)
+    if fsync:
+        sync_directory(directory.parent)
+    return kept
+
+
+def _link_or_copy(source: Path, target: Path) -> None:
+    try:
+        os.link(source, target)
+    except OSError:  # the file system has no hard links
+        shutil.copyfile(source, target)
