@@ -139,7 +139,9 @@ ALIASES: Final[dict[str, tuple[str, ...]]] = {
 # Destructive commands are never suggested, because a user who made a typo may run the suggestion.
 _REMOVING: Final = {"rm", "rmdir", "rmr", "delete", "del", "remove", "deleteSnapshot", "truncate", "concat"}
 NEVER_SUGGESTED: Final = frozenset(
-    _REMOVING | {"down", "expunge", "trash", "empty", "clrQuota", "clear", "chaos", "moveFromLocal", "revoke", "rotate"}
+    _REMOVING
+    | {"down", "expunge", "trash", "empty", "clrQuota", "clear", "chaos", "moveFromLocal", "revoke", "rotate"}
+    | {"delete-strays"}
 )
 
 _ACLS: Final = "`dfs chmod` sets permissions; a mount keeps ACLs, which `dfs getfattr` lists"

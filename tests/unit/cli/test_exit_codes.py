@@ -429,7 +429,7 @@ def test_global_options_may_precede_the_subcommand(client: MemoryClient, run: Ru
     ("words", "expected"),
     [
         ("dfs trash ", {"empty", "ls"}),
-        ("dfs admin de", {"decommission"}),
+        ("dfs admin dec", {"decommission"}),
         ("dfs snapshot ", {"create", "diff", "ls", "restore", "rm", "schedule"}),
         ("dfs snapshot schedule ", {"ls", "rm", "set"}),
         ("dfs admin maintenance o", {"on", "off"}),
@@ -468,6 +468,7 @@ def test_destructive_commands_are_never_suggested(run: Run) -> None:
         assert not set(re.findall(r"\w+", hint)) & (NEVER_SUGGESTED | {"concat", "moveFromLocal"}), hint
     assert "did you mean fsck?" in run("fsk").stderr
     assert "did you mean" not in run("quota", "cler").stderr
+    assert "did you mean" not in run("admin", "delete-stray").stderr
 
 
 def test_commands_of_other_tools_get_a_hint(run: Run) -> None:
