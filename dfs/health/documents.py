@@ -90,6 +90,11 @@ def backup_json(status: BackupStatus) -> Json:
         "newest": None if newest is None else backup_file_json(newest, list(status.servers)),
         "age_s": None if newest is None else round(status.age_s, 3),
         **fields(status, "interval_s pinned_size"),
+        "kept": [
+            {**backup_file_json(it.backup, list(it.servers)), **fields(it, "chunks is_restorable")}
+            for it in status.kept
+        ],
+        "newer_copies": [asdict(copy) for copy in status.newer_copies],
         "error": status.error or None,
     }
 

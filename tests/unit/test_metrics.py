@@ -173,6 +173,26 @@ def test_follower_omits_leader_only_metrics() -> None:
     asyncio.run(test())
 
 
+def test_findings_are_exported_by_code(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def test() -> None:
+        trio = await MasterTrio().start()
+        server = FakeChunkServer(trio, 1)
+        await server.join()
+        unreachable = "dfs_health_findings{code=server_unreachable,severity=fail}"
+        full = "dfs_health_findings{code=master_disk_full,severity=fail}"
+        assert not any(value for name, value in master_page(trio, "m1").items() if name.startswith("dfs_health"))
+        seen = trio.leader.view.get(server.server_id)
+        assert seen is not None
+        seen.probes.failure = "connection"
+        monkeypatch.setattr("dfs.master.service.disk_space", lambda _config, _name: (1 << 30, 4096))
+        leader, follower = master_page(trio, "m1"), master_page(trio, "m2")
+        assert (leader[unreachable], leader["dfs_chunk_server_unreachable{server=c1}"]) == (1, 1)
+        assert (follower[full], follower["dfs_master_disk_free_bytes"]) == (1, 4096)
+        assert unreachable not in follower
+
+    asyncio.run(test())
+
+
 def test_event_loop_lag_is_measured() -> None:
     async def test() -> None:
         trio = await MasterTrio().start()

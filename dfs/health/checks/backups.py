@@ -29,6 +29,8 @@ def backup_text(status: BackupStatus) -> str:
         text = f"overdue: {text}"
     if _lacks_copies(status):
         text += f"; {len(status.servers)} of {status.copies_wanted} copies are available"
+    if len(status.kept) > 1:
+        text += f"; {len(status.kept)} backups kept, {sum(it.is_restorable for it in status.kept)} fully restorable"
     if status.pinned_size:
         text += f"; {size_text(status.pinned_size)} of garbage is pinned by the backup or an export"
     return f"{text}; the last attempt failed: {status.error}" if status.error else text

@@ -39,7 +39,8 @@ def check_clocks(seen: Observation) -> Iterator[Finding]:
         if answer.clock_offset_s is not None
     ]
     here_s, error_s = sum(seen.asked_ms) / 2000, (seen.asked_ms[1] - seen.asked_ms[0]) / 2000 + DELAY_S
-    masters = [_Clock("master", it.name, it.clock_ms / 1000 - here_s, error_s) for it in seen.masters if it.clock_ms]
+    timed = [master for master in seen.masters if master.clock_ms and here_s]
+    masters = [_Clock("master", master.name, master.clock_ms / 1000 - here_s, error_s) for master in timed]
     servers = [
         _Clock("chunk server", server.info.name, server.clock_ahead_ms / 1000, DELAY_S)
         for server in seen.servers

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -20,6 +21,7 @@ from dfs.local.cluster import LocalCluster
 from dfs.local.health import check_started, describe_missing
 from dfs.mount import device
 from dfs.mount.device import Mount
+from dfs.net.messages import BackupFile, BackupStatus, KeptBackup, NewerCopy
 from dfs.net.parts import DiskReport, MasterStatus, ServerStatus
 from dfs.testing.memory_client import MemoryClient
 
@@ -276,3 +278,100 @@ def test_master_rejected_by_its_peers_degrades_the_cluster(
         "degraded: master m3 is joining, without a vote",
         "m3: its log says: this disk was replaced",
     ]
+
+
+# --- reachability, the masters' disks, the cluster time and restored states
+
+
+def codes(run: Run, command: str = "status") -> list[str]:
+    return [finding["code"] for finding in json.loads(run(command, "--json").output)["findings"] if finding["code"]]
+
+
+@pytest.mark.parametrize(
+    ("failure", "code", "words", "hint"),
+    [
+        ("connection", "server_unreachable", "cannot be reached from the leader", "firewall"),
+        ("large_packets", "server_drops_large_packets", "cannot exchange large packets with the leader", "MTU"),
+    ],
+)
+def test_server_that_fails_the_leaders_probes_degrades_the_cluster(
+    client: MemoryClient, run: Run, failure: str, code: str, words: str, hint: str
+) -> None:
+    change_cluster(client, lambda it: msgspec.structs.replace(it, probe_failure=failure * (it.info.name == "c2")))
+    result = run("status")
+    first, second, *_ = result.output.splitlines()
+    assert (result.exit_code, first) == (1, f"degraded: chunk server c2 sends heartbeats but {words}")
+    assert hint in second
+    assert codes(run) == [code]
+
+
+def test_server_that_only_this_machine_cannot_reach_is_reported(client: MemoryClient, run: Run) -> None:
+    client.inspection.probe_failures = {"c3": "connection"}
+    assert run("status").output.startswith("degraded: chunk server c3 cannot be reached from this machine\n")
+    assert codes(run) == ["server_unreachable_from_client"]
+    change_cluster(client, lambda server: msgspec.structs.replace(server, mode="maintenance"))
+    assert run("status").exit_code == 0, "a server in maintenance may stop at any time"
+
+
+@pytest.mark.parametrize(
+    ("free", "checkpoint_size", "exit_code", "expected"),
+    [
+        (2 << 30, 0, 0, []),
+        (512 << 20, 0, 0, ["master_disk_low"]),
+        (0, 0, 1, ["master_disk_full"]),
+        (2 << 30, 2 << 30, 1, ["master_disk_full"]),
+    ],
+)
+def test_free_space_of_a_master_is_checked(
+    client: MemoryClient, run: Run, free: int, checkpoint_size: int, exit_code: int, expected: list[str]
+) -> None:
+    change_masters(client, disk_capacity=1 << 40, disk_free=(1 << 39, free, 1 << 39), checkpoint_size=checkpoint_size)
+    result = run("status")
+    assert (result.exit_code, codes(run)) == (exit_code, expected)
+    assert bool(re.search("the disk of (master )?m2", result.output)) == bool(expected)
+    assert json.loads(run("status", "--json").output)["masters"][1]["disk_free"] == free
+
+
+def test_cluster_time_in_the_future_names_the_command_that_resets_it(client: MemoryClient, run: Run) -> None:
+    change_cluster(client, time_ahead_ms=30_000)
+    assert codes(run) == []
+    change_cluster(client, time_ahead_ms=365 * 86_400_000)
+    first, second, *_ = run("status").output.splitlines()
+    assert first == "degraded: the cluster time is 365d00h ahead of the clocks"
+    assert second.endswith("`dfs admin reset-time`")
+
+
+def test_master_whose_state_differs_is_shown_with_its_reason(client: MemoryClient, run: Run) -> None:
+    change_masters(client, role=("leader", "follower", "stopped"), excluded=("", "", "it imported another export"))
+    first, second, *_ = run("status").output.splitlines()
+    assert first.startswith("degraded: master m3 has stopped serving")
+    assert second == "m3: it imported another export"
+    assert codes(run) == ["master_state_differs", "quorum_reduced"]
+
+
+def test_newer_copy_is_named_but_does_not_degrade_the_cluster(client: MemoryClient, run: Run) -> None:
+    change_cluster(client, stray_count=3, is_imported=True)
+    assert "`dfs admin delete-strays`" in run("status").output
+    change_cluster(client, backup=BackupStatus("ok", newer_copies=(NewerCopy("backup 7-ab", 86_400_000),)))
+    result = run("status")
+    assert (result.exit_code, result.output.splitlines()[0]) == (0, "healthy")
+    assert "newer than the restored state: backup 7-ab, of 1970-01-02 00:00:00 UTC" in result.output
+    assert "delete-strays" not in result.output, "the newer copy may refer to them"
+    assert "newer_copy_kept" in codes(run)
+
+
+def test_kept_backups_are_counted(client: MemoryClient, run: Run) -> None:
+    file = BackupFile(*[1] * len([it for it in msgspec.structs.fields(BackupFile) if it.required]))
+    kept = KeptBackup(file, ("c1",), "pinned"), KeptBackup(file, ("c1",), "collected")
+    change_cluster(client, backup=BackupStatus("ok", newest=file, kept=kept))
+    assert "; 2 backups kept, 1 fully restorable" in run("status").output
+    assert [it["is_restorable"] for it in json.loads(run("status", "--json").output)["backup"]["kept"]] == [True, False]
+
+
+def test_draining_disk_is_a_note(client: MemoryClient, run: Run) -> None:
+    disks = DiskReport("/a", 1 << 40, 1 << 39, 0, "ok"), DiskReport("/b", 1 << 40, 0, 2, "draining", "2 replicas left")
+    change_cluster(client, lambda server: msgspec.structs.replace(server, disks=disks))
+    result = run("status")
+    assert result.exit_code == 0
+    assert "disk /b of chunk server c1 is draining: 2 replicas left\n" in result.output
+    assert check_started(CONFIG, cast(DfsClient, client), 0.0) == []
