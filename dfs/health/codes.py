@@ -73,6 +73,7 @@ class Code(enum.Enum):
     DISK_FAILED = "disk_failed", "disk", _FAIL, _DEGRADED
     DISK_FULL = "disk_full", "disk", _WARN, _DEGRADED
     DISK_DRAINING = "disk_draining", "disk", Level.OK, _NOTE
+    DISK_DRAIN_BLOCKED = "disk_drain_blocked", "disk", _WARN, _NOTE
     DISK_SLOW = "disk_slow", "disk", _WARN, _NONE
     REPLICAS_CORRUPT = "replicas_corrupt", "disk", _WARN, _NONE
 

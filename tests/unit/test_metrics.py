@@ -17,6 +17,7 @@ from pathlib import Path
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
+from dfs import __version__
 from dfs.chunk.heartbeat import Acknowledged, LeaderConnection
 from dfs.chunk.metrics import ChunkMetrics
 from dfs.chunk.service import ChunkService
@@ -120,7 +121,7 @@ def test_the_leader_shows_files_durability_servers_and_times() -> None:
         trio.clock.advance(100)  # all are dead by then
         await FakeChunkServer(trio, 4).join()
         page = master_page(trio, "m1")
-        assert page["dfs_build_info{cluster=test,node=m1,role=master,version=0.1.0}"] == 1
+        assert page[f"dfs_build_info{{cluster=test,node=m1,role=master,version={__version__}}}"] == 1
         assert (page["dfs_master_is_leader"], page["dfs_master_role{role=leader}"]) == (1, 1)
         assert page["dfs_master_leaderships_total"] == 1
         assert (page["dfs_files"], page["dfs_chunks"]) == (2, 3)

@@ -10,7 +10,7 @@ from dfs.health.checks.nodes import unreported_log_reason
 from dfs.health.codes import Code
 from dfs.health.findings import Finding, ok, problem
 from dfs.health.observation import Observation, is_intentionally_offline, is_running
-from dfs.net.parts import ServerStatus
+from dfs.net.parts import DiskReport, ServerStatus
 from dfs.net.probes import LARGE_PACKETS
 
 DISK_WAIT_SLOW_MS: Final = 200
@@ -32,7 +32,7 @@ def check_servers(seen: Observation) -> Iterator[Finding]:
     if up := [server.info.name for server in seen.servers if is_running(server) and not server.probe_failure]:
         yield ok("servers", names_text(up), "alive")
     for server in seen.servers:
-        yield from _check_disks(server)
+        yield from (_disk_finding(server.info.name, disk) for disk in server.disks if disk.state != "ok")
     yield from _check_disk_activity(seen)
 
 
@@ -103,22 +103,19 @@ def _check_probes(server: ServerStatus, own_failure: str) -> Iterator[Finding]:
     )
 
 
-def _check_disks(server: ServerStatus) -> Iterator[Finding]:
-    name = server.info.name
-    for disk in server.disks:
-        if disk.state == "ok":
-            continue
-        where, what = f"{name}: {disk.path}", f"{disk.state}: {disk.reason}"
-        summary = f"disk {disk.path} of chunk server {name} is {disk.state}"
-        if disk.state in ("draining", "drained"):
-            yield problem(Code.DISK_DRAINING, where, what, "", "", summary=f"{summary}: {disk.reason}", node=name)
-            continue
-        code, why = Code.DISK_FULL, "the disk receives no new chunks"
-        todo = "free some space, or add a disk or a chunk server"
-        if disk.state == "failed":
-            code, why = Code.DISK_FAILED, f"{why}, and its replicas are unavailable"
-            todo = "fix the cause; for a broken disk, see 'One disk' in docs/admin/recovery.md"
-        yield problem(code, where, what, why, todo, summary=summary, node=name)
+def _disk_finding(name: str, disk: DiskReport) -> Finding:
+    code, why = Code.DISK_FULL, "the disk receives no new chunks"
+    todo = "free some space, or add a disk or a chunk server"
+    summary = f"disk {disk.path} of chunk server {name} is {disk.state}"
+    if disk.state == "failed":
+        code, why = Code.DISK_FAILED, f"{why}, and its replicas are unavailable"
+        todo = "fix the cause; for a broken disk, see 'One disk' in docs/admin/recovery.md"
+    elif disk.state in ("draining", "drained"):
+        code, why, todo, summary = Code.DISK_DRAINING, "", "", f"{summary}: {disk.reason}"
+        if disk.is_blocked:
+            code, why = Code.DISK_DRAIN_BLOCKED, "the disk still holds data and cannot be removed"
+            todo = "free space on the server's other disks or add one; `dfs admin drain-disk` shows the progress"
+    return problem(code, f"{name}: {disk.path}", f"{disk.state}: {disk.reason}", why, todo, summary=summary, node=name)
 
 
 def _check_disk_activity(seen: Observation) -> Iterator[Finding]:

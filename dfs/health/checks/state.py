@@ -41,7 +41,7 @@ def check_metadata(seen: Observation) -> Iterator[Finding]:
             " copy exists, run `dfs admin accept-rollback`"
         )
         yield problem(Code.ROLLED_BACK, "masters", what, why, todo, summary=what)
-    elif _is_state_missing(cluster):
+    elif cluster.is_state_missing:
         yield _missing_state(seen, cluster)
     elif cluster.stray_count:
         yield _stray_replicas(cluster)
@@ -55,17 +55,6 @@ def check_metadata(seen: Observation) -> Iterator[Finding]:
             " `dfs admin accept-rollback`"
         )
         yield problem(Code.NEWER_COPY_KEPT, "masters", what, why, todo, summary=f"metadata: {what}; {todo}")
-
-
-def _is_state_missing(cluster: GetClusterStatusReply) -> bool:
-    """Return whether the masters seem to have lost their metadata.
-
-    This is assumed if the chunk servers hold more unknown replicas than there are chunks in the metadata, or if
-    they hold a metadata backup although the masters have never stored a file.
-    """
-    if cluster.backup.state == "empty" and cluster.backup.foreign is not None and not cluster.is_imported:
-        return True
-    return cluster.stray_count > cluster.space.chunk_count and not cluster.is_imported
 
 
 def may_be_missing(cluster: GetClusterStatusReply) -> bool:

@@ -52,7 +52,7 @@ class ReplicationMonitor:
         self._next_piece = 0  # the chunk map batch at which the next scan starts
 
     def server_set(self) -> ServerSet:
-        now_s, wall_ms = self.clock.monotonic(), max(self.clock.wall_ms(), self._state.clock_ms)
+        now_s, wall_ms = self.clock.monotonic(), self._state.clock_at(self.clock.wall_ms())
         reports, repair_after_s = self._reports, self.config.repair_after_s
         report_state = reports.confirmed(), reports.unverified()
         return make_server_set(self._state.servers(), self._view, now_s, wall_ms, repair_after_s, *report_state)

@@ -375,3 +375,6 @@ def test_draining_disk_is_a_note(client: MemoryClient, run: Run) -> None:
     assert result.exit_code == 0
     assert "disk /b of chunk server c1 is draining: 2 replicas left\n" in result.output
     assert check_started(CONFIG, cast(DfsClient, client), 0.0) == []
+    disks = disks[0], msgspec.structs.replace(disks[1], is_blocked=True)
+    change_cluster(client, lambda server: msgspec.structs.replace(server, disks=disks))
+    assert (run("status").exit_code, set(codes(run))) == (0, {"disk_drain_blocked"})

@@ -5,9 +5,10 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Collection
+from dataclasses import replace
 
 from dfs.master.healing.probes import PROBES_MAX, ProbeTask
-from dfs.master.healing.servers import PROBE_FAILURES_MIN, PROBE_INTERVAL_S
+from dfs.master.healing.servers import PROBE_FAILURES_MIN, PROBE_INTERVAL_S, ServerSet
 from dfs.master.healing.survey import assess, choose_surplus_replica
 from dfs.net import messages as m
 from dfs.net.probes import CONNECTION, LARGE_PACKETS
@@ -132,7 +133,8 @@ def test_replica_on_an_unreachable_server_is_read_last_and_removed_first() -> No
             assert reply.servers[reply.extents[0].replicas[-1]].name == "c2"
         server_set = world.trio.leader.monitor.server_set()
         assert [server.name for server in server_set if not server.is_responsive] == ["c2"], "repair prefers others"
-        surplus = choose_surplus_replica(assess([it.server_id for it in world.servers], 1, server_set), {}, None)
+        confirmed = ServerSet(replace(server, is_confirmed=True) for server in server_set)
+        surplus = choose_surplus_replica(assess([it.server_id for it in world.servers], 1, confirmed), {}, None)
         assert surplus is not None
         assert surplus.name == "c2"
 
