@@ -94,6 +94,12 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has stopped serving, because its state differs from that of the other masters"
           action: "Keep its data_dir; run dfs status for the reason, then dfs admin recover"
+      - alert: DfsChecksumsDisputed
+        expr: max(dfs_health_findings{code="checksums_disputed"}) > 0
+        labels: {severity: page}
+        annotations:
+          summary: "The masters hold different states, and no quorum agrees on one"
+          action: "Keep all data directories; run dfs status for the details, then dfs admin recover"
       - alert: DfsMasterLags
         expr: scalar(max(dfs_master_commit_index)) - dfs_master_applied_index > 10000
         for: 10m

@@ -54,6 +54,7 @@ class Code(enum.Enum):
     MASTER_REJECTS_CLIENT = "master_rejects_client", "quorum", _WARN, _DEGRADED
     MASTER_NOT_VOTING = "master_not_voting", "journal", _WARN, _DEGRADED
     MASTER_STATE_DIFFERS = "master_state_differs", "state", _FAIL, _DEGRADED
+    CHECKSUMS_DISPUTED = "checksums_disputed", "state", _FAIL, _DEGRADED
     MASTER_ISOLATED = "master_isolated", "quorum", _FAIL, _DEGRADED
     MASTER_LAGGING = "master_lagging", "journal", _WARN, _NONE
     MASTER_DISK_FULL = "master_disk_full", "disk", _FAIL, _DEGRADED

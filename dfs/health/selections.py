@@ -31,6 +31,7 @@ STATUS_EXPLAINS: Final = (
     | {
         Code.MASTERS_EMPTY,
         Code.MASTER_STATE_DIFFERS,
+        Code.CHECKSUMS_DISPUTED,
         Code.MASTER_DISK_FULL,
         Code.SERVER_UNREACHABLE_FROM_CLIENT,
         Code.CLUSTER_TIME_AHEAD,
@@ -53,6 +54,7 @@ UP_AWAITS: Final = (
 # `dfs up` then lists these, which waiting does not resolve, and calls the cluster degraded.
 UP_REPORTS: Final = _NETWORK | {
     Code.ROLLED_BACK,
+    Code.CHECKSUMS_DISPUTED,
     Code.MASTER_DISK_FULL,
     Code.DISK_FAILED,
     Code.DISK_FULL,
@@ -72,11 +74,17 @@ CHAOS_AWAITS: Final = (_LEADER | _MASTER | _HEARTBEAT | _NETWORK | _UNREADABLE) 
 }
 
 # `dfs chaos` also refuses to start with one of these.
-CHAOS_REFUSES: Final = _METADATA | {Code.MASTER_DISK_FULL}
+CHAOS_REFUSES: Final = _METADATA | {Code.CHECKSUMS_DISPUTED, Code.MASTER_DISK_FULL}
 
 # Every master exports these about itself.
 MASTER_EXPORTS: Final = frozenset(
-    {Code.MASTER_DISK_FULL, Code.MASTER_DISK_LOW, Code.MASTER_STATE_DIFFERS, Code.CHECKPOINTS_FAILING}
+    {
+        Code.CHECKSUMS_DISPUTED,
+        Code.MASTER_DISK_FULL,
+        Code.MASTER_DISK_LOW,
+        Code.MASTER_STATE_DIFFERS,
+        Code.CHECKPOINTS_FAILING,
+    }
 )
 
 # The leader also exports these, which need no reply from another master.

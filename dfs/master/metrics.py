@@ -85,6 +85,8 @@ class MasterMetrics:
         yield gauge("dfs_master_commit_index", "Index of the last committed log entry.", status.commit_index)
         yield gauge("dfs_master_applied_index", "Index of the last applied log entry.", status.applied_index)
         yield counter("dfs_master_leaderships", "Times this master became the leader.", self._meter.leaderships)
+        checked = self._log.checksum_status.index
+        yield gauge("dfs_master_checksum_index", "Log index of the latest checksum of the state, or 0.", checked)
         if stale_s is not None:
             yield gauge("dfs_master_staleness_seconds", "Upper bound on the staleness of the local state.", stale_s)
         yield histogram("dfs_master_journal_sync_seconds", "Time to write and fsync the journal.", SYNCS.snapshot())

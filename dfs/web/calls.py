@@ -11,8 +11,8 @@ import msgspec
 
 from dfs import paths
 from dfs.client import DfsClient
+from dfs.documents import Json
 from dfs.http.messages import Request, Response
-from dfs.web.documents import Documents, Json
 from dfs.web.errors import bad_request
 from dfs.web.sessions import Session
 
@@ -39,7 +39,6 @@ class Call:
     request: Request
     query: dict[str, str]
     session: Session
-    documents: Documents = None
 
     @property
     def client(self) -> DfsClient:

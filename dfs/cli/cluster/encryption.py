@@ -12,8 +12,6 @@ from dfs.formatting import count_text, names_text
 from dfs.health.collector import TRANSPORT_TIMEOUT_S, ask_encryption, node_addresses
 from dfs.net.messages import TransportStatus
 
-__all__ = ["check_keys_are_usable", "node_addresses", "plaintext_connection_lines"]
-
 
 def check_keys_are_usable(client: DfsClient, config: ClusterConfig | None) -> None:
     """Raise `Conflict` if a node would refuse access keys because it accepts plaintext from the network."""

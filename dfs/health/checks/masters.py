@@ -77,6 +77,10 @@ def _is_isolated(seen: Observation, master: MasterStatus) -> bool:
 
 def _check_member(seen: Observation, master: MasterStatus) -> Iterator[Finding]:
     name, why = master.name, "it cannot vote and does not count towards the quorum"
+    if master.checksum_dispute:
+        what, risk = "holds a different state than another master", "clients may see other files after a leader change"
+        todo, summary = f"{name}: {master.checksum_dispute}", f"master {name} {what}"
+        yield problem(Code.CHECKSUMS_DISPUTED, name, what, risk, todo, summary=summary, node=name)
     if master.excluded:
         what = "has stopped serving, because its state differs from that of the other masters"
         todo, summary = f"{name}: {master.excluded}", f"master {name} {what}"

@@ -349,6 +349,13 @@ def test_master_whose_state_differs_is_shown_with_its_reason(client: MemoryClien
     assert codes(run) == ["master_state_differs", "quorum_reduced"]
 
 
+def test_disputed_checksums_degrade_the_cluster(client: MemoryClient, run: Run) -> None:
+    change_masters(client, checksum_dispute=("no quorum agrees", "", ""))
+    result = run("status")
+    assert (result.exit_code, result.output.splitlines()[1]) == (1, "m1: no quorum agrees")
+    assert codes(run) == ["checksums_disputed"]
+
+
 def test_newer_copy_is_named_but_does_not_degrade_the_cluster(client: MemoryClient, run: Run) -> None:
     change_cluster(client, stray_count=3, is_imported=True)
     assert "`dfs admin delete-strays`" in run("status").output
