@@ -8,9 +8,10 @@ import pytest
 
 from tests.support.chaos import mounts
 from tests.support.swarm import seeds
-from tests.support.swarm.configuration import draw
+from tests.support.swarm.configuration import MEMBERSHIP, ROTATION, draw
+from tests.support.swarm.history import EVENT
 
-SEEDS = (4, 9, 11)
+SEEDS = (4, 9, 126)
 
 pytestmark = pytest.mark.timeout(900)
 
@@ -23,3 +24,9 @@ def test_features_work_together(seed: int, tmp_path: Path) -> None:
     if result.failures:
         pytest.fail(seeds.describe_failure(configuration, result, tmp_path / "kept"), pytrace=False)
     assert {kind.split()[0] for kind in result.done} >= set(configuration.interfaces)
+    assert {f"{EVENT} {event}" for event in configuration.events} <= set(result.done)
+
+
+def test_seeds_cover_recovery_membership_and_rotation() -> None:
+    events = {event for seed in SEEDS for event in draw(seed, can_mount=False).events}
+    assert events >= {"restore", "import-export", *MEMBERSHIP, *ROTATION}

@@ -16,11 +16,13 @@ from dataclasses import dataclass
 from itertools import pairwise
 from typing import Any, NamedTuple
 
+from msgspec import structs
+
 from dfs.chaos.verdict import RunLog
 from dfs.net.messages import GetClusterStatusReply
 from tests.differential.mount_worker import digest
-from tests.support.swarm.configuration import COUNTER, LOGS, TIMEOUT_S, Configuration
-from tests.support.swarm.history import ABSENT, Error, Operation, is_log_record, shorten
+from tests.support.swarm.configuration import COPIES, COUNTER, LOGS, LOSSES, TIMEOUT_S, Configuration
+from tests.support.swarm.history import ABSENT, EVENT, Error, Operation, is_log_record, shorten
 
 BYTES = "no acknowledged byte is wrong"
 LISTINGS = "a listing has every entry that existed throughout"
@@ -49,18 +51,41 @@ class _Version:
 
 def check_history(operations: Sequence[Operation], configuration: Configuration, run_log: RunLog) -> list[Violation]:
     """Return all violations. The operations are sorted by their start."""
-    checker = _Checker(operations, configuration, run_log)
-    return [*checker.errors(), *checker.reads(), *checker.logs(), *checker.listings(), *checker.locks()]
+    found: dict[tuple[str, str, int], Violation] = {}  # the timelines have the operations before the copy in common
+    for timeline in _timelines(operations):
+        checker = _Checker(timeline, configuration, run_log)
+        for one in (*checker.errors(), *checker.reads(), *checker.logs(), *checker.listings(), *checker.locks()):
+            found[one.check, one.text, id(one.operation)] = one
+    return list(found.values())
+
+
+def _timelines(operations: Sequence[Operation]) -> Iterator[list[Operation]]:
+    """Yield the history up to each loss, and the final one. After a loss, the history continues from the copy.
+
+    Of the lost operations only records may remain, because the copy refers to a tail that was still open.
+    """
+    timeline: list[Operation] = []
+    copied_count = 0
+    for one in operations:
+        if one.via == EVENT and one.name in LOSSES:
+            yield timeline
+            records = [lost for lost in timeline[copied_count:] if lost.path in LOGS and lost.record]
+            timeline = timeline[:copied_count] + [structs.replace(lost, error=Error.LOST) for lost in records]
+        timeline.append(one)
+        if one.via == EVENT and one.name in COPIES:
+            copied_count = len(timeline)
+    yield timeline
 
 
 def quota_violations(used_size: int, quota_size: int) -> list[Violation]:
     return [Violation(SPACE, f"{used_size} bytes exceed a quota of {quota_size}")] if used_size > quota_size else []
 
 
-def space_violations(status: GetClusterStatusReply) -> list[Violation]:
+def space_violations(status: GetClusterStatusReply, *, keeps_strays: bool = False) -> list[Violation]:
     """Check a cluster from which everything was deleted. Only the chunks of interrupted puts may remain."""
     counts = {name: getattr(status.space, name) for name in SPACE_COUNTS}
-    counts["replicas"] = sum(max(0, server.chunk_count - status.space.unclaimed_count) for server in status.servers)
+    kept_count = status.space.unclaimed_count + (status.stray_count if keeps_strays else 0)
+    counts["replicas"] = sum(max(0, server.chunk_count - kept_count) for server in status.servers)
     return [Violation(SPACE, f"{name} is {count} after deleting everything") for name, count in counts.items() if count]
 
 
@@ -219,7 +244,7 @@ class _Checker:
 
     def errors(self) -> Iterator[Violation]:
         for one in self._operations:
-            if one.error is Error.WRONG:
+            if one.error is Error.WRONG or (one.error and one.name == "hold"):
                 yield Violation(AGREEMENT, one.message, one)
             elif one.error is Error.PENDING:
                 yield Violation(ERRORS, "never returned", one)
@@ -230,6 +255,8 @@ class _Checker:
 
     def _may_fail(self, one: Operation) -> bool:
         match one.error:
+            case Error.LOST:
+                return any(other.via == EVENT and other.name in LOSSES for other in self._operations)
             case Error.DENIED:
                 return not one.is_permitted
             case Error.QUOTA:  # on a mount, any call may have to commit earlier writes

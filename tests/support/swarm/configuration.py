@@ -15,6 +15,7 @@ from tests.support.swarm.patches import THRESHOLDS
 ROOT = "/swarm"  # the directory of the keys, the mounts and the buckets
 SHARED = "shared"  # has the logs and the counter
 CROWD = "crowd"  # a long directory that all actors change and list
+HELD = "held"  # has a directory for each holder (holders.py)
 LOGS = (f"{SHARED}/log0", f"{SHARED}/log1")
 COUNTER = f"{SHARED}/counter"
 ACTORS = 4
@@ -39,6 +40,12 @@ NODE_FAULTS = tuple(
     f"{action}-{target}" for action in ("kill", "pause", "restart") for target in ("leader", "follower", "server")
 )
 MOUNT_FAULTS = ("kill-mount", "pause-mount", "restart-mount")
+COPIES = ("backup", "export", "disk-snapshot")
+LOSSES = ("restore", "import-export", "roll-back")  # each returns the masters to the copy
+RECOVERIES = (*zip(COPIES, LOSSES, strict=True), ("export", "import-export", "import-export"))
+MEMBERSHIP = ("add-master", "remove-master")
+ROTATION = ("add-secret", "use-secret", "drop-secret")
+EVENTS = (*COPIES, *LOSSES, *MEMBERSHIP, *ROTATION, "delete-strays", "drain-disk", "reset-time")
 ALL_RIGHTS = ("read", "list", "append", "write")
 
 
@@ -68,6 +75,7 @@ class Configuration(msgspec.Struct, frozen=True, kw_only=True):
     thresholds: dict[str, float] = {}
     delays: tuple[float, float] = (0.0, 0.0)  # the share of late replies, and their longest delay in seconds
     faults: tuple[str, ...] = ()
+    events: tuple[str, ...] = ()  # in order, after the faults
     masters: int = 1
     chunk_size: int = 128 * 1024
     settings: dict[str, str] = {}
@@ -79,6 +87,14 @@ class Configuration(msgspec.Struct, frozen=True, kw_only=True):
     def has_tight_quota(self) -> bool:
         return 0 < self.quota_size < AMPLE_QUOTA_SIZE
 
+    @property
+    def loss_count(self) -> int:
+        return sum(event in LOSSES for event in self.events)
+
+    @property
+    def keeps_strays(self) -> bool:
+        return self.loss_count > 0 and "delete-strays" not in self.events
+
     def lines(self) -> Iterator[str]:
         yield f"interfaces: {', '.join(self.interfaces)}"
         for name, mount in self.mounts.items():
@@ -87,6 +103,7 @@ class Configuration(msgspec.Struct, frozen=True, kw_only=True):
         yield f"features: {', '.join(self.features) or 'none'}; quota {self.quota_size}; crowd {self.crowd_size}"
         yield "thresholds: " + ", ".join(f"{key.split()[-1]}={value}" for key, value in self.thresholds.items())
         yield f"faults: {', '.join(self.faults) or 'none'}"
+        yield f"events: {', '.join(self.events) or 'none'}"
         yield f"delays: {self.delays[0]:.0%} of replies up to {self.delays[1]} s late"
         settings = {"masters": self.masters, "chunk_size": self.chunk_size} | self.settings
         yield "cluster: " + ", ".join(f"{key} = {value}" for key, value in settings.items())
@@ -132,6 +149,14 @@ def draw(seed: int, *, can_mount: bool) -> Configuration:
         "local_reads": rng("local reads").choice(("no", "yes")),
         "compaction": "yes" if "compaction" in features else "no",
     }
+    events = _events(rng("events"))
+    has_loss = bool(set(events) & set(LOSSES))
+    has_backups = "backup" in events if has_loss else rng("backups").random() < 0.3  # none may be newer than the copy
+    settings |= {"backup_interval": "1 h"} if has_backups else {}
+    settings |= {"token_lifetime": "8 s"} if "drop-secret" in events else {}  # which waits for that long
+    quota_size = rng("quota").choice((1 << 20, 3 << 20, AMPLE_QUOTA_SIZE))
+    if has_loss:  # the copy needs a moment at which everything is committed
+        quota_size = AMPLE_QUOTA_SIZE
     return Configuration(
         seed=seed,
         interfaces=tuple(interfaces),
@@ -141,13 +166,28 @@ def draw(seed: int, *, can_mount: bool) -> Configuration:
         thresholds={key: rng(f"{key} value").choice(THRESHOLDS[tuple(key.rsplit(" ", 1))]) for key in shrunk},
         delays=rng("delays").choice(((0.0, 0.0), (0.0, 0.0), (0.3, 0.01), (0.1, 0.1), (0.05, 0.4))),
         faults=tuple(fault for fault in faults if masters > 1 or not fault.endswith("follower")),
+        events=events,
         masters=masters,
         chunk_size=rng("chunk size").choice((128 * 1024, 128 * 1024, 1024 * 1024)),
         settings=settings,
-        quota_size=rng("quota").choice((1 << 20, 3 << 20, AMPLE_QUOTA_SIZE)) if "quotas" in features else 0,
+        quota_size=quota_size if "quotas" in features else 0,
         uses_flock=not mounts or rng("flock").random() < 0.5,
         crowd_size=rng("crowd").choice((10, 300, 300)),
     )
+
+
+def _events(rng: random.Random) -> tuple[str, ...]:
+    """Interleave some of the procedures. A rollback cannot undo a change of the masters, whose disks it needs."""
+    recovery = rng.choice(RECOVERIES) if rng.random() < 0.5 else ()
+    membership, rotation = (events if rng.random() < 0.3 else () for events in (MEMBERSHIP, ROTATION))
+    drain, reset = ((event,) if rng.random() < 0.2 else () for event in ("drain-disk", "reset-time"))
+    if recovery:  # a copy from before a reset of the time would be reported as a rollback
+        recovery, reset = (*recovery, "delete-strays") if rng.random() < 0.6 else recovery, ()
+    procedures = [membership + recovery] if "roll-back" in recovery else [recovery, membership]
+    procedures += [rotation, drain, reset]
+    turns = [iterator for events in procedures for iterator in [iter(events)] * len(events)]
+    rng.shuffle(turns)
+    return tuple(map(next, turns))
 
 
 def _credential(rng: random.Random, key_share: float, always: tuple[str, ...] = ()) -> Credential:

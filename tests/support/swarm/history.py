@@ -17,6 +17,7 @@ import msgspec
 from tests.differential.mount_worker import data, digest
 
 ABSENT = 0  # the file ID of a name that does not exist
+EVENT = "event"  # in place of the interface, for an administrative event
 _SIZE = struct.Struct("<I")
 
 
@@ -31,6 +32,7 @@ class Error(enum.StrEnum):
     CONFLICT = "conflict"  # the file changed during a read
     UNAVAILABLE = "unavailable"
     WRONG = "wrong"  # the operation succeeded with a result that the actor knows to be wrong
+    LOST = "lost"  # a restore has undone the operation, or the version that it depends on
     OTHER = "other"
 
 

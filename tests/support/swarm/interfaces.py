@@ -274,7 +274,7 @@ class S3(Interface):
 
     def __init__(self, name: str, rights: Collection[str], gateway: Gateway, credentials: Credentials) -> None:
         super().__init__(name, rights)
-        self._gateway, self._credentials = gateway, credentials
+        self._gateway, self.credentials = gateway, credentials
 
     def _send(self, method: str, target: str, body: object = b"", headers: dict[str, str] | None = None) -> bytes:
         try:
@@ -293,12 +293,12 @@ class S3(Interface):
         target = f"/{quote(path)}" + (f"?{query}" if query else "")
         given = {name.replace("_", "-"): value for name, value in headers.items()}
         return self._send(
-            method, target, body, self._gateway.signed_headers(self._credentials, method, target, body, given)
+            method, target, body, self._gateway.signed_headers(self.credentials, method, target, body, given)
         )
 
     def _presigned(self, path: str, query: str) -> str:
         request = AWSRequest("PUT", f"{self._gateway.url}/{quote(path)}" + (f"?{query}" if query else ""))
-        S3SigV4QueryAuth(self._credentials, "s3", REGION).add_auth(request)
+        S3SigV4QueryAuth(self.credentials, "s3", REGION).add_auth(request)
         return "{0.path}?{0.query}".format(urlsplit(request.url))
 
     def read(self, style: str, path: str) -> bytes:
@@ -336,6 +336,14 @@ class S3(Interface):
             self._send("PUT", self._presigned(path, ""), io.BytesIO(content), self._UPGRADE)
         else:
             self._send("PUT", self._presigned(path, self._EMPTY_CHECKSUM if "checksum" in style else ""), content)
+
+    def etag(self, path: str) -> str:
+        bucket, _, key = path.partition("/")
+        page = ET.fromstring(self._signed("GET", bucket, f"list-type=2&prefix={quote(key, safe='')}"))
+        return page.findtext("{*}Contents/{*}ETag", "")
+
+    def put_if_match(self, path: str, content: bytes, etag: str) -> None:
+        self._signed("PUT", path, body=content, if_match=etag)
 
     def _put_parts(self, path: str, content: bytes) -> None:
         upload = ET.fromstring(self._signed("POST", path, "uploads=")).findtext("{*}UploadId", "")

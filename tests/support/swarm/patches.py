@@ -1,4 +1,4 @@
-"""Shrink thresholds, delay replies and fast-forward leases in every process of a swarm run.
+"""Shrink thresholds, delay replies, move clocks and fast-forward leases in every process of a swarm run.
 
 The patches are applied by a `sitecustomize` module on `PYTHONPATH`. Unlike a wrapper command, that also reaches the
 processes which dfs starts itself, such as a mount's daemon after a restart. Definitions are found by name, so they may
@@ -66,17 +66,20 @@ THRESHOLDS: dict[tuple[str, str], tuple[float, ...]] = {
 ALWAYS = {
     "dfs.s3 PART_SIZE_MIN": 1,  # so that small objects can have several parts
     "dfs.mount CACHED_INODES_MIN": 1,
+    "dfs.master.tails IDLE_S": 8.0,  # a deleted file keeps its space until its tail is sealed
     # On a starved machine, a slow handshake must not count as a failed server, nor a slow restart as a dead mount.
     "dfs.client dfs.chunk CONNECT_TIMEOUT_S": 10.0,
     "dfs.net RECALL_TIMEOUT_MS": 45_000,
 }
 LEASE_INTERVAL_S = 1.0  # between two steps of the masters' lease clock
 FAST_FORWARD_MS = 7 * 24 * 3600 * 1000  # per step; the open files of a killed mount are retained long after its lease
+CLOCKS_AHEAD = "clocks-ahead"  # while a run's directory has this file, all clocks are `CLOCK_JUMP_MS` ahead
+CLOCK_JUMP_MS = 60_000  # too little to expire sessions and uploads
 
 
 def modules_defining(packages: str, name: str) -> list[str]:
-    """Return the modules in `packages` that define a constant or a class; raise `LookupError` if there is none."""
-    pattern = re.compile(rf"^(class {name}\b|{name}( *:[^=\n]+)? = )", re.MULTILINE)
+    """Return the modules in `packages` that define a name; raise `LookupError` if there is none."""
+    pattern = re.compile(rf"^((class|def) {name}\b|{name}( *:[^=\n]+)? = )", re.MULTILINE)
     prefixes = tuple(f"{package}." for package in packages.split())
     found = [
         module for module, text in _sources().items() if f"{module}.".startswith(prefixes) and pattern.search(text)
@@ -98,7 +101,12 @@ def _sources() -> dict[str, str]:
 
 
 def environment(
-    directory: Path, thresholds: Mapping[str, float], delays: tuple[float, float], fast_forward: Path
+    directory: Path,
+    thresholds: Mapping[str, float],
+    delays: tuple[float, float],
+    fast_forward: Path,
+    *,
+    has_clock_jump: bool = False,
 ) -> dict[str, str]:
     """Write a `sitecustomize` module into `directory`, and return the environment in which Python runs it.
 
@@ -108,6 +116,8 @@ def environment(
     wanted = [(*key.rsplit(" ", 1), "constant", value) for key, value in (ALWAYS | dict(thresholds)).items()]
     wanted += [("dfs.master", "LocksTask", "lease interval", LEASE_INTERVAL_S)]
     wanted += [("dfs.master", "Leadership", "fast forward", str(fast_forward))]
+    wanted += [("dfs.master.backup", "early_reason", "disable", None)]  # a restore must find the run's own backup
+    wanted += [("dfs.clock", "SystemClock", "jump", str(directory / CLOCKS_AHEAD))] if has_clock_jump else []
     wanted += [("dfs.net", "Channel", "delay", delays)] if delays[0] else []
     patches = [(module, name, *rest) for packages, name, *rest in wanted for module in modules_defining(packages, name)]
     (directory / "sitecustomize.py").write_text(f"from {__name__} import install\n\ninstall({patches!r})\n", "utf-8")
@@ -144,6 +154,10 @@ def _set_constant(module: ModuleType, name: str, argument: float) -> None:
     setattr(module, name, argument)
 
 
+def _disable(module: ModuleType, name: str, argument: None) -> None:
+    setattr(module, name, lambda *_, **__: argument)
+
+
 def _set_interval(module: ModuleType, name: str, argument: float) -> None:
     task = getattr(module, name)
     task.interval_s = min(task.interval_s, argument)
@@ -161,6 +175,12 @@ def _fast_forward(module: ModuleType, name: str, argument: str) -> None:
         return propose(self, replace(command, passed_ms=FAST_FORWARD_MS) if is_late else command)
 
     leadership.propose_or_raise = propose_later
+
+
+def _jump(module: ModuleType, name: str, argument: str) -> None:
+    clock, flag = getattr(module, name), Path(argument)
+    wall_ms = clock.wall_ms
+    clock.wall_ms = lambda self: wall_ms(self) + (CLOCK_JUMP_MS if flag.exists() else 0)
 
 
 def _delay_replies(module: ModuleType, name: str, argument: tuple[float, float]) -> None:
@@ -182,7 +202,9 @@ def _delay_replies(module: ModuleType, name: str, argument: tuple[float, float])
 
 _PATCHES: dict[str, Callable[..., None]] = {
     "constant": _set_constant,
+    "disable": _disable,
     "lease interval": _set_interval,
     "fast forward": _fast_forward,
+    "jump": _jump,
     "delay": _delay_replies,
 }

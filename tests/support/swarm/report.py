@@ -10,7 +10,7 @@ import msgspec
 
 from dfs.chaos.verdict import RunLog
 from tests.support.swarm.checks import Violation
-from tests.support.swarm.history import Operation
+from tests.support.swarm.history import EVENT, Operation
 from tests.support.swarm.known_failures import known_as
 
 CONFIGURATION, RESULT, OPERATIONS = "configuration.json", "result.json", "operations.txt"  # in a run's directory
@@ -66,6 +66,7 @@ def _explain(violation: Violation, operations: Sequence[Operation], run_log: Run
         return bool(files & touched) or (bool(subject.path) and (is_named or one.path == subject.path))
 
     related = [one for one in earlier if one is not subject and is_related(one)][-OPERATIONS_SHOWN:]
+    related += [one for one in earlier if one is not subject and one.via == EVENT]
     yield from (f"  {line}" for line in _timeline([*related, subject], run_log, subject))
 
 

@@ -40,6 +40,7 @@ from tests.support.s3 import running_gateway
 from tests.support.swarm import checks, history
 from tests.support.swarm import configuration as c
 from tests.support.swarm.checks import DAEMONS, Violation
+from tests.support.swarm.events import Events
 from tests.support.swarm.history import Operation
 from tests.support.swarm.report import CONFIGURATION, FAST_FORWARD, RESULT, summarize
 from tests.support.swarm.steps import COUNTER_FORMAT, access_list
@@ -71,6 +72,7 @@ def run_seed(configuration: c.Configuration, directory: Path) -> tuple[list[Oper
         directory,
         masters=configuration.masters,
         chunk_servers=3,
+        disks=2 if "drain-disk" in configuration.events else 1,
         chunk_size=configuration.chunk_size,
         settings=SETTINGS | configuration.settings,
     )
@@ -78,10 +80,12 @@ def run_seed(configuration: c.Configuration, directory: Path) -> tuple[list[Oper
         cluster.up(WAIT_S)
         admin = stack.enter_context(cluster.client(timeout_s=c.TIMEOUT_S))
         _populate(admin, configuration, directory)
+        events = Events(cluster, admin, configuration, directory)
         with contextlib.ExitStack() as clients:
             mounts, setup = _start_interfaces(clients, cluster, configuration, directory)
             with _worker(setup) as worker:
                 run_log, violations = _inject_faults(cluster, configuration, mounts, directory)
+                events.perform()
                 _finish(worker, QUOTA_WAIT_S)
                 violations += _lift_quota(admin, configuration)
                 has_ended = _finish(worker, WORKER_WAIT_S)
@@ -89,7 +93,8 @@ def run_seed(configuration: c.Configuration, directory: Path) -> tuple[list[Oper
                 with _worker(setup, "inspect") as worker:
                     if not _finish(worker, WORKER_WAIT_S):
                         violations.append(Violation(checks.AGREEMENT, "the comparison did not end"))
-        violations += _check_space(cluster, admin, directory)
+        events.conclude()
+        violations += _check_space(admin, configuration, directory)
         violations += [Violation(DAEMONS, f"{name} has exited") for name in cluster.local.died()]
     for log in [*directory.glob("*.log"), *cluster.config.run_dir.glob("*.log")]:
         violations += checks.crash_violations(log.name, log.read_text(encoding="utf-8", errors="replace"))
@@ -102,7 +107,7 @@ def run_seed(configuration: c.Configuration, directory: Path) -> tuple[list[Oper
 
 def _populate(admin: DfsClient, configuration: c.Configuration, directory: Path) -> None:
     """Create the directories, keys and initial files, and record the files as the first operation."""
-    for name in (c.SHARED, c.CROWD):
+    for name in (c.SHARED, c.CROWD, c.HELD):
         admin.make_directory(f"{c.ROOT}/{name}", parents=True)
     shared = NewAttributes(mode=0o775 | stat.S_ISGID, gid=c.GROUP, xattrs=((acl.DEFAULT, access_list(1000, 6)),))
     for number in range(c.ACTORS):
@@ -234,8 +239,12 @@ def _lift_quota(admin: DfsClient, configuration: c.Configuration) -> list[Violat
     return checks.quota_violations(admin.quotas.clear(c.ROOT).stored_size_used, configuration.quota_size)
 
 
-def _check_space(cluster: ClusterUnderTest, admin: DfsClient, directory: Path) -> list[Violation]:
+def _check_space(admin: DfsClient, configuration: c.Configuration, directory: Path) -> list[Violation]:
     """Delete everything, and wait until the masters and the disks hold nothing but the chunks of interrupted puts."""
+
+    def violations() -> list[Violation]:
+        return checks.space_violations(admin.cluster_status(), keeps_strays=configuration.keeps_strays)
+
     (directory / FAST_FORWARD).touch()
     for snapshot in list(admin.snapshots.list()):
         admin.snapshots.remove(snapshot.directory, snapshot.name)
@@ -243,8 +252,8 @@ def _check_space(cluster: ClusterUnderTest, admin: DfsClient, directory: Path) -
         admin.delete(path, recursive=True, skip_trash=True)
     admin.empty_trash()
     with contextlib.suppress(DeadlineExceeded):
-        wait_until(lambda: not checks.space_violations(admin.cluster_status()), WAIT_S, "space returns", interval_s=0.3)
-    return checks.space_violations(admin.cluster_status())
+        wait_until(lambda: not violations(), WAIT_S, "space returns", interval_s=0.3)
+    return violations()
 
 
 def main() -> None:

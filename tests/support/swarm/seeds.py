@@ -24,7 +24,11 @@ def run(configuration: Configuration, keep: Path) -> Result:
         directory = Path(name).resolve()
         (directory / CONFIGURATION).write_bytes(msgspec.json.encode(configuration))
         environ = patches.environment(
-            directory, configuration.thresholds, configuration.delays, directory / FAST_FORWARD
+            directory,
+            configuration.thresholds,
+            configuration.delays,
+            directory / FAST_FORWARD,
+            has_clock_jump="reset-time" in configuration.events,
         )
         command = [sys.executable, "-P", "-m", "tests.support.swarm.run", str(directory)]
         with (

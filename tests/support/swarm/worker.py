@@ -10,42 +10,44 @@ import contextlib
 import multiprocessing
 import os
 import select
-import stat
+import shutil
 import sys
 import time
 from collections.abc import Iterator
-from functools import partial
 from pathlib import Path
+from typing import Any
 
 import msgspec
 from botocore.credentials import Credentials
 
-from dfs import acl
 from dfs.client import DfsClient
-from dfs.errors import NoAttribute
+from dfs.errors import AuthenticationFailed
+from dfs.fsspec import DfsFileSystem
 from dfs.net.key_file import KeyFile
-from tests.differential.mount_worker import digest
 from tests.support.s3 import Gateway
 from tests.support.swarm import steps
-from tests.support.swarm.actor import Actor, Skip, expect
+from tests.support.swarm.actor import Actor, Skip
+from tests.support.swarm.comparison import compare_directory, sync_mounts
 from tests.support.swarm.configuration import (
     ACTORS,
     ALL_RIGHTS,
     CROWD,
-    LOGS,
-    ROOT,
     SHARED,
     TIMEOUT_S,
     Configuration,
     Credential,
     home_of,
 )
-from tests.support.swarm.interfaces import S3, CommandLine, Interface, Library, Mounted
+from tests.support.swarm.history import Error
+from tests.support.swarm.interfaces import S3, CommandLine, Failure, Interface, Library, Mounted
+from tests.support.swarm.losses import Losses
+from tests.support.swarm.stages import Stage, Stages
 
 STEPS_MIN = 60  # per actor, however slow the machine is
 STEPS_MAX = 600  # bounds the size of the history on a fast one
+STAGE_STEPS_MIN, STAGE_STEPS_MAX = 12, 100  # the same limits between two administrative events
+POLL_S = 0.03  # for the next stage
 INSPECTOR = -1
-UPLOADS = ".s3-uploads"  # S3 listings omit this directory
 
 
 class Setup(msgspec.Struct, frozen=True):
@@ -61,39 +63,50 @@ def key_file(directory: Path, holder: object) -> Path:
     return directory / f"key-{holder}"
 
 
+def _s3_credentials(key: Path) -> Credentials:
+    pair = KeyFile.load(key).key
+    return Credentials(pair.id.hex().upper(), pair.secret.hex())
+
+
 @contextlib.contextmanager
-def _actor(setup: Setup, number: int) -> Iterator[Actor]:
+def _actor(setup: Setup, number: int) -> Iterator[tuple[Actor, Losses]]:
     configuration, directory = setup.configuration, Path(setup.directory)
     credential = Credential() if number == INSPECTOR else configuration.actors[number]
     key = key_file(directory, number if credential.is_key else "all")  # S3 always needs one
     option, file = ("key_file", key) if credential.is_key else ("config", setup.config_path)
-    with (
-        DfsClient.connect(setup.config_path, timeout_s=TIMEOUT_S) as admin,
-        DfsClient.connect(timeout_s=TIMEOUT_S, **{option: file}) as client,
-        (directory / f"actor{number}.history").open("ab", buffering=0) as history,
-    ):
-        pair = KeyFile.load(key).key
+    with contextlib.ExitStack() as stack:
+
+        def connect(**options: Any) -> DfsClient:
+            return stack.enter_context(DfsClient.connect(timeout_s=TIMEOUT_S, **options))
+
+        def renew_key() -> None:
+            """S3 needs the rotated key. The library and the mounts load it by themselves."""
+            s3.credentials, refused = _s3_credentials(key), contextlib.suppress(AuthenticationFailed)
+            with contextlib.suppress(Skip), actor.record("use old key", admin, "", ""), refused:
+                connect(key_file=first_key).keys.own()
+                raise Failure(Error.WRONG, "a key from before the restore is accepted")
+
+        first_key = shutil.copy(key, directory / f"first-key-{number}")
+        history = stack.enter_context((directory / f"actor{number}.history").open("ab", buffering=0))
+        s3 = S3("s3", credential.rights, Gateway(setup.gateway_url, None), _s3_credentials(key))
         interfaces: list[Interface] = [
-            Library("library", credential.rights, client),
+            Library("library", credential.rights, connect(**{option: file})),
             CommandLine(
                 "cli", credential.rights, [f"--{option.replace('_', '-')}", str(file)], directory / f"local{number}"
             ),
-            S3(
-                "s3",
-                credential.rights,
-                Gateway(setup.gateway_url, None),
-                Credentials(pair.id.hex().upper(), pair.secret.hex()),
-            ),
+            s3,
             *(Mounted(name, mount, directory / name) for name, mount in configuration.mounts.items()),
         ]
         chosen = [one for one in interfaces if one.name in configuration.interfaces]
-        yield Actor(number, configuration, chosen, Library("admin", ALL_RIGHTS, admin), history)
+        admin = Library("admin", ALL_RIGHTS, connect(config=setup.config_path))
+        actor = Actor(number, configuration, chosen, admin, history)
+        yield actor, Losses(actor, DfsFileSystem(setup.config_path, timeout_s=TIMEOUT_S), renew_key)
 
 
 def act(setup: Setup, number: int, stop_fd: int) -> None:
-    """Perform random steps until `stop_fd` is at its end, then commit and close everything."""
+    """Perform random steps and the harness's stages until `stop_fd` is at its end, then commit and close everything."""
     os.setsid()  # a mount fences by session
-    with _actor(setup, number) as actor:
+    with _actor(setup, number) as (actor, losses):
         rng, features = actor.rng, ("", *setup.configuration.features)
         enabled = [step for step in steps.STEPS if step.feature in features]
         weights = [step.weight * rng.choice((0.2, 1, 1, 4)) for step in enabled]  # each actor has its own habits
@@ -111,83 +124,48 @@ def act(setup: Setup, number: int, stop_fd: int) -> None:
                 perform([step for step in enabled if step.perform in (steps.change_crowd, steps.put, steps.rename)])
                 time.sleep(rng.uniform(0, think_max_s))
 
-        actor.interleave = interleave
-        for count in range(STEPS_MAX):
+        def work() -> None:
             if any(perform(enabled, weights) for _ in range(10)):
                 time.sleep(rng.uniform(0, think_max_s) if rng.random() < 0.5 else 0)
-            if count >= STEPS_MIN and select.select([stop_fd], [], [], 0)[0]:
-                break
-        _finish(actor)
+
+        actor.interleave = interleave
+        for _ in range(STEPS_MIN):
+            work()
+        stages, steps_left = Stages(Path(setup.directory)), STEPS_MAX - STEPS_MIN
+        while not select.select([stop_fd], [], [], 0 if steps_left else POLL_S)[0]:
+            if (stage := stages.pending()) is not None:
+                if stage is Stage.WORK:
+                    for _ in range(STAGE_STEPS_MIN):
+                        work()
+                elif stage is Stage.PAUSE:
+                    _commit_all(actor)
+                    sync_mounts(actor)
+                else:
+                    losses.perform(stage)
+                steps_left = STAGE_STEPS_MAX - STAGE_STEPS_MIN if stage is Stage.WORK else 0
+                stages.complete(number)
+            elif steps_left:
+                work()
+                steps_left -= 1
+        _commit_all(actor)
+        while actor.model.descriptors:
+            with contextlib.suppress(Skip):
+                steps.close_descriptor(actor, actor.model.descriptors[0])
 
 
-def _finish(actor: Actor) -> None:
+def _commit_all(actor: Actor) -> None:
     for file in [*actor.model.names.values(), *(descriptor.file for descriptor in actor.model.descriptors)]:
         with contextlib.suppress(Skip):
             if actor.model.paths_of(file) or any(one.file is file for one in actor.model.descriptors):
                 actor.commit(file)
-    while actor.model.descriptors:
-        with contextlib.suppress(Skip):
-            steps.close_descriptor(actor, actor.model.descriptors[0])
 
 
 def inspect(setup: Setup) -> None:
     """Read everything with the cluster secret, and wait until each interface shows the same."""
-    with _actor(setup, INSPECTOR) as actor:
-        mounts = [one for one in actor.interfaces if isinstance(one, Mounted) and "write" in one.rights]
-        for mount in mounts:
-            with contextlib.suppress(Skip), actor.record("fsync directory", mount, "", ""):
-                mount.sync(".")  # commits the records of `close=async`
+    with _actor(setup, INSPECTOR) as (actor, _):
+        sync_mounts(actor)
         for directory in (*map(home_of, range(ACTORS)), SHARED, CROWD):
-            with contextlib.suppress(Skip):
-                steps.list_directory(actor, actor.admin, "list", directory)
-            paths = [f"{directory}/{name}" for name in sorted(_names(actor.admin, directory)) if "resident" not in name]
-            for path in paths:
-                for mount in mounts if setup.configuration.has_tight_quota else ():
-                    with contextlib.suppress(FileNotFoundError):
-                        mount.sync(path)  # retries a commit that the quota has refused
-                with contextlib.suppress(Skip):
-                    steps.read_path(actor, actor.admin, "whole", path)
-            references: dict[tuple[str, str], object] = {}
-            for via in actor.interfaces:
-                _compare(actor, via, directory, paths, references)
-
-
-def _compare(
-    actor: Actor, via: Interface, directory: str, paths: list[str], references: dict[tuple[str, str], object]
-) -> None:
-    views = [("names", directory, _names)]
-    views += [("content", path, _content) for path in paths if via.has_close_to_open or path not in LOGS]
-    views += [("status", path, _status) for path in paths if isinstance(via, Mounted) and path not in LOGS]
-    with contextlib.suppress(Skip):  # each further difference would take as long
-        for style, path, view in views:
-            with actor.record("compare", via, style, path):
-                if (style, path) not in references:
-                    references[style, path] = view(actor.admin, path)
-                if view(via, path) != references[style, path]:
-                    expect(partial(view, via, path), partial(view, actor.admin, path))
-
-
-def _names(via: Interface, directory: str) -> set[str]:
-    style = "version 2" if isinstance(via, S3) else via.styles("list")[0]
-    return set(via.list(style, directory, lambda: None)) - {UPLOADS}
-
-
-def _content(via: Interface, path: str) -> str:
-    return digest(via.read(via.styles("read")[0], path))
-
-
-def _status(via: Interface, path: str) -> tuple[object, ...]:
-    """Return the mode, group, size, link count, modification time and ACL, from a mount or from the library."""
-    value = b""
-    if isinstance(via, Mounted):
-        shown = (via.point / path).stat()
-        if acl.ACCESS in os.listxattr(via.point / path):
-            value = os.getxattr(via.point / path, acl.ACCESS)
-        return stat.filemode(shown.st_mode), shown.st_gid, shown.st_size, shown.st_nlink, shown.st_mtime_ns, value
-    stored = via.client.stat(f"{ROOT}/{path}")
-    with contextlib.suppress(NoAttribute):
-        value = via.client.getxattr(f"{ROOT}/{path}", acl.ACCESS)
-    return stat.filemode(stored.mode), stored.gid, stored.size, stored.link_count, stored.mtime_ns, value
+            compare_directory(actor, directory)
 
 
 def main() -> int:

@@ -17,6 +17,7 @@ from tests.support.swarm.checks import AGREEMENT, BYTES, ERRORS, LISTINGS, LOCKS
 from tests.support.swarm.configuration import (
     AMPLE_QUOTA_SIZE,
     COUNTER,
+    EVENTS,
     FEATURES,
     INTERFACES,
     LOGS,
@@ -26,7 +27,7 @@ from tests.support.swarm.configuration import (
     Configuration,
     draw,
 )
-from tests.support.swarm.history import ABSENT, Error, Operation, log_record
+from tests.support.swarm.history import ABSENT, EVENT, Error, Operation, log_record
 from tests.support.swarm.interfaces import Failure
 from tests.support.swarm.known_failures import KnownFailure
 from tests.support.swarm.report import summarize
@@ -161,9 +162,11 @@ def test_interfaces_that_keep_differing_are_a_violation():
 def test_space_that_is_left_is_reported():
     def status(replicas, **counts):
         space = dict.fromkeys((*checks.SPACE_COUNTS, "unclaimed_count"), 0) | counts
-        return SimpleNamespace(space=SimpleNamespace(**space), servers=[SimpleNamespace(chunk_count=replicas)])
+        servers = [SimpleNamespace(chunk_count=replicas)]
+        return SimpleNamespace(space=SimpleNamespace(**space), servers=servers, stray_count=1)
 
     assert not checks.space_violations(status(1, unclaimed_count=1))
+    assert not checks.space_violations(status(1), keeps_strays=True)
     assert checks.space_violations(status(1))
     assert checks.space_violations(status(0, unlinked_count=1))
     assert not checks.quota_violations(10, 10)
@@ -187,6 +190,29 @@ def test_failure_shows_its_seed_configuration_and_operations(tmp_path: Path, mon
     assert all(part in text for part in ("--seed 7", "interfaces: ", "library put home0/a", "s3 read: 500"))
 
 
+COPIED, RESTORED = at(2, "backup", EVENT, path=""), at(5, "restore", EVENT, path="")
+
+
+@pytest.mark.parametrize(("content", "expected"), [(b"first draft", []), (b"lost", [BYTES])])
+def test_restore_undoes_the_changes_since_the_copy(content, expected):
+    before = CREATED, COPIED, put(3, b"lost"), at(4, "read", content=b"lost")
+    assert broken(*before, RESTORED, at(6, "read", content=content)) == expected
+    again = put(6, b"lost"), at(7, "restore", EVENT, path="")
+    assert broken(*before, RESTORED, *again, at(8, "read", content=content)) == expected
+
+
+def test_operations_that_a_restore_undoes_are_checked_too():
+    assert broken(CREATED, at(1.6, "read", lasts_s=0.1, content=b""), COPIED, RESTORED) == [BYTES]
+    assert broken(CREATED, COPIED, put(3, b"lost"), at(4, "read", content=b"first draft"), RESTORED) == [BYTES]
+
+
+@pytest.mark.parametrize(("numbers", "expected"), [((1,), []), ((1, 2), []), ((2,), [BYTES])])
+def test_restored_log_needs_only_the_records_before_the_copy(numbers, expected):
+    first, second = (at(2 * n - 1, "append", path=LOGS[0], record=log_record(n, 5), is_committed=True) for n in (1, 2))
+    read = at(6, "read", path=LOGS[0], content=b"".join(log_record(number, 5) for number in numbers))
+    assert broken(first, COPIED, second, RESTORED, read) == expected
+
+
 def test_history_keeps_an_operation_that_never_returned(tmp_path: Path):
     pending = at(2, "read", error=Error.PENDING)
     entries = [at(1, "read", error=Error.PENDING), at(1, "read"), pending, at(2, "read")]
@@ -197,11 +223,12 @@ def test_history_keeps_an_operation_that_never_returned(tmp_path: Path):
 def test_seeds_draw_every_choice_and_also_omit_it():
     def choices(one):
         options = [option for mount in one.mounts.values() for option in mount.options]
-        return {*one.interfaces, *one.features, *one.faults, *one.thresholds, *options}
+        return {*one.interfaces, *one.features, *one.faults, *one.events, *one.thresholds, *options}
 
     drawn = [choices(draw(seed, can_mount=True)) for seed in range(100)]
     thresholds = map(" ".join, patches.THRESHOLDS)
-    assert set.union(*drawn) == {*INTERFACES, *FEATURES, *NODE_FAULTS, *MOUNT_FAULTS, *MOUNT_OPTIONS, *thresholds}
+    disturbances = *NODE_FAULTS, *MOUNT_FAULTS, *EVENTS
+    assert set.union(*drawn) == {*INTERFACES, *FEATURES, *disturbances, *MOUNT_OPTIONS, *thresholds}
     assert not set.intersection(*drawn)
     assert {step.feature for step in STEPS} <= {"", *FEATURES}
     assert not any(draw(seed, can_mount=False).mounts for seed in range(10))
