@@ -60,6 +60,8 @@ class OriginGuard:
         is_empty = not self._membership.may_follow and self._engine.journal.last_index <= 1
         if not introduction.is_member and (is_empty or introduction.last_index <= 1):
             return ""
+        if (is_empty or self._is_unused) and self._is_first_restore(peer, introduction):
+            self._peers.forget_disk(peer)  # it had started empty, and was restored before the cluster could run
         why = conflict(self._engine.name, self._introduce(), peer, introduction)
         if not why:
             self._conflicts.pop(peer, None)
@@ -69,6 +71,19 @@ class OriginGuard:
         else:
             self._conflicts[peer] = time.monotonic(), why, introduction.origin
         return why
+
+    @property
+    def _is_unused(self) -> bool:
+        """Whether this master has seen no election and no log entry since it was restored."""
+        journal = self._engine.journal
+        return self.origin is not None and (journal.term, journal.last_index) == (1, self.origin.index)
+
+    def _is_first_restore(self, peer: str, introduction: Life) -> bool:
+        """Return whether a peer runs on a disk restored from this master's origin, and no earlier one is known."""
+        own, other = self.origin, introduction.origin
+        if own is None or other is None or own.digest != other.digest:
+            return False
+        return peer not in own.disks and other.disks.get(peer) == introduction.disk
 
     def link_made(self, peer: str, introduction: Life) -> None:
         """Adopt or merge the origin of an accepted peer."""

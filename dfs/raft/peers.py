@@ -11,7 +11,7 @@ from collections.abc import Callable
 from dfs.raft.change_plan import foreign_state_text
 from dfs.raft.configuration import Configuration
 from dfs.raft.engine import Engine
-from dfs.raft.identity import Identity
+from dfs.raft.identity import Identity, Known
 from dfs.raft.membership import Membership
 from dfs.raft.transport import RaftTransport
 from dfs.raft.wire import Life, Refusal, Refused
@@ -43,6 +43,11 @@ class Peers:
         self._membership.disk = self._identity.disk
         self._transport.drop_all()
         self._update_addresses()
+
+    def forget_disk(self, peer: str) -> None:
+        """Accept whichever disk a peer presents next."""
+        if peer in self._identity.others:
+            self._identity.others[peer] = Known()
 
     def update(self) -> None:
         """Apply the current configuration, and disconnect removed masters and replaced disks. Raise `OSError`."""

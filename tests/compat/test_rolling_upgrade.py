@@ -22,6 +22,9 @@ from dfs.clock import Deadline
 from dfs.errors import Unsupported
 from dfs.feature_level import LEVEL
 from dfs.local.cluster import LocalCluster
+from dfs.master.export import install
+from dfs.master.raft_state import MasterState
+from dfs.raft.offline import read_data_dir
 from dfs.testing.cluster import wait_until
 from tests.compat.clusters import give_free_ports, release, running
 from tests.compat.commands import ROOT, Commands
@@ -156,6 +159,31 @@ def client_of(cluster: Upgrade) -> DfsClient:
 def test_upgrade_from_the_last_release_and_rollback_fail_no_call(earlier: Path, tmp_path: Path) -> None:
     with cluster_of(earlier, tmp_path) as cluster:
         check_upgrade_and_rollback(cluster, earlier, pause_s=0.3)
+
+
+@of_the_last
+def test_imported_cluster_can_be_upgraded_and_rolled_back(earlier: Path, tmp_path: Path) -> None:
+    """This release records the origin of the state on m1 and m2. m3 joins under the earlier one, which records none."""
+    with cluster_of(earlier, tmp_path) as cluster:
+        daemons, state = cluster.daemons, MasterState()
+        with client_of(cluster) as client:
+            client.make_directory("/kept")
+        for name in MASTERS:
+            daemons.stop(name)
+        read_data_dir(daemons.config.master("m1").data_dir, state)
+        state.begin_new_incarnation()
+        for name in MASTERS:
+            data_dir = daemons.config.master(name).data_dir
+            data_dir.rename(tmp_path / f"{name} before the import")
+            if name != "m3":
+                install(state, data_dir, name, "export")
+            daemons.start(name)
+        daemons.wait_healthy(Deadline.after(WAIT_S))
+        for name, tree in [*((name, ROOT) for name in MASTERS), ("m1", earlier), ("m3", earlier)]:
+            cluster.replace(name, tree)
+            with client_of(cluster) as client:
+                client.admin.transfer_leadership(name)
+                client.stat("/kept")
 
 
 @LONG

@@ -136,3 +136,17 @@ def test_directories_without_an_origin_stay_in_an_imported_cluster(tmp_path: Pat
         await group.until_listed(["a", "b", "c"])
 
     run_states(tmp_path, scenario)
+
+
+def test_masters_that_had_started_empty_can_be_restored_one_by_one(tmp_path: Path) -> None:
+    async def scenario(group: StateGroup) -> None:
+        group.restore(*MONDAY, "m1")
+        await group.start()
+        await group.until_join_rounds("m2", "m3")
+        await group.stop("m2")
+        group.restore(*MONDAY, "m2")
+        await group.start("m2")
+        await group.until_members()
+        await group.until_listed(["a"])
+
+    run_states(tmp_path, scenario)
