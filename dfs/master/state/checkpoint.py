@@ -288,8 +288,7 @@ def _raising_corruption() -> Iterator[None]:
         raise
     except (msgspec.MsgspecError, DfsError, ValueError, KeyError, IndexError, AssertionError, struct.error) as error:
         raise StorageCorrupt(
-            f"{DAMAGED} ({type(error).__name__}: {error}); start this master with an empty data directory so that it "
-            "receives the state from the other masters"
+            f"{DAMAGED} ({type(error).__name__}: {error}); keep it, and run `dfs admin recover` to find another copy"
         ) from error
 
 
