@@ -18,7 +18,7 @@ import dfs
 from dfs.clock import SYSTEM_CLOCK, Clock
 from dfs.config import ClusterConfig
 from dfs.errors import DfsError, InvalidArgument, LimitExceeded, NotFound, ProtocolError, Unsupported
-from dfs.feature_level import LEVEL, LEVEL_ATTRIBUTES, LEVEL_INODES
+from dfs.feature_level import LEVEL, LEVEL_ATTRIBUTES, LEVEL_ID_SKIPS, LEVEL_INODES
 from dfs.ids import ID_SIZE
 from dfs.log import get_logger, unexpected
 from dfs.master import key_replies
@@ -349,6 +349,8 @@ class MasterService:
             message = without_attributes(message)
         if self.state.level < LEVEL_INODES:
             message = without_nanoseconds(message)
+        if self.state.level < LEVEL_ID_SKIPS and isinstance(message, m.AppendExtents):
+            message = msgspec.structs.replace(message, seen=None)  # an older master stops at an unknown field
         if isinstance(message, m.LockFile):
             message = self._lock_queues.with_turn(message, context.caller)
         is_trash_full = False

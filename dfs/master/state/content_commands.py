@@ -21,7 +21,7 @@ from dfs.errors import (
     NotFound,
     Overloaded,
 )
-from dfs.feature_level import LEVEL_ATTRIBUTES, LEVEL_HOLES, LEVEL_ID_SKIPS, LEVEL_KEPT_RANGES, LEVEL_OBJECTS
+from dfs.feature_level import LEVEL_ATTRIBUTES, LEVEL_HOLES, LEVEL_KEPT_RANGES, LEVEL_OBJECTS
 from dfs.ids import ID_SIZE, ChunkHandle, ServerId, allocated_ms, id_text
 from dfs.master.state import extent_tree, file_extents, lineage
 from dfs.master.state import extents as packing
@@ -315,7 +315,7 @@ def append_extents(parts: StateParts, command: m.AppendExtents) -> m.StatReply:
     if file is not None:
         require_expected(command.path, file, command.inode, 0)
         require_content(command.path, file)
-        seen = command.seen if parts.level >= LEVEL_ID_SKIPS else None
+        seen = command.seen
         if seen is not None and ((file.version, file.size) < seen or lineage.is_lost(parts, seen[0])):
             raise Conflict(f"version {seen[0]} of {shown(command.path)} was lost when the metadata was restored")
     content = check_content(parts, command.chunks, command.extents)

@@ -8,7 +8,7 @@ from dfs.errors import NoQuorum
 from dfs.master.cluster_clock import ALONE_AFTER_S
 from dfs.master.export import export_lines, load_export
 from dfs.master.raft_state import MasterState
-from dfs.master.state.commands import RaiseLevel
+from dfs.master.state.commands import RaiseLevel, decode_command
 from dfs.net import messages as m
 from tests.support.in_process.healing import QUICK, run
 from tests.support.in_process.masters import MasterTrio
@@ -140,5 +140,18 @@ def test_the_import_of_an_old_export_is_not_a_rollback():
         await scene.trio.ask(first)
         await scene.pass_time(5)
         assert (await scene.cluster()).rollback is None
+
+    run(test())
+
+
+@pytest.mark.parametrize(("level", "logged"), [(3, None), (4, (2, 0))])
+def test_the_version_that_an_append_has_seen_is_logged_only_from_level_4_on(level, logged):
+    """An older master stops at a log entry with a field that it does not know."""
+
+    async def test():
+        trio = await MasterTrio().start()
+        await trio.leader.leadership.propose_or_raise(RaiseLevel(level))
+        await trio.ask(m.AppendExtents(trio.call(), "/log", (), (), create=True, seen=(2, 0)))
+        assert decode_command(trio.group.entries[-1])[1].seen == logged
 
     run(test())
