@@ -17,6 +17,7 @@ from dfs.cli.group import command, json_option, pass_cli
 from dfs.config import BYTE_ORDER_MARKS, ClusterConfig, load_config
 from dfs.errors import ConfigError, DfsError
 from dfs.health.checks.machine import diagnose_config, diagnose_machine, diagnose_secret
+from dfs.health.checks.masters import MASTER_DISK
 from dfs.health.codes import Code, Level
 from dfs.health.collector import Extra, observe
 from dfs.health.diagnosis import diagnose
@@ -102,7 +103,7 @@ def _run_checks(cli: Cli, *, offline: bool) -> Iterator[Finding]:
         yield finding
     local = [] if config is None else [*diagnose_machine(inspect_machine(config), config)]
     remote = [*_check_cluster(cli, config)] if has_valid_secret and not offline else []
-    reported = {finding.where for finding in remote if finding.topic == "disk"}  # running masters measure their own
+    reported = {it.where for it in remote if it.where.endswith(MASTER_DISK)}  # running masters measure their own
     yield from (finding for finding in local if finding.where not in reported)
     yield from remote
 

@@ -19,6 +19,7 @@ LAG_MAX: Final = 10_000  # log entries by which a follower may lag
 JOURNAL_LONG: Final = 1_000_000  # entries since the last checkpoint; masters write a checkpoint every 200,000
 FREE_FULL: Final = 128 << 20  # bytes for the journal to grow; the next checkpoint must fit as well
 FREE_LOW: Final = 1 << 30  # bytes, in addition to the size of two checkpoints
+MASTER_DISK: Final = ": data_dir"  # follows a master's name in the location of a finding about its free space
 ISOLATED_HINT: Final = (
     "check the network between this master and the others. If their logs say that a disk was replaced or restored,"
     f" this master may hold the newest metadata: keep its data_dir, and {RECOVER_HINT}"
@@ -162,7 +163,7 @@ def _check_journal(master: MasterStatus, commit: int) -> Iterator[Finding]:
 
 def check_master_space(name: str, free: int, capacity: int, checkpoint_size: int = 0) -> Finding:
     """Check the free space on the disk of a master's data_dir."""
-    where, what = f"{name}: data_dir", f"{size_text(free)} of {size_text(capacity)} free"
+    where, what = name + MASTER_DISK, f"{size_text(free)} of {size_text(capacity)} free"
     why = "a master stops if it cannot write its journal"
     todo = "delete other data on that disk or enlarge it; never delete files in data_dir"
     if free < FREE_FULL + checkpoint_size:

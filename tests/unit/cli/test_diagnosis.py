@@ -19,7 +19,7 @@ from dfs.config import DEFAULT_CONFIG, load_config
 from dfs.errors import ConnectionFailed, NoQuorum
 from dfs.local.ports import free_ports
 from dfs.net.auth import make_secret
-from dfs.net.parts import MasterStatus, ScrubStatus, ServerLoad, SpaceStatus
+from dfs.net.parts import DiskReport, MasterStatus, ScrubStatus, ServerLoad, SpaceStatus
 from dfs.net.sockets import listening_socket
 from dfs.testing.memory_client import MemoryClient, healthy_status
 
@@ -197,6 +197,23 @@ def test_doctor_checks_a_partially_down_cluster(cluster_ini: Path, client: Memor
     servers = tuple(msgspec.structs.replace(server, mode="maintenance") for server in reply.servers)
     client.status_reply = msgspec.structs.replace(reply, servers=servers)
     assert "FAIL  ports     c4" not in run("doctor").output, "a server in maintenance is not reported as down"
+
+
+def test_doctor_fails_for_a_full_local_disk_that_the_leader_reports_too(
+    cluster_ini: Path, client: MemoryClient, run: Run
+) -> None:
+    cluster_ini.write_text(cluster_ini.read_text().replace("disk_reserve = 1 GiB", "disk_reserve = 1000 TiB"))
+    config, status = load_config(cluster_ini), client.cluster_status()
+    path = config.chunk_servers[0].data_dirs[0]
+    for directory in (path, config.masters[0].data_dir):
+        directory.mkdir(parents=True)
+    full = msgspec.structs.replace(status.servers[0], disks=(DiskReport(str(path), 1 << 30, 0, 0, "full"),))
+    client.status_reply = msgspec.structs.replace(status, servers=(full, *status.servers[1:]))
+    client.masters[0] = msgspec.structs.replace(client.masters[0], disk_capacity=1 << 40, disk_free=1 << 39)
+    findings = json.loads(run("doctor", "--json").output)["findings"]
+    on_disk = [finding for finding in findings if finding["where"] == f"c1: {path}"]
+    assert {"directory_full", "disk_full"} <= {finding["code"] for finding in on_disk}
+    assert [it["what"] for it in findings if it["where"] == "m1: data_dir"] == ["512.0 GiB of 1.0 TiB free"]
 
 
 def test_doctor_stops_at_an_unusable_secret(cluster_ini: Path, client: MemoryClient, run: Run) -> None:
