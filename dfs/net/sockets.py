@@ -182,7 +182,7 @@ def is_own_address(address: str, wait_s: float = OWN_NAME_WAIT_S) -> bool:
 @lru_cache(maxsize=1024)
 def _is_own(address: str, wait_s: float, _period: int) -> bool:
     try:
-        return _is_local(resolve_address(address, Deadline.after(wait_s))[0])
+        return any(map(_is_local, resolve_address(address, Deadline.after(wait_s))))
     except DfsError:
         return False
 

@@ -186,6 +186,13 @@ def test_node_moves_at_once_if_its_old_address_is_gone(
     assert sockets.resolve_listen_address("node1:7421").host == NEW
 
 
+@pytest.mark.usefixtures("local")
+def test_a_name_is_this_machines_if_a_daemon_can_listen_on_it(known: dict[str, ResolvedAddresses | Exception]) -> None:
+    known["dual"], known["other"] = addresses(FOREIGN, NEW), addresses(FOREIGN)
+    assert sockets.resolve_listen_address("dual:7401").host == NEW
+    assert (sockets.is_own_address("dual:7401"), sockets.is_own_address("other:7401")) == (True, False)
+
+
 def test_node_moves_between_two_local_addresses_once_the_answer_is_stable(
     late: LateAddresses, known: dict[str, ResolvedAddresses | Exception]
 ) -> None:
