@@ -91,7 +91,7 @@ class MemberAdministration:
             return ""
         pong = await self._ping(change.address)
         if pong is None and change.action == "add":
-            return f"master {change.name} does not answer at {change.address}; start it with an empty data_dir"
+            return f"master {change.name} does not answer at {change.address}; start it"
         if pong is None:
             return f"master {change.name} is running, but not at {change.address}; restart it with that address"
         if (pong.node, pong.role) != (change.name, "master"):
