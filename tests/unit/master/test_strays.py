@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -126,3 +127,14 @@ def test_nothing_is_deleted_while_the_state_is_in_doubt(cluster: BackupCluster, 
         if doubt != "another import":
             assert "dfs admin recover" in Dfs(client).error("admin", "delete-strays", "--yes")
         assert cluster.replica_count() == 12
+
+
+def test_nothing_is_deleted_while_a_master_with_another_state_is_running(
+    cluster: BackupCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    leadership = cluster.masters[2].service.leadership
+    status = replace(leadership.status(), excluded="it began with another state")
+    monkeypatch.setattr(leadership, "status", lambda: status)
+    with cluster.client() as client:
+        assert "dfs admin recover" in Dfs(client).error("admin", "delete-strays", "--yes")
+    assert cluster.replica_count() == 12
