@@ -227,9 +227,10 @@ def _plan_data_dir(plan: Plan, node: Node, directory: Path, machine: Machine) ->
     if found is not None and found.owner == USER:
         return
     if found is not None and not found.is_empty:
+        create_user = "" if machine.has_user else "dfs install --client && "
         raise Conflict(
             f"the data directory {directory} of {node.name} is not empty and belongs to {found.owner}; if it holds this"
-            f" node's data, run: chown -R {USER}:{USER} {quoted}"
+            f" node's data, run: {create_user}chown -R {USER}:{USER} {quoted}"
         )
     if is_installed:
         plan.warnings.append(

@@ -132,6 +132,7 @@ def test_other_disks_become_writable_and_are_awaited() -> None:
         (Machine(), "/disk does not exist"),
         (replace(HAS_DISK, unmounted=[Path("/disk")]), "is not mounted"),
         (Machine(entries={Path("/disk/dfs"): Entry("ada", "ada", 0o700)}), "not empty and belongs to ada"),
+        (Machine(entries={Path("/disk/dfs"): Entry("999", "999", 0o700)}), "run: dfs install --client && chown -R"),
         (Machine(entries={Path("/disk/dfs"): Entry("dfs", "dfs", 0o600, b"")}), "is a file"),
     ],
 )
