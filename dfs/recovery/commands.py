@@ -9,9 +9,8 @@ from enum import Enum, auto
 
 from dfs.config import MasterConfig, host_of
 from dfs.formatting import shell_quote
+from dfs.net.messages import StateSummary
 from dfs.recovery.copies import MetadataCopy
-
-THIS_MACHINE = "this machine"
 
 
 class Supervisor(Enum):
@@ -51,18 +50,21 @@ class CommandWriter:
         return [MachineCommand(host, line) for host in dict.fromkeys(map(self.host, masters))]
 
     def stop(self, masters: Sequence[MasterConfig]) -> list[MachineCommand]:
-        return self._control(masters, "stop", "down", lambda name: f"# stop the process `dfs master --name {name}`")
+        if self.supervisor is Supervisor.SYSTEMD:
+            return [MachineCommand(self.host(it), f"systemctl stop dfs-master@{it.name}") for it in masters]
+        return self._control(masters, "down", lambda name: f"# stop the process `dfs master --name {name}`")
 
     def start(self, masters: Sequence[MasterConfig]) -> list[MachineCommand]:
-        return self._control(masters, "start", "up", lambda name: f"{self.program} master --name {name} &")
+        """Under systemd, `dfs install` also enables the units of a new machine, and is harmless on the wrong one."""
+        if self.supervisor is Supervisor.SYSTEMD:
+            return self.on_each_machine(masters, f"{self.program} install")
+        return self._control(masters, "up", lambda name: f"{self.program} master --name {name} &")
 
     def _control(
-        self, masters: Sequence[MasterConfig], verb: str, command: str, by_hand: Callable[[str], str]
+        self, masters: Sequence[MasterConfig], command: str, by_hand: Callable[[str], str]
     ) -> list[MachineCommand]:
         if self.supervisor is Supervisor.UP:
             return self.here(command) if masters else []
-        if self.supervisor is Supervisor.SYSTEMD:
-            return [MachineCommand(self.host(it), f"systemctl {verb} dfs-master@{it.name}") for it in masters]
         return [MachineCommand(self.host(it), by_hand(it.name)) for it in masters]
 
     def set_aside(self, masters: Sequence[MasterConfig], now_ms: int) -> list[MachineCommand]:
@@ -74,8 +76,7 @@ class CommandWriter:
         """Return the commands that write a copy to a file, if it is not one, and the host and path of that file."""
         host = self.own_host if copy.master is None else self.host(copy.master)
         directory = copy.path if copy.master is None else copy.master.data_dir
-        stamp = datetime.fromtimestamp(copy.summary.changed_ms / 1000, UTC).strftime("%Y%m%d-%H%M%S-%f")[:-3]
-        file = f"~/dfs-state-{stamp}.jsonl"
+        file = f"~/{_file_name(copy.summary)}"
         line = f"{self.program} admin export --folder {shell_quote(str(directory))} {file}"
         return [MachineCommand(host, line)], host, file
 
@@ -89,9 +90,16 @@ class CommandWriter:
         return self.on_each_machine(masters, f"{self.program} admin restore --backup {backup_id}{options}")
 
     def import_file(
-        self, host: str, file: str, name: str, masters: Sequence[MasterConfig], options: str
+        self, host: str, file: str, state: StateSummary, masters: Sequence[MasterConfig], options: str
     ) -> list[MachineCommand]:
-        """Return the commands that import `file`, a quoted path on `host` whose last component is `name`."""
-        paths = {other: file if other == host else f"~/{shell_quote(name)}" for other in map(self.host, masters)}
+        """Return the commands that import `file`, the quoted path on `host` of an export of `state`."""
+        name = _file_name(state)
+        paths = {other: file if other == host else f"~/{name}" for other in map(self.host, masters)}
         imports = [MachineCommand(it, f"{self.program} admin import {path}{options}") for it, path in paths.items()]
         return [*self.send(host, file, name, masters), *imports]
+
+
+def _file_name(state: StateSummary) -> str:
+    """Name an export after its last change, so that `scp` never overwrites the export of another state."""
+    stamp = datetime.fromtimestamp(state.changed_ms / 1000, UTC).strftime("%Y%m%d-%H%M%S-%f")[:-3]
+    return f"dfs-state-{stamp}.jsonl"

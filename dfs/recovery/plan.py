@@ -84,12 +84,11 @@ def _restore_steps(wanted: MetadataCopy, write: CommandWriter) -> list[RecoveryS
         steps.append(RecoveryStep(f"Restore the backup on every master. {keeping}", commands))
     else:
         if wanted.kind is CopyKind.EXPORT and wanted.path is not None:
-            host, file, name = write.own_host, shell_quote(str(wanted.path)), wanted.path.name
+            host, file = write.own_host, shell_quote(str(wanted.path))
         else:
             commands, host, file = write.export(wanted)
-            name = file.rpartition("/")[2]
             steps.append(RecoveryStep("Export the state.", commands))
-        commands = write.import_file(host, file, name, masters, REPLACE)
+        commands = write.import_file(host, file, wanted.summary, masters, REPLACE)
         steps.append(RecoveryStep(f"Import it on every master. {keeping}", commands))
     steps.append(RecoveryStep("Start the masters.", write.start(masters)))
     title = "Check the files. Access keys are disabled; `dfs key rotate NAME` enables one."

@@ -19,7 +19,8 @@ from dfs.cli.group import Command, pass_cli
 from dfs.cli.transfer.targets import check_target, is_stdout
 from dfs.client.local_files import is_special, local_error, replacing
 from dfs.clock import SYSTEM_CLOCK
-from dfs.errors import DfsError
+from dfs.config import host_of
+from dfs.errors import DfsError, NotFound
 
 DATA_DIR: Final = click.Path(file_okay=False, path_type=Path)
 DATA_DIR_HELP: Final = "Read the state from the data directory of a stopped master instead of the leader."
@@ -65,6 +66,7 @@ def admin_export(cli: Cli, file: str, force: bool, data_dir: Path | None) -> Non
             index = verify_checkpoint(_rewound_path(fetched.fileno())).index
             pieces = read_pieces(_rewound_path(fetched.fileno()))
         else:
+            _require_here(cli, data_dir)
             state = MasterState()
             index = read_data_dir(data_dir, state).index
             pieces, summary = state.dump(), summarize(state.parts)
@@ -85,6 +87,17 @@ def admin_export(cli: Cli, file: str, force: bool, data_dir: Path | None) -> Non
     if file != "-":
         records, name = output.count_text(count - 2, "record"), output.display(file)
         output.line(f"exported {records} of log index {index} to {name} ({output.size_text(size)})")
+
+
+def _require_here(cli: Cli, data_dir: Path) -> None:
+    """Raise `NotFound`, naming the right machine, if a missing directory is that of a master elsewhere."""
+    from dfs.net.sockets import is_own_address
+
+    config = None if os.path.lexists(data_dir) else cli.client_config()
+    masters = [it for it in (config.masters if config else ()) if it.data_dir == data_dir.absolute()]
+    if masters and not any(is_own_address(it.address) for it in masters):
+        places = ", ".join(f"master {it.name} is on {host_of(it.address)}" for it in masters)
+        raise NotFound(f"{data_dir} does not exist on this machine; {places}, so run this command there")
 
 
 def _rewound_path(fd: int) -> Path:

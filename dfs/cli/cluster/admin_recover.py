@@ -167,13 +167,15 @@ def _advice_lines(
     yield from _plan_lines(found, wanted, plan, write)
     if found.leader is not None and found.leader.newer_copies:
         yield ""
-        yield f"To keep the present state and give up the newer copies, run: {write.program} admin accept-rollback"
+        yield "Or, to keep the present state and give up the newer copies, run only this:"
+        yield f"  {write.program} admin accept-rollback"
 
 
 def _plan_lines(found: Inventory, wanted: MetadataCopy, plan: RecoveryPlan, write: CommandWriter) -> Iterator[str]:
     if plan.action != "restore":
         verb = "serves" if found.leader is not None else "will serve"
-        yield f"The cluster {verb} the state of {wanted.name} ({state_text(wanted)}); it needs no restore."
+        verdict = "no copy in the list is newer" if found.out_of_reach() else "it needs no restore"
+        yield f"The cluster {verb} the state of {wanted.name} ({state_text(wanted)}); {verdict}."
         yield from _step_lines(plan.steps, write)
         return
     if empty := [it.master.name for it in found.masters if not (it.has_state or it.problem)]:
@@ -185,7 +187,8 @@ def _plan_lines(found: Inventory, wanted: MetadataCopy, plan: RecoveryPlan, writ
         yield step.title
         yield from command_lines(step.commands, write)
         yield ""
-    if found.leader is None and sum(bool(it.role) and it.has_state for it in found.masters) > len(found.masters) // 2:
+    able = [it for it in found.masters if it.role and it.has_state and not it.is_excluded]
+    if found.leader is None and len(able) > len(found.masters) // 2:
         yield "Most masters run and have a state, but there is no leader. Check the network first, with `dfs doctor`."
         yield ""
     yield f"{'Otherwise, to' if plan.first or empty else 'To'} recover {wanted.description}, {state_text(wanted)}:"

@@ -124,6 +124,7 @@ def admin_import(cli: Cli, /, file: Path, is_verify: bool, **options: Any) -> No
     """
     from dfs.local import backup_restore
     from dfs.master.backup.offline_exports import request_pin
+    from dfs.master.state.lineage import summarize
     from dfs.recovery.search import read_export_file
 
     job = _Installation(cli, masters_config(cli), **options)
@@ -147,7 +148,7 @@ def admin_import(cli: Cli, /, file: Path, is_verify: bool, **options: Any) -> No
     files = output.count_text(state.space(None).file_count, "file")
     output.line(f"imported the state of {output.utc_time(state.calendar_ms)} ({files})")
     path, write = shell_quote(str(file.absolute())), job.write
-    commands = write.import_file(write.own_host, path, file.name, job.others, job.repeated_options)
+    commands = write.import_file(write.own_host, path, summarize(state.parts), job.others, job.repeated_options)
     job.print_next(state, "import the same file", commands)
 
 

@@ -5,6 +5,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from dfs.cli.cluster.admin_recover import _advice_lines
 from dfs.config import MasterConfig
 from dfs.master.state.lineage import NEVER_MS
 from dfs.net.messages import BackupFile, NewerCopy, StateSummary
@@ -59,7 +60,7 @@ def test_a_working_cluster_needs_nothing():
 
 def test_a_stopped_quorum_is_started_instead_of_restored():
     found = plan(("stopped", NEW), ("candidate", OLD), ("silent", None), others=[backup(NEW)])
-    assert lines(found.steps) == ["host1: systemctl start dfs-master@m1", "host3: systemctl start dfs-master@m3"]
+    assert lines(found.steps) == ["host1: dfs install", "host3: dfs install"]
 
 
 def test_the_surviving_master_is_exported_and_sent_to_the_others():
@@ -72,9 +73,19 @@ def test_the_surviving_master_is_exported_and_sent_to_the_others():
     ]
 
 
+def test_an_export_does_not_overwrite_a_file_of_the_same_name_on_another_machine():
+    export = MetadataCopy(CopyKind.EXPORT, NEW, Path("/root/state.jsonl"))
+    found = plan(("stopped", None), ("joining", None), ("joining", None), others=[export])
+    assert lines(found.steps)[3:8] == [
+        *(f"host1: scp /root/state.jsonl host{n}:{FILE}" for n in (2, 3)),
+        "host1: dfs admin import /root/state.jsonl --replace",
+        *(f"host{n}: dfs admin import ~/{FILE} --replace" for n in (2, 3)),
+    ]
+
+
 def test_a_backup_is_preferred_to_an_older_survivor_after_the_silent_master_was_tried():
     found = plan(("stopped", OLD), ("joining", None), ("silent", None), others=[backup(NEW)])
-    assert lines(found.first) == ["host3: systemctl start dfs-master@m3"]
+    assert lines(found.first) == ["host3: dfs install"]
     assert "host2: dfs admin restore --backup 250-00000007 --replace" in lines(found.steps)
 
 
@@ -89,13 +100,13 @@ def test_an_excluded_master_with_nothing_new_is_set_aside(state):
     assert lines(found.steps) == [
         "host3: systemctl stop dfs-master@m3",
         "host3: mv -T /data/m3/raft /data/m3/raft.replaced.5",
-        "host3: systemctl start dfs-master@m3",
+        "host3: dfs install",
     ]
 
 
 def test_a_master_that_was_restored_late_is_only_started():
     found = plan(("stopped", UNSTARTED_NEW), ("leader", RESTORED_NEW), ("follower", RESTORED_NEW))
-    assert lines(found.steps) == ["host1: systemctl start dfs-master@m1"]
+    assert lines(found.steps) == ["host1: dfs install"]
 
 
 def test_only_running_masters_that_may_be_ahead_prevent_a_restore():
@@ -114,3 +125,20 @@ def test_a_kept_copy_on_another_machine_is_named():
 def test_a_copy_that_was_given_up_is_not_recommended_again():
     for state, action in (RESTORED_OLD, "restore"), (replace(RESTORED_OLD, accepted_ms=250), "none"):
         assert plan(("leader", state), ("follower", state), ("follower", state), others=[backup(NEW)]).action == action
+
+
+def advice(*masters):
+    found = inventory(*masters)
+    newest = newest_copies(found.copies)
+    return "\n".join(_advice_lines(found, newest, newest[0], plan(*masters), "dfs admin recover", WRITE))
+
+
+def test_the_network_is_blamed_only_if_the_masters_accept_each_other():
+    assert "Check the network" in advice(*[("candidate", NEW)] * 3)
+    assert "Check the network" not in advice(("stopped", None), *[("candidate", NEW, {"is_excluded": True})] * 2)
+
+
+def test_a_restore_is_not_called_needless_while_a_newer_copy_is_out_of_reach():
+    kept = {"newer_copies": (NewerCopy("directory /data/m3/raft.replaced.1 on host3", 200),)}
+    assert "needs no restore" in advice(("leader", RESTORED_OLD), *[("follower", RESTORED_OLD)] * 2)
+    assert "needs no restore" not in advice(("leader", RESTORED_OLD, kept), *[("follower", RESTORED_OLD)] * 2)
