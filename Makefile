@@ -42,7 +42,7 @@ chaos: $(VENV)/.run ## inject faults into real clusters for MINUTES=4, starting 
 swarm: $(VENV)/.dev ## test random combinations of interfaces, features and faults for MINUTES=10; SEED=7 starts at that seed
 	@$(BIN)/python -m tests.support.swarm $(if $(SEED),--seed $(SEED)) --minutes $(or $(MINUTES),10) $(ARGS)
 
-deployment: $(VENV)/.run ## as root, deploy on machines made of namespaces, change the masters under load and restore them
+deployment: $(VENV)/.run ## as root, deploy on machines made of namespaces, change the masters under load and follow the recovery guide
 	@$(BIN)/python -m tests.support.deployment.run $(ARGS)
 
 fuzz: $(VENV)/.run ## run coverage-guided fuzzing on every parser for SECONDS=60 each, or only TARGET=frames

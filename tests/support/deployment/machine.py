@@ -10,6 +10,7 @@ import contextlib
 import os
 import shutil
 import subprocess
+import tempfile
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
@@ -79,6 +80,10 @@ class Machine:
         self._cgroup = cgroup_root() / f"dfs-test-{os.getpid()}-{name}"
         self._unshare: subprocess.Popen | None = None
         self._pid = 0
+        self._create_root()
+
+    def _create_root(self) -> None:
+        root = self.root
         for (
             path
         ) in "usr proc sys run dev mnt opt root srv tmp var/tmp var/lib var/log etc/systemd/system units".split():  # noqa: SIM905
@@ -95,7 +100,7 @@ class Machine:
                 shutil.copy(path, root / "etc")
         for path, text in FILES.items():
             (root / path).write_text(text)
-        for path in shared:
+        for path in self._shared:
             (root / path).mkdir(parents=True, exist_ok=True)
 
     def boot(self) -> None:
@@ -130,9 +135,21 @@ class Machine:
             with contextlib.suppress(FileNotFoundError):
                 Path(directory).rmdir()
 
+    def replace(self) -> Path:
+        """Boot an empty machine with the same name and address; return the root directory of the old one."""
+        self.power_off()
+        old_root = self.root.rename(tempfile.mkdtemp(prefix=f"{self.name}-lost-", dir=self.root.parent))
+        self._create_root()
+        self.boot()
+        return old_root
+
+    def save_journal(self) -> None:
+        if self._unshare is not None:
+            self.run("journalctl --no-pager >/journal.txt", check=False)
+
     def command(self, script: str) -> list[str]:
         """Return the command line that runs a shell script as root in /root."""
-        assert self._pid
+        assert self._unshare is not None, f"{self.name} is switched off"
         enter = ["nsenter", "--target", str(self._pid), "--all", "--root", "--wd"]
         return [*enter, "env", "-i", f"PATH={PATH}", "HOME=/root", "LANG=C.UTF-8", "sh", "-ec", f"cd; {script}"]
 

@@ -3,17 +3,22 @@
 from __future__ import annotations
 
 import argparse
-import json
+import contextlib
 import os
 import shutil
 import signal
 import sys
 import tempfile
+import time
+from collections.abc import Iterator
 from pathlib import Path
 
 from dfs.testing.cluster import wait_until
 from tests.support.chaos.namespaces import is_permitted
-from tests.support.deployment.machine import PATH, SYSTEMD, Machine, cgroup_root
+from tests.support.deployment.drill import MACHINE_COUNT, Drill, follow, recover
+from tests.support.deployment.guide import blocks
+from tests.support.deployment.machine import PATH, SYSTEMD, cgroup_root
+from tests.support.deployment.recovery import RECOVERIES
 from tests.support.deployment.site import Load, Site, documented_commands, prepare_software, running_site, say
 
 COMMANDS_MAX = 3  # per machine
@@ -56,13 +61,13 @@ def add_chunk_server(site: Site, number: int) -> None:
     """Add a chunk server with two disks outside /var/lib/dfs, and check the refusals on the way."""
     machine = site.machines[number]
     site.type(machine, documented_commands()[1][1])
-    refused(site, machine, "dfs install", "has an address of this machine")
+    site.refused(machine, "dfs install", "has an address of this machine")
     site.add_section(f"[chunk:c6]\naddress = {machine.address}:7421\ndata_dirs = /disk-1/dfs, /disk 2%/dfs")
     site.copy_config(number)
-    refused(site, machine, "setpriv --reuid=65534 --regid=65534 --clear-groups dfs install", "only root")
+    site.refused(machine, "setpriv --reuid=65534 --regid=65534 --clear-groups dfs install", "only root")
     machine.run("cp -r /opt/pipx/venvs/dfs-raft /srv/private; chmod 700 /srv/private; rm /srv/private/bin/dfs")
-    refused(site, machine, "/srv/private/bin/python -m dfs install", "cannot run this installation")
-    refused(site, machine, "dfs install", "/disk-1 does not exist")
+    site.refused(machine, "/srv/private/bin/python -m dfs install", "cannot run this installation")
+    site.refused(machine, "dfs install", "/disk-1 does not exist")
     machine.run("mkdir /disk-1 '/disk 2%'")
     assert "would run systemctl start dfs-chunk@c6" in site.type(machine, "dfs install --dry-run")
     assert not (machine.root / "var/lib/dfs").exists()
@@ -76,11 +81,7 @@ def add_chunk_server(site: Site, number: int) -> None:
     machine.run(
         f"dfs init --directory other --masters {machine.address} --chunk-servers {machine.address} --replication 1"
     )
-    refused(site, machine, "cd other; dfs install", "holds a different secret")
-
-
-def refused(site: Site, machine: Machine, line: str, reason: str) -> None:
-    assert reason in site.type(machine, f"if ({line}); then exit 1; fi")
+    site.refused(machine, "cd other; dfs install", "holds a different secret")
 
 
 def reboot(site: Site) -> None:
@@ -93,18 +94,16 @@ def reboot(site: Site) -> None:
 
 
 def restore(site: Site, masters: dict[str, int]) -> None:
-    """Delete the directories of all masters, and follow docs/admin/backup.md."""
+    """Delete the directories of all masters, and follow docs/admin/recovery.md."""
     site.type(site.first, "dfs admin backup")
     machines = {name: site.machines[number] for name, number in masters.items()}
     for name, machine in machines.items():
         site.type(machine, f"systemctl stop dfs-master@{name}; rm -r /var/lib/dfs/{name}")
-    newest = json.loads(site.first.run("dfs admin restore --list --json").stdout)[0]["id"]
-    for name, machine in machines.items():
-        site.type(machine, f"dfs admin restore --name {name} --backup {newest}")
     for machine in machines.values():
-        site.type(machine, "dfs install")
+        for line in blocks("the-metadata")[0]:
+            site.type(machine, line)
+    follow(site, recover(site, min(masters.values())).commands)
     site.wait_healthy()
-    site.type(site.first, "dfs fsck /")
 
 
 def one_three_five_three(site: Site) -> None:
@@ -112,7 +111,6 @@ def one_three_five_three(site: Site) -> None:
     package, _, install = documented_commands()[0]
     for line in (package, "dfs init --masters 10.0.0.1 --chunk-servers 10.0.0.1,10.0.0.2,10.0.0.3", install):
         site.type(site.first, line)
-    site.first.run("rm cluster.ini cluster.secret")
     for number in (2, 3):
         site.set_up(number)
     for line in (documented_commands()[1][1], "dfs install --client"):
@@ -136,10 +134,23 @@ def one_three_five_three(site: Site) -> None:
 SCENARIOS = {"five-machines": (five_machines, 8), "one-three-five-three": (one_three_five_three, 6)}
 
 
+@contextlib.contextmanager
+def reported(name: str) -> Iterator[None]:
+    say(f"scenario: {name}")
+    started_s = time.monotonic()
+    yield
+    say(f"passed: {name} ({time.monotonic() - started_s:.0f} s)")
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--only", choices=SCENARIOS)
-    parser.add_argument("--software", type=Path, help="keep the wheels and the installed package in this directory")
+    parser.add_argument(
+        "--only",
+        action="append",
+        choices=[*SCENARIOS, "recovery", *RECOVERIES],
+        help="run this scenario (repeatable); `recovery` selects all that follow docs/admin/recovery.md",
+    )
+    parser.add_argument("--software", type=Path, help="keep the downloaded wheels in this directory")
     arguments = parser.parse_args()
     has_tools = SYSTEMD.exists() and shutil.which("pipx", path="/usr/bin") and shutil.which("nsenter", path=PATH)
     if not (has_tools and is_permitted() and cgroup_root() and Path("/dev/fuse").exists()):
@@ -149,11 +160,19 @@ def main() -> None:
     directory = Path(tempfile.mkdtemp(prefix="dfs-deployment-"))
     say(f"the machines are in {directory}, which is kept after a failure")
     shared = prepare_software((arguments.software or directory / "software").absolute())
+    wanted = arguments.only or [*SCENARIOS, "recovery"]
     for name, (scenario, count) in SCENARIOS.items():
-        if arguments.only in (None, name):
-            with running_site(directory / name, count, shared) as site:
+        if name in wanted:
+            with running_site(directory / name, count, shared) as site, reported(name):
                 scenario(site)
-            say(f"passed: {name}")
+    if recoveries := [name for name in RECOVERIES if name in wanted or "recovery" in wanted]:
+        with running_site(directory / "recovery", MACHINE_COUNT, shared) as site:
+            drill = Drill(site)
+            drill.deploy()
+            for name in recoveries:
+                with reported(name):
+                    RECOVERIES[name](drill)
+                    drill.check()
     shutil.rmtree(directory)
 
 

@@ -1,0 +1,9 @@
+"""`make deployment` follows every procedure of docs/admin/recovery.md."""
+
+from tests.support.deployment.guide import table_sections
+from tests.support.deployment.recovery import SECTIONS
+
+
+def test_every_row_of_the_table_has_a_deployment_scenario():
+    covered = {section for section, scenarios in SECTIONS.items() if scenarios}
+    assert covered == {*table_sections(), "if-a-step-goes-wrong"}
