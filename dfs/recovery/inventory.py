@@ -52,10 +52,16 @@ class Inventory:
         return next((master for master in self.masters if master.is_leader), None)
 
     def out_of_reach(self) -> list[NewerCopy]:
-        """Return the newer copies that the leader knows of, unless a copy that was found is as new."""
+        """Return the newer copies that the leader knows of, unless that copy or a later one was found."""
+        listed = {it.backup.taken_ms if it.backup else it.summary.changed_ms for it in self.copies}
         times = [max(it.summary.clock_ms, it.backup.taken_ms if it.backup else 0) for it in self._passed_over()]
         kept = () if self.leader is None else self.leader.newer_copies
-        return [copy for copy in kept if copy.time_ms > max(times, default=0)]
+        return [copy for copy in kept if copy.time_ms > max(times, default=0) and copy.time_ms not in listed]
+
+    @property
+    def serves_everything(self) -> bool:
+        """Whether the leader has the changes of all copies. It also keeps those that only an excluded master lacks."""
+        return self.leader is not None and not (self._passed_over() or self.out_of_reach())
 
     def _passed_over(self) -> list[MetadataCopy]:
         served = self.leader and self.leader.copy

@@ -167,7 +167,10 @@ def _advice_lines(
     yield from _plan_lines(found, wanted, plan, write)
     if found.leader is not None and found.leader.newer_copies:
         yield ""
-        yield "Or, to keep the present state and give up the newer copies, run only this:"
+        if found.serves_everything and plan.action != "restore":
+            yield "The cluster has all changes of the copies that `dfs status` names. To stop keeping them, run:"
+        else:
+            yield "Or, to keep the present state and give up the newer copies, run only this:"
         yield f"  {write.program} admin accept-rollback"
 
 

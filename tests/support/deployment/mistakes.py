@@ -77,6 +77,11 @@ def older_majority(drill: Drill) -> None:
     drill.follow(advice.commands, CLIENT)
 
 
+def newer_majority(drill: Drill) -> None:
+    _restore_different_copies(drill, "newer", "newer", "older")
+    _set_aside_older(drill)
+
+
 def repeated_steps(drill: Drill) -> None:
     """Every command is run twice. Later, one machine's commands are run again, and then all of them."""
     _leave_only_m3(drill)
@@ -115,9 +120,16 @@ def restored_twice(drill: Drill) -> None:
     with drill.holding(f"{newest}/large"):
         assert "is newer than backup" in drill.follow([*stop, restore[0], *start])
         assert "dfs admin recover" in drill.until(CLIENT, "dfs status", "belong to different restores")
-        advice = drill.recover(2)
-        assert "it needs no restore" in advice.text
-        drill.follow(advice.commands)
+        _set_aside_older(drill)
+
+
+def _set_aside_older(drill: Drill) -> None:
+    """The majority serves the newest state. It also keeps the copy that the other master had found to be newer."""
+    drill.until(CLIENT, "dfs status", "is newer than the restored state")
+    advice = drill.recover(2)
+    assert "it needs no restore" in advice.text
+    drill.follow(advice.commands)
+    drill.type(2, advice.text.partition("To stop keeping them, run:")[2].strip())
 
 
 def wrong_machine(drill: Drill) -> None:

@@ -14,6 +14,7 @@ SECTIONS: dict[str, tuple[Scenario, ...]] = {
         mistakes.older_copy,
         mistakes.three_copies,
         mistakes.older_majority,
+        mistakes.newer_majority,
         mistakes.repeated_steps,
         mistakes.restored_twice,
         mistakes.wrong_machine,

@@ -127,10 +127,10 @@ def test_a_copy_that_was_given_up_is_not_recommended_again():
         assert plan(("leader", state), ("follower", state), ("follower", state), others=[backup(NEW)]).action == action
 
 
-def advice(*masters):
-    found = inventory(*masters)
-    newest = newest_copies(found.copies)
-    return "\n".join(_advice_lines(found, newest, newest[0], plan(*masters), "dfs admin recover", WRITE))
+def advice(*masters, others=()):
+    found = inventory(*masters, others=others)
+    newest, steps = newest_copies(found.copies), plan(*masters, others=others)
+    return "\n".join(_advice_lines(found, newest, newest[0], steps, "dfs admin recover", WRITE))
 
 
 def test_the_network_is_blamed_only_if_the_masters_accept_each_other():
@@ -142,3 +142,10 @@ def test_a_restore_is_not_called_needless_while_a_newer_copy_is_out_of_reach():
     kept = {"newer_copies": (NewerCopy("directory /data/m3/raft.replaced.1 on host3", 200),)}
     assert "needs no restore" in advice(("leader", RESTORED_OLD), *[("follower", RESTORED_OLD)] * 2)
     assert "needs no restore" not in advice(("leader", RESTORED_OLD, kept), *[("follower", RESTORED_OLD)] * 2)
+
+
+@pytest.mark.parametrize("time_ms", [NEW.changed_ms, NEW.clock_ms])
+def test_a_kept_copy_that_is_newer_only_than_an_excluded_master_is_not_reported_as_missing(time_ms):
+    leader = "leader", RESTORED_NEW, {"newer_copies": (NewerCopy("a directory or a backup", time_ms),)}
+    masters = leader, ("follower", RESTORED_NEW), ("candidate", UNSTARTED_OLD, {"is_excluded": True})
+    assert "has all changes of the copies that `dfs status` names" in advice(*masters, others=[backup(NEW)])
