@@ -11,7 +11,8 @@ import pytest
 from dfs import errors
 from dfs.chunk.tails.service import TailReports
 from dfs.client import DfsClient
-from dfs.master.state.commands import SkipIdentifiers
+from dfs.clock import SYSTEM_CLOCK
+from dfs.master.state.commands import FenceStrays, SkipIdentifiers
 from dfs.master.state.lineage import SKIP_MIN
 from dfs.mount import protocol as k
 from dfs.mount.appenders import EXTENTS_MIN
@@ -19,6 +20,7 @@ from dfs.mount.device import STORED
 from dfs.mount.handover.records import make_memory
 from dfs.mount.handover.state import HandoverState
 from dfs.mount.page_cache import refresh_pages
+from dfs.testing.cluster import wait_until
 from tests.support.in_process.cluster import MemoryCluster
 from tests.support.in_process.machine import Machine
 
@@ -212,6 +214,18 @@ def test_tail_of_the_copy_stays_open(cluster, client):
         take_copy(cluster)()
         appender.append(b"two\n").result()
     assert (client.read_file("/file")[1], client.stat("/file").extent_count) == (OLD + b"one\ntwo\n", 1)
+
+
+def test_upload_from_before_a_restore_is_told_that_strays_were_deleted(cluster, client):
+    restore = take_copy(cluster)
+    with client.open("/new", "wb", commit=False) as writer:
+        writer.write(bytes(range(256)) * 500)
+    allocated_ms = SYSTEM_CLOCK.wall_ms()
+    wait_until(lambda: SYSTEM_CLOCK.wall_ms() > allocated_ms, 5, "the next millisecond")
+    restore()
+    cluster.run(cluster.masters[0].service.leadership.propose_or_raise(FenceStrays()))
+    with pytest.raises(errors.Conflict, match="before the metadata was restored"):
+        writer.commit()
 
 
 def test_restore_ends_all_locks(cluster, client):

@@ -438,6 +438,12 @@ def _check_chunk(parts: StateParts, chunk: NewChunk) -> None:
     if is_tail or handle in parts.chunks or parts.chunks.is_garbage(handle):
         text = id_text(handle)
         raise ChunkExists(f"chunk {text} already exists; handles cannot be reused, so allocate a new one", handle=text)
+    if parts.level >= LEVEL_ID_SKIPS and allocated_ms(handle) < parts.horizon_ms == parts.born_ms:
+        raise Conflict(
+            f"chunk {id_text(handle)} was allocated before the metadata was restored, and `dfs admin delete-strays` "
+            "may have deleted its replicas; write the data again",
+            given_up="yes",
+        )
     if allocated_ms(handle) < parts.horizon_ms:
         raise Conflict(
             f"chunk {id_text(handle)} was not committed within {parts.orphan_grace_ms / 1000:g} s of its allocation, "
