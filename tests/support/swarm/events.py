@@ -24,7 +24,7 @@ from dfs.testing.cluster import ClusterUnderTest, wait_until
 from tests.support.swarm import configuration as c
 from tests.support.swarm import history
 from tests.support.swarm.history import Error, Operation
-from tests.support.swarm.patches import CLOCK_JUMP_MS, CLOCKS_AHEAD
+from tests.support.swarm.patches import CLOCK_JUMP_MS, CLOCKS_AHEAD, RESERVE_AGE_S
 from tests.support.swarm.stages import Stage, Stages
 
 WAIT_S = 180.0
@@ -46,7 +46,7 @@ class Events:
         self._stages, self._rng = Stages(directory), random.Random(f"swarm {configuration.seed} event choices")
         self._export = str(directory / "state.jsonl")
         self._image: dict[Path, bytes] = {}  # the files of the masters
-        self._copied_ms = 0
+        self._copied_ms, self._resumed_s = 0, 0.0
         self._copied_tails: set[Path] = set()
 
     def perform(self) -> None:
@@ -184,6 +184,7 @@ class Events:
         if is_rollback:
             wait_until(lambda: self._admin.cluster_status().rollback is not None, WAIT_S, "the rollback is detected")
             self._dfs("admin", "accept-rollback")
+        self._resumed_s = time.monotonic()
         self._await_fences(lost_tails)
         self._stages.wait()
         for path in sorted(self._directory.glob("key-*")):
@@ -201,6 +202,8 @@ class Events:
             wait_until(lambda: not unfenced(), FENCE_WAIT_S, "the lost tails are fenced", interval_s=0.2)
 
     def delete_strays(self) -> None:
+        """The command fails uploads into chunks that the lost masters allocated, so wait until no client has any."""
+        wait_until(lambda: time.monotonic() - self._resumed_s > RESERVE_AGE_S, WAIT_S, "preallocated chunks expire")
         self._dfs("admin", "delete-strays", "--yes")
 
     # --- disks and clocks

@@ -258,7 +258,7 @@ def library_locks(place: Place) -> Iterator[None]:
     released.__enter__()
     yield
     taken.__enter__()
-    released.__exit__(None, None, None)
+    _quietly(partial(released.__exit__, None, None, None))  # an earlier restore may have ended it
     yield
     yield
     with place.client.lock(place.path("taken"), timeout_s=WAIT_S):
@@ -348,22 +348,23 @@ def appender(place: Place, variant: str) -> Iterator[None]:
 def open_files(place: Place, variant: str) -> Iterator[None]:
     """A reader gets its own version or an error. A writer commits chunks that the lost masters have allocated."""
     open_file = place.fs.open if variant == "fsspec" else place.client.open
+    uncommitted = {"autocommit" if variant == "fsspec" else "commit": False}
     lost, written = data(LARGE_SIZE, 1), data(LARGE_SIZE, 2)
     place.put("read", OLD)
     yield
     place.put("read", lost)
     place.put("lost", LOST)
-    reader, writer = open_file(place.path("read"), "rb"), open_file(place.path("written"), "wb")
+    reader, writer = open_file(place.path("read"), "rb"), open_file(place.path("written"), "wb", **uncommitted)
     place.stack.callback(_quietly, reader.close)
-    place.stack.callback(_quietly, writer.close)
     first = reader.read(10)
     writer.write(written)
+    writer.close()
     _equal(len(place.fs.ls(place.path(""))), 2)
     yield
     yield
     place.put("read", data(LARGE_SIZE, 3))
     with contextlib.suppress(errors.Conflict, errors.NotFound):
         _equal(digest(first + reader.read()), digest(lost))
-    writer.close()
+    writer.commit()
     _equal(digest(place.content("written")), digest(written))
     _equal(place.fs.ls(place.path(""), detail=False), [place.path("read"), place.path("written")])

@@ -63,7 +63,9 @@ THRESHOLDS: dict[tuple[str, str], tuple[float, ...]] = {
     ("dfs.s3", "REOPEN_SIZE"): (1000,),
     ("dfs.s3", "PIECE_SIZE"): (64 * 1024,),
 }
+RESERVE_AGE_S = 5.0  # for which a client uses the chunks that it has preallocated
 ALWAYS = {
+    "dfs.client.write AGE_MAX_S": RESERVE_AGE_S,
     "dfs.s3 PART_SIZE_MIN": 1,  # so that small objects can have several parts
     "dfs.mount CACHED_INODES_MIN": 1,
     "dfs.master.tails IDLE_S": 8.0,  # a deleted file keeps its space until its tail is sealed
