@@ -186,9 +186,9 @@ class Events:
             self._dfs("admin", "accept-rollback")
         self._resumed_s = time.monotonic()
         self._await_fences(lost_tails)
-        self._stages.wait()
         for path in sorted(self._directory.glob("key-*")):
             self._dfs("key", "rotate", path.name, "--output", str(path), "--force")
+        self._stages.wait()
 
     def _await_fences(self, tails: set[Path]) -> None:
         """Wait until the tails that the restored masters do not know have stopped acknowledging records."""

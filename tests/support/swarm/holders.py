@@ -338,8 +338,9 @@ def appender(place: Place, variant: str) -> Iterator[None]:
         _equal(place.content("file"), OLD + LOST + NEW)
     elif variant == "lost file":
         _fails("a read of a lost file", partial(place.content, "file"), errors.NotFound)
-    else:  # a kept tail may have been sealed before the copy
-        _equal(place.content("file"), OLD)
+    else:  # a kept tail was sealed, before the copy or after the second record
+        allowed = (OLD, OLD + LOST) if variant == "kept tail" else (OLD,)
+        _require(place.content("file") in allowed, f"the file has {place.content('file')!r}")
     place.client.append_record(place.path("file"), b"last\n")
     _require(place.content("file").endswith(b"last\n"), "the record of a new appender is missing")
 
