@@ -21,7 +21,7 @@ from dfs.errors import (
     NotFound,
     Overloaded,
 )
-from dfs.feature_level import LEVEL_ATTRIBUTES, LEVEL_HOLES, LEVEL_KEPT_RANGES, LEVEL_OBJECTS
+from dfs.feature_level import LEVEL_ATTRIBUTES, LEVEL_HOLES, LEVEL_ID_SKIPS, LEVEL_KEPT_RANGES, LEVEL_OBJECTS
 from dfs.ids import ID_SIZE, ChunkHandle, ServerId, allocated_ms, id_text
 from dfs.master.state import extent_tree, file_extents, lineage
 from dfs.master.state import extents as packing
