@@ -10,6 +10,7 @@ the same state at the same log index, so each can import independently (docs/int
 
 from __future__ import annotations
 
+import codecs
 import contextlib
 import os
 import shutil
@@ -48,6 +49,13 @@ FORMAT = "dfs-export"
 FORMAT_VERSION = 1
 LINE_SIZE_MAX = 64 * 1024 * 1024  # bytes; a file of 262,144 extents takes about 25 MiB
 _ROWS_MAX = 5000  # rows per checkpoint piece
+_OTHER_FORMS = {  # by the first bytes of the file
+    b"\x1f\x8b": "compressed with gzip; decompress it",
+    b"BZh": "compressed with bzip2; decompress it",
+    b"\xfd7zXZ": "compressed with xz; decompress it",
+    b"\x28\xb5\x2f\xfd": "compressed with zstd; decompress it",
+    **dict.fromkeys((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE), "encoded as UTF-16; convert it to UTF-8"),
+}
 _DAMAGED = (
     OverflowError,
     msgspec.MsgspecError,
@@ -280,7 +288,16 @@ def import_pieces(lines: Iterable[bytes]) -> Iterator[bytes]:
 
     The checksum is in the trailer, so the data is verified only once the iterator is exhausted.
     """
-    yield from _Importer().run(lines)
+    yield from _Importer().run(_as_written(lines))
+
+
+def _as_written(lines: Iterable[bytes]) -> Iterator[bytes]:
+    """Undo what editors and transfers do to text: a byte order mark, CRLF line endings and blank lines."""
+    for number, line in enumerate(lines):
+        if not number and (form := next((it for magic, it in _OTHER_FORMS.items() if line.startswith(magic)), "")):
+            raise StorageCorrupt(f"the file is {form} first")
+        if text := (line if number else line.removeprefix(codecs.BOM_UTF8)).rstrip(b"\r\n"):
+            yield text + b"\n"
 
 
 class _Importer:

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import codecs
+import gzip
+import io
 import json
 from collections.abc import Iterator
 from pathlib import Path
@@ -12,7 +15,7 @@ import pytest
 from dfs.errors import AlreadyExists, StorageCorrupt
 from dfs.ids import ChunkHandle, ServerId, SessionId, new_chunk_handle
 from dfs.master.chunk_report import Verdict, classify
-from dfs.master.export import check_empty, export_lines, import_pieces, install, load_export
+from dfs.master.export import check_empty, export_lines, import_pieces, install, load_export, read_export
 from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import PutServer
 from dfs.net import messages as m
@@ -60,6 +63,29 @@ def test_imported_state_equals_exported_state(state: MasterState) -> None:
     other.check_invariants()
     assert exported(other) == exported(state)
     assert list(other.dump()) == list(state.dump())
+
+
+@pytest.mark.parametrize(
+    "save",
+    [
+        lambda text: text.replace(b"\n", b"\r\n"),
+        lambda text: codecs.BOM_UTF8 + text,
+        lambda text: text + b"\n\r\n",
+        lambda text: text.rstrip(),
+    ],
+    ids=["CRLF", "BOM", "blank lines at the end", "no final newline"],
+)
+def test_export_that_an_editor_has_saved_is_imported(state: MasterState, save) -> None:
+    assert list(read_export(io.BytesIO(save(b"".join(exported(state)))), "file").dump()) == list(state.dump())
+
+
+@pytest.mark.parametrize(
+    ("save", "cause"),
+    [(gzip.compress, "compressed with gzip"), (lambda text: text.decode().encode("utf-16"), "UTF-16")],
+)
+def test_error_names_the_encoding_of_an_export(state: MasterState, save, cause: str) -> None:
+    with pytest.raises(StorageCorrupt, match=cause):
+        read_export(io.BytesIO(save(b"".join(exported(state)))), "file")
 
 
 def test_chunk_written_after_export_is_foreign_not_orphan(
