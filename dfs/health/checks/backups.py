@@ -30,7 +30,11 @@ def backup_text(status: BackupStatus) -> str:
     if _lacks_copies(status):
         text += f"; {len(status.servers)} of {status.copies_wanted} copies are available"
     if len(status.kept) > 1:
-        text += f"; {len(status.kept)} backups kept, {sum(it.is_restorable for it in status.kept)} fully restorable"
+        text += f"; {len(status.kept)} backups kept"
+        if restorable := sum(it.is_restorable for it in status.kept):
+            text += f", {restorable} fully restorable"
+        if unknown := sum(it.chunks == "unknown" for it in status.kept):
+            text += f", {unknown} to check with `dfs admin backup --verify --all`"
     if status.pinned_size:
         text += f"; {size_text(status.pinned_size)} of garbage is pinned by the backup or an export"
     return f"{text}; the last attempt failed: {status.error}" if status.error else text

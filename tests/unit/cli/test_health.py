@@ -373,6 +373,8 @@ def test_kept_backups_are_counted(client: MemoryClient, run: Run) -> None:
     change_cluster(client, backup=BackupStatus("ok", newest=file, kept=kept))
     assert "; 2 backups kept, 1 fully restorable" in run("status").output
     assert [it["is_restorable"] for it in json.loads(run("status", "--json").output)["backup"]["kept"]] == [True, False]
+    change_cluster(client, backup=BackupStatus("ok", kept=(KeptBackup(file, ("c1",), "unknown"),) * 2))
+    assert "; 2 backups kept, 2 to check with `dfs admin backup --verify --all`" in run("status").output
 
 
 def test_draining_disk_is_a_note(client: MemoryClient, run: Run) -> None:
