@@ -88,7 +88,7 @@ def is_given_up(copy: MetadataCopy, copies: Sequence[MetadataCopy]) -> bool:
 def newest_copies(copies: Sequence[MetadataCopy]) -> list[MetadataCopy]:
     """Return the copies that together hold all changes: one, unless histories have diverged. The best comes first.
 
-    That is the one with the latest change, except that a namespace which began after another copy comes last.
+    That is the one with the most changes, except that a namespace which began after another copy comes last.
     """
     copies = [copy for copy in copies if not is_empty(copy.summary) and not is_given_up(copy, copies)]
     earliest_ms = min((copy.summary.changed_ms for copy in copies), default=0)
@@ -96,7 +96,7 @@ def newest_copies(copies: Sequence[MetadataCopy]) -> list[MetadataCopy]:
     def rank(copy: MetadataCopy) -> tuple[bool, int, int, int, int]:
         state = copy.summary
         began_empty = state.gaps[0][0] == 0 and state.gaps[0][1] > earliest_ms
-        return began_empty, -state.changed_ms, -state.change_count, list(CopyKind).index(copy.kind), -state.clock_ms
+        return began_empty, -state.change_count, -state.changed_ms, list(CopyKind).index(copy.kind), -state.clock_ms
 
     found: list[MetadataCopy] = []
     for copy in sorted(copies, key=rank):

@@ -6,10 +6,10 @@ from dataclasses import dataclass
 import pytest
 
 from dfs.feature_level import LEVEL
-from dfs.ids import new_session_id
+from dfs.ids import new_chunk_handle, new_server_id, new_session_id
 from dfs.master.raft_state import MasterState
 from dfs.master.state import lineage
-from dfs.master.state.commands import AddMark, BeginLife, RaiseLevel
+from dfs.master.state.commands import AddMark, BeginLife, BeginTail, CommitTail, PutServer, RaiseLevel
 from dfs.net import messages as m
 from dfs.net.parts import CallId
 from dfs.recovery.copies import CopyKind, MetadataCopy, contains, newest_copies
@@ -116,3 +116,30 @@ def test_a_namespace_that_began_empty_is_not_preferred_for_its_date():
     world.change()
     accident = MetadataCopy(CopyKind.RUNNING, world.save().summary)
     assert newest_copies([accident, lost]) == [lost, accident]
+
+
+def test_a_few_changes_after_the_restore_of_an_older_copy_do_not_outrank_the_newer_copy():
+    world = World()
+    world.change()
+    older = world.save()
+    world.change()
+    world.change()
+    newer = MetadataCopy(CopyKind.BACKUP, world.save().summary)
+    world.restore(older)
+    world.change()
+    running = MetadataCopy(CopyKind.RUNNING, world.save().summary)
+    assert newest_copies([running, newer]) == [newer, running]
+
+
+def test_opening_a_tail_is_a_change_but_sealing_it_after_a_restore_is_not():
+    world, handle, servers = World(), new_chunk_handle(2000), (new_server_id(),)
+    world.apply(PutServer(servers[0], "c1", "host:1", ""))
+    world.change()
+    before = world.save()
+    world.apply(BeginTail("/log", 0, 0, handle, servers, 1000))
+    opened = world.save()
+    world.restore(opened)
+    world.maintain()
+    world.apply(CommitTail("/log", handle, 10, 7, servers, (), ()))
+    assert not contains(before.summary, opened.summary)
+    assert contains(opened.summary, world.save().summary)
