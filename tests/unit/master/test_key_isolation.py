@@ -341,6 +341,13 @@ def test_totals_need_the_list_right_and_surveys_have_no_checksums(world: World) 
     assert [chunk.crc for chunk in lister.do(m.SurveyFiles, "/data", "", 0, 10, takes_inline=True).chunks] == [0]
 
 
+def test_a_key_sees_the_feature_level_of_the_chunk_servers(world: World) -> None:
+    """Otherwise `dfs status` says that they run an older version."""
+    world.service.view.get(world.server.server_id).level = world.state.level
+    status = world.key("k", ROOT).do(m.GetClusterStatus)
+    assert [server.level for server in status.servers] == [status.level]
+
+
 def test_feed_reports_a_gap_only_for_changes_that_concern_the_key(world: World) -> None:
     user, other, admin = world.key("k", ROOT), world.key("other", "/other"), world.admin
     feed = Feed(user)
