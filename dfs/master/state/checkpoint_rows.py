@@ -233,6 +233,7 @@ class LineageRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
     base_ms: int
     gaps: tuple[tuple[int, int], ...] = ()
     skipped: tuple[tuple[int, int], ...] = ()
+    branches: tuple[tuple[int, int], ...] = ()
 
 
 class LineageRows(msgspec.Struct, frozen=True, array_like=True, tag=140):

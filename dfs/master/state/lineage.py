@@ -41,9 +41,12 @@ class Lineage:
         self.base_ms = row.base_ms  # `changed_ms` of the older copy that this incarnation began with
         self.gaps = row.gaps  # (base_ms, born_ms) of each earlier incarnation, oldest first
         self.skipped = row.skipped  # the ranges of inode numbers and versions that skips have passed over
+        self.branches = row.branches  # (`change_count`, new counter) at each skip; see `StateSummary.branch_of`
 
     def rows(self) -> list[LineageRow]:
-        row = LineageRow(self.first_id, self.change_count, self.changed_ms, self.base_ms, self.gaps, self.skipped)
+        row = LineageRow(
+            self.first_id, self.change_count, self.changed_ms, self.base_ms, self.gaps, self.skipped, self.branches
+        )
         return [] if row == LineageRow(FIRST_ID, 0, 0, 0) else [row]
 
 
@@ -66,7 +69,10 @@ def skip_identifiers(parts: StateParts, command: SkipIdentifiers) -> m.Done:
         raise InvalidArgument(f"cannot skip identifiers to {command.floor} or by {command.step}")
     highest, start = _highest_counter(parts), parts.namespace.next_id
     _continue_at(parts, command.floor if command.floor > highest else highest + command.step)
-    parts.lineage.skipped = (*parts.lineage.skipped, (start, parts.namespace.next_id))[-SKIPPED_MAX:]
+    lineage, end = parts.lineage, parts.namespace.next_id
+    lineage.skipped = (*lineage.skipped, (start, end))[-SKIPPED_MAX:]
+    used = (branch for branch in lineage.branches if branch[0] < lineage.change_count)
+    lineage.branches = (*used, (lineage.change_count, end))[-SKIPPED_MAX:]
     return m.Done()
 
 
@@ -106,6 +112,7 @@ def summarize(parts: StateParts, origin_ms: int = 0) -> m.StateSummary:
         parts.namespace.root.file_count,
         max(parts.kept_copies.accepted_ms, parts.history.floor_ms),
         parts.clock_offset_ms,
+        lineage.branches,
     )
 
 
