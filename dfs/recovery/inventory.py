@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
+from pathlib import Path
 
 from dfs.config import MasterConfig
 from dfs.net.messages import NewerCopy, StateSummary
@@ -27,7 +28,7 @@ class MasterCondition:
     role: str = ""
     copy: MetadataCopy | None = None
     problem: str = ""
-    is_excluded: bool = False  # it runs, but the other masters reject its state
+    is_excluded: bool = False  # the other masters reject its state
     newer_copies: tuple[NewerCopy, ...] = ()  # that it keeps as the leader, including the state lost in a rollback
 
     @property
@@ -46,6 +47,14 @@ class Inventory:
     masters: Sequence[MasterCondition]
     copies: Sequence[MetadataCopy]
     unread: Mapping[str, str]
+    outvoted: Collection[Path | None] = ()  # directories whose state checksum differed from a quorum's
+
+    @property
+    def candidates(self) -> list[MetadataCopy]:
+        """The copies to choose from. That of an excluded master may be corrupt, so it counts only if it has more."""
+        excluded = [it.copy for it in self.masters if it.is_excluded]
+        sound = [it for it in self.copies if it not in excluded and it.path not in self.outvoted]
+        return [it for it in self.copies if it in sound or not any(contains(x.summary, it.summary) for x in sound)]
 
     @property
     def leader(self) -> MasterCondition | None:

@@ -24,6 +24,7 @@ from dfs.net import messages as m
 from dfs.net.auth import ClusterKey
 from dfs.net.blocking import Channel, expect
 from dfs.net.sockets import is_own_address
+from dfs.raft.checksums import load_exclusion
 from dfs.recovery.copies import CopyKind, MetadataCopy
 from dfs.recovery.inventory import Inventory, MasterCondition, Presence
 
@@ -58,7 +59,15 @@ def take_inventory(
         except DfsError as error:
             unread[str(path)] = error.message
     masters = _masters(config, key)
-    return Inventory(masters, (*(master.copy for master in masters if master.copy), *copies), unread)
+    outvoted = [copy.path for copy in copies if copy.path is not None and _is_outvoted(copy.path)]
+    return Inventory(masters, (*(master.copy for master in masters if master.copy), *copies), unread, outvoted)
+
+
+def _is_outvoted(path: Path) -> bool:
+    """Return whether a data directory, or a Raft directory that was set aside, failed a comparison of checksums."""
+    with contextlib.suppress(OSError):
+        return bool(load_exclusion(path / RAFT_DIRECTORY) or load_exclusion(path))
+    return False
 
 
 def scratch_directory(config: ClusterConfig) -> Path:
@@ -151,4 +160,7 @@ def _read_stopped(master: MasterConfig) -> MasterCondition:
         problem = error.message
     except OSError as error:
         problem = f"cannot read {master.data_dir}: {error.strerror}"
-    return MasterCondition(master, is_local=True, presence=presence, copy=copy, problem=problem)
+    is_excluded = _is_outvoted(master.data_dir)
+    return MasterCondition(
+        master, is_local=True, presence=presence, copy=copy, problem=problem, is_excluded=is_excluded
+    )

@@ -47,7 +47,7 @@ def admin_recover(cli: Cli, paths: tuple[Path, ...], name: str | None, as_json: 
     config = masters_config(cli)
     key = ClusterKey.load(config.secret_file, config.name)
     found = take_inventory(config, key, backup_restore.search(config, key), paths=paths)
-    newest, write = newest_copies(found.copies), command_writer(cli, config)
+    newest, write = newest_copies(found.candidates), command_writer(cli, config)
     wanted = _named(found, name) if name is not None else next(iter(newest), None)
     plan = RecoveryPlan("none") if wanted is None else plan_recovery(found, wanted, write, SYSTEM_CLOCK.wall_ms())
     if as_json:
