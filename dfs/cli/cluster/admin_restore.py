@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import socket
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
@@ -23,7 +23,7 @@ from dfs.errors import ConfigError, Conflict, DfsError, InvalidArgument
 from dfs.formatting import shell_quote
 from dfs.health.documents import backup_file_json
 from dfs.net.auth import ClusterKey
-from dfs.net.messages import BackupFile, NewerCopy
+from dfs.net.messages import BackupFile, NewerCopy, StateSummary
 
 if TYPE_CHECKING:
     from dfs.local.backup_restore import Search
@@ -234,12 +234,14 @@ class _Installation:
         for unread in (it for it in found.masters if it.master in missing and it.problem):
             self.say(f"warning: the state of master {unread.master.name} may be newer: {unread.problem}")
         newer = found.newer_than(summary)
-        self._confirm(newer, source)
+        self._confirm(newer, summary, source)
         moved = {master.name: replace_state(state, master.data_dir, master.name, source) for master in missing}
         for name, path in moved.items():
             if path is not None and self.replaces:
                 self.say(f"the former state of master {name} is now in {path}")
-        kept = [_as_newer_copy(copy, moved.get(copy.name) or copy.path) for copy in newer]
+        named = [first for first, *_ in _by_state(it for it in newer if it.backup is None)]
+        named += [copy for copy in newer if copy.backup is not None]  # the leader keeps each backup by its entry
+        kept = [_as_newer_copy(copy, moved.get(copy.name) or copy.path, summary) for copy in named]
         examined = [copy.backup for copy in found.copies if copy.backup is not None and copy not in newer]
         for master in self.masters:
             request_keep(master.data_dir, kept, examined=examined)
@@ -258,11 +260,11 @@ class _Installation:
                 f" masters must be stopped, and a restore may not be needed: {SEE_RECOVER}"
             )
 
-    def _confirm(self, newer: Sequence[MetadataCopy], source: str) -> None:
+    def _confirm(self, newer: Sequence[MetadataCopy], restored: StateSummary, source: str) -> None:
         if not newer:
             return
-        for copy in newer:
-            self.say(f"warning: {copy.description} is newer than {source}: {state_text(copy)}")
+        for line in newer_lines(newer, restored, source):
+            self.say(f"warning: {line}")
         self.say(f"warning: {SEE_RECOVER}. Newer copies are kept until `dfs admin accept-rollback`")
         is_terminal = sys.stdin is not None and sys.stdin.isatty() and sys.stderr.isatty()
         if is_terminal and not self.is_confirmed and not confirm("continue with the older state?"):
@@ -280,7 +282,36 @@ class _Installation:
         output.lines(map(output.escape_controls, command_lines(self.write.start(self.config.masters), self.write)))
 
 
-def _as_newer_copy(copy: MetadataCopy, path: Path | None) -> NewerCopy:
+def _by_state(copies: Iterable[MetadataCopy]) -> list[list[MetadataCopy]]:
+    """Group the copies that have the same changes."""
+    groups: dict[tuple[int, int, int], list[MetadataCopy]] = {}
+    for copy in copies:
+        state = copy.summary
+        groups.setdefault((state.changed_ms, state.change_count, state.file_count), []).append(copy)
+    return list(groups.values())
+
+
+def _began_after(copy: MetadataCopy, restored: StateSummary) -> bool:
+    """Return whether a copy is of masters that started empty after the restored state was lost."""
+    after_ms, until_ms = copy.summary.gaps[0]
+    return not after_ms and 0 < restored.changed_ms < until_ms
+
+
+def newer_lines(newer: Sequence[MetadataCopy], restored: StateSummary, source: str) -> Iterator[str]:
+    """Describe each state that has later changes than the restored one."""
+    for copy, *same in _by_state(newer):
+        relation = f"is newer than {source}"
+        if _began_after(copy, restored):
+            relation = f"is of masters that started empty after {source}, and has only the files stored since"
+        more = f" (also in {', '.join(it.name for it in same)})" if same else ""
+        yield f"{copy.description} {relation}: {state_text(copy)}{more}"
+
+
+def _as_newer_copy(copy: MetadataCopy, path: Path | None, restored: StateSummary) -> NewerCopy:
     if copy.backup is not None:
-        return copy.backup.as_newer_copy()
-    return NewerCopy(output.display(f"{copy.kind} {path} on {socket.gethostname()}"), copy.summary.changed_ms)
+        kept = copy.backup.as_newer_copy()
+    else:
+        kept = NewerCopy(output.display(f"{copy.kind} {path} on {socket.gethostname()}"), copy.summary.changed_ms)
+    files = output.count_text(copy.summary.file_count, "file")
+    origin = ", stored after the masters had started empty" if _began_after(copy, restored) else ""
+    return NewerCopy(f"{kept.description} ({files}{origin})", kept.time_ms)

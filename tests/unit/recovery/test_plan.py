@@ -6,6 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from dfs.cli.cluster.admin_recover import _advice_lines
+from dfs.cli.cluster.admin_restore import newer_lines
 from dfs.config import MasterConfig
 from dfs.master.state.lineage import NEVER_MS
 from dfs.net.messages import BackupFile, NewerCopy, StateSummary
@@ -51,7 +52,7 @@ def lines(steps):
 
 def plan(*masters, others=()):
     found = inventory(*masters, others=others)
-    return plan_recovery(found, newest_copies(found.copies)[0], WRITE, 5000)
+    return plan_recovery(found, newest_copies(found.candidates)[0], WRITE, 5000)
 
 
 def test_a_working_cluster_needs_nothing():
@@ -129,7 +130,7 @@ def test_a_copy_that_was_given_up_is_not_recommended_again():
 
 def advice(*masters, others=()):
     found = inventory(*masters, others=others)
-    newest, steps = newest_copies(found.copies), plan(*masters, others=others)
+    newest, steps = newest_copies(found.candidates), plan(*masters, others=others)
     return "\n".join(_advice_lines(found, newest, newest[0], steps, "dfs admin recover", WRITE))
 
 
@@ -149,3 +150,22 @@ def test_a_kept_copy_that_is_newer_only_than_an_excluded_master_is_not_reported_
     leader = "leader", RESTORED_NEW, {"newer_copies": (NewerCopy("a directory or a backup", time_ms),)}
     masters = leader, ("follower", RESTORED_NEW), ("candidate", UNSTARTED_OLD, {"is_excluded": True})
     assert "has all changes of the copies that `dfs status` names" in advice(*masters, others=[backup(NEW)])
+
+
+def test_a_master_that_failed_a_checksum_is_not_preferred_to_one_with_the_same_changes():
+    outvoted = "stopped", NEW, {"is_excluded": True}
+    found = plan(outvoted, ("candidate", NEW), ("joining", None))
+    assert f"host2: dfs admin export --folder /data/m2 ~/{FILE}" in lines(found.steps)
+    set_aside = MetadataCopy(CopyKind.DIRECTORY, NEW, Path("/data/m1/raft.replaced.1"))
+    found = inventory(("stopped", None), ("candidate", NEW), ("joining", None), others=[set_aside])
+    found = Inventory(found.masters, found.copies, {}, [set_aside.path])
+    assert newest_copies(found.candidates)[0].name == "m2"
+
+
+def test_a_namespace_that_began_empty_is_named_once_and_not_called_newer():
+    began_empty = StateSummary(9, 300, 400, 350, 1, ((0, 300),), 1)
+    copies = inventory(*[("stopped", began_empty)] * 3).copies
+    (line,) = newer_lines(copies, UNSTARTED_NEW, "backup B")
+    assert "started empty after backup B" in line
+    assert line.endswith("1 file (also in m2, m3)")
+    assert "is newer than backup B" in next(newer_lines([backup(NEW)], UNSTARTED_OLD, "backup B"))
