@@ -57,6 +57,8 @@ def admin_recover(cli: Cli, paths: tuple[Path, ...], name: str | None, as_json: 
         if wanted is not None:
             again = " ".join([write.program, "admin recover", *(shell_quote(str(path)) for path in paths)])
             output.lines(map(output.escape_controls, _advice_lines(found, newest, wanted, plan, again, write)))
+        elif found.leader is not None and not found.unread:
+            output.lines(["", "No copy holds a file, so there is nothing to recover."])
     if wanted is None and (found.leader is None or found.unread):
         raise NotFound(
             "found no copy of the metadata that holds files; start the chunk servers and any master whose disk"
@@ -178,7 +180,8 @@ def _plan_lines(found: Inventory, wanted: MetadataCopy, plan: RecoveryPlan, writ
     if plan.action != "restore":
         verb = "serves" if found.leader is not None else "will serve"
         verdict = "no copy in the list is newer" if found.out_of_reach() else "it needs no restore"
-        yield f"The cluster {verb} the state of {wanted.name} ({state_text(wanted)}); {verdict}."
+        name = wanted.name if found.leader is None else f"its leader, {found.leader.master.name}"
+        yield f"The cluster {verb} the state of {name} ({state_text(wanted)}); {verdict}."
         yield from _step_lines(plan.steps, write)
         return
     if empty := [it.master.name for it in found.masters if not (it.has_state or it.problem)]:
