@@ -9,17 +9,17 @@ from collections.abc import Iterator
 from tests.support.deployment.drill import CLIENT, MASTERS, Drill
 
 MOVE = "a-machine-but-not-its-disks"
-ATTEMPTS_MAX = 30
 
 
 def _store_on_c3(drill: Drill) -> str:
-    """Store files until a large one has its two replicas on c1 and c3, and return its path."""
-    _, newest = drill.store_around_backup()
-    for _ in range(ATTEMPTS_MAX):
-        if "c2(" not in drill.type(CLIENT, f"dfs fsck --files --locations {newest}/large"):
-            return f"{newest}/large"
-        newest = drill.store()
-    raise AssertionError("c2 gets a replica of every file")
+    """Store files, and return the path of a large one that has its two replicas on c1 and c3."""
+    drill.store()
+    drill.backup()
+    drill.type(2, "systemctl stop dfs-chunk@c2")
+    newest = drill.store()
+    drill.type(2, "systemctl start dfs-chunk@c2")
+    drill.site.wait_healthy()
+    return f"{newest}/large"
 
 
 @contextlib.contextmanager

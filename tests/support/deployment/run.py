@@ -121,6 +121,7 @@ def one_three_five_three(site: Site) -> None:
         site.add_master(f"m{number}", number)
         assert len(site.masters()) == number
         load.advance()
+    assert "nothing to do" in site.type(site.first, "dfs install"), "the leftover cluster.ini was installed"
     for _ in range(2):
         (leader,) = (name for name, role in site.masters().items() if role == "leader")
         site.remove_master(leader, int(leader[1:]))

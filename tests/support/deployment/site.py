@@ -164,7 +164,7 @@ class Site:
 
     def masters(self) -> dict[str, str]:
         """Return the role of each master."""
-        found = json.loads(self.first.run("dfs admin masters --json").stdout)
+        found = json.loads(self.first.run("dfs admin masters --json 2>/dev/null").stdout)
         return {master["name"]: master["role"] for master in found}
 
     def wait_healthy(self) -> None:
