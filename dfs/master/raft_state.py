@@ -286,6 +286,8 @@ class MasterState:
         return self._parts.namespace.next_id == self._parts.lineage.first_id
 
     def check_version(self, message: m.CheckVersion) -> m.VersionCheck:
+        if self.is_untouched:  # a mount would give up the file, and save its data in this namespace
+            raise errors.StorageCorrupt("the masters have no files, so their disks may be missing; see `dfs status`")
         return m.VersionCheck(lineage.is_lost(self._parts, message.version))
 
     def require_level(self, command: m.Message) -> None:

@@ -12,7 +12,9 @@ from dfs import errors
 from dfs.chunk.tails.service import TailReports
 from dfs.client import DfsClient
 from dfs.clock import SYSTEM_CLOCK
-from dfs.master.state.commands import FenceStrays, SkipIdentifiers
+from dfs.feature_level import LEVEL
+from dfs.master.raft_state import MasterState
+from dfs.master.state.commands import FenceStrays, PutServer, RaiseLevel, SkipIdentifiers
 from dfs.master.state.lineage import SKIP_MIN
 from dfs.mount import protocol as k
 from dfs.mount.appenders import EXTENTS_MIN
@@ -236,3 +238,22 @@ def test_restore_ends_all_locks(cluster, client):
     restore()
     with cluster.client() as other, other.lock("/released", timeout_s=0), pytest.raises(errors.Conflict, match="lost"):
         taken.__exit__(None, None, None)
+
+
+def test_masters_that_started_empty_do_not_make_a_descriptor_stale(cluster, client, mount):
+    handle, restore = mount.open(mount.look("file"), os.O_RDWR), take_copy(cluster)
+    empty = MasterState()
+    empty.apply(1, RaiseLevel(LEVEL))
+    for server in cluster.masters[0].state.servers():
+        empty.apply(1, PutServer(server.server_id, server.name, server.address, server.rack))
+
+    async def lose_the_disks() -> None:
+        cluster.masters[0].state.load(empty.dump())
+
+    cluster.run(lose_the_disks())
+    with pytest.raises(errors.DfsError):
+        commit(mount, handle, b"AT")
+    assert cluster.masters[0].state.is_untouched
+    restore()
+    mount.ask(k.Fsync(handle))
+    assert client.read_file("/file")[1] == b"AT" + OLD[2:]
