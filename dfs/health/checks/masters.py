@@ -110,13 +110,15 @@ def _check_quorum(seen: Observation) -> Iterator[Finding]:
     voting = sum(it.role not in ("joining", "learner", "stopped") and not _is_isolated(seen, it) for it in seen.masters)
     wanted = count_text(needed, "is needed", "are needed")
     shown = f"{voting} of {count_text(count, 'master')} {'is' if voting == 1 else 'are'} voting, {wanted}"
+    if not seen.masters and not _is_silent(seen):
+        return  # masters that refuse this client may well have a leader
     if seen.leader is None and not _unlisted_leader(seen):
         yield from _explain_no_leader(seen, shown)
         return
     if seen.leader is not None:
         shown += f"; {seen.leader.name} is the leader"
         why = "one more failure stops all writes" if voting <= needed else f"{voting - needed} more can fail"
-        todo = "start the other masters; `dfs admin masters` shows their state"
+        todo = "`dfs status` shows whether the other masters are down or have stopped serving"
         is_reduced = voting < count
         yield (
             problem(Code.QUORUM_REDUCED, "masters", shown, why, todo) if is_reduced else ok("quorum", "masters", shown)

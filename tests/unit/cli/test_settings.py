@@ -249,7 +249,7 @@ def test_status_of_a_healthy_cluster_exits_with_0(client: MemoryClient, run: Run
     assert result.exit_code == 0
     lines = result.output.splitlines()
     assert lines[0] == "healthy"
-    assert lines[3].split() == ["m1", "leader", "7", "42", "m1", "1m01s"]
+    assert lines[3].split() == ["m1", "leader", "7", "42", "m1", "1m01s", "-"]
     assert any(line.split()[:5] == ["c2", "alive", "0.4s", "ago", "12"] for line in lines)
     value = json.loads(run("status", "--json").output)
     assert value["health"] == "healthy"

@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dfs.errors import InvalidArgument, ProtocolError
-from dfs.net.messages import ErrorReply, Heartbeat, Message, Ping, Stat, StatReply, base, decode, encode, message
+from dfs.net.messages import Done, ErrorReply, Heartbeat, Message, Ping, Stat, StatReply, base, decode, encode, message
 
 
 def test_type_code_cannot_be_registered_twice() -> None:
@@ -89,7 +89,7 @@ def test_text_that_is_not_unicode_is_refused() -> None:
 
 
 def test_encoding_is_deterministic() -> None:
-    assert encode(Ping()) == b"\x90"
+    assert encode(Done()) == b"\x90"
     assert encode(Stat("/é")) == encode(Stat("/é")) == b"\x94\xa3/\xc3\xa9\x00\xc2\xc2"
     with pytest.raises(ProtocolError):
         decode(StatReply.type_code, encode(Ping()))
