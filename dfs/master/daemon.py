@@ -18,7 +18,7 @@ from dfs.feature_level import LEVEL_BOUND_HELLO, LEVEL_FIRST
 from dfs.log import configure, get_logger
 from dfs.master.audit import AuditFile
 from dfs.master.backup.offline_exports import send_request
-from dfs.master.export import RAFT_DIRECTORY, foreign_names
+from dfs.master.data_directory import RAFT_DIRECTORY, foreign_names
 from dfs.master.healing.probes import ProbeTask, probe
 from dfs.master.raft_state import MasterState
 from dfs.master.service import MasterService

@@ -1,34 +1,27 @@
-"""Export the replicated state as JSON Lines, and import it into the data directories of masters.
+"""Export the replicated state as JSON Lines, and load it again.
 
 Line 1 is the header. It is followed by one record per line in dump order, and by a trailer with the number of records
 of each type and the CRC32C of all preceding bytes. IDs are hexadecimal, sizes are in bytes, and times are in
 milliseconds since the epoch. The header includes the feature level (dfs.feature_level) unless that is level 1.
 
-An import validates all lines before writing anything, and installs each data directory atomically. Every master gets
-the same state at the same log index, so each can import independently (docs/internals/masters.md).
+An import validates all lines before dfs.master.data_directory writes anything.
 """
 
 from __future__ import annotations
 
 import codecs
-import contextlib
-import os
-import shutil
 import struct
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from functools import cache
-from itertools import count, zip_longest
-from pathlib import Path
 from typing import Any
 
 import msgspec
 
 from dfs.checksum import crc32c
-from dfs.errors import AlreadyExists, DfsError, NotFound, StorageCorrupt, VersionMismatch
+from dfs.errors import DfsError, StorageCorrupt, VersionMismatch
 from dfs.feature_level import LEVEL_ATTRIBUTES, LEVEL_FIRST, LEVEL_INODES
 from dfs.ids import ChunkHandle
-from dfs.master.audit import FILE_NAME as AUDIT_FILE
 from dfs.master.raft_state import MasterState
 from dfs.master.state import checkpoint_rows as rows
 from dfs.master.state import extents, inodes
@@ -38,12 +31,6 @@ from dfs.master.state.extent_pages import PageRow, PageRows
 from dfs.master.state.views import Extent
 from dfs.net.messages import KeyRecord
 from dfs.paths import SNAPSHOTS, join
-from dfs.raft.checkpoint import CheckpointDirectory, CheckpointHead, read_pieces, write_checkpoint
-from dfs.raft.journal import Journal, disk_error, sync_directory
-from dfs.raft.membership import write_marker
-from dfs.raft.offline import LogEnd, read_data_dir, require_stopped
-from dfs.raft.origin import Origin, digest_of, save_origin
-from dfs.raft.records import Entry
 
 FORMAT = "dfs-export"
 FORMAT_VERSION = 1
@@ -437,14 +424,6 @@ def _start(record: dict[str, Any]) -> rows.Start:
     return rows.Start(**{name: level if name == "version" else record[name] for name in names})
 
 
-NOTHING = b"\x01"  # a log entry without commands
-FIRST_INDEX = 1000  # not 1, so that the log of an empty master, which starts there, cannot match this log
-PREVIOUS: Entry = (NOTHING, FIRST_INDEX, 1)
-LAST: Entry = (NOTHING, FIRST_INDEX + 1, 1)  # the imported state replaces the log up to this entry
-RAFT_DIRECTORY = "raft"
-DRAFT = "raft.import"
-
-
 def read_export(lines: Iterable[bytes], source: str) -> MasterState:
     """Load and fully validate an export; raise `StorageCorrupt` if it is invalid.
 
@@ -464,122 +443,3 @@ def load_export(lines: Iterable[bytes], source: str) -> MasterState:
     state = read_export(lines, source)
     state.begin_new_incarnation()
     return state
-
-
-def is_set_aside(name: str) -> bool:
-    """Return whether a name in a data directory is that of a former Raft directory, such as raft.replaced.1."""
-    return name.startswith(f"{RAFT_DIRECTORY}.") and name != DRAFT
-
-
-def foreign_names(names: Iterable[str]) -> list[str]:
-    """Return the names in a data directory that keep it from being empty."""
-    ignored = DRAFT, "lost+found"
-    return sorted(name for name in names if not (name in ignored or is_set_aside(name) or name.startswith(AUDIT_FILE)))
-
-
-def check_empty(data_dir: Path, name: str) -> None:
-    """Raise `AlreadyExists` unless the data directory is empty, apart from an unfinished import and former states."""
-    if found := _names_in(data_dir):
-        todo = "correct data_dir, or move these files elsewhere"
-        if found == [RAFT_DIRECTORY]:
-            todo = "it may hold the newest metadata. `dfs admin recover` compares the copies; --replace sets it aside"
-        raise AlreadyExists(f"data directory {data_dir} of master {name} is not empty ({', '.join(found[:5])}); {todo}")
-
-
-def _names_in(data_dir: Path) -> list[str]:
-    try:
-        names = [path.name for path in data_dir.iterdir()] if data_dir.exists() else []
-    except OSError as error:
-        raise disk_error(error, data_dir, "listing the data directory") from error
-    return foreign_names(names)
-
-
-def needs_restore(state: MasterState, data_dir: Path, name: str, *, replaces: bool = False) -> bool:
-    """Return whether `replace_state` must write a data directory; False if an earlier restore has already done so.
-
-    Raise `ConfigError` if its master is running. Raise `AlreadyExists` if it holds other files, or, without `replaces`,
-    a state that has ever held a file.
-    """
-    if _names_in(data_dir) == [RAFT_DIRECTORY]:
-        require_stopped(data_dir)
-        present = MasterState()
-        with contextlib.suppress(StorageCorrupt, NotFound):
-            end = read_data_dir(data_dir, present)
-            if end == LogEnd(LAST[2], LAST[1]) and all(a == b for a, b in zip_longest(present.dump(), state.dump())):
-                return False
-            replaces |= present.is_untouched
-        if replaces:
-            return True
-    check_empty(data_dir, name)
-    return True
-
-
-def replace_state(state: MasterState, data_dir: Path, name: str, source: str = "") -> Path | None:
-    """Install the state in a data directory that `needs_restore`; return where its former state is kept, if any."""
-    kept = None
-    try:
-        if (data_dir / RAFT_DIRECTORY).exists():
-            names = (data_dir / f"{RAFT_DIRECTORY}.replaced.{number}" for number in count(1))
-            kept = (data_dir / RAFT_DIRECTORY).rename(next(path for path in names if not path.exists()))
-    except OSError as error:
-        raise disk_error(error, data_dir, "setting the former state aside") from error
-    install(state, data_dir, name, source)
-    return kept
-
-
-def install(state: MasterState, data_dir: Path, name: str, source: str = "") -> int:
-    """Write the state as a master's checkpoint, journal and membership marker; return the checkpoint size in bytes.
-
-    `source`, such as "backup ID" or "export NAME", is recorded in the origin of the state (dfs.raft.origin).
-    """
-    check_empty(data_dir, name)
-    draft = data_dir / DRAFT
-    try:
-        shutil.rmtree(draft, ignore_errors=True)
-        _make_directory(draft)
-        checkpoints = CheckpointDirectory(draft / "checkpoints", fsync=True)
-        file = checkpoints.root / "imported.tmp"
-        write_checkpoint(file, CheckpointHead(PREVIOUS, LAST), state.dump(), fsync=True)
-        size = file.stat().st_size
-        source = source.encode(errors="replace").decode()  # a file name need not be valid UTF-8
-        save_origin(draft, Origin(digest_of(read_pieces(file)), state.clock_ms, source, LAST[1]), fsync=True)
-        checkpoints.publish(file, LAST[1])
-        _write_journal(draft / "log", name)
-        write_marker(draft, name, fsync=True)
-        _inherit_owner(data_dir, [*draft.rglob("*"), draft])
-        sync_directory(draft)
-        draft.rename(data_dir / RAFT_DIRECTORY)
-        sync_directory(data_dir)
-    except OSError as error:
-        if isinstance(error, DfsError):
-            raise
-        raise disk_error(error, data_dir, "writing the imported state") from error
-    return size
-
-
-def _make_directory(path: Path) -> None:
-    if not path.parent.exists():
-        _make_directory(path.parent)
-    path.mkdir(mode=0o700)
-    _inherit_owner(path.parent, [path])
-
-
-def _inherit_owner(directory: Path, paths: Iterable[Path]) -> None:
-    """As root, give `paths` to the owner of `directory`. A master run by that user cannot open root's files."""
-    if os.geteuid() == 0:
-        status = directory.stat()
-        for path in paths:
-            os.chown(path, status.st_uid, status.st_gid, follow_symlinks=False)
-
-
-def _write_journal(directory: Path, name: str) -> None:
-    journal = Journal(directory, name=name, fsync=True)
-    journal.attach(lambda *_: None, lambda: None, lambda _: None)  # no callbacks: the write is verified by reading back
-    journal.set_vote(LAST[2], None)
-    journal.append(*PREVIOUS)
-    journal.append(*LAST)
-    journal.close()
-    kept = Journal(directory, name=name, fsync=True)
-    kept.close()
-    if (kept.term, kept.entries) != (LAST[2], [PREVIOUS, LAST]):
-        raise disk_error(OSError(5, "Input/output error"), directory, "reading the new journal back")

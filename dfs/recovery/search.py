@@ -16,7 +16,8 @@ from dfs.config import ClusterConfig, MasterConfig
 from dfs.errors import AuthenticationFailed, ConfigError, DfsError
 from dfs.feature_level import LEVEL_SUMMARIES
 from dfs.local import backup_restore
-from dfs.master.export import RAFT_DIRECTORY, is_set_aside, read_export
+from dfs.master.data_directory import RAFT_DIRECTORY, is_set_aside
+from dfs.master.export import read_export
 from dfs.master.raft_state import MasterState
 from dfs.master.state.lineage import summarize
 from dfs.master.state_summary import summarize_directory

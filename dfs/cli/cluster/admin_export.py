@@ -40,7 +40,8 @@ def admin_export(cli: Cli, file: str, force: bool, data_dir: Path | None) -> Non
     export, and keeps the chunks that it references for export_keep.
     """
     from dfs.master.backup.offline_exports import request_pin
-    from dfs.master.export import RAFT_DIRECTORY, export_lines
+    from dfs.master.data_directory import RAFT_DIRECTORY
+    from dfs.master.export import export_lines
     from dfs.master.raft_state import MasterState
     from dfs.master.state.lineage import summarize
     from dfs.raft.checkpoint import read_pieces, verify_checkpoint

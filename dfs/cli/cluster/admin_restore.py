@@ -220,7 +220,7 @@ class _Installation:
     ) -> list[MetadataCopy]:
         """Write `state` for each master after all checks have passed; return the newer copies, which are kept."""
         from dfs.master.backup.newer_copies import request_keep
-        from dfs.master.export import needs_restore, replace_state
+        from dfs.master.data_directory import needs_restore, replace_state
         from dfs.master.state.lineage import summarize
         from dfs.recovery.inventory import Inventory
         from dfs.recovery.search import take_inventory

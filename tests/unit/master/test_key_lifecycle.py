@@ -13,7 +13,8 @@ from dfs.errors import AuthenticationFailed, Overloaded, Unsupported
 from dfs.ids import SessionId
 from dfs.master import access_control, audit, key_limits, proposals
 from dfs.master.audit import AuditFile
-from dfs.master.export import check_empty, export_lines, import_pieces, load_export
+from dfs.master.data_directory import check_empty
+from dfs.master.export import export_lines, import_pieces, load_export
 from dfs.master.raft_state import MasterState
 from dfs.master.state import authorization, keys, locks, sessions
 from dfs.master.state.commands import BeginTail, CommitTail, RaiseLevel, RecordRollback, as_caller
