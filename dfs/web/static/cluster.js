@@ -18,6 +18,10 @@ const CHARTS = [
 const isLive = (server) => server.state === "alive" || server.state === "slow";
 const isWell = (server) => server.state === "alive" && !server.probe_failure && !server.mode && server.disks.every((disk) => disk.state !== "failed" && disk.state !== "full");
 const eta = (seconds) => (seconds === null ? "no estimate" : `about ${duration(seconds)}`);
+const keptBackups = (kept) => {
+  const restorable = kept.filter((one) => one.is_restorable).length, unchecked = kept.filter((one) => one.chunks === "unknown").length;
+  return [count(kept.length, "backup"), restorable && `${restorable} fully restorable`, unchecked && `${unchecked} not checked`].filter(Boolean).join(", ");
+};
 const unknown = (title) => card(title, "", empty("Unknown until the masters have a leader."));
 
 function health({ status, findings }) {
@@ -130,7 +134,7 @@ function background({ status: { healing, compaction, backup } }) {
     card("Metadata backup", backup.state === "off" ? badge("off", "warn") : badge(backup.state), facts(
       ["Newest", backup.newest ? `${duration(backup.age_s)} ago, ${size(backup.newest.size)}` : "None"],
       backup.newest && ["Stored on", backup.newest.servers.join(", ") || "No live server"],
-      backup.kept.length > 1 && ["Kept", `${count(backup.kept.length, "backup")}, ${backup.kept.filter((one) => one.is_restorable).length} fully restorable`],
+      backup.kept.length > 1 && ["Kept", keptBackups(backup.kept)],
       ["Interval", backup.interval_s ? duration(backup.interval_s) : "Disabled"],
       backup.error && ["Last error", prose(backup.error)])),
     compaction && card("Compaction", compaction.error ? badge("failed") : badge(compaction.state), facts(
