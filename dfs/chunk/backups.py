@@ -60,6 +60,16 @@ def is_intact(path: Path, backup: m.BackupFile) -> bool:
     return (size, crc) == (backup.size, backup.crc)
 
 
+def has_intact_copy(data_dir: Path, path: Path) -> bool:
+    """Return whether a data directory durably holds an intact copy of the backup that is stored at `path`."""
+    with contextlib.suppress(OSError):  # an unreadable copy is a damaged copy
+        for backup in backups_in(data_dir):
+            if (copy := backup_path(data_dir, backup)).name == path.name and is_intact(copy, backup):
+                sync_directory(copy.parent)  # an interrupted move may have renamed it without an fsync
+                return True
+    return False
+
+
 class BackupStore:
     """Answers the backup requests of one chunk server, after dfs.chunk.admission has authorized them. Thread-safe."""
 

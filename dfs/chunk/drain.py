@@ -188,7 +188,9 @@ class DiskDrain:
         ]
 
     def _move_backup(self, disk: Disk, path: Path) -> None:
-        self._place(disk, [path], backups.DIRECTORY)
+        others = (other for other in self._store.data_disks if other.takes_data())
+        if not any(backups.has_intact_copy(other.path, path) for other in others):  # this one may be damaged
+            self._place(disk, [path], backups.DIRECTORY)
         _remove([path])
 
     def _move_tail(self, disk: Disk, handle: ChunkHandle) -> None:

@@ -79,7 +79,8 @@ class TailService:
         self._lock = threading.Lock()
         self._publishing = threading.Lock()  # one at a time, because publishing can buffer a whole chunk
         self._open: dict[ChunkHandle, OpenTail] = {}
-        self._paths: dict[ChunkHandle, Path] = {}
+        self._paths: dict[ChunkHandle, Path] = {}  # `move` changes an entry while it holds `_publishing`
+        self._creating: set[ChunkHandle] = set()  # in `_paths`, but not in `_open` yet
         self._directories = TailDirectories(disks)
         for path in self._directories.load():
             if (handle := tail_handle(path)) is not None:
@@ -173,6 +174,14 @@ class TailService:
                     f"this server has reached the limit of {TAILS_MAX} chunks open for append; retry on another server"
                 )
             path = self._paths[request.handle] = directory / f"{id_text(request.handle)}{TAIL_SUFFIX}"
+            self._creating.add(request.handle)
+        try:
+            return self._create_at(path, request, start)
+        finally:
+            with self._lock:
+                self._creating.discard(request.handle)
+
+    def _create_at(self, path: Path, request: m.CreateTail, start: TailStart) -> m.CreateTailReply:
         try:
             file = TailFile.create(path, request.handle, start)
         except OSError as error:
@@ -249,17 +258,21 @@ class TailService:
             length = self._sealed_replica(handle).length
             return m.FenceTailReply(self._store.server_id, length, is_fresh=False, published_length=length)
         if tail is not None:
-            seal, length = self._seal_of(path, handle), tail.fence()
+            seal, length, is_marked = self._seal_of(path, handle), tail.fence(), self._is_marked(path, handle)
         else:
-            with self._publishing:  # the file must not become a replica while it is being rewritten
-                seal = self._seal_of(path, handle)
+            with self._publishing:  # the file must not become a replica or move while it is being rewritten
+                path = self._paths.get(handle, path)
+                seal, is_marked = self._seal_of(path, handle), self._is_marked(path, handle)
                 length = seal.length if seal is not None else self._load_recovered(path, handle).length
         replica = self._store.replica(handle)
         published = seal.length if seal is not None else replica.length if replica is not None else -1
-        mark = path.with_suffix(COPY_SUFFIX)
-        is_copy = published < 0 and self._read_file(path, handle, lambda: path_exists(mark))
+        is_copy = published < 0 and is_marked
         log.info("tail_fenced", handle=handle, length=length, is_fresh=tail is not None, is_copy=is_copy)
         return m.FenceTailReply(self._store.server_id, length, tail is not None, published, is_copy)
+
+    def _is_marked(self, path: Path, handle: ChunkHandle) -> bool:
+        """Return whether a tail is marked as a copy, whose original may have received more records."""
+        return self._read_file(path, handle, lambda: path_exists(path.with_suffix(COPY_SUFFIX)))
 
     def _sealed_replica(self, handle: ChunkHandle) -> Replica:
         """Return the ordinary replica of a record append chunk that was already sealed and removed from `tails/`.
@@ -328,6 +341,7 @@ class TailService:
         if tail is not None:
             tail.end()
         with self._publishing:
+            path = self._paths.get(handle, path)
             seal = self._seal_of(path, handle)
             replica = self._store.replica(handle)
             for known in (seal, replica):
@@ -414,11 +428,16 @@ class TailService:
         """Close a tail, as a restart would, and switch to a copy of it. The caller removes the original files.
 
         `copy` must durably copy the given files to the `tails/` directory of another disk, and return that directory.
+        A tail that is still being created stays where it is.
         """
         with self._lock:
-            path, tail = self._paths.get(handle), self._open.pop(handle, None)
+            if handle in self._creating:
+                return
+            path, tail = self._paths.get(handle), self._open.get(handle)
         if tail is not None:
-            tail.end()
+            tail.end()  # first, because a fence relies on the file's length once the tail is not open
+            with self._lock:
+                self._open.pop(handle, None)
         with self._publishing:
             if path is None or not (files := tail_files(path.parent, handle)):
                 return

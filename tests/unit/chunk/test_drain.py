@@ -5,15 +5,19 @@ from __future__ import annotations
 import os
 import shutil
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from dfs.checksum import crc32c
+from dfs.chunk.backups import backup_path
 from dfs.chunk.store import FileStore
-from dfs.errors import Conflict, NotFound
+from dfs.chunk.tails.log import TailFile
+from dfs.errors import Conflict, NotFound, TailClosed
 from dfs.net import messages as m
+from dfs.net.parts import RecordGroup
 from dfs.testing.replicas import content, put, quarantined, stored_in
 from tests.support.in_process.draining import DrainingServer
 
@@ -115,3 +119,81 @@ def test_read_that_races_with_a_move_finds_the_replica(
     monkeypatch.setattr(store, "_open_entry", move_first)
     assert content(store, handle) == data
     assert not store.changes.corrupt_count
+
+
+@pytest.fixture
+def appending(server: DrainingServer) -> DrainingServer:
+    """A server with room on both disks, whose next tail goes to the first one."""
+    server.free.clear()
+    server.append(b"the disks take turns")
+    return server
+
+
+def move_tail(server: DrainingServer) -> None:
+    server.set_mode(is_draining=True)
+    server.run(2)
+
+
+def test_tail_that_is_sealed_as_its_move_begins_acknowledges_no_later_record(
+    appending: DrainingServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    handle, lengths = appending.append(b"record"), []
+    tail = appending.tails._open[handle]
+
+    def fence_first() -> None:
+        monkeypatch.undo()
+        lengths.append(appending.tails._fence(handle).length)
+        late = RecordGroup(b"a" * 16, 2, 1, (4,), (crc32c(b"late"),))
+        with pytest.raises(TailClosed):
+            tail.append(m.AppendRecords(handle, b"", late), b"late")
+        tail.end()
+
+    monkeypatch.setattr(tail, "end", fence_first)
+    move_tail(appending)
+    assert (lengths, appending.seal(handle)) == ([6], b"record")
+
+
+def test_tail_is_not_moved_while_it_is_being_created(
+    appending: DrainingServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    create = TailFile.create
+
+    def stall(*arguments: Any) -> TailFile:
+        file = create(*arguments)
+        move_tail(appending)
+        return file
+
+    monkeypatch.setattr(TailFile, "create", stall)
+    handle = appending.append(b"record")
+    assert (appending.run().state, appending.seal(handle)) == ("drained", b"record")
+
+
+@pytest.mark.parametrize("kind", [m.FenceTail, m.PublishTail])
+def test_seal_that_waits_for_a_move_uses_the_moved_tail(
+    appending: DrainingServer, monkeypatch: pytest.MonkeyPatch, kind: type[m.Message]
+) -> None:
+    handle = appending.append(b"record")
+    appending.tails._open.pop(handle).end()
+
+    @contextmanager
+    def after_move() -> Iterator[None]:
+        monkeypatch.undo()
+        move_tail(appending)
+        yield
+
+    monkeypatch.setattr(appending.tails, "_publishing", after_move())
+    request = m.FenceTail(handle, b"") if kind is m.FenceTail else m.PublishTail(handle, b"", 6)
+    assert appending.tails.reply(request, b"")[0].length == 6
+
+
+@pytest.mark.parametrize("damaged", ["a", "b"])
+def test_backup_that_both_disks_have_survives_if_one_copy_is_intact(
+    server: DrainingServer, tmp_path: Path, damaged: str
+) -> None:
+    backup = m.BackupFile(1_700_000_000_000, 7, 8, crc32c(b"metadata"))
+    for name in "ab":
+        (path := backup_path(tmp_path / name, backup)).parent.mkdir()
+        path.write_bytes(b"metadatX" if name == damaged else b"metadata")
+    server.free.clear()
+    server.set_mode(is_draining=True)
+    assert (server.run().state, backup_path(tmp_path / "b", backup).read_bytes()) == ("drained", b"metadata")
