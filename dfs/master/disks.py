@@ -16,6 +16,7 @@ from dfs.formatting import size_text
 from dfs.ids import allocated_ms
 from dfs.log import get_logger
 from dfs.master.administration import ServerAdministration
+from dfs.master.backup.coordinator import BackupCoordinator
 from dfs.master.connections import call_once
 from dfs.master.healing.servers import ClusterView, Liveness
 from dfs.master.healing.survey import may_move
@@ -35,6 +36,10 @@ STATE_MISSING: Final = (
     "strays cannot be deleted: the masters started with an empty state beside existing data, so their disks may not be "
     "mounted; run `dfs admin recover` (see docs/admin/recovery.md)"
 )
+BACKUPS_UNKNOWN: Final = (
+    "strays cannot be deleted: they may belong to a metadata backup on chunk servers that the leader has not asked "
+    "yet. Start the stopped servers, or remove lost ones with `dfs admin remove-server`, and try again"
+)
 _NOT_REACHED: Final = (errors.ConnectionFailed, errors.DeadlineExceeded, errors.AuthenticationFailed)
 
 T = TypeVar("T", bound=m.Message)
@@ -53,11 +58,10 @@ class DiskAdministration:
         servers: ServerAdministration,
         key: ClusterKey,
         status: Callable[[], m.GetClusterStatusReply],
-        objection: Callable[[], str],
+        backups: BackupCoordinator,
     ) -> None:
-        """`objection` returns why a newer copy of the metadata may still need the strays, or ""."""
         self._state, self._view, self._reports, self._leadership = state, view, reports, leadership
-        self._servers, self._key, self._status, self._objection = servers, key, status, objection
+        self._servers, self._key, self._status, self._backups = servers, key, status, backups
         self._clock = leadership.clock
 
     # --- draining a disk ----------------------------------------------------------------------------------
@@ -123,6 +127,8 @@ class DiskAdministration:
         found = [chunk for chunk in page.chunks if self._reports.is_stray(server.server_id, chunk.handle)]
         if found and self._state.is_untouched:  # `stray_count` includes neither tails nor damaged replicas
             raise errors.Conflict(STATE_MISSING)
+        if found and not self._backups.knows_all_backups():
+            raise errors.Conflict(BACKUPS_UNKNOWN)
         strays = [
             it for it in found if not (it.is_damaged and self._reports.may_be_pinned(server.server_id, it.handle))
         ]
@@ -152,7 +158,7 @@ class DiskAdministration:
         running = self._view.offered((server.server_id for server in self._state.servers()), now_s)
         if status.rollback is None and not (self._view.may_delete() and all(map(self._reports.has_reported, running))):
             raise errors.Overloaded("the leader is waiting for the reports of the chunk servers; retry shortly")
-        if why := self._objection():
+        if why := self._backups.newer.objection():
             raise errors.Conflict(f"strays cannot be deleted: {why}")
         self._check_level("strays cannot be deleted")
         if not message.is_plan and message.born_ms != self._state.born_ms:

@@ -108,7 +108,7 @@ class MasterService:
         self.backups = backups = BackupCoordinator(state, view, reports, leadership, replicated, key)
         self.administration = ServerAdministration(state, view, monitor, reports, leadership, backups.depends_on)
         self.disks = DiskAdministration(
-            state, view, reports, leadership, self.administration, key, self.cluster_view, backups.newer.objection
+            state, view, reports, leadership, self.administration, key, self.cluster_view, backups
         )
         self._access = access = ChunkLocator(config, state, view, key, clock, rng, lambda: leadership.masters)
         self.tails = TailCoordinator(config, state, view, leadership, access, key, clock)

@@ -192,6 +192,11 @@ class BackupCoordinator:
         recent.add(uncounted, table, earlier, 0)
         return len(uncounted) == SLICE_SIZE or server_id in usage.needed | recent.needed
 
+    def knows_all_backups(self) -> bool:
+        """Whether this leader has seen a copy of every backup, as far as the registered servers are concerned."""
+        servers = self._servers()
+        return self._is_inventory_complete(servers) and not self._are_backups_hidden(servers)
+
     def status(self) -> m.BackupStatus:
         state, config, servers = self._state, self._config, self._servers()
         newest, holders = state.backups.newest, self._copies.holders(state.backups.newest)
@@ -328,11 +333,15 @@ class BackupCoordinator:
         await self.newer.ask_masters()
         await self._check_copies()
         servers = self._servers()
-        absent = sum(not self._copies.has_answered(server.server_id) for server in servers)
         await self.newer.record(
             is_inventory_complete=self._is_inventory_complete(servers),
-            are_backups_hidden=absent >= min(schedule.COPIES_DURABLE, len(servers)) > 0,
+            are_backups_hidden=self._are_backups_hidden(servers),
         )
+
+    def _are_backups_hidden(self, servers: Sequence[Server]) -> bool:
+        """Whether so many servers have not listed their backups that they may hold all copies of one."""
+        absent = sum(not self._copies.has_answered(server.server_id) for server in servers)
+        return absent >= min(schedule.COPIES_DURABLE, len(servers)) > 0
 
     async def _measure_garbage(self) -> None:
         """Recount the garbage on each server, unless that would take too large a share of the leader's time."""

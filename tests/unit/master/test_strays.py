@@ -138,3 +138,27 @@ def test_nothing_is_deleted_while_a_master_with_another_state_is_running(
     with cluster.client() as client:
         assert "dfs admin recover" in Dfs(client).error("admin", "delete-strays", "--yes")
     assert cluster.replica_count() == 12
+
+
+@pytest.mark.parametrize("backups", ["not listed yet", "on stopped servers"])
+def test_masters_that_started_empty_delete_nothing_before_they_know_of_the_backups(
+    tmp_path: Path, backups: str
+) -> None:
+    with BackupCluster(tmp_path, chunk_servers=5) as cluster:
+        cluster.put("/lost")
+        cluster.take_backup()
+        cluster.install(MasterState())
+        cluster.run(cluster.leader.upgrade.raise_level("a new cluster"))
+        for number in range(3):  # more chunks than strays, so that only the backup reveals the loss
+            cluster.put(f"/new{number}")
+        cluster.lead("m2")
+        if backups == "on stopped servers":
+            cluster.down.update(cluster.stored_backups())
+            for name in cluster.down:
+                cluster.chunk_server(name).stop()
+            cluster.pass_time(60)
+        cluster.run(cluster.leader.history.run_once())
+        before = cluster.replica_count()
+        with cluster.client() as client, pytest.raises(errors.Conflict, match="strays cannot be deleted"):
+            client.servers.delete_strays(client.servers.count_strays())
+        assert cluster.replica_count() == before
