@@ -317,6 +317,8 @@ class BackupCoordinator:
         state, config, servers = self._state, self._config, self._servers()
         newest = state.backups.newest
         older = [it.backup for it in state.kept_copies.older if it.backup != newest]
+        if self._pins.earlier() is not None:  # the administrator may still return to a state from before the restore
+            older = [backup for backup in older if backup.incarnation == state.life]
         if newest is None or not older or not (self._is_inventory_complete(servers) and self._is_newest_durable()):
             return
         stored = set(self._copies.known_backups())

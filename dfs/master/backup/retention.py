@@ -12,11 +12,13 @@ def surplus(backups: Iterable[BackupFile], count: int, interval_ms: int) -> list
     """Return the backups to delete so that `count` remain. `backups` is oldest first, and the last one is kept.
 
     A backup that was taken less than `interval_ms` after the previous one goes first, so that a burst of early backups
-    does not replace the history. Otherwise the oldest goes.
+    does not replace the history. The last backup of an incarnation, which a restore usually began with, is exempt.
+    Otherwise the oldest goes.
     """
     kept, dropped = list(backups), []
     while len(kept) > max(1, count):
-        early = (at for at in range(len(kept) - 2, 0, -1) if kept[at].taken_ms - kept[at - 1].taken_ms < interval_ms)
+        followed = (at for at in range(len(kept) - 2, 0, -1) if kept[at].incarnation == kept[at + 1].incarnation)
+        early = (at for at in followed if kept[at].taken_ms - kept[at - 1].taken_ms < interval_ms)
         dropped.append(kept.pop(next(early, 0)))
     return dropped
 

@@ -10,6 +10,7 @@ import pytest
 
 from dfs import errors
 from dfs.chunk.backups import backup_path
+from dfs.master.backup.newer_copies import request_keep
 from dfs.master.backup.retention import surplus
 from dfs.net import messages as m
 from tests.support.in_process.backups import BackupCluster
@@ -127,3 +128,18 @@ def test_delete_refuses_what_may_be_a_last_copy_and_reaches_a_server_that_was_do
         cluster.chunk_server("c2").intercept = None
         cluster.pass_time(11)
         assert kept(cluster) == [(own, "pinned")]
+
+
+@pytest.mark.parametrize("has_newer_copy", [False, True])
+def test_restored_backup_outlasts_the_first_backups_of_the_new_state(tmp_path: Path, has_newer_copy: bool) -> None:
+    with BackupCluster(tmp_path) as cluster:
+        cluster.put("/a")
+        earlier = [cluster.take_backup() for _ in range(3)]
+        cluster.install(cluster.restored_state())
+        if has_newer_copy:
+            request_keep(tmp_path / "m1", [m.NewerCopy("an export", cluster.clock.wall_ms())])
+        cluster.pass_time(1)
+        for _ in range(4):
+            cluster.take_backup()
+        left = [backup for backup in earlier if backup in cluster.stored_backups()["c1"]]
+        assert (earlier[-1] in left, left == earlier) == (True, has_newer_copy)
