@@ -112,6 +112,9 @@ class DiskAdministration:
     # --- deleting strays ------------------------------------------------------------------------------------
 
     async def delete_strays(self, message: m.DeleteStrays, context: RequestContext) -> m.Message:
+        if not message.after:
+            self._leadership.require()
+            await self._backups.newer.find_excluded()
         await self._check_deletable(message, context.deadline)
         server, born_ms = self._servers.find(message.name), self._state.born_ms
         if self._view.liveness(server.server_id, self._clock.monotonic()) is Liveness.DEAD:

@@ -111,12 +111,6 @@ def delete_strays(cli: Cli, is_plan: bool, yes: bool, as_json: bool) -> None:
     If a server is down or keeps some strays, the exit status is 1; run the command again later.
     """
     servers = cli.client.servers
-    for status in (answer.status for answer in cli.client.admin.masters()):
-        if status is not None and status.excluded:
-            raise Conflict(
-                f"strays cannot be deleted: master {status.name} holds another state, which may be newer and refer to"
-                " them; run `dfs admin recover`"
-            )
     counts = servers.count_strays()
     if not is_plan and any(server.count for server in counts):
         if not yes:

@@ -333,6 +333,7 @@ class BackupCoordinator:
     async def _search_newer_copies(self) -> None:
         """Update the inventory of backups, and record the copies that are newer than the restored state."""
         await self.newer.ask_masters()
+        await self.newer.watch_masters()
         await self._check_copies()
         servers = self._servers()
         await self.newer.record(

@@ -2,13 +2,14 @@
 
 A restore or import records the newer copies that it found in the data directories that it writes. Each machine may find
 different ones, so they are not part of the initial state: every leader asks all masters for them, and adds the newer
-backups that it finds on the chunk servers. Until an administrator accepts the older state, the leader deletes no chunk
-that was allocated before this incarnation began.
+backups that it finds on the chunk servers and the newer states of masters that return. Until an administrator accepts
+the older state, the leader deletes no chunk that was allocated before this incarnation began.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
@@ -30,10 +31,13 @@ from dfs.master.state.commands import AcceptNewerCopies, KeepNewerCopies
 from dfs.net import messages as m
 from dfs.net.aio_server import RequestContext
 from dfs.net.auth import ClusterKey
+from dfs.net.blocking import expect
 
 REQUEST_FILE: Final = Path("raft", "newer-copies.json")
 ASK_TIMEOUT_S: Final = 2.0
 ASK_PAUSE_FACTOR: Final = 10  # the pause before a master is asked again, in multiples of the last attempt's duration
+WATCH_INTERVAL_S: Final = 5.0  # between two checks for a master that has returned with another state
+SUMMARY_TIMEOUT_S: Final = 30.0  # such a master reads its state from disk
 ABSENT_WAIT_MS: Final = 3_600_000  # from the start of an incarnation; until then, an absent node may have a newer copy
 _NO_REQUEST: Final = m.ListNewerCopiesReply(())
 
@@ -79,7 +83,9 @@ class NewerCopies:
         self._found: tuple[m.NewerCopy, ...] = ()  # not in the replicated state: it may be below LEVEL_KEPT_COPIES
         self._examined: tuple[m.BackupFile, ...] = ()
         self._answered: set[str] = set()
-        self._ask_at_s = 0.0
+        self._ask_at_s = self._watch_at_s = 0.0
+        self._excluded: dict[str, str] = {}  # why each running master that holds another state serves nothing
+        self._compared: dict[str, str] = {}  # the entries of `_excluded` whose state has been compared with this one
         self._has_searched = False
 
     @property
@@ -95,6 +101,8 @@ class NewerCopies:
             return f"the masters went back in time, and their newer state may still exist; {todo}"
         if copies := self.copies:
             return f"a copy of the metadata is newer than the restored state ({copies[0].description}); {todo}"
+        if self._excluded:
+            return f"master {min(self._excluded)} holds another state, which may be newer; run `dfs admin recover`"
         if self._is_searching or not self._history.may_delete:
             return (
                 "the leader has not yet heard from every master and chunk server, and one may know of a newer copy of "
@@ -117,6 +125,8 @@ class NewerCopies:
         return not self._has_searched and self._state.is_imported
 
     def _keeps_earlier(self) -> bool:
+        if self._excluded and self._may_be_restored and not self._excluded.items() <= self._compared.items():
+            return True
         return bool(self._state.kept_copies.newer or self._is_searching or self._unaccepted(self._found[:1]))
 
     def _unaccepted(self, copies: Iterable[m.NewerCopy]) -> list[m.NewerCopy]:
@@ -180,6 +190,45 @@ class NewerCopies:
         await asyncio.gather(*(ask(it.name, it.address) for it in self._leadership.masters if it.name not in answered))
         now_s = self._clock.monotonic()
         self._ask_at_s = now_s + ASK_PAUSE_FACTOR * (now_s - begun_s)
+
+    async def watch_masters(self) -> None:
+        """If it is due, check for a master that has returned after a restore, and add its state if that is newer."""
+        begun_s = self._clock.monotonic()
+        if not (self._may_be_restored or self._excluded) or begun_s < self._watch_at_s:
+            return
+        await self.find_excluded()
+        await asyncio.gather(*(self._compare(it.name, it.address) for it in self._leadership.masters))
+        now_s = self._clock.monotonic()
+        self._watch_at_s = now_s + max(WATCH_INTERVAL_S, ASK_PAUSE_FACTOR * (now_s - begun_s))
+
+    async def find_excluded(self) -> None:
+        """Ask the other masters whether they serve nothing because they hold another state."""
+        excluded: dict[str, str] = {}
+
+        async def ask(name: str, address: str) -> None:
+            with contextlib.suppress(DfsError):
+                reply = await call_once(address, self._key, m.GetMasterStatus(), Deadline.after(ASK_TIMEOUT_S))
+                if why := expect(reply, m.GetMasterStatusReply).master.excluded:
+                    excluded[name] = why
+
+        others = (it for it in self._leadership.masters if it.name != self._leadership.name)
+        await asyncio.gather(*(ask(it.name, it.address) for it in others))
+        self._excluded = excluded
+
+    async def _compare(self, name: str, address: str) -> None:
+        state, why = self._state, self._excluded.get(name)
+        if why is None or why == self._compared.get(name) or not self._may_be_restored:
+            return
+        try:
+            reply = await call_once(address, self._key, m.SummarizeState(), Deadline.after(SUMMARY_TIMEOUT_S))
+            other = expect(reply, m.SummarizeStateReply).summary
+        except DfsError as error:
+            log.warning("master_state_unknown", master=name, reason=error.message)
+            return
+        is_newer = other.changed_ms > max(_restored_ms(state), state.parts.lineage.base_ms)
+        if is_newer and other.incarnation != state.life and all(it.time_ms != other.changed_ms for it in self.copies):
+            self._add([m.NewerCopy(f"the state that master {name} returned with", other.changed_ms)])
+        self._compared[name] = why
 
     async def record(self, *, is_inventory_complete: bool, are_backups_hidden: bool) -> None:
         """Add the newer backups in the inventory, and commit the copies found so far.

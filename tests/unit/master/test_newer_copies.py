@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 from pathlib import Path
 
 import pytest
@@ -12,6 +13,7 @@ from dfs.master.export import export_lines, load_export
 from dfs.master.raft_state import MasterState
 from dfs.master.state.backups import NEWER_COPIES_MAX, KeptCopies
 from dfs.master.state.commands import AcceptNewerCopies, KeepNewerCopies
+from dfs.master.state.lineage import summarize
 from dfs.net import messages as m
 from tests.support.in_process.backups import BackupCluster
 from tests.support.in_process.commands import Dfs
@@ -165,3 +167,31 @@ def test_table_is_bounded_and_survives_checkpoint_and_export() -> None:
     master.apply(KeepNewerCopies(copies))
     assert master.state.kept_copies.newer == imported(master.state).kept_copies.newer == copies[:1]
     assert imported(master.state).kept_copies.accepted_ms == 0, "each restore needs its own decision"
+
+
+@pytest.mark.parametrize("is_newer", [True, False])
+def test_state_of_a_returning_master_is_kept_if_it_is_newer(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_newer: bool
+) -> None:
+    with BackupCluster(tmp_path, backup_interval_s=0.0) as cluster:
+        cluster.put("/a")
+        older = imported(cluster.leader.state)
+        if is_newer:
+            cluster.put("/stray")
+        lost = summarize(cluster.leader.state.parts)
+        cluster.install(older)
+        cluster.pass_time(1)
+
+        async def summarize_lost(*_: object) -> m.Message:
+            return m.SummarizeStateReply(lost)
+
+        leadership = cluster.master("m3").service.leadership
+        status = dataclasses.replace(leadership.status(), excluded="it began with another state")
+        monkeypatch.setattr(leadership, "status", lambda: status)
+        monkeypatch.setattr("dfs.master.service.summarize_state", summarize_lost)
+        cluster.pass_time(60)
+        monkeypatch.undo()  # the operator sets it aside
+        cluster.delete("/a")
+        cluster.pass_time(GRACE_S + 1)
+        expected = ([lost.changed_ms], 6) if is_newer else ([], 0)
+        assert ([copy.time_ms for copy in newer_copies(cluster)], cluster.replica_count()) == expected

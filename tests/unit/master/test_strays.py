@@ -135,8 +135,8 @@ def test_nothing_is_deleted_while_a_master_with_another_state_is_running(
     leadership = cluster.masters[2].service.leadership
     status = replace(leadership.status(), excluded="it began with another state")
     monkeypatch.setattr(leadership, "status", lambda: status)
-    with cluster.client() as client:
-        assert "dfs admin recover" in Dfs(client).error("admin", "delete-strays", "--yes")
+    with cluster.client() as client, pytest.raises(errors.Conflict, match=r"master m3 .* `dfs admin recover`"):
+        client.servers.delete_strays(client.servers.count_strays())
     assert cluster.replica_count() == 12
 
 
