@@ -93,10 +93,14 @@ def newest_copies(copies: Sequence[MetadataCopy]) -> list[MetadataCopy]:
     copies = [copy for copy in copies if not is_empty(copy.summary) and not is_given_up(copy, copies)]
     earliest_ms = min((copy.summary.changed_ms for copy in copies), default=0)
 
-    def rank(copy: MetadataCopy) -> tuple[bool, int, int, int, int]:
+    are_counted = all(copy.summary.change_count for copy in copies)  # from feature level 4 on
+
+    def rank(copy: MetadataCopy) -> tuple[int, ...]:
         state = copy.summary
         began_empty = state.gaps[0][0] == 0 and state.gaps[0][1] > earliest_ms
-        return began_empty, -state.change_count, -state.changed_ms, list(CopyKind).index(copy.kind), -state.clock_ms
+        count = state.change_count + (0 if are_counted else state.issued_count)
+        born_ms = 0 if state.change_count else state.born_ms  # a restored copy has a later date without any change
+        return began_empty, -count, born_ms, -state.changed_ms, list(CopyKind).index(copy.kind), -state.clock_ms
 
     found: list[MetadataCopy] = []
     for copy in sorted(copies, key=rank):

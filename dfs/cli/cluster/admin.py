@@ -130,7 +130,7 @@ def admin_repack(cli: Cli, path: str, as_json: bool) -> None:
 def admin_masters(cli: Cli, as_ini: bool, is_verify: bool, as_json: bool) -> None:
     """Show each master's role, replication lag and last checkpoint.
 
-    Exits with 1 if a master is unreachable or there is no leader. With --verify, exits with 1 unless all masters hold
+    Exits with 1 if a master is unreachable or has stopped serving, or if there is no leader. With --verify, exits with 1 unless all masters hold
     the same state; a master that differs from a quorum stops serving.
     """
     if as_ini and (as_json or is_verify):
@@ -160,7 +160,7 @@ def admin_masters(cli: Cli, as_ini: bool, is_verify: bool, as_json: bool) -> Non
         if hint := cli.system_cluster_hint():
             click.echo(f"dfs: admin masters: {hint}", err=True)
         raise click.exceptions.Exit(exit_code_of(errors[0]))
-    if lead is None or errors:
+    if lead is None or errors or any(it.status is not None and it.status.excluded for it in answers):
         raise click.exceptions.Exit(EXIT_FAILED)
 
 

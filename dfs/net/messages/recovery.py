@@ -22,6 +22,7 @@ class StateSummary(Part, frozen=True, array_like=True):
     accepted_ms: int = 0  # an administrator has given up the changes that it lacks, up to this time
     clock_offset_ms: int = 0  # how far the state clock is ahead of the calendar
     branches: tuple[tuple[int, int], ...] = ()  # the change count and a unique ID at each start of a master
+    issued_count: int = 0  # inode numbers and versions before the first skip; estimates the uncounted changes
 
     def branch_of(self, number: int) -> int:
         """Return the ID of the last start of a master before the change with this number, or 0 if none is known."""

@@ -9,7 +9,7 @@ from dfs.feature_level import LEVEL
 from dfs.ids import new_chunk_handle, new_server_id, new_session_id
 from dfs.master.raft_state import MasterState
 from dfs.master.state import lineage
-from dfs.master.state.commands import AddMark, BeginLife, BeginTail, CommitTail, PutServer, RaiseLevel
+from dfs.master.state.commands import AddMark, BeginLife, BeginTail, CommitTail, PutServer, RaiseLevel, SkipIdentifiers
 from dfs.net import messages as m
 from dfs.net.parts import CallId
 from dfs.recovery.copies import CopyKind, MetadataCopy, contains, newest_copies
@@ -143,3 +143,22 @@ def test_opening_a_tail_is_a_change_but_sealing_it_after_a_restore_is_not():
     world.apply(CommitTail("/log", handle, 10, 7, servers, (), ()))
     assert not contains(before.summary, opened.summary)
     assert contains(opened.summary, world.save().summary)
+
+
+@pytest.mark.parametrize(("later_changes", "is_upgraded"), [(0, False), (0, True), (1, True), (3, False)])
+def test_below_level_4_the_copy_that_created_more_is_preferred(later_changes, is_upgraded):
+    world = World(3)
+    world.change()
+    older = world.save()
+    world.change()
+    world.change()
+    newer = MetadataCopy(CopyKind.BACKUP, world.save().summary)
+    world.restore(older)
+    world.maintain()
+    if is_upgraded:
+        world.apply(RaiseLevel(LEVEL))
+        world.apply(SkipIdentifiers(10**15, lineage.SKIP_MIN))
+    for _ in range(later_changes):
+        world.change()
+    running = MetadataCopy(CopyKind.RUNNING, world.save().summary)
+    assert newest_copies([running, newer])[0] == (running if later_changes > 2 else newer)
