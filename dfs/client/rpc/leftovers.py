@@ -46,8 +46,8 @@ class Leftover:
 def find_leftover(path: Path) -> Leftover | None:
     """Compare `path` with the installed cluster.ini; return None unless that is usable and describes the same cluster.
 
-    The clusters are the same if they have the same name, and a node address or a secret in common. Raise `ConfigError`
-    if the installed file is invalid.
+    The clusters are the same if they have the same name, and a node address in common. Raise `ConfigError` if the
+    installed file is invalid, or if they have only a secret in common, as a clone of the cluster would.
     """
     system = configuration.SYSTEM_CONFIG
     try:
@@ -63,10 +63,14 @@ def find_leftover(path: Path) -> Leftover | None:
     ours, theirs = _secrets(copy), _secrets(installed)
     if not theirs or copy.name != installed.name:
         return None
-    shares_address = {it.address for it in copy.nodes.values()} & {it.address for it in installed.nodes.values()}
-    if not shares_address and not {it.value for it in ours} & {it.value for it in theirs}:
-        return None
-    return Leftover(copy, installed, has_same_text, has_same_secret=ours in ((), theirs))
+    if {it.address for it in copy.nodes.values()} & {it.address for it in installed.nodes.values()}:
+        return Leftover(copy, installed, has_same_text, has_same_secret=ours in ((), theirs))
+    if {it.value for it in ours} & {it.value for it in theirs}:
+        raise ConfigError(
+            f"it has the same cluster name and secret, but no address in common with {system}; remove it if it is"
+            " outdated, or select it with --config"
+        )
+    return None
 
 
 def log_notice(text: str) -> None:
@@ -78,7 +82,7 @@ def prefer_installed(path: Path, notify: Callable[[str], None]) -> Path:
     try:
         leftover = find_leftover(path)
     except ConfigError as error:
-        notify(f"using {path}, which cannot be compared with the installed file: {error.message}")
+        notify(f"using {path}, which may be a leftover copy of the installed file: {error.message}")
         return path
     if leftover is None:
         return path

@@ -16,6 +16,7 @@ from dfs.net.secret_file import Secret, SecretState, make_secret, replace_secret
 
 TEXT = cluster_ini("dfs", ["127.0.0.1"], ["127.0.0.1"], 1)
 MOVED = TEXT.replace(":74", ":75")
+MASTER_MOVED = TEXT.replace(":7401", ":7501")
 
 
 @pytest.fixture(autouse=True)
@@ -51,7 +52,7 @@ def test_identical_copy_yields_silently(capsys: pytest.CaptureFixture[str]) -> N
     assert (chosen(), capsys.readouterr().err) == ("etc", "")
 
 
-@pytest.mark.parametrize("text", [f"{TEXT}rack = east\n", MOVED])
+@pytest.mark.parametrize("text", [f"{TEXT}rack = east\n", MASTER_MOVED])
 def test_different_copy_is_named_once(home: Path, capsys: pytest.CaptureFixture[str], text: str) -> None:
     configuration.SYSTEM_CONFIG.write_text(text)
     assert chosen() == "etc"
@@ -72,7 +73,7 @@ def test_remembered_copy_yields_too(home: Path, tmp_path: Path, monkeypatch: pyt
 
 
 def test_library_follows_the_same_rule(caplog: pytest.LogCaptureFixture) -> None:
-    configuration.SYSTEM_CONFIG.write_text(MOVED)
+    configuration.SYSTEM_CONFIG.write_text(MASTER_MOVED)
     with DfsClient.connect() as client:
         assert client.access.masters == ("127.0.0.1:7501",)
     assert "leftover_config" in caplog.text
@@ -88,6 +89,13 @@ def test_file_of_another_cluster_is_used(capsys: pytest.CaptureFixture[str], tex
     configuration.SYSTEM_CONFIG.write_text(text)
     rotate()
     assert (chosen(), capsys.readouterr().err) == ("home", "")
+
+
+def test_file_that_shares_only_the_secret_is_used_with_a_warning(capsys: pytest.CaptureFixture[str]) -> None:
+    """It may describe a clone of the installed cluster, and a command for the clone must not reach the original."""
+    configuration.SYSTEM_CONFIG.write_text(MOVED)
+    assert chosen() == "home"
+    assert f"no address in common with {configuration.SYSTEM_CONFIG}" in capsys.readouterr().err
 
 
 def test_file_with_relative_data_directories_is_used(home: Path) -> None:
