@@ -68,6 +68,8 @@ def contains(one: StateSummary, other: StateSummary) -> bool:
     """Return whether `one` has every change that users made to `other`."""
     if is_empty(other) or is_empty(one):
         return is_empty(other)
+    if one.branch_of(other.change_count) != other.branch_of(other.change_count):
+        return False  # the masters started twice from the same state, as after a rollback that was not detected
     if one.incarnation and one.incarnation == other.incarnation and one.change_count and other.change_count:
         return one.change_count >= other.change_count  # exact, even if the cluster time was reset
     if one.born_ms != other.born_ms and other.changed_ms >= max(one.born_ms, other.born_ms):

@@ -108,6 +108,26 @@ def test_masters_that_run_on_from_an_older_copy_do_not_hide_the_newer_one(level)
     assert contains(newer.summary, older.summary)
 
 
+def test_an_undetected_rollback_makes_copies_of_one_incarnation_diverge():
+    """If the chunk servers go back in time with the masters, only the restart of the masters is on record."""
+    world = World()
+    world.change()
+    image = world.save()
+    world.change()
+    saved = [image, world.save()]
+    for _ in range(2):
+        world.state = MasterState()
+        world.state.load(image.pieces)
+        for _ in range(2):
+            world.apply(SkipIdentifiers(world.now_ms * lineage.IDS_PER_MS, lineage.SKIP_MIN))
+            saved.append(world.save())
+            world.change()
+            saved.append(world.save())
+    for one in saved:
+        for other in saved:
+            assert contains(one.summary, other.summary) == (one.names >= other.names), (one.summary, other.summary)
+
+
 def test_a_namespace_that_began_empty_is_not_preferred_for_its_date():
     world = World()
     world.change()
