@@ -49,6 +49,9 @@ def plan_recovery(found: Inventory, wanted: MetadataCopy, write: CommandWriter, 
         return RecoveryPlan("start" if steps else "none", steps)
     title = "Start each master that does not respond, unless its disk is lost, and run this command again."
     first = [RecoveryStep(title, write.start(silent))] if silent else []
+    if unread := [it.master for it in found.masters if it.presence is Presence.RUNNING and it.problem]:
+        title = "If `dfs ls /` shows your files, the cluster needs no restore. If not, stop each running master that"
+        first.append(RecoveryStep(f"{title} was not read, and run this command on its machine.", write.stop(unread)))
     return RecoveryPlan("restore", _restore_steps(wanted, write), first)
 
 

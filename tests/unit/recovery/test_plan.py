@@ -59,6 +59,13 @@ def test_a_working_cluster_needs_nothing():
     assert plan(("leader", NEW), ("follower", NEW), ("joining", None), others=[backup(NEW)]).action == "none"
 
 
+def test_running_masters_that_were_not_read_come_before_a_restore():
+    unread = {"problem": "it runs an older version"}
+    found = plan(("leader", None, unread), ("follower", None, unread), ("joining", None), others=[backup(OLD)])
+    assert lines(found.first) == ["host1: systemctl stop dfs-master@m1", "host2: systemctl stop dfs-master@m2"]
+    assert "needs no restore" in found.first[0].title
+
+
 def test_a_stopped_quorum_is_started_instead_of_restored():
     found = plan(("stopped", NEW), ("candidate", OLD), ("silent", None), others=[backup(NEW)])
     assert lines(found.steps) == ["host1: dfs install", "host3: dfs install"]
