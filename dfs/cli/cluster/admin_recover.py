@@ -193,7 +193,7 @@ def _plan_lines(found: Inventory, wanted: MetadataCopy, plan: RecoveryPlan, writ
         yield step.title
         yield from command_lines(step.commands, write)
         yield ""
-    able = [it for it in found.masters if it.role and it.has_state and not it.is_excluded]
+    able = [it for it in found.masters if it.role not in ("", "joining") and it.has_state and not it.is_excluded]
     if found.leader is None and len(able) > len(found.masters) // 2:
         yield "Most masters run and have a state, but there is no leader. Check the network first, with `dfs doctor`."
         yield ""

@@ -143,6 +143,7 @@ def advice(*masters, others=()):
 
 def test_the_network_is_blamed_only_if_the_masters_accept_each_other():
     assert "Check the network" in advice(*[("candidate", NEW)] * 3)
+    assert "Check the network" not in advice(*[("joining", NEW)] * 3)  # all directories are copies
     assert "Check the network" not in advice(("stopped", None), *[("candidate", NEW, {"is_excluded": True})] * 2)
 
 
