@@ -130,8 +130,8 @@ def admin_repack(cli: Cli, path: str, as_json: bool) -> None:
 def admin_masters(cli: Cli, as_ini: bool, is_verify: bool, as_json: bool) -> None:
     """Show each master's role, replication lag and last checkpoint.
 
-    Exits with 1 if a master is unreachable or has stopped serving, or if there is no leader. With --verify, exits with 1 unless all masters hold
-    the same state; a master that differs from a quorum stops serving.
+    Exits with 1 if a master is unreachable or has stopped serving, or if there is no leader. With --verify, exits with
+    1 unless all masters hold the same state; a master that differs from a quorum stops serving.
     """
     if as_ini and (as_json or is_verify):
         raise click.UsageError(f"specify --ini or {'--json' if as_json else '--verify'}, not both")
