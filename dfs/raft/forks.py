@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import gc
 import os
 import signal
 import warnings
 from collections.abc import Callable, Iterable, Iterator
+from pathlib import Path
 from typing import Final
 
 NICENESS: Final = 10
@@ -34,6 +36,8 @@ def fork_child(work: Callable[[], object], *, keep: int = 2) -> int:
         os.closerange(3, keep)
         os.closerange(max(3, keep + 1), min(os.sysconf("SC_OPEN_MAX"), 1 << 20))
         os.nice(NICENESS)
+        with contextlib.suppress(OSError):  # all masters fork at the same log index; the OOM killer must spare them
+            Path("/proc/self/oom_score_adj").write_bytes(b"1000")
         work()
         status = 0
     except OSError as error:
