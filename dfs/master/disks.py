@@ -38,7 +38,7 @@ STATE_MISSING: Final = (
 )
 BACKUPS_UNKNOWN: Final = (
     "strays cannot be deleted: they may belong to a metadata backup on chunk servers that the leader has not asked "
-    "yet. Start the stopped servers, or remove lost ones with `dfs admin remove-server`, and try again"
+    "yet. Start the stopped servers, or remove lost ones with `dfs admin remove`, and try again"
 )
 _NOT_REACHED: Final = (errors.ConnectionFailed, errors.DeadlineExceeded, errors.AuthenticationFailed)
 
