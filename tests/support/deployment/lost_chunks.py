@@ -96,8 +96,10 @@ def disks_copied(drill: Drill) -> None:
 def disks_adopted(drill: Drill) -> None:
     """Both disks of c3 join c2. They are drained afterwards."""
     machines = drill.site.machines
-    with drill.site.edited_config(r"(\[chunk:c2\][^\[]*data_dirs = .*)", r"\1, /disk3/dfs, /disk4/dfs", 2):
-        with _depending_on_c3(drill):
+    with contextlib.ExitStack() as stack:
+        with _depending_on_c3(drill):  # restarts c2, so its new disks are listed only afterwards
+            disks = r"(\[chunk:c2\][^\[]*data_dirs = .*)"
+            stack.enter_context(drill.site.edited_config(disks, r"\1, /disk3/dfs, /disk4/dfs", 2))
             for old, new in ("disk1", "disk3"), ("disk2", "disk4"):
                 (machines[2].root / new).mkdir()
                 (machines[3].root / old / "dfs").rename(machines[2].root / new / "dfs")
