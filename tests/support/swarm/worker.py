@@ -141,7 +141,9 @@ def act(setup: Setup, number: int, stop_fd: int) -> None:
                     _commit_all(actor)
                     sync_mounts(actor)
                 else:
+                    actor.interleave = lambda: None  # another actor may be comparing the shared directory
                     losses.perform(stage)
+                    actor.interleave = interleave
                 steps_left = STAGE_STEPS_MAX - STAGE_STEPS_MIN if stage is Stage.WORK else 0
                 stages.complete(number)
             elif steps_left:
