@@ -132,6 +132,8 @@ def test_archived_export_is_imported_completely(archive: Path) -> None:
     assert len(lines) > 100
     assert len(lines) == len(again)
     for old, new in zip(records(lines), records(again), strict=True):
+        if new["type"] == "progress":  # an import skips the counters ahead
+            assert new.pop("next_unlinked_id") > old.pop("next_unlinked_id")
         lost = differences(old, new)
         assert not lost or new["type"] == "writer", "only writer records may differ"
 
