@@ -278,6 +278,8 @@ class ListenAddress:
         A daemon that no other machine can reach moves immediately. Otherwise the answer must be stable, so that
         round-robin DNS causes no restart loop. A daemon never moves from a network address to loopback.
         """
+        if not is_name(self._host):
+            return False
         try:
             found = NAMES.resolve(self._host, NAME_WAIT_S)
         except (OSError, UnicodeError):
