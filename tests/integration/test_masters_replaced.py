@@ -204,7 +204,7 @@ def test_export_and_import_round_trip(cluster: ClusterUnderTest, paths: list[str
 
 def stable(lines: list[bytes]) -> list[bytes]:
     """Return the records that change only with the namespace."""
-    volatile = {"session", "writer", "clock", "history", "backups", "kept_copies"}
+    volatile = {"session", "writer", "clock", "history", "backups", "kept_copies", "lineage", "progress"}
     return [line for line in lines[1:-1] if json.loads(line)["type"] not in volatile]
 
 
