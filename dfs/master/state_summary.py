@@ -12,9 +12,7 @@ from dfs.master.state.lineage import summarize
 from dfs.net import messages as m
 from dfs.raft.offline import read_data_dir, read_origin
 
-CURRENT_WITHIN_S = (
-    10.0  # a follower that is at most this stale has applied its whole log, apart from the latest changes
-)
+CURRENT_WITHIN_S = 10.0  # a follower that is at most this stale has applied all but the latest changes
 
 
 def summarize_directory(data_dir: Path, *, is_own: bool = False) -> m.StateSummary:
