@@ -23,7 +23,7 @@ PLANS = {
     "block_checksums": sequential_plan(*["damage-server"] * 10, lasts_s=0.1, pause_s=0.2),
 }
 RUNS_MAX = 3
-FOUND_BY_MASTERS = ("history has parted", "the Raft journal is damaged")  # the masters detect the bug and stop
+FOUND_BY_MASTERS = ("raft_stopped", "master_excluded", "the Raft journal is damaged")  # they detect the bug and stop
 NEEDS_NETWORK = {"read_barrier", "session_dedupe"}
 
 
