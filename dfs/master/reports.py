@@ -70,6 +70,7 @@ class ServerSession:
         self.receiver: ReportReceiver | None = None
         self.missing: deque[ChunkHandle] = deque()  # in the chunk map, but not in the last report
         self.heartbeats_awaited = 0  # before `missing` can be trusted
+        self.expected: dict[ChunkHandle, int] = {}  # committed but not reported -> heartbeats left to mention it
         self.was_compared = False  # a full report has been compared with the chunk map
         self.tally = ReportTally()
         self.unused_since_ms: dict[ChunkHandle, int] = {}  # when a damaged replica was first found unreferenced
@@ -79,6 +80,15 @@ class ServerSession:
         is_coming = self.receiver is not None and now_s - self.receiver.last_seen_s < STALLED_AFTER_S
         is_due = self.needs_report or now_s - self.reported_s > REPORT_EVERY_S
         return is_due and not is_coming
+
+    def check_expected(self) -> None:
+        """Count a heartbeat, and request a full report if a committed replica is overdue.
+
+        The leader does not track every uncommitted replica, so only a full report shows that one is missing.
+        """
+        waiting = {handle: left - 1 for handle, left in self.expected.items() if not self.recent.was_added(handle)}
+        self.expected = {handle: left for handle, left in waiting.items() if left}
+        self.needs_report |= len(self.expected) < len(waiting)
 
     @property
     def is_confirmed(self) -> bool:
@@ -257,7 +267,8 @@ class Reports:
         for handle in message.removed:
             if handle in self.unclaimed or self._is_unknown(handle):
                 self.unclaimed.remove(server_id, handle)
-        if session.is_settled:
+        if session.is_settled:  # the last page of a report in progress would cancel a request for another
+            session.check_expected()
             session.recent.forget_before(now_s - CHANGE_MEMORY_S)
         await self._apply_changes(message, session)
         has_ended = self._end_copies(message)
@@ -395,8 +406,9 @@ class Reports:
             for handle in handles:
                 if (chunk := self._state.chunk(handle)) is not None:
                     since_s = self._claimed.get(handle, now_s)
-                    if since_s <= found_by_s and self._mark_unreported_missing(handle, chunk.servers):
-                        self.unclaimed.drop(handle)  # all of its servers should have reported it by now
+                    if since_s <= found_by_s:  # all of its servers should have reported it by now
+                        self._expect_unreported(handle, chunk.servers)
+                        self.unclaimed.drop(handle)
                     else:
                         claimed[handle] = since_s
                     continue
@@ -416,22 +428,16 @@ class Reports:
     def _is_unknown(self, handle: ChunkHandle) -> bool:
         return self._state.chunk(handle) is None and not self._state.chunks.is_garbage(handle)
 
-    def _mark_unreported_missing(self, handle: ChunkHandle, servers: Iterable[ServerId]) -> bool:
-        """Mark a committed chunk as missing on servers that have not reported it; return False to be retried later.
+    def _expect_unreported(self, handle: ChunkHandle, servers: Iterable[ServerId]) -> None:
+        """Expect a committed chunk from the servers that are not known to have reported it.
 
         A commit lists the servers that the chunk was written to, but a disk may have failed since. The server reported
         that loss while the chunk was not yet in the map, so the report had no effect.
         """
         known = self.unclaimed.servers_of(handle)
-        unreported = [] if self.unclaimed.is_partial else [server_id for server_id in servers if server_id not in known]
-        sessions = [session for server_id in unreported if (session := self._sessions.get(server_id)) is not None]
-        if any(session.receiver is not None and session.receiver.is_complete for session in sessions):
-            return False  # a comparison is in progress and may be using the map from before the commit
-        for session in sessions:
-            if session.receiver is None and not session.needs_report:  # otherwise the next comparison finds it
-                session.missing.append(handle)
-                session.heartbeats_awaited = HEARTBEATS_AWAITED
-        return True
+        for server_id in () if self.unclaimed.is_partial else servers:
+            if server_id not in known and (session := self._sessions.get(server_id)) is not None:
+                session.expected[handle] = HEARTBEATS_AWAITED
 
     def _orders(self, server_id: ServerId, session: ServerSession) -> tuple[DeleteReplica, ...]:
         """Return the chunks that a server should delete now, rechecking each so that a newly committed one is kept."""

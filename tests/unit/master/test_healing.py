@@ -6,7 +6,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from dfs.ids import ChunkHandle
+from dfs.ids import ChunkHandle, new_chunk_handle
 from dfs.master.healing import monitor as monitor_module
 from dfs.master.healing import repair as repair_module
 from dfs.master.healing.garbage import RESEND_AFTER_S
@@ -21,6 +21,7 @@ from dfs.net.messages import (
     Delete,
     Message,
     SetReplication,
+    StatReply,
 )
 from dfs.net.parts import CopyFailure, NewChunk, NewExtent
 from tests.support.in_process.healing import Scene, run
@@ -87,6 +88,27 @@ def test_a_replica_that_was_lost_before_its_file_was_committed_is_replaced(how: 
         await scene.pass_time(20)
         assert sum(handle in server.replicas for server in scene.servers.values()) == 3
         assert all(handle in scene.servers[name].replicas for name in scene.holders(handle))
+
+    run(test())
+
+
+@pytest.mark.parametrize("lost_count", [0, 1])
+def test_chunk_from_before_a_restore_keeps_its_intact_replicas_when_it_is_committed(lost_count: int) -> None:
+    async def test() -> None:
+        scene = await Scene.begin(3, dead_after_s=20.0)
+        handle, servers = new_chunk_handle(scene.trio.leader.state.born_ms - 1), list(scene.servers.values())
+        scene.trio.group.elect("m2")
+        for server in servers[lost_count:]:
+            server.put(handle, MIB, 7)
+        for server in servers:
+            await server.join()
+        chunk = NewChunk(handle, MIB, 7, tuple(server.server_id for server in servers))
+        await scene.trio.expect(StatReply, CommitFile(scene.trio.call(), "/f", (chunk,), (NewExtent(0, 0, MIB),), 3))
+        for _ in range(20):
+            await scene.pass_time(1)
+            assert scene.holders(handle) >= {server.name for server in servers[lost_count:]}
+        assert scene.fetched() == lost_count
+        assert len(scene.trio.leader.reports.confirmed()) == 3
 
     run(test())
 
