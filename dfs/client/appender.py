@@ -113,6 +113,7 @@ class Appender:
         self._target: _Target | None = None
         self._record_size_max = 0
         self._inode = inode  # set by the first reply, so that a retry cannot reach another file at the path
+        self.tail_serial = 0  # of the tail that records were last sent to; see `OpenTailReply.serial`
         self._acknowledged = 0  # sequence number of the last acknowledged record
         self._is_in_doubt = identity is not None  # later records were sent and may be in the file
         self._changed = threading.Condition()
@@ -398,7 +399,7 @@ class Appender:
                 "a master listed no servers for the chunk open for appends; check that it runs this version of dfs"
             )
         self._record_size_max = reply.record_size_max
-        self._inode = reply.inode
+        self._inode, self.tail_serial = reply.inode, reply.serial
         self._target = _Target(tail.handle, tail.token, heads[0].address)
         return self._target
 

@@ -110,6 +110,7 @@ _TABLES: dict[str, tuple[type[Any], type[msgspec.Struct]]] = {
     "quota": (rows.QuotaRows, rows.QuotaRow),
     "session": (rows.Sessions, rows.SessionRow),
     "tail": (rows.TailRows, rows.TailRow),
+    "tail_serial": (rows.TailSerialRows, rows.TailSerialRow),
     "appender": (rows.AppenderRows, rows.AppenderRow),
     "writer": (rows.WriterRows, rows.WriterRow),
     "backups": (rows.BackupRows, Backups),

@@ -456,7 +456,8 @@ class TailCoordinator:
         expires_ms = self._clock.wall_ms() + round(self._config.token_lifetime_s * 1000)
         located = self._access.located_tail(tail, table, Rights.APPEND, expires_ms)
         inode = self._state.stat(tail.path).inode
-        return m.OpenTailReply(located, table.infos(), self._config.chunk_size // m.RECORDS_PER_CHUNK_MIN, inode)
+        record_size_max = self._config.chunk_size // m.RECORDS_PER_CHUNK_MIN
+        return m.OpenTailReply(located, table.infos(), record_size_max, inode, tail.serial)
 
     def _server_ids(self, addresses: Iterable[str]) -> set[ServerId]:
         wanted = set(addresses)

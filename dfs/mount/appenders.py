@@ -11,13 +11,12 @@ import time
 from collections import OrderedDict
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, NamedTuple
 
 from dfs.client.appender import Appender
 from dfs.errors import AppenderUnknown, Conflict, DfsError
 from dfs.log import get_logger
 from dfs.mount.client import MountClient
-from dfs.mount.lost_versions import lost_error
 from dfs.net.messages import RECORDS_PER_CHUNK_MIN
 from dfs.net.parts import FileStatus
 
@@ -27,6 +26,11 @@ APPENDERS_MAX: Final = 64
 IDLE_S: Final = 10.0
 
 log = get_logger(__name__)
+
+
+class StoredRecord(NamedTuple):
+    offset: int | None  # None if an earlier attempt has stored it
+    tail_serial: int
 
 
 @dataclass(slots=True)
@@ -51,26 +55,29 @@ class Appenders:
         is_fenced = bool(self._client.delegations.fence())  # records bypass the masters, which check the token
         return is_log and size <= self._record_size_max and not is_fenced
 
-    def append(self, base: FileStatus, path: str, data: bytes, before_send: Callable[[bytes, int], None]) -> int:
-        """Append one record exactly once, and return its offset. The caller serializes the records of a file.
+    def append(
+        self,
+        inode: int,
+        path: str,
+        data: bytes,
+        before_send: Callable[[bytes, int], None],
+        require_kept: Callable[[], None],
+    ) -> StoredRecord:
+        """Append one record exactly once. The caller serializes the records of a file.
 
-        `before_send` is called first, with the appender's identity and the record's sequence number.
+        `before_send` is called first, with the appender's identity and the record's sequence number. `require_kept` is
+        called before a new appender is used, which would not notice that earlier records are missing.
         """
-        if (base.inode, path) in self._kept:
+        if (inode, path) in self._kept:
             try:
-                return self._append(base.inode, path, data, before_send)
+                return self._append(inode, path, data, before_send)
             except (AppenderUnknown, Conflict) as error:  # a restore may have lost the appender's earlier records
                 if error.may_have_happened:
                     raise
-        self._require_kept(base, path)
-        return self._append(base.inode, path, data, before_send)
+        require_kept()
+        return self._append(inode, path, data, before_send)
 
-    def _require_kept(self, base: FileStatus, path: str) -> None:
-        """Raise `Conflict` if `base` is lost. A new appender would not notice that earlier records are missing."""
-        if self._client.committer.is_lost(path, base):
-            raise lost_error(base.path)
-
-    def _append(self, inode: int, path: str, data: bytes, before_send: Callable[[bytes, int], None]) -> int:
+    def _append(self, inode: int, path: str, data: bytes, before_send: Callable[[bytes, int], None]) -> StoredRecord:
         key = inode, path
         with self._lock:
             kept = self._kept.get(key)
@@ -80,7 +87,8 @@ class Appenders:
             self._kept.move_to_end(key)
         try:
             before_send(kept.appender.identity, kept.appender.last_sequence + 1)
-            return kept.appender.append(data).result()
+            offset = kept.appender.append(data).result()
+            return StoredRecord(offset, kept.appender.tail_serial)
         except BaseException:
             with self._lock:
                 if self._kept.get(key) is kept:
@@ -92,12 +100,13 @@ class Appenders:
                 kept.user_count -= 1
                 kept.used_s = time.monotonic()
 
-    def append_again(self, base: FileStatus, path: str, data: bytes, identity: bytes, number: int) -> int | None:
-        """Repeat the append of a record with this identity and sequence number. Return its offset, or None if the
-        earlier attempt succeeded."""
-        self._require_kept(base, path)
-        with self._client.appender_to(path, base.inode, identity) as appender:
-            return None if appender.last_sequence >= number else appender.append(data).result()
+    def append_again(self, inode: int, path: str, data: bytes, identity: bytes, number: int) -> StoredRecord:
+        """Repeat the append of a record with this identity and sequence number, through a new appender."""
+        with self._client.appender_to(path, inode, identity) as appender:
+            if appender.last_sequence >= number:
+                return StoredRecord(None, 0)  # resuming has sealed its tail
+            offset = appender.append(data).result()
+            return StoredRecord(offset, appender.tail_serial)
 
     def close_idle(self, idle_s: float = IDLE_S) -> None:
         """Close the appenders that have been idle for `idle_s`, and the oldest ones beyond `APPENDERS_MAX`."""

@@ -103,6 +103,7 @@ class Commit:
         self.is_late = False  # the file was closed after a failed commit, and not written since
         self._is_guarded = False  # a failed attempt depended on a lock
         self.is_stale = False
+        self._tail_serial = 0  # of the tail that has received the last record
 
     # --- state ----------------------------------------------------------------------------------------------
 
@@ -113,7 +114,9 @@ class Commit:
         retry = layers.appended.record, self.tried_size, self.emptied, self.is_cut_refused
         pack = None if self._member is None else (self._member.pack.key, self._member.position)
         guards = self.is_late, self._is_guarded, self.scope.sessions.ids
-        return FileState(layers.base, layers.new, mtime_us, False, b"", *retry, rest_ns, pack, *guards)
+        return FileState(
+            layers.base, layers.new, mtime_us, False, b"", *retry, rest_ns, pack, *guards, self._tail_serial
+        )
 
     def resume(self, state: FileState, packs: dict[int, Pack]) -> None:
         """Continue the commit of the previous daemon. `packs` collects the packs of all recovered files by key."""
@@ -122,6 +125,7 @@ class Commit:
             self._member = packs.setdefault(key, Pack(self._client, self._calls, key)).join(index)
         self.tried_size, self.emptied, self.is_cut_refused = state.tried_size, state.emptied, state.is_cut_refused
         self.is_late, self._is_guarded = state.is_late, state.is_guarded
+        self._tail_serial = state.tail_serial
 
     @property
     def has_failed(self) -> bool:
@@ -244,10 +248,30 @@ class Commit:
         if self.is_stale:
             raise lost_error(self._node.shown_path)
 
+    def are_records_lost(self) -> bool:
+        """Return whether the tail with the last records is lost. Other clients' records can hide that in the size.
+
+        A base whose version is later than the tail was checked against it, and is lost whenever the tail is.
+        """
+        serial = self._tail_serial
+        return serial > self._layers.base.version and self._client.committer.is_tail_lost(serial)
+
+    def _is_lost(self) -> bool:
+        return self.are_records_lost() or self._client.committer.is_lost(self._node.path, self._layers.base)
+
+    def _require_kept(self) -> None:
+        if self._is_lost():
+            raise lost_error(self._node.shown_path)
+
+    def _require_records(self) -> None:
+        """Raise `Conflict` before a new commit if records are lost, which its condition on the version would miss."""
+        if not self._calls.pending and self.are_records_lost():
+            raise lost_error(self._node.shown_path)
+
     def check_lost(self) -> None:
         """Make the file stale if its base is lost. Its changes would otherwise mix with the restored content."""
         node, layers = self._node, self._layers
-        if node.is_in_snapshot or not self._client.committer.is_lost(node.path, layers.base):
+        if node.is_in_snapshot or not self._is_lost():
             return
         with self.lock:
             with layers.lock:
@@ -311,6 +335,7 @@ class Commit:
         is_guarded = False
         try:
             is_guarded = bool(self._client.delegations.fence())
+            self._require_records()
             done = self._client.committer.apply(self._node.path, changes, self._services.chunk_size)
         except BaseException as error:
             with layers.lock:
@@ -453,6 +478,7 @@ class Commit:
             if is_record:
                 status = self._append_record(data)
             else:
+                self._require_records()
                 status = self._client.committer.append_to(node.path, layers.base, data, layers.mtime_ns)
         except DfsError as error:
             with layers.lock:
@@ -498,15 +524,16 @@ class Commit:
 
         base, path = layers.base, self._node.path
         if layers.appended.record is not None:
-            offset = appenders.append_again(base, path, data, *layers.appended.record)
+            self._require_kept()
+            offset, serial = appenders.append_again(base.inode, path, data, *layers.appended.record)
         else:
             try:
-                offset = appenders.append(base, path, data, save)
+                offset, serial = appenders.append(base.inode, path, data, save, self._require_kept)
             except DfsError as error:
                 if not error.may_have_happened:
                     layers.appended.record = None
                 raise
-        layers.appended.record = None
+        layers.appended.record, self._tail_serial = None, serial or self._tail_serial
         if offset is None:
             with suppress(DfsError):  # the record is stored, so this must not cause a retry
                 return self._client.lookup(path)

@@ -23,7 +23,7 @@ from dfs.mount.changes import Changes
 from dfs.mount.commit_plan import Rules, Write, plan_safe_writes, plan_writes, rules_for, uncommitted
 from dfs.mount.dirty_ranges import DirtyRanges, Part, Range
 from dfs.mount.handover.calls import CallJournal
-from dfs.mount.lost_versions import is_lost, lost_error
+from dfs.mount.lost_versions import is_lost, is_number_lost, lost_error
 from dfs.mount.path_adapter import PathAdapter
 from dfs.mount.shared_chunks import store_parts
 from dfs.mount.status import GONE, version_of, with_mtime
@@ -437,6 +437,10 @@ class Committer:
         except GONE:
             return is_lost(self._core, seen, None)
         return is_lost(self._core, seen, now)
+
+    def is_tail_lost(self, serial: int) -> bool:
+        """Return whether a restore of the masters has lost the tail with this serial number."""
+        return is_number_lost(self._core, serial)
 
     def append_to(self, path: str, base: FileStatus, data: bytes, mtime_ns: int) -> FileStatus:
         """Append bytes atomically, as new extents."""

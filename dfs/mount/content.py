@@ -177,7 +177,8 @@ class Content:
         if status.inode != self.status.inode:
             raise Conflict(f"{status.path!r} has been replaced by another file")
         is_older = version_of(status) < version_of(self.status) and asked_s >= self.node.changed_s
-        if is_older or is_distant(self.status, status):
+        is_newer = version_of(status) > version_of(self.status)
+        if is_older or is_distant(self.status, status) or (is_newer and self._commit.are_records_lost()):
             self.check_lost()
         return self.take_in(status, asked_s, before, is_own=is_own)
 

@@ -2,6 +2,8 @@
 
 Within one history, the versions of a file only increase, so a lower one proves a loss. A higher one may have been
 written since the restore. The masters then know, because they have skipped all lost numbers.
+
+Records in an open tail have no version yet. The tail's serial number, from the same counter, stands for them.
 """
 
 from __future__ import annotations
@@ -31,7 +33,12 @@ def is_lost(core: Core, seen: FileStatus, now: FileStatus | None) -> bool:
     """
     if now is not None and not is_distant(seen, now):
         return version_of(now) < version_of(seen)
-    return core.has_feature_level(LEVEL_ID_SKIPS) and core.ask(m.CheckVersion(seen.version), m.VersionCheck).is_lost
+    return core.has_feature_level(LEVEL_ID_SKIPS) and is_number_lost(core, seen.version)
+
+
+def is_number_lost(core: Core, number: int) -> bool:
+    """Ask the masters whether a lost state has issued a version or a tail's serial number. Requires feature level 4."""
+    return core.ask(m.CheckVersion(number), m.VersionCheck).is_lost
 
 
 def lost_error(path: str) -> Conflict:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -17,7 +18,7 @@ from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import FenceStrays, PutServer, RaiseLevel, SkipIdentifiers
 from dfs.master.state.lineage import SKIP_MIN
 from dfs.mount import protocol as k
-from dfs.mount.appenders import EXTENTS_MIN
+from dfs.mount.appenders import EXTENT_SIZE_MAX, EXTENTS_MIN
 from dfs.mount.device import STORED
 from dfs.mount.handover.records import make_memory
 from dfs.mount.handover.state import HandoverState
@@ -135,9 +136,7 @@ def test_handle_stays_stale_under_the_next_daemon(cluster, client, mount):
     old = mount.open(node)
     commit(mount, old, b"lost")
     restore()
-    new, records, memory = mount.open(node), mount.handover.records, make_memory()
-    os.pwrite(memory, records._view[: records._end], 0)
-    successor = Machine(cluster, handover=HandoverState(memory))
+    new, successor = mount.open(node), next_daemon(cluster, mount)
     try:
         with pytest.raises(errors.Conflict):
             commit(successor, old, b"dirty")
@@ -199,6 +198,55 @@ def test_log_continues_after_lost_records_only_through_a_new_handle(cluster, cli
             commit(mount, handle, b"after a gap\n")
     commit(mount, mount.open(node, APPEND), b"new\n")
     assert client.read_file("/log")[1] == OLD * EXTENTS_MIN + b"new\n"
+
+
+def open_log(client: DfsClient, mount: Machine) -> int:
+    """Return a handle whose appends are records."""
+    for _ in range(EXTENTS_MIN):
+        client.append(OLD, "/log")
+    return mount.open(mount.look("log"), APPEND)
+
+
+def next_daemon(cluster: MemoryCluster, mount: Machine) -> Machine:
+    records, memory = mount.handover.records, make_memory()
+    os.pwrite(memory, records._view[: records._end], 0)
+    return Machine(cluster, handover=HandoverState(memory))
+
+
+@pytest.mark.parametrize("is_sealed", [False, True], ids=["open", "sealed"])
+@pytest.mark.parametrize("call", ["record", "extent", "truncation", "reopen", "next daemon"])
+def test_lost_records_are_noticed_although_another_client_has_appended_more(cluster, client, mount, is_sealed, call):
+    handle, restore, other = open_log(client, mount), take_copy(cluster), b"longer than the lost record\n"
+    commit(mount, handle, b"lost\n")
+    restore()
+    client.append_record("/log", other)
+    if is_sealed:
+        client.servers.end_tail("/log")
+    node = mount.look("log")
+    new = mount.open(node, APPEND) if call == "reopen" else None
+    machine = next_daemon(cluster, mount) if call == "next daemon" else mount
+    use = partial(commit, machine, handle, b"x" * (EXTENT_SIZE_MAX + 1 if call == "extent" else 1))
+    if call == "truncation":
+        use = partial(mount.ask, k.SetAttributes(k.SET_SIZE | k.SET_HANDLE, handle, 3, 0, 0, 0, 0, 0), node)
+    try:
+        with pytest.raises(errors.Conflict, match="lost when the metadata was restored"):
+            use()
+        commit(machine, new or machine.open(node, APPEND), b"new\n")
+    finally:
+        if machine is not mount:
+            machine.end()
+    assert client.read_file("/log")[1] == OLD * EXTENTS_MIN + other + b"new\n"
+
+
+def test_log_continues_if_the_copy_has_its_tail(cluster, client, mount):
+    handle = open_log(client, mount)
+    client.append_record("/log", b"one\n")
+    restore = take_copy(cluster)
+    commit(mount, handle, b"two\n")
+    restore()
+    client.append(b"three\n", "/log")
+    commit(mount, handle, b"x" * (EXTENT_SIZE_MAX + 1))
+    assert client.read_file("/log")[1] == OLD * EXTENTS_MIN + b"one\ntwo\nthree\n" + b"x" * (EXTENT_SIZE_MAX + 1)
 
 
 def test_lost_tail_acknowledges_no_record(cluster, client):

@@ -63,7 +63,7 @@ _DECODER: msgspec.msgpack.Decoder[dumped.Piece] = msgspec.msgpack.Decoder(dumped
 
 def dump(parts: StateParts) -> Iterator[bytes]:
     """Yield a checkpoint as encoded segments. No command may be applied until the iterator is exhausted."""
-    space, trash = parts.namespace, parts.trash
+    space, trash, tails = parts.namespace, parts.trash, parts.tails.all()
     servers, garbage, quotas = parts.servers.values(), parts.chunks.garbage(), sorted(parts.quotas.items())
     start = dumped.Start(
         parts.level,
@@ -97,7 +97,8 @@ def dump(parts: StateParts) -> Iterator[bytes]:
         (dumped.UnlinkedRows, _unlinked_rows(parts)),
         (nodes, _node_rows(parts, trees)),
         (dumped.Sessions, _session_rows(parts)),
-        (dumped.TailRows, ((104 + len(tail.path), dumped.TailRow(*tail)) for tail in parts.tails.all())),
+        (dumped.TailRows, ((104 + len(tail.path), dumped.TailRow(*tail[:5])) for tail in tails)),
+        (dumped.TailSerialRows, ((32, dumped.TailSerialRow(it.handle, it.serial)) for it in tails if it.serial)),
         (dumped.AppenderRows, _appender_rows(parts)),
         (dumped.ServerModes, _mode_rows(parts)),
         (dumped.WriterRows, ((16, dumped.WriterRow(*row)) for row in parts.writers.rows())),
@@ -419,6 +420,11 @@ class Loader:
     def _take_tail(self, row: dumped.TailRow) -> None:
         self.parts.tails.open(TailRecord(row.path, row.handle, row.servers, row.begun_ms, row.reserved))
 
+    def _take_tail_serial(self, row: dumped.TailSerialRow) -> None:
+        if self.parts.tails.of_handle(row.handle) is None:
+            raise ValueError("serial number for a tail that is not open")
+        self.parts.tails.restore_serial(row.handle, row.serial)
+
     def _take_appender(self, row: dumped.AppenderRow) -> None:
         item = AppenderRecord(row.last_sequence, row.offsets, row.used_ms)
         appenders = [(row.appender, item)] if row.appender else []
@@ -702,6 +708,7 @@ _TAKERS: dict[type[dumped.Table], Callable[[Loader, Any], None]] = {  # in check
     dumped.InodeNodes: Loader._take_level_3_node,
     dumped.Sessions: Loader._take_session,
     dumped.TailRows: Loader._take_tail,
+    dumped.TailSerialRows: Loader._take_tail_serial,
     dumped.AppenderRows: Loader._take_appender,
     dumped.ServerModes: Loader._take_mode,
     dumped.WriterRows: Loader._take_writer,

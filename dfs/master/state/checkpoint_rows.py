@@ -337,6 +337,17 @@ class TailRows(msgspec.Struct, frozen=True, array_like=True, tag=12):
     rows: list[TailRow]  # open tails, in the order they were opened
 
 
+class TailSerialRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The serial number of an open tail."""
+
+    handle: ChunkHandle
+    serial: int
+
+
+class TailSerialRows(msgspec.Struct, frozen=True, array_like=True, tag=150):
+    rows: list[TailSerialRow]  # absent before LEVEL_ID_SKIPS
+
+
 class AppenderRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The deduplication state of one record-append client of a file.
 
@@ -484,6 +495,7 @@ Row: TypeAlias = (
     | QuotaRow
     | SessionRow
     | TailRow
+    | TailSerialRow
     | AppenderRow
     | ModeRow
     | WriterRow
@@ -518,6 +530,7 @@ Table: TypeAlias = (
     | QuotaRows
     | Sessions
     | TailRows
+    | TailSerialRows
     | AppenderRows
     | ServerModes
     | WriterRows

@@ -8,7 +8,7 @@ from __future__ import annotations
 from copy import copy
 
 from dfs.errors import ChunkExists, Conflict, InvalidArgument, IsADirectory, LimitExceeded
-from dfs.feature_level import LEVEL_INODES
+from dfs.feature_level import LEVEL_ID_SKIPS, LEVEL_INODES
 from dfs.ids import ID_SIZE, allocated_ms, id_text
 from dfs.master.state import extents, file_extents
 from dfs.master.state.attributes import new_file
@@ -55,10 +55,13 @@ def begin_tail(parts: StateParts, command: BeginTail) -> Done:
     parts.require_room(int(file is None), reserved or replication, resolved)
     parts.require_total(0, command.size_max * replication)
     parts.tails.require_memory()
+    serial = parts.namespace.next_id if parts.level >= LEVEL_ID_SKIPS else 0
     parts.tails.open(
-        TailRecord(path, command.handle, command.servers, parts.clock_ms, reserved),
+        TailRecord(path, command.handle, command.servers, parts.clock_ms, reserved, serial),
         (alias.path for alias in resolved.aliases),
     )
+    if serial:  # only now, because `open` can fail
+        parts.namespace.allocate_id()
     if file is None:
         made = File(0, 0, parts.now_us, parts.now_us, attributes, 0, extents.EMPTY)
         parts.namespace.create_file(resolved, made, parts.now_us)

@@ -50,6 +50,7 @@ class TailRecord(NamedTuple):
     """The unsealed record-append chunk of the file at `path`.
 
     `servers` is its replication chain, head first. `reserved` is the number of bytes that it reserves in quotas.
+    `serial` comes from the counter of versions, so that `lineage.is_lost` applies to it; 0 below `LEVEL_ID_SKIPS`.
     """
 
     path: str
@@ -57,6 +58,7 @@ class TailRecord(NamedTuple):
     servers: tuple[ServerId, ...]
     begun_ms: int
     reserved: int
+    serial: int = 0
 
 
 class AppenderRecord(msgspec.Struct, gc=False):
@@ -271,6 +273,10 @@ class TailTable:
                 del self.histories[inode]
 
     # --- dump and load
+
+    def restore_serial(self, handle: ChunkHandle, serial: int) -> None:
+        path = self._handles[handle]
+        self._open[path] = self._open[path]._replace(serial=serial)
 
     def restore_history(
         self, inode: int, versions: tuple[int, ...], appenders: Iterable[tuple[bytes, AppenderRecord]]

@@ -151,6 +151,7 @@ class FileState(msgspec.Struct, array_like=True):
     is_late: bool = False
     is_guarded: bool = False
     writers: tuple[int, ...] | None = None  # their sessions; earlier releases did not record them
+    tail_serial: int = 0
 
 
 class RecoveredFile(NamedTuple):
