@@ -50,7 +50,7 @@ class StoredChunks:
         for path in filter(None, (tail, *damaged)):
             with contextlib.suppress(OSError):
                 size += path.stat().st_blocks * 512  # the file of a tail is sparse
-        return m.StoredChunk(handle, size, is_damaged=replica is None and tail is None)
+        return m.StoredChunk(handle, size, is_damaged=replica is None and tail is None, is_tail=tail is not None)
 
     def delete(self, request: m.DeleteStored) -> m.DeleteStoredReply:
         if len(request.handles) > m.STORED_PAGE_MAX:

@@ -42,6 +42,7 @@ class StrayCount(msgspec.Struct, frozen=True):
     size: int = 0
     kept_count: int = 0  # strays that cannot be deleted now
     failure: str = ""  # why the server could not be asked
+    lost_tails: tuple[m.LostTail, ...] = ()  # stray tails with records, which are saved as files; not in the counts
 
 
 class ServerAdmin(Caller):
@@ -88,9 +89,14 @@ class ServerAdmin(Caller):
         return [self._scan_strays(StrayCount(name, server_id, 0), is_plan=True) for name, server_id in named]
 
     def delete_strays(self, counted: Iterable[StrayCount]) -> list[StrayCount]:
-        """Delete the strays on the servers in the result of `count_strays`. This cannot be undone."""
+        """Delete the strays on the servers in the result of `count_strays`. This cannot be undone.
+
+        Records that were appended to a stray tail are first saved as a file in /lost+found.
+        """
         return [
-            self._scan_strays(StrayCount(it.name, it.server_id, it.born_ms), is_plan=False) if it.count else it
+            self._scan_strays(StrayCount(it.name, it.server_id, it.born_ms), is_plan=False)
+            if it.count or it.lost_tails
+            else it
             for it in counted
         ]
 
@@ -99,7 +105,8 @@ class ServerAdmin(Caller):
         while True:
             page = self._ask(m.DeleteStrays(total.server_id, after, total.born_ms, is_plan), m.DeleteStraysReply)
             sums = total.count + page.count, total.size + page.size, total.kept_count + page.kept_count
-            total = StrayCount(total.name, total.server_id, total.born_ms or page.born_ms, *sums, page.failure)
+            born_ms, tails = total.born_ms or page.born_ms, total.lost_tails + page.lost_tails
+            total = StrayCount(total.name, total.server_id, born_ms, *sums, page.failure, tails)
             if not (after := page.after):
                 return total
 

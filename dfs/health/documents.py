@@ -39,7 +39,7 @@ def status_json(diagnosis: Diagnosis) -> Json:
         "compaction": _compaction_json(cluster.compaction),
         "healing": healing_json(cluster.healing),
         "rollback": None if cluster.rollback is None else asdict(cluster.rollback),
-        **fields(cluster, "replication chunk_size level stray_count time_ahead_ms"),
+        **fields(cluster, "replication chunk_size level stray_count lost_tail_count time_ahead_ms"),
         "error": None,
     }
 

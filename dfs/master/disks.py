@@ -6,6 +6,7 @@ so a request can be repeated on any leader.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
 from typing import Final, TypeVar
 
@@ -13,7 +14,7 @@ from dfs import errors
 from dfs.clock import Deadline
 from dfs.feature_level import LEVEL_DISKS
 from dfs.formatting import size_text
-from dfs.ids import allocated_ms
+from dfs.ids import ChunkHandle, allocated_ms
 from dfs.log import get_logger
 from dfs.master.administration import ServerAdministration
 from dfs.master.backup.coordinator import BackupCoordinator
@@ -21,6 +22,7 @@ from dfs.master.connections import call_once
 from dfs.master.healing.servers import ClusterView, Liveness
 from dfs.master.healing.survey import may_move
 from dfs.master.leadership import Leadership
+from dfs.master.lost_tails import LostTails
 from dfs.master.raft_state import MasterState
 from dfs.master.reports import Reports
 from dfs.master.state.commands import FenceStrays
@@ -32,6 +34,7 @@ from dfs.net.blocking import expect
 
 CALL_TIMEOUT_S: Final = 5.0  # for a chunk server to answer a question
 DELETE_TIMEOUT_S: Final = 20.0  # for it to delete one page of strays; also the lifetime of the tokens
+TAILS_PER_PAGE: Final = 16  # each needs a call to every server, and a seal
 STATE_MISSING: Final = (
     "strays cannot be deleted: the masters started with an empty state beside existing data, so their disks may not be "
     "mounted; run `dfs admin recover` (see docs/admin/recovery.md)"
@@ -59,10 +62,11 @@ class DiskAdministration:
         key: ClusterKey,
         status: Callable[[], m.GetClusterStatusReply],
         backups: BackupCoordinator,
+        lost_tails: LostTails,
     ) -> None:
         self._state, self._view, self._reports, self._leadership = state, view, reports, leadership
         self._servers, self._key, self._status, self._backups = servers, key, status, backups
-        self._clock = leadership.clock
+        self._clock, self._lost_tails = leadership.clock, lost_tails
 
     # --- draining a disk ----------------------------------------------------------------------------------
 
@@ -132,6 +136,12 @@ class DiskAdministration:
             raise errors.Conflict(STATE_MISSING)
         if found and not self._backups.knows_all_backups():
             raise errors.Conflict(BACKUPS_UNKNOWN)
+        after, tails = page.after, [it.handle for it in found if it.is_tail]
+        if len(tails) > TAILS_PER_PAGE:
+            del tails[TAILS_PER_PAGE:]
+            after, found = tails[-1], [it for it in found if it.handle <= tails[-1]]
+        saved = await self._save_tails(message, server, tails, context.deadline)
+        found, lost_tails = [it for it in found if it.handle not in saved], tuple(saved.values())
         strays = [
             it for it in found if not (it.is_damaged and self._reports.may_be_pinned(server.server_id, it.handle))
         ]
@@ -141,14 +151,25 @@ class DiskAdministration:
                 request = m.DeleteStored(self._token(), handles)
                 kept = (await self._call(server, request, m.DeleteStoredReply, DELETE_TIMEOUT_S)).kept
             except _NOT_REACHED as error:
-                return m.DeleteStraysReply(born_ms, failure=error.message)
+                return m.DeleteStraysReply(born_ms, failure=error.message, lost_tails=lost_tails)
             deleted = set(handles).difference(kept)
             strays = [chunk for chunk in strays if chunk.handle in deleted]
             log.warning("strays_deleted", server=server.name, count=len(strays), asked_by=context.peer)
-        if not (message.is_plan or page.after):
+        if not (message.is_plan or after):
             self._reports.recount_strays(server.server_id)
         size = sum(chunk.size for chunk in strays)
-        return m.DeleteStraysReply(born_ms, len(strays), size, len(found) - len(strays), page.after)
+        return m.DeleteStraysReply(born_ms, len(strays), size, len(found) - len(strays), after, "", lost_tails)
+
+    async def _save_tails(
+        self, message: m.DeleteStrays, server: RegisteredServer, handles: list[ChunkHandle], deadline: Deadline
+    ) -> dict[ChunkHandle, m.LostTail]:
+        """Save the stray tails that hold records, and return those that must not be deleted."""
+        if not handles:
+            return {}
+        saves = (self._lost_tails.save(server.server_id, handle, is_plan=message.is_plan) for handle in handles)
+        results = await asyncio.gather(*saves)
+        await self._check_deletable(message, deadline)  # the saves may have taken a while
+        return {handle: result for handle, result in zip(handles, results, strict=True) if result is not None}
 
     async def _check_deletable(self, message: m.DeleteStrays, deadline: Deadline) -> None:
         """Raise unless the current state is the one to keep. On return, the local state is up to date."""

@@ -15,7 +15,7 @@ from typing import Final, TypeAlias
 from dfs.clock import Clock, Deadline
 from dfs.ids import SessionId
 from dfs.master.leadership import Leadership
-from dfs.master.state.commands import BeginTail, CommitTail, SetCalendar
+from dfs.master.state.commands import BeginTail, CommitTail, ReopenTail, SetCalendar
 from dfs.master.state.schedule_commands import RunSchedule
 from dfs.net import messages as m
 from dfs.paths import INODE_MARK, ROOT, SNAPSHOTS, join
@@ -53,7 +53,7 @@ def changed_paths(command: m.Message) -> tuple[str, ...] | None:
             return (join(path, SNAPSHOTS),)
         case m.SetSchedule() | m.SetReplicationStep():
             return ()
-        case m.Undelete() | m.RestoreSnapshot() | SetCalendar():
+        case m.Undelete() | m.RestoreSnapshot() | SetCalendar() | ReopenTail():
             return None
         case m.SetQuota() | m.SetReplication() | m.EmptyTrash() | m.LockFile() | m.UnlockFile() | m.KeepLocks():
             return ()

@@ -19,7 +19,7 @@ from dfs.clock import SYSTEM_CLOCK, Clock
 from dfs.config import ClusterConfig
 from dfs.errors import DfsError, InvalidArgument, LimitExceeded, NotFound, ProtocolError, Unsupported
 from dfs.feature_level import LEVEL, LEVEL_ATTRIBUTES, LEVEL_ID_SKIPS, LEVEL_INODES
-from dfs.ids import ID_SIZE
+from dfs.ids import ID_SIZE, ServerId
 from dfs.log import get_logger, unexpected
 from dfs.master import key_replies
 from dfs.master.access_control import AccessControl
@@ -45,6 +45,7 @@ from dfs.master.key_grants import KeyGrants
 from dfs.master.key_limits import KeyLimits
 from dfs.master.leadership import Leadership
 from dfs.master.lock_queues import LockQueues
+from dfs.master.lost_tails import LostTails
 from dfs.master.members import MemberAdministration
 from dfs.master.meter import MasterMeter
 from dfs.master.proposals import ProposalQueue, ReadIndexQueue
@@ -106,12 +107,13 @@ class MasterService:
         leadership.before_proposal = FirstProposals(state, leadership, self.history, rng).precede
         self.monitor = monitor = ReplicationMonitor(state, view, reports, healing, leadership)
         self.backups = backups = BackupCoordinator(state, view, reports, leadership, replicated, key)
-        self.administration = ServerAdministration(state, view, monitor, reports, leadership, backups.depends_on)
-        self.disks = DiskAdministration(
-            state, view, reports, leadership, self.administration, key, self.cluster_view, backups
-        )
+        self.administration = ServerAdministration(state, view, monitor, reports, leadership, self._depends_on)
         self._access = access = ChunkLocator(config, state, view, key, clock, rng, lambda: leadership.masters)
         self.tails = TailCoordinator(config, state, view, leadership, access, key, clock)
+        lost_tails = LostTails(state, leadership, self.tails)
+        self.disks = DiskAdministration(
+            state, view, reports, leadership, self.administration, key, self.cluster_view, backups, lost_tails
+        )
         self.schedules = ScheduleTask(state, leadership, self.tails)
         self.inline = InlineChunks(state, access, leadership, key, clock, reports)
         self.compactor = Compactor(state, leadership, Mover(state, view, access, leadership, key))
@@ -499,7 +501,12 @@ class MasterService:
             compaction=self.compactor.status(space),
             rollback=self.history.rollback,
             time_ahead_ms=max(0, self.state.calendar_ms - self._clock.wall_ms()),
+            lost_tail_count=len(self.tails.lost_tails()),
         )
+
+    def _depends_on(self, server_id: ServerId) -> bool:
+        """Return whether a draining server has needed data that is not in the chunk map."""
+        return self.backups.depends_on(server_id) or self.tails.depends_on(server_id)
 
     def _server_status(self, server: RegisteredServer, now_s: float) -> ServerStatus:
         liveness = self.view.liveness(server.server_id, now_s)
@@ -507,7 +514,7 @@ class MasterService:
         seen = self.view.get(server.server_id) or ServerView(server.server_id, b"", server.address, now_s, 0)
         age_s = self.view.age_s(server.server_id, now_s)
         survey, wall_ms = self.monitor.survey, self.state.clock_at(self._clock.wall_ms())
-        mode = server_mode(self.state, server, survey, wall_ms, self.backups.depends_on)
+        mode = server_mode(self.state, server, survey, wall_ms, self._depends_on)
         left_count, left_size = survey.left.get(server.server_id, (0, 0)) if survey is not None else (0, 0)
         is_slow = liveness is Liveness.ALIVE and self.view.is_slow(server.server_id)
         return ServerStatus(

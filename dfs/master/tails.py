@@ -33,7 +33,7 @@ from dfs.master.state.tails import TailRecord, named_paths
 from dfs.net import messages as m
 from dfs.net.auth import ClusterKey, Rights, sign_token
 from dfs.net.caller import NODE, Caller
-from dfs.net.parts import FileStatus, Kind
+from dfs.net.parts import FileStatus, HeldTail, Kind
 from dfs.paths import is_below, join, shown
 
 CREATE_TIMEOUT_S = 5.0  # for the whole chain to create the tail
@@ -45,6 +45,7 @@ IDLE_S = 60.0  # seal a tail after this long without appends, so that the master
 SEARCH_EVERY_S = 60.0  # interval between cluster-wide searches for an imported tail that its chain does not have
 SEALS_PER_RUN = 20  # the rest wait for the next run
 FENCES_PER_REPORT = 64  # each needs a connection; the rest wait for the server's next report
+LOST_REPORT_S = 15.0  # how long a report of lost tails counts; a server without tails sends no report
 APPENDER_IDLE_MS = 24 * 60 * 60 * 1000  # an appender that was never closed expires after this idle time
 FORGET_BATCH = 1000  # appenders expired per command
 FORGET_EVERY = 60  # runs between two checks for expired appenders
@@ -82,6 +83,7 @@ class TailCoordinator:
         self._held: Counter[str] = Counter()  # paths with pending mutations: no new tails at or below them
         self._missed_seals: dict[tuple[ChunkHandle, ServerId], float] = {}  # tails that missed the seal -> next attempt
         self._fenced: dict[ServerId, set[ChunkHandle]] = {}  # the reported tails of a lost state that are fenced
+        self._lost: dict[ServerId, tuple[float, set[ChunkHandle]]] = {}  # when it last reported which lost tails
 
     # --- requests -------------------------------------------------------------------------------------
 
@@ -225,17 +227,24 @@ class TailCoordinator:
                 is_restarted = before is not None and before < 0  # sticky: later reports from the head do not clear it
                 if before != tail.length and not is_restarted:
                     self._seen[tail.handle] = (tail.length, now_s)
-        await self._fence_lost(message.server_id, {tail.handle for tail in held if tail.length >= 0})
+        self._lost[message.server_id] = (
+            now_s,
+            {tail.handle for tail in held if tail.length and self._is_lost(tail.handle)},
+        )
+        await self._fence_lost(message.server_id, [tail for tail in held if tail.length >= 0])
         over = [tail.handle for tail in held if self._is_finished(tail.handle)]
         needed = {handle for handle in over if self._is_needed(handle, message.server_id)}
         for handle in needed:
             self._missed_seals.setdefault((handle, message.server_id), now_s)
         return m.TailReportReply(tuple(handle for handle in over if handle not in needed and self._view.may_delete()))
 
-    async def _fence_lost(self, server_id: ServerId, handles: set[ChunkHandle]) -> None:
-        """Fence the open tails that a state before a restore has created. Their records would be in no file."""
-        state = self._state
-        lost = {one for one in handles if allocated_ms(one) < state.born_ms and state.tails.of_handle(one) is None}
+    async def _fence_lost(self, server_id: ServerId, tails: Iterable[HeldTail]) -> None:
+        """Fence the open tails that a lost state has created. Their records would be in no file.
+
+        A client learns of a tail only after `BeginTail`, so an unknown tail with records is not one that is being
+        opened. That covers a rollback that was not detected.
+        """
+        lost = {it.handle for it in tails if self._is_lost(it.handle) or (it.length and self._is_unknown(it.handle))}
         fenced = self._fenced[server_id] = self._fenced.get(server_id, set()) & lost
 
         async def fence(handle: ChunkHandle) -> None:
@@ -245,6 +254,49 @@ class TailCoordinator:
                 log.warning("lost_tail_fenced", handle=handle, server_id=server_id)
 
         await asyncio.gather(*map(fence, sorted(lost - fenced)[:FENCES_PER_REPORT]))
+
+    def _is_unknown(self, handle: ChunkHandle) -> bool:
+        state = self._state
+        return not (state.tails.of_handle(handle) or handle in state.chunks or state.chunks.is_garbage(handle))
+
+    def _is_lost(self, handle: ChunkHandle) -> bool:
+        return allocated_ms(handle) < self._state.born_ms and self._is_unknown(handle)
+
+    def lost_tails(self) -> dict[ChunkHandle, set[ServerId]]:
+        """Return the reported lost tails that may hold records, each with the servers that have it."""
+        since_s = self._clock.monotonic() - LOST_REPORT_S
+        found: dict[ChunkHandle, set[ServerId]] = {}
+        for server_id, (reported_s, handles) in self._lost.items():
+            for handle in filter(self._is_lost, handles if reported_s >= since_s else ()):
+                found.setdefault(handle, set()).add(server_id)
+        return found
+
+    def depends_on(self, server_id: ServerId) -> bool:
+        """Return whether a draining server has a lost tail that no staying server has."""
+        staying = {server.server_id for server in self._state.servers() if not server.is_leaving}
+        return any(server_id in servers and not servers & staying for servers in self.lost_tails().values())
+
+    async def fence_everywhere(
+        self, path: str, handle: ChunkHandle, holder: ServerId
+    ) -> tuple[int, tuple[ServerId, ...]]:
+        """Fence a lost tail, whose chain is unknown. Return the length at which to seal it, and the servers for that.
+
+        A length of 0 means that server `holder` may delete it. Raise `NotEnoughServers` if the length is unknown.
+        """
+        servers = tuple(server.server_id for server in self._state.servers())
+        others = list(self._view.offered((it for it in servers if it != holder), self._clock.monotonic()))
+        fence, reasons = m.FenceTail(handle, self._seal_token(handle)), list[str]()
+        own, rest = await asyncio.gather(
+            self._ask_all((holder,), fence, m.FenceTailReply, FENCE_TIMEOUT_S, reasons),
+            self._ask_all(others, fence, m.FenceTailReply, FENCE_TIMEOUT_S, None),
+        )
+        fenced = own + rest
+        plan = plan_seal([answer for _, answer in fenced])
+        if plan is None or not (plan.length or own):
+            raise errors.NotEnoughServers(f"cannot read the tail: {'; '.join(reasons)}")
+        if plan.length and all(answer.is_copy for _, answer in fenced):
+            await self._check_copies(TailRecord(path, handle, servers, 0, 0), [server_id for server_id, _ in fenced])
+        return plan.length, tuple(fenced[index][0] for index in plan.servers)[: m.REPLICATION_MAX]
 
     def with_tail_sizes(self, directory: str, entries: tuple[FileStatus, ...]) -> tuple[FileStatus, ...]:
         """Add the last reported length of unsealed chunks to listed file sizes.

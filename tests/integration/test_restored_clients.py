@@ -56,7 +56,7 @@ def skip_identifiers(cluster: MemoryCluster) -> None:
     cluster.run(cluster.masters[0].service.leadership.propose_or_raise(SkipIdentifiers(0, SKIP_MIN)))
 
 
-def take_copy(cluster: MemoryCluster) -> Callable[[], None]:
+def take_copy(cluster: MemoryCluster, *, is_detected: bool = True) -> Callable[[], None]:
     """Copy the state, and return a function that restores it and lets the chunk servers report their tails."""
     state = cluster.masters[0].state
 
@@ -65,7 +65,8 @@ def take_copy(cluster: MemoryCluster) -> Callable[[], None]:
 
     async def load() -> None:
         state.load(pieces)
-        state.begin_new_incarnation()
+        if is_detected:
+            state.begin_new_incarnation()
 
     def restore() -> None:
         cluster.run(load())
@@ -249,8 +250,9 @@ def test_log_continues_if_the_copy_has_its_tail(cluster, client, mount):
     assert client.read_file("/log")[1] == OLD * EXTENTS_MIN + b"one\ntwo\nthree\n" + b"x" * (EXTENT_SIZE_MAX + 1)
 
 
-def test_lost_tail_acknowledges_no_record(cluster, client):
-    restore, appender = take_copy(cluster), client.appender("/file")
+@pytest.mark.parametrize("is_detected", [True, False], ids=["restore", "undetected rollback"])
+def test_lost_tail_acknowledges_no_record(cluster, client, is_detected):
+    restore, appender = take_copy(cluster, is_detected=is_detected), client.appender("/file")
     appender.append(b"lost\n").result()
     restore()
     with pytest.raises(errors.AppenderUnknown):

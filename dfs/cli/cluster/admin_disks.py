@@ -18,7 +18,7 @@ from dfs.cli.group import Command, json_option, pass_cli
 from dfs.client.servers import ServerAdmin, StrayCount
 from dfs.errors import Conflict
 from dfs.formatting import count_text, size_text
-from dfs.net.messages import DrainDiskReply
+from dfs.net.messages import DrainDiskReply, LostTail
 
 STRAYS_WARNING: Final = (
     "Any other copy of the metadata that refers to them (an export, a backup, a master's data directory) loses those"
@@ -108,28 +108,40 @@ def delete_strays(cli: Cli, is_plan: bool, yes: bool, as_json: bool) -> None:
     in case a newer copy of the metadata is found. This command deletes that data, and cannot be undone. It is refused
     while the masters' state looks missing, and while a rollback or a newer copy of the metadata has not been accepted.
 
+    Appended records are not deleted if their chunk was still open when the masters were lost. Each such chunk becomes
+    a file in /lost+found, which the command names.
+
     If a server is down or keeps some strays, the exit status is 1; run the command again later.
     """
     servers = cli.client.servers
     counts = servers.count_strays()
-    if not is_plan and any(server.count for server in counts):
+    if not is_plan and any(server.count or server.lost_tails for server in counts):
         if not yes:
             _confirm(counts)
         counts = servers.delete_strays(counts)
-    is_complete = not any(server.failure or server.kept_count for server in counts)
+    tails = _lost_tails(counts)
+    is_complete = not any(it.failure or it.kept_count for it in counts) and not any(it.failure for it in tails)
     if as_json:
-        rows = [{**asdict(server), "failure": server.failure or None} for server in counts]
+        names = "name server_id born_ms count size kept_count"
+        rows = [{**output.fields(server, names), "failure": server.failure or None} for server in counts]
+        saved = [{**asdict(tail), "failure": tail.failure or None} for tail in tails]
         count, size = sum(server.count for server in counts), sum(server.size for server in counts)
-        output.print_json(
-            {"is_plan": is_plan, "count": count, "size": size, "is_complete": is_complete, "servers": rows}
-        )
+        totals = {"is_plan": is_plan, "count": count, "size": size, "is_complete": is_complete}
+        output.print_json({**totals, "servers": rows, "lost_tails": saved})
     else:
-        output.lines(_stray_lines(counts, "would delete" if is_plan else "deleted"))
+        output.lines(_stray_lines(counts, is_plan=is_plan))
     if not (is_plan or is_complete):
         raise LocalError("some strays may be left; run `dfs admin delete-strays` again later", EXIT_FAILED)
 
 
-def _stray_lines(counts: Sequence[StrayCount], verb: str) -> Iterator[str]:
+def _lost_tails(counts: Sequence[StrayCount]) -> list[LostTail]:
+    """Return each lost tail once, with the result of the last server that reported it."""
+    by_path = {tail.path: tail for server in counts for tail in server.lost_tails}
+    return [by_path[path] for path in sorted(by_path)]
+
+
+def _stray_lines(counts: Sequence[StrayCount], *, is_plan: bool) -> Iterator[str]:
+    verb, save = ("would delete", "would save") if is_plan else ("deleted", "saved")
     for server in counts:
         if server.count:
             yield f"{server.name}: {verb} {count_text(server.count, 'stray replica')} ({size_text(server.size)})"
@@ -138,7 +150,12 @@ def _stray_lines(counts: Sequence[StrayCount], verb: str) -> Iterator[str]:
             yield f"{server.name}: keeping {kept}: in use, or damaged and kept until the next metadata backup"
         if server.failure:
             yield f"{server.name}: skipped: {output.escape_controls(server.failure)}"
-    if not any(server.count or server.kept_count for server in counts):
+    for tail in _lost_tails(counts):
+        if tail.failure:
+            yield f"keeping records that cannot be saved as {tail.path}: {output.escape_controls(tail.failure)}"
+        else:
+            yield f"{save} {size_text(tail.size)} of appended records as {tail.path}"
+    if not any(server.count or server.kept_count or server.lost_tails for server in counts):
         yield "no stray replicas were found"
 
 
@@ -148,7 +165,7 @@ def _confirm(counts: Sequence[StrayCount]) -> None:
             "refused: no terminal to ask for confirmation; review `dfs admin delete-strays --plan`, then use --yes",
             EXIT_REFUSED,
         )
-    for text in (*_stray_lines(counts, "would delete"), STRAYS_WARNING):
+    for text in (*_stray_lines(counts, is_plan=True), STRAYS_WARNING):
         click.echo(text, err=True)
     if not click.confirm("Delete the strays?", err=True):
         raise LocalError("refused: not confirmed; nothing was changed", EXIT_REFUSED)

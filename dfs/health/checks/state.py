@@ -17,7 +17,7 @@ from dfs.formatting import count_text
 from dfs.health.codes import Code
 from dfs.health.findings import Finding, problem
 from dfs.health.observation import Observation
-from dfs.net.messages import GetClusterStatusReply
+from dfs.net.messages import LOST_TAILS_DIRECTORY, GetClusterStatusReply
 
 RECOVER_HINT: Final = (
     "run `dfs admin recover`, which changes nothing: it lists the copies of the metadata and the commands to run (see"
@@ -43,7 +43,7 @@ def check_metadata(seen: Observation) -> Iterator[Finding]:
         yield problem(Code.ROLLED_BACK, "masters", what, why, todo, summary=what)
     elif cluster.is_state_missing:
         yield _missing_state(seen, cluster)
-    elif cluster.stray_count:
+    elif cluster.stray_count or cluster.lost_tail_count:
         yield _stray_replicas(cluster)
     for copy in cluster.backup.newer_copies:
         what = (
@@ -80,14 +80,19 @@ def _missing_state(seen: Observation, cluster: GetClusterStatusReply) -> Finding
 
 
 def _stray_replicas(cluster: GetClusterStatusReply) -> Finding:
-    replicas = count_text(cluster.stray_count, "replica")
+    kinds = [count_text(cluster.stray_count, "replica")] if cluster.stray_count else []
+    if cluster.lost_tail_count:
+        kinds.append(f"the records appended to {count_text(cluster.lost_tail_count, 'lost tail')}")
+    replicas = " and ".join(kinds)
     what = f"keeping {replicas} from a different master state"
     if cluster.is_imported:
         what = f"keeping {replicas} from after an import, a restore or a rollback; no file refers to them"
     why = "files written after the imported export, or before a master's data_dir was replaced, have no metadata"
     todo = f"a newer copy of the metadata may refer to them; before storing anything else, {RECOVER_HINT}"
     if not cluster.backup.newer_copies:
-        todo += "; if there is none, `dfs admin delete-strays` frees their space"
+        saves = f"saves the records in {LOST_TAILS_DIRECTORY} and deletes the rest"
+        effect = saves if cluster.lost_tail_count else "frees their space"
+        todo += f"; if there is none, `dfs admin delete-strays` {effect}"
     return problem(Code.STRAY_REPLICAS, "masters", what, why, todo, summary=f"strays: {what}: {todo}")
 
 

@@ -71,7 +71,7 @@ def server_mode(
     server: RegisteredServer,
     survey: Survey | None,
     wall_ms: int,
-    backups_depend_on: Callable[[ServerId], bool],
+    is_needed: Callable[[ServerId], bool],
 ) -> str:
     """Return a server's administrative mode: "draining", "drained", "maintenance", or "" for none."""
     if server.is_leaving:
@@ -83,7 +83,7 @@ def server_mode(
             and all(it.is_verified for it in survey.server_set if it.availability is Availability.PRESENT)
             and server.server_id not in survey.left
             and not any(server.server_id in tail.servers for tail in state.tails.all())  # open tails are not repaired
-            and not backups_depend_on(server.server_id)
+            and not is_needed(server.server_id)  # for a metadata backup or a lost tail
         )
         return "drained" if is_drained else "draining"
     return "maintenance" if wall_ms < server.maintenance_until_ms else ""

@@ -317,6 +317,19 @@ class BeginTail(m.Message, frozen=True, array_like=True):
     creator: tuple[int, int] | None = None  # UID and GID for a new file; None before LEVEL_ATTRIBUTES
 
 
+@m.message(0x08F1)
+class ReopenTail(m.Message, frozen=True, array_like=True):
+    """Create the file `path`, with a fenced tail of a lost state as its open tail (dfs.master.lost_tails). Reply: Done.
+
+    `servers` have at least `length` bytes of it.
+    """
+
+    path: str
+    handle: ChunkHandle
+    servers: tuple[ServerId, ...]
+    length: int
+
+
 @m.message(0x0819)
 class CommitTail(m.Message, frozen=True, array_like=True):
     """Add a sealed record-append chunk to its file, and store its clients' deduplication state. Reply: Done.

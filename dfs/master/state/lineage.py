@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 from dfs.errors import InvalidArgument
 from dfs.feature_level import LEVEL_ID_SKIPS
 from dfs.master.state.checkpoint_rows import LineageRow
-from dfs.master.state.commands import BeginTail, SkipIdentifiers
+from dfs.master.state.commands import BeginTail, ReopenTail, SkipIdentifiers
 from dfs.master.state.namespace import FIRST_ID
 from dfs.net import messages as m
 
@@ -54,7 +54,7 @@ def is_change(command: m.Message) -> bool:
     """Return whether a command is a change by a user, as opposed to a lock or the masters' own maintenance."""
     if isinstance(command, m.Mutation):
         return type(command) not in _NOT_CHANGES
-    return isinstance(command, BeginTail)  # sealing is not: a copy with the open tail gets all of its records
+    return isinstance(command, BeginTail | ReopenTail)  # sealing is not: a copy with the open tail gets its records
 
 
 def record_change(parts: StateParts, command: m.Message) -> None:

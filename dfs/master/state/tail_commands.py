@@ -13,7 +13,7 @@ from dfs.ids import ID_SIZE, allocated_ms, id_text
 from dfs.master.state import extents, file_extents
 from dfs.master.state.attributes import new_file
 from dfs.master.state.chunkmap import CHUNK_LENGTH_MAX
-from dfs.master.state.commands import BeginTail, CommitTail, ForgetAppenders
+from dfs.master.state.commands import BeginTail, CommitTail, ForgetAppenders, ReopenTail
 from dfs.master.state.nodes import Directory, File
 from dfs.master.state.parts import StateParts
 from dfs.master.state.tails import TailRecord
@@ -24,11 +24,22 @@ from dfs.net.parts import NewAttributes
 from dfs.paths import shown
 
 TOUCH_LAG_MS = 15_000  # how far a writer's own mtime update may precede the leader's report of the last record
+REOPENED_MODE = 0o600  # the owner and mode of the original file are unknown
 
 
 def begin_tail(parts: StateParts, command: BeginTail) -> Done:
     """Open a record-append chunk. All limits and quotas are checked here, because committing it later must not fail."""
-    resolved = parts.namespace.locate(command.path)
+    return _open_tail(parts, command, is_lost=False)
+
+
+def reopen_tail(parts: StateParts, command: ReopenTail) -> Done:
+    """Give a tail of a lost state a new file, and create the directories above it."""
+    begin = BeginTail(command.path, 0, 0, command.handle, command.servers, command.length, reserves=True)
+    return _open_tail(parts, begin, is_lost=True)
+
+
+def _open_tail(parts: StateParts, command: BeginTail, *, is_lost: bool) -> Done:
+    resolved = parts.namespace.locate(command.path, parents=is_lost)
     file = resolved.node
     if parts.restore is not None:
         parts.restore.check(resolved.path)
@@ -42,7 +53,7 @@ def begin_tail(parts: StateParts, command: BeginTail) -> Done:
     path = command.path  # normalized, or `locate` would have refused it
     if parts.tails.at(path) is not None:
         raise Conflict(f"{shown(path)} already has an open tail chunk; append to that one")
-    _check_handle(parts, command)
+    _check_handle(parts, command, is_lost=is_lost)
     count = 1 if file is None else extents.count(file.extents) + 1
     if file_extents.exceeds_file_limit(parts, count):
         raise LimitExceeded(
@@ -50,9 +61,9 @@ def begin_tail(parts: StateParts, command: BeginTail) -> Done:
         )
     file_extents.require_room(parts, path, file, count)
     replication = parts.replication if file is None else file.replication
-    attributes = new_file(replication, NewAttributes(creator=command.creator))
+    attributes = new_file(replication, NewAttributes(mode=REOPENED_MODE if is_lost else None, creator=command.creator))
     reserved = command.size_max * replication if command.reserves else 0
-    parts.require_room(int(file is None), reserved or replication, resolved)
+    parts.require_room(len(resolved.missing) + (file is None), reserved or replication, resolved)
     parts.require_total(0, command.size_max * replication)
     parts.tails.require_memory()
     serial = parts.namespace.next_id if parts.level >= LEVEL_ID_SKIPS else 0
@@ -68,14 +79,14 @@ def begin_tail(parts: StateParts, command: BeginTail) -> Done:
     return Done()
 
 
-def _check_handle(parts: StateParts, command: BeginTail) -> None:
+def _check_handle(parts: StateParts, command: BeginTail, *, is_lost: bool) -> None:
     handle, servers = command.handle, command.servers
     text = id_text(handle[: ID_SIZE + 1])
     if len(handle) != ID_SIZE or not 1 <= command.size_max <= CHUNK_LENGTH_MAX:
         raise InvalidArgument(f"tail chunk {text} has an invalid handle or size limit ({command.size_max} bytes)")
     if handle in parts.chunks or parts.chunks.is_garbage(handle) or parts.tails.of_handle(handle) is not None:
         raise ChunkExists(f"chunk {text} already exists; handles cannot be reused, so allocate a new one", handle=text)
-    if allocated_ms(handle) < parts.horizon_ms:
+    if allocated_ms(handle) < parts.horizon_ms and not is_lost:
         raise Conflict(f"tail chunk {text} was not opened within the orphan grace period; allocate a new one")
     if not 1 <= len(servers) <= REPLICATION_MAX or len(set(servers)) != len(servers):
         raise InvalidArgument(f"tail chunk {text} needs 1 to {REPLICATION_MAX} distinct servers, got {len(servers)}")

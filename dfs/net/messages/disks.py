@@ -14,6 +14,7 @@ from dfs.net.parts import DiskReport, Part
 
 DISKS_HANDLE: Final = ChunkHandle(b"disks and strays")  # the subject of the tokens; no chunk has this handle
 STORED_PAGE_MAX: Final = 1000  # chunks in one ListStoredReply or DeleteStored
+LOST_TAILS_DIRECTORY: Final = "/lost+found"
 EVICTING_MAX: Final = 500  # handles in `Heartbeat.evicting`
 
 
@@ -61,6 +62,14 @@ class DeleteStrays(Message, frozen=True, array_like=True):
     is_plan: bool = False
 
 
+class LostTail(Part, frozen=True, array_like=True, gc=False):
+    """A stray tail that holds `size` bytes of appended records. It is saved as the file `path` instead of deleted."""
+
+    path: str
+    size: int = 0
+    failure: str = ""  # why it cannot be saved now; it is then kept
+
+
 @message(0x0A65)
 class DeleteStraysReply(Message, frozen=True, array_like=True):
     born_ms: int  # identifies the incarnation of the masters' state
@@ -69,6 +78,7 @@ class DeleteStraysReply(Message, frozen=True, array_like=True):
     kept_count: int = 0  # strays that a backup may need, or that the server could not delete
     after: bytes = b""  # empty after the last page
     failure: str = ""  # why the server could not be asked
+    lost_tails: tuple[LostTail, ...] = ()  # not included in the counts
 
 
 class StoredChunk(Part, frozen=True, array_like=True, gc=False):
@@ -77,6 +87,7 @@ class StoredChunk(Part, frozen=True, array_like=True, gc=False):
     handle: ChunkHandle
     size: int
     is_damaged: bool  # it is only in the quarantine
+    is_tail: bool = False
 
 
 @message(0x0A66)

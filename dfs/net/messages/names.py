@@ -59,6 +59,7 @@ class GetClusterStatusReply(Message, frozen=True, array_like=True):
     compaction: CompactionStatus = CompactionStatus()
     rollback: RollbackStatus | None = None  # the masters went back in time, so no replica is deleted
     time_ahead_ms: int = 0  # how far the time of the replicated state is ahead of the clocks
+    lost_tail_count: int = 0  # tails of another incarnation that may hold records; `stray_count` omits them
 
     @property
     def is_state_missing(self) -> bool:

@@ -19,17 +19,25 @@ from dfs.config import load_config
 from dfs.errors import DfsError
 from dfs.local.cluster import LocalCluster
 from dfs.local.ports import free_ports
+from dfs.net.messages import LOST_TAILS_DIRECTORY
 from dfs.net.parts import Kind
 from dfs.testing.cluster import ClusterUnderTest, wait_until
 from tests.support.swarm import configuration as c
 from tests.support.swarm import history
 from tests.support.swarm.history import Error, Operation
+from tests.support.swarm.holders import LOST
 from tests.support.swarm.patches import CLOCK_JUMP_MS, CLOCKS_AHEAD, RESERVE_AGE_S
 from tests.support.swarm.stages import Stage, Stages
 
 WAIT_S = 180.0
 FENCE_WAIT_S = 40.0
 RETRY_S = 0.5  # between two attempts of a command that is refused for the time being
+
+
+def _begins_with(path: Path, start: bytes) -> bool:
+    with contextlib.suppress(FileNotFoundError), path.open("rb") as file:
+        return file.read(len(start)) == start
+    return False
 
 
 class Events:
@@ -204,7 +212,13 @@ class Events:
     def delete_strays(self) -> None:
         """The command fails uploads into chunks that the lost masters allocated, so wait until no client has any."""
         wait_until(lambda: time.monotonic() - self._resumed_s > RESERVE_AGE_S, WAIT_S, "preallocated chunks expire")
+        handles = {path.stem for path in self._tails() if _begins_with(path, LOST)}  # the holders' lost records
         self._dfs("admin", "delete-strays", "--yes")
+        with self._checking("save lost tails"):
+            saved = [path for path, _ in self._admin.walk(LOST_TAILS_DIRECTORY)] if handles else []
+            for handle in handles:
+                starts = [self._admin.read_file(path)[1][: len(LOST)] for path in saved if handle in path]
+                assert starts == [LOST], f"the lost tail {handle} was saved as {starts}"
 
     # --- disks and clocks
 

@@ -31,6 +31,7 @@ from dfs.chaos.verdict import ExecutedFault, RunLog
 from dfs.client import DfsClient
 from dfs.errors import DeadlineExceeded
 from dfs.local.process import ProcessIdentity
+from dfs.net.messages import LOST_TAILS_DIRECTORY
 from dfs.net.parts import NewAttributes
 from dfs.testing.cluster import ClusterUnderTest, wait_until
 from tests.support.chaos import faults
@@ -248,7 +249,7 @@ def _check_space(admin: DfsClient, configuration: c.Configuration, directory: Pa
     (directory / FAST_FORWARD).touch()
     for snapshot in list(admin.snapshots.list()):
         admin.snapshots.remove(snapshot.directory, snapshot.name)
-    for path in (c.ROOT, CHAOS_ROOT):
+    for path in filter(admin.exists, (c.ROOT, CHAOS_ROOT, LOST_TAILS_DIRECTORY)):
         admin.delete(path, recursive=True, skip_trash=True)
     admin.empty_trash()
     with contextlib.suppress(DeadlineExceeded):

@@ -367,6 +367,14 @@ def test_newer_copy_is_named_but_does_not_degrade_the_cluster(client: MemoryClie
     assert "newer_copy_kept" in codes(run)
 
 
+def test_records_in_lost_tails_are_reported_without_other_strays(client: MemoryClient, run: Run) -> None:
+    change_cluster(client, lost_tail_count=2, is_imported=True)
+    result = run("status")
+    assert (result.exit_code, codes(run)) == (0, ["stray_replicas"])
+    assert "keeping the records appended to 2 lost tails" in result.output
+    assert "`dfs admin delete-strays` saves the records in /lost+found" in result.output
+
+
 def test_kept_backups_are_counted(client: MemoryClient, run: Run) -> None:
     file = BackupFile(*[1] * len([it for it in msgspec.structs.fields(BackupFile) if it.required]))
     kept = KeptBackup(file, ("c1",), "pinned"), KeptBackup(file, ("c1",), "collected")

@@ -10,15 +10,17 @@ from pathlib import Path
 import pytest
 
 from dfs import errors
+from dfs.client import DfsClient
 from dfs.clock import Deadline
 from dfs.ids import new_session_id
 from dfs.master.backup.newer_copies import request_keep
 from dfs.master.export import export_lines, load_export
 from dfs.master.raft_state import MasterState
-from dfs.master.state.commands import RecordRollback
+from dfs.master.state.commands import RecordRollback, SetServerMode
+from dfs.master.tails import TailTask
 from dfs.net import messages as m
 from dfs.net.caller import NODE
-from dfs.net.parts import CallId, NewChunk, NewExtent
+from dfs.net.parts import CallId, Kind, NewChunk, NewExtent
 from tests.support.in_process.backups import BackupCluster
 from tests.support.in_process.commands import Dfs
 
@@ -81,6 +83,129 @@ def test_stray_tail_is_deleted_and_an_imported_one_is_kept(cluster: BackupCluste
         tail = cluster.leader.state.tails.at("/imported")
         assert tail is not None
         assert [list(server.service.tails.paths()) for server in cluster.chunk_servers] == [[tail.handle]] * 3
+
+
+RECORDS = b"before the import\nafter the import\n"
+
+
+def lose_tails(cluster: BackupCluster, count: int = 1) -> MasterState:
+    """Import a state that lacks some tails, which then acknowledge a record. Return the newer state."""
+    older = exported(cluster)
+    with cluster.client() as client:
+        appenders = [client.appender(f"/log{number}") for number in range(count)]
+        for appender in appenders:
+            appender.append(b"before the import\n").result(30)
+        newer = exported(cluster)
+        cluster.install(older)
+        lead(cluster, "m1")
+        for appender in appenders:
+            appender.append(b"after the import\n").result(30)
+            appender.abandon()
+    report_tails(cluster)
+    return newer
+
+
+def report_tails(cluster: BackupCluster) -> None:
+    for server in cluster.chunk_servers:
+        report = m.TailReport(server.store.server_id, server.service.tails.held())
+        for handle in cluster.run(cluster.leader.tails.report(report, Deadline.after(10))).drops:
+            server.service.tails.drop(handle)
+
+
+def tail_count(cluster: BackupCluster) -> int:
+    return sum(len(server.service.tails.paths()) for server in cluster.chunk_servers)
+
+
+def saved(client: DfsClient) -> dict[str, bytes]:
+    return {path: bytes(client.read_file(path)[1]) for path, it in client.walk("/lost+found") if it.kind is Kind.FILE}
+
+
+def test_records_of_lost_tails_are_saved_as_files(cluster: BackupCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("dfs.master.disks.TAILS_PER_PAGE", 2)
+    lose_tails(cluster, 3)
+    with cluster.client() as client:
+        dfs = Dfs(client)
+        assert client.cluster_status().lost_tail_count == 3
+        plan = json.loads(dfs("admin", "delete-strays", "--plan", "--json"))
+        output = dfs("admin", "delete-strays", "--yes").decode()
+        assert saved(client) == {it["path"]: RECORDS for it in plan["lost_tails"]}
+        assert (len(plan["lost_tails"]), plan["count"], client.cluster_status().lost_tail_count) == (3, 6, 0)
+        for path in saved(client):
+            assert f"saved 35 B of appended records as {path}\n" in output
+            assert client.stat(path).mode & 0o777 == 0o600
+        assert dfs("admin", "delete-strays", "--yes") == b"no stray replicas were found\n"
+    report_tails(cluster)
+    assert (tail_count(cluster), cluster.replica_count()) == (0, 6 + 9)
+    cluster.leader.state.check_invariants()
+
+
+def test_lost_tail_stays_intact_for_a_newer_copy(cluster: BackupCluster) -> None:
+    newer, changes = lose_tails(cluster), cluster.leader.state.parts.lineage.change_count
+    with cluster.client() as client:
+        assert b"would save 35 B of appended records" in Dfs(client)("admin", "delete-strays", "--plan")
+        assert cluster.leader.state.parts.lineage.change_count == changes
+        cluster.install(newer)
+        lead(cluster, "m1")
+        assert client.read_file("/log0")[1] == RECORDS
+
+
+def test_lost_tail_is_saved_once_although_its_chain_is_partly_down(cluster: BackupCluster) -> None:
+    lose_tails(cluster)
+    with cluster.client() as client:
+        for name in ("c1", "c3"):
+            cluster.chunk_server(name).stop()
+        assert "again later" in Dfs(client).error("admin", "delete-strays", "--yes")
+        assert list(saved(client).values()) == [RECORDS]
+        for name in ("c1", "c3"):
+            cluster.chunk_server(name).start()
+        Dfs(client)("admin", "delete-strays", "--yes")
+        assert list(saved(client).values()) == [RECORDS]
+
+
+def test_interrupted_save_is_finished_by_the_next_leader(
+    cluster: BackupCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def interrupt(*_: object) -> None:
+        raise errors.Conflict("interrupted")
+
+    lose_tails(cluster)
+    monkeypatch.setattr(cluster.leader.tails, "seal", interrupt)
+    with cluster.client() as client:
+        assert "interrupted" in Dfs(client).error("admin", "delete-strays", "--yes")
+        lead(cluster, "m2")
+        Dfs(client)("admin", "delete-strays", "--yes")
+        leader = cluster.leader
+        cluster.run(TailTask(leader.tails, leader.state, leader.leadership).run_once())
+        assert (list(saved(client).values()), len(leader.state.tails)) == ([RECORDS], 0)
+
+
+@pytest.mark.parametrize("obstacle", ["a file", "unreadable"])
+def test_lost_tail_that_cannot_be_saved_is_kept(
+    cluster: BackupCluster, monkeypatch: pytest.MonkeyPatch, obstacle: str
+) -> None:
+    def fail(_handle: object) -> None:
+        raise errors.DiskFailed("input/output error")
+
+    lose_tails(cluster)
+    with cluster.client() as client:
+        client.put(b"", "/lost+found" if obstacle == "a file" else "/other")
+        for server in cluster.chunk_servers if obstacle == "unreadable" else ():
+            monkeypatch.setattr(server.service.tails, "_fence", fail)
+        assert "again later" in Dfs(client).error("admin", "delete-strays", "--yes")
+        assert (tail_count(cluster), cluster.leader.reports.stray_count) == (3, 0)
+        monkeypatch.undo()
+        client.delete("/lost+found" if obstacle == "a file" else "/other")
+        Dfs(client)("admin", "delete-strays", "--yes")
+        assert list(saved(client).values()) == [RECORDS]
+
+
+def test_last_server_with_a_lost_tail_is_needed(cluster: BackupCluster) -> None:
+    lose_tails(cluster)
+    ids, needed = [server.store.server_id for server in cluster.chunk_servers], []
+    for server_id in ids:
+        cluster.run(cluster.leader.leadership.propose_or_raise(SetServerMode(server_id, True, 0)))
+        needed.append(cluster.leader.tails.depends_on(server_id))
+    assert needed == [False, False, True]
 
 
 def test_deleted_stray_cannot_be_committed_by_a_client_that_outlived_the_import(cluster: BackupCluster) -> None:
