@@ -213,6 +213,7 @@ class Events:
         """The command fails uploads into chunks that the lost masters allocated, so wait until no client has any."""
         wait_until(lambda: time.monotonic() - self._resumed_s > RESERVE_AGE_S, WAIT_S, "preallocated chunks expire")
         handles = {path.stem for path in self._tails() if _begins_with(path, LOST)}  # the holders' lost records
+        handles -= {path.stem for path in self._copied_tails}
         self._dfs("admin", "delete-strays", "--yes")
         with self._checking("save lost tails"):
             saved = [path for path, _ in self._admin.walk(LOST_TAILS_DIRECTORY)] if handles else []
