@@ -63,7 +63,11 @@ def _is_working(status: MasterStatus, index: int, *, is_patient: bool) -> bool:
 def results_of(answers: Sequence[MasterAnswer], index: int) -> list[MasterChecksum]:
     """Return each master's result in the round at a log index."""
     statuses = [answer.status for answer in answers if answer.status is not None]
-    votes = Counter((it.level, it.checksum) for it in statuses if it.checksum_index == index and it.role != "learner")
+    voters = [it for it in statuses if it.checksum_index == index and it.role != "learner"]
+    votes = Counter((it.level, it.checksum) for it in voters)
+    distinct = Counter(level for level, _ in votes)
+    # A copy of a leader's state does not decide a difference. `subtract` keeps the keys whose count drops to 0.
+    votes.subtract((it.level, it.checksum) for it in voters if it.is_checksum_unconfirmed and distinct[it.level] > 1)
     voter_count = len(answers) - sum(status.role == "learner" for status in statuses)
     return [_result(answer, index, votes, voter_count) for answer in answers]
 

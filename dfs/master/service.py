@@ -430,6 +430,7 @@ class MasterService:
             checksum=checksums.checksum,
             checksum_pending=checksums.pending_index,
             checksum_dispute=checksums.dispute,
+            is_checksum_unconfirmed=checksums.is_unconfirmed,
         )
 
     # --- reads --------------------------------------------------------------------------------------------

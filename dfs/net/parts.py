@@ -391,6 +391,7 @@ class MasterStatus(Part, frozen=True, array_like=True):
     checksum: str = ""
     checksum_pending: int = 0  # log index of the checksum that it is computing, 0 when there is none
     checksum_dispute: str = ""  # set if the masters' checksums differ and no quorum agrees
+    is_checksum_unconfirmed: bool = False  # the state is a copy of a leader's, so `checksum` cannot outvote another
 
 
 class BalanceStatus(Part, frozen=True, array_like=True):

@@ -6,6 +6,7 @@ all others. Each master judges only itself (dfs.raft.checksum_plan), so the lead
 
 from __future__ import annotations
 
+import contextlib
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -24,6 +25,7 @@ from dfs.raft.transport import RaftTransport
 from dfs.raft.wire import StateChecksum
 
 EXCLUDED_FILE: Final = "excluded"  # holds the reason; while it exists, the master serves nothing
+UNCONFIRMED_FILE: Final = "unconfirmed"  # exists from the receipt of a checkpoint until a round confirms the state
 
 _log = get_logger(__name__)
 
@@ -56,12 +58,15 @@ class StateChecksums:
         self._duration_s = 0.0
         self._has_news = False
         self._dispute = ""
-        engine.on_checksum_entry = self._compute
+        self._marker = engine.journal.directory.parent / UNCONFIRMED_FILE
+        self._is_unconfirmed = self._marker.exists()
+        self._installed_index = 0  # of the last checkpoint that this process has received
+        engine.on_checksum_entry, engine.before_install = self._compute, self._mark_unconfirmed
 
     @property
     def status(self) -> ChecksumStatus:
-        index, checksum = (0, "") if self._own is None else (self._own.index, self._own.checksum)
-        return ChecksumStatus(index, checksum, self._pending_index, self._dispute)
+        own = self._own or StateChecksum(0, 0, "", LEVEL)
+        return ChecksumStatus(own.index, own.checksum, self._pending_index, self._dispute, own.is_unconfirmed)
 
     def close(self) -> None:
         self._pending_index = 0
@@ -126,11 +131,24 @@ class StateChecksums:
             _log.warning("state_checksum_failed", index=index, why="the child process failed; is memory short?")
             return
         _log.info("state_checksum", index=index, checksum=checksum, duration_s=self._duration_s)
-        self._own, self._has_news = StateChecksum(self._engine.journal.term, index, checksum, LEVEL), True
+        self._own = StateChecksum(self._engine.journal.term, index, checksum, LEVEL, self._is_unconfirmed)
+        self._has_news = True
         self._transport.broadcast(self._own)
         self._transport.flush()
 
     # --- comparing -------------------------------------------------------------------------------------------
+
+    def _mark_unconfirmed(self, index: int) -> None:
+        """Durably record that the state is about to become a copy of the leader's. Raise `OSError`."""
+        if not self._is_unconfirmed:
+            replace_file(self._marker, b"", fsync=self._engine.checkpoints.directory.fsync)
+        self._is_unconfirmed, self._installed_index = True, index
+
+    def _confirm(self, index: int) -> None:
+        if self._is_unconfirmed and index > self._installed_index:
+            with contextlib.suppress(OSError):  # the next round tries again
+                self._marker.unlink(missing_ok=True)
+                self._is_unconfirmed = False
 
     def link_made(self, peer: str) -> None:
         """Forget a peer's report, because it may have been replaced, and send it this master's."""
@@ -153,14 +171,18 @@ class StateChecksums:
     def _compare(self, own: StateChecksum) -> None:
         name, voters = self._engine.name, self._engine.configurations.latest.voters
         # A release with another feature level may serialize the same state with more fields.
-        checksums = {
-            peer: report.checksum
+        reports = {
+            peer: report
             for peer, report in sorted((self._reports | {name: own}).items())
             if (report.index, report.level) == (own.index, own.level)
         }
+        checksums = {peer: report.checksum for peer, report in reports.items()}
+        unconfirmed = [peer for peer, report in reports.items() if report.is_unconfirmed]
+        if checksum_plan.is_confirmed(name, checksums, voters, unconfirmed):
+            self._confirm(own.index)
         listed = ", ".join(f"{peer} {checksum[:8]}" for peer, checksum in checksums.items())
         found = f"at log index {own.index} (checksums: {listed})"
-        if quorum := checksum_plan.outvoted_by(name, checksums, voters):
+        if quorum := checksum_plan.outvoted_by(name, checksums, voters, unconfirmed):
             self._dispute = ""
             self.on_outvoted(
                 f"the state of master {name} differs from that of {', '.join(quorum)} {found}, so {name} serves "
@@ -169,10 +191,14 @@ class StateChecksums:
             )
         elif not self._awaited(own.index):
             before, self._dispute = self._dispute, ""
-            if checksum_plan.is_undecided(checksums, voters):
+            if checksum_plan.is_undecided(checksums, voters, unconfirmed):
+                copies = "".join(
+                    f"Master {peer} received its state from a leader, so its checksum does not count. "
+                    for peer in unconfirmed
+                )
                 self._dispute = (
                     f"the states of the masters differ {found}, and no quorum agrees, so all of them keep serving. "
-                    f"Start any master that is down. If this persists, keep every data_dir, and {RECOVER}"
+                    f"{copies}Start any master that is down. If this persists, keep every data_dir, and {RECOVER}"
                 )
             if self._dispute and self._dispute != before:
                 _log.error("state_checksums_differ", node=name, why=self._dispute)

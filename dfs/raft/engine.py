@@ -169,6 +169,7 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
         self.on_checksum_entry: Callable[[int], None] = lambda _index: None  # the state is that of this log index
         # Log entries or the state are about to be discarded; the argument is True if changes are known to be lost.
         self.before_discard: Callable[[bool], None] = lambda _is_loss: None
+        self.before_install: Callable[[int], None] = lambda _index: None  # of a leader's checkpoint; may raise OSError
         self._in_use = self.configurations.latest
         self.is_voter = True
         self.other_voters: tuple[str, ...] = tuple(peers)
@@ -687,6 +688,7 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
         self.before_discard(installation.loses_changes)
         directory = self.checkpoints.directory
         try:
+            self.before_install(installation.head.index)
             directory.publish(installation.draft, installation.head.index)
         except OSError as error:
             self.fail(disk_error(error, directory.root, "storing a checkpoint"))

@@ -84,13 +84,14 @@ class ChecksumStatus:
     """A master's latest state `checksum` and its log `index`; 0 if it has none.
 
     `pending_index` is the log index of the checksum that is being computed, or 0. `dispute` describes checksums that
-    differ although no quorum agrees.
+    differ although no quorum agrees. `is_unconfirmed` means that `checksum` does not count towards a quorum.
     """
 
     index: int = 0
     checksum: str = ""
     pending_index: int = 0
     dispute: str = ""
+    is_unconfirmed: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -235,11 +235,15 @@ class OriginUpdate(RaftMessage, frozen=True, tag=20):
 
 
 class StateChecksum(RaftMessage, frozen=True, tag=21):
-    """The checksum of the sender's state at log index `index`. `level` is the highest feature level it supports."""
+    """The checksum of the sender's state at log index `index`. `level` is the highest feature level it supports.
+
+    `is_unconfirmed` means that the sender got its state from a leader's checkpoint, and no earlier round confirmed it.
+    """
 
     index: int
     checksum: str
     level: int
+    is_unconfirmed: bool = False
 
 
 READ_INDEX_MESSAGES: Final = (ReadRound, ReadRoundReply)  # sent for every unbatched read, so they get a fast path

@@ -97,6 +97,43 @@ def test_masters_without_an_agreeing_quorum_keep_serving_and_say_so(size: int, t
     run_states(tmp_path, scenario, size=size)
 
 
+def test_master_that_received_a_checkpoint_outvotes_no_other_until_a_round_confirms_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(engine, "KEEP_ENTRIES", 0)
+
+    async def scenario(group: StateGroup) -> None:
+        await start(group)
+        leader, _ = await group.leader()
+        correct, rebuilt = sorted(group.logs.keys() - {leader})
+        await group.stop(rebuilt)
+        group.move_aside(rebuilt)
+        corrupt(group, leader)
+        for name in "bcdef":
+            await group.mkdir(f"/{name}")
+        await group.until_listed(list("abcdef"))
+        await compact_log(group)
+        await group.start(rebuilt)
+        await group.until_members()
+        await group.stop(rebuilt)  # a restart does not make its state independent
+        await group.start(rebuilt)
+        await compare(group)
+        log, copied = group.logs[correct], group.logs[rebuilt].checksum_status.checksum
+        await until(lambda: bool(log.checksum_status.dispute or log.status().excluded), "the round is judged")
+        assert not log.status().excluded
+        assert f"{rebuilt} received" in log.checksum_status.dispute
+        for name, other in group.logs.items():
+            if other.checksum_status.checksum == copied:
+                corrupt(group, name)  # flips the bit back
+        await compare(group)
+        await until(lambda: not (tmp_path / rebuilt / "raft" / "unconfirmed").exists(), "the round confirms it")
+        corrupt(group, correct)
+        await compare(group)
+        await group.until_excluded(correct)
+
+    run_states(tmp_path, scenario)
+
+
 def test_master_that_returns_decides_the_round_that_it_missed(tmp_path: Path) -> None:
     async def scenario(group: StateGroup) -> None:
         await start(group)

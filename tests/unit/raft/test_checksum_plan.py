@@ -6,7 +6,7 @@ from itertools import product
 
 import pytest
 
-from dfs.raft.checksum_plan import INTERVAL_S, interval_s, is_undecided, outvoted_by
+from dfs.raft.checksum_plan import INTERVAL_S, interval_s, is_confirmed, is_undecided, outvoted_by
 
 
 def checksums_of(letters: str) -> dict[str, str]:
@@ -34,6 +34,27 @@ def test_only_a_quorum_excludes_a_master(letters: str, voter_count: int, exclude
     checksums, voters = checksums_of(letters), list(checksums_of("x" * voter_count))
     assert [name for name in checksums if outvoted_by(name, checksums, voters)] == excluded
     assert is_undecided(checksums, voters) == is_open
+
+
+@pytest.mark.parametrize(
+    ("letters", "excluded", "is_open", "confirmed"),
+    [
+        ("abA", [], True, []),
+        ("aaB", ["m3"], False, []),
+        ("aaA", [], False, ["m3"]),
+        ("aAA", [], False, ["m2", "m3"]),
+        ("a.A", [], False, []),  # m2 may have another checksum
+        ("aabAA", [], True, []),
+        ("aaabA", ["m4"], False, ["m5"]),
+    ],
+)
+def test_copied_state_does_not_count(letters: str, excluded: list[str], is_open: bool, confirmed: list[str]) -> None:
+    """A capital letter is the checksum of an unconfirmed master."""
+    checksums, voters = checksums_of(letters.lower()), list(checksums_of("x" * len(letters)))
+    copies = [name for name, letter in checksums_of(letters).items() if letter.isupper()]
+    assert [name for name in checksums if outvoted_by(name, checksums, voters, copies)] == excluded
+    assert is_undecided(checksums, voters, copies) == is_open
+    assert [name for name in copies if is_confirmed(name, checksums, voters, copies)] == confirmed
 
 
 @pytest.mark.parametrize("count", range(1, 6))
