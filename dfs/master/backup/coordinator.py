@@ -322,9 +322,9 @@ class BackupCoordinator:
         if newest is None or not older or not (self._is_inventory_complete(servers) and self._is_newest_durable()):
             return
         stored = set(self._copies.known_backups())
-        if any(server.is_live and not self._copies.has_answered(server.server_id) for server in servers):
-            stored.update(older)
-        backups = [backup for backup in older if backup not in stored]
+        # A server that has not answered, even a dead one, may return with a backup that no other server has.
+        is_complete = all(self._copies.has_answered(server.server_id) for server in servers)
+        backups = [backup for backup in older if backup not in stored] if is_complete else []
         candidates = [*(backup for backup in older if backup in stored), newest]
         backups += retention.surplus(candidates, config.backup_count, round(1000 * config.backup_interval_s))
         if backups:

@@ -143,3 +143,25 @@ def test_restored_backup_outlasts_the_first_backups_of_the_new_state(tmp_path: P
             cluster.take_backup()
         left = [backup for backup in earlier if backup in cluster.stored_backups()["c1"]]
         assert (earlier[-1] in left, left == earlier) == (True, has_newer_copy)
+
+
+def test_older_backup_is_kept_while_its_servers_are_dead(tmp_path: Path) -> None:
+    with BackupCluster(tmp_path, chunk_servers=6) as cluster:
+        files = {"/a": cluster.put("/a")}
+        older = cluster.take_backup()
+        cluster.down.update(cluster.stored_backups())
+        for name in cluster.down:
+            cluster.chunk_server(name).stop()
+        cluster.lead("m2")
+        cluster.pass_time(60)
+        cluster.run(cluster.leader.history.run_once())
+        cluster.pass_time(1)
+        assert cluster.leader.state.backups.newest != older
+        for name in cluster.down:
+            cluster.chunk_server(name).start()
+        cluster.down.clear()
+        cluster.lead("m1")
+        cluster.run(cluster.leader.history.run_once())
+        cluster.pass_time(1)
+        assert [backup for backup, _ in kept(cluster)][1:] == [older]
+        assert cluster.restored_files(older) == files
