@@ -183,7 +183,7 @@ class NewerCopies:
             except DfsError:
                 return
             if isinstance(reply, m.ListNewerCopiesReply):
-                self._add(reply.copies)
+                self._add(copy for copy in reply.copies if not _is_ancestor(copy, self._state))
                 self._examined = merge_examined(self._examined, reply.examined)
             answered.add(name)
 
@@ -256,6 +256,13 @@ class NewerCopies:
         for copy in self.copies:
             if copy not in known:
                 log.warning("newer_copy_kept", copy=copy.description, time_ms=copy.time_ms, action="see `dfs status`")
+
+
+def _is_ancestor(copy: m.NewerCopy, state: MasterState) -> bool:
+    """Whether the state descends from a copy. A master that was restored from an older one takes that for newer."""
+    backups = filter(None, (state.backups.newest, *(it.backup for it in state.kept_copies.older)))
+    is_backup = any(copy.description.startswith(backup.as_newer_copy().description) for backup in backups)
+    return is_backup or copy.time_ms == state.parts.lineage.base_ms
 
 
 def _restored_ms(state: MasterState) -> int:

@@ -79,6 +79,7 @@ def older_majority(drill: Drill) -> None:
 
 def newer_majority(drill: Drill) -> None:
     _restore_different_copies(drill, "newer", "newer", "older")
+    drill.until(CLIENT, "dfs ls /", "set-")
     _set_aside_older(drill)
 
 
@@ -120,16 +121,17 @@ def restored_twice(drill: Drill) -> None:
     with drill.holding(f"{newest}/large"):
         assert "is newer than backup" in drill.follow([*stop, restore[0], *start])
         assert "dfs admin recover" in drill.until(CLIENT, "dfs status", "belong to different restores")
+        drill.until(CLIENT, "dfs status", "is newer than the restored state")
         _set_aside_older(drill)
 
 
 def _set_aside_older(drill: Drill) -> None:
-    """The majority serves the newest state. It also keeps the copy that the other master had found to be newer."""
-    drill.until(CLIENT, "dfs status", "is newer than the restored state")
+    """The majority serves the newest state. It may also keep a copy that the other master had found to be newer."""
     advice = drill.recover(2)
     assert "it needs no restore" in advice.text
     drill.follow(advice.commands)
-    drill.type(2, advice.text.partition("To stop keeping them, run:")[2].strip())
+    if accept := advice.text.partition("To stop keeping them, run:")[2].strip():
+        drill.type(2, accept)
 
 
 def wrong_machine(drill: Drill) -> None:

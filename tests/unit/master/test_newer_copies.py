@@ -195,3 +195,16 @@ def test_state_of_a_returning_master_is_kept_if_it_is_newer(
         cluster.pass_time(GRACE_S + 1)
         expected = ([lost.changed_ms], 6) if is_newer else ([], 0)
         assert ([copy.time_ms for copy in newer_copies(cluster)], cluster.replica_count()) == expected
+
+
+def test_copy_that_the_state_descends_from_is_not_newer_although_a_minority_says_so(tmp_path: Path) -> None:
+    with BackupCluster(tmp_path) as cluster:
+        cluster.put("/a")
+        backups = [cluster.take_backup().as_newer_copy() for _ in range(2)]
+        same = m.NewerCopy("the same state", summarize(cluster.leader.state.parts).changed_ms)
+        cluster.put("/b")
+        later = m.NewerCopy("a later state", summarize(cluster.leader.state.parts).changed_ms)
+        cluster.install(cluster.restored_state())
+        request_keep(tmp_path / "m3", [*backups, same, later])  # as a restore of an older copy on m3 does
+        cluster.pass_time(1)
+        assert newer_copies(cluster) == (later,)
