@@ -142,9 +142,7 @@ class DiskAdministration:
             after, found = tails[-1], [it for it in found if it.handle <= tails[-1]]
         saved = await self._save_tails(message, server, tails, context.deadline)
         found, lost_tails = [it for it in found if it.handle not in saved], tuple(saved.values())
-        strays = [
-            it for it in found if not (it.is_damaged and self._reports.may_be_pinned(server.server_id, it.handle))
-        ]
+        strays = [chunk for chunk in found if not self._is_pinned(server, chunk)]
         if strays and not message.is_plan:
             handles = tuple(it.handle for it in strays if allocated_ms(it.handle) < self._state.horizon_ms)
             try:
@@ -170,6 +168,11 @@ class DiskAdministration:
         results = await asyncio.gather(*saves)
         await self._check_deletable(message, deadline)  # the saves may have taken a while
         return {handle: result for handle, result in zip(handles, results, strict=True) if result is not None}
+
+    def _is_pinned(self, server: RegisteredServer, chunk: m.StoredChunk) -> bool:
+        if chunk.is_damaged:
+            return self._reports.may_be_pinned(server.server_id, chunk.handle)
+        return self._reports.is_lost_and_pinned(server.server_id, chunk.handle)
 
     async def _check_deletable(self, message: m.DeleteStrays, deadline: Deadline) -> None:
         """Raise unless the current state is the one to keep. On return, the local state is up to date."""

@@ -79,6 +79,7 @@ _FIELDS: dict[str, tuple[str, Callable[[Any], Any], Callable[[Any], Any]]] = {  
     "key_id": ("key_id", bytes.hex, bytes.fromhex),
     "crc": ("crc32c", "{:08x}".format, lambda text: int(text, 16)),
     "servers": ("servers", lambda ids: [one.hex() for one in ids], lambda ids: tuple(map(bytes.fromhex, ids))),
+    "lost": ("lost", lambda handles: [one.hex() for one in handles], lambda ids: tuple(map(bytes.fromhex, ids))),
     "content": ("content", bytes.hex, bytes.fromhex),
     "records": ("extents", lambda records: _listed(records, 0), lambda listed: extents.pack(_parsed(listed))),
     "children": ("children", list, tuple),

@@ -73,7 +73,7 @@ class ServerSession:
         self.expected: dict[ChunkHandle, int] = {}  # committed but not reported -> heartbeats left to mention it
         self.was_compared = False  # a full report has been compared with the chunk map
         self.tally = ReportTally()
-        self.unused_since_ms: dict[ChunkHandle, int] = {}  # when a damaged replica was first found unreferenced
+        self.unused_since_ms: dict[ChunkHandle, int] = {}  # when a damaged or lost chunk was first found unreferenced
 
     def must_report(self, now_s: float) -> bool:
         """Return whether a full report is due and none is in progress."""
@@ -177,13 +177,17 @@ class Reports:
             session.needs_report = True
 
     def may_be_pinned(self, server_id: ServerId, handle: ChunkHandle) -> bool:
-        """Return whether a backup or an export may refer to an unknown chunk of which a server has a damaged replica.
+        """Return whether a backup or an export may refer to an unknown chunk of which a server has a replica.
 
         A chunk without intact replicas leaves no garbage record, so its release time is unknown.
         """
         session = self._sessions.get(server_id)
         unused_since_ms = {} if session is None else session.unused_since_ms
         return self.pins.covers(handle, unused_since_ms.setdefault(handle, self._state.clock_ms))
+
+    def is_lost_and_pinned(self, server_id: ServerId, handle: ChunkHandle) -> bool:
+        """Return whether an unknown chunk had lost its last replica, and a backup or an export may refer to it."""
+        return self._state.kept_copies.may_be_lost(handle) and self.may_be_pinned(server_id, handle)
 
     def has_reported(self, server_id: ServerId) -> bool:
         session = self._sessions.get(server_id)
@@ -262,7 +266,7 @@ class Reports:
         session.recent.record((replica.handle for replica in message.added), now_s, is_held=True)
         session.recent.record(message.removed, now_s, is_held=False)
         self._view.damaged.update(server_id, message.damaged, message.damaged_removed)
-        for handle in message.damaged_removed:
+        for handle in (*message.damaged_removed, *message.removed):
             session.unused_since_ms.pop(handle, None)
         for handle in message.removed:
             if handle in self.unclaimed or self._is_unknown(handle):
@@ -451,6 +455,8 @@ class Reports:
                 return False  # the garbage task queues it again when the pin is released
             if verdict is Verdict.ORPHAN and has_too_many_orphans:
                 return False
+            if verdict in (Verdict.ORPHAN, Verdict.GIVEN_UP) and self.is_lost_and_pinned(server_id, replica.handle):
+                return None
             if verdict is Verdict.STALE and not self._is_live(replica.handle, but=server_id):
                 return False  # it may be the only remaining copy of the data
             if verdict.is_delete or not self._healing.trims.is_due(server_id, replica.handle, now_s):

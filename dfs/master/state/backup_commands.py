@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from dfs.errors import Conflict
 from dfs.feature_level import LEVEL_KEPT_COPIES
-from dfs.ids import ChunkHandle
+from dfs.ids import ChunkHandle, ServerId
 from dfs.master.state.backups import EXPORT_PINS_MAX, Pin, merge_copies, merge_examined
 from dfs.master.state.commands import (
     AcceptNewerCopies,
@@ -90,6 +90,20 @@ def record_collection(parts: StateParts, handles: Iterable[ChunkHandle]) -> None
         for older in kept.older
     )
     parts.kept_copies = replace(kept, older=tuple(marked))
+
+
+def record_losses(parts: StateParts, server_id: ServerId, handles: Iterable[ChunkHandle]) -> None:
+    """Record the chunks, tails and pinned garbage that only this server has. Call this before unregistering them."""
+
+    def is_last(handle: ChunkHandle) -> bool:
+        if (item := parts.chunks.garbage_of(handle)) is not None:
+            pins = parts.backups.pins()
+            return item.servers == (server_id,) and any(pin.covers(handle, item.since_ms) for pin in pins)
+        chunk = parts.tails.of_handle(handle) or parts.chunks.view(handle)
+        return chunk is not None and chunk.servers == (server_id,) and handle not in parts.chunks.inline
+
+    if parts.level >= LEVEL_KEPT_COPIES and (lost := list(filter(is_last, handles))):
+        parts.kept_copies = parts.kept_copies.losing(lost)
 
 
 def keep_newer_copies(parts: StateParts, command: KeepNewerCopies) -> m.Done:

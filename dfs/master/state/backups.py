@@ -7,7 +7,7 @@ from typing import Final
 
 import msgspec
 
-from dfs.ids import ChunkHandle, allocated_ms
+from dfs.ids import ID_SIZE, ChunkHandle, allocated_ms
 from dfs.net.messages import BackupFile, NewerCopy
 
 EXPORT_PINS_MAX: Final = 32  # further exports extend the newest pin
@@ -15,6 +15,7 @@ OLDER_BACKUPS_MAX: Final = 100  # more than any `backup_count`, which the leader
 DISCARDED_MAX: Final = 100  # if a server is absent for more deletions, it may keep backups of other incarnations
 EXAMINED_MAX: Final = 200  # any further backup counts as newer if it was taken later
 NEWER_COPIES_MAX: Final = 32  # only the newest are listed; the chunks of all are kept
+LOST_MAX: Final = 1000  # beyond that, every chunk that was allocated no later than an unlisted one counts as lost
 DESCRIPTION_MAX: Final = 500  # characters; a longer description of a newer copy is truncated
 
 
@@ -86,13 +87,19 @@ class OlderBackup(msgspec.Struct, frozen=True, array_like=True):
 
 
 class KeptCopies(msgspec.Struct, frozen=True, array_like=True):
-    """The copies of the metadata that are kept besides the newest backup. Empty below `LEVEL_KEPT_COPIES`."""
+    """The copies of the metadata that are kept besides the newest backup. Empty below `LEVEL_KEPT_COPIES`.
+
+    `lost` names the chunks whose last replica was lost. They have no garbage record that a pin could keep, but the
+    replica may return, and a backup or an export may still reference it.
+    """
 
     newer: tuple[NewerCopy, ...] = ()  # newer than a state that was restored, and not given up; newest first
     accepted_ms: int = 0  # this incarnation has given up the newer copies up to this time
     older: tuple[OlderBackup, ...] = ()  # oldest first; includes the newest backup while the next one is staged
     discarded: tuple[BackupFile, ...] = ()  # deleted; a server that still has one deletes it when it returns
     examined: tuple[BackupFile, ...] = ()  # the restore has compared their contents, so their times do not matter
+    lost: tuple[ChunkHandle, ...] = ()  # oldest first
+    lost_allocated_ms: int = 0  # the latest allocation time of the lost chunks beyond `LOST_MAX`
 
     def find(self, backup: BackupFile) -> OlderBackup | None:
         return next((older for older in self.older if older.backup == backup), None)
@@ -109,6 +116,15 @@ class KeptCopies(msgspec.Struct, frozen=True, array_like=True):
         discarded = tuple(dict.fromkeys((*self.discarded, *backups)))
         return msgspec.structs.replace(self, older=older, discarded=discarded[-DISCARDED_MAX:])
 
+    def losing(self, handles: Iterable[ChunkHandle]) -> KeptCopies:
+        """Return the table with these chunks added to the lost ones."""
+        lost = tuple(dict.fromkeys((*self.lost, *handles)))
+        latest_ms = max((self.lost_allocated_ms, *map(allocated_ms, lost[:-LOST_MAX])))
+        return msgspec.structs.replace(self, lost=lost[-LOST_MAX:], lost_allocated_ms=latest_ms)
+
+    def may_be_lost(self, handle: ChunkHandle) -> bool:
+        return 0 < allocated_ms(handle) <= self.lost_allocated_ms or handle in self.lost
+
     def inherited(self) -> KeptCopies:
         """Return the table that a new incarnation begins with."""
         return msgspec.structs.replace(self, accepted_ms=0, examined=())
@@ -117,6 +133,7 @@ class KeptCopies(msgspec.Struct, frozen=True, array_like=True):
         assert self.newer == merge_copies(self.newer), "the newer copies are unsorted, repeated or too many"
         assert len(self.older) <= OLDER_BACKUPS_MAX, f"{len(self.older)} older backups are kept"
         assert not any(map(self.find, self.discarded)), "a backup is both kept and discarded"
+        assert all(len(handle) == ID_SIZE for handle in self.lost), "the handle of a lost chunk has the wrong length"
 
 
 def merge_copies(*groups: Iterable[NewerCopy]) -> tuple[NewerCopy, ...]:

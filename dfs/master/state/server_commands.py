@@ -11,7 +11,7 @@ from dfs.errors import Conflict, InvalidArgument, NotFound
 from dfs.feature_level import LEVEL_COMPACTION
 from dfs.ids import ServerId, id_text
 from dfs.master.state import commands
-from dfs.master.state.backup_commands import pin_export, record_collection
+from dfs.master.state.backup_commands import pin_export, record_collection, record_losses
 from dfs.master.state.backups import Pin
 from dfs.master.state.content_commands import check_replication
 from dfs.master.state.holds import hold_all
@@ -89,6 +89,7 @@ def change_replicas(parts: StateParts, command: commands.ChangeReplicas) -> Done
     server = parts.servers.get(command.server_id)
     if server is None:
         return Done()
+    record_losses(parts, server.server_id, (change.handle for change in command.changes if not change.is_added))
     for change in command.changes:
         if change.is_added:
             parts.chunks.add_replica(change.handle, server.server_id, change.length, change.crc)
@@ -119,6 +120,7 @@ def expire_trash(parts: StateParts, command: commands.ExpireTrash) -> EmptyTrash
 
 def forget_garbage(parts: StateParts, command: commands.ForgetGarbage) -> Done:
     record_collection(parts, command.handles)
+    record_losses(parts, command.server_id, command.handles)
     for handle in command.handles:
         parts.chunks.forget_garbage(handle, command.server_id)
     return Done()

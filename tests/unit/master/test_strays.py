@@ -12,10 +12,11 @@ import pytest
 from dfs import errors
 from dfs.client import DfsClient
 from dfs.clock import Deadline
-from dfs.ids import new_session_id
+from dfs.ids import new_chunk_handle, new_session_id
 from dfs.master.backup.newer_copies import request_keep
 from dfs.master.export import export_lines, load_export
 from dfs.master.raft_state import MasterState
+from dfs.master.state.backups import LOST_MAX, KeptCopies
 from dfs.master.state.commands import RecordRollback, SetServerMode
 from dfs.master.tails import TailTask
 from dfs.net import messages as m
@@ -287,3 +288,46 @@ def test_masters_that_started_empty_delete_nothing_before_they_know_of_the_backu
         with cluster.client() as client, pytest.raises(errors.Conflict, match="strays cannot be deleted"):
             client.servers.delete_strays(client.servers.count_strays())
         assert cluster.replica_count() == before
+
+
+@pytest.mark.parametrize("is_stray", [True, False], ids=["stray", "orphan"])
+@pytest.mark.parametrize("is_deleted_first", [True, False], ids=["garbage", "live"])
+def test_chunk_of_a_backup_is_kept_when_its_removed_server_returns(
+    tmp_path: Path, is_stray: bool, is_deleted_first: bool
+) -> None:
+    with BackupCluster(tmp_path, chunk_servers=4, replication=1) as cluster, cluster.client() as client:
+        files = {"/only": cluster.put("/only")}
+        (holder,) = (server for server in cluster.chunk_servers if server.store.handles())
+        if is_stray:
+            cluster.install(exported(cluster))
+            lead(cluster, "m1")
+        cluster.clock.advance(2 * cluster.config.orphan_grace_s)
+        cluster.pass_time(1, runs_backups=False)
+        backup = cluster.take_backup()
+        if is_deleted_first:
+            cluster.delete("/only")
+        holder.stop()
+        cluster.down.add(holder.name)
+        cluster.pass_time(60, runs_backups=False)
+        Dfs(client)("admin", "remove", holder.name, "--force")
+        if not is_deleted_first:
+            cluster.delete("/only")
+        holder.start()
+        cluster.down.clear()
+        cluster.lead("m2")
+        cluster.run(cluster.leader.history.run_once())
+        cluster.run(cluster.leader.backups._search_newer_copies())  # the whole task could replace the backup
+        cluster.pass_time(1, runs_backups=False)
+        client.servers.delete_strays(client.servers.count_strays())
+        assert cluster.restored_files(backup) == files
+        cluster.take_backup()
+        cluster.pass_time(60, runs_backups=False)
+        client.servers.delete_strays(client.servers.count_strays())
+        assert cluster.replica_count() == 0, "the next backup does not need it"
+
+
+def test_list_of_lost_chunks_is_bounded_and_survives_an_export(cluster: BackupCluster) -> None:
+    *handles, later = (new_chunk_handle(time_ms) for time_ms in range(1, LOST_MAX + 7))
+    cluster.leader.state.parts.kept_copies = KeptCopies().losing(handles[:3]).losing(handles[3:])
+    kept = exported(cluster).kept_copies
+    assert (len(kept.lost), all(map(kept.may_be_lost, handles)), kept.may_be_lost(later)) == (LOST_MAX, True, False)
