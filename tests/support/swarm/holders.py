@@ -157,11 +157,11 @@ def lost_file(place: Place) -> Iterator[None]:
     _require(is_saved or not is_dirty, "the uncommitted data is not in the trash")
 
 
-@holder(Mounted, "write", "truncate", "append", "records", "overtaken write", "overtaken append")
+@holder(Mounted, "write", "truncate", "append", "records", "overtaken write", "overtaken append", "overtaken records")
 def older_version(place: Place, variant: str) -> Iterator[None]:
     """A change through a descriptor whose version is lost must not reach the restored one, or a successor of it."""
-    is_append = variant in ("append", "records", "overtaken append")
-    for _ in range(EXTENTS_MIN if variant == "records" else 1):
+    is_append = variant.endswith(("append", "records"))
+    for _ in range(EXTENTS_MIN if variant.endswith("records") else 1):
         place.client.append(OLD, place.path("file"))
     expected = place.content("file")
     fd = place.open("file", os.O_RDWR | (os.O_APPEND if is_append else 0))
@@ -174,8 +174,8 @@ def older_version(place: Place, variant: str) -> Iterator[None]:
         _quietly(partial(change, b"during the outage\n"))
     yield
     if "overtaken" in variant:
-        place.client.append(NEW, place.path("file"))
-        expected += NEW
+        place.client.append(NEW * 2, place.path("file"))  # more than was lost
+        expected += NEW * 2
     old_change = partial(os.ftruncate, fd, 3) if variant == "truncate" else partial(change, b"mixed\n")
     _is_stale("a change of a lost version", old_change)
     _is_stale("a second change of a lost version", old_change)
