@@ -331,7 +331,9 @@ def appender(place: Place, variant: str) -> Iterator[None]:
     elif variant == "lost tail":
         place.put("file", OLD)
     yield
-    one.append(LOST).result()
+    # An earlier restore forgets the appender if the lost masters had sealed its tail and deleted the journal.
+    with contextlib.suppress(*([errors.AppenderUnknown] if variant == "kept tail" else [])):
+        one.append(LOST).result()
     yield
     yield
     if _quietly(lambda: one.append(NEW).result()):
