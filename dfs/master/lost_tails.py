@@ -46,7 +46,7 @@ class LostTails:
         return m.LostTail(path, length) if length else None
 
     def _free_path(self, handle: ChunkHandle) -> str:
-        """Return an unused path. The names of a file's tails sort in the order of their records."""
+        """Return an unused path, which says when the tail was opened."""
         opened_ms = min(max(0, allocated_ms(handle) - self._state.clock_offset_ms), TIME_MAX_MS)
         opened = datetime.fromtimestamp(opened_ms // 1000, UTC)
         path = f"{m.LOST_TAILS_DIRECTORY}/records-{opened:%Y%m%dT%H%M%SZ}-{id_text(handle)}"

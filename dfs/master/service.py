@@ -109,7 +109,7 @@ class MasterService:
         self.backups = backups = BackupCoordinator(state, view, reports, leadership, replicated, key)
         self.administration = ServerAdministration(state, view, monitor, reports, leadership, self._depends_on)
         self._access = access = ChunkLocator(config, state, view, key, clock, rng, lambda: leadership.masters)
-        self.tails = TailCoordinator(config, state, view, leadership, access, key, clock)
+        self.tails = TailCoordinator(config, state, view, leadership, access, key, clock, reports.is_lost_and_pinned)
         lost_tails = LostTails(state, leadership, self.tails)
         self.disks = DiskAdministration(
             state, view, reports, leadership, self.administration, key, self.cluster_view, backups, lost_tails

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import Counter
-from collections.abc import AsyncIterator, Iterable, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from typing import TypeVar
 
 import msgspec
@@ -73,9 +73,11 @@ class TailCoordinator:
         access: ChunkLocator,
         key: ClusterKey,
         clock: Clock,
+        is_pinned: Callable[[ServerId, ChunkHandle], bool],
     ) -> None:
+        """`is_pinned` tells whether a backup or an export may refer to a tail that was given up with its servers."""
         self._config, self._state, self._view, self._leadership = config, state, view, leadership
-        self._access, self._key, self._clock = access, key, clock
+        self._access, self._key, self._clock, self._is_pinned = access, key, clock, is_pinned
         self._locks: dict[str, tuple[asyncio.Lock, int]] = {}
         self._seals: dict[ChunkHandle, asyncio.Task[None]] = {}
         self._seen: dict[ChunkHandle, tuple[int, float]] = {}  # length reported by the head, and when it changed
@@ -232,7 +234,7 @@ class TailCoordinator:
             {tail.handle for tail in held if tail.length and self._is_lost(tail.handle)},
         )
         await self._fence_lost(message.server_id, [tail for tail in held if tail.length >= 0])
-        over = [tail.handle for tail in held if self._is_finished(tail.handle)]
+        over = [tail.handle for tail in held if self._is_finished(tail.handle, message.server_id)]
         needed = {handle for handle in over if self._is_needed(handle, message.server_id)}
         for handle in needed:
             self._missed_seals.setdefault((handle, message.server_id), now_s)
@@ -331,13 +333,13 @@ class TailCoordinator:
         self._seen = {handle: seen for handle, seen in self._seen.items() if self._state.tails.of_handle(handle)}
         return found
 
-    def _is_finished(self, handle: ChunkHandle) -> bool:
+    def _is_finished(self, handle: ChunkHandle, server_id: ServerId) -> bool:
         state = self._state
         if state.tails.of_handle(handle) is not None:
             return False
         if state.chunk(handle) is not None or state.chunks.is_garbage(handle):
             return True
-        return state.born_ms <= allocated_ms(handle) < state.horizon_ms
+        return state.born_ms <= allocated_ms(handle) < state.horizon_ms and not self._is_pinned(server_id, handle)
 
     def _is_needed(self, handle: ChunkHandle, server_id: ServerId) -> bool:
         """Return whether a server must keep its unsealed copy of a chunk that has too few live sealed replicas.

@@ -331,3 +331,26 @@ def test_list_of_lost_chunks_is_bounded_and_survives_an_export(cluster: BackupCl
     cluster.leader.state.parts.kept_copies = KeptCopies().losing(handles[:3]).losing(handles[3:])
     kept = exported(cluster).kept_copies
     assert (len(kept.lost), all(map(kept.may_be_lost, handles)), kept.may_be_lost(later)) == (LOST_MAX, True, False)
+
+
+def test_tail_of_a_backup_is_kept_when_its_removed_server_returns(tmp_path: Path) -> None:
+    with BackupCluster(tmp_path, chunk_servers=4, replication=1) as cluster, cluster.client() as client:
+        client.put(b"", "/log", replication=1)
+        client.append_record("/log", b"record\n")
+        (holder,) = (server for server in cluster.chunk_servers if server.service.tails.paths())
+        cluster.clock.advance(2 * cluster.config.orphan_grace_s)
+        cluster.pass_time(1, runs_backups=False)
+        cluster.take_backup()
+        holder.stop()
+        cluster.down.add(holder.name)
+        cluster.pass_time(60, runs_backups=False)
+        Dfs(client)("admin", "remove", holder.name, "--force")
+        holder.start()
+        cluster.down.clear()
+        cluster.lead("m2")
+        cluster.run(cluster.leader.history.run_once())
+        report_tails(cluster)
+        assert (len(cluster.leader.state.tails), tail_count(cluster)) == (0, 1)
+        cluster.take_backup()
+        report_tails(cluster)
+        assert tail_count(cluster) == 0, "the next backup does not need it"
