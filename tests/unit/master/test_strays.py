@@ -271,11 +271,12 @@ def test_masters_that_started_empty_delete_nothing_before_they_know_of_the_backu
     tmp_path: Path, backups: str
 ) -> None:
     with BackupCluster(tmp_path, chunk_servers=5) as cluster:
-        cluster.put("/lost")
+        with cluster.client() as client:  # one replica is on a server without the backup
+            client.put(bytes(range(250)) * 400, "/lost", replication=4)
         cluster.take_backup()
         cluster.install(MasterState())
         cluster.run(cluster.leader.upgrade.raise_level("a new cluster"))
-        for number in range(3):  # more chunks than strays, so that only the backup reveals the loss
+        for number in range(5):  # more chunks than strays, so that only the backup reveals the loss
             cluster.put(f"/new{number}")
         cluster.lead("m2")
         if backups == "on stopped servers":
