@@ -71,7 +71,7 @@ class DiskDrain:
                 "re-replicated from other servers (see docs/admin/recovery.md)"
             )
         with self._lock:
-            others = [other for other in disks if other is not disk and other.takes_data()]
+            others = self._targets(disk)
             if not others and disk.drain is None and request.is_draining is not False:
                 raise Conflict(
                     f"{disk.path} is the last disk in service of chunk server {self._name}; add a disk first, or drain "
@@ -152,7 +152,7 @@ class DiskDrain:
         progress.left_count, progress.left_size = len(waiting), sum(replica.length for replica in waiting)
         progress.is_counted = True
         while waiting and disk.drain is progress and not stop.is_set():
-            target = self._emptiest()
+            target = self._emptiest(disk)
             room = 0 if target is None else target.spare_size()  # a full disk would make the cluster degraded
             size, batch = 0, list[Replica]()
             while waiting and size < BATCH_SIZE and len(batch) < BATCH_COUNT_MAX:
@@ -174,9 +174,12 @@ class DiskDrain:
                 "be collected as garbage; if this persists, add a disk or a server"
             )
 
-    def _emptiest(self) -> Disk | None:
-        disks = (disk for disk in self._store.data_disks if disk.takes_data())
-        return max(disks, key=Disk.spare_size, default=None)
+    def _emptiest(self, source: Disk) -> Disk | None:
+        return max(self._targets(source), key=Disk.spare_size, default=None)
+
+    def _targets(self, source: Disk) -> list[Disk]:
+        """Return the other disks in service. `source` itself returns to service as soon as the drain is cancelled."""
+        return [disk for disk in self._store.data_disks if disk is not source and disk.takes_data()]
 
     # --- backups, tails and the quarantine ----------------------------------------------------------------
 
@@ -188,7 +191,7 @@ class DiskDrain:
         ]
 
     def _move_backup(self, disk: Disk, path: Path) -> None:
-        others = (other for other in self._store.data_disks if other.takes_data())
+        others = self._targets(disk)
         if not any(backups.has_intact_copy(other.path, path) for other in others):  # this one may be damaged
             self._place(disk, [path], backups.DIRECTORY)
         _remove([path])
@@ -206,7 +209,7 @@ class DiskDrain:
             _remove(tail_files(directory, handle))
 
     def _move_quarantined(self, disk: Disk, path: Path) -> None:
-        target = self._target_for([path])
+        target = self._target_for(disk, [path])
         name = path.name if replica_handle(path.name, path.lstat()) is None else path.stem
         with _temporary(target) as copy:
             _copy(disk, path, target, copy)
@@ -217,7 +220,7 @@ class DiskDrain:
 
     def _place(self, disk: Disk, paths: Sequence[Path], name: str) -> Path:
         """Durably copy files to the subdirectory `name` of another disk, and return that directory."""
-        target = self._target_for(paths)
+        target = self._target_for(disk, paths)
         directory = target.path / name
         _on(target, partial(directory.mkdir, mode=0o700, exist_ok=True))
         _on(target, partial(sync_directory, target.path))
@@ -228,11 +231,10 @@ class DiskDrain:
             _on(target, partial(sync_directory, directory))
         return directory
 
-    def _target_for(self, paths: Sequence[Path]) -> Disk:
+    def _target_for(self, source: Disk, paths: Sequence[Path]) -> Disk:
         """Return a disk with room for files that cannot go to another server, and so may use half of the reserve."""
         size = sum(path.lstat().st_blocks * 512 for path in paths)
-        disks = [disk for disk in self._store.data_disks if disk.takes_data()]
-        target = max(disks, key=lambda disk: disk.space(uses_reserve=True).free, default=None)
+        target = max(self._targets(source), key=lambda disk: disk.space(uses_reserve=True).free, default=None)
         if target is None or target.space(uses_reserve=True).free < size:
             raise DiskFull(f"the other disks have no room for {paths[0]}; add a disk, or free up space")
         return target

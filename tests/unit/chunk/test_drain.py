@@ -197,3 +197,35 @@ def test_backup_that_both_disks_have_survives_if_one_copy_is_intact(
     server.free.clear()
     server.set_mode(is_draining=True)
     assert (server.run().state, backup_path(tmp_path / "b", backup).read_bytes()) == ("drained", b"metadata")
+
+
+@pytest.mark.parametrize("step", ["_move_backup", "_move_tail", "_move_quarantined", "_emptiest"])
+def test_drain_that_is_cancelled_before_a_move_loses_nothing(
+    server: DrainingServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: str
+) -> None:
+    """After the cancellation, the source takes data again, and is the disk with the most room."""
+    chunks = {put(server.store, data).handle: data for data in map(os.urandom, SIZES)}
+    server.free.clear()
+    server.append(b"the disks take turns")
+    tail, backup = server.append(b"record"), m.BackupFile(1_700_000_000_000, 7, 8, crc32c(b"metadata"))
+    assert server.tails.paths()[tail].is_relative_to(server.path)
+    (path := backup_path(server.path, backup)).parent.mkdir()
+    path.write_bytes(b"metadata")
+    (server.path / "quarantine" / "unknown").write_bytes(b"damaged")
+    server.free[tmp_path / "b"] = 10**9 // 2
+    move = getattr(server.drain, step)
+
+    def cancel_and_move(*arguments: Any) -> Any:
+        server.set_mode(is_draining=False)
+        return move(*arguments)
+
+    monkeypatch.setattr(server.drain, step, cancel_and_move)
+    monkeypatch.setattr("dfs.chunk.drain.SEAL_WAIT_S", 0.0)
+    server.set_mode(is_draining=True)
+    assert server.run(1).state == "ok"
+    server.close()
+    with closing(DrainingServer(server.path, tmp_path / "b")) as again:
+        assert {handle: content(again.store, handle) for handle in chunks} == chunks
+        assert again.seal(tail) == b"record"
+    assert [found.read_bytes() for found in tmp_path.glob(f"?/backups/{path.name}")] == [b"metadata"]
+    assert [found.read_bytes() for found in tmp_path.glob("?/quarantine/unknown*")] == [b"damaged"]
