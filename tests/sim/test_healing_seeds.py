@@ -28,7 +28,7 @@ def test_a_seed_replays_exactly() -> None:
 
 
 def trust_every_commit(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Reports, "_mark_unreported_missing", lambda *_: True)
+    patch.setattr(Reports, "_expect_unreported", lambda *_: None)
 
 
 def trust_the_map_of_an_earlier_leader(patch: pytest.MonkeyPatch) -> None:
