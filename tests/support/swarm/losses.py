@@ -13,7 +13,7 @@ from dfs.fsspec import DfsFileSystem
 from tests.support.swarm import holders
 from tests.support.swarm.actor import Actor, Descriptor, File, Model, Skip
 from tests.support.swarm.comparison import compare_directory
-from tests.support.swarm.configuration import ACTORS, CROWD, HELD, SHARED
+from tests.support.swarm.configuration import ACTORS, CROWD, HELD, ROOT, SHARED
 from tests.support.swarm.history import Error
 from tests.support.swarm.interfaces import Failure, write_all
 from tests.support.swarm.stages import Stage
@@ -36,10 +36,7 @@ class Losses:
     def perform(self, stage: Stage) -> None:
         actor = self._actor
         if stage is Stage.BEFORE_COPY:
-            model = actor.model
-            self._copy = deepcopy(
-                (Model(model.names, [], model.trash, model.snapshots), actor.paths, actor.crowd_paths)
-            )
+            self._copy = deepcopy((self._sealed_model(), actor.paths, actor.crowd_paths))
             self._rounds = [list(self._holders(number)) for number in range(actor.configuration.loss_count)]
             self._rounds = [self._advance(running, stage) for running in self._rounds]
             return
@@ -49,6 +46,16 @@ class Losses:
         if stage is Stage.RESTORED:
             del self._rounds[0]
             self._return_to_copy()
+
+    def _sealed_model(self) -> Model:
+        """Return what a copy will hold. A restored file also has the later records of a tail that is open now."""
+        actor, model = self._actor, self._actor.model
+        for path in [path for path in model.names if ".snapshot" not in path]:
+            with contextlib.suppress(Skip), actor.record("seal", actor.admin, "", path):
+                actor.admin.client.servers.end_tail(f"{ROOT}/{path}")
+        opened = [descriptor.file for descriptor in model.descriptors]  # one in the trash has no path to seal it by
+        trash = {path: file for path, file in model.trash.items() if file not in opened}
+        return Model(model.names, [], trash, model.snapshots)
 
     def _holders(self, round_number: int) -> Iterator[_Running]:
         actor = self._actor
