@@ -44,9 +44,9 @@ class ServerAdministration:
         monitor: ReplicationMonitor,
         reports: Reports,
         leadership: Leadership,
-        backups_depend_on: Callable[[ServerId], bool],
+        copies_depend_on: Callable[[ServerId], bool],
     ) -> None:
-        self._backups_depend_on = backups_depend_on
+        self._copies_depend_on = copies_depend_on
         self._state, self._view, self._monitor, self._reports = state, view, monitor, reports
         self._leadership, self._config, self._clock = leadership, leadership.config, leadership.clock
         self.removal = Removal(state, view, leadership, lambda server: self._is_dead(server, self._clock.monotonic()))
@@ -69,7 +69,7 @@ class ServerAdministration:
             log.info(event, server=server.name, chunks=count, size=size, asked_by=context.peer)
         survey = await self._monitor.refresh()
         mode = server_mode(
-            self._state, self.find(id_text(server.server_id)), survey, self._wall_ms(), self._backups_depend_on
+            self._state, self.find(id_text(server.server_id)), survey, self._wall_ms(), self._copies_depend_on
         )
         eta_s = seconds(size, self._config.repair_rate * len(left))
         return m.DecommissionServerReply(server.name, mode, count, size, len(left), eta_s)

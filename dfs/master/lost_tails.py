@@ -41,8 +41,8 @@ class LostTails:
             log.warning("lost_tail_saved", path=path, handle=handle, length=length, servers=len(servers))
             try:
                 await self._tails.seal(path, handle)
-            except errors.NotEnoughServers as error:  # the file has it now, and `TailTask` tries again
-                log.warning("tail_not_sealed", path=path, reason=error.message)
+            except errors.DfsError as error:  # `TailTask` tries again
+                return m.LostTail(path, failure=f"the file exists, but may not be readable yet: {error.message}")
         return m.LostTail(path, length) if length else None
 
     def _free_path(self, handle: ChunkHandle) -> str:

@@ -324,6 +324,8 @@ class Reports:
                 continue
             if verdict in (Verdict.KEEP, Verdict.LIST):
                 session.queue.confirm((replica.handle,))  # a pending order was for a bad replica, since replaced
+            if verdict is Verdict.KEEP and not session.recent.was_removed(replica.handle):
+                session.expected.pop(replica.handle, None)
             if verdict is Verdict.LIST and not session.recent.was_removed(replica.handle):
                 changes.append(ReplicaChange(replica.handle, True, replica.length, replica.crc))
             elif verdict.is_delete:
@@ -456,7 +458,7 @@ class Reports:
             if verdict is Verdict.ORPHAN and has_too_many_orphans:
                 return False
             if verdict in (Verdict.ORPHAN, Verdict.GIVEN_UP) and self.is_lost_and_pinned(server_id, replica.handle):
-                return None
+                return False  # the next full report queues it again
             if verdict is Verdict.STALE and not self._is_live(replica.handle, but=server_id):
                 return False  # it may be the only remaining copy of the data
             if verdict.is_delete or not self._healing.trims.is_due(server_id, replica.handle, now_s):

@@ -191,7 +191,7 @@ class TailCoordinator:
         )
         return True
 
-    async def _why_may_have_tail(self, tail: TailRecord, server_id: ServerId) -> str:
+    async def _why_may_have_tail(self, tail: TailRecord, server_id: ServerId, *, ignores_corrupt: bool = False) -> str:
         """Return why this server may still have the unsealed chunk, or "" if it confirms that it does not."""
         server = self._state.server(server_id)
         if server is None:
@@ -204,6 +204,8 @@ class TailCoordinator:
                 return ""
             return f"{server.name} ({server.address}): a different server, or an older version, answers at that address"
         except errors.DfsError as error:
+            if ignores_corrupt and isinstance(error, errors.ChunkCorrupt):
+                return ""
             return f"{server.name} ({server.address}): {error.message}"
         return f"{server.name} ({server.address}): it has the tail but could not publish it"
 
@@ -274,7 +276,9 @@ class TailCoordinator:
         return found
 
     def depends_on(self, server_id: ServerId) -> bool:
-        """Return whether a draining server has a lost tail that no staying server has."""
+        """Return whether a draining server has a lost tail that no staying server has, or may yet report one."""
+        if self._state.is_imported and self._clock.monotonic() - self._view.began_s < LOST_REPORT_S:
+            return True
         staying = {server.server_id for server in self._state.servers() if not server.is_leaving}
         return any(server_id in servers and not servers & staying for servers in self.lost_tails().values())
 
@@ -296,8 +300,14 @@ class TailCoordinator:
         plan = plan_seal([answer for _, answer in fenced])
         if plan is None or not (plan.length or own):
             raise errors.NotEnoughServers(f"cannot read the tail: {'; '.join(reasons)}")
-        if plan.length and all(answer.is_copy for _, answer in fenced):
-            await self._check_copies(TailRecord(path, handle, servers, 0, 0), [server_id for server_id, _ in fenced])
+        if plan.length and all(answer.published_length < 0 for _, answer in fenced):
+            # No appender waits for this seal, so it can wait for a server that may have a better copy.
+            tail, silent = TailRecord(path, handle, servers, 0, 0), set(servers).difference(dict(fenced))
+            asked = (self._why_may_have_tail(tail, it, ignores_corrupt=True) for it in sorted(silent))
+            if unsure := [why for why in await asyncio.gather(*asked) if why]:
+                raise errors.NotEnoughServers(
+                    f"other servers may have more of them; start, repair or remove these: {'; '.join(unsure)}"
+                )
         return plan.length, tuple(fenced[index][0] for index in plan.servers)[: m.REPLICATION_MAX]
 
     def with_tail_sizes(self, directory: str, entries: tuple[FileStatus, ...]) -> tuple[FileStatus, ...]:

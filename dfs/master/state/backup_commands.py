@@ -106,6 +106,12 @@ def record_losses(parts: StateParts, server_id: ServerId, handles: Iterable[Chun
         parts.kept_copies = parts.kept_copies.losing(lost)
 
 
+def record_empty_seal(parts: StateParts, handle: ChunkHandle) -> None:
+    """Record a pinned tail that was closed without data. It may have been discarded while its servers were down."""
+    if parts.level >= LEVEL_KEPT_COPIES and any(pin.covers(handle, parts.clock_ms) for pin in parts.backups.pins()):
+        parts.kept_copies = parts.kept_copies.losing([handle])
+
+
 def keep_newer_copies(parts: StateParts, command: KeepNewerCopies) -> m.Done:
     kept = parts.kept_copies
     added = (copy for copy in command.copies if copy.time_ms > kept.accepted_ms)

@@ -12,6 +12,7 @@ from dfs.feature_level import LEVEL_ID_SKIPS, LEVEL_INODES
 from dfs.ids import ID_SIZE, allocated_ms, id_text
 from dfs.master.state import extents, file_extents
 from dfs.master.state.attributes import new_file
+from dfs.master.state.backup_commands import record_empty_seal
 from dfs.master.state.chunkmap import CHUNK_LENGTH_MAX
 from dfs.master.state.commands import BeginTail, CommitTail, ForgetAppenders, ReopenTail
 from dfs.master.state.nodes import Directory, File
@@ -118,6 +119,8 @@ def commit_tail(parts: StateParts, command: CommitTail) -> Done:
             content.mtime_us, content.mtime_rest_ns = _time_of_last_record(parts, command, tail, file)
         parts.namespace.set_content(resolved, content)
         parts.tails.appended(file.inode, before, file.version)
+    else:
+        record_empty_seal(parts, command.handle)
     return Done()
 
 

@@ -63,9 +63,15 @@ class BackupCluster(MemoryCluster):
         card = m.RegisterServer(store.server_id, server.name, server.address, "r", process, CAPACITY, LEVEL)
         self.run(reports.register(card, deadline))
         self._heartbeat(server)
+        self.report(server)
+
+    def report(self, server: MemoryChunkServer) -> None:
+        """Send a full chunk report, and carry out the resulting deletions."""
+        store, reports, deadline = server.store, self.leader.reports, Deadline.after(10)
         replicas = filter(None, map(store.replica, sorted(store.handles())))
         held = tuple(ReplicaReport(item.handle, item.length, item.crc) for item in replicas)
-        reply = self.run(reports.report(m.ChunkReport(store.server_id, process, 1, 0, True, held), deadline))
+        page = m.ChunkReport(store.server_id, self._processes[server.name], 1, 0, True, held)
+        reply = self.run(reports.report(page, deadline))
         self._delete(server, reply.orders)
         self.run(reports.compare_next())
 

@@ -214,7 +214,7 @@ class Events:
         wait_until(lambda: time.monotonic() - self._resumed_s > RESERVE_AGE_S, WAIT_S, "preallocated chunks expire")
         handles = {path.stem for path in self._tails() if _begins_with(path, LOST)}  # the holders' lost records
         handles -= {path.stem for path in self._copied_tails}
-        self._dfs("admin", "delete-strays", "--yes")
+        self._dfs("admin", "delete-strays", "--yes", retry_on="other servers may have more")
         with self._checking("save lost tails"):
             saved = [path for path, _ in self._admin.walk(LOST_TAILS_DIRECTORY)] if handles else []
             for handle in handles:

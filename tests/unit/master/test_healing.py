@@ -113,6 +113,25 @@ def test_chunk_from_before_a_restore_keeps_its_intact_replicas_when_it_is_commit
     run(test())
 
 
+def test_commit_before_a_late_report_to_a_new_leader_causes_no_second_report() -> None:
+    async def test() -> None:
+        scene = await Scene.begin(3, dead_after_s=20.0)
+        handle, late = (await scene.trio.expect(AllocateReply, Allocate(1))).chunks[0].handle, scene.servers["c1"]
+        for server in scene.servers.values():
+            server.put(handle, MIB, 7)
+        scene.trio.group.elect("m2")
+        await late.register()
+        chunk = NewChunk(handle, MIB, 7, tuple(server.server_id for server in scene.servers.values()))
+        await scene.trio.expect(StatReply, CommitFile(scene.trio.call(), "/f", (chunk,), (NewExtent(0, 0, MIB),), 3))
+        scene.away = {late.name}
+        await scene.pass_time(4)
+        await late.report()
+        await scene.trio.leader.reports.compare_next()
+        assert [(await late.beat()).must_report for _ in range(4)] == [False] * 4
+
+    run(test())
+
+
 def test_continuous_commits_keep_all_servers_confirmed() -> None:
     async def test() -> None:
         scene = await Scene.begin(3)

@@ -18,7 +18,7 @@ from dfs.master.export import export_lines, load_export
 from dfs.master.raft_state import MasterState
 from dfs.master.state.backups import LOST_MAX, KeptCopies
 from dfs.master.state.commands import RecordRollback, SetServerMode
-from dfs.master.tails import TailTask
+from dfs.master.tails import LOST_REPORT_S, TailTask
 from dfs.net import messages as m
 from dfs.net.caller import NODE
 from dfs.net.parts import CallId, Kind, NewChunk, NewExtent
@@ -150,29 +150,38 @@ def test_lost_tail_stays_intact_for_a_newer_copy(cluster: BackupCluster) -> None
         assert client.read_file("/log0")[1] == RECORDS
 
 
-def test_lost_tail_is_saved_once_although_its_chain_is_partly_down(cluster: BackupCluster) -> None:
+@pytest.mark.parametrize("damaged", [b"before the", b"after the"], ids=["corrupt", "torn"])
+def test_lost_tail_is_not_saved_while_a_server_may_have_a_better_copy(cluster: BackupCluster, damaged: bytes) -> None:
+    """After a restart, a server takes damage in its last record for an unacknowledged write."""
     lose_tails(cluster)
+    tails = cluster.chunk_server("c2").service.tails
+    (path,) = tails.paths().values()
+    with path.open("r+b") as file:
+        file.seek(file.read(1 << 20).index(damaged))
+        file.write(b"X")
+    tails._open.clear()
     with cluster.client() as client:
         for name in ("c1", "c3"):
             cluster.chunk_server(name).stop()
         assert "again later" in Dfs(client).error("admin", "delete-strays", "--yes")
-        assert list(saved(client).values()) == [RECORDS]
+        assert not client.exists("/lost+found")
         for name in ("c1", "c3"):
             cluster.chunk_server(name).start()
         Dfs(client)("admin", "delete-strays", "--yes")
         assert list(saved(client).values()) == [RECORDS]
 
 
+@pytest.mark.parametrize("error", [errors.Conflict, errors.NotEnoughServers])
 def test_interrupted_save_is_finished_by_the_next_leader(
-    cluster: BackupCluster, monkeypatch: pytest.MonkeyPatch
+    cluster: BackupCluster, monkeypatch: pytest.MonkeyPatch, error: type[errors.DfsError]
 ) -> None:
     async def interrupt(*_: object) -> None:
-        raise errors.Conflict("interrupted")
+        raise error("interrupted")
 
     lose_tails(cluster)
     monkeypatch.setattr(cluster.leader.tails, "seal", interrupt)
     with cluster.client() as client:
-        assert "interrupted" in Dfs(client).error("admin", "delete-strays", "--yes")
+        assert "again later" in Dfs(client).error("admin", "delete-strays", "--yes")
         lead(cluster, "m2")
         Dfs(client)("admin", "delete-strays", "--yes")
         leader = cluster.leader
@@ -202,11 +211,15 @@ def test_lost_tail_that_cannot_be_saved_is_kept(
 
 def test_last_server_with_a_lost_tail_is_needed(cluster: BackupCluster) -> None:
     lose_tails(cluster)
+    cluster.clock.advance(LOST_REPORT_S)
+    report_tails(cluster)
     ids, needed = [server.store.server_id for server in cluster.chunk_servers], []
     for server_id in ids:
         cluster.run(cluster.leader.leadership.propose_or_raise(SetServerMode(server_id, True, 0)))
         needed.append(cluster.leader.tails.depends_on(server_id))
     assert needed == [False, False, True]
+    lead(cluster, "m2")
+    assert cluster.leader.tails.depends_on(ids[0]), "a new leader has no report of tails yet"
 
 
 def test_deleted_stray_cannot_be_committed_by_a_client_that_outlived_the_import(cluster: BackupCluster) -> None:
@@ -322,6 +335,7 @@ def test_chunk_of_a_backup_is_kept_when_its_removed_server_returns(
         client.servers.delete_strays(client.servers.count_strays())
         assert cluster.restored_files(backup) == files
         cluster.take_backup()
+        cluster.report(holder)
         cluster.pass_time(60, runs_backups=False)
         client.servers.delete_strays(client.servers.count_strays())
         assert cluster.replica_count() == 0, "the next backup does not need it"
@@ -334,7 +348,8 @@ def test_list_of_lost_chunks_is_bounded_and_survives_an_export(cluster: BackupCl
     assert (len(kept.lost), all(map(kept.may_be_lost, handles)), kept.may_be_lost(later)) == (LOST_MAX, True, False)
 
 
-def test_tail_of_a_backup_is_kept_when_its_removed_server_returns(tmp_path: Path) -> None:
+@pytest.mark.parametrize("command", ["remove {server} --force", "seal /log --discard --force"])
+def test_tail_of_a_backup_is_kept_when_its_removed_server_returns(tmp_path: Path, command: str) -> None:
     with BackupCluster(tmp_path, chunk_servers=4, replication=1) as cluster, cluster.client() as client:
         client.put(b"", "/log", replication=1)
         client.append_record("/log", b"record\n")
@@ -345,7 +360,7 @@ def test_tail_of_a_backup_is_kept_when_its_removed_server_returns(tmp_path: Path
         holder.stop()
         cluster.down.add(holder.name)
         cluster.pass_time(60, runs_backups=False)
-        Dfs(client)("admin", "remove", holder.name, "--force")
+        Dfs(client)("admin", *command.format(server=holder.name).split())
         holder.start()
         cluster.down.clear()
         cluster.lead("m2")
