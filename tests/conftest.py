@@ -30,6 +30,7 @@ LONG = (
     "tests/compat/",
     "tests/sim/",
     "tests/differential/",
+    "tests/contract/test_replicated_log.py",
     "tests/unit/chunk/test_power_cuts.py::test_drain_",
     "tests/integration/test_backup.py",
     "tests/integration/test_benchmarks.py",
@@ -43,6 +44,7 @@ LONG = (
     "tests/integration/test_diagnosis.py",
     "tests/integration/test_document_examples.py",
     "tests/integration/test_extent_ranges.py",
+    "tests/integration/test_follow.py",
     "tests/integration/test_hard_links.py",
     "tests/integration/test_late_network.py",
     "tests/integration/test_local_cluster.py",
@@ -51,6 +53,7 @@ LONG = (
     "tests/integration/test_masters_replaced.py",
     "tests/integration/test_members.py",
     "tests/integration/test_memory_use.py",
+    "tests/integration/test_mount.py::test_nothing_hangs_",
     "tests/integration/test_mount_",
     "tests/integration/test_offline_export.py",
     "tests/integration/test_posix_transfers.py",
@@ -62,12 +65,17 @@ LONG = (
     "tests/integration/test_settled.py",
     "tests/integration/test_stale_reads.py",
     "tests/integration/test_unresponsive_servers.py",
+    "tests/integration/test_web.py",
     "tests/unit/master/state/test_canonical.py::test_checksum_does_not_depend_on_loaded",
+    "tests/unit/master/state/test_extent_pages.py::test_paged_lists_match_a_plain_model[0]",
     "tests/unit/master/state/test_inodes.py::test_every_step_",
     "tests/unit/master/state/test_model.py",
     "tests/unit/raft/test_stock.py",
+    "tests/unit/support/test_fuzzed_parsers.py",
 )
-QUICK = ("tests/chaos/test_leader_killed.py",)  # exceptions, so that `make test` also kills real masters
+# Exceptions, so that `make test` also kills real masters.
+QUICK = ("tests/chaos/test_leader_killed.py::test_leader_killed_in_every_phase_of_put",)
+LONG_TIMEOUT_S = 400  # the least for a long test; the timeout detects a hang, and must not fail a slow machine
 # Slow modules that would otherwise start near the end and keep one worker busy while the others are idle.
 FIRST = (
     "tests/sim/test_raft_mutations.py",
@@ -84,6 +92,9 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     for item in items:
         if item.nodeid.startswith(LONG) and not item.nodeid.startswith(QUICK):
             item.add_marker(pytest.mark.long)
+        timeout = item.get_closest_marker("timeout")
+        if item.get_closest_marker("long") and (timeout is None or timeout.args[0] < LONG_TIMEOUT_S):
+            item.add_marker(pytest.mark.timeout(LONG_TIMEOUT_S), append=False)
         if (marker := item.get_closest_marker("no_pauses")) and not marker.kwargs.get("reason"):
             raise pytest.UsageError(f"{item.nodeid}: no_pauses needs a reason")
     items.sort(key=lambda item: not item.nodeid.startswith(FIRST))
