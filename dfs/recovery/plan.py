@@ -52,7 +52,7 @@ def plan_recovery(found: Inventory, wanted: MetadataCopy, write: CommandWriter, 
     if unread := [it.master for it in found.masters if it.presence is Presence.RUNNING and it.problem]:
         title = "If `dfs ls /` shows your files, the cluster needs no restore. If not, stop each running master that"
         first.append(RecoveryStep(f"{title} was not read, and run this command on its machine.", write.stop(unread)))
-    return RecoveryPlan("restore", _restore_steps(wanted, write), first)
+    return RecoveryPlan("restore", restore_steps(wanted, write), first)
 
 
 def _working_group(found: Inventory, wanted: MetadataCopy) -> list[MasterCondition]:
@@ -78,7 +78,7 @@ def _must_be_set_aside(master: MasterCondition) -> bool:
     return master.has_state or (master.presence is Presence.RUNNING and master.role not in ("joining", "follower"))
 
 
-def _restore_steps(wanted: MetadataCopy, write: CommandWriter) -> list[RecoveryStep]:
+def restore_steps(wanted: MetadataCopy, write: CommandWriter) -> list[RecoveryStep]:
     masters = write.masters
     steps = [RecoveryStep("Stop all masters.", write.stop(masters))]
     keeping = "Each present state is kept in its data_dir."

@@ -172,17 +172,26 @@ def _advice_lines(
         if found.serves_everything and plan.action != "restore":
             yield "The cluster has all changes of the copies that `dfs status` names. To stop keeping them, run:"
         else:
-            yield "Or, to keep the present state and give up the newer copies, run only this:"
+            lead = "Or, to" if plan.steps else "To"
+            yield f"{lead} keep the present state and give up the newer copies, run only this:"
         yield f"  {write.program} admin accept-rollback"
 
 
 def _plan_lines(found: Inventory, wanted: MetadataCopy, plan: RecoveryPlan, write: CommandWriter) -> Iterator[str]:
+    from dfs.recovery.copies import contains
+    from dfs.recovery.plan import restore_steps
+
     if plan.action != "restore":
         verb = "serves" if found.leader is not None else "will serve"
         verdict = "no copy in the list is newer" if found.out_of_reach() else "it needs no restore"
         name = wanted.name if found.leader is None else f"its leader, {found.leader.master.name}"
-        yield f"The cluster {verb} the state of {name} ({state_text(wanted)}); {verdict}."
+        served = (found.leader and found.leader.copy) or wanted
+        yield f"The cluster {verb} the state of {name} ({state_text(served)}); {verdict}."
         yield from _step_lines(plan.steps, write)
+        if wanted.master is None and not contains(wanted.summary, served.summary):  # chosen with --use
+            yield ""
+            yield f"To give up its later changes and return to {wanted.description}, {state_text(wanted)}:"
+            yield from _step_lines(restore_steps(wanted, write), write)
         return
     if empty := [it.master.name for it in found.masters if not (it.has_state or it.problem)]:
         yield f"No state was found for {', '.join(empty)}. If a disk is only unmounted, stop its master,"

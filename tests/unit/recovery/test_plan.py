@@ -147,6 +147,15 @@ def test_the_network_is_blamed_only_if_the_masters_accept_each_other():
     assert "Check the network" not in advice(("stopped", None), *[("candidate", NEW, {"is_excluded": True})] * 2)
 
 
+def test_choosing_an_older_backup_of_a_working_cluster_prints_its_steps():
+    found = inventory(("leader", NEW), *[("follower", NEW)] * 2, others=[backup(OLD)])
+    wanted, newest = found.copies[-1], newest_copies(found.candidates)
+    text = "\n".join(_advice_lines(found, newest, wanted, plan_recovery(found, wanted, WRITE, 5000), "again", WRITE))
+    assert "its leader, m1 (last change 1970-01-01T00:00:00.200Z, 2 files)" in text
+    assert f"admin restore --backup {wanted.name}" in text
+    assert "admin restore" not in advice(("leader", NEW), *[("follower", NEW)] * 2)
+
+
 def test_a_restore_is_not_called_needless_while_a_newer_copy_is_out_of_reach():
     kept = {"newer_copies": (NewerCopy("directory /data/m3/raft.replaced.1 on host3", 200),)}
     assert "needs no restore" in advice(("leader", RESTORED_OLD), *[("follower", RESTORED_OLD)] * 2)
