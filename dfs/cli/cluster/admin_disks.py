@@ -131,7 +131,10 @@ def delete_strays(cli: Cli, is_plan: bool, yes: bool, as_json: bool) -> None:
     else:
         output.lines(_stray_lines(counts, is_plan=is_plan))
     if not (is_plan or is_complete):
-        raise LocalError("some strays may be left; run `dfs admin delete-strays` again later", EXIT_FAILED)
+        raise LocalError(
+            "some strays may be left; correct any cause shown above, and run `dfs admin delete-strays` again later",
+            EXIT_FAILED,
+        )
 
 
 def _lost_tails(counts: Sequence[StrayCount]) -> list[LostTail]:
@@ -155,6 +158,8 @@ def _stray_lines(counts: Sequence[StrayCount], *, is_plan: bool) -> Iterator[str
             yield f"keeping records that cannot be saved as {tail.path}: {output.escape_controls(tail.failure)}"
         else:
             yield f"{save} {size_text(tail.size)} of appended records as {tail.path}"
+    if any(server.lost_tails for server in counts):
+        yield "a file in /lost+found has only the end of a log; records between the restored state and that may be lost"
     if not any(server.count or server.kept_count or server.lost_tails for server in counts):
         yield "no stray replicas were found"
 

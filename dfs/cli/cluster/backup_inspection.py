@@ -24,7 +24,7 @@ LEADER_TIMEOUT_S: Final = 3.0  # without a leader, the list lacks only its last 
 _CHUNKS_TEXT: Final = {
     "pinned": "yes, its chunks are pinned",
     "complete": "yes, so far",
-    "collected": "no, some chunks were collected",
+    "collected": "unlikely, chunks were collected",
     "unknown": "unknown, use --verify",
 }
 _VERDICT_TEXT: Final = {
