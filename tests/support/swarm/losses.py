@@ -61,7 +61,7 @@ class Losses:
         actor = self._actor
         for number, holder in list(enumerate(holders.HOLDERS))[actor.number :: ACTORS]:
             able = [one for one in (actor.admin, *actor.interfaces) if isinstance(one, holder.interface)]
-            able = [one for one in able if one.rights >= {"read", "write"} and one.name != "library"]
+            able = [one for one in able if one.rights >= {"read", "list", "write"} and one.name != "library"]
             if able:
                 directory, client = f"{HELD}/{round_number}-{number}", actor.admin.client
                 place = holders.Place(actor.rng.choice(able), directory, client, self._fs, contextlib.ExitStack())
