@@ -285,6 +285,8 @@ class OpenFiles:
         content, status, version = self._get(node, known, asked_s, is_read=not is_write_only)
         try:
             if is_checked:
+                if not (is_write_only or flags & os.O_TRUNC):
+                    self._require_size(header, node, version)
                 self._names.require_named(header, node, status)
             content.is_writable |= not is_read_only
             if not is_read_only or flags & os.O_TRUNC:
@@ -319,6 +321,16 @@ class OpenFiles:
         slot = self._handover.save_handle(handle, header.unique, note)
         self._files[handle] = _OpenFile(content, flags, slot, NO_VERSION if is_cached else version)
         return k.opened(handle, (k.OPEN_DIRECT_IO if is_direct else 0) | (k.OPEN_KEEP_CACHE if is_cached else 0))
+
+    def _require_size(self, header: k.Header, node: Node, version: Version) -> None:
+        """Make the kernel look a file up again and retry the open, if the size that it has cached is too small.
+
+        `copy_file_range`, `sendfile` and `splice` stop at that size, even after it has been invalidated.
+        """
+        known, is_named = node.kernel_version, node.parent is not None  # a file handle has no name to look up
+        if is_named and known > NO_VERSION and known[1] < version[1] and not self._names.retries.is_retry(header):
+            self._stop_caching(node)
+            raise self._names.retry(header, node)
 
     def _unchanged(self, header: k.Header, node: Node) -> FileStatus | None:
         """With `nocto`, return a file's cached status if the page cache has that version, or a prefetched one."""

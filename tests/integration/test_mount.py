@@ -70,6 +70,28 @@ for number in range(40):
     folders.shell("rm shared")
 
 
+@pytest.mark.parametrize(
+    "call", ["copy_file_range(source, target, 1 << 20)", "sendfile(target, source, None, 1 << 20)"]
+)
+def test_copy_by_the_kernel_has_all_data_of_a_remote_close(folders: Folders, call: str) -> None:
+    """These calls stop at the size that the kernel has cached, and the program does not refresh it with `fstat`."""
+    folders.shell(f"touch {folders.second}/grown; until [ -e grown ]; do sleep 0.1; done")
+    program = f"""
+import os
+for size in range(1, 41):
+    os.stat("grown")
+    with open("{folders.second}/grown", "r+") as file:
+        file.write("x" * size)
+    source, target = os.open("grown", os.O_RDONLY), os.open("copy", os.O_WRONLY | os.O_CREAT | os.O_TRUNC)
+    while os.{call}:
+        pass
+    assert os.fstat(target).st_size == size, size
+    os.close(source), os.close(target)
+"""
+    assert folders.run(sys.executable, "-c", program) == ""
+    folders.shell("rm grown copy")
+
+
 def test_appends_from_two_mounts_are_all_preserved(folders: Folders) -> None:
     line = 'for i in $(seq 40); do echo "$0 $i" >> {}/log; done'
     commands = [

@@ -43,6 +43,8 @@ class Machine:
             handover=self.handover,
             features=features,
         )
+        # There is no cached size to refresh here. tests/integration/test_mount.py covers this with a real kernel.
+        self.filesystem._files._require_size = lambda *_: None
 
     def ask(self, body: Any, node: int = k.ROOT) -> bytes:
         return b"".join(self.filesystem.handlers[type(body)](HEADER._replace(node=node), body))
