@@ -73,7 +73,7 @@ class TailCoordinator:
         access: ChunkLocator,
         key: ClusterKey,
         clock: Clock,
-        is_pinned: Callable[[ServerId, ChunkHandle], bool],
+        is_pinned: Callable[[ServerId, ChunkHandle], bool] = lambda _server_id, _handle: False,
     ) -> None:
         """`is_pinned` tells whether a backup or an export may refer to a tail that was given up with its servers."""
         self._config, self._state, self._view, self._leadership = config, state, view, leadership
