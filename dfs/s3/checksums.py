@@ -61,6 +61,12 @@ def declared_checksum(headers: Mapping[str, str]) -> tuple[str, str]:
     return found[0] if found else ("", "")
 
 
+@cache
+def empty_body_headers() -> frozenset[tuple[str, str]]:
+    """Return the name and value of each checksum header for a body of no bytes."""
+    return frozenset((HEADER + name, encoded(new_digest(name).digest())) for name in ALGORITHMS)
+
+
 def is_combinable(algorithm: str) -> bool:
     """Whether the checksum of a whole object follows from those of its parts."""
     return algorithm in _CRCS

@@ -12,7 +12,10 @@ _CODES: Final = {
         InvalidURI KeyTooLongError MalformedTrailerError MalformedXML MetadataTooLarge RequestTimeout
         XAmzContentSHA256Mismatch""",
     403: "AccessDenied InvalidAccessKeyId QuotaExceeded RequestTimeTooSkewed SignatureDoesNotMatch",
-    404: "NoSuchBucket NoSuchKey NoSuchUpload",
+    404: """NoSuchBucket NoSuchBucketPolicy NoSuchConfiguration NoSuchCORSConfiguration NoSuchKey
+        NoSuchLifecycleConfiguration NoSuchPublicAccessBlockConfiguration NoSuchTagSet NoSuchUpload
+        NoSuchWebsiteConfiguration ObjectLockConfigurationNotFoundError OwnershipControlsNotFoundError
+        ReplicationConfigurationNotFoundError ServerSideEncryptionConfigurationNotFoundError""",
     409: "BucketAlreadyExists BucketNotEmpty ConditionalRequestConflict PathConflict",
     411: "MissingContentLength",
     412: "PreconditionFailed",

@@ -1,21 +1,21 @@
 """The table of operations, and the selection of one for a request.
 
-A request with a parameter or an x-amz-* header that its operation does not implement is refused, so that an ignored
-option can never be mistaken for a success.
+A request that asks for a feature that dfs lacks is refused, so that an ignored option cannot be mistaken for a success.
+Other unknown parameters and headers are ignored, as in S3.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from typing import Final, Literal
 
 from dfs.http.messages import Response
-from dfs.s3 import buckets, checksums, deletes, listings, multipart, reads, writes
+from dfs.s3 import buckets, checksums, configurations, deletes, listings, multipart, reads, writes
 from dfs.s3.context import Context
-from dfs.s3.errors import not_implemented
-from dfs.s3.metadata import USER_PREFIX
-from dfs.s3.request import S3Request, check_bucket, check_key, check_version_id
+from dfs.s3.errors import S3Error, not_implemented
+from dfs.s3.request import SUBRESOURCES, S3Request, check_bucket, check_key, check_version_id
+from dfs.s3.virtual_hosts import check_path
 
 Target = Literal["service", "bucket", "object"]
 COPY_SOURCE: Final = "x-amz-copy-source"
@@ -23,59 +23,68 @@ COPY_SOURCE: Final = "x-amz-copy-source"
 
 @dataclass(frozen=True, slots=True)
 class Operation:
-    """`selectors` must all be present as parameters, or as the copy source header. `parameters` may be present."""
+    """`selectors` must all be present, as parameters or as the copy source header, and so must one of `choices`.
+
+    `options` are the other subresources that may be present.
+    """
 
     name: str
     method: str
     target: Target
     run: Callable[[Context], Response]
     selectors: tuple[str, ...] = ()
-    parameters: tuple[str, ...] = ()
+    options: tuple[str, ...] = ()
+    choices: Collection[str] = ()
     is_conditional: bool = False
 
+    def is_selected_by(self, given: set[str]) -> bool:
+        return given.issuperset(self.selectors) and not (self.choices and given.isdisjoint(self.choices))
 
-_LIST: Final = ("prefix", "delimiter", "encoding-type")
-_READ: Final = ("versionId", "partNumber", *reads.OVERRIDES)
+
+_VERSION: Final = ("versionId",)
+_READ: Final = ("versionId", "partNumber")
 _PART: Final = ("uploadId", "partNumber")
 OPERATIONS: Final = (  # for each method and target, the most specific operation comes first
+    Operation("ListBuckets", "GET", "service", buckets.list_buckets),
+    Operation("PutBucketAcl", "PUT", "bucket", configurations.put_acl, ("acl",)),
     Operation(
-        "ListBuckets", "GET", "service", buckets.list_buckets, (), ("prefix", "max-buckets", "continuation-token")
+        "PutBucketConfiguration", "PUT", "bucket", configurations.put_configuration, choices=configurations.WRITABLE
     ),
     Operation("CreateBucket", "PUT", "bucket", buckets.create_bucket),
     Operation("HeadBucket", "HEAD", "bucket", buckets.head_bucket),
+    Operation(
+        "DeleteBucketConfiguration",
+        "DELETE",
+        "bucket",
+        configurations.delete_configuration,
+        choices=configurations.DELETABLE,
+    ),
     Operation("DeleteBucket", "DELETE", "bucket", buckets.delete_bucket),
     Operation("DeleteObjects", "POST", "bucket", deletes.delete_objects, ("delete",)),
     Operation("GetBucketLocation", "GET", "bucket", buckets.get_bucket_location, ("location",)),
     Operation("GetBucketVersioning", "GET", "bucket", buckets.get_bucket_versioning, ("versioning",)),
+    Operation("GetBucketAcl", "GET", "bucket", configurations.get_acl, ("acl",)),
     Operation(
-        "ListMultipartUploads",
+        "GetBucketConfiguration",
         "GET",
         "bucket",
-        multipart.list_multipart_uploads,
-        ("uploads",),
-        (*_LIST, "max-uploads", "key-marker", "upload-id-marker"),
+        configurations.get_bucket_configuration,
+        choices=configurations.READABLE,
     ),
-    Operation(
-        "ListObjectVersions",
-        "GET",
-        "bucket",
-        listings.list_object_versions,
-        ("versions",),
-        (*_LIST, "max-keys", "key-marker", "version-id-marker"),
-    ),
-    Operation(
-        "ListObjectsV2",
-        "GET",
-        "bucket",
-        listings.list_objects_v2,
-        ("list-type",),
-        (*_LIST, "max-keys", "continuation-token", "start-after", "fetch-owner"),
-    ),
-    Operation("ListObjects", "GET", "bucket", listings.list_objects, (), (*_LIST, "max-keys", "marker")),
-    Operation("ListParts", "GET", "object", multipart.list_parts, ("uploadId",), ("max-parts", "part-number-marker")),
-    Operation("GetObjectTagging", "GET", "object", reads.get_object_tagging, ("tagging",), ("versionId",)),
-    Operation("GetObject", "GET", "object", reads.get_object, (), _READ, is_conditional=True),
-    Operation("HeadObject", "HEAD", "object", reads.head_object, (), _READ, is_conditional=True),
+    Operation("ListMultipartUploads", "GET", "bucket", multipart.list_multipart_uploads, ("uploads",)),
+    Operation("ListObjectVersions", "GET", "bucket", listings.list_object_versions, ("versions",)),
+    Operation("ListObjectsV2", "GET", "bucket", listings.list_objects_v2, ("list-type",)),
+    Operation("ListObjects", "GET", "bucket", listings.list_objects),
+    Operation("ListParts", "GET", "object", multipart.list_parts, ("uploadId",)),
+    Operation("GetObjectAcl", "GET", "object", configurations.get_acl, ("acl",), _VERSION),
+    Operation("GetObjectAttributes", "GET", "object", reads.get_object_attributes, ("attributes",), _VERSION),
+    Operation("GetObjectLegalHold", "GET", "object", configurations.get_object_lock, ("legal-hold",), _VERSION),
+    Operation("GetObjectRetention", "GET", "object", configurations.get_object_lock, ("retention",), _VERSION),
+    Operation("GetObjectTagging", "GET", "object", configurations.get_object_tagging, ("tagging",), _VERSION),
+    Operation("GetObject", "GET", "object", reads.get_object, (), _READ),
+    Operation("HeadObject", "HEAD", "object", reads.head_object, (), _READ),
+    Operation("PutObjectAcl", "PUT", "object", configurations.put_acl, ("acl",), _VERSION),
+    Operation("PutObjectTagging", "PUT", "object", configurations.put_configuration, ("tagging",), _VERSION),
     Operation("UploadPartCopy", "PUT", "object", multipart.upload_part_copy, (*_PART, COPY_SOURCE)),
     Operation("UploadPart", "PUT", "object", multipart.upload_part, _PART),
     Operation("CopyObject", "PUT", "object", writes.copy_object, (COPY_SOURCE,), is_conditional=True),
@@ -90,41 +99,48 @@ OPERATIONS: Final = (  # for each method and target, the most specific operation
         is_conditional=True,
     ),
     Operation("AbortMultipartUpload", "DELETE", "object", multipart.abort_multipart_upload, ("uploadId",)),
-    Operation("DeleteObject", "DELETE", "object", deletes.delete_object, (), ("versionId",), is_conditional=True),
+    Operation("DeleteObjectTagging", "DELETE", "object", configurations.delete_configuration, ("tagging",), _VERSION),
+    Operation("DeleteObject", "DELETE", "object", deletes.delete_object, (), _VERSION, is_conditional=True),
 )
+_CANDIDATES: Final = {
+    route: [it for it in OPERATIONS if (it.method, it.target) == route]
+    for route in {(it.method, it.target) for it in OPERATIONS}
+}
 
-_HEADERS: Final = frozenset(  # implemented, or without an effect on the result; all begin with x-amz-
-    f"x-amz-{name}"
-    for name in (
-        *("algorithm", "credential", "date", "expires", "signedheaders", "signature", "security-token"),
-        *("content-sha256", "decoded-content-length", "trailer", "te", "mp-object-size"),
-        *("checksum-algorithm", "checksum-mode", "checksum-type", "sdk-checksum-algorithm"),
-        *(f"checksum-{algorithm}" for algorithm in checksums.ALGORITHMS),
-        *("copy-source", "copy-source-range", "metadata-directive", "tagging-directive"),
-        *(f"copy-source-if-{condition}" for condition in ("match", "none-match", "modified-since", "unmodified-since")),
-        *("user-agent", "api-version", "request-payer", "bypass-governance-retention", "optional-object-attributes"),
-    )
+_MISSING_FEATURES: Final = (  # prefixes of the headers that are refused in every request
+    "x-amz-server-side-encryption-customer-",
+    "x-amz-if-",
 )
-_DEFAULT_VALUES: Final = {  # headers that are accepted only with a value that asks for nothing
-    "x-amz-acl": ("", "private", "bucket-owner-full-control"),
-    "x-amz-bucket-object-lock-enabled": ("false", "False"),
-    "x-amz-object-ownership": ("BucketOwnerEnforced",),
-    "x-amz-storage-class": ("", "STANDARD"),
-    "x-amz-tagging": ("",),
+_MISSING_WRITE_FEATURES: Final = (  # the same for PUT and POST; S3 ignores them in other requests
+    *("x-amz-acl", "x-amz-grant-", "x-amz-tagging", "x-amz-storage-class", "x-amz-website-redirect-location"),
+    *("x-amz-server-side-encryption", "x-amz-copy-source-server-side-encryption"),
+    *("x-amz-object-lock-", "x-amz-bucket-object-lock-enabled", "x-amz-bucket-namespace"),
+    *("x-amz-write-offset-bytes", "x-amz-rename-source", checksums.HEADER),
+)
+_IMPLEMENTED: Final = frozenset(  # exceptions to these prefixes
+    {"x-amz-tagging-directive", *(checksums.HEADER + it for it in ("algorithm", "mode", "type", *checksums.ALGORITHMS))}
+)
+_DEFAULT_VALUES: Final = {  # values, in lower case, that ask for nothing new; an empty value never does
+    "x-amz-acl": ("private", "bucket-owner-read", "bucket-owner-full-control"),
+    "x-amz-bucket-namespace": ("global",),
+    "x-amz-bucket-object-lock-enabled": ("false",),
+    "x-amz-object-lock-legal-hold": ("off",),
+    "x-amz-server-side-encryption-bucket-key-enabled": ("false",),
+    "x-amz-storage-class": ("standard", "reduced_redundancy"),  # the second permits less redundancy, but needs none
 }
 
 
 def select_operation(request: S3Request) -> Operation:
     """Return the operation of a request whose names are valid; raise `S3Error`."""
-    target = "object" if request.key else "bucket" if request.bucket else "service"
-    given = {*request.query, *([COPY_SOURCE] if COPY_SOURCE in request.headers else ())} - {"x-id"}
-    for operation in OPERATIONS:
-        if operation.method == request.method and operation.target == target and given.issuperset(operation.selectors):
+    check_path(request)
+    target: Target = "object" if request.key else "bucket" if request.bucket else "service"
+    given = {*request.query, *([COPY_SOURCE] if COPY_SOURCE in request.headers else ())}
+    for operation in _CANDIDATES.get((request.method, target), ()):
+        if operation.is_selected_by(given):
             break
     else:
         raise not_implemented(f"this {request.method} request")
-    if unknown := given.difference(operation.selectors, operation.parameters):
-        raise not_implemented(f"{min(unknown)!r} in a {request.method} request")
+    _check_parameters(request, operation)
     _check_headers(request, operation)
     check_version_id(request.query.get("versionId"))
     if target != "service":
@@ -134,14 +150,32 @@ def select_operation(request: S3Request) -> Operation:
     return operation
 
 
+def _check_parameters(request: S3Request, operation: Operation) -> None:
+    """Refuse the subresources that the operation does not implement.
+
+    In a write, every parameter without a value counts as one. Otherwise a request for a subresource that S3 adds later
+    would replace or delete the object itself.
+    """
+    is_write = request.method not in ("GET", "HEAD")
+    names = {name for name, value in request.query.items() if name in SUBRESOURCES or (is_write and not value)}
+    chosen = sorted(names.intersection(operation.choices))[:1]
+    if unknown := names.difference(operation.selectors, operation.options, chosen):
+        if request.method == "PUT" and not unknown.isdisjoint(_PART):
+            raise S3Error("InvalidArgument", "The upload of a part needs a key, uploadId and partNumber.")
+        raise not_implemented(f"the subresource {min(unknown)!r} in a {request.method} request")
+
+
 def _check_headers(request: S3Request, operation: Operation) -> None:
+    missing: tuple[str, ...] = _MISSING_FEATURES
+    if request.method in ("PUT", "POST"):
+        missing += _MISSING_WRITE_FEATURES
+    if request.method not in ("GET", "HEAD"):
+        missing += ("if-unmodified-since",)
+        if not operation.is_conditional:
+            missing += ("if-match", "if-none-match")
+        elif request.method == "DELETE":
+            missing += ("if-none-match",)
     for name, value in request.headers.items():
-        if name.startswith("x-amz-"):
-            is_known = name in _HEADERS or name.startswith(USER_PREFIX) or value in _DEFAULT_VALUES.get(name, ())
-        elif name.startswith("if-") and request.method not in ("GET", "HEAD"):
-            allowed = ("if-match",) if request.method == "DELETE" else ("if-match", "if-none-match")
-            is_known = operation.is_conditional and name in allowed
-        else:
-            continue
-        if not is_known:
+        is_refused = name.startswith(missing) and name not in _IMPLEMENTED
+        if is_refused and value and value.lower() not in _DEFAULT_VALUES.get(name, ()):
             raise not_implemented(f"the header {name} with this value in {operation.name}")

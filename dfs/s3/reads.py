@@ -1,8 +1,8 @@
-"""GetObject, HeadObject and GetObjectTagging."""
+"""GetObject, HeadObject and GetObjectAttributes."""
 
 from __future__ import annotations
 
-from collections.abc import Generator, Iterator
+from collections.abc import Generator, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from typing import Final
 
@@ -14,13 +14,15 @@ from dfs.s3.accounts import Account
 from dfs.s3.buckets import require_bucket
 from dfs.s3.conditions import http_date, is_modified, part_range, requested_range
 from dfs.s3.context import Context
-from dfs.s3.documents import document, element
+from dfs.s3.documents import document, element, fields
 from dfs.s3.errors import S3Error
-from dfs.s3.metadata import STANDARD_HEADERS, etag_of, is_valid_header, metadata_of, stored_headers
-from dfs.s3.request import S3Request
+from dfs.s3.metadata import STANDARD_HEADERS, Metadata, etag_of, is_valid_header, metadata_of, stored_headers
+from dfs.s3.request import S3Request, parse_number
 
 PIECE_SIZE: Final = 2 * 1024 * 1024  # bytes read at a time; a download holds two pieces
 REOPEN_SIZE: Final = 512 * 1024  # from this many bytes on, `Account.reopen` saves more than its lookup costs
+PARTS_PAGE_MAX: Final = 1000
+ATTRIBUTES: Final = ("ETag", "Checksum", "ObjectParts", "StorageClass", "ObjectSize")
 OVERRIDES: Final = {f"response-{name}": name for name in STANDARD_HEADERS}
 
 
@@ -59,11 +61,47 @@ def _pieces(account: Account, file: DfsFile, first: bytes, rest: range) -> Gener
             yield file.read_at(offset, min(PIECE_SIZE, rest.stop - offset))
 
 
-def get_object_tagging(context: Context) -> Response:
-    """Report no tags, which is true because they cannot be set. The AWS CLI asks for them when it copies an object."""
+def get_object_attributes(context: Context) -> Response:
+    headers = context.request.headers
+    wanted = {name.strip() for name in headers.get("x-amz-object-attributes", "").split(",")}
+    if not wanted.issubset(ATTRIBUTES):
+        raise S3Error("InvalidArgument", f"x-amz-object-attributes must list some of {', '.join(ATTRIBUTES)}.")
     with no_such_key(context):
-        context.bucket.stat(context.request.key)
-    return document("Tagging", element("TagSet", ""))
+        status = context.bucket.stat(context.request.key)
+    metadata = metadata_of(status)
+    etag, mtime_s = etag_of(status, metadata), status.mtime_ms // 1000
+    if not is_modified(headers, etag, mtime_s):
+        return Response(304, {"ETag": etag, "Last-Modified": http_date(mtime_s)})
+    checksum = fields(**metadata.checksum_fields())
+    values = {
+        "ETag": etag.strip('"'),
+        "Checksum": checksum and checksum + fields(ChecksumType=metadata.checksum_type()),
+        "ObjectParts": _object_parts(headers, metadata) if metadata.part_count else "",
+        "StorageClass": "STANDARD",
+        "ObjectSize": str(metadata.size),
+    }
+    children = [element(name, values[name]) for name in ATTRIBUTES if name in wanted and values[name]]
+    return document("GetObjectAttributesResponse", *children, headers={"Last-Modified": http_date(mtime_s)})
+
+
+def _object_parts(headers: Mapping[str, str], metadata: Metadata) -> str:
+    """Return a page of the parts of an object, with their sizes. The checksums of parts are not stored."""
+    marker = parse_number(headers.get("x-amz-part-number-marker", "0"), "x-amz-part-number-marker")
+    limit = min(parse_number(headers.get("x-amz-max-parts", "0"), "x-amz-max-parts") or PARTS_PAGE_MAX, PARTS_PAGE_MAX)
+    sizes: list[int] = []
+    skipped = marker
+    for size, count in metadata.part_runs:
+        sizes += [size] * min(count - skipped, limit + 1 - len(sizes))
+        skipped = max(0, skipped - count)
+    page = fields(
+        PartsCount=metadata.part_count,
+        PartNumberMarker=marker,
+        NextPartNumberMarker=marker + min(len(sizes), limit),
+        MaxParts=limit,
+        IsTruncated=len(sizes) > limit,
+    )
+    parts = enumerate(sizes[:limit], marker + 1)
+    return page + "".join(element("Part", fields(PartNumber=number, Size=size)) for number, size in parts)
 
 
 @contextmanager

@@ -11,9 +11,23 @@ from urllib.parse import unquote
 from dfs import paths
 from dfs.errors import InvalidName
 from dfs.http.messages import Request
+from dfs.s3 import checksums
 from dfs.s3.errors import S3Error, not_implemented
 
 UPLOADS: Final = ".s3-uploads"  # the reserved name of the directory that holds unfinished multipart uploads
+# The query parameters that select an operation or a feature, in S3 and in MinIO's extensions.
+SUBRESOURCES: Final = frozenset(
+    {
+        *("abac", "accelerate", "acl", "analytics", "annotation", "attributes", "cors", "delete", "encryption"),
+        *("intelligent-tiering", "inventory", "legal-hold", "lifecycle", "location", "logging", "metrics"),
+        *("metadataAnnotationTable", "metadataConfiguration", "metadataInventoryTable", "metadataJournalTable"),
+        *("metadataTable", "notification", "object-lock", "ownershipControls", "partNumber", "policy", "policyStatus"),
+        *("publicAccessBlock", "renameObject", "replication", "requestPayment", "restore", "retention", "select"),
+        *("session", "tagging", "torrent", "uploadId", "uploads", "versionId", "versioning", "versions", "website"),
+        *("events", "lambdaArn", "replication-check", "replication-metrics", "replication-reset"),
+        "replication-reset-status",
+    }
+)
 _NUMBER: Final = re.compile(r"[0-9]{1,18}")
 _NEW_BUCKET: Final = re.compile(r"[a-z0-9][a-z0-9.-]{1,61}[a-z0-9]")
 _NOT_BUCKET: Final = re.compile(r"\.\.|\.-|-\.|^[0-9]+(\.[0-9]+){3}$")
@@ -53,9 +67,15 @@ def parse_request(request: Request) -> S3Request:
 
 
 def adopt_query_headers(request: S3Request) -> None:
-    """Move the `x-amz-*` parameters of an authenticated request to its headers."""
+    """Move the `x-amz-*` parameters of an authenticated request to its headers.
+
+    The checksum of an empty body is dropped. The AWS SDK for JavaScript adds it to every presigned upload URL, because
+    it signs the URL without the body.
+    """
     for name in [name for name in request.query if name.lower().startswith("x-amz-")]:
-        request.headers[name.lower()] = request.query.pop(name).encode().decode("latin-1")
+        value = request.query.pop(name)
+        if (name.lower(), value) not in checksums.empty_body_headers():
+            request.headers[name.lower()] = value.encode().decode("latin-1")
 
 
 def decoded(text: str) -> str:
@@ -84,8 +104,13 @@ def check_bucket(name: str) -> None:
         raise S3Error("InvalidBucketName", f"The name {name!r} is reserved.")
 
 
+def is_dns_compatible(name: str) -> bool:
+    """Whether a bucket name follows S3's rules, so that a client can put it into a host name."""
+    return bool(_NEW_BUCKET.fullmatch(name)) and not _NOT_BUCKET.search(name)
+
+
 def check_new_bucket(name: str) -> None:
-    if not _NEW_BUCKET.fullmatch(name) or _NOT_BUCKET.search(name):
+    if not is_dns_compatible(name):
         raise S3Error(
             "InvalidBucketName",
             "A bucket name has 3 to 63 lower-case letters, digits, hyphens and dots, begins and ends with a letter or "
@@ -112,12 +137,12 @@ def check_version_id(version_id: str | None) -> None:
 
 
 def parse_copy_source(request: S3Request) -> tuple[str, str]:
-    """Return the bucket and key in the x-amz-copy-source header."""
+    """Return the bucket and key in the x-amz-copy-source header. As in S3, `+` is a space, and `%2B` a plus sign."""
     path, has_query, query = request.headers["x-amz-copy-source"].partition("?")
     if has_query:
         name, _, version_id = query.partition("=")
         check_version_id(version_id if name == "versionId" else query)
-    bucket, _, key = decoded(path).removeprefix("/").partition("/")
+    bucket, _, key = decoded(path.replace("+", " ")).removeprefix("/").partition("/")
     if not key:
         raise S3Error("InvalidArgument", "x-amz-copy-source must have the form BUCKET/KEY.")
     if bucket.startswith("arn:"):

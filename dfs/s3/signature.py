@@ -17,7 +17,7 @@ from typing import Final
 from urllib.parse import quote, unquote_to_bytes
 
 from dfs.s3.errors import S3Error
-from dfs.s3.request import S3Request
+from dfs.s3.request import SUBRESOURCES, S3Request
 
 ALGORITHM: Final = "AWS4-HMAC-SHA256"
 UNSIGNED_PAYLOAD: Final = "UNSIGNED-PAYLOAD"
@@ -30,10 +30,6 @@ _SECONDS: Final = re.compile(r"[0-9]{1,12}")
 _UNRESERVED: Final = re.compile(r"[A-Za-z0-9_.~-]*")
 _PLAIN_PATH: Final = re.compile(r"[A-Za-z0-9_.~/-]*")
 _SPACES: Final = re.compile(r"[ \t]+")
-_V2_UNSIGNED: Final = frozenset(  # listing parameters, which version 2 leaves out of the signature
-    {"prefix", "delimiter", "marker", "max-keys", "encoding-type", "continuation-token", "start-after", "fetch-owner"}
-    | {"key-marker", "version-id-marker", "upload-id-marker", "max-uploads", "max-parts", "part-number-marker"}
-)
 _EMPTY_SHA256: Final = hashlib.sha256().hexdigest()
 
 
@@ -161,7 +157,7 @@ def _from_v2_query(request: S3Request, now_s: float) -> Signature:
     resources = [
         f"{name}={text}" if text else name
         for name, text in sorted(request.query.items())
-        if name not in _V2_UNSIGNED and name != "list-type" and not name.lower().startswith("x-amz-")
+        if name in SUBRESOURCES or name.startswith("response-")
     ]
     path = request.raw_path if request.key or not request.bucket else request.raw_path.rstrip("/") + "/"
     lines = (

@@ -298,12 +298,16 @@ def test_an_interrupted_put_keeps_the_old_object(gateway, credentials, s3, bucke
         ("PUT", "/directory", "PathConflict"),
         ("PUT", "/link/new", "PathConflict"),
         ("GET", "/link/secret", "NoSuchKey"),
-        ("PUT", "/file?tagging", "NotImplemented"),
-        ("PUT", "/file?acl", "NotImplemented"),
-        ("DELETE", "/file?tagging", "NotImplemented"),
+        ("PUT", "/file?tagging", "MalformedXML"),
+        ("PUT", "/file?acl", "MalformedXML"),
+        ("PUT", "/file?retention", "NotImplemented"),
+        ("PUT", "/file?subresource-of-the-future", "NotImplemented"),
+        ("PUT", "/file?uploadId=1", "InvalidArgument"),
+        ("DELETE", "/file?tagging", ""),
+        ("DELETE", "/file?acl", "NotImplemented"),
         ("DELETE", "/file?versionId=abc", "InvalidArgument"),
-        ("DELETE", "?policy", "NotImplemented"),
-        ("PUT", "?versioning", "NotImplemented"),
+        ("DELETE", "?policy", ""),
+        ("PUT", "?policy", "NotImplemented"),
         ("POST", "?delete", "MalformedXML"),
     ],
 )
@@ -315,6 +319,59 @@ def test_a_bad_name_or_an_unknown_operation_changes_nothing(gateway, credentials
     before = list(client.walk("/s3"))
     assert gateway.send_signed(credentials, method, f"/{bucket}{target}", b"<Delete>")[1] == code
     assert list(client.walk("/s3")) == before
+
+
+def test_a_plus_in_the_copy_source_is_a_space(gateway, credentials, s3, bucket):
+    for key in ("a b", "a+b"):
+        s3.put_object(Bucket=bucket, Key=key, Body=key.encode())
+    for source, content in (("a+b", b"a b"), ("a%2Bb", b"a+b"), ("a%20b", b"a b")):
+        gateway.send_signed(credentials, "PUT", f"/{bucket}/copy", b"", {"x-amz-copy-source": f"{bucket}/{source}"})
+        assert read(s3, bucket, "copy") == content
+
+
+def test_only_the_checksum_of_an_empty_body_is_ignored_in_a_url(gateway, credentials, s3, bucket):
+    def put(query="", **headers):
+        return gateway.send_signed(credentials, "PUT", f"/{bucket}/k{query}", b"data", headers)[1]
+
+    assert put("?x-amz-checksum-crc32=AAAAAQ%3D%3D") == put(**{"x-amz-checksum-crc32": "AAAAAA=="}) == "BadDigest"
+    assert put("?x-amz-checksum-crc32=AAAAAA%3D%3D&x-amz-sdk-checksum-algorithm=CRC32") == ""
+    assert read(s3, bucket, "k") == b"data"
+
+
+def test_configurations_stay_in_their_initial_state(s3, bucket):
+    target = {"Bucket": bucket, "Key": "k"}
+    s3.put_object(**target, Body=b"data", ExpectedBucketOwner="123456789012")
+    assert error_code(s3.get_bucket_policy, Bucket=bucket) == "NoSuchBucketPolicy"
+    assert error_code(s3.get_bucket_tagging, Bucket=bucket) == "NoSuchTagSet"
+    assert error_code(s3.get_bucket_tagging, Bucket="no-such-bucket") == "NoSuchBucket"
+    assert error_code(s3.put_object_acl, Bucket=bucket, Key="missing", ACL="private") == "NoSuchKey"
+    acl = {name: s3.get_object_acl(**target)[name] for name in ("Owner", "Grants")}
+    assert acl["Grants"] == [{"Grantee": {**acl["Owner"], "Type": "CanonicalUser"}, "Permission": "FULL_CONTROL"}]
+    s3.put_object_acl(**target, AccessControlPolicy=acl)
+    s3.put_object_acl(**target, ACL="private")
+    s3.put_object_tagging(**target, Tagging={"TagSet": []})
+    s3.put_bucket_versioning(Bucket=bucket, VersioningConfiguration={"Status": "Suspended"})
+    acl["Grants"].append({"Grantee": {"Type": "Group", "URI": "AllUsers"}, "Permission": "FULL_CONTROL"})
+    assert {
+        error_code(s3.put_object_acl, **target, AccessControlPolicy=acl),
+        error_code(s3.put_bucket_acl, Bucket=bucket, ACL="public-read"),
+        error_code(s3.put_object_tagging, **target, Tagging={"TagSet": [{"Key": "a", "Value": "b"}]}),
+        error_code(s3.put_bucket_versioning, Bucket=bucket, VersioningConfiguration={"Status": "Enabled"}),
+    } == {"NotImplemented"}
+    assert read(s3, bucket, "k") == b"data"
+
+
+def test_object_attributes_list_the_parts_in_pages(s3, bucket):
+    upload = upload_parts(s3, bucket, "k", [DATA[: 5 * MIB], b"end"], ChecksumAlgorithm="CRC32")
+    done = s3.complete_multipart_upload(**upload)
+    wanted = {"Bucket": bucket, "Key": "k", "ObjectAttributes": ["ETag", "Checksum", "ObjectParts", "ObjectSize"]}
+    first, second = (s3.get_object_attributes(**wanted, MaxParts=1, PartNumberMarker=marker) for marker in (0, 1))
+    assert (f'"{first["ETag"]}"', first["ObjectSize"]) == (done["ETag"], 5 * MIB + 3)
+    assert done["ChecksumCRC32"].startswith(first["Checksum"]["ChecksumCRC32"])
+    assert [(page["ObjectParts"]["Parts"], page["ObjectParts"]["IsTruncated"]) for page in (first, second)] == [
+        ([{"PartNumber": 1, "Size": 5 * MIB}], True),
+        ([{"PartNumber": 2, "Size": 3}], False),
+    ]
 
 
 def test_bad_credentials_are_refused(gateway, credentials, bucket):

@@ -22,13 +22,6 @@ KNOWN_FAILURES = (
         "s3 put upgrade offer",
         r"expected \d+, found 0$|400 |the connection broke",
     ),
-    KnownFailure(
-        "a presigned S3 put is refused if its URL has the checksum of an empty body",
-        "s3 put presigned with checksum",
-        "400 BadDigest",
-    ),
-    KnownFailure("an S3 copy does not read + in its source as a space", "s3 copy plus", "404 NoSuchKey"),
-    KnownFailure("an S3 listing with an unknown query parameter is refused", "s3 list with metadata", "501 "),
     KnownFailure("an S3 listing misses appended records", "s3 list size", r"listed with \d+ bytes"),
     KnownFailure(
         "a multipart upload by a key without the write right stays after its completion",

@@ -1,0 +1,134 @@
+"""The configurations of buckets and objects that dfs does not store: ACLs, policies, tags, versioning and the like.
+
+Each is always in S3's initial state. A request that reads that state, or asks for it, gets the same answer as from S3.
+A request for any other state is refused with 501.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import Final
+from xml.etree.ElementTree import Element
+
+from dfs.http.messages import Response
+from dfs.s3.buckets import require_bucket
+from dfs.s3.context import Context
+from dfs.s3.documents import DOCUMENT_SIZE_MAX, document, element, fields, parse_document
+from dfs.s3.errors import S3Error, not_implemented
+from dfs.s3.reads import no_such_key
+
+_ABSENT: Final = {  # subresource: the error code for a bucket without this configuration
+    "cors": "NoSuchCORSConfiguration",
+    "encryption": "ServerSideEncryptionConfigurationNotFoundError",
+    "lifecycle": "NoSuchLifecycleConfiguration",
+    "object-lock": "ObjectLockConfigurationNotFoundError",
+    "ownershipControls": "OwnershipControlsNotFoundError",
+    "policy": "NoSuchBucketPolicy",
+    "publicAccessBlock": "NoSuchPublicAccessBlockConfiguration",
+    "replication": "ReplicationConfigurationNotFoundError",
+    "tagging": "NoSuchTagSet",
+    "website": "NoSuchWebsiteConfiguration",
+}
+_INITIAL: Final = {  # subresource: the root element and the content of the initial document
+    "accelerate": ("AccelerateConfiguration", ""),
+    "logging": ("BucketLoggingStatus", ""),
+    "notification": ("NotificationConfiguration", ""),
+    "policyStatus": ("PolicyStatus", fields(IsPublic=False)),
+    "requestPayment": ("RequestPaymentConfiguration", fields(Payer="BucketOwner")),
+}
+_COLLECTIONS: Final = {  # subresource: the root element of a list of configurations that have IDs
+    "analytics": "ListBucketAnalyticsConfigurationResult",
+    "intelligent-tiering": "ListBucketIntelligentTieringConfigurationsOutput",
+    "inventory": "ListInventoryConfigurationsResult",
+    "metrics": "ListMetricsConfigurationsResult",
+}
+_WRITABLE: Final[dict[str, tuple[str, Collection[tuple[str, str]]]]] = {
+    # subresource: the root element, and the (name, text) of the children that ask for nothing new
+    "accelerate": ("AccelerateConfiguration", {("Status", "Suspended")}),
+    "logging": ("BucketLoggingStatus", ()),
+    "notification": ("NotificationConfiguration", ()),
+    "requestPayment": ("RequestPaymentConfiguration", {("Payer", "BucketOwner")}),
+    "tagging": ("Tagging", {("TagSet", "")}),
+    "versioning": ("VersioningConfiguration", {("Status", "Suspended"), ("MfaDelete", "Disabled")}),
+}
+READABLE: Final = frozenset({*_ABSENT, *_INITIAL, *_COLLECTIONS})
+WRITABLE: Final = frozenset(_WRITABLE)
+DELETABLE: Final = frozenset(_ABSENT) - {"object-lock"}
+_GRANTEE: Final = '<Grantee xmlns:xsi="http://www.w3.org/2001/XMLSchema-instance" xsi:type="CanonicalUser">'
+
+
+def get_bucket_configuration(context: Context) -> Response:
+    require_bucket(context)
+    name = _subresource(context, READABLE)
+    if name in _INITIAL:
+        return document(*_INITIAL[name])
+    if name in _COLLECTIONS and "id" not in context.request.query:
+        return document(_COLLECTIONS[name], fields(IsTruncated=False))
+    raise S3Error(_ABSENT.get(name, "NoSuchConfiguration"), f"The bucket has no {name} configuration.")
+
+
+def put_configuration(context: Context) -> Response:
+    _require_target(context)
+    name = _subresource(context, WRITABLE)
+    root, initial = _WRITABLE[name]
+    for child in parse_document(context.payload.read(DOCUMENT_SIZE_MAX), root):
+        if len(child) or (child.tag, (child.text or "").strip()) not in initial:
+            raise not_implemented(f"the subresource {name!r}")
+    return Response()
+
+
+def delete_configuration(context: Context) -> Response:
+    _require_target(context)
+    return Response(204)
+
+
+def get_object_tagging(context: Context) -> Response:
+    _require_target(context)
+    return document("Tagging", element("TagSet", ""))
+
+
+def get_object_lock(context: Context) -> Response:
+    """Answer GetObjectRetention and GetObjectLegalHold."""
+    require_bucket(context)
+    raise S3Error("InvalidRequest", "Bucket is missing Object Lock Configuration.")  # clients match S3's wording
+
+
+def get_acl(context: Context) -> Response:
+    """Report the canned ACL `private`, with the access key of the request as the owner."""
+    _require_target(context)
+    grantee = context.owner("Grantee").replace("<Grantee>", _GRANTEE, 1)
+    grant = element("Grant", grantee + fields(Permission="FULL_CONTROL"))
+    return document("AccessControlPolicy", context.owner(), element("AccessControlList", grant))
+
+
+def put_acl(context: Context) -> Response:
+    """Accept an ACL that grants full control to the owner only. `select_operation` has checked the ACL headers."""
+    _require_target(context)
+    content = context.payload.read(DOCUMENT_SIZE_MAX)
+    if (content or not context.request.headers.get("x-amz-acl")) and not _is_private(
+        parse_document(content, "AccessControlPolicy")
+    ):
+        raise not_implemented("ACLs other than private")
+    return Response()
+
+
+def _is_private(policy: Element) -> bool:
+    owner, grants = policy.findtext("Owner/ID", ""), policy.findall("AccessControlList/Grant")
+    return bool(grants) and all(
+        grant.findtext("Permission") == "FULL_CONTROL"
+        and grant.findtext("Grantee/ID", "") == owner
+        and not (grant.findtext("Grantee/URI") or grant.findtext("Grantee/EmailAddress"))
+        for grant in grants
+    )
+
+
+def _subresource(context: Context, names: frozenset[str]) -> str:
+    return min(names.intersection(context.request.query))
+
+
+def _require_target(context: Context) -> None:
+    if context.request.key:
+        with no_such_key(context):
+            context.bucket.stat(context.request.key)
+    else:
+        require_bucket(context)

@@ -1,0 +1,108 @@
+"""Detection of virtual-hosted-style requests (`BUCKET.HOST/KEY`), which the gateway refuses.
+
+Read as path-style, such a request would name another bucket. Nothing in the request marks its style, so the gateway
+decides from its own names, from the names of the buckets, and from what the request asks for.
+"""
+
+from __future__ import annotations
+
+import re
+import time
+from collections.abc import Callable, Iterable
+from functools import lru_cache
+from typing import Final
+
+from dfs import paths
+from dfs.client import DfsClient
+from dfs.errors import LinkLoop, NotADirectory, NotFound
+from dfs.net.parts import Kind
+from dfs.s3.errors import S3Error
+from dfs.s3.request import S3Request, is_dns_compatible
+
+CACHE_S: Final = 5  # how long the gateway remembers whether a bucket with the name of a host exists
+CACHE_SIZE: Final = 256
+LABELS_MAX: Final = 8  # of a bucket name in a host name; each costs a lookup
+_IPV4: Final = re.compile(r"[0-9]+(\.[0-9]+){3}")
+_BUCKET_PARAMETERS: Final = ("list-type", "delimiter", "marker", "max-keys", "encoding-type", "location", "uploads")
+_OBJECT_PARAMETERS: Final = ("uploadId", "partNumber")
+
+
+class VirtualHosts:
+    """The check of the Host header. `node` holds the cluster secret, because an access key may not see the bucket."""
+
+    def __init__(self, node: DfsClient, root: str, server_names: Iterable[str]) -> None:
+        self._node, self._root = node, root
+        self._server_names = frozenset(map(host_name, server_names))
+        self._cached = lru_cache(CACHE_SIZE)(self._is_bucket)
+
+    def check(self, request: S3Request) -> None:
+        """Raise `S3Error` if an authenticated request is virtual-hosted."""
+        period = int(time.monotonic()) // CACHE_S
+        if bucket := bucket_in_host(request, self._server_names, lambda name: self._cached(name, period)):
+            raise virtual_hosted(
+                f"the host name begins with the bucket name {bucket!r}",
+                " If this host name is the gateway's own, start the gateway with --server-name.",
+            )
+
+    def _is_bucket(self, name: str, _period: int) -> bool:
+        try:
+            return self._node.lstat(paths.join(self._root, name)).kind is Kind.DIRECTORY
+        except (NotFound, NotADirectory, LinkLoop):
+            return False
+
+
+def bucket_in_host(request: S3Request, server_names: frozenset[str], is_bucket: Callable[[str], bool]) -> str:
+    """Return the bucket that the Host header names, or "" for a path-style request.
+
+    A name below an IP address or a server name is always virtual. Any other is virtual if it begins with the name of a
+    bucket. Two cases of this are more likely a coincidence and count as path-style: the rest has two labels, as in
+    `backup.example.com`, or the path names the same bucket.
+    """
+    host = host_name(request.headers.get("host", ""))
+    if host in server_names or not _has_labels(host):
+        return ""
+    labels = host.split(".", LABELS_MAX)
+    splits = [(".".join(labels[:count]), ".".join(labels[count:])) for count in range(1, len(labels))]
+    for bucket, rest in splits:
+        if rest in server_names or _IPV4.fullmatch(rest):
+            return bucket
+    if host.startswith(f"{request.bucket}."):
+        return ""
+    for bucket, rest in splits:
+        if rest.count(".") != 1 and is_dns_compatible(bucket) and is_bucket(bucket):
+            return bucket
+        if rest.count(".") == 1:  # the next split would leave only a top-level domain
+            break
+    return ""
+
+
+def check_path(request: S3Request) -> None:
+    """Refuse a request to a DNS name whose path lacks the bucket or the key that its operation needs."""
+    if request.key or not _has_labels(host_name(request.headers.get("host", ""))):
+        return
+    if not request.bucket:
+        if request.method != "GET" or any(name in request.query for name in _BUCKET_PARAMETERS):
+            raise virtual_hosted("the path has no bucket")
+    elif (
+        any(name in request.query for name in _OBJECT_PARAMETERS)
+        or "x-amz-copy-source" in request.headers
+        or (request.method == "POST" and "uploads" in request.query)
+    ):
+        raise virtual_hosted("the path has no key")
+
+
+def virtual_hosted(evidence: str, advice: str = "") -> S3Error:
+    return S3Error(
+        "NotImplemented",
+        f"dfs does not implement virtual-hosted-style requests, and {evidence}. Configure the client to use path-style "
+        f"addresses (http://HOST/BUCKET/KEY).{advice}",
+    )
+
+
+def host_name(authority: str) -> str:
+    """Return the host of HOST[:PORT] in its canonical form, or "[" for any IPv6 address."""
+    return "[" if authority.startswith("[") else authority.partition(":")[0].lower().removesuffix(".")
+
+
+def _has_labels(host: str) -> bool:
+    return "." in host and not _IPV4.fullmatch(host)

@@ -1,0 +1,50 @@
+"""Virtual-hosted-style requests are refused, and path-style requests to a DNS name are not."""
+
+import pytest
+
+from dfs.http.messages import Request
+from dfs.s3.errors import S3Error
+from dfs.s3.operations import select_operation
+from dfs.s3.request import parse_request
+from dfs.s3.virtual_hosts import bucket_in_host
+
+BUCKETS = {"s3", "photos", "backup", "my.photos", "storage", "storage.example"}
+
+
+def request_to(host, target="/backup/x", method="PUT"):
+    path, _, query = target.partition("?")
+    return parse_request(Request(method, path, query, {"host": host}, iter(())))
+
+
+@pytest.mark.parametrize(
+    ("host", "server_names", "bucket"),
+    [
+        ("127.0.0.1:9000", (), ""),
+        ("[::ffff:127.0.0.1]:9000", (), ""),
+        ("photos:9000", (), ""),
+        ("s3.example.com", (), ""),
+        ("s3.eu.example.com", (), ""),
+        ("storage.example.com", (), ""),
+        ("backup.eu.example.com", (), ""),
+        ("files.eu.example.com", (), ""),
+        ("storage.eu.example.com", ("storage.eu.example.com",), ""),
+        ("photos.127.0.0.1:9000", (), "photos"),
+        ("photos.localhost:9000", (), "photos"),
+        ("Photos.S3.example.com.", (), "photos"),
+        ("my.photos.s3.example.com", (), "my.photos"),
+        ("photos.dfs.internal", ("dfs.internal",), "photos"),
+        ("missing.s3.example.com", ("s3.example.com",), "missing"),
+        ("backup.s3.example.com", ("s3.example.com",), "backup"),
+    ],
+)
+def test_the_bucket_in_a_host_name_is_found(host, server_names, bucket):
+    assert bucket_in_host(request_to(host), frozenset(server_names), BUCKETS.__contains__) == bucket
+
+
+@pytest.mark.parametrize(
+    ("method", "target"),
+    [("GET", "/?list-type=2"), ("GET", "/?delimiter=/"), ("PUT", "/"), ("POST", "/?delete"), ("POST", "/k?uploads")],
+)
+def test_a_path_without_its_bucket_gets_an_error_that_names_the_cause(method, target):
+    with pytest.raises(S3Error, match="virtual-hosted"):
+        select_operation(request_to("photos.example.com", target, method))
