@@ -3,6 +3,7 @@
 Importing this package registers them. Modules that use many of them write `from dfs.net import messages as m`.
 """
 
+from dfs.net.messages.audit import *
 from dfs.net.messages.backups import *
 from dfs.net.messages.base import *
 from dfs.net.messages.batches import *

@@ -41,6 +41,7 @@ RANGES = {
     0x07: "Added at feature level 3",
     0x08: "In the replicated log only; rejected at every port",
     0x0A: "Added at feature level 4",
+    0x0B: "Added at feature level 4: gateways and access keys",
 }
 
 
