@@ -128,6 +128,7 @@ class AccessControl:
             self.gate.close(invalid.__contains__)
         self.feeds.drop_idle()
         self._audit.flush_denials()
+        self._limits.log_early_expiries()
 
     async def sweep_forever(self) -> None:
         while True:
@@ -166,7 +167,7 @@ class AccessControl:
             self._in_progress[key.key_id] -= 1
             if not self._in_progress[key.key_id]:
                 del self._in_progress[key.key_id]
-            self._limits.record(key, request, reply)
+            self._limits.record(key, reply)
             reply = self._audited(request, context, reply)
             return self._grants.restrict(caller, redacted(key, reply), key.expires_ms)
 

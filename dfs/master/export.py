@@ -28,6 +28,7 @@ from dfs.master.state import extents, inodes
 from dfs.master.state.backups import Backups, KeptCopies
 from dfs.master.state.checkpoint import INCREMENTAL_COPY_NAME, PIECE_SIZE, read_piece
 from dfs.master.state.extent_pages import PageRow, PageRows
+from dfs.master.state.key_trash import TrashCharge, TrashExcess
 from dfs.master.state.views import Extent
 from dfs.net.messages import KeyRecord
 from dfs.paths import SNAPSHOTS, join
@@ -127,6 +128,8 @@ _TABLES: dict[str, tuple[type[Any], type[msgspec.Struct]]] = {
     "fenced": (rows.FencedRows, rows.FencedRow),
     "retained": (rows.RetainedRows, rows.RetainedRow),
     "key": (rows.KeyRows, KeyRecord),
+    "trash_charge": (rows.TrashChargeRows, TrashCharge),
+    "trash_excess": (rows.TrashExcessRows, TrashExcess),
     "unlinked": (rows.UnlinkedRows, rows.UnlinkedRow),
     "inodes": (rows.IndexRows, rows.IndexRow),
     "progress": (rows.Progress, rows.ProgressRow),

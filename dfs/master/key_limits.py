@@ -1,6 +1,6 @@
 """The per-key limits that the leader tracks in memory. A new leader starts counting from zero.
 
-The limits on sessions, locks and files open for append are part of the replicated state instead.
+The limits on sessions, locks, trash and files open for append are part of the replicated state instead.
 """
 
 from __future__ import annotations
@@ -12,24 +12,24 @@ from typing import Final
 from dfs.clock import Clock
 from dfs.errors import LimitExceeded, Overloaded, QuotaExceeded
 from dfs.ids import ChunkHandle, allocated_ms
+from dfs.log import get_logger
 from dfs.master.chunk_locator import KEEP_WITHIN_S
 from dfs.master.healing.garbage import Unclaimed
 from dfs.master.raft_state import MasterState
+from dfs.master.state.key_trash import EarlyExpiry
 from dfs.master.state.keys import KEY_SHARE
-from dfs.master.state.nodes import count_nodes
-from dfs.master.state.parts import NODES_MAX
 from dfs.master.state.sessions import WRITERS_MAX
 from dfs.master.state.tails import APPENDERS_MAX
 from dfs.net import messages as m
 
 KEY_PUTS_MAX: Final = WRITERS_MAX // KEY_SHARE  # uploads that last long enough to need keepalives
 KEY_APPENDERS_MAX: Final = APPENDERS_MAX // KEY_SHARE
-KEY_TRASH_FILES_MAX: Final = NODES_MAX // KEY_SHARE
 KEY_ALLOCATIONS_MAX: Final = 4 * m.COMMIT_CHUNKS_MAX  # uncommitted chunks of a key that has a space quota
 UNCOMMITTED_QUOTAS: Final = 2  # uncommitted data may take this multiple of the quota, so that a put can be retried
 RECHECKED_MAX: Final = 4 * m.ALLOCATE_COUNT_MAX  # uncommitted chunks examined per allocation
-TRASH_SKIPPED_MAX: Final = 20_000  # trash entries of others that are examined between two deletes of a key
 UNUSED_AFTER_MS: Final = 600_000  # a chunk that no server has reported by then was not written; its token has expired
+
+log = get_logger(__name__)
 
 
 @dataclass(slots=True)
@@ -40,18 +40,15 @@ class _Usage:
     appended: set[int] = field(default_factory=set)  # inodes of the files that the key opened for record append
     uncommitted: deque[tuple[ChunkHandle, int]] = field(default_factory=deque)  # with the stored size last seen
     uncommitted_size: int = 0
-    trash: deque[tuple[int, int, int]] = field(default_factory=deque)  # trash ID, files, bytes
-    trash_files: int = 0
-    trash_size: int = 0
-    next_trash_id: int = 0  # the first entry that has not been examined
 
 
 class KeyLimits:
-    """Counts each key's uploads, appenders and trash. Call `reset` when leadership begins or ends."""
+    """Counts each key's uploads and appenders. Call `reset` when leadership begins or ends."""
 
     def __init__(self, state: MasterState, unclaimed: Unclaimed, clock: Clock) -> None:
         self._state, self._unclaimed, self._clock = state, unclaimed, clock
         self._usage: defaultdict[bytes, _Usage] = defaultdict(_Usage)
+        self._expired: dict[bytes, EarlyExpiry] = {}  # not logged yet, by key ID
 
     def reset(self) -> None:
         self._usage.clear()
@@ -68,36 +65,26 @@ class KeyLimits:
             case m.OpenTail():
                 self._check_appenders(key)
 
-    def record(self, key: m.KeyRecord, request: m.Message, reply: m.Message) -> None:
+    def record(self, key: m.KeyRecord, reply: m.Message) -> None:
         """Count what a successful request has used."""
         match reply:
             case m.AllocateReply() if self._state.subtree(key.root).space_quota():
                 self._usage[key.key_id].uncommitted.extend((chunk.handle, 0) for chunk in reply.chunks)
             case m.OpenTailReply():
                 self._usage[key.key_id].appended.add(reply.inode)
-        if isinstance(request, m.Delete | m.DeleteMany) and not request.skip_trash:
-            self._count_trash(key)
 
-    def is_trash_full(self, key: m.KeyRecord) -> bool:
-        """Whether the key's directory has too many entries in the trash, or more bytes than its space quota."""
-        usage, trash = self._usage[key.key_id], self._state.parts.trash
-        if not usage.next_trash_id or trash.next_id - usage.next_trash_id > TRASH_SKIPPED_MAX:
-            usage.next_trash_id = trash.next_id  # the key's own entries were counted when their request was answered
-        while usage.trash and trash.get(usage.trash[0][0]) is None:
-            _, files, size = usage.trash.popleft()
-            usage.trash_files -= files
-            usage.trash_size -= size
-        quota = self._state.subtree(key.root).space_quota()
-        return usage.trash_files >= KEY_TRASH_FILES_MAX or 0 < quota <= usage.trash_size
+    def record_early_expiry(self, expired: EarlyExpiry) -> None:
+        if (earlier := self._expired.get(expired.key_id)) is not None:
+            count, size = earlier.entry_count + expired.entry_count, earlier.size + expired.size
+            expired = expired._replace(entry_count=count, size=size)
+        self._expired[expired.key_id] = expired
 
-    def _count_trash(self, key: m.KeyRecord) -> None:
-        usage, trash, subtree = self._usage[key.key_id], self._state.parts.trash, self._state.subtree(key.root)
-        for trash_id in range(usage.next_trash_id or trash.next_id, trash.next_id):
-            if (entry := trash.get(trash_id)) is not None and subtree.has_trash_entry(trash_id):
-                usage.trash.append((trash_id, count_nodes(entry.node), entry.node.size))
-                usage.trash_files += count_nodes(entry.node)
-                usage.trash_size += entry.node.size
-        usage.next_trash_id = trash.next_id
+    def log_early_expiries(self) -> None:
+        """Log one line for each key whose trash entries have expired early since the last call."""
+        while self._expired:
+            key_id, (_, entries, size, last_id, last_path) = self._expired.popitem()
+            name = key.name if (key := self._state.keys.get(key_id)) is not None else key_id.hex()
+            log.info("trash_expired_early", key=name, entries=entries, size=size, last_id=last_id, last_path=last_path)
 
     def _keep_put(self, key: m.KeyRecord, writer: int | None) -> None:
         if writer is None:

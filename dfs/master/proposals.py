@@ -70,9 +70,7 @@ class ProposalQueue:
         self._sealing: set[asyncio.Task[None]] = set()
         self._pending_sizes: Counter[bytes] = Counter()  # by access key ID
 
-    def wait(
-        self, command: Mutation, deadline: Deadline, caller: Caller, *, is_trash_full: bool = False
-    ) -> DirectFuture:
+    def wait(self, command: Mutation, deadline: Deadline, caller: Caller) -> DirectFuture:
         """Submit `command`, and return a future for the state machine's reply."""
         change = Pending(command, deadline, caller, self._meter.begin(type(command).__name__), self._ended)
         try:
@@ -86,7 +84,7 @@ class ProposalQueue:
                 deadline.check("submitting the request to the masters")
             change.deadline_s = min(deadline.at_s, now_s + PROPOSE_TIMEOUT_S)
             if not caller.is_node:
-                change.entry = as_caller(caller, command, is_trash_full=is_trash_full)
+                change.entry = as_caller(caller, command)
                 self._count_pending(change)
             if self._sets_mtime_of_open_tail(command, caller):
                 self._seal_soon(change)

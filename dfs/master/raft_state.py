@@ -47,6 +47,7 @@ from dfs.feature_level import (
     LEVEL_INLINE,
     LEVEL_INODES,
     LEVEL_KEPT_COPIES,
+    LEVEL_KEY_LIMITS,
     LEVEL_KEYS,
     LEVEL_LOCK_RETENTION,
     LEVEL_LOCKS,
@@ -101,6 +102,7 @@ from dfs.master.state.inline import InlineTable
 from dfs.master.state.inodes import RETIRED
 from dfs.master.state.invariants import check_invariants
 from dfs.master.state.key_attributes import drop_privileges
+from dfs.master.state.key_trash import EarlyExpiry
 from dfs.master.state.keys import KeyTable
 from dfs.master.state.level1_errors import stored_text
 from dfs.master.state.nodes import Directory, File, Node
@@ -270,6 +272,7 @@ class MasterState:
         self.on_change: Callable[[m.Message | None], None] | None = None
         # Called with the session that made changes (empty if none did) and the changes, as in `FollowChangesReply`.
         self.on_inode_change: Callable[[bytes, list[tuple[int, str, int]]], None] | None = None
+        self.on_early_expiry: Callable[[EarlyExpiry], None] | None = None
         self.fault: str | None = None  # traceback of the last unexpected exception in a handler; the daemon logs it
 
     @property
@@ -358,7 +361,8 @@ class MasterState:
             reply = apply(command, handler) if origin is None else self._apply_as_key(origin, command, handler)
             if parts.namespace.changes:
                 self._report_changes(command.call.session if isinstance(command, m.Mutation) else b"")
-            parts.step()
+            if (expired := parts.step()) is not None and self.on_early_expiry is not None:
+                self.on_early_expiry(expired)
             if parts.namespace.changes:
                 self._report_changes(b"")
         except errors.DfsError as error:
@@ -394,7 +398,11 @@ class MasterState:
                     f"access key {key.name!r} has reached its limit of trash; delete permanently (--skip-trash), or "
                     "ask the administrator to empty the trash"
                 )
-            return drop_privileges(parts, key, found, handler(parts, found))
+            first_id = parts.trash.next_id
+            reply = drop_privileges(parts, key, found, handler(parts, found))
+            if parts.trash.next_id > first_id and parts.level >= LEVEL_KEY_LIMITS:
+                parts.trash.charge(key.key_id, first_id, self.subtree(key.root).space_quota())
+            return reply
 
         if isinstance(command, m.Mutation):
             return self._apply_once(command, restricted, key)

@@ -57,6 +57,7 @@ from dfs.master.released_readers import ReleasedReaders
 from dfs.master.reports import Reports
 from dfs.master.schedules import ScheduleTask
 from dfs.master.state.attributes import without_attributes, without_nanoseconds
+from dfs.master.state.key_trash import EarlyExpiry
 from dfs.master.state.views import RegisteredServer
 from dfs.master.state_summary import summarize_state
 from dfs.master.statistics import Statistics
@@ -134,6 +135,7 @@ class MasterService:
         self._reads = self._make_reads()
         self._handlers = self._make_handlers(MasterAdmin(replicated, leadership))
         self._key_limits = KeyLimits(state, reports.unclaimed, clock)
+        state.on_early_expiry = self._record_early_expiry
         self.access_control = AccessControl(
             state,
             leadership,
@@ -250,6 +252,10 @@ class MasterService:
         if self.access_control.feeds:
             self.access_control.feeds.record_inodes(session, changes)
 
+    def _record_early_expiry(self, expired: EarlyExpiry) -> None:
+        if self.leadership.is_leader:
+            self._key_limits.record_early_expiry(expired)
+
     def on_leadership(self, is_leader: bool) -> None:
         """Reset the soft state about chunk servers and writers when this master gains or loses leadership."""
         log.info("leadership_gained" if is_leader else "leadership_lost", term=self.leadership.status().term)
@@ -355,11 +361,8 @@ class MasterService:
             message = msgspec.structs.replace(message, seen=None)  # an older master stops at an unknown field
         if isinstance(message, m.LockFile):
             message = self._lock_queues.with_turn(message, context.caller)
-        is_trash_full = False
-        if context.caller.key_id and isinstance(message, m.Delete | m.DeleteMany) and not message.skip_trash:
-            is_trash_full = self._key_limits.is_trash_full(self._key_of(context))
         message = self.inline.with_handles(message)
-        return self._proposals.wait(message, context.deadline, context.caller, is_trash_full=is_trash_full)
+        return self._proposals.wait(message, context.deadline, context.caller)
 
     async def _propose_by_level(self, message: m.Mutation, context: RequestContext) -> m.Message:
         """Propose after a read barrier, because a new leader may not have applied a feature level increase yet."""

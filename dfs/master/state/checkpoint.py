@@ -30,6 +30,7 @@ from dfs.master.state.commands import UPGRADE, refuse_unknown
 from dfs.master.state.extent_pages import PageRows
 from dfs.master.state.index_build import IndexBuild
 from dfs.master.state.inline import on_servers
+from dfs.master.state.key_trash import TrashCharge, TrashExcess
 from dfs.master.state.lineage import Lineage
 from dfs.master.state.nodes import NANOSECONDS, Directory, File, Node, account, time_us
 from dfs.master.state.parts import StateParts
@@ -115,6 +116,8 @@ def dump(parts: StateParts) -> Iterator[bytes]:
         (dumped.FencedRows, ((40, dumped.FencedRow(holder)) for holder in parts.locks.fenced())),
         (dumped.RetainedRows, _retained_rows(parts)),
         (dumped.KeyRows, ((160 + len(key.root), key) for key in parts.keys)),
+        (dumped.TrashChargeRows, ((48, charge) for charge in trash.of_keys.rows())),
+        (dumped.TrashExcessRows, ((40, excess) for excess in trash.of_keys.excesses.values())),
         (dumped.IndexRows, ((16 + len(block), dumped.IndexRow(first, block)) for first, block in blocks)),
         (dumped.Progress, _progress_rows(parts)),
         (dumped.PendingRows, _pending_rows(parts)),
@@ -309,6 +312,7 @@ class Loader:
         self.trees = 0
         self.trash_rows: list[dumped.TrashRow] = []
         self.trashed_count = 0
+        self.charged_count = 0  # the `trash_rows` up to the last one that is charged to an access key
         self.trash_node: Node | None = None  # root of the trash entry that is being loaded
         self.snapshot_rows: list[dumped.SnapshotRow] = []
         self.snapshot_nodes: list[Directory] = []
@@ -495,6 +499,17 @@ class Loader:
     def _take_key(self, key: KeyRecord) -> None:
         _require(len(key.key_id) == ID_SIZE and self.parts.keys.get(key.key_id) is None, "invalid access key ID")
         self.parts.keys.put(key)
+
+    def _take_trash_charge(self, charge: TrashCharge) -> None:
+        rows = self.trash_rows
+        while self.charged_count < len(rows) and rows[self.charged_count].trash_id != charge.trash_id:
+            self.charged_count += 1
+        _require(self.charged_count < len(rows), "an access key is charged for an unknown trash entry")
+        self.charged_count += 1
+        self.parts.trash.of_keys.charge(charge)
+
+    def _take_trash_excess(self, excess: TrashExcess) -> None:
+        self.parts.trash.of_keys.excesses[excess.key_id] = excess
 
     def _take_unlinked(self, row: dumped.UnlinkedRow) -> None:
         self.unlinked_rows.append(row)
@@ -725,6 +740,8 @@ _TAKERS: dict[type[dumped.Table], Callable[[Loader, Any], None]] = {  # in check
     dumped.FencedRows: Loader._take_fenced,
     dumped.RetainedRows: Loader._take_retained,
     dumped.KeyRows: Loader._take_key,
+    dumped.TrashChargeRows: Loader._take_trash_charge,
+    dumped.TrashExcessRows: Loader._take_trash_excess,
     dumped.IndexRows: Loader._take_index,
     dumped.Progress: Loader._take_progress,
     dumped.PendingRows: Loader._take_pending,

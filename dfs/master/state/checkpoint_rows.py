@@ -14,6 +14,7 @@ from dfs.ids import ChunkHandle, ServerId, SessionId
 from dfs.master.state.backups import Backups, KeptCopies
 from dfs.master.state.commands import BALANCE_AUTOMATIC, ORPHAN_GRACE_MS
 from dfs.master.state.extent_pages import PageRow, PageRows
+from dfs.master.state.key_trash import TrashCharge, TrashExcess
 from dfs.net.messages import KeyRecord
 
 
@@ -440,6 +441,14 @@ class KeyRows(msgspec.Struct, frozen=True, array_like=True, tag=119):
     rows: list[KeyRecord]  # in the order of their last change; absent before LEVEL_KEYS
 
 
+class TrashChargeRows(msgspec.Struct, frozen=True, array_like=True, tag=170):
+    rows: list[TrashCharge]  # sorted by trash ID; absent before LEVEL_KEY_LIMITS
+
+
+class TrashExcessRows(msgspec.Struct, frozen=True, array_like=True, tag=171):
+    rows: list[TrashExcess]  # in the order in which they are served; absent before LEVEL_KEY_LIMITS
+
+
 class LockRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A `flock` or `fcntl` lock on a byte range."""
 
@@ -509,6 +518,8 @@ Row: TypeAlias = (
     | FencedRow
     | RetainedRow
     | KeyRecord
+    | TrashCharge
+    | TrashExcess
     | UnlinkedRow
     | IndexRow
     | ProgressRow
@@ -544,6 +555,8 @@ Table: TypeAlias = (
     | FencedRows
     | RetainedRows
     | KeyRows
+    | TrashChargeRows
+    | TrashExcessRows
     | InodeNodes
     | UnlinkedRows
     | IndexRows

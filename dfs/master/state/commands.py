@@ -387,7 +387,7 @@ class PinInodes(m.Message, frozen=True, array_like=True):
 class AsKey(m.Message, frozen=True, array_like=True):
     """Apply the log entry `entry` on behalf of an access key, if the key is valid and authorized at that point.
 
-    `is_trash_full` means that the key has reached its limit of trash, which only the leader counts.
+    `is_trash_full` refuses a delete. Only leaders of release format 3 set it, at a key's limit of trash.
     """
 
     key_id: bytes
@@ -397,11 +397,11 @@ class AsKey(m.Message, frozen=True, array_like=True):
     is_trash_full: bool = False
 
 
-def as_caller(caller: Caller, command: m.Message, *, is_trash_full: bool = False) -> m.Message:
+def as_caller(caller: Caller, command: m.Message) -> m.Message:
     """Return what the leader must propose so that `command` is applied with the rights of `caller`."""
     if caller.is_node:
         return command
-    return AsKey(caller.key_id, caller.generation, caller.secret_number, encode_command(0, command), is_trash_full)
+    return AsKey(caller.key_id, caller.generation, caller.secret_number, encode_command(0, command))
 
 
 class Envelope(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):

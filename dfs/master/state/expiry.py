@@ -1,6 +1,7 @@
-"""Free deleted files that were kept in case a mount had them open, once their lease has ended.
+"""Expire deleted files in bounded steps: the excess trash of access keys, and the unlinked list.
 
-Each entry of the unlinked list is first removed from the inode index, and its chunks are then released.
+The unlinked list keeps files in case a mount has them open. Once the lease of an entry has ended, it is first removed
+from the inode index, and its chunks are then released.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ from typing import Final
 from dfs.master.state.detached import detached_name, unlinked_path
 from dfs.master.state.file_walk import entries_after
 from dfs.master.state.inodes import DETACHED
+from dfs.master.state.key_trash import EarlyExpiry
 from dfs.master.state.namespace import Namespace
 from dfs.master.state.nodes import Directory, File, Node, node_below
 from dfs.master.state.trash import ReleaseQueue
@@ -17,6 +19,13 @@ from dfs.master.state.unlinked import Expired
 
 STEP_MAX = 2_000  # index rows removed after each command: a few milliseconds
 _NAME_COST: Final = 10  # resolving a path counts as this many rows
+
+
+def expire_key_trash(namespace: Namespace) -> EarlyExpiry | None:
+    """Expire a bounded number of the oldest trash entries of the next access key that is over its limit."""
+    key_id, due = namespace.trash.of_keys.take_due()
+    last = namespace.trash.get(due[-1]) if due else None
+    return None if last is None else EarlyExpiry(key_id, len(due), namespace.purge(due), due[-1], last.path)
 
 
 def expire_step(namespace: Namespace, released: ReleaseQueue, now_us: int) -> None:

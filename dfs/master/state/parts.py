@@ -18,12 +18,13 @@ from dfs.master.state.backups import Backups, KeptCopies
 from dfs.master.state.chunkmap import FREE_STEP_MAX, ChunkMap
 from dfs.master.state.commands import BALANCE_AUTOMATIC, ORPHAN_GRACE_MS
 from dfs.master.state.detached import is_detached
-from dfs.master.state.expiry import expire_step
+from dfs.master.state.expiry import expire_key_trash, expire_step
 from dfs.master.state.extents import EXTENTS_MAX
 from dfs.master.state.history import History
 from dfs.master.state.holds import HoldTable
 from dfs.master.state.index_build import IndexBuild
 from dfs.master.state.inodes import InodeIndex
+from dfs.master.state.key_trash import EarlyExpiry
 from dfs.master.state.keys import KeyTable
 from dfs.master.state.lineage import Lineage
 from dfs.master.state.locks import LockTable
@@ -231,11 +232,11 @@ class StateParts:
                 "remove them with `dfs snapshot rm`"
             )
 
-    def step(self) -> None:
-        """Do one bounded step of each long-running job.
+    def step(self) -> EarlyExpiry | None:
+        """Do one bounded step of each long-running job, and return the trash entries that expired early, if any.
 
-        The jobs are copy-on-write of large directories, snapshot restore, the inode index build and freeing deleted
-        files.
+        The jobs are copy-on-write of large directories, snapshot restore, the inode index build, the expiry of an
+        access key's excess trash and freeing deleted files.
         """
         if self.sharing.pending_copies:
             self.sharing.step()
@@ -243,12 +244,14 @@ class StateParts:
             self.continue_restore(self.restore)
         if self.index_build is not None and self.index_build.step():
             self.index_build = None
+        expired = expire_key_trash(self.namespace) if self.trash.of_keys.excesses else None
         if self._can_expire:
             expire_step(self.namespace, self.released, self.now_us)
         if self.released:
             self.released.step(self.chunks, self.clock_ms, self.sharing.leave)
         if self.chunks.pages.has_pending:
             self.chunks.pages.step(self.chunks, self.clock_ms)
+        return expired
 
     def continue_restore(self, restore: Restore) -> None:
         """Do one step of a snapshot restore. After the last, drop the quotas of directories that no longer exist."""
@@ -271,7 +274,8 @@ class StateParts:
     @property
     def has_steps(self) -> bool:
         is_busy = self.restore is not None or self.index_build is not None or self.chunks.pages.has_pending
-        return is_busy or self._can_expire or bool(self.released) or self.sharing.is_pending
+        is_freeing = self._can_expire or bool(self.released) or bool(self.trash.of_keys.excesses)
+        return is_busy or is_freeing or self.sharing.is_pending
 
     def release(self, node: Node) -> None:
         """Queue a deleted file or tree to be freed. Its chunks are dereferenced in steps after this command."""

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from bisect import bisect_left, bisect_right
-from collections import Counter
+from bisect import bisect_right
+from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 
 from dfs.master.state import extents
 from dfs.master.state.chunkmap import ChunkMap
 from dfs.master.state.inodes import DETACHED
+from dfs.master.state.key_trash import KeyTrash, TrashCharge, TrashExcess, delete_sorted
 from dfs.master.state.nodes import Directory, EntryTable, File, Node, account, count_nodes
 from dfs.net.parts import Kind, TrashEntry
 
@@ -32,6 +33,7 @@ class Trash:
     def __init__(self) -> None:
         self.next_id = 1
         self.totals = Directory(DETACHED, 0, 0)  # the sum of all entries; has no entries itself
+        self.of_keys = KeyTrash()
         self._ids: list[int] = []
         self._entries: dict[int, Trashed] = {}
         self._by_path: dict[str, list[int]] = {}  # original path -> ascending IDs
@@ -95,20 +97,26 @@ class Trash:
         self._by_path.setdefault(entry.path, []).append(trash_id)
         account((self.totals,), entry.node, 1)
 
-    def remove(self, trash_ids: Sequence[int]) -> list[Trashed]:
-        """Remove and return entries. `trash_ids` must be a contiguous, ascending run of the existing entries.
+    def charge(self, key_id: bytes, first_id: int, size_max: int) -> None:
+        """Charge the entries from `first_id` on to the access key whose command has just added them."""
+        for trash_id in range(first_id, self.next_id):
+            node = self._entries[trash_id].node
+            self.of_keys.charge(TrashCharge(trash_id, key_id, count_nodes(node), node.size))
+        self.of_keys.enforce(TrashExcess(key_id, first_id, size_max))
 
-        Each ID list gets one slice deletion, because a deletion from a million IDs takes 1 ms.
-        """
+    def remove(self, trash_ids: Sequence[int]) -> list[Trashed]:
+        """Remove and return existing entries. `trash_ids` must be ascending."""
         entries = [self._entries.pop(trash_id) for trash_id in trash_ids]
-        if entries:
-            _delete_run(self._ids, trash_ids[0], len(entries))
-        for path, count in Counter([entry.path for entry in entries]).items():
-            _delete_run(self._by_path[path], trash_ids[0], count)
+        by_path: defaultdict[str, list[int]] = defaultdict(list)
+        for trash_id, entry in zip(trash_ids, entries, strict=True):
+            by_path[entry.path].append(trash_id)
+            account((self.totals,), entry.node, -1)
+        for path, ids in by_path.items():
+            delete_sorted(self._by_path[path], ids)
             if not self._by_path[path]:
                 del self._by_path[path]
-        for entry in entries:
-            account((self.totals,), entry.node, -1)
+        delete_sorted(self._ids, trash_ids)
+        self.of_keys.forget(trash_ids)
         return entries
 
     def check_invariants(self) -> None:
@@ -123,12 +131,7 @@ class Trash:
         for trash_id, entry in self.items():
             by_path.setdefault(entry.path, []).append(trash_id)
         assert by_path == self._by_path, f"trash by path is {self._by_path}, should be {by_path}"
-
-
-def _delete_run(ids: list[int], first: int, count: int) -> None:
-    """Delete `count` IDs from a sorted list, starting with the first that is at least `first`."""
-    start = bisect_left(ids, first)
-    del ids[start : start + count]
+        self.of_keys.check_invariants(self._ids)
 
 
 class ReleaseQueue(list[Node]):

@@ -79,6 +79,7 @@ class Actor:
         self.home, self.model = home_of(number), Model()
         self.paths = [f"{self.home}/{name}" for name in NAMES]
         self.crowd_paths = [f"{CROWD}/{self.rng.randrange(300):03}-{number}-{count}" for count in range(2)]
+        self.trashed: set[str] = set()  # every path that it has ever tried to delete
         self.seen: list[str] = []  # paths of all actors, from listings
         self.interleave: Callable[[], None] = lambda: None  # performs another step in the middle of a listing
         self._history, self._previous = history, dict[str, object]()

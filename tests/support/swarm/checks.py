@@ -263,6 +263,8 @@ class _Checker:
                 return self._configuration.has_tight_quota and (
                     one.is_on_mount or (one.is_change and one.name != "delete")
                 )
+            case Error.MISSING if one.name == "undelete":  # a key's oldest entries expire at its limit of trash
+                return self._configuration.has_tight_quota
             case Error.MISSING:
                 fresh_s = 0.0 if one.is_on_mount else one.begun_s
                 return one.name == "read" and ABSENT in self._files_at(one.path, one, fresh_s)

@@ -48,11 +48,6 @@ KNOWN_FAILURES = (
         "(library|cli) read .*",
         "(conflict|exit code 1): .*the file no longer uses the same bytes of chunk",
     ),
-    KnownFailure(
-        "a key cannot delete once its trash is as large as its quota",
-        r"(library|cli|s3) delete trash|mount\d delete",
-        "EFBIG|(limit_exceeded|exit code 1|400 InvalidRequest): .*has reached its limit of trash",
-    ),
 )
 
 

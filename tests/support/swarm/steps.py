@@ -174,9 +174,12 @@ def _delete(actor: Actor, path: str) -> None:
     file = actor.model.names[path]
     if len(actor.model.paths_of(file)) > 1 or any(one.file is file for one in actor.model.descriptors):
         actor.commit(file)
+    # Under a tight quota, a key's entry can expire early, and `undelete` would then restore an older one.
+    is_ambiguous = actor.configuration.has_tight_quota and path in actor.trashed
+    actor.trashed.add(path)
     with actor.change("delete", via, style, path, "write", names={path: None}):
         via.delete(style, path)
-    if style == "trash" and not actor.model.paths_of(file):
+    if style == "trash" and not actor.model.paths_of(file) and not is_ambiguous:
         actor.model.trash[path] = file
 
 

@@ -305,22 +305,6 @@ def test_quota_limits_uncommitted_data(world: World) -> None:
     greedy.do(m.Allocate, 1)
 
 
-def test_quota_limits_the_trash(world: World) -> None:
-    greedy, other = world.key("greedy"), world.key("other")
-    world.admin.do(m.SetQuota, "/data", stored_size=8)
-    for request in ((m.Delete, "/data/f"), (m.DeleteMany, (m.DeletedEntry("/data/f"),), 1)):
-        greedy.put("/data/f")
-        last = greedy.build(*request)
-        reply = world.run(greedy.request(last))
-    assert world.run(greedy.request(last)) == reply, "the retry of an applied call is not refused"
-    greedy.put("/data/f")
-    assert "--skip-trash" in greedy.send(m.Delete, "/data/f").text
-    other.put("/data/g")
-    other.do(m.Delete, "/data/g")
-    world.admin.do(m.EmptyTrash)
-    greedy.do(m.Delete, "/data/f")
-
-
 @pytest.mark.parametrize(
     ("module", "limit"), [(access_control, "KEY_REQUESTS_MAX"), (proposals, "KEY_PENDING_SIZE_MAX")]
 )
