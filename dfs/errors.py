@@ -280,7 +280,7 @@ class Unsupported(DfsError):
 
 
 class AuthenticationFailed(DfsError, PermissionError):
-    """The peer does not know the secret of this cluster."""
+    """The peer does not know the secret of this cluster, or the access key was revoked or rotated or has expired."""
 
     code = "authentication_failed"
     number = errno.EACCES

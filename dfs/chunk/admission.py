@@ -126,6 +126,7 @@ class Admission:
         return caller.generation < self._revoked.get(caller.key_id, (0,))[0]
 
     def _check_not_revoked(self, caller: Caller) -> None:
+        """Raise the error that clients of all releases expect. The library reports it as `AuthenticationFailed`."""
         if self._is_revoked(caller):
             raise TokenInvalid("the access key was revoked or rotated; ask the administrator for a new key file")
 
@@ -167,6 +168,8 @@ class Admission:
     def _check_key(self, caller: Caller, request: Any, rule: Rule) -> Grant:
         if rule.key is None or getattr(request, "is_copy", False):
             raise TokenInvalid(f"this {type(request).__name__} request needs the cluster secret, not an access key")
+        if self._is_revoked(caller):  # only a client that reconnects looks for a rotated key
+            self.gate.close(self._is_revoked)
         self._check_not_revoked(caller)
         grant = check_key_token(self._key, request.token, request.handle, rule.key, self._cluster.now_ms())
         if grant.key_id != caller.key_id:

@@ -112,6 +112,12 @@ class Located:
         place = self.offset + start - self.extent.chunk_offset
         return ReadPlan(self.index, self.extent, place, start, length, start, length, self.replicas)
 
+    def plan_blocks(self, start: int, length: int) -> ReadPlan:
+        """Return a `ReadPlan` for whole checksum blocks, of which only the bytes in this extent are wanted."""
+        first = max(start, self.extent.chunk_offset)
+        end = min(start + length, self.extent.chunk_offset + self.extent.length)
+        return replace(self.plan(first, end - first), block_offset=start, block_length=length)
+
     def caching(self, relocate: Relocate) -> Relocate:
         """Wrap `relocate`, which looks up a chunk's replicas again, so that this object caches the result."""
 

@@ -71,6 +71,7 @@ class Channel:
         """Wrap a stream that has completed the handshake. Most callers should use `connect`."""
         self.address = stream.address
         self.caller = caller  # the authenticated initiator of an accepted connection
+        self.key: ClusterKey | None = None  # the credential of a dialled connection
         self._stream = stream
         self._port = port  # the listening port of an accepted connection
         self._payload_left = 0  # bytes announced by the peer, not yet read
@@ -86,9 +87,11 @@ class Channel:
         Raise `ConnectionFailed`, `AuthenticationFailed`, `VersionMismatch`, `ProtocolError` (not a dfs port) or
         `DeadlineExceeded`.
         """
-        return cls(
+        channel = cls(
             dialled_stream(lambda: SocketStream.connect(address, deadline, is_bulk=bulk), address, key, deadline)
         )
+        channel.key = key
+        return channel
 
     # --- sending ------------------------------------------------------------------------------------
 

@@ -24,7 +24,7 @@ from dfs.client.parallel import Cancellation
 from dfs.client.plan import Located, Relocate, ServerHealth, backoff_s, patience_s
 from dfs.client.read.local_replicas import LocalReplica, LocalReplicas
 from dfs.client.read.requests import Asked, ChunkRead, RangeReading, Slice, check_range, inline_content
-from dfs.client.rpc.connections import CONNECT_TIMEOUT_S, ChannelPool, ForkGuard, exchange, stalled
+from dfs.client.rpc.connections import CONNECT_TIMEOUT_S, ChannelPool, ForkGuard, KeyRefused, exchange, stalled
 from dfs.clock import Deadline, random_fraction
 from dfs.errors import DfsError, Retry
 from dfs.ids import id_text
@@ -265,7 +265,7 @@ class ReplicaReader:
             reading.server, before = server, reading.left
             try:
                 self._read_from(server, order[number + 1 :], reading)
-            except errors.LocalFileError:
+            except (errors.LocalFileError, KeyRefused):
                 raise
             except DfsError as error:
                 reading.cancellation.check()

@@ -227,7 +227,7 @@ class ReadAhead:
         located, at = answer.located, answer.position
 
         def read(view: memoryview) -> None:
-            reading = BlockReading(located.plan(at, size), Cancellation(), IntoMemory(at, view), asked)
+            reading = BlockReading(located.plan_blocks(at, size), Cancellation(), IntoMemory(at, view), asked)
             self._reader.read(reading, relocate=located.caching(self._relocate), path=self._path)
 
         return filled(size, read)

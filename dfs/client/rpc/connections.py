@@ -40,6 +40,14 @@ IDLE_AGE_MAX_S = 60.0  # an older idle connection may have been dropped silently
 FRESH_S = 0.25  # a connection used this recently is not checked; the request itself detects a dead peer
 
 
+class KeyRefused(AuthenticationFailed, TokenInvalid):
+    """A chunk server refused a revoked or rotated access key.
+
+    It has the code of `AuthenticationFailed`, which the masters raise for such a key. Chunk servers send, and earlier
+    releases of the library raise, `TokenInvalid`, so programs may catch either.
+    """
+
+
 class ChannelPool:
     """A thread-safe connection pool. Connections for bulk data and those for other requests are pooled separately."""
 
@@ -75,19 +83,31 @@ class ChannelPool:
         return self.take_idle(address, bulk=bulk) or self._connect(address, deadline, bulk)
 
     def _connect(self, address: str, deadline: Deadline, bulk: bool) -> Channel:
-        key = self._key
-        try:
-            return Channel.connect(address, key, deadline, bulk=bulk)
-        except (AuthenticationFailed, TokenInvalid):
-            if (rotated := _rotated(key.access_key, self._key_file)) is None:
+        while True:
+            key = self._key
+            try:
+                return Channel.connect(address, key, deadline, bulk=bulk)
+            except (AuthenticationFailed, TokenInvalid) as error:
+                if self.has_newer_key(key):
+                    continue
+                if isinstance(error, TokenInvalid):
+                    raise KeyRefused(error.message, **error.details) from None
                 raise
-        self._key = key = ClusterKey.from_access_key(rotated)
-        return Channel.connect(address, key, deadline, bulk=bulk)
+
+    def has_newer_key(self, refused: ClusterKey | None) -> bool:
+        """Reload the key file after a node has refused a key, and return whether new connections use another key."""
+        if (rotated := _rotated(self._key.access_key, self._key_file)) is not None:
+            self._key = ClusterKey.from_access_key(rotated)
+            self._close_idle()
+        return refused is not None and self._key is not refused
 
     def close(self) -> None:
         """Close the idle connections. Borrowed connections are closed when they are returned."""
+        self._is_closed = True
+        self._close_idle()
+
+    def _close_idle(self) -> None:
         with self._lock:
-            self._is_closed = True
             idle = [channel for channels in self._idle.values() for _, channel in channels]
             self._idle.clear()
             self._idle_count = 0

@@ -350,7 +350,13 @@ class Masters:
             else:
                 channel, attempt = asked.channel, asked.attempt
             with self._pool.lent(address, channel):
-                return self._exchange(address, channel, message, attempt, asked)
+                answer = self._exchange(address, channel, message, attempt, asked)
+                is_refused = isinstance(answer, m.ErrorReply) and answer.code == AuthenticationFailed.code
+                if not (is_refused and self._pool.has_newer_key(channel.key)):
+                    return answer
+                channel.close()
+            history.last_results[address] = "the access key was rotated"
+            return None
         except InvalidArgument:  # the message could not be encoded, so nothing was sent
             raise
         except DeadlineExceeded as error:

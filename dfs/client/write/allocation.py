@@ -97,7 +97,7 @@ class ChunkReserve:
         self._inline_sizes.clear()
 
     def forget(self) -> None:
-        """Discard the preallocated chunks after the masters rejected a commit, because they may have expired too."""
+        """Discard the preallocated chunks after another chunk or its token has expired, because they may have too."""
         with self._lock:
             reserves = [*self._reserves.values()]
         for reserve in reserves:
@@ -276,6 +276,13 @@ class Allocator:
         self._asked += len(targets)
         self._ready.extend(targets)
         return self._ready.popleft()
+
+    def forget(self) -> None:
+        """Discard the chunks that were allocated ahead, after the token of an earlier one has expired."""
+        with self._lock:
+            self._asked -= len(self._ready)
+            self._ready.clear()
+        self._reserve.forget()
 
     def keep(self, length: int, *, waits: bool = False) -> None:
         """Start the keepalives that stop the masters from expiring this upload, if it may take long.

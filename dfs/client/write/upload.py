@@ -342,6 +342,8 @@ class Upload(Caller):
                 failures.append(f"try {len(failures) + 1}: {failure.error.message}")
                 if failure.error.retry is errors.Retry.NEVER:
                     raise failure.error from None
+                if isinstance(failure.error, errors.TokenExpired):
+                    allocator.forget()
             stalled_s += time.monotonic() - advanced_s
             is_refused = time.monotonic() - began_s >= min(RESTART_S, self._timeout_s)
             is_refused &= len(failures) >= CHUNK_TRIES_MIN

@@ -43,11 +43,6 @@ KNOWN_FAILURES = (
         "library put transaction",
         "access_denied: .* lacks the write right .* its rights are (read, )?(list, )?append$",
     ),
-    KnownFailure(
-        "a sequential read with a key fails when it has to change to another chunk server",
-        "(library|cli) read .*",
-        "(conflict|exit code 1): .*the file no longer uses the same bytes of chunk",
-    ),
 )
 
 
