@@ -32,11 +32,11 @@ def is_modified(headers: Mapping[str, str], etag: str, mtime_s: int, prefix: str
     if (condition := headers.get(prefix + "if-match")) is not None:
         if not matches(condition, etag):
             raise precondition_failed()
-    elif (time_s := _parse_date(headers.get(prefix + "if-unmodified-since"))) is not None and mtime_s > time_s:
+    elif (time_s := parse_date(headers.get(prefix + "if-unmodified-since"))) is not None and mtime_s > time_s:
         raise precondition_failed()
     if (condition := headers.get(prefix + "if-none-match")) is not None:
         return not matches(condition, etag)
-    return (time_s := _parse_date(headers.get(prefix + "if-modified-since"))) is None or mtime_s > time_s
+    return (time_s := parse_date(headers.get(prefix + "if-modified-since"))) is None or mtime_s > time_s
 
 
 def check_write(headers: Mapping[str, str], etag: str | None) -> None:
@@ -50,10 +50,12 @@ def check_write(headers: Mapping[str, str], etag: str | None) -> None:
         raise precondition_failed()
 
 
-def requested_range(headers: Mapping[str, str], size: int, etag: str) -> range | None:
+def requested_range(headers: Mapping[str, str], size: int, etag: str, mtime_s: int) -> range | None:
     """Return the bytes that a Range header selects, or None for the whole object. An invalid header is ignored."""
     found = _RANGE.fullmatch(headers.get("range", ""))
-    if found is None or not (found[1] or found[2]) or headers.get("if-range", etag) != etag:
+    if found is None or not (found[1] or found[2]):
+        return None
+    if (validator := headers.get("if-range", etag)) != etag and parse_date(validator) != mtime_s:
         return None
     if found[1] and found[2] and int(found[1]) > int(found[2]):
         return None
@@ -80,12 +82,14 @@ def part_range(metadata: Metadata, number: int) -> range:
     """Return the bytes of a part, counted from 1. An object that was not uploaded in parts has one."""
     if metadata.part_count and not metadata.part_runs:
         raise not_implemented("reads by part number for an object whose parts have so many different sizes")
+    if number < 1:
+        raise S3Error("InvalidArgument", "partNumber must be at least 1.")
     start, index = 0, number - 1
     for size, count in metadata.part_runs or ((metadata.size, 1),):
         if 0 <= index < count and start + (index + 1) * size <= metadata.size:
             return range(start + index * size, start + (index + 1) * size)
         start, index = start + count * size, index - count
-    raise S3Error("InvalidPart", f"The object has no part {number}.")
+    raise S3Error("InvalidPartNumber", f"The object has no part {number}.")
 
 
 @lru_cache(maxsize=1024)
@@ -93,7 +97,7 @@ def http_date(time_s: int) -> str:
     return formatdate(time_s, usegmt=True)
 
 
-def _parse_date(text: str | None) -> int | None:
+def parse_date(text: str | None) -> int | None:
     try:
         fields = parsedate_tz(text) if text else None
         return None if fields is None else calendar.timegm(fields[:6]) - (fields[9] or 0)

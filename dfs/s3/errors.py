@@ -19,7 +19,7 @@ _CODES: Final = {
     409: "BucketAlreadyExists BucketNotEmpty ConditionalRequestConflict PathConflict",
     411: "MissingContentLength",
     412: "PreconditionFailed",
-    416: "InvalidRange",
+    416: "InvalidPartNumber InvalidRange",
     500: "InternalError",
     501: "NotImplemented",
     503: "ServiceUnavailable SlowDown",
@@ -34,6 +34,7 @@ _FROM_DFS: Final[tuple[tuple[tuple[type[Exception], ...], str], ...]] = (
     ((errors.LimitExceeded,), "InvalidRequest"),
     ((errors.QuotaExceeded,), "QuotaExceeded"),
     ((errors.DirectoryNotEmpty, errors.HasSnapshots), "BucketNotEmpty"),
+    ((errors.AuthenticationFailed,), "AccessDenied"),  # before TokenInvalid: a chunk server's refusal of a key is both
     ((errors.TokenInvalid, errors.InternalError, errors.ChunkCorrupt), "InternalError"),
     ((PermissionError,), "AccessDenied"),
     ((errors.Overloaded,), "SlowDown"),

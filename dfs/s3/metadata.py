@@ -31,7 +31,8 @@ STANDARD_HEADERS: Final = (
 )
 HEADERS_SIZE_MAX: Final = 8 * 1024  # bytes of stored names and values; the masters hold them in memory
 PART_RUNS_MAX: Final = 256  # runs of equally sized parts that are recorded, for reads by part number
-DEFAULT_TYPE: Final = "application/octet-stream"
+DEFAULT_TYPE: Final = "application/octet-stream"  # of a file without S3 metadata whose extension is unknown
+PUT_TYPE: Final = "binary/octet-stream"  # of an object that was put without a type; browsers do not render it
 EMPTY_MD5: Final = hashlib.md5(usedforsecurity=False).digest()
 _HEADER_NAME: Final = re.compile(r"[a-z0-9!#$%&'*+.^_`|~-]+")
 _HEADER_VALUE: Final = re.compile("[\t -~\x80-\xff]*")
@@ -118,6 +119,7 @@ def headers_to_store(headers: Mapping[str, str]) -> tuple[tuple[str, str], ...]:
         raise S3Error("MetadataTooLarge", f"The metadata of an object must not exceed {HEADERS_SIZE_MAX} bytes.")
     if not all(is_valid_header(name, value) for name, value in stored.items()):
         raise S3Error("InvalidArgument", "The metadata contains characters that are not allowed in a header.")
+    stored["content-type"] = stored.get("content-type") or PUT_TYPE
     return tuple(stored.items())
 
 

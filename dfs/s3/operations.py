@@ -146,7 +146,7 @@ def select_operation(request: S3Request) -> Operation:
     if target != "service":
         check_bucket(request.bucket)
     if target == "object":
-        check_key(request.key)
+        check_key(request.key, is_read=request.method in ("GET", "HEAD"))
     return operation
 
 

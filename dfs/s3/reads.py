@@ -23,6 +23,7 @@ PIECE_SIZE: Final = 2 * 1024 * 1024  # bytes read at a time; a download holds tw
 REOPEN_SIZE: Final = 512 * 1024  # from this many bytes on, `Account.reopen` saves more than its lookup costs
 PARTS_PAGE_MAX: Final = 1000
 ATTRIBUTES: Final = ("ETag", "Checksum", "ObjectParts", "StorageClass", "ObjectSize")
+CACHE_HEADERS: Final = ("cache-control", "expires")  # RFC 9110, section 15.4.5, requires them in a 304
 OVERRIDES: Final = {f"response-{name}": name for name in STANDARD_HEADERS}
 
 
@@ -119,11 +120,12 @@ def _response(request: S3Request, status: FileStatus) -> tuple[Response, range]:
     metadata = metadata_of(status)
     etag, mtime_s, size = etag_of(status, metadata), status.mtime_ms // 1000, metadata.size
     headers = {"ETag": etag, "Last-Modified": http_date(mtime_s), "Accept-Ranges": "bytes"}
+    described = stored_headers(request.key, metadata) | _overrides(request)
     if not is_modified(request.headers, etag, mtime_s):
-        return Response(304, headers), range(0)
-    headers |= stored_headers(request.key, metadata) | _overrides(request)
+        return Response(304, headers | {name: described[name] for name in CACHE_HEADERS if name in described}), range(0)
+    headers |= described
     if "partNumber" not in request.query:
-        selected = requested_range(request.headers, size, etag)
+        selected = requested_range(request.headers, size, etag, mtime_s)
     elif "range" in request.headers:
         raise S3Error("InvalidRequest", "A request must not have both partNumber and Range.")
     else:

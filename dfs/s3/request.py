@@ -63,7 +63,7 @@ def parse_request(request: Request) -> S3Request:
         if (name := decoded(name)) in query:
             raise S3Error("InvalidArgument", f"Duplicate query parameter {name!r}.")
         query[name] = decoded(value)
-    return S3Request(request.method, request.path, bucket, key, query, request.headers, request.body)
+    return S3Request(request.method, request.path, bucket, normalized_key(key), query, request.headers, request.body)
 
 
 def adopt_query_headers(request: S3Request) -> None:
@@ -118,17 +118,25 @@ def check_new_bucket(name: str) -> None:
         )
 
 
-def check_key(key: str) -> None:
+def normalized_key(key: str) -> str:
+    """Drop leading slashes, as MinIO does. A key of nothing but slashes stays invalid, and never names the bucket."""
+    return key.lstrip("/") or key
+
+
+def check_key(key: str, *, is_read: bool = False) -> None:
     """Refuse a key that is not a normalized relative path, because two such keys could name the same file."""
     for name in key.removesuffix("/").split("/"):
         if len(paths.encode_name(name)) > paths.NAME_SIZE_MAX:
             raise S3Error("KeyTooLongError", f"A part of the key between slashes exceeds {paths.NAME_SIZE_MAX} bytes.")
-        if name in ("", ".", "..", UPLOADS) or "\0" in name:
+        if name in ("", ".", "..") or "\0" in name:
             raise S3Error(
                 "InvalidArgument",
-                f"The key is not a valid path: it must not contain NUL, or a part between slashes that is empty, '.', "
-                f"'..' or {UPLOADS!r}.",
+                "The key is not a valid path: it must not contain NUL, or a part between slashes that is empty, '.' or "
+                "'..'.",
             )
+        if name == UPLOADS or (name == paths.SNAPSHOTS and not is_read):
+            purpose = "unfinished multipart uploads" if name == UPLOADS else "read-only snapshots"
+            raise S3Error("InvalidArgument", f"The key has the part {name!r}, which is reserved for {purpose}.")
 
 
 def check_version_id(version_id: str | None) -> None:
@@ -148,5 +156,5 @@ def parse_copy_source(request: S3Request) -> tuple[str, str]:
     if bucket.startswith("arn:"):
         raise not_implemented("access points")
     check_bucket(bucket)
-    check_key(key)
+    check_key(key := normalized_key(key), is_read=True)
     return bucket, key

@@ -13,10 +13,12 @@ import hmac
 import re
 from dataclasses import dataclass
 from functools import lru_cache
+from time import gmtime, strftime
 from typing import Final
 from urllib.parse import quote, unquote_to_bytes
 
-from dfs.s3.errors import S3Error
+from dfs.s3.conditions import parse_date
+from dfs.s3.errors import S3Error, not_implemented
 from dfs.s3.request import SUBRESOURCES, S3Request
 
 ALGORITHM: Final = "AWS4-HMAC-SHA256"
@@ -25,6 +27,7 @@ SKEW_MAX_S: Final = 15 * 60
 EXPIRES_MAX_S: Final = 7 * 24 * 60 * 60
 V2_PARAMETERS: Final = ("AWSAccessKeyId", "Expires", "Signature")
 _TIME: Final = re.compile(r"([12][0-9]{3})(0[1-9]|1[0-2])([0-3][0-9])T([0-2][0-9])([0-5][0-9])([0-6][0-9])Z")
+_TIME_MAX_S: Final = 2**35  # beyond the year 3000
 _CREDENTIAL: Final = re.compile(r"([^/]+)/(([0-9]{8})/[!-.0-~]{0,64}/s3/aws4_request)")
 _SECONDS: Final = re.compile(r"[0-9]{1,12}")
 _UNRESERVED: Final = re.compile(r"[A-Za-z0-9_.~-]*")
@@ -82,6 +85,8 @@ def parse_signature(request: S3Request, now_s: float) -> Signature:
         return _from_query(request, now_s)
     if all(name in request.query for name in V2_PARAMETERS):
         return _from_v2_query(request, now_s)
+    if request.method == "POST" and request.headers.get("content-type", "").lower().startswith("multipart/form-data"):
+        raise not_implemented("uploads with POST forms; use a presigned PUT")  # their signature is in the body
     raise S3Error("AccessDenied", "Anonymous access is not allowed; create credentials with `dfs key create`.")
 
 
@@ -92,7 +97,7 @@ def _from_header(request: S3Request, now_s: float) -> Signature:
     fields = {name: value for name, _, value in (part.strip().partition("=") for part in rest.split(","))}
     if fields.keys() != {"Credential", "SignedHeaders", "Signature"}:
         raise S3Error("AuthorizationHeaderMalformed", "Authorization needs Credential, SignedHeaders and Signature.")
-    time = request.headers.get("x-amz-date", "")
+    time = request.headers.get("x-amz-date") or _basic_time(request.headers.get("date", ""))
     if abs(skew_s := _seconds(time) - now_s) > SKEW_MAX_S:
         raise S3Error(
             "RequestTimeTooSkewed",
@@ -171,10 +176,18 @@ def _from_v2_query(request: S3Request, now_s: float) -> Signature:
     return Signature(key_id, value, b"\n".join(lines))
 
 
+def _basic_time(date: str) -> str:
+    """Convert a Date header to the form YYYYMMDDThhmmssZ, which it may have already."""
+    time_s = parse_date(date)
+    return date if time_s is None or not 0 <= time_s < _TIME_MAX_S else strftime("%Y%m%dT%H%M%SZ", gmtime(time_s))
+
+
 def _seconds(time: str) -> int:
     found = _TIME.fullmatch(time)
     if found is None:
-        raise S3Error("AccessDenied", "A signed request needs X-Amz-Date in the form YYYYMMDDThhmmssZ.")
+        raise S3Error(
+            "AccessDenied", "A signed request needs X-Amz-Date in the form YYYYMMDDThhmmssZ, or a Date header."
+        )
     return calendar.timegm(tuple(map(int, found.groups())))
 
 

@@ -292,6 +292,8 @@ def test_an_interrupted_put_keeps_the_old_object(gateway, credentials, s3, bucke
         ("PUT", "/a/../../b", "InvalidArgument"),
         ("PUT", "/a%00b", "InvalidArgument"),
         ("PUT", "/.s3-uploads/x", "InvalidArgument"),
+        ("PUT", "/d/.snapshot/x", "InvalidArgument"),
+        ("DELETE", "//", "InvalidArgument"),
         ("PUT", "/" + "x" * 256, "KeyTooLongError"),
         ("PUT", "/%FF", "InvalidURI"),
         ("PUT", "/file/below", "PathConflict"),
@@ -372,6 +374,35 @@ def test_object_attributes_list_the_parts_in_pages(s3, bucket):
         ([{"PartNumber": 1, "Size": 5 * MIB}], True),
         ([{"PartNumber": 2, "Size": 3}], False),
     ]
+
+
+def test_leading_slashes_of_a_key_are_dropped(s3, bucket):
+    s3.put_object(Bucket=bucket, Key="/a/b", Body=b"data")
+    s3.copy_object(Bucket=bucket, Key="//c", CopySource=f"{bucket}//a/b")
+    assert (keys_in(s3, bucket), read(s3, bucket, "/c")) == (["a/b", "c"], b"data")
+
+
+def test_an_object_without_a_content_type_is_not_served_as_a_page(s3, bucket):
+    s3.put_object(Bucket=bucket, Key="a.html", Body=b"<script>")
+    assert s3.head_object(Bucket=bucket, Key="a.html")["ContentType"] == "binary/octet-stream"
+
+
+def test_validators_of_a_cache(gateway, credentials, s3, bucket):
+    target = {"Bucket": bucket, "Key": "k"}
+    etag = s3.put_object(**target, Body=b"data", CacheControl="max-age=5")["ETag"]
+    with pytest.raises(ClientError) as raised:
+        s3.get_object(**target, IfNoneMatch=etag)
+    headers = raised.value.response["ResponseMetadata"]["HTTPHeaders"]
+    assert headers["cache-control"] == "max-age=5"
+    for date, content in ((headers["last-modified"], b"at"), ("Tue, 14 Nov 2023 22:13:20 GMT", b"data")):
+        ranged = {"Range": "bytes=1-2", "If-Range": date}
+        assert gateway.send_signed(credentials, "GET", f"/{bucket}/k", b"", ranged)[2] == content
+    assert gateway.send_signed(credentials, "GET", f"/{bucket}/k?partNumber=2")[:2] == (416, "InvalidPartNumber")
+
+
+def test_a_post_form_is_not_implemented(gateway, bucket):
+    form = {"Content-Type": "multipart/form-data; boundary=b"}
+    assert gateway.send("POST", f"/{bucket}", b"--b--", form)[:2] == (501, "NotImplemented")
 
 
 def test_bad_credentials_are_refused(gateway, credentials, bucket):

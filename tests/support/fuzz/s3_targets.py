@@ -50,7 +50,7 @@ def s3_request(data: bytes) -> None:
         select_operation(request)
         assert not {"", ".", ".."} & set(request.key.removesuffix("/").split("/") if request.key else ())
         conditions.is_modified(headers, '"e"', NOW_S)
-        selected = conditions.requested_range(headers, 10, '"e"')
+        selected = conditions.requested_range(headers, 10, '"e"', NOW_S)
         assert selected is None or 0 <= selected.start < selected.stop <= 10
         metadata.headers_to_store(headers)
         if "x-amz-copy-source" in headers:
