@@ -23,6 +23,7 @@ class Retry(enum.Enum):
 
 MISSING_ROOT = "missing_root"  # a key of the `details` of `NotFound`: the root of an object tree does not exist
 SERVERS_FULL = "servers_full"  # a key of `details`; "yes" if a write would succeed if the chunk servers had room
+IDLE_CLOSED = "idle_closed"  # a key of `details`; the server evicted the connection without executing the request
 MAY_HAVE_HAPPENED = "may_have_happened"  # a key of `details`; "yes" if the change may have been applied
 
 

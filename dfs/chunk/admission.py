@@ -7,25 +7,23 @@ nodes as well as for keys.
 from __future__ import annotations
 
 import contextlib
-import threading
-from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any, Final
 
 from dfs.chunk.backups import BACKUP_MESSAGES
 from dfs.chunk.heartbeat import ClusterFacts
-from dfs.chunk.streams import APPENDS_SIZE_MAX, RANGES_MEMORY_MAX, READS_MAX, STREAMS_MAX, ByteBudget, Slots
-from dfs.errors import InvalidArgument, Overloaded, ProtocolError, TokenExpired, TokenInvalid
+from dfs.chunk.streams import APPENDS_SIZE_MAX, RANGES_MEMORY_MAX, READS_MAX, STREAMS_MAX, KeyShares
+from dfs.errors import InvalidArgument, ProtocolError, TokenExpired, TokenInvalid
 from dfs.ids import ID_SIZE, ChunkHandle, id_text
 from dfs.net import messages as m
 from dfs.net.auth import ClusterKey, Rights, check_token, joint_handle, token_rights
 from dfs.net.caller import Caller, KeyGate
 from dfs.net.key_tokens import KEY_TOKEN_LIFETIME_S, KEY_TOKEN_PREFIX, Grant, Operation, check_key_token
 from dfs.net.listener import CONNECTIONS_MAX
+from dfs.net.port import check_key_connections
 
 KEY_CONNECTIONS_MAX: Final = CONNECTIONS_MAX // 4  # of one access key
 ALL_KEYS_CONNECTIONS_MAX: Final = CONNECTIONS_MAX * 3 // 4  # the rest is reserved for nodes
-KEY_SHARE: Final = 2  # one key may use 1/KEY_SHARE of the concurrent reads, concurrent writes and buffer memory
 REVOKED_KEEP_MS: Final = round(2 * KEY_TOKEN_LIFETIME_S * 1000)
 KEY_VERIFICATIONS_MAX: Final = 1  # concurrent VerifyReplica requests of one key; each reads a whole replica
 DISK_MESSAGES: Final = (m.SetDiskMode, m.ListStored, m.DeleteStored)
@@ -70,41 +68,17 @@ def handle_of(request: Any) -> ChunkHandle:
     return handle
 
 
-class _KeyShare:
-    """One access key's share of the server's concurrency and memory limits."""
-
-    def __init__(self) -> None:
-        self.users = 0  # requests that hold or wait for a part of the share
-        self.reads = Slots("chunk reads for this access key", READS_MAX // KEY_SHARE)
-        self.writes = Slots("chunk writes for this access key", STREAMS_MAX // KEY_SHARE)
-        self.verifications = Slots("verifications for this access key", KEY_VERIFICATIONS_MAX)
-        self.ranges = ByteBudget("ranges being read for this access key", RANGES_MEMORY_MAX // KEY_SHARE)
-        self.records = ByteBudget("records for this access key", APPENDS_SIZE_MAX // KEY_SHARE)
-
-    def needed_by(self, request: m.Message, payload_size: int) -> list[contextlib.AbstractContextManager[None]]:
-        match request:
-            case m.ReadChunk():
-                return [self.reads]
-            case m.ReadRanges():
-                return [self.reads, self.ranges.reserved(min(max(0, sum(request.lengths)), m.RANGES_SIZE_MAX))]
-            case m.VerifyReplica():
-                return [self.verifications]
-            case m.WriteChunk() | m.StoreChunk():
-                return [self.writes]
-            case m.AppendRecords():
-                return [self.records.reserved(payload_size)]
-            case _:
-                return []
-
-
 class Admission:
     """Decides which connections and requests a chunk server accepts. Thread-safe."""
 
     def __init__(self, key: ClusterKey, address: str, cluster: ClusterFacts) -> None:
         """`address` is the server's own address, as the masters list it in replication chains."""
         self._key, self._address, self._cluster = key, address, cluster
-        self._lock = threading.Lock()
-        self._shares: dict[bytes, _KeyShare] = {}  # by key ID; only for keys with requests in progress
+        self._reads = KeyShares("chunk reads", READS_MAX)
+        self._writes = KeyShares("chunk writes", STREAMS_MAX)
+        self._verifications = KeyShares("verifications", READS_MAX, KEY_VERIFICATIONS_MAX)
+        self._ranges = KeyShares("bytes of range reads", RANGES_MEMORY_MAX)
+        self._records = KeyShares("bytes of records", APPENDS_SIZE_MAX)
         self.gate = KeyGate(self._admit_connection)
         self._revoked: dict[bytes, tuple[int, int]] = {}  # by key ID: lowest valid generation, and when to forget it
         cluster.on_reply = self._update_revoked
@@ -132,10 +106,7 @@ class Admission:
 
     def _admit_connection(self, caller: Caller, own: int, total: int) -> None:
         self._check_not_revoked(caller)
-        if own >= KEY_CONNECTIONS_MAX:
-            raise Overloaded(f"this access key has reached its limit of {KEY_CONNECTIONS_MAX} connections per server")
-        if total >= ALL_KEYS_CONNECTIONS_MAX:
-            raise Overloaded(f"this chunk server has reached its limit of {total} connections for access keys")
+        check_key_connections("chunk server", own, KEY_CONNECTIONS_MAX, total, ALL_KEYS_CONNECTIONS_MAX)
 
     def check(self, caller: Caller | None, request: Any) -> Grant | None:
         """Raise unless `caller` may send `request`. Return the request's token if it was issued to an access key."""
@@ -178,22 +149,27 @@ class Admission:
             raise TokenExpired(f"the access token for chunk {id_text(request.handle)} is from before a key rotation")
         return grant
 
-    @contextlib.contextmanager
-    def share(self, grant: Grant, request: m.Message, payload_size: int) -> Iterator[None]:
+    def share(self, grant: Grant, request: m.Message, payload_size: int) -> contextlib.ExitStack:
         """Count a request against its key's share of this server; raise `Overloaded` if the share stays exhausted.
 
         A forwarded write counts too, so that stalled writes of one key cannot fill the servers further down a chain.
         """
-        with self._lock:
-            share = self._shares.get(grant.key_id) or self._shares.setdefault(grant.key_id, _KeyShare())
-            share.users += 1
-        try:
-            with contextlib.ExitStack() as stack:
-                for limit in share.needed_by(request, payload_size):
-                    stack.enter_context(limit)
-                yield
-        finally:
-            with self._lock:
-                share.users -= 1
-                if not share.users:
-                    del self._shares[grant.key_id]
+        with contextlib.ExitStack() as stack:
+            for shares, amount in self._needed_by(request, payload_size):
+                stack.enter_context(shares.reserved(grant.key_id, amount))
+            return stack.pop_all()
+
+    def _needed_by(self, request: m.Message, payload_size: int) -> list[tuple[KeyShares, int]]:
+        match request:
+            case m.ReadChunk():
+                return [(self._reads, 1)]
+            case m.ReadRanges():
+                return [(self._reads, 1), (self._ranges, min(max(0, sum(request.lengths)), m.RANGES_SIZE_MAX))]
+            case m.VerifyReplica():
+                return [(self._verifications, 1), (self._reads, 1)]
+            case m.WriteChunk() | m.StoreChunk():
+                return [(self._writes, 1)]
+            case m.AppendRecords():
+                return [(self._records, payload_size)]
+            case _:
+                return []

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import threading
 import time
+from collections import Counter
 from collections.abc import Iterator
 
 from dfs.checksum import BLOCK_SIZE
@@ -17,6 +18,9 @@ STREAM_WAIT_S = 1.0  # how long a request waits for a slot before it is rejected
 APPENDS_SIZE_MAX = 256 * 1024 * 1024  # bytes of appended records waiting to be committed
 RANGES_MEMORY_MAX = 64 * 1024 * 1024  # bytes of range reads in progress, which are buffered instead of using sendfile
 BUFFER_SIZE = 16 * BLOCK_SIZE  # bytes per stream buffer; 256 KiB to 1 MiB measured equally fast
+KEY_SHARE = 1 / 2  # of each of these limits, for one access key
+KEYS_SHARE = 5 / 8  # for all keys together; beyond it, a key is admitted only if it has no request in progress
+KEYS_SHARE_MAX = 7 / 8  # including those requests; the rest is reserved for the cluster secret
 
 
 class ByteBudget:
@@ -78,6 +82,46 @@ class Slots:
 
     def _is_free(self) -> bool:
         return self.active < self._slots_max
+
+
+class KeyShares:
+    """Divides a limit of `capacity` among access keys, so that a few keys cannot exhaust it for the other clients."""
+
+    def __init__(self, name: str, capacity: int, own_max: int | None = None) -> None:
+        self._name, self._capacity = name, capacity
+        self._own_max = int(capacity * KEY_SHARE) if own_max is None else own_max
+        self._changed = threading.Condition()
+        self._used: Counter[bytes] = Counter()  # by key ID; only for keys with requests in progress
+        self.total = 0
+
+    def _refusal(self, key_id: bytes, amount: int) -> str:
+        """Return whose share has no room for `amount`, or "". The only request of all keys always fits."""
+        own = self._used[key_id]
+        if own and own + amount > self._own_max:
+            return f"{own} {self._name} in progress for this access key"
+        if self.total and self.total + amount > self._capacity * (KEYS_SHARE if own else KEYS_SHARE_MAX):
+            return f"{self.total} {self._name} in progress for access keys"
+        return ""
+
+    @contextlib.contextmanager
+    def reserved(self, key_id: bytes, amount: int) -> Iterator[None]:
+        """Reserve `amount` for a key; raise `Overloaded` if it is not available within STREAM_WAIT_S."""
+        with self._changed:
+            if not self._changed.wait_for(lambda: not self._refusal(key_id, amount), STREAM_WAIT_S):
+                raise Overloaded(f"this chunk server already has {self._refusal(key_id, amount)}; try again later")
+            self._add(key_id, amount)
+        try:
+            yield
+        finally:
+            with self._changed:
+                self._add(key_id, -amount)
+                self._changed.notify_all()
+
+    def _add(self, key_id: bytes, amount: int) -> None:
+        self.total += amount
+        self._used[key_id] += amount
+        if not self._used[key_id]:
+            del self._used[key_id]
 
 
 class Streams(Slots):

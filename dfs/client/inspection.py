@@ -129,8 +129,9 @@ class Inspection(Caller):
             key = (chunk.handle, server.server_id)
             deadline = Deadline.after(max(self._timeout_s, VERIFY_TIMEOUT_S))
             try:
-                with self._pool.channel(server.address, deadline, bulk=True) as channel:
-                    answer = exchange(channel, m.VerifyReplica(chunk.handle, chunk.token), deadline)
+                answer = self._pool.call(
+                    server.address, m.VerifyReplica(chunk.handle, chunk.token), deadline, bulk=True
+                )
                 reply = expect(answer, m.VerifyReplicaReply)
                 found[key] = Finding.GOOD if reply.is_good else Finding.CORRUPT
             except ChunkNotFound:
@@ -199,8 +200,7 @@ class Inspection(Caller):
 
         def ask(address: str) -> m.TransportStatus | DfsError:
             try:
-                with self._pool.channel(address, deadline) as channel:
-                    return expect(exchange(channel, m.GetTransportStatus(), deadline), m.TransportStatus)
+                return expect(self._pool.call(address, m.GetTransportStatus(), deadline), m.TransportStatus)
             except DfsError as error:
                 return error
 

@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 
 from dfs.checksum import BLOCK_SIZE
 from dfs.clock import Deadline
-from dfs.errors import Conflict, DfsError, Retry
+from dfs.errors import IDLE_CLOSED, Conflict, DfsError, Retry
 from dfs.ids import ServerId
 from dfs.net.messages import LocateReply
 from dfs.net.parts import LocatedExtent, ServerInfo
@@ -235,9 +235,10 @@ def patience_s(usual_s: float, timeout_s: float) -> float:
 def servers_to_exclude(error: DfsError, chain: Sequence[ServerInfo]) -> tuple[ServerInfo, ...]:
     """Return the servers to exclude when a failed write is retried.
 
-    These are the servers that the error names, or else the head of the chain. An expired token excludes none.
+    These are the servers that the error names, or else the head of the chain. An expired token and an evicted
+    connection exclude none.
     """
-    if error.retry is Retry.REFRESH:
+    if error.retry is Retry.REFRESH or IDLE_CLOSED in error.details:
         return ()
     named = error.details.get("failed", "").split(",")
     return tuple(server for server in chain if server.address in named) or tuple(chain[:1])

@@ -29,6 +29,7 @@ from dfs.net import messages as m
 from dfs.net.aio_server import CONNECTIONS_MAX, DirectFuture, RequestContext
 from dfs.net.caller import Caller, KeyGate
 from dfs.net.parts import CallId
+from dfs.net.port import check_key_connections
 
 KEY_CONNECTIONS_MAX: Final = CONNECTIONS_MAX // 4  # per key and master
 KEYS_CONNECTIONS_MAX: Final = CONNECTIONS_MAX * 3 // 4  # for all keys; the rest is reserved for nodes
@@ -108,10 +109,7 @@ class AccessControl:
         if (error := self._refusal(caller)) is not None:
             self._record(caller, "", None, m.ErrorReply.of(error))
             raise error
-        if own >= KEY_CONNECTIONS_MAX:
-            raise Overloaded(f"this access key has {KEY_CONNECTIONS_MAX} connections to the master, its limit")
-        if total >= KEYS_CONNECTIONS_MAX:
-            raise Overloaded(f"access keys have {KEYS_CONNECTIONS_MAX} connections to the master, their limit")
+        check_key_connections("master", own, KEY_CONNECTIONS_MAX, total, KEYS_CONNECTIONS_MAX)
 
     def _refusal(self, caller: Caller) -> AuthenticationFailed | None:
         """Return why a key may not be connected. A key that is newer than this master's state may be."""

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Generator, Mapping
 from dataclasses import dataclass
@@ -24,7 +25,7 @@ from dfs.net.caller import Caller, KeyGate
 from dfs.net.frames import PREFIX_SIZE, TYPE_CODE, FrameHead, encode_frame, whole_frame
 from dfs.net.messages import ErrorReply, Message, decode, encode, is_known, unknown
 from dfs.net.messages.transport import GetTransportStatus
-from dfs.net.port import REVIEW_S, Peer, Port
+from dfs.net.port import BUSY, EVICTED, REVIEW_S, Eviction, Peer, Port
 from dfs.net.session import HANDSHAKE_TIMEOUT_S, Role, admission
 from dfs.net.sockets import BACKLOG, address_text, listening_socket
 
@@ -188,7 +189,7 @@ class AioServer:
         server = cls(key, handler, allowed, limits or AioLimits(), fast_paths or {}, gate or KeyGate())
         sock = listening_socket(address, is_bulk=False)
         server.configured, server.address = address, address_text(sock.getsockname())
-        server.port = Port(key, server.address, server.gate)
+        server.port = Port(key, server.address, server.gate, server.limits.connections_max)
         loop = asyncio.get_running_loop()
         server._server = await loop.create_server(lambda: _ServerConnection(server), sock=sock, backlog=BACKLOG)
         server._close_invalid()
@@ -243,9 +244,7 @@ class AioServer:
         self._unauthenticated[connection] = None
 
     def trust(self, connection: _ServerConnection) -> None:
-        """Register a connection as authenticated; raise `Overloaded` at the connection limit."""
-        if len(self._authenticated) >= self.limits.connections_max:
-            raise Overloaded(f"the limit of {self.limits.connections_max} connections is reached")
+        """Register a connection as authenticated."""
         self._unauthenticated.pop(connection, None)
         self._authenticated.add(connection)
 
@@ -276,6 +275,7 @@ class _ServerConnection(FrameConnection):
         self._caller: Caller  # set by `ready`
         self._waiting: deque[tuple[FrameHead, bytes]] = deque()  # bounded by the size of one read
         self._in_progress = 0
+        self._used_s = BUSY  # when the last reply was sent, or the handshake ended
         self._has_yielded = False  # yielded to other connections until the next loop iteration
         self._is_stopping = self._is_finishing = self._is_draining = False
         self._is_on_fast_path = False  # at most one request, which the server does not track
@@ -289,19 +289,27 @@ class _ServerConnection(FrameConnection):
         self._caller = self.handshake.caller
         peer = Peer(self.peer, self.handshake.identity, self.handshake.is_encrypted)
         try:
-            self._server.port.enter(self, peer, self._abort_key)
-            self._server.trust(self)
+            self._server.port.enter(self, peer, self._abort_key, Eviction(self._idle_since_s, self._evict))
         except DfsError as error:
-            if not self._caller.is_node:
-                self._send(admission(error))
+            refusal = ErrorReply.of(error)
+            self._send(encode_frame(refusal.type_code, encode(refusal)) if self._caller.is_node else admission(error))
             raise
+        self._server.trust(self)
+        self._used_s = time.monotonic()
         if not self._caller.is_node:
             self._send(admission(None))
         self._fast_paths = self._server.fast_paths
 
     def _abort_key(self) -> None:
         self._is_stopping = True
-        self.fail(ConnectionFailed("its access key is no longer valid"))
+        self.fail(ConnectionFailed("its access key is no longer valid, or exceeds its share of the connections"))
+
+    def _idle_since_s(self) -> float:
+        return BUSY if self._in_progress or self._waiting else self._used_s
+
+    def _evict(self) -> None:
+        self._reply(0, EVICTED)
+        self.drain(self._server.limits.drain_s)
 
     def plaintext_received(self, data: bytes) -> None:
         """Dispatch a single complete request on an idle connection to its fast path, if it has one.
@@ -456,6 +464,7 @@ class _ServerConnection(FrameConnection):
     def _reply(self, request_id: int, reply: Message) -> None:
         if not self.is_open:
             return
+        self._used_s = time.monotonic()
         try:
             frame = encode_frame(reply.type_code, encode(reply), request_id=request_id)
         except FrameTooLarge as error:

@@ -23,11 +23,12 @@ from dfs.net.frames import PREFIX_SIZE, FrameHead, decode_prefix, encode_frame, 
 from dfs.net.hello_formats import HelloKind
 from dfs.net.messages import ErrorReply, Message, decode, encode, is_known, unknown
 from dfs.net.messages.transport import GetTransportStatus
-from dfs.net.port import Peer, Port
+from dfs.net.port import BUSY, EVICTED, Eviction, Peer, Port
 from dfs.net.session import Handshake, admission
 from dfs.net.stream import MSG_MORE, SocketStream
 
 SKIP_PIECE_SIZE = 64 * 1024  # bytes discarded per read
+CLOSE_REASON_TIMEOUT_S = 1.0  # for sending the reason why a connection is closed
 NOTHING: Final = memoryview(b"")
 
 T = TypeVar("T", bound=Message)
@@ -78,6 +79,8 @@ class Channel:
         self._send_left = 0  # bytes announced to the peer, not yet sent
         self._request_id = 0
         self._is_broken = False
+        self._idle_since_s = BUSY  # when an accepted connection began to wait for a request
+        self._is_evicted = False
         self._undecoded: FrameHead | None = None  # the prefix of an intact frame whose header could not be decoded
 
     @classmethod
@@ -190,7 +193,7 @@ class Channel:
         """
         while True:
             try:
-                request = self.receive(deadline)
+                request = self._receive_while_idle(deadline)
             except ProtocolError:
                 head = self._undecoded
                 if head is None or is_known(head.type_code):
@@ -206,6 +209,26 @@ class Channel:
                 os.close(fd)
             self.skip_payload(head.payload_size, deadline)
             self.send(ErrorReply.of(unknown(head.type_code)), deadline, request_id=head.request_id)
+
+    def _receive_while_idle(self, deadline: Deadline) -> Received:
+        """Wait for the next message, unless the port evicts this connection first."""
+        self._idle_since_s = time.monotonic()
+        try:
+            return self.receive(deadline)
+        finally:
+            self._idle_since_s = BUSY
+            if self._is_evicted:  # not `send_close_reason`, because the EOF has marked the stream as broken
+                self.send(EVICTED, Deadline.after(CLOSE_REASON_TIMEOUT_S))
+                raise ConnectionFailed(EVICTED.text, address=self.address)
+
+    def eviction(self) -> Eviction:
+        """Return the functions with which a port evicts this accepted connection from another thread."""
+
+        def close() -> None:
+            self._is_evicted = True
+            self.interrupt(reads_only=True)
+
+        return Eviction(lambda: self._idle_since_s, close)
 
     def receive_into(self, buffer: memoryview, deadline: Deadline) -> None:
         """Fill `buffer` with the next bytes of the payload."""
@@ -377,14 +400,18 @@ def accept_stream(
     with _closing_on_error(stream, handshake):
         _run_handshake(stream, handshake, deadline)
         peer = Peer(stream.address, handshake.identity, is_private=is_encrypted or stream.is_local)
+        channel = Channel(stream, handshake.caller, port)
         try:
-            port.enter(stream, peer, stream.interrupt)
+            port.enter(stream, peer, stream.interrupt, channel.eviction())
         except DfsError as error:
-            stream.send(admission(error), deadline)
+            if handshake.caller.is_node:
+                channel.send_close_reason(error, deadline)
+            else:
+                stream.send(admission(error), deadline)
             raise
         if not handshake.caller.is_node:
             stream.send(admission(None), deadline)
-    return Channel(stream, handshake.caller, port)
+    return channel
 
 
 def dialled_stream(dial: Callable[[], StreamT], address: str, key: ClusterKey, deadline: Deadline) -> StreamT:

@@ -16,7 +16,7 @@ from dfs.clock import Deadline
 from dfs.errors import ConnectionFailed, DfsError, InternalError, ProtocolError
 from dfs.log import get_logger
 from dfs.net.auth import ClusterKey, RefusalLog
-from dfs.net.blocking import Channel, accept_stream
+from dfs.net.blocking import CLOSE_REASON_TIMEOUT_S, Channel, accept_stream
 from dfs.net.caller import KeyGate
 from dfs.net.port import REVIEW_S, Port
 from dfs.net.session import HANDSHAKE_TIMEOUT_S
@@ -26,7 +26,6 @@ from dfs.net.stream import SocketStream
 CONNECTIONS_MAX = 1024  # connections, and therefore threads, per port
 HANDSHAKES_MAX = 64  # concurrent unauthenticated connections
 STOP_POLL_S = 0.2  # the accept timeout, which bounds the delay of a stop
-CLOSE_REASON_TIMEOUT_S = 1.0  # for sending the reason why a connection is dropped
 ACCEPT_PAUSE_S = 0.1  # the pause after a failed accept (such as EMFILE), to avoid a busy loop
 
 log = get_logger("dfs.net.listener")
@@ -104,7 +103,8 @@ def serve_forever(
     peer disconnects, and may let that propagate. On shutdown, idle connections are closed immediately and busy ones
     within `limits.drain_s`. `gate` admits access keys; by default they are refused.
     """
-    service = _Service(listener.configured, key, handle, limits, Port(key, listener.address, gate))
+    port = Port[SocketStream](key, listener.address, gate, limits.connections_max)
+    service = _Service(listener.configured, key, handle, limits, port)
     try:
         while not stop.is_set():
             service.review()
@@ -139,7 +139,6 @@ class _Service:
         self._draining: list[tuple[Deadline, SocketStream]] = []  # invalid connections, and when to abort each
         self._address, self._key, self._handle, self._limits = address, key, handle, limits
         self._refusals = RefusalLog(log)
-        self._full = f"the limit of {limits.connections_max} connections is reached"
         self._lock = threading.Lock()
         self._threads: dict[SocketStream, threading.Thread] = {}
         self._unauthenticated: dict[SocketStream, None] = {}  # an ordered set, oldest first
@@ -148,17 +147,11 @@ class _Service:
         thread = threading.Thread(target=self._run, args=(stream,), name=f"dfs {stream.address}", daemon=True)
         dropped = None
         with self._lock:
-            is_full = self._is_full()
-            if not is_full:
-                if len(self._unauthenticated) >= self._limits.handshakes_max:
-                    dropped = next(iter(self._unauthenticated))
-                    del self._unauthenticated[dropped], self._threads[dropped]  # its thread exits when interrupted
-                self._threads[stream] = thread
-                self._unauthenticated[stream] = None
-        if is_full:
-            self._refusals.record(stream.address, self._full)
-            stream.close()
-            return
+            if len(self._unauthenticated) >= self._limits.handshakes_max:
+                dropped = next(iter(self._unauthenticated))
+                del self._unauthenticated[dropped], self._threads[dropped]  # its thread exits when interrupted
+            self._threads[stream] = thread
+            self._unauthenticated[stream] = None
         if dropped is not None:
             waiting = self._limits.handshakes_max
             self._refusals.record(dropped.address, f"dropped as the oldest of {waiting} unauthenticated connections")
@@ -180,9 +173,6 @@ class _Service:
         while self._draining and self._draining[0][0].has_passed:
             self._draining.pop(0)[1].interrupt()
 
-    def _is_full(self) -> bool:
-        return len(self._threads) - len(self._unauthenticated) >= self._limits.connections_max
-
     def _end(self, stream: SocketStream) -> None:
         with self._lock:
             self._threads.pop(stream, None)
@@ -202,7 +192,7 @@ class _Service:
             self._end(stream)
 
     def _authenticate(self, stream: SocketStream) -> Channel | None:
-        """Run the handshake and return the channel, or None if it failed or the connection limit is reached."""
+        """Run the handshake and return the channel, or None if it failed or the connection was refused."""
         try:
             deadline = Deadline.after(self._limits.handshake_timeout_s)
             channel = accept_stream(stream, self._key, deadline, self._address, self._port)
@@ -213,10 +203,9 @@ class _Service:
                 self._refusals.record(stream.address, error)
             return None
         with self._lock:
-            if stream in self._unauthenticated and not self._is_full():
+            if stream in self._unauthenticated:
                 del self._unauthenticated[stream]
                 return channel
-        self._refusals.record(stream.address, self._full)
         return None
 
     def _serve(self, channel: Channel) -> None:

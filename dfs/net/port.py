@@ -1,25 +1,36 @@
-"""The security rules of one listening port, shared by the blocking and the asyncio server.
+"""The security rules and connection limits of one listening port, shared by the blocking and the asyncio server.
 
 A connection that was valid at its handshake can become invalid: its secret is dropped, or it is in plaintext when the
 upgrade that enables `encrypt = yes` is finished. Each server therefore calls `newly_invalid` periodically.
+
+At a connection limit, the connection that has been idle longest is evicted. The server sends `EVICTED` on it and
+executes no further request from it, so a client whose request crossed the eviction can simply resend it.
 """
 
 from __future__ import annotations
 
 import ipaddress
+import math
 import threading
 import time
+from collections import Counter
 from collections.abc import Callable, Hashable
 from typing import Final, Generic, NamedTuple, TypeVar
 
-from dfs.errors import AuthenticationFailed
+from dfs.errors import IDLE_CLOSED, AuthenticationFailed, Overloaded
 from dfs.log import get_logger
 from dfs.net.auth import ClusterKey
 from dfs.net.caller import Caller, KeyGate
+from dfs.net.messages import ErrorReply
 from dfs.net.messages.transport import TransportStatus
 
 REVIEW_S: Final = 0.5  # the interval between checks of the secret file and the open connections
 PEERS_SHOWN_MAX: Final = 20  # plaintext peers in one status reply
+IDLE_MIN_S: Final = 0.5  # a connection that was used more recently is not idle; clients reuse it without a check
+BUSY: Final = math.inf  # the time since which a connection with a request in progress is idle
+EVICTED: Final = ErrorReply(
+    Overloaded.code, "the server closed this idle connection to admit another; reconnect", {IDLE_CLOSED: "yes"}
+)
 
 log = get_logger(__name__)
 ConnectionT = TypeVar("ConnectionT", bound=Hashable)
@@ -33,35 +44,120 @@ class Peer(NamedTuple):
     is_private: bool
 
 
+class Eviction(NamedTuple):
+    """How to evict a connection. `idle_since_s` returns a monotonic time or `BUSY`. `close` must not block."""
+
+    idle_since_s: Callable[[], float]
+    close: Callable[[], None]
+
+
+NEVER_IDLE: Final = Eviction(lambda: BUSY, lambda: None)
+
+
+class _OwnLimit(Overloaded):
+    """One access key has reached its connection limit."""
+
+
+class _KeysLimit(Overloaded):
+    """All access keys together have reached their connection limit."""
+
+
+def check_key_connections(server: str, own: int, own_max: int, total: int, total_max: int) -> None:
+    """Raise `Overloaded` unless a key may open another connection. `Port` then tries to evict one."""
+    if own >= own_max:
+        raise _OwnLimit(
+            f"this access key has {own_max} connections in use at the {server}, its limit; run fewer clients or "
+            "threads with this key"
+        )
+    if total >= total_max:
+        raise _KeysLimit(
+            f"access keys have {total_max} connections in use at the {server}, their limit; try again later"
+        )
+
+
+class _Entry(NamedTuple):
+    peer: Peer
+    abort: Callable[[], None]
+    eviction: Eviction
+
+
 class Port(Generic[ConnectionT]):
     """The authenticated connections of the port that is bound to `address`. Thread-safe."""
 
-    def __init__(self, key: ClusterKey, address: str, gate: KeyGate | None = None) -> None:
-        self._key, self._gate = key, gate or KeyGate()
+    def __init__(
+        self, key: ClusterKey, address: str, gate: KeyGate | None = None, connections_max: float = math.inf
+    ) -> None:
+        self._key, self._gate, self._connections_max = key, gate or KeyGate(), connections_max
         self._is_loopback = _is_loopback(address)
-        self._lock = threading.Lock()
-        self._peers: dict[ConnectionT, Peer] = {}  # bounded by the server's connection limit
-        self._reviewed: object = None  # the rules that all of `_peers` are known to satisfy
+        self._lock = threading.RLock()
+        self._entries: dict[ConnectionT, _Entry] = {}
+        self._reviewed: object = None  # the rules that all of `_entries` are known to satisfy
 
-    def enter(self, connection: ConnectionT, peer: Peer, abort: Callable[[], None]) -> None:
-        """Register a connection and the function that aborts it; raise the reason if its access key is refused."""
-        if not peer.identity.is_node:
-            if self._key.hellos.accepts_plaintext and not self._is_loopback:
-                raise AuthenticationFailed(
-                    "this node refuses access keys because it accepts plaintext connections from the network; the "
-                    "administrator must set encrypt = yes on all nodes and finish any upgrade"
-                )
-            self._gate.enter(connection, peer.identity, abort)
+    def enter(
+        self, connection: ConnectionT, peer: Peer, abort: Callable[[], None], eviction: Eviction = NEVER_IDLE
+    ) -> None:
+        """Register a connection and the function that aborts it, or raise the reason for refusing it."""
+        if not peer.identity.is_node and self._key.hellos.accepts_plaintext and not self._is_loopback:
+            raise AuthenticationFailed(
+                "this node refuses access keys because it accepts plaintext connections from the network; the "
+                "administrator must set encrypt = yes on all nodes and finish any upgrade"
+            )
         with self._lock:
-            self._peers[connection] = peer
+            if not peer.identity.is_node:
+                self._enter_gate(connection, peer.identity, abort)
+            if len(self._entries) >= self._connections_max and not self._evict_idle(lambda _: True):
+                self._gate.leave(connection)
+                raise Overloaded(
+                    f"the server has {self._connections_max} connections in use, its limit; try again later"
+                )
+            self._entries[connection] = _Entry(peer, abort, eviction)
             if self._problem(peer):  # the rules changed during the handshake
                 self._reviewed = None
 
+    def _enter_gate(self, connection: ConnectionT, caller: Caller, abort: Callable[[], None]) -> None:
+        while True:
+            try:
+                return self._gate.enter(connection, caller, abort)
+            except _OwnLimit:
+                if not self._evict_idle(lambda other: other.key_id == caller.key_id):
+                    raise
+            except _KeysLimit:
+                if not (self._evict_idle(lambda other: not other.is_node) or self._abort_excess(caller)):
+                    raise
+
+    def _evict_idle(self, matches: Callable[[Caller], bool]) -> bool:
+        """Close the connection of the matching callers that has been idle longest; return False if none is idle."""
+        found, oldest_s = None, time.monotonic() - IDLE_MIN_S
+        for connection, entry in self._entries.items():
+            if (since_s := entry.eviction.idle_since_s()) <= oldest_s and matches(entry.peer.identity):
+                found, oldest_s = (connection, entry), since_s
+        if found is not None:
+            self.leave(found[0])
+            found[1].eviction.close()
+        return found is not None
+
+    def _abort_excess(self, caller: Caller) -> bool:
+        """Abort the newest connection of the key that has the most, if that is at least two more than `caller` has.
+
+        Otherwise a few keys could lock out all others by keeping their connections busy.
+        """
+        owners = {one: entry.peer.identity.key_id for one, entry in self._entries.items() if entry.peer.identity.key_id}
+        counts = Counter(owners.values())
+        for key_id, count in counts.most_common(1):
+            if count >= counts[caller.key_id] + 2:
+                connection = next(one for one in reversed(owners) if owners[one] == key_id)
+                entry = self._entries[connection]
+                log.info("connection_closing", peer=entry.peer.address, reason="its access key exceeds its fair share")
+                self.leave(connection)
+                entry.abort()
+                return True
+        return False
+
     def leave(self, connection: ConnectionT) -> None:
         """Unregister a connection, if it is registered."""
-        self._gate.leave(connection)
         with self._lock:
-            self._peers.pop(connection, None)
+            self._gate.leave(connection)
+            self._entries.pop(connection, None)
 
     def newly_invalid(self) -> list[ConnectionT]:
         """Reload the secret file, and return the connections that must be closed. Each is returned only once."""
@@ -70,9 +166,9 @@ class Port(Generic[ConnectionT]):
             if rules == self._reviewed:
                 return []
             self._reviewed = rules
-            found = {connection: peer for connection, peer in self._peers.items() if self._problem(peer)}
+            found = {one: entry.peer for one, entry in self._entries.items() if self._problem(entry.peer)}
             for connection in found:
-                del self._peers[connection]
+                del self._entries[connection]
         for peer in found.values():
             log.info("connection_closing", peer=peer.address, reason=self._problem(peer))
         return list(found)
@@ -85,7 +181,7 @@ class Port(Generic[ConnectionT]):
 
     def status(self) -> TransportStatus:
         with self._lock:
-            plaintext = [peer.address for peer in self._peers.values() if not peer.is_private]
+            plaintext = [entry.peer.address for entry in self._entries.values() if not entry.peer.is_private]
         keys = self._key.ring.refresh()
         return TransportStatus(
             encrypt=self._key.hellos.encrypt,

@@ -22,18 +22,20 @@ import pytest
 from dfs.checksum import crc32c
 from dfs.clock import Deadline
 from dfs.errors import (
+    IDLE_CLOSED,
     AuthenticationFailed,
     ConnectionFailed,
     DeadlineExceeded,
     DfsError,
     NotFound,
+    Overloaded,
     ProtocolError,
     Unsupported,
 )
 from dfs.net.aio_channel import AioChannel
 from dfs.net.aio_server import AioLimits, AioServer, RequestContext
 from dfs.net.auth import ClusterKey
-from dfs.net.blocking import Channel
+from dfs.net.blocking import Channel, first_readable
 from dfs.net.frames import (
     HEADER_SIZE_MAX,
     MAGIC,
@@ -464,7 +466,10 @@ def test_idle_unauthenticated_connections_do_not_lock_out_clients(server: Server
             assert read_to_end(sock) == b""
 
 
-def test_connection_limit_rejects_only_new_connections(server: Server, connect: Connect) -> None:
+def test_connection_limit_rejects_only_new_connections(
+    server: Server, connect: Connect, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("dfs.net.port.IDLE_MIN_S", 3600.0)
     clients = [connect(server.address, KEY, long_deadline()) for _ in range(CONNECTIONS_MAX)]
     for client in clients:
         client.call(Ping(), long_deadline())
@@ -474,6 +479,28 @@ def test_connection_limit_rejects_only_new_connections(server: Server, connect: 
         assert client.call(Ping(), long_deadline()) == Pong("n1", "test", "1")
     clients[0].close()
     wait_until(lambda: can_call(server, connect), TIMEOUT_S, "the server accepts calls")
+
+
+def test_idle_connection_is_evicted_at_the_limit(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("dfs.net.port.IDLE_MIN_S", 0.0)
+    with contextlib.ExitStack() as stack:
+        busy, *idle = [
+            stack.enter_context(Channel.connect(server.address, KEY, long_deadline())) for _ in range(CONNECTIONS_MAX)
+        ]
+        busy.send(Stat("/slow"), long_deadline(), request_id=1)
+        wait_until(lambda: Stat("/slow") in server.service.seen, TIMEOUT_S, "the request is in progress")
+        for channel in idle:
+            channel.call(Ping(), long_deadline())
+        with Channel.connect(server.address, KEY, long_deadline()) as newcomer:
+            assert newcomer.call(Ping(), long_deadline())
+        evicted = first_readable(idle, long_deadline())
+        assert evicted is not None
+        with pytest.raises(Overloaded, match="idle connection") as caught:
+            evicted.call(Ping(), long_deadline())
+        assert IDLE_CLOSED in caught.value.details
+        assert all(channel.call(Ping(), long_deadline()) for channel in idle if channel is not evicted)
+        server.service.release.set()
+        assert busy.receive(long_deadline()).request_id == 1
 
 
 def can_call(server: Server, connect: Connect) -> bool:

@@ -2,25 +2,36 @@
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import io
+import itertools
 import os
+import select
+import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
 
 from dfs.checksum import BLOCK_SIZE
+from dfs.chunk import admission
 from dfs.cli.exit_codes import EXIT_REFUSED, exit_code_of
 from dfs.client import ClusterAccess, DfsClient
 from dfs.client.parallel import Cancellation
+from dfs.client.rpc import connections
 from dfs.client.write import upload
-from dfs.errors import AuthenticationFailed, TokenInvalid
-from dfs.master import key_grants
+from dfs.clock import Deadline
+from dfs.errors import AuthenticationFailed, Overloaded, TokenInvalid
+from dfs.master import access_control, key_grants
 from dfs.mount.error_numbers import error_number
 from dfs.net import messages as m
+from dfs.net import port
+from dfs.net.blocking import Channel
+from dfs.net.caller import NODE
 from dfs.net.parts import NewExtent, PackedFile
 from tests.support.in_process.cluster import MemoryCluster
+from tests.support.waiting import wait_for_error
 
 CHUNK_SIZE = 48 * BLOCK_SIZE
 DATA = os.urandom(CHUNK_SIZE)
@@ -187,3 +198,97 @@ def test_client_continues_as_soon_as_its_key_file_is_replaced(
         appender.append(b"two").result()
         assert head + file.read() == DATA[FILES["/team/c"]]
     assert team.read_file("/team/log")[1] == b"onetwo"
+
+
+# --- connection limits
+
+
+def limit_connections(patch: pytest.MonkeyPatch, server: str, own: int, total: int, *, idle_min_s: float) -> None:
+    module, name = (access_control, "KEYS") if server == "master" else (admission, "ALL_KEYS")
+    patch.setattr(module, "KEY_CONNECTIONS_MAX", own)
+    patch.setattr(module, f"{name}_CONNECTIONS_MAX", total)
+    patch.setattr(port, "IDLE_MIN_S", idle_min_s)
+
+
+@pytest.mark.parametrize("server", ["master", "chunk server"])
+def test_idle_clients_lock_out_neither_their_own_key_nor_another(
+    admin: DfsClient, team: DfsClient, server: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    limit_connections(monkeypatch, server, 2, 3, idle_min_s=0.0)
+    keys = [team.keys.own(), *(admin.keys.create(name, "/team", "read") for name in ("second", "third"))]
+    with contextlib.ExitStack() as stack:
+        clients = [stack.enter_context(admin.as_key(key)) for key in keys for _ in range(3)]
+        for client in clients * 2:
+            assert client.read_file("/team/b")[1] == DATA[FILES["/team/b"]]
+
+
+@pytest.mark.parametrize("server", ["master", "chunk server"])
+def test_busy_connections_limit_only_their_own_key_and_the_error_says_so(
+    cluster: MemoryCluster, admin: DfsClient, team: DfsClient, server: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    limit_connections(monkeypatch, server, 2, 2, idle_min_s=3600.0)
+    messages: list[str] = []
+    addresses = team.access.masters if server == "master" else [one.address for one in cluster.chunk_servers]
+    with contextlib.ExitStack() as stack:
+        for address in [*addresses] * 2:
+            stack.enter_context(Channel.connect(address, team.access.load_key(), Deadline.after(20)))
+        impatient = stack.enter_context(DfsClient(team.access, timeout_s=0.3))
+
+        def read() -> None:
+            try:
+                impatient.read_file("/team/b")
+            except Overloaded as error:
+                messages.append(error.message)
+                raise
+
+        wait_for_error(read, Overloaded, f"2 connections in use at the {server}")
+        assert "fsck" not in messages[-1]
+        other = stack.enter_context(admin.as_key(admin.keys.create("other", "/team", "read")))
+        assert other.read_file("/team/b")[1] == DATA[FILES["/team/b"]]
+
+
+def test_request_that_crosses_an_eviction_is_resent_without_side_effects(
+    cluster: MemoryCluster, team: DfsClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(connections, "FRESH_S", 3600.0)  # the client does not notice the eviction before it sends
+    monkeypatch.setattr(port, "IDLE_MIN_S", 0.0)
+    accepted: list[Channel] = []
+    for server in cluster.chunk_servers:
+        server.intercept = lambda channel: not accepted.append(channel)
+
+    async def evict_at_master() -> None:
+        assert cluster.masters[0].server is not None
+        while cluster.masters[0].server.port._evict_idle(lambda caller: not caller.is_node):
+            pass
+
+    def evict() -> None:
+        cluster.run(evict_at_master())
+        for channel in accepted:
+            if channel.caller != NODE:
+                channel.eviction().close()
+        idle = [channel for channels in team._core.pool._idle.values() for _, channel in channels]
+        assert all(select.select([channel], [], [], 20)[0] for channel in idle)
+
+    numbers, content = itertools.count(), DATA[FILES["/team/b"]]
+    with team.appender("/team/log") as appender, team.open("/team/b") as file:
+        checks: list[Callable[[], object]] = [
+            lambda: appender.append(b"record").result() >= 0,
+            lambda: team.read_file("/team/log")[1] == b"record" * 2,
+            lambda: team.make_directory(f"/team/{next(numbers)}") or True,
+            lambda: team._masters.ask(team.access.masters[0], m.Ping(), m.Pong, Deadline.after(20)),
+            lambda: file.read_at(5, 5) == content[5:10],
+            lambda: file.seek(0) + len(file.read(1) + file.read()) == len(content),
+            *(
+                lambda size=size: team.put(DATA[:size], f"/team/{next(numbers)}")
+                for size in (60_000, 200_000, 2_000_000)
+            ),
+        ]
+        serials = set()
+        for check in checks:
+            assert check()
+            serials.add(appender.tail_serial)
+            evict()
+            assert check()
+            assert not team._upload._reserve.health.bad(time.monotonic()), "no server counts as failed"
+        appender.append(b"record").result()
+        assert serials == {appender.tail_serial}, "the tail was not sealed"

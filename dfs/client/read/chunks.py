@@ -24,7 +24,7 @@ from dfs.client.parallel import Cancellation
 from dfs.client.plan import Located, Relocate, ServerHealth, backoff_s, patience_s
 from dfs.client.read.local_replicas import LocalReplica, LocalReplicas
 from dfs.client.read.requests import Asked, ChunkRead, RangeReading, Slice, check_range, inline_content
-from dfs.client.rpc.connections import CONNECT_TIMEOUT_S, ChannelPool, ForkGuard, KeyRefused, exchange, stalled
+from dfs.client.rpc.connections import CONNECT_TIMEOUT_S, ChannelPool, ForkGuard, KeyRefused, stalled
 from dfs.clock import Deadline, random_fraction
 from dfs.errors import DfsError, Retry
 from dfs.ids import id_text
@@ -207,8 +207,9 @@ class ReplicaReader:
             except BaseException:
                 channel.close()
                 raise
-        except DfsError:
-            self._health.failed(server, time.monotonic())
+        except DfsError as error:
+            if error.retry is not Retry.SAME:
+                self._health.failed(server, time.monotonic())
             return None
         return Asked(server, channel, now_s)
 
@@ -417,9 +418,8 @@ class ReplicaReader:
         """Ask a server to verify its replica, which triggers the repair of corruption that a reader found."""
         deadline = Deadline.after(patience_s(VERIFY_TIMEOUT_S, self._timeout_s))
         try:
-            with self._pool.channel(server.address, deadline) as channel:
-                answer = exchange(channel, VerifyReplica(extent.handle, extent.token), deadline)
-                reply = expect(answer, VerifyReplicaReply)
+            answer = self._pool.call(server.address, VerifyReplica(extent.handle, extent.token), deadline)
+            reply = expect(answer, VerifyReplicaReply)
         except DfsError as error:
             log.warning("replica_not_reported", handle=extent.handle, server=server.address, reason=error.message)
         else:
@@ -429,12 +429,12 @@ class ReplicaReader:
 def _unreadable(reading: ChunkRead, path: str) -> DfsError:
     plan = reading.plan
     reasons = "; ".join(f"{server}: {reason}" for server, reason in reading.reasons.items())
+    error = reading.last_error
+    advice = "" if isinstance(error, errors.Overloaded) else "; see `dfs fsck` and `dfs status`"
     text = (
         f"bytes {plan.file_offset} to {plan.file_offset + plan.length} of {path!r} (chunk "
-        f"{id_text(plan.extent.handle)}) cannot be read: {reasons or 'no chunk server holds a replica of it'}; see "
-        "`dfs fsck` and `dfs status`"
+        f"{id_text(plan.extent.handle)}) cannot be read: {reasons or 'no chunk server holds a replica of it'}{advice}"
     )
-    error = reading.last_error
     cls: type[DfsError] = type(error) if error is not None and reading.reasons else errors.ChunkNotFound
     return cls(text, handle=id_text(plan.extent.handle))
 

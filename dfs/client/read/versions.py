@@ -6,6 +6,7 @@ nearest extent whose index it knows.
 
 from __future__ import annotations
 
+import time
 from bisect import bisect_right
 from collections.abc import Iterator
 from dataclasses import dataclass, field
@@ -15,9 +16,9 @@ from msgspec import structs
 
 from dfs import errors
 from dfs.client.appender import TailSource
-from dfs.client.plan import ExtentMoved, ReadPlan, located_in
+from dfs.client.plan import ExtentMoved, ReadPlan, backoff_s, located_in
 from dfs.client.rpc.connections import ChannelPool
-from dfs.clock import Deadline
+from dfs.clock import Deadline, random_fraction
 from dfs.errors import DfsError
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus, Kind, LocatedExtent, ServerInfo
@@ -101,7 +102,9 @@ class FileVersion:
         if self.tail is None or (error.retry is errors.Retry.NEVER or deadline.has_passed):
             raise error
         self.stale_ms = 0
-        if not isinstance(error, errors.TokenExpired):
+        if isinstance(error, errors.Overloaded):  # the chunk is intact, and sealing it would disturb its appenders
+            time.sleep(min(backoff_s(1, random_fraction()), deadline.remaining_s()))
+        elif not isinstance(error, errors.TokenExpired):
             self.masters.call(m.CloseTail(self.path, self.tail.handle), m.Done, deadline)
 
     def pages(self, start: int, end: int) -> Iterator[tuple[m.LocateReply, int]]:

@@ -10,7 +10,7 @@ import itertools
 import os
 import threading
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -18,12 +18,14 @@ from dfs.client.plan import MASTERS_MAX
 from dfs.clock import NOW, SYSTEM_CLOCK, Clock, Deadline
 from dfs.config import ClusterConfig
 from dfs.errors import (
+    IDLE_CLOSED,
     AuthenticationFailed,
     ConfigError,
     ConnectionFailed,
     DeadlineExceeded,
     DfsError,
     InvalidArgument,
+    Overloaded,
     ProtocolError,
     TokenInvalid,
 )
@@ -38,6 +40,7 @@ IDLE_PER_ADDRESS_MAX = 8  # idle connections to one server
 IDLE_MAX = 64  # idle connections in total
 IDLE_AGE_MAX_S = 60.0  # an older idle connection may have been dropped silently
 FRESH_S = 0.25  # a connection used this recently is not checked; the request itself detects a dead peer
+CLOSE_REASON_S = 0.2  # for reading a server's last message, whose first bytes have arrived
 
 
 class KeyRefused(AuthenticationFailed, TokenInvalid):
@@ -73,10 +76,23 @@ class ChannelPool:
         """Return an already borrowed connection to the pool after the `with` block, or close it on an error."""
         try:
             yield channel
+        except ConnectionFailed as error:
+            with channel:
+                raise close_reason(channel, error) from None
         except BaseException:
             channel.close()
             raise
         self.give(address, channel, bulk=bulk)
+
+    def call(self, address: str, message: Message, deadline: Deadline, *, bulk: bool = False) -> Message:
+        """Send a request as `exchange` does. Resend it if the server evicts the idle connection at that moment."""
+        while True:
+            try:
+                with self.channel(address, deadline, bulk=bulk) as channel:
+                    return exchange(channel, message, deadline)
+            except DfsError as error:
+                if IDLE_CLOSED not in error.details:
+                    raise
 
     def take(self, address: str, deadline: Deadline, *, bulk: bool = False) -> Channel:
         """Borrow a connection for exclusive use. Return it with `give`, or close it after an error."""
@@ -199,6 +215,15 @@ def receive_answer(channel: Channel, message: Message, request_id: int, deadline
         name = type(received.message).__name__
         raise ProtocolError(f"{channel.address} sent a {name} that does not answer {type(message).__name__}")
     return received.message
+
+
+def close_reason(channel: Channel, error: ConnectionFailed) -> DfsError:
+    """Return the reason that the server sent if it closed a connection because of its limits, and otherwise `error`."""
+    with suppress(DfsError):
+        reply = channel.receive(Deadline.after(CLOSE_REASON_S)).message if channel.wait_readable(NOW) else None
+        if isinstance(reply, ErrorReply) and reply.code == Overloaded.code:
+            return reply.error()
+    return error
 
 
 def stalled(error: DfsError, address: str, stall_s: float) -> DfsError:

@@ -26,6 +26,7 @@ from dfs.client.rpc.master_addresses import MasterAddresses
 from dfs.clock import Deadline, boot_s, random_fraction
 from dfs.config import way_to_start
 from dfs.errors import (
+    IDLE_CLOSED,
     AuthenticationFailed,
     ConnectionFailed,
     DeadlineExceeded,
@@ -33,6 +34,7 @@ from dfs.errors import (
     InvalidArgument,
     NoQuorum,
     NotLeader,
+    Overloaded,
     Retry,
     SessionExpired,
     Unsupported,
@@ -89,6 +91,7 @@ class _CallAttempts:
         self.timeouts: dict[str, int] = {}
         self.last_results: dict[str, str] = {}  # by address: a summary of the latest reply or failure
         self.refusals: dict[str, DfsError] = {}  # by address: a permanent connection error
+        self.overloads: dict[str, DfsError] = {}  # by address: the latest attempt was refused at a connection limit
 
     @property
     def results(self) -> str:
@@ -179,9 +182,7 @@ class Masters:
     def ask(self, address: str, message: m.Message, reply: type[T], deadline: Deadline) -> T:
         """Send one request to the master at `address`, whether or not it is the leader."""
         self._owner.check()
-        with self._pool.channel(address, deadline) as channel:
-            answer = exchange(channel, message, deadline)
-        return expect(answer, reply)
+        return expect(self._pool.call(address, message, deadline), reply)
 
     def call(self, message: m.Message, reply: type[T], deadline: Deadline, *, is_patient: bool = True) -> T:
         """Return the leader's reply. With `is_patient=False`, raise "retry later" errors instead of retrying.
@@ -340,6 +341,7 @@ class Masters:
         timeouts, started_s = history.timeouts.get(address, 0), time.monotonic()
         attempt = Deadline(min(deadline.at_s, started_s + attempt_timeout_s(self._attempt_timeout_s, timeouts)))
         history.retryable_error = None
+        history.overloads.pop(address, None)
         asked, history.asked = history.asked, None
         is_sent = asked is not None
         try:
@@ -359,6 +361,11 @@ class Masters:
             return None
         except InvalidArgument:  # the message could not be encoded, so nothing was sent
             raise
+        except Overloaded as error:  # the master closed the connection without executing the request
+            history.last_results[address] = _brief(error)
+            if IDLE_CLOSED not in error.details:
+                history.overloads[address] = error
+            return None
         except DeadlineExceeded as error:
             reason = error.message
             waited_s = time.monotonic() - started_s
@@ -453,7 +460,7 @@ class Masters:
         if not history.answered and (refusal := history.majority_refusal(self.addresses)):
             raise _refused_resend(refusal.message) if is_in_doubt else refusal
         if not deadline.has_passed:
-            if history.answered or history.timeouts or history.is_uncertain:
+            if history.answered or history.timeouts or history.is_uncertain or history.overloads:
                 return  # a master is running, so it may recover or a leader may be elected
             if not history.refusals and waited_s < self._unreachable_grace_s:
                 return
@@ -461,6 +468,8 @@ class Masters:
             raise self._unknown_outcome(message, history)
         if history.retryable_error is not None:
             raise history.retryable_error
+        if history.overloads:
+            raise next(iter(history.overloads.values()))
         if not history.answered:
             if history.refusals:
                 raise next(iter(history.refusals.values()))

@@ -22,9 +22,9 @@ from typing import Protocol
 from dfs.checksum import BLOCK_SIZE, block_checksums, combine_blocks
 from dfs.client.parallel import Cancellation
 from dfs.client.plan import ServerHealth, patience_s, servers_to_exclude
-from dfs.client.rpc.connections import CONNECT_TIMEOUT_S, ChannelPool, stalled
+from dfs.client.rpc.connections import CONNECT_TIMEOUT_S, ChannelPool, close_reason, stalled
 from dfs.clock import Deadline
-from dfs.errors import ChainBroken, ConnectionFailed, DeadlineExceeded, DfsError, ProtocolError
+from dfs.errors import ChainBroken, ConnectionFailed, DeadlineExceeded, DfsError, Overloaded, ProtocolError
 from dfs.ids import ChunkHandle, ServerId, id_text
 from dfs.log import get_logger
 from dfs.net import messages as m
@@ -147,7 +147,10 @@ class ChunkWriter:
                     channel = self._pool.take(server.address, connect, bulk=True)
                     stack.callback(channel.close)
                     channels.append(channel)
-                    channel.send(request, finish, payload=data)
+                    try:
+                        channel.send(request, finish, payload=data)
+                    except ConnectionFailed as error:
+                        raise close_reason(channel, error) from None
             with cancellation.watched(*channels):
                 for server, channel in zip(target.chain, channels, strict=True):
                     with _server_errors(server):
@@ -212,7 +215,7 @@ def _server_errors(server: ServerInfo) -> Iterator[None]:
         yield
     except DfsError as error:
         reason, failed = error, servers_to_exclude(error, (server,))
-        if not isinstance(error, m.REQUEST_ERRORS):  # the error is specific to this server, so others may succeed
+        if not isinstance(error, (*m.REQUEST_ERRORS, Overloaded)):  # specific to this server, so others may succeed
             text = f"chunk server {server.address} did not store the chunk: {error.message}"
             reason = ChainBroken(text, failed=server.address)
         raise ChunkNotWritten(reason, failed) from None

@@ -344,14 +344,16 @@ class Upload(Caller):
                     raise failure.error from None
                 if isinstance(failure.error, errors.TokenExpired):
                     allocator.forget()
+                is_overloaded = isinstance(failure.error, errors.Overloaded)
             stalled_s += time.monotonic() - advanced_s
             is_refused = time.monotonic() - began_s >= min(RESTART_S, self._timeout_s)
             is_refused &= len(failures) >= CHUNK_TRIES_MIN
             if is_refused or stalled_s >= self._timeout_s + sync_s(part.length):
                 summary = "; ".join(failures[:CHUNK_TRIES_MIN])
+                advice = "" if is_overloaded else "; see `dfs status` for servers that are down or full"
                 raise errors.ChainBroken(
                     f"bytes {part.offset} to {part.offset + part.length} of {path!r} could not be stored on any chain "
-                    f"of chunk servers ({summary}); see `dfs status` for servers that are down or full"
+                    f"of chunk servers ({summary}){advice}"
                 )
             time.sleep(backoff_s(len(failures), random_fraction()))
 

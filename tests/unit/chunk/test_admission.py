@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -14,6 +15,7 @@ from dfs.checksum import block_checksums, crc32c
 from dfs.chunk import admission
 from dfs.chunk.admission import RULES, Admission, handle_of
 from dfs.chunk.heartbeat import ClusterFacts
+from dfs.chunk.streams import APPENDS_SIZE_MAX, RANGES_MEMORY_MAX, READS_MAX, STREAMS_MAX
 from dfs.chunk.tails import service as tails
 from dfs.clock import SYSTEM_CLOCK
 from dfs.errors import ConnectionFailed, DfsError, Overloaded, ProtocolError, TokenExpired, TokenInvalid
@@ -22,7 +24,7 @@ from dfs.net import messages as m
 from dfs.net.auth import ClusterKey, Rights, sign_token
 from dfs.net.blocking import Channel, expect
 from dfs.net.caller import NODE, Caller
-from dfs.net.key_tokens import GENERATION_REVOKED, Operation, sign_key_token, write_scope
+from dfs.net.key_tokens import GENERATION_REVOKED, Grant, Operation, sign_key_token, write_scope
 from dfs.net.messages.base import _TYPES
 from dfs.net.parts import RecordGroup
 from dfs.testing.cluster import WAIT_S, wait_until
@@ -205,28 +207,65 @@ def test_key_at_its_connection_limit_blocks_nobody_else(
 ) -> None:
     monkeypatch.setattr(admission, "KEY_CONNECTIONS_MAX", 2)
     monkeypatch.setattr(admission, "ALL_KEYS_CONNECTIONS_MAX", 3)
+    monkeypatch.setattr("dfs.net.port.IDLE_MIN_S", 3600.0)
     with connect(server, ALICE), connect(server, ALICE):
-        with pytest.raises(Overloaded, match="this access key has reached its limit of 2"):
+        with pytest.raises(Overloaded, match="this access key has 2 connections in use"):
             connect(server, ALICE)
         with connect(server, BOB) as other, Channel.connect(server.address, KEY, soon()) as node:
             assert store(other, BOB)
-            with pytest.raises(Overloaded, match="connections for access keys"):
+            with pytest.raises(Overloaded, match="access keys have 3 connections in use"):
                 connect(server, BOB)
             assert node.call(m.Ping(), soon())
 
 
-def test_stalled_writes_of_one_key_block_nobody_else(
-    server: LoopbackChunkServer, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(admission, "STREAMS_MAX", 4)
+def test_stalled_writes_of_a_few_keys_block_nobody_else(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(admission, "STREAMS_MAX", 8)
+    monkeypatch.setattr("dfs.chunk.service.STREAMS_MAX", 8)
     monkeypatch.setattr("dfs.chunk.streams.STREAM_WAIT_S", 0.01)
+    carol, dave, erin = (Caller(letter * 16, 1) for letter in (b"c", b"d", b"e"))
+    with loopback_servers(tmp_path, "c1") as (server,):
+        with contextlib.ExitStack() as stack:
+            for caller, count, refusal_text in (
+                (ALICE, 4, "4 chunk writes in progress for this access key"),
+                (BOB, 1, "5 chunk writes in progress for access keys"),
+                (carol, 1, "for access keys"),
+                (dave, 1, "for access keys"),
+                (erin, 0, "for access keys"),
+            ):
+                wanted = server.service.active_streams + count
+                for _ in range(count):
+                    handle = new_chunk_handle()
+                    request = m.WriteChunk(handle, key_token(caller, handle, Operation.WRITE, server.address), ())
+                    stack.enter_context(connect(server, caller)).send(request, soon())
+                wait_until(lambda n=wanted: server.service.active_streams == n, WAIT_S, "the writes have started")
+                with pytest.raises(Overloaded, match=refusal_text):
+                    store(stack.enter_context(connect(server, caller)), caller)
+            node, handle = stack.enter_context(Channel.connect(server.address, KEY, soon())), new_chunk_handle()
+            token = sign_token(KEY, handle, Rights.WRITE, SYSTEM_CLOCK.wall_ms() + 60_000)
+            node.send(m.StoreChunk(handle, token, (), block_checksums(b"x"), crc32c(b"x")), soon(), payload=b"x")
+            expect(node.receive(soon()).message, m.WriteChunkReply)
+        wait_until(lambda: not server.service._admission._writes.total, WAIT_S, "the slots are free")
+
+
+@pytest.mark.parametrize(
+    ("message", "payload_size", "capacity"),
+    [
+        (m.ReadChunk(new_chunk_handle(), b"", 0, 1), 0, READS_MAX),
+        (m.ReadRanges(new_chunk_handle(), b"", (0,), (RANGES_MEMORY_MAX // 32,)), 0, 32),
+        (request_of(m.WriteChunk), 0, STREAMS_MAX),
+        (request_of(m.AppendRecords), APPENDS_SIZE_MAX // 64, 64),
+    ],
+    ids=["reads", "range memory", "writes", "record memory"],
+)
+def test_eight_keys_leave_room_for_another_and_all_keys_for_the_secret(
+    message: m.Message, payload_size: int, capacity: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("dfs.chunk.streams.STREAM_WAIT_S", 0.0)
+    server, taken = Admission(KEY, HERE, ClusterFacts()), Counter[int]()
     with contextlib.ExitStack() as stack:
-        for _ in range(2):
-            handle = new_chunk_handle()
-            request = m.WriteChunk(handle, key_token(ALICE, handle, Operation.WRITE, server.address), ())
-            stack.enter_context(connect(server, ALICE)).send(request, soon())
-        wait_until(lambda: server.service.active_streams == 2, WAIT_S, "the chunk servers have reached this state")
-        with pytest.raises(Overloaded, match="for this access key"):
-            store(stack.enter_context(connect(server, ALICE)), ALICE)
-        assert store(stack.enter_context(connect(server, BOB)), BOB)
-    wait_until(lambda: not server.service._admission._shares, WAIT_S, "the chunk servers have reached this state")
+        for number in range(100):
+            with contextlib.suppress(Overloaded):
+                for _ in range(capacity):
+                    stack.enter_context(server.share(Grant(bytes([number]), 1, b"", ()), message, payload_size))
+                    taken[number] += 1
+    assert (taken[0], taken[8], taken.total()) == (capacity // 2, 1, capacity * 7 // 8)
