@@ -41,6 +41,7 @@ LEVEL_BATCHES: Final = 3  # a mount commits several closed files with one `Commi
 LEVEL_LOCK_RETENTION: Final = 4  # an expired lock is kept until another client wants it
 LEVEL_LOCK_QUEUES: Final = 4  # lock waiters are served in order
 LEVEL_KEY_LIMITS: Final = 4  # a key's excess trash expires early; its replication and share of tables are limited
+LEVEL_EFFECTS: Final = 4  # rights are judged by a request's effect, uploads have owners, and `CheckPut` exists
 LEVEL_WHITEOUTS: Final = 4  # a rename can leave a whiteout
 LEVEL_EARLY_TIMES: Final = 4  # times before 1970
 LEVEL_ID_SKIPS: Final = 4  # a master that starts to lead skips the identifiers that a lost state may have issued

@@ -25,6 +25,7 @@ from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
 from dfs.master.state import calendar
 from dfs.master.state.authorization import check_request, is_known, valid_key
+from dfs.master.state.effects import with_denials
 from dfs.net import messages as m
 from dfs.net.aio_server import CONNECTIONS_MAX, DirectFuture, RequestContext
 from dfs.net.caller import Caller, KeyGate
@@ -166,7 +167,7 @@ class AccessControl:
             if not self._in_progress[key.key_id]:
                 del self._in_progress[key.key_id]
             self._limits.record(key, reply)
-            reply = self._audited(request, context, reply)
+            reply = self._audited(request, context, with_denials(key, request, reply))
             return self._grants.restrict(caller, redacted(key, reply), key.expires_ms)
 
         self._expect(request)

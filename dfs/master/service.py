@@ -58,6 +58,7 @@ from dfs.master.reports import Reports
 from dfs.master.schedules import ScheduleTask
 from dfs.master.state.attributes import without_attributes, without_nanoseconds
 from dfs.master.state.key_trash import EarlyExpiry
+from dfs.master.state.put_checks import check_put
 from dfs.master.state.views import RegisteredServer
 from dfs.master.state_summary import summarize_state
 from dfs.master.statistics import Statistics
@@ -164,6 +165,7 @@ class MasterService:
                 *self.state.list_directories(message.path, message.start)
             ),
             m.ListObjects: self._list_objects,
+            m.CheckPut: lambda message: check_put(self.state.parts, message),
             m.ListTrash: lambda message: m.ListTrashReply(*self.state.list_trash(message.after, m.LIST_LIMIT_MAX)),
             m.ListSnapshots: lambda message: m.ListSnapshotsReply(
                 *self.state.list_snapshots(message.path, (message.after_directory, message.after_name))

@@ -2,20 +2,22 @@
 
 from __future__ import annotations
 
+import functools
 import hashlib
+import re
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from itertools import pairwise
+from itertools import islice, pairwise
 from typing import Final
 from urllib.parse import quote
 from xml.etree.ElementTree import Element
 
 from dfs import paths
 from dfs.client.objects import ABSENT, FileRange, ObjectTree
-from dfs.errors import Conflict, NotFound
+from dfs.errors import AlreadyExists, Conflict, DfsError, NotFound
 from dfs.http.messages import Response
-from dfs.key_order import common_prefix
+from dfs.net.messages import ErrorReply
 from dfs.net.parts import FileStatus
 from dfs.s3 import checksums
 from dfs.s3.buckets import require_bucket, visible_root
@@ -25,16 +27,42 @@ from dfs.s3.documents import DOCUMENT_SIZE_MAX, document, element, fields, malfo
 from dfs.s3.errors import S3Error
 from dfs.s3.listings import key_encoder
 from dfs.s3.metadata import Metadata, etag_of, headers_to_store, metadata_of, part_runs, pseudo_md5
-from dfs.s3.reads import PIECE_SIZE
-from dfs.s3.request import UPLOADS, parse_number
-from dfs.s3.uploads import UPLOAD_ID, Upload, new_upload_id, part_name, remove_upload, started_ms, upload_of, uploads_in
-from dfs.s3.writes import ATTEMPTS_MAX, Source, store, with_source, write_condition
+from dfs.s3.request import parse_number
+from dfs.s3.uploads import Upload, first_uploads, new_upload_id, remove_upload, started_ms, upload_of
+from dfs.s3.writes import (
+    ATTEMPTS_MAX,
+    Source,
+    check_put,
+    digests_of,
+    judges_effects,
+    store,
+    with_source,
+    write_condition,
+)
+from dfs.upload_names import UPLOAD_ID, UPLOADS, is_part_name, owner_of, part_name, upload_name
 
 PARTS_MAX: Final = 10_000
 PART_SIZE_MIN: Final = 5 * 1024 * 1024  # of every part but the last
 PAGE_MAX: Final = 1000  # parts or uploads in a listing
+_UPLOAD_PATH: Final = re.compile(rf"""(['"])/(?:(?!\1).)*?{re.escape(UPLOADS)}(?:\\.|(?!\1).)*\1…?""")  # as quoted
+
+Operation = Callable[[Context], Response]
 
 
+def _hiding_paths(operation: Operation) -> Operation:
+    """Keep the paths of uploads, which mean nothing to an S3 client, out of an operation's errors."""
+
+    @functools.wraps(operation)
+    def run(context: Context) -> Response:
+        try:
+            return operation(context)
+        except DfsError as error:
+            raise ErrorReply(error.code, _UPLOAD_PATH.sub("the upload", error.message), error.details).error() from None
+
+    return run
+
+
+@_hiding_paths
 def create_multipart_upload(context: Context) -> Response:
     request = context.request
     if request.key.endswith("/"):
@@ -45,33 +73,35 @@ def create_multipart_upload(context: Context) -> Response:
     if kind != "COMPOSITE" and not (kind == "FULL_OBJECT" and checksums.is_combinable(algorithm)):
         raise S3Error("InvalidRequest", "The checksum type must be COMPOSITE, or FULL_OBJECT with a CRC.")
     upload = Upload(request.key, headers_to_store(request.headers), algorithm, bool(algorithm) and kind == "COMPOSITE")
-    context.find()  # the masters refuse a key outside the access key's directory now rather than at the end
-    upload_id = new_upload_id(int(time.time() * 1000))
+    with write_condition(context) as version:
+        check_put(context, context.bucket, request.key, 0, version)
+    owner = context.account.record.key_id if judges_effects(context) else b""
+    upload_id = new_upload_id(int(time.time() * 1000), owner)
     context.client.objects(_base(context)).put(
-        f"{UPLOADS}/{upload_id}/", b"", attributes=upload.attributes(), version=ABSENT
+        f"{UPLOADS}/{upload_name(request.key, upload_id)}/", b"", attributes=upload.attributes(), version=ABSENT
     )
     headers = {"x-amz-checksum-algorithm": algorithm.upper(), "x-amz-checksum-type": kind} if algorithm else {}
     result = fields(Bucket=request.bucket, Key=request.key, UploadId=upload_id)
     return document("InitiateMultipartUploadResult", result, headers=headers)
 
 
+@_hiding_paths
 def upload_part(context: Context) -> Response:
     name, (directory, upload) = _requested_part(context), _find_upload(context)
     with _parts_of(context, directory) as parts:
-        status, metadata = store(parts, name, context.payload, _part_version(context), algorithm=upload.algorithm)
+        status, metadata = store(context, parts, name, _part_version(context), algorithm=upload.algorithm)
     headers = metadata.checksum_headers()
     headers.pop("x-amz-checksum-type", None)
     return Response(headers={"ETag": etag_of(status, metadata), **headers})
 
 
+@_hiding_paths
 def upload_part_copy(context: Context) -> Response:
     name, (directory, upload) = _requested_part(context), _find_upload(context)
 
     def copy(source: Source) -> Response:
         selected = copied_range(context.request.headers.get("x-amz-copy-source-range"), source.metadata.size)
-        checksum = _checksum_of(context, source, selected, upload.algorithm) if upload.algorithm else b""
-        md5 = pseudo_md5(etag_of(source.status, source.metadata), selected)
-        metadata = Metadata(len(selected), md5, (), upload.algorithm, checksum)
+        metadata = _copied_metadata(context, source, selected, upload.algorithm)
         with _parts_of(context, directory) as parts:
             ranges, version = source.ranges(selected), _part_version(context)
             status = parts.compose(name, ranges, attributes=metadata.attributes(), version=version)
@@ -81,16 +111,19 @@ def upload_part_copy(context: Context) -> Response:
     return with_source(context, copy)
 
 
-def _checksum_of(context: Context, source: Source, selected: range, algorithm: str) -> bytes:
-    """Read a range of the source to compute its checksum. The commit fails if the source changes meanwhile."""
-    digest = checksums.new_digest(algorithm)
-    if selected:
-        with context.client.open(source.status.path) as file:
-            for offset in selected[::PIECE_SIZE]:
-                digest.update(file.read_at(offset, min(PIECE_SIZE, selected.stop - offset)))
-    return digest.digest()
+def _copied_metadata(context: Context, source: Source, selected: range, algorithm: str) -> Metadata:
+    """Return the metadata of a copied part. Its ETag is its MD5 if that is known, and otherwise has a dash."""
+    size, known = len(selected), source.metadata
+    if algorithm:
+        md5, checksum = digests_of(context, source, selected, algorithm)
+        return Metadata(size, md5, (), algorithm, checksum)
+    if size == known.size and known.md5 and not known.part_count:
+        return Metadata(size, known.md5)
+    has_dash = bool(owner_of(context.request.query["uploadId"]))  # earlier releases cannot complete such a part
+    return Metadata(size, pseudo_md5(etag_of(source.status, known), selected), part_count=int(has_dash))
 
 
+@_hiding_paths
 def complete_multipart_upload(context: Context) -> Response:
     """Replace the object by the listed parts and remove the upload, in one command that moves no data."""
     request = context.request
@@ -120,7 +153,7 @@ def _complete(context: Context, listed: Sequence[Element]) -> FileStatus:
     for _ in range(ATTEMPTS_MAX):
         directory, upload = _find_upload(context)
         try:
-            parts = _select_parts(listed, {part.path: part for part in context.client.list(directory.path)})
+            parts = _select_parts(listed, {part.path: part for part in _list_parts(context, directory)})
             attributes = _joined_metadata(context, upload, parts).attributes()
             ranges = [FileRange(paths.join(directory.path, part.path), part.version, 0, part.size) for part in parts]
             with write_condition(context) as version:
@@ -129,7 +162,7 @@ def _complete(context: Context, listed: Sequence[Element]) -> FileStatus:
                     ranges,
                     attributes=attributes,
                     version=version,
-                    removed=directory.path if context.account.may_replace else "",
+                    removed=directory.path if _may_change(context) else "",
                 )
         except (Conflict, NotFound):  # a part was replaced, or another request has ended the upload
             continue
@@ -143,7 +176,7 @@ def _select_parts(listed: Sequence[Element], stored: dict[str, FileStatus]) -> l
     parts = []
     for number, entry in zip(numbers, listed, strict=True):
         part = stored.get(part_name(number))
-        if part is None or not _is_described_by(metadata_of(part), entry):
+        if part is None or not _is_described_by(part, entry):
             raise S3Error("InvalidPart", f"Part {number} was not uploaded, or has another ETag or checksum.")
         parts.append(part)
     for number, part in zip(numbers[:-1], parts, strict=False):
@@ -152,9 +185,10 @@ def _select_parts(listed: Sequence[Element], stored: dict[str, FileStatus]) -> l
     return parts
 
 
-def _is_described_by(part: Metadata, entry: Element) -> bool:
+def _is_described_by(status: FileStatus, entry: Element) -> bool:
+    part = metadata_of(status)
     given = {child.tag: child.text.strip() for child in entry if child.tag.startswith("Checksum") and child.text}
-    has_etag = bool(part.md5) and entry.findtext("ETag", "").strip().strip('"') == part.md5.hex()
+    has_etag = bool(part.md5) and entry.findtext("ETag", "").strip().strip('"') == etag_of(status, part).strip('"')
     return has_etag and (not part.algorithm or given.items() <= part.checksum_fields().items())
 
 
@@ -179,16 +213,18 @@ def _joined_metadata(context: Context, upload: Upload, statuses: Sequence[FileSt
     return metadata
 
 
+@_hiding_paths
 def abort_multipart_upload(context: Context) -> Response:
-    remove_upload(context.client, _base(context), _find_upload(context)[0].inode)
+    remove_upload(context.client, _base(context), _find_upload(context)[0].path)
     return Response(204)
 
 
+@_hiding_paths
 def list_parts(context: Context) -> Response:
     request, (directory, upload) = context.request, _find_upload(context)
     marker, limit = request.number("part-number-marker", 0), min(request.number("max-parts", PAGE_MAX), PAGE_MAX)
-    found = list(context.client.list(directory.path, after=part_name(min(marker, PARTS_MAX)), limit=limit + 1))
-    parts = [(int(part.path), part) for part in found[:limit] if part.path.isascii() and part.path.isdigit()]
+    found = _list_parts(context, directory, part_name(min(marker, PARTS_MAX)), limit + 1)
+    parts = [(int(part.path), part) for part in found[:limit]]
     head = fields(
         Bucket=request.bucket,
         Key=request.key,
@@ -204,6 +240,18 @@ def list_parts(context: Context) -> Response:
     return document("ListPartsResult", head, context.owner("Initiator"), context.owner(), *entries)
 
 
+def _list_parts(context: Context, directory: FileStatus, after: str = "", limit: int | None = None) -> list[FileStatus]:
+    """Return the parts of an upload. The key's own need no list right: it could `stat` each of these names."""
+    if _is_own(context):  # by inode, so that a swapped path cannot redirect the cluster secret
+        entries = context.account.node.list(paths.at_inode(directory.inode), after=after)
+    else:
+        entries = context.client.list(directory.path, after=after)
+    try:
+        return list(islice((entry for entry in entries if is_part_name(entry.path)), limit))
+    except (NotFound, Conflict):
+        raise _no_such_upload() from None
+
+
 def _part_element(number: int, status: FileStatus) -> str:
     metadata = metadata_of(status)
     etag, modified = etag_of(status, metadata), timestamp(status.mtime_ms)
@@ -211,20 +259,14 @@ def _part_element(number: int, status: FileStatus) -> str:
     return element("Part", values + fields(**metadata.checksum_fields()))
 
 
+@_hiding_paths
 def list_multipart_uploads(context: Context) -> Response:
     require_bucket(context)
     request, encode = context.request, key_encoder(context.request)
     prefix, delimiter = request.query.get("prefix", ""), request.query.get("delimiter", "")
     key_marker, id_marker = request.query.get("key-marker", ""), request.query.get("upload-id-marker", "")
     limit = min(request.number("max-uploads", PAGE_MAX), PAGE_MAX)
-    entries = set()  # (key, upload ID), or (common prefix, "")
-    for status, upload in uploads_in(context.client, _base(context)):
-        if upload.key.startswith(prefix):
-            common = common_prefix(upload.key, prefix, delimiter)
-            entries.add((common, "") if common else (upload.key, status.path))
-    found = sorted(
-        entry for entry in entries if entry[0] > key_marker or (id_marker and entry > (key_marker, id_marker))
-    )
+    found = first_uploads(context.client, _base(context), prefix, delimiter, (key_marker, id_marker), limit + 1)
     page, owner = found[:limit], context.owner("Initiator") + context.owner() + fields(StorageClass="STANDARD")
     head = fields(
         Bucket=request.bucket,
@@ -252,11 +294,11 @@ def _base(context: Context) -> str:
 
 
 def _find_upload(context: Context) -> tuple[FileStatus, Upload]:
-    upload_id = context.request.query["uploadId"]
+    upload_id, key = context.request.query["uploadId"], context.request.key
     try:
         if UPLOAD_ID.fullmatch(upload_id):
-            directory = context.client.objects(_base(context)).stat(paths.join(UPLOADS, upload_id) + "/")
-            if (upload := upload_of(directory)) and upload.key == context.request.key:
+            directory = context.client.objects(_base(context)).stat(f"{UPLOADS}/{upload_name(key, upload_id)}/")
+            if (upload := upload_of(directory)) and upload.key == key:
                 return directory, upload
     except NotFound:
         require_bucket(context)
@@ -270,6 +312,8 @@ def _parts_of(context: Context, directory: FileStatus) -> Iterator[ObjectTree]:
         yield context.client.objects(directory.path)
     except NotFound:
         raise _no_such_upload() from None
+    except AlreadyExists:
+        raise S3Error("AccessDenied", "The part exists, and the access key lacks the write right.") from None
 
 
 def _no_such_upload() -> S3Error:
@@ -284,4 +328,13 @@ def _requested_part(context: Context) -> str:
 
 
 def _part_version(context: Context) -> int:
-    return 0 if context.account.may_replace else ABSENT
+    return 0 if _may_change(context) else ABSENT
+
+
+def _is_own(context: Context) -> bool:
+    return owner_of(context.request.query["uploadId"]) == context.account.record.key_id
+
+
+def _may_change(context: Context) -> bool:
+    """Whether to ask for parts to be replaced and removed. Without an owner, that needs the write right."""
+    return context.account.may_replace or bool(owner_of(context.request.query["uploadId"]))

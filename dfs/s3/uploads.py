@@ -1,16 +1,16 @@
 """The storage of unfinished multipart uploads, and their expiry.
 
-An upload is the directory `.s3-uploads/ID`, with its description in an extended attribute and one file for each part.
-`.s3-uploads` is in the bucket, or in the access key's directory if that is deeper. Gateways therefore share no state,
-and the parts are subject to the key's rights and the bucket's quota.
+An upload is the directory `.s3-uploads/NAME` (dfs.upload_names), with its description in an extended attribute and one
+file for each part. `.s3-uploads` is in the bucket, or in the access key's directory if that is deeper. Gateways
+therefore share no state, the masters decide who may change an upload, and the parts count towards the bucket's quota.
 """
 
 from __future__ import annotations
 
-import re
 import secrets
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from itertools import takewhile
 from typing import Final
 
 import msgspec
@@ -18,12 +18,13 @@ import msgspec
 from dfs import paths
 from dfs.client import DfsClient
 from dfs.errors import Conflict, DfsError, LinkLoop, NotADirectory, NotFound
+from dfs.key_order import common_prefix
 from dfs.log import get_logger
 from dfs.net.parts import CONTENT_XATTRS, FileStatus, Kind, NewAttributes
-from dfs.s3.request import UPLOADS
+from dfs.upload_names import OWNED_MARK, UPLOADS, id_of, name_prefix
 
 XATTR: Final = CONTENT_XATTRS + "s3-upload"
-UPLOAD_ID: Final = re.compile(r"[0-9a-f]{40}")
+READ_COUNT: Final = 256  # uploads per request to the masters
 
 log = get_logger(__name__)
 
@@ -40,17 +41,13 @@ class Upload(msgspec.Struct, frozen=True, array_like=True):
         return NewAttributes(xattrs=((XATTR, msgspec.msgpack.encode(self)),))
 
 
-def new_upload_id(now_ms: int) -> str:
-    """Return a random ID that sorts by the start time of its upload."""
-    return f"{now_ms:011x}{secrets.token_hex(15)[1:]}"
+def new_upload_id(now_ms: int, owner: bytes = b"") -> str:
+    """Return a random ID that sorts by the start time of its upload. `owner` is the ID of an access key."""
+    return f"{now_ms:011x}{secrets.token_hex(15)[1:]}{owner.hex()}"
 
 
 def started_ms(upload_id: str) -> int:
     return int(upload_id[:11], 16)
-
-
-def part_name(number: int) -> str:
-    return f"{number:05}"
 
 
 def upload_of(status: FileStatus) -> Upload | None:
@@ -61,19 +58,49 @@ def upload_of(status: FileStatus) -> Upload | None:
         return None
 
 
-def uploads_in(client: DfsClient, base: str) -> Iterator[tuple[FileStatus, Upload]]:
-    """Yield the uploads in `base`/.s3-uploads. The path of each status is the upload ID."""
+def uploads_in(client: DfsClient, base: str, after: str = "") -> Iterator[tuple[FileStatus, Upload]]:
+    """Yield the uploads in `base`/.s3-uploads whose names sort after `after`. The path of each status is the name."""
     with suppress(NotFound, NotADirectory, LinkLoop, Conflict):  # the directory disappears with its last upload
         directory = client.lstat(paths.join(base, UPLOADS))
-        for status in client.list(paths.at_inode(directory.inode)):
-            if status.kind is Kind.DIRECTORY and UPLOAD_ID.fullmatch(status.path) and (upload := upload_of(status)):
-                yield status, upload
+        while page := list(client.list(paths.at_inode(directory.inode), after=after, limit=READ_COUNT)):
+            for status in page:
+                if status.kind is Kind.DIRECTORY and id_of(status.path) and (upload := upload_of(status)):
+                    yield status, upload
+            if len(page) < READ_COUNT:
+                return
+            after = page[-1].path
 
 
-def remove_upload(client: DfsClient, base: str, inode: int) -> None:
-    """Permanently delete an upload. It is addressed by inode, so a swapped path cannot redirect the deletion."""
+def first_uploads(
+    client: DfsClient, base: str, prefix: str, delimiter: str, marker: tuple[str, str], count: int
+) -> list[tuple[str, str]]:
+    """Return the first `count` entries of a listing after `marker`: (key, upload ID), or (common prefix, "").
+
+    The names of owned uploads sort like the start of their keys, so only those near the page are read.
+    """
+    entries: set[tuple[str, str]] = set()
+
+    def add(status: FileStatus, upload: Upload) -> None:
+        common = common_prefix(upload.key, prefix, delimiter) if upload.key.startswith(prefix) else ""
+        entry = (common, "") if common else (upload.key, id_of(status.path))
+        if upload.key.startswith(prefix) and (entry > marker if marker[1] else entry[0] > marker[0]):
+            entries.add(entry)
+
+    group, wanted = "", name_prefix(prefix)
+    for status, upload in uploads_in(client, base, name_prefix(max(prefix, marker[0]))):
+        previous, group = group, status.path.partition("-")[0]
+        if not group.startswith(wanted) or (len(entries) >= count and group != previous):
+            break
+        add(status, upload)
+    for status, upload in takewhile(lambda found: found[0].path < OWNED_MARK, uploads_in(client, base)):
+        add(status, upload)
+    return sorted(entries)[:count]
+
+
+def remove_upload(client: DfsClient, base: str, path: str) -> None:
+    """Permanently delete the upload at `path`, and `.s3-uploads` if that was its last."""
     with suppress(NotFound, Conflict):
-        client.delete(paths.at_inode(inode), recursive=True, skip_trash=True)
+        client.delete(path, recursive=True, skip_trash=True)
     client.objects(base).delete_many([f"{UPLOADS}/"])
 
 
@@ -87,8 +114,8 @@ def expire_uploads(node: DfsClient, root: str, before_ms: int) -> int:
             for status, upload in list(uploads_in(node, base)):
                 if status.mtime_ms < before_ms:
                     with _logged_failure(base):
-                        remove_upload(node, base, status.inode)
-                        log.info("upload_expired", directory=base, key=upload.key, upload_id=status.path)
+                        remove_upload(node, base, paths.at_inode(status.inode))  # a swapped path cannot redirect this
+                        log.info("upload_expired", directory=base, key=upload.key, upload_id=id_of(status.path))
                         count += 1
     return count
 

@@ -3,24 +3,29 @@
 from __future__ import annotations
 
 import dataclasses
+import hashlib
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Final, TypeVar
 
 from msgspec.structs import replace
 
+from dfs import paths
+from dfs.client.namespace import core_of
 from dfs.client.objects import ABSENT, FileRange, ObjectTree
 from dfs.errors import AlreadyExists, Conflict
+from dfs.feature_level import LEVEL_EFFECTS
 from dfs.http.messages import Response
+from dfs.net import messages as m
 from dfs.net.parts import FileStatus
+from dfs.s3 import checksums
 from dfs.s3.buckets import require_bucket
 from dfs.s3.conditions import check_write, is_modified, precondition_failed
 from dfs.s3.context import Context
 from dfs.s3.documents import document, fields, timestamp
-from dfs.s3.errors import S3Error, not_implemented
+from dfs.s3.errors import S3Error
 from dfs.s3.metadata import Metadata, etag_of, headers_to_store, metadata_of
-from dfs.s3.payload import Payload
-from dfs.s3.reads import no_such_key
+from dfs.s3.reads import PIECE_SIZE, no_such_key
 from dfs.s3.request import parse_copy_source
 
 T = TypeVar("T")
@@ -36,19 +41,23 @@ def put_object(context: Context) -> Response:
         raise S3Error("MissingContentLength", "The request needs a Content-Length header.")
     headers = headers_to_store(request.headers)
     with write_condition(context) as version:
-        status, metadata = store(context.bucket, request.key, context.payload, version, headers)
+        status, metadata = store(context, context.bucket, request.key, version, headers)
     return Response(headers={"ETag": etag_of(status, metadata), **metadata.checksum_headers()})
 
 
 def store(
+    context: Context,
     tree: ObjectTree,
     key: str,
-    payload: Payload,
     version: int,
     headers: tuple[tuple[str, str], ...] = (),
     algorithm: str = "",
 ) -> tuple[FileStatus, Metadata]:
-    """Store a request body under a key. The commit follows the verification of the whole body."""
+    """Store a request body under a key. The commit follows the verification of the whole body.
+
+    A body that is not small is read only after the masters have confirmed that they would accept it.
+    """
+    payload = context.payload
 
     def received() -> Metadata:
         return Metadata(payload.size, payload.md5, headers, payload.algorithm, payload.checksum)
@@ -60,6 +69,8 @@ def store(
     if payload.declared_size is not None and payload.declared_size <= SMALL_SIZE:
         content = payload.read(SMALL_SIZE, algorithm=algorithm)
         return tree.put(key, content, attributes=received().attributes(), version=version), received()
+    if (size := payload.declared_size or 0) <= BODY_SIZE_MAX:  # else `pieces` refuses it
+        check_put(context, tree, key, size, version)
     writer = tree.create(key, version=version, buffer_size=BUFFER_SIZE)
     try:
         for piece in payload.pieces(BODY_SIZE_MAX, algorithm=algorithm):
@@ -72,6 +83,25 @@ def store(
     return writer.status, received()
 
 
+def check_put(context: Context, tree: ObjectTree, key: str, size: int, version: int) -> None:
+    """Raise the error that the commit of `size` bytes would raise now. Below `LEVEL_EFFECTS`, only find the bucket."""
+    if not judges_effects(context):
+        context.find()  # the masters refuse a key outside the access key's directory
+        require_bucket(context)
+        return
+    core, depth = core_of(context.client), len(paths.split(tree.root))
+    core.ask(m.CheckPut(tree.path_of(key), depth, size, core.replication, version != ABSENT, max(0, version)), m.Done)
+
+
+def judges_effects(context: Context) -> bool:
+    return core_of(context.client).has_feature_level(LEVEL_EFFECTS)
+
+
+def unconditional_version(context: Context) -> int:
+    """Return the version for a write without conditions. Older masters let only the write right ask to replace."""
+    return 0 if context.account.may_replace or judges_effects(context) else ABSENT
+
+
 @contextmanager
 def write_condition(context: Context) -> Iterator[int]:
     """Evaluate the conditions of a write, and yield the version that its commit must find.
@@ -80,7 +110,7 @@ def write_condition(context: Context) -> Iterator[int]:
     """
     headers = context.request.headers
     is_conditional = "if-match" in headers or "if-none-match" in headers
-    version = 0 if context.account.may_replace else ABSENT
+    version = unconditional_version(context)
     if is_conditional:
         current = context.find()
         check_write(headers, _etag(current))
@@ -131,6 +161,18 @@ def with_source(context: Context, copy: Callable[[Source], T]) -> T:
     raise S3Error("SlowDown", "The source object keeps changing; try again.")
 
 
+def digests_of(context: Context, source: Source, selected: range, algorithm: str) -> tuple[bytes, bytes]:
+    """Read a range of the source, and return its MD5 and checksum. The commit fails if the source changes meanwhile."""
+    md5, digest = hashlib.md5(usedforsecurity=False), checksums.new_digest(algorithm)
+    if selected:
+        with context.client.open(source.status.path) as file:
+            for offset in selected[::PIECE_SIZE]:
+                piece = file.read_at(offset, min(PIECE_SIZE, selected.stop - offset))
+                md5.update(piece)
+                digest.update(piece)
+    return md5.digest(), digest.digest()
+
+
 def copy_object(context: Context) -> Response:
     """Copy an object without moving data: the copy shares the chunks of the source."""
     request = context.request
@@ -145,8 +187,11 @@ def copy_object(context: Context) -> Response:
         metadata = replace(source.metadata, upload_id="")
         if directive == "REPLACE":
             metadata = replace(metadata, headers=headers_to_store(request.headers))
-        if request.headers.get("x-amz-checksum-algorithm", metadata.algorithm).lower() != metadata.algorithm:
-            raise not_implemented("computing a new checksum during a copy")
+        if name := request.headers.get("x-amz-checksum-algorithm"):
+            algorithm = checksums.checked_algorithm(name)
+            if algorithm != metadata.algorithm or metadata.is_composite:
+                _, checksum = digests_of(context, source, range(metadata.size), algorithm)
+                metadata = replace(metadata, algorithm=algorithm, checksum=checksum, is_composite=False)
         if request.key.endswith("/") and metadata.size:
             raise S3Error(
                 "InvalidArgument", "A key that ends with a slash is a directory, so its source must be empty."

@@ -22,6 +22,7 @@ from dfs.local.ports import free_ports
 from dfs.s3.accounts import Account
 from dfs.s3.uploads import expire_uploads
 from dfs.testing.cluster import ClusterUnderTest, wait_until
+from dfs.upload_names import upload_name
 from tests.support.s3 import error_code, new_credentials, running_gateway
 
 MIB = 1024 * 1024
@@ -226,7 +227,7 @@ def test_aborted_and_abandoned_uploads_leave_nothing(s3, bucket, client):
     del aborted["MultipartUpload"]
     s3.abort_multipart_upload(**aborted)
     assert error_code(s3.upload_part, **aborted, PartNumber=1, Body=b"late") == "NoSuchUpload"
-    last_part_ms = client.stat(f"/s3/{bucket}/.s3-uploads/{abandoned['UploadId']}").mtime_ms
+    last_part_ms = next(client.list(f"/s3/{bucket}/.s3-uploads")).mtime_ms
     assert expire_uploads(client, "/s3", last_part_ms) == 0
     assert expire_uploads(client, "/s3", last_part_ms + 1) == 1
     assert error_code(s3.complete_multipart_upload, **abandoned) == "NoSuchUpload"
@@ -542,7 +543,7 @@ def test_deleting_from_a_missing_bucket_fails(s3, condition):
 
 def test_an_upload_that_cannot_be_removed_does_not_stop_the_expiry(s3, bucket, client):
     first, _ = sorted(upload_parts(s3, bucket, key, [b"part"])["UploadId"] for key in "ab")
-    client.snapshots.create(f"/s3/{bucket}/.s3-uploads/{first}", "kept")
+    client.snapshots.create(f"/s3/{bucket}/.s3-uploads/{upload_name('a', first)}", "kept")
     expire_uploads(client, "/s3", 2**62)
     assert [upload["UploadId"] for upload in s3.list_multipart_uploads(Bucket=bucket)["Uploads"]] == [first]
 

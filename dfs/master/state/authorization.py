@@ -12,15 +12,16 @@ from typing import Any, Final, TypeVar
 from msgspec.structs import replace
 
 from dfs.errors import AccessDenied, AuthenticationFailed, InvalidArgument, LimitExceeded, NotFound
-from dfs.feature_level import LEVEL_LOCK_RETENTION
+from dfs.feature_level import LEVEL_EFFECTS, LEVEL_LOCK_RETENTION
 from dfs.ids import ID_SIZE
+from dfs.master.state import effects
 from dfs.master.state.commands import BeginTail
 from dfs.master.state.confinement import OutsideRoot, Subtree
 from dfs.master.state.key_attributes import restricted
 from dfs.master.state.keys import KEY_SHARE, KeyTable
 from dfs.master.state.parts import StateParts
 from dfs.master.state.request_paths import followed, takes_inode_paths
-from dfs.master.state.rights import APPEND, LIST, NODE_ONLY_OPTIONS, RULES, Need
+from dfs.master.state.rights import APPEND, LIST, NODE_ONLY_OPTIONS, RULES, WRITE, Need
 from dfs.master.state.symlinks import follow
 from dfs.master.state.tails import OPEN_TAILS_MAX
 from dfs.net import messages as m
@@ -58,10 +59,11 @@ def valid_key(keys: KeyTable, caller: Caller, now_ms: int) -> m.KeyRecord:
     return key
 
 
-def check_request(key: m.KeyRecord, request: m.Message) -> Sequence[Need]:
+def check_request(key: m.KeyRecord, request: m.Message, *, by_effect: bool = True) -> Sequence[Need]:
     """Check a request's type, rights and literal paths, which needs no state, and return what it needs.
 
     An inode path also needs the list right: inode numbers are sequential, so trying them reveals names.
+    With `by_effect`, the lesser rights of a need pass here, and `authorize` decides.
     """
     rule = RULES.get(type(request))
     if rule is None:
@@ -71,6 +73,8 @@ def check_request(key: m.KeyRecord, request: m.Message) -> Sequence[Need]:
     needs = rule(request)
     for need in needs:
         path, rights = key.root if need.path is None else need.path, need.rights
+        if by_effect and need.lesser is not None and not need.lesser & ~key.rights:
+            rights = need.lesser
         if path.startswith(INODE_MARK) and takes_inode_paths(request):
             split_inode(path)
             rights |= LIST
@@ -79,7 +83,7 @@ def check_request(key: m.KeyRecord, request: m.Message) -> Sequence[Need]:
             if not is_below(path, key.root):
                 raise _outside(key, need)
         if missing := rights & ~key.rights:
-            raise _denied(key, missing, path, f"its rights are {', '.join(m.KeyRights(key.rights).names)}")
+            raise _lacks(key, missing, path)
     return needs
 
 
@@ -88,8 +92,8 @@ def authorize(parts: StateParts, key: m.KeyRecord, request: MessageT) -> Message
 
     Also raise the errors of `request_paths.followed`.
     """
-    subtree = Subtree(parts, key.root)
-    needs = [Need(APPEND)] if isinstance(request, BeginTail) else check_request(key, request)
+    subtree, by_effect = Subtree(parts, key.root), parts.level >= LEVEL_EFFECTS
+    needs = [Need(APPEND)] if isinstance(request, BeginTail) else check_request(key, request, by_effect=by_effect)
     if subtree.directory() is None and not isinstance(request, _ALWAYS_ANSWERED):
         raise AccessDenied(
             f"the directory {shown(key.root)} of access key {key.name!r} does not exist; ask the administrator",
@@ -104,13 +108,30 @@ def authorize(parts: StateParts, key: m.KeyRecord, request: MessageT) -> Message
             _check_undelete(parts, subtree, key, request)
     except OutsideRoot as error:
         raise _outside(key, next(need for need in needs if need.path == error.path)) from None
-    for need, resolved in zip(needs, needs if found is request else RULES[type(found)](found), strict=True):
+    pairs = list(zip(needs, needs if found is request else RULES[type(found)](found), strict=True))
+    for need, resolved in pairs:
         if resolved.path is not None and not subtree.contains(resolved.path):
             raise _outside(key, need)
         if resolved.is_entry and resolved.path == key.root:
             raise _own_directory(key, need)
-    scoped: MessageT = _scoped(parts, subtree, key, found)
-    return restricted(parts, key, scoped)
+    scoped: MessageT = restricted(parts, key, _scoped(parts, subtree, key, found))
+    if not by_effect:
+        return scoped
+    _check_effect(parts, key, scoped, pairs)
+    return effects.without_overwrite(key, scoped)
+
+
+def _check_effect(parts: StateParts, key: m.KeyRecord, request: m.Message, needs: list[tuple[Need, Need]]) -> None:
+    """Deny what `check_request` has left undecided. Each need is given as requested and with its path resolved."""
+    for index, (need, resolved) in enumerate(needs):
+        if need.path is None or resolved.path is None:
+            continue
+        missing = resolved.rights & ~key.rights
+        if missing and (resolved.lesser is None or not effects.is_excused(parts, key, request, index, resolved)):
+            raise _lacks(key, missing, need.path)
+        is_change = resolved.rights & (APPEND | WRITE)
+        if is_change and not key.rights & WRITE and effects.misuses_upload(key, request, resolved.path):
+            raise _denied(key, WRITE, need.path, "the path is in a multipart upload")
 
 
 def _check_new_tail(parts: StateParts, subtree: Subtree, key: m.KeyRecord, path: str) -> None:
@@ -180,6 +201,10 @@ def _denied(key: m.KeyRecord, rights: int, path: str, reason: str) -> AccessDeni
     names = m.KeyRights(rights).names
     lacks = f"lacks the {' and '.join(names)} right{'s' * (len(names) > 1)} on" if names else "has no rights on"
     return AccessDenied(f"access key {key.name!r} {lacks} {shown(path)}: {reason}", right=",".join(names), path=path)
+
+
+def _lacks(key: m.KeyRecord, rights: int, path: str) -> AccessDenied:
+    return _denied(key, rights, path, f"its rights are {', '.join(m.KeyRights(key.rights).names)}")
 
 
 def _outside(key: m.KeyRecord, need: Need) -> AccessDenied:

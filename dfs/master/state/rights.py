@@ -9,6 +9,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from dfs.net import messages as m
+from dfs.upload_names import UPLOADS
 
 ANY: Final = 0  # every key has at least one right
 READ, LIST, APPEND, WRITE = (right.value for right in m.KeyRights)
@@ -18,11 +19,13 @@ class Need(NamedTuple):
     """The rights that a request needs on a path. None is the key's directory.
 
     `is_entry` means that the request adds, removes or replaces the entry, which must not be the key's directory itself.
+    `lesser` are the rights that suffice instead if dfs.master.state.effects accepts the effect of the request.
     """
 
     rights: int
     path: str | None = None
     is_entry: bool = False
+    lesser: int | None = None
 
 
 Rule: TypeAlias = Callable[[Any], Sequence[Need]]
@@ -36,12 +39,25 @@ def _on_path(rights: int, *, is_entry: bool = False) -> Rule:
     return lambda request: (Need(rights, request.path, is_entry),)
 
 
-def _put(is_replacing: bool) -> int:
-    return WRITE if is_replacing else APPEND
+def _put(path: str, is_replacing: bool) -> Need:
+    return Need(WRITE, path, lesser=APPEND) if is_replacing else Need(APPEND, path)
+
+
+def _put_file(request: m.CommitFile | m.ComposeFile | m.CheckPut) -> Sequence[Need]:
+    return (_put(request.path, request.overwrite or request.version > 0),)
+
+
+def _change(request: m.Touch | m.Truncate | m.WriteRange | m.SetAttributes) -> Sequence[Need]:
+    return (Need(WRITE, request.path, lesser=APPEND),)
+
+
+def _unless_upload(rights: int, path: str, *, is_entry: bool = False) -> Need:
+    """Return a need that does not apply to the key's own multipart uploads."""
+    return Need(rights, path, is_entry, APPEND if UPLOADS in path else None)
 
 
 def _commit_files(request: m.CommitMany | m.CommitTogether) -> Sequence[Need]:
-    return [Need(_put(request.overwrite or file.version > 0), file.path) for file in request.files] or [Need(APPEND)]
+    return [_put(file.path, request.overwrite or file.version > 0) for file in request.files] or [Need(APPEND)]
 
 
 def _lock(request: m.LockFile | m.GetLock) -> Sequence[Need]:
@@ -58,9 +74,8 @@ def _concat(request: m.Concat) -> Sequence[Need]:
 
 
 def _compose(request: m.ComposeFile) -> Sequence[Need]:
-    needs = [Need(_put(request.overwrite or request.version > 0), request.path)]
-    needs += [Need(READ, source.path) for source in request.ranges]
-    return [*needs, Need(WRITE, request.removed, is_entry=True)] if request.removed else needs
+    needs = [*_put_file(request), *(_unless_upload(READ, source.path) for source in request.ranges)]
+    return [*needs, _unless_upload(WRITE, request.removed, is_entry=True)] if request.removed else needs
 
 
 RULES: Final[dict[type[m.Message], Rule]] = {
@@ -99,30 +114,34 @@ RULES: Final[dict[type[m.Message], Rule]] = {
     m.CreateTemporary: _on_path(APPEND),
     m.AppendExtents: _on_path(APPEND),
     m.OpenTail: _on_path(APPEND),
-    m.CommitFile: lambda request: (Need(_put(request.overwrite or request.version > 0), request.path),),
+    m.CheckPut: _put_file,
+    m.CommitFile: _put_file,
     m.CommitMany: _commit_files,
     m.CommitTogether: _commit_files,
     m.CommitFiles: _commit_files,
     m.Copy: lambda request: (
         Need(READ | LIST if request.recursive else READ, request.source),
-        Need(_put(request.overwrite), request.target),
+        _put(request.target, request.overwrite),
     ),
     m.CopyStep: lambda request: (Need(READ | LIST, request.source), Need(APPEND, request.target)),
     m.Concat: _concat,
     m.ComposeFile: _compose,
-    m.PutDirectory: lambda request: (Need(_put(request.overwrite), request.path),),
-    m.Link: lambda request: (Need(READ | WRITE, request.source), Need(_put(request.overwrite), request.target)),
+    m.PutDirectory: lambda request: (_put(request.path, request.overwrite),),
+    m.Link: lambda request: (
+        Need(READ | WRITE, request.source, lesser=READ | APPEND),
+        _put(request.target, request.overwrite),
+    ),
     # changing and removing
-    m.Touch: _on_path(WRITE),
-    m.Truncate: _on_path(WRITE),
-    m.WriteRange: _on_path(WRITE),
-    m.SetAttributes: _on_path(WRITE),
+    m.Touch: _change,
+    m.Truncate: _change,
+    m.WriteRange: _change,
+    m.SetAttributes: _change,
     m.SetReplication: _on_path(WRITE),
     m.SetReplicationStep: _on_path(WRITE),
     m.Compact: _on_path(WRITE),
-    m.Delete: _on_path(WRITE, is_entry=True),
+    m.Delete: lambda request: (_unless_upload(WRITE, request.path, is_entry=True),),
     m.DeleteMany: lambda request: (
-        [Need(WRITE, entry.path, is_entry=True) for entry in request.entries] or [Need(WRITE)]
+        [_unless_upload(WRITE, entry.path, is_entry=True) for entry in request.entries] or [Need(WRITE)]
     ),
     m.RemoveDirectory: _on_path(WRITE, is_entry=True),
     m.Undelete: _on_path(WRITE, is_entry=True),
@@ -177,6 +196,9 @@ NODE_ONLY: Final[frozenset[type[m.Message]]] = frozenset(
         m.AcceptRollback,
         m.ResetTime,
         m.GetTransportStatus,
+        # gateways
+        m.ForwardedMutation,  # also accepted from a key's connection, with a proof of the cluster secret
+        m.ReportDenials,
         # chunk servers
         m.DecommissionServer,
         m.SetMaintenance,

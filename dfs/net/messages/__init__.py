@@ -19,6 +19,7 @@ from dfs.net.messages.members import *
 from dfs.net.messages.names import *
 from dfs.net.messages.objects import *
 from dfs.net.messages.open_files import *
+from dfs.net.messages.put_checks import *
 from dfs.net.messages.recovery import *
 from dfs.net.messages.relocations import *
 from dfs.net.messages.repair import *

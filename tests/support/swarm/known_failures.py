@@ -24,24 +24,9 @@ KNOWN_FAILURES = (
     ),
     KnownFailure("an S3 listing misses appended records", "s3 list size", r"listed with \d+ bytes"),
     KnownFailure(
-        "a multipart upload by a key without the write right stays after its completion",
-        "s3 put multipart",
-        "the completed upload is still listed; rights append,list(,read)?$",
-    ),
-    KnownFailure(
         "only a mount gives a new file the group of a setgid directory",
         "(library|cli|s3) inherit group.*",
         r"expected \d+, found 0$",
-    ),
-    KnownFailure(
-        "dfs sync needs the write right to add a file",
-        "cli put sync",
-        ".* lacks the write right .* its rights are read, list, append",
-    ),
-    KnownFailure(
-        "a transaction needs the write right to add a file",
-        "library put transaction",
-        "access_denied: .* lacks the write right .* its rights are (read, )?(list, )?append$",
     ),
 )
 

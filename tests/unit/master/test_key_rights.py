@@ -26,7 +26,7 @@ RIGHTS = ["r", "l", "a", "aw", "rl", "ra", "raw", "la", "law", "rla", "rlaw"]  #
 HOLDER, HANDLE = b"h" * 16, ChunkHandle(b"c" * 16)
 CHUNKS = content()[0]
 PATH_FIELDS = {"path", "paths", "source", "sources", "target", "files", "entries", "ranges", "removed"}
-LITERAL = (m.LocateFiles, m.ListObjects, m.PutDirectory, m.ComposeFile, m.DeleteMany)  # these follow no links
+LITERAL = (m.LocateFiles, m.ListObjects, m.PutDirectory, m.ComposeFile, m.DeleteMany, m.CheckPut)  # follow no links
 
 
 def cases(user: User, d: str, inode: int) -> list[tuple[str, m.Message]]:
@@ -39,11 +39,14 @@ def cases(user: User, d: str, inode: int) -> list[tuple[str, m.Message]]:
     for kind in (m.CommitMany, m.CommitTogether, m.CommitFiles):
         commits += [
             ("a", ask(kind, CHUNKS, (PackedFile(f"{new}{kind.__name__}", EXTENTS),), 1)),
-            ("w", ask(kind, CHUNKS, (PackedFile(f, EXTENTS),), 1, overwrite=True)),
+            ("a", ask(kind, CHUNKS, (PackedFile(f"{new}{kind.__name__}2", EXTENTS),), 1, overwrite=True)),
             ("w", ask(kind, CHUNKS, (PackedFile(new, EXTENTS), PackedFile(f, EXTENTS, version=inode)), 1)),
         ]
     return [
         *commits,
+        ("w", ask(m.CommitTogether, CHUNKS, (PackedFile(f, EXTENTS),), 1, overwrite=True)),
+        ("a", m.CheckPut(new, 1, 1, overwrite=True)),
+        ("w", m.CheckPut(f, 1, 1, overwrite=True)),
         ("", m.Ping()),
         ("", m.GetMasterStatus()),
         ("", m.GetClusterStatus()),
@@ -89,7 +92,8 @@ def cases(user: User, d: str, inode: int) -> list[tuple[str, m.Message]]:
         ("rw", ask(m.Copy, f, g, overwrite=True)),
         ("ra", ask(m.Concat, f, (g,), keep_sources=True)),
         ("rw", ask(m.Concat, f, (f"{d}/copy",))),
-        ("rw", ask(m.Link, f, f"{d}/link")),
+        ("ra", ask(m.Link, f, f"{d}/link")),
+        ("rw", ask(m.Link, f, g, overwrite=True)),
         ("r", ask(m.LockFile, HOLDER, shared, True)),
         ("a", ask(m.LockFile, HOLDER, exclusive, True)),
         ("", m.GetLock(HOLDER, exclusive)),
@@ -180,12 +184,13 @@ def test_every_request_against_every_right(world: World, route: str, is_pipeline
             (needed + "l" * (route == "inode" and has_path(request)), request)
             for needed, request in cases(user, directory, inode)
             if route != "inode" or not isinstance(request, (*LITERAL, m.Undelete))
+            if route != "symlink" or not (isinstance(request, LITERAL) and getattr(request, "overwrite", False))
         ]
         replies = _pipelined(user, rows) if is_pipelined else _one_by_one(user, rows)
         for (needed, request), reply in zip(rows, replies, strict=True):
             assert is_denied(reply) == (not set(needed) <= set(rights)), (rights, request, reply)
             if is_denied(reply):
-                assert {name[0] for name in reply.details["right"].split(",")} <= set(needed + "a") - set(rights)
+                assert {name[0] for name in reply.details["right"].split(",")} <= set(needed + "aw") - set(rights)
 
 
 def _pipelined(user: User, rows: list[tuple[str, m.Message]]) -> list[Any]:
