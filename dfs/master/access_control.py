@@ -26,11 +26,13 @@ from dfs.master.raft_state import MasterState
 from dfs.master.state import calendar
 from dfs.master.state.authorization import check_request, is_known, valid_key
 from dfs.master.state.effects import with_denials
+from dfs.master.state.keys import is_crowded
 from dfs.net import messages as m
 from dfs.net.aio_server import CONNECTIONS_MAX, DirectFuture, RequestContext
 from dfs.net.caller import Caller, KeyGate
 from dfs.net.parts import CallId
 from dfs.net.port import check_key_connections
+from dfs.raft.log import PENDING_COMMANDS_MAX
 
 KEY_CONNECTIONS_MAX: Final = CONNECTIONS_MAX // 4  # per key and master
 KEYS_CONNECTIONS_MAX: Final = CONNECTIONS_MAX * 3 // 4  # for all keys; the rest is reserved for nodes
@@ -71,6 +73,7 @@ class AccessControl:
         self._grants, self._limits, self._audit, self._dispatch = grants, limits, audit, dispatch
         self._unaudited = _UNAUDITED | reads
         self._in_progress: Counter[bytes] = Counter()  # requests by key ID
+        self._in_progress_count = 0  # their sum
         self._applied: dict[
             CallId, m.Message | None
         ] = {}  # audited calls in progress, with resolved paths once applied
@@ -164,6 +167,7 @@ class AccessControl:
 
         def finish(reply: m.Message) -> m.Message:
             self._in_progress[key.key_id] -= 1
+            self._in_progress_count -= 1
             if not self._in_progress[key.key_id]:
                 del self._in_progress[key.key_id]
             self._limits.record(key, reply)
@@ -173,12 +177,14 @@ class AccessControl:
         self._expect(request)
         answer = self._dispatch(admitted, context)
         self._in_progress[key.key_id] += 1
+        self._in_progress_count += 1
         return _then(answer, finish)
 
     def _admit(self, key: m.KeyRecord, caller: Caller, request: m.Message) -> m.Message:
         """Do the checks that need no log entry, and return the request to serve."""
-        if self._in_progress[key.key_id] >= KEY_REQUESTS_MAX:
-            raise Overloaded(f"access key {key.name!r} has {KEY_REQUESTS_MAX} requests in progress, its limit")
+        own = self._in_progress[key.key_id]  # any of them may be waiting for the log
+        if own >= KEY_REQUESTS_MAX or is_crowded(own, self._in_progress_count, PENDING_COMMANDS_MAX):
+            raise Overloaded(f"access key {key.name!r} has {own} requests in progress, its limit")
         if not isinstance(request, m.Mutation) or request.call.sequence > 1:  # a first call creates its session
             check_request(key, request)
         request = self._grants.admit(caller, request)

@@ -14,6 +14,7 @@ from dfs.clock import Clock
 from dfs.config import ClusterConfig
 from dfs.errors import SERVERS_FULL, InvalidArgument, NotEnoughServers, Unsupported
 from dfs.feature_level import LEVEL_INLINE, LEVEL_WRITERS
+from dfs.formatting import size_text
 from dfs.ids import ChunkHandle, ServerId, new_chunk_handle, new_nonzero_id, new_writers_handle
 from dfs.master.file_versions import FileVersions
 from dfs.master.healing.placement import Candidate, plan_chains, replicas_needed
@@ -384,11 +385,13 @@ class ChunkLocator:
     def _not_enough_servers(self, replication: int, needed: int, usable: int, refused: list[str]) -> NotEnoughServers:
         named = "; ".join(refused[:SERVERS_NAMED_MAX]) or "no chunk server has registered"
         more = f"; and {len(refused) - SERVERS_NAMED_MAX} more" if len(refused) > SERVERS_NAMED_MAX else ""
+        is_full = usable + self._full_count() >= needed
+        trash_hint = self._trash_hint() if is_full else ""
         return NotEnoughServers(
             f"{usable} of {usable + len(refused)} chunk servers can accept a chunk, but at least {needed} must "
             f"(replication {replication}): {named}{more}. Start or add chunk servers, or free "
-            f"space{self._single_replica_hint(usable)}{self._uncommitted_hint()}",
-            **({SERVERS_FULL: "yes"} if usable + self._full_count() >= needed else {}),
+            f"space{self._single_replica_hint(usable)}{trash_hint}{self._uncommitted_hint()}",
+            **({SERVERS_FULL: "yes"} if is_full else {}),
         )
 
     def _full_count(self) -> int:
@@ -400,6 +403,16 @@ class ChunkLocator:
             if (seen := self._view.get(server.server_id)) is not None
             and not why_ineligible(server, self._view, now_s, wall_ms, size=0)
         )
+
+    def _trash_hint(self) -> str:
+        """Return a hint that deleted files still use space. Access keys see it too, so it names no file."""
+        if size := self._state.parts.trash.size:
+            held = f"The trash holds {size_text(size)}, which an administrator can free"
+        elif self._state.trash_keep_ms:
+            held = "The trash holds no data, but deleted files use space until an administrator frees it"
+        else:
+            return ""
+        return f". {held} with `dfs expunge`"
 
     def _uncommitted_hint(self) -> str:
         """Return a hint about the space held by uncommitted chunks, which can fill a cluster that has no files."""

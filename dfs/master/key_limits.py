@@ -6,6 +6,7 @@ The limits on sessions, locks, trash and files open for append are part of the r
 from __future__ import annotations
 
 from collections import OrderedDict, defaultdict, deque
+from collections.abc import Sized
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -17,7 +18,7 @@ from dfs.master.chunk_locator import KEEP_WITHIN_S
 from dfs.master.healing.garbage import Unclaimed
 from dfs.master.raft_state import MasterState
 from dfs.master.state.key_trash import EarlyExpiry
-from dfs.master.state.keys import KEY_SHARE
+from dfs.master.state.keys import KEY_SHARE, is_crowded
 from dfs.master.state.sessions import WRITERS_MAX
 from dfs.master.state.tails import APPENDERS_MAX
 from dfs.net import messages as m
@@ -45,8 +46,9 @@ class _Usage:
 class KeyLimits:
     """Counts each key's uploads and appenders. Call `reset` when leadership begins or ends."""
 
-    def __init__(self, state: MasterState, unclaimed: Unclaimed, clock: Clock) -> None:
-        self._state, self._unclaimed, self._clock = state, unclaimed, clock
+    def __init__(self, state: MasterState, unclaimed: Unclaimed, puts: Sized, clock: Clock) -> None:
+        """`puts` are the long-running puts of all clients."""
+        self._state, self._unclaimed, self._puts, self._clock = state, unclaimed, puts, clock
         self._usage: defaultdict[bytes, _Usage] = defaultdict(_Usage)
         self._expired: dict[bytes, EarlyExpiry] = {}  # not logged yet, by key ID
 
@@ -92,10 +94,9 @@ class KeyLimits:
         puts, now_s = self._usage[key.key_id].puts, self._clock.monotonic()
         while puts and now_s - next(iter(puts.values())) > KEEP_WITHIN_S:
             puts.popitem(last=False)
-        if puts.pop(writer, None) is None and len(puts) >= KEY_PUTS_MAX:
-            raise Overloaded(
-                f"access key {key.name!r} has {KEY_PUTS_MAX} long-running puts, its limit; try again later"
-            )
+        is_new = puts.pop(writer, None) is None
+        if is_new and (len(puts) >= KEY_PUTS_MAX or is_crowded(len(puts), len(self._puts), WRITERS_MAX)):
+            raise Overloaded(f"access key {key.name!r} has {len(puts)} long-running puts, its limit; try again later")
         puts[writer] = now_s
 
     def _check_appenders(self, key: m.KeyRecord) -> None:
@@ -105,10 +106,10 @@ class KeyLimits:
         counts = {inode: len(history.appenders) for inode in usage.appended if (history := tails.histories.get(inode))}
         if len(usage.appended) >= 2 * KEY_APPENDERS_MAX:
             usage.appended = {inode for inode, count in counts.items() if count}
-        if sum(counts.values()) >= KEY_APPENDERS_MAX:
+        if (own := sum(counts.values())) >= KEY_APPENDERS_MAX or is_crowded(own, tails.appender_count, APPENDERS_MAX):
             raise LimitExceeded(
-                f"access key {key.name!r} has reached its limit of {KEY_APPENDERS_MAX} open appenders; close appenders "
-                "after use (idle ones expire after a day)"
+                f"access key {key.name!r} has reached its limit of {own} open appenders; close appenders after use "
+                "(idle ones expire after a day)"
             )
 
     def _check_uncommitted(self, key: m.KeyRecord) -> None:

@@ -23,11 +23,13 @@ from dfs.master.leadership import BARRIER_TIMEOUT_S, PROPOSE_TIMEOUT_S, Leadersh
 from dfs.master.meter import MasterMeter
 from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import AsKey, as_caller
+from dfs.master.state.keys import is_crowded
 from dfs.master.tails import TailCoordinator, is_tail_open
 from dfs.net.aio_server import DirectFuture, FastPath, internal_error
 from dfs.net.caller import NODE, Caller
 from dfs.net.messages import ErrorReply, Message, Mutation, Touch
 from dfs.paths import INODE_MARK, split, split_inode
+from dfs.raft.log import PENDING_SIZE_MAX
 
 SEAL_GRACE_S = 1.0  # how long sealing for a mutation may continue past the mutation's deadline
 FAULT_SHOWN_MAX = 900  # log only this many trailing characters of a traceback
@@ -69,6 +71,7 @@ class ProposalQueue:
         self._leadership, self._tails, self._state, self._meter = leadership, tails, state, meter
         self._sealing: set[asyncio.Task[None]] = set()
         self._pending_sizes: Counter[bytes] = Counter()  # by access key ID
+        self._pending_size = 0  # their sum
 
     def wait(self, command: Mutation, deadline: Deadline, caller: Caller) -> DirectFuture:
         """Submit `command`, and return a future for the state machine's reply."""
@@ -98,12 +101,14 @@ class ProposalQueue:
         """Charge a command to its access key until it is answered; raise `Overloaded` at the key's limit."""
         assert isinstance(change.entry, AsKey), "not the command of an access key"
         sizes, key_id, size = self._pending_sizes, change.entry.key_id, len(change.entry.entry)
-        if sizes[key_id] >= KEY_PENDING_SIZE_MAX:
+        if sizes[key_id] >= KEY_PENDING_SIZE_MAX or is_crowded(sizes[key_id], self._pending_size, PENDING_SIZE_MAX):
             raise Overloaded(f"this access key has {sizes[key_id]} bytes of changes in progress; wait for replies")
         sizes[key_id] += size
+        self._pending_size += size
 
         def release(_: DirectFuture) -> None:
             sizes[key_id] -= size
+            self._pending_size -= size
             if not sizes[key_id]:
                 del sizes[key_id]
 

@@ -102,6 +102,7 @@ from dfs.master.state.inline import InlineTable
 from dfs.master.state.inodes import RETIRED
 from dfs.master.state.invariants import check_invariants
 from dfs.master.state.key_attributes import drop_privileges
+from dfs.master.state.key_replication import limit_copies, limit_replication
 from dfs.master.state.key_trash import EarlyExpiry
 from dfs.master.state.keys import KeyTable
 from dfs.master.state.level1_errors import stored_text
@@ -398,11 +399,14 @@ class MasterState:
                     f"access key {key.name!r} has reached its limit of trash; delete permanently (--skip-trash), or "
                     "ask the administrator to empty the trash"
                 )
+            if parts.level < LEVEL_KEY_LIMITS:
+                return drop_privileges(parts, key, found, handler(parts, found))
             first_id = parts.trash.next_id
-            reply = drop_privileges(parts, key, found, handler(parts, found))
-            if parts.trash.next_id > first_id and parts.level >= LEVEL_KEY_LIMITS:
+            reply = handler(parts, limit_replication(parts, key, found))
+            limit_copies(parts, found)
+            if parts.trash.next_id > first_id:
                 parts.trash.charge(key.key_id, first_id, self.subtree(key.root).space_quota())
-            return reply
+            return drop_privileges(parts, key, found, reply)
 
         if isinstance(command, m.Mutation):
             return self._apply_once(command, restricted, key)

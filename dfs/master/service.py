@@ -135,7 +135,7 @@ class MasterService:
         self._knows_level = False  # whether this leader has applied all entries from earlier terms
         self._reads = self._make_reads()
         self._handlers = self._make_handlers(MasterAdmin(replicated, leadership))
-        self._key_limits = KeyLimits(state, reports.unclaimed, clock)
+        self._key_limits = KeyLimits(state, reports.unclaimed, self.writers, clock)
         state.on_early_expiry = self._record_early_expiry
         self.access_control = AccessControl(
             state,

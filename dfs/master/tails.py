@@ -485,8 +485,8 @@ class TailCoordinator:
             if tail is None:
                 raise errors.QuotaExceeded(
                     f"the quota on {shown(where)} has {left} bytes left, but appending to {shown(message.path)} needs "
-                    f"{wanted} (including replicas). Remove files (the trash does not count), or raise the quota: dfs "
-                    f"quota set --bytes SIZE {shell_quote(where)}",
+                    f"{wanted} (including replicas). Remove files (the trash does not count), or have an "
+                    f"administrator raise the quota: dfs quota set --bytes SIZE {shell_quote(where)}",
                     directory=where,
                 )
             tried.add(tail.handle)

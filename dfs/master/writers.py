@@ -37,6 +37,9 @@ class OpenWrites:
         self._state, self._reports, self._leadership, self._clock = state, reports, leadership, clock
         self._last_keepalive_s: dict[int, float] = {}
 
+    def __len__(self) -> int:
+        return len(self._last_keepalive_s)
+
     def reset(self) -> None:
         self._last_keepalive_s.clear()
 

@@ -12,6 +12,7 @@ import pytest
 from dfs.client import ClusterAccess, DfsClient
 from dfs.clock import SYSTEM_CLOCK, Deadline
 from dfs.errors import AccessDenied, AuthenticationFailed, ConfigError, ConnectionFailed, NotFound
+from dfs.master.audit import AuditLog
 from dfs.master.state import confinement
 from dfs.net.blocking import Channel
 from dfs.net.key_file import KeyFile
@@ -143,6 +144,23 @@ def test_single_right_is_enough_for_its_commands(
             Dfs(client)(*words(command))
         for command in denied:
             assert f"access key {right!r} lacks the" in Dfs(client).error(*words(command)), command
+
+
+def test_permanent_delete_asks_for_nothing_that_is_denied(dfs: Dfs, admin: DfsClient, tmp_path, monkeypatch) -> None:
+    file, denied = tmp_path / "quiet.key", []
+    dfs(*create("quiet", "--output", file))
+    monkeypatch.setattr(AuditLog, "record", lambda *arguments: denied.extend(filter(is_denial, arguments)))
+    with DfsClient(ClusterAccess.from_key_file(file)) as client:
+        client.put(b"data", "/quiet/f")
+        Dfs(client)("--key-file", str(file), "rm", "--skip-trash", "/quiet/f")
+        assert (denied, admin.exists("/quiet/f")) == ([], False)
+        with pytest.raises(AccessDenied):
+            client.inspection.report()
+    assert len(denied) == 1
+
+
+def is_denial(value: object) -> bool:
+    return getattr(value, "code", "") == AccessDenied.code
 
 
 def test_existing_file_is_kept_and_no_key_is_changed(dfs: Dfs, admin: DfsClient, tmp_path: Path) -> None:

@@ -32,6 +32,9 @@ def test_no_space_is_reported_only_if_freeing_space_would_help(
     with MemoryCluster(tmp_path) as cluster:
         with cluster.client() as client:
             client.touch("/log")
+            client.put(bytes(3072), "/other-team")
+            client.delete("/other-team")
+            key = client.keys.create("team", "/", "read,write")
         for server, state in zip(cluster.chunk_servers, states.split(), strict=True):
             seen = cluster.masters[0].service.view.get(server.store.server_id)
             assert seen is not None
@@ -42,8 +45,12 @@ def test_no_space_is_reported_only_if_freeing_space_would_help(
         refusals: dict[str, errors.DfsError] = {}
 
         def is_refused(name: str) -> bool:
-            with cluster.client(timeout_s=0.3) as impatient, pytest.raises(errors.DfsError) as raised:
-                impatient.put(bytes(100_000), "/f") if name == "put" else impatient.append_record("/log", b"x")
+            with (
+                cluster.client(timeout_s=0.3) as admin,
+                admin.as_key(key) as user,
+                pytest.raises(errors.DfsError) as raised,
+            ):
+                user.put(bytes(100_000), "/f") if name == "put" else admin.append_record("/log", b"x")
             refusals[name] = raised.value
             return "can accept a chunk" in str(raised.value)  # the timeout can expire before the first reply
 
@@ -52,5 +59,9 @@ def test_no_space_is_reported_only_if_freeing_space_would_help(
     refusal = refusals["put"]
     assert type(refusal) is errors.NotEnoughServers
     assert error_number(refusal) == number
+    advice = "The trash holds 3.0 KiB, which an administrator can free with `dfs expunge`"
+    for error in (*refusals.values(), s3_errors.from_dfs(refusal), web_errors.from_dfs(refusal)):
+        assert (advice in str(error)) == (number == errno.ENOSPC)
+        assert "other-team" not in str(error)
     assert s3_errors.from_dfs(refusal).status == web_errors.from_dfs(refusal).status == status
     assert error_number(refusals["record"]) == (errno.ENOSPC if number == errno.ENOSPC else errno.ETIMEDOUT)

@@ -118,4 +118,6 @@ def warn_of_replication(cli: Cli, replication: int | None) -> None:
         wanted = output.count_text(replication, "replica is", "replicas are")
         there = f"there {'is' if count == 1 else 'are'} {output.count_text(count, 'chunk server')}"
         why = "these files, and files that share chunks with them, stay under-replicated until servers are added"
+        if cli.find_key_file() is not None:
+            why = "an access key is limited to one replica per server, or to the default replication if that is higher"
         click.echo(f"dfs: {cli.command}: warning: {wanted} requested but {there}: {why}", err=True)

@@ -127,7 +127,9 @@ def _empty(cli: Cli, trash_ids: tuple[int, ...], as_json: bool) -> None:
 
 
 def grace_text(cli: Cli) -> str:
-    """Return a message suffix that says when the space of deleted data is freed, or "" if the query for it fails."""
+    """Return a message suffix that says when the space of deleted data is freed, or "" if that is unknown."""
+    if cli.find_key_file() is not None:
+        return ""  # the query needs the cluster secret, and its denial would be audited
     try:
         grace_s = cli.client.inspection.report().rules.garbage_grace_s
     except DfsError:

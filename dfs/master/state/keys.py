@@ -18,9 +18,18 @@ from dfs.net.messages import KEYS_PAGE_MAX, KeyRecord, KeyState
 
 KEYS_MAX: Final = 10_000  # including revoked keys
 KEY_SHARE: Final = 10  # one key may use a tenth of each of the cluster's limits
+CROWDED_SHARE: Final = 4  # and a quarter of what the other clients leave, which is less once they use half
 FIRST_GENERATION: Final = 1
 REVOCATIONS_MIN: Final = 1_000  # the latest revocations and rotations are always sent to chunk servers
 REVOCATIONS_KEPT_MS: Final = 600_000  # so are all within this time, which is twice the lifetime of a key's tokens
+
+
+def is_crowded(own: int, used: int, capacity: int) -> bool:
+    """Whether a key that holds `own` of the `used` units of a resource must leave the rest to other clients.
+
+    With fixed shares alone, ten keys could take everything. Keys never get the last share, which is reserved for nodes.
+    """
+    return CROWDED_SHARE * own >= capacity - capacity // KEY_SHARE - (used - own)
 
 
 class KeyTable:

@@ -296,8 +296,8 @@ TEMPLATES: Final = (
     ),
     (
         (
-            "the file system would exceed its limit of {limit} files and directories, including the trash; delete "
-            "some files and empty the trash"
+            "the file system would exceed its limit of {limit} files and directories, including the trash, which "
+            "holds {held}; delete some files, and have an administrator run `dfs expunge`"
         ),
         (
             "the file system and its trash hold {limit} files and directories, the most they can; delete some files "
@@ -306,8 +306,8 @@ TEMPLATES: Final = (
     ),
     (
         (
-            "the file system would exceed its limit of {limit} bytes, including replicas and the trash; delete some "
-            "files and empty the trash"
+            "the file system would exceed its limit of {limit} bytes, including replicas and the trash, which holds "
+            "{held}; delete some files, and have an administrator run `dfs expunge`"
         ),
         (
             "the file system would hold more than {limit} bytes with its copies and trash; delete some files and "

@@ -24,8 +24,9 @@ from typing import Final
 import msgspec
 
 from dfs.errors import Conflict, LimitExceeded
+from dfs.feature_level import LEVEL_FIRST, LEVEL_KEY_LIMITS
 from dfs.ids import ID_SIZE, id_text
-from dfs.master.state.keys import KEY_SHARE
+from dfs.master.state.keys import KEY_SHARE, is_crowded
 from dfs.net.lock_ranges import Lock, LockKey, first_conflict, with_lock, without_range
 from dfs.net.messages import HOLDER_LEASE_MS
 
@@ -49,6 +50,7 @@ class LockTable:
     """All locks and the leases of their holders."""
 
     def __init__(self) -> None:
+        self.level = LEVEL_FIRST  # the state's feature level
         self._locks: dict[LockKey, list[Lock]] = {}  # each list is sorted and non-empty
         self._holders: OrderedDict[bytes, Holder] = OrderedDict()  # least recently renewed first
         self._count = 0
@@ -88,9 +90,13 @@ class LockTable:
             )
         if len(self._holders) >= HOLDERS_MAX:
             raise LimitExceeded(f"the limit of {HOLDERS_MAX} clients with locks is reached; close or share clients")
-        if self._key_holders[holder[:-ID_SIZE]] >= KEY_HOLDERS_MAX:
-            raise LimitExceeded(f"this access key has {KEY_HOLDERS_MAX} clients with locks, its limit; close some")
+        own = self._key_holders[holder[:-ID_SIZE]]
+        if own >= KEY_HOLDERS_MAX or self._must_leave_room(holder, own, len(self._holders), HOLDERS_MAX):
+            raise LimitExceeded(f"this access key has {own} clients with locks, its limit; close some")
         self.restore_holder(holder, 0)
+
+    def _must_leave_room(self, holder: bytes, own: int, used: int, capacity: int) -> bool:
+        return len(holder) > ID_SIZE and self.level >= LEVEL_KEY_LIMITS and is_crowded(own, used, capacity)
 
     def forget(self, *holders: bytes) -> None:
         gone = {holder: self._holders.pop(holder) for holder in holders if holder in self._holders}
@@ -194,8 +200,9 @@ class LockTable:
 
     def require_room(self, key: LockKey, holder: bytes) -> None:
         """Raise `LimitExceeded` if the holder's access key, the cluster or the file has reached its limit of locks."""
-        if self._key_locks[holder[:-ID_SIZE]] >= KEY_LOCKS_MAX:
-            raise LimitExceeded(f"this access key has {KEY_LOCKS_MAX} locks, its limit; close some locked files")
+        own = self._key_locks[holder[:-ID_SIZE]]
+        if own >= KEY_LOCKS_MAX or self._must_leave_room(holder, own, self._count, LOCKS_MAX):
+            raise LimitExceeded(f"this access key has {own} locks, its limit; close some locked files")
         if self._count >= LOCKS_MAX:
             raise LimitExceeded(f"the cluster has reached its limit of {LOCKS_MAX} locks; close some locked files")
         if len(self._locks.get(key, ())) >= LOCKS_OF_FILE_MAX:

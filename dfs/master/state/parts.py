@@ -132,7 +132,7 @@ class StateParts:
 
     def raise_level(self, level: int) -> None:
         """Enable the behaviour of a feature level. A lower level than the current one is ignored."""
-        self.level = self.sessions.level = max(self.level, level)
+        self.level = self.sessions.level = self.locks.level = max(self.level, level)
         if self.level >= LEVEL_INODES and self.namespace.index is None:
             self.sharing.share_nodes()
             self.namespace.index = InodeIndex()
@@ -206,16 +206,16 @@ class StateParts:
         root = self.namespace.root
         if nodes and self.node_count + nodes > NODES_MAX:
             raise LimitExceeded(
-                f"the file system would exceed its limit of {NODES_MAX} files and directories, including the trash; "
-                "delete some files and empty the trash"
+                f"the file system would exceed its limit of {NODES_MAX} files and directories, including the trash, "
+                f"which holds {self.trash.node_count}; delete some files, and have an administrator run `dfs expunge`"
             )
         if (
             stored_size > 0
             and root.stored_size + self.trash.size + self.unlinked.totals.size + stored_size > SIZE_TOTAL_MAX
         ):
             raise LimitExceeded(
-                f"the file system would exceed its limit of {SIZE_TOTAL_MAX} bytes, including replicas and the trash; "
-                "delete some files and empty the trash"
+                f"the file system would exceed its limit of {SIZE_TOTAL_MAX} bytes, including replicas and the trash, "
+                f"which holds {self.trash.size}; delete some files, and have an administrator run `dfs expunge`"
             )
 
     def forget_directory(self, path: str, node: Node) -> None:

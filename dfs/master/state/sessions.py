@@ -21,9 +21,9 @@ from dataclasses import dataclass
 import msgspec
 
 from dfs.errors import InvalidArgument, Overloaded, SessionExpired
-from dfs.feature_level import LEVEL_ATTRIBUTES, LEVEL_FIRST
+from dfs.feature_level import LEVEL_ATTRIBUTES, LEVEL_FIRST, LEVEL_KEY_LIMITS
 from dfs.ids import ID_SIZE, ChunkHandle, SessionId, allocated_ms, id_text, writer_of
-from dfs.master.state.keys import KEY_SHARE
+from dfs.master.state.keys import KEY_SHARE, is_crowded
 from dfs.net import messages as m
 from dfs.net.parts import CallId
 
@@ -134,9 +134,11 @@ class SessionTable(OrderedDict[SessionId, Session]):
                     "expired, and reuse one client per program"
                 )
             self._drop(oldest)
-        elif len(self) >= self._sessions_max - share:
+        elif len(self) >= self._sessions_max - share or (
+            self.level >= LEVEL_KEY_LIMITS and is_crowded(len(own), len(self), self._sessions_max)
+        ):
             if not self.has_idle(IDLE_KEPT_MS, now_ms):
-                raise Overloaded("the masters have no more client sessions for access keys; try again later")
+                raise Overloaded("the masters have no more client sessions for this access key; try again later")
             self.expire(IDLE_KEPT_MS, 1, now_ms)
 
     def finish(self, call: CallId, result: m.Message, key_id: bytes = b"") -> m.Message:
