@@ -21,6 +21,7 @@ from dfs import __version__, checksum, paths
 from dfs.client import FileChecksum
 from dfs.client.attributes import kept_time_ns, kept_time_us
 from dfs.client.rpc.connections import ClusterAccess
+from dfs.client.undelete import undelete
 from dfs.errors import (
     AlreadyExists,
     Conflict,
@@ -405,7 +406,9 @@ class MemoryClient(MemoryPacking):
     # --- trash --------------------------------------------------------------------------------------------
 
     def undelete(self, path: str, *, trash_id: int = 0) -> FileStatus:
-        path = paths.normalise(path)
+        return undelete(paths.normalise(path), trash_id, self._undelete_entry, self.list_trash, self.stat)
+
+    def _undelete_entry(self, path: str, trash_id: int) -> FileStatus:
         with self._lock:
             self._check("undelete", path)
             found = [item for item in self._trash if item.entry.path == path and trash_id in (0, item.entry.trash_id)]
@@ -413,6 +416,7 @@ class MemoryClient(MemoryPacking):
                 raise NotFound(f"nothing deleted from {path!r} is in the trash")
             if path in self.nodes:
                 raise AlreadyExists(f"{path!r} already exists")
+            self._check_parent(path, make=True)
             self._trash.remove(found[-1])
             self.nodes.update(found[-1].nodes)
             return self._status(path, self.nodes[path])

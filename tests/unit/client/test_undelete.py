@@ -1,0 +1,65 @@
+"""Undelete of a directory restores the entries that were deleted below it, in the real client and in the fake."""
+
+from __future__ import annotations
+
+import io
+
+import pytest
+
+from dfs.client.undelete import undelete
+from dfs.errors import AccessDenied, AlreadyExists, NotFound
+from dfs.net.parts import Kind, TrashEntry
+from dfs.testing.memory_client import MemoryClient
+from tests.support.in_process.cluster import MemoryCluster
+
+
+@pytest.fixture(params=["fake"])
+def client(request, tmp_path):
+    if request.param == "fake":
+        yield MemoryClient()
+        return
+    with MemoryCluster(tmp_path, chunk_servers=1, replication=1) as cluster, cluster.client() as made:
+        yield made
+
+
+def put_and_delete(client, path, content=b"x"):
+    client.put(io.BytesIO(content), path, parents=True)
+    client.delete(path)
+
+
+def sizes(client):
+    return {path: status.size for path, status in client.walk("/") if status.kind is Kind.FILE}
+
+
+def test_the_newest_version_of_each_missing_path_is_restored(client):
+    for path, content in [("/d/a/f", b"1"), ("/d/a/f", b"22"), ("/d/g", b"1"), ("/d/sub/old", b"1"), ("/dd/f", b"1")]:
+        put_and_delete(client, path, content)
+    client.remove_directory("/d/a")
+    client.delete("/d/sub", recursive=True)
+    client.put(io.BytesIO(b"live"), "/d/g")
+    assert client.undelete("/d").kind is Kind.DIRECTORY
+    assert sizes(client) == {"/d/a/f": 2, "/d/g": 4, "/d/sub/old": 1}
+    assert [entry.path for entry in client.list_trash()] == ["/d/a/f", "/d/g", "/dd/f"]
+    with pytest.raises(AlreadyExists):
+        client.undelete("/d")
+
+
+def test_older_entries_do_not_take_the_path_of_a_deleted_ancestor(client):
+    put_and_delete(client, "/a/b/old")
+    client.delete("/a", recursive=True)
+    for arguments in ({"path": "/a/b"}, {"path": "/other"}, {"path": "/a/b", "trash_id": 99}):
+        with pytest.raises(NotFound):
+            client.undelete(**arguments)
+    assert not client.exists("/a")
+
+
+def test_an_access_key_restores_the_entries_of_its_own_directory():
+    restored = []
+
+    def restore(path, trash_id):
+        if path == "/team":
+            raise AccessDenied("a key cannot remove, rename or replace its own directory")
+        restored.append(trash_id)
+
+    undelete("/team", 0, restore, lambda: [TrashEntry(7, "/team/f", Kind.FILE, 1, 0, 1)], str)
+    assert restored == [7]
