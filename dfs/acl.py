@@ -42,6 +42,14 @@ def mode_of(value: bytes, mode: int) -> int:
     return mode & ~0o777 | sum((rights & 7) << shifts[kind] for kind, rights, _ in entries if kind in shifts)
 
 
+def is_valid(value: bytes) -> bool:
+    """Return whether an ACL has the Linux format, the three required entries and at most one mask."""
+    try:
+        return sum(kind == MASK for kind, _, _ in _entries(value)) <= 1
+    except InvalidArgument:
+        return False
+
+
 def is_plain(value: bytes) -> bool:
     """Return whether an ACL is minimal, that is, equivalent to a mode."""
     return len(value) == len(VERSION) + 3 * _ENTRY.size

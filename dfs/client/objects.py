@@ -4,16 +4,21 @@ from __future__ import annotations
 
 import io
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from stat import S_ISDIR, S_ISREG
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final, TypeVar
+
+from msgspec.structs import replace
 
 from dfs import paths
 from dfs.checksum import Buffer
 from dfs.client.namespace import core_of
 from dfs.client.open_file import DfsFile
+from dfs.client.parallel import Cancellation, in_order
 from dfs.client.write.upload import NO_CALL
 from dfs.client.writer import DfsWriter
+from dfs.clock import Deadline
 from dfs.errors import (
     AccessDenied,
     DfsError,
@@ -26,8 +31,10 @@ from dfs.errors import (
     Unsupported,
 )
 from dfs.feature_level import LEVEL_OBJECTS
+from dfs.ids import ChunkHandle
 from dfs.key_order import start_after
 from dfs.net import messages as m
+from dfs.net.directory_keys import is_directory_key
 from dfs.net.messages import ABSENT, FileRange
 from dfs.net.parts import FileFailure, FileStatus, NewAttributes
 
@@ -35,6 +42,10 @@ if TYPE_CHECKING:
     from dfs.client.filesystem import DfsClient
 
 __all__ = ["ABSENT", "FileRange", "KeyPage", "ObjectTree"]
+
+T = TypeVar("T", bound=m.Message)
+SEALS_MAX: Final = 8  # concurrent requests to seal the files of a listing
+SEAL_WAIT_S: Final = 10.0  # per page of a listing; well below the read timeout of S3 clients
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,6 +70,9 @@ class ObjectTree:
 
     `version` is the precondition of a write: 0 for none, `ABSENT` if the key must not exist (else `AlreadyExists`), or
     the version of the file to replace (else `Conflict`).
+
+    A lookup first seals the records that were appended to a file. They get their version and modification time only
+    then, so every status describes one content, and one content has one status.
     """
 
     def __init__(self, client: DfsClient, root: str) -> None:
@@ -76,19 +90,52 @@ class ObjectTree:
         return path
 
     def stat(self, key: str) -> FileStatus:
-        """Return the status of a regular file, or of a directory if the key ends with a slash; raise `NotFound`."""
-        path, core = self.path_of(key), self._core
+        """Return the status of a key, which ends with a slash if it is a directory; raise `NotFound`."""
+        reply = self._stat(key, self._core.stale_ms)
+        if not reply.is_open:
+            return reply.status
+        path = reply.status.path
+        for tail in self._core.ask(m.Locate(path, 0, takes_inline=True, knows_holes=True), m.LocateReply).tail:
+            self._core.ask(m.CloseTail(path, tail.handle), m.Done)
+        return self._stat(key, 0).status
+
+    def _stat(self, key: str, stale_ms: int) -> m.StatReply:
+        path = self.path_of(key)
         try:
-            reply = core.look(m.Stat(path, core.stale_ms, is_itself=True), m.StatReply)
+            reply = self._look(m.Stat(path, stale_ms, is_itself=True), m.StatReply)
         except (NotADirectory, LinkLoop):
             raise _missing(path) from None
-        is_kind = S_ISDIR if key.endswith("/") else S_ISREG
-        if reply.status.path != path or not is_kind(reply.status.mode):
+        status = reply.status
+        if key.endswith("/"):
+            is_empty = not status.file_count and not status.directory_count
+            is_key = S_ISDIR(status.mode) and is_directory_key(status.xattrs, is_empty=is_empty)
+        else:
+            is_key = S_ISREG(status.mode)
+        if status.path != path or not is_key:
             raise _missing(path)
-        return core.download.status(path) if reply.is_open else reply.status
+        return reply
+
+    def _look(self, request: m.Stat | m.ListObjects, reply: type[T]) -> T:
+        return (
+            self._core.look(request, reply)
+            if request.stale_ms == self._core.stale_ms
+            else self._core.ask(request, reply)
+        )
 
     def open(self, key: str) -> DfsFile:
         """Open a regular file for reading; raise `NotFound`."""
+        file = self._open(key)
+        if file._sealed_size == file.size:  # noqa: SLF001
+            return file
+        file.close()
+        status = self.stat(key)
+        file = self._open(key)
+        if file._sealed_size == file.size and file.status.version >= status.version:  # noqa: SLF001
+            return file
+        file.close()  # more records have arrived since the request began
+        return self._core.download.assume(status.path, status, [])
+
+    def _open(self, key: str) -> DfsFile:
         path = self.path_of(key)
         try:
             file = self._core.download.open(path)
@@ -104,8 +151,9 @@ class ObjectTree:
     ) -> KeyPage:
         """Return up to `limit` keys that begin with `prefix` and sort after `after`, in the order of their UTF-8 bytes.
 
-        Regular files are listed, and directories that are empty or were stored with `put`. The keys that contain
-        `delimiter` after the prefix are reported once, as their common prefix. Entries named `hidden` are skipped.
+        Regular files are listed, directories that were stored with `put`, and empty directories other than those left
+        by deleted objects. The keys that contain `delimiter` after the prefix are reported once, as their common
+        prefix. Entries named `hidden` are skipped.
         """
         above = prefix[: prefix.rfind("/") + 1]  # the masters list the deepest directory that the prefix names
         start = _relative(start_after(after, prefix, delimiter), above)
@@ -119,8 +167,8 @@ class ObjectTree:
         prefixes: list[str] = []
         while start is not None and (room := limit + 1 - len(objects) - len(prefixes)) > 0:
             count, stale_ms = min(room, m.OBJECTS_PAGE_MAX), self._core.stale_ms
-            request = m.ListObjects(path, self._depth, prefix[len(above) :], start, delimiter, count, hidden, stale_ms)
-            reply = self._core.look(request, m.ListObjectsReply)
+            fields = prefix[len(above) :], start, delimiter, count, hidden, stale_ms
+            reply = self._sealed_page(m.ListObjects(path, self._depth, *fields, with_tails=True))
             objects += [(above + entry.path, entry) for entry in reply.entries]
             prefixes += [above + common for common in reply.prefixes]
             start = reply.next
@@ -128,6 +176,24 @@ class ObjectTree:
         if page.has_more:  # drop the entry that was fetched to find this out
             (prefixes if prefixes and prefixes[-1] == page.last else objects).pop()
         return page
+
+    def _sealed_page(self, request: m.ListObjects) -> m.ListObjectsReply:
+        """Return a page of a listing, after sealing the open tails of its files.
+
+        A file whose tail cannot be sealed in time is listed without it, so that it does not hide the other keys.
+        """
+        reply = self._look(request, m.ListObjectsReply)
+        if not reply.tails:
+            return reply
+        deadline = Deadline.after(min(SEAL_WAIT_S, self._core.timeout_s))
+
+        def seal(tail: tuple[str, ChunkHandle]) -> None:
+            with suppress(DfsError):
+                if not deadline.has_passed:
+                    self._core.masters.call(m.CloseTail(paths.join(request.path, tail[0]), tail[1]), m.Done, deadline)
+
+        list(in_order(seal, reply.tails, Cancellation(), workers=SEALS_MAX, window=len(reply.tails)))
+        return self._look(replace(request, stale_ms=0), m.ListObjectsReply)
 
     def put(
         self, key: str, content: Buffer, *, attributes: NewAttributes | None = None, version: int = 0

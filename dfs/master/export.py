@@ -110,6 +110,7 @@ _TABLES: dict[str, tuple[type[Any], type[msgspec.Struct]]] = {
     "snapshot": (rows.SnapshotRows, rows.SnapshotRow),
     "schedule": (rows.ScheduleRows, rows.ScheduleRow),
     "quota": (rows.QuotaRows, rows.QuotaRow),
+    "removed_quota": (rows.RemovedQuotaRows, rows.RemovedQuotaRow),
     "session": (rows.Sessions, rows.SessionRow),
     "tail": (rows.TailRows, rows.TailRow),
     "tail_serial": (rows.TailSerialRows, rows.TailSerialRow),

@@ -52,6 +52,7 @@ from dfs.feature_level import (
     LEVEL_LOCK_RETENTION,
     LEVEL_LOCKS,
     LEVEL_OBJECTS,
+    LEVEL_REMOVED_QUOTAS,
     LEVEL_SCHEDULES,
     LEVEL_TRANSACTIONS,
     LEVEL_TREE_STEPS,
@@ -402,7 +403,8 @@ class MasterState:
             if parts.level < LEVEL_KEY_LIMITS:
                 return drop_privileges(parts, key, found, handler(parts, found))
             first_id = parts.trash.next_id
-            reply = handler(parts, limit_replication(parts, key, found))
+            with parts.quotas.protected(parts.level >= LEVEL_REMOVED_QUOTAS):
+                reply = handler(parts, limit_replication(parts, key, found))
             limit_copies(parts, found)
             if parts.trash.next_id > first_id:
                 parts.trash.charge(key.key_id, first_id, self.subtree(key.root).space_quota())

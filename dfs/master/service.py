@@ -461,6 +461,8 @@ class MasterService:
 
     def _list_objects(self, message: m.ListObjects) -> m.Message:
         page = self.state.list_objects(message)
+        if message.with_tails:
+            return page
         return msgspec.structs.replace(page, entries=self.tails.with_tail_sizes(message.path, page.entries))
 
     def _listed(self, path: str, entries: tuple[FileStatus, ...], has_more: bool) -> m.Message:

@@ -14,6 +14,7 @@ from collections.abc import Callable, Mapping
 from typing import Final
 
 from dfs import acl, errors, paths
+from dfs.inheritance import Inheritance
 from dfs.mount import file_handles
 from dfs.mount import protocol as k
 from dfs.mount.access_key import OwnerMap
@@ -337,12 +338,8 @@ class Names:
 
     def new_attributes(self, header: k.Header, parent: Node, mode: int, umask: int) -> NewAttributes:
         """Return the owner, mode and ACLs of a new entry. A default ACL of the directory overrides the umask."""
-        group = header.gid if parent.inherited_gid is None else parent.inherited_gid
-        default = parent.acls.get(acl.DEFAULT)
-        if default is None or stat.S_ISLNK(mode):
-            return NewAttributes(mode=mode & ~umask, creator=(header.uid, group))
-        access, mode = acl.inherited(default, mode)
-        xattrs = (acl.ACCESS, access), *([(acl.DEFAULT, default)] if stat.S_ISDIR(mode) else [])
+        inheritance = Inheritance(parent.inherited_gid, parent.acls.get(acl.DEFAULT))
+        mode, group, xattrs = inheritance.apply(mode, header.gid, umask)
         return NewAttributes(mode=mode, creator=(header.uid, group), xattrs=xattrs)
 
     def created(self, parent: Node, name: str, status: FileStatus, asked_s: float) -> tuple[bytes, Node]:
@@ -359,7 +356,7 @@ class Names:
     def _make_directory(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:
         parent, (name, mode, umask) = self.with_attributes(header), body
         check_new_name(name)
-        mode = stat.S_IFDIR | mode & PERMISSIONS | (0 if parent.inherited_gid is None else stat.S_ISGID)
+        mode = stat.S_IFDIR | mode & PERMISSIONS
         new, asked_s = self.new_attributes(header, parent, mode, umask), time.monotonic()
         status = self._client.make_directory(parent.entry_path(name), attributes=new)
         return (self.created(parent, name, status, asked_s)[0],)

@@ -9,6 +9,7 @@ import stat
 from typing import Final
 
 from dfs.errors import AlreadyExists, InvalidArgument, IsADirectory
+from dfs.feature_level import LEVEL_EMPTIED_DIRECTORIES
 from dfs.master.state import extents
 from dfs.master.state.attributes import (
     FILE_MODE,
@@ -16,9 +17,9 @@ from dfs.master.state.attributes import (
     LINK_SIZE_MAX,
     PERMISSIONS,
     changed,
-    creator_of,
-    make_attributes,
+    new_entry,
 )
+from dfs.master.state.implicit_directories import without_implicit
 from dfs.master.state.namespace import ResolvedPath
 from dfs.master.state.nodes import Directory, File
 from dfs.master.state.parts import StateParts
@@ -34,6 +35,8 @@ def set_attributes(parts: StateParts, command: m.SetAttributes) -> m.StatReply:
     resolved, node = existing(parts, command.path)
     require_expected(command.path, node, command.inode, command.version)
     attributes = changed(node.attributes, command.attributes)
+    if isinstance(node, Directory) and attributes != node.attributes and parts.level >= LEVEL_EMPTIED_DIRECTORIES:
+        attributes = without_implicit(attributes)
     mtime_us = node.mtime_us
     if command.attributes.mtime_us is not None:
         mtime_us = modification_us(parts, 0, command.attributes)
@@ -55,7 +58,7 @@ def create_file(parts: StateParts, command: m.CreateFile) -> m.StatReply:
         return _reply(parts, resolved)
     _check_type(kind, command.link)
     default = LINK_MODE if command.link else kind | FILE_MODE & PERMISSIONS
-    attributes = changed(make_attributes(default, *creator_of(new), parts.replication, command.link), new)
+    attributes = new_entry(parts.namespace.inheritance_at(resolved), default, parts.replication, new, command.link)
     mtime_us = modification_us(parts, 0, new)
     parts.require_room(len(resolved.missing) + 1, 0, resolved)
     file = File(0, 0, mtime_us, parts.changed_us(mtime_us), attributes, 0, extents.EMPTY, rest_ns(new))

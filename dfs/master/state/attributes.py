@@ -12,15 +12,19 @@ from functools import lru_cache
 from typing import Any, Final, TypeVar
 
 import msgspec
+from msgspec.structs import replace
 
 from dfs import acl
 from dfs.errors import AlreadyExists, InvalidArgument, LimitExceeded, NoAttribute
+from dfs.inheritance import Inheritance
 from dfs.net.parts import CONTENT_XATTRS, NewAttributes
 
 PLAIN_MAX: Final = 65_536  # interned combinations; exceeding this costs only memory
+INHERITED_MAX: Final = 1_024  # shared results of inheritance, of up to 32 KiB each
 PERMISSIONS: Final = 0o7777  # the mode bits that chmod can change
 FILE_MODE: Final = stat.S_IFREG | 0o644  # the default, and the mode of all files created at feature level 1
 DIRECTORY_MODE: Final = stat.S_IFDIR | 0o755
+UMASK: Final = 0o022  # turns the modes that programs request, 0666 and 0777, into these defaults
 LINK_MODE: Final = stat.S_IFLNK | 0o777
 WHITEOUT_MODE: Final = stat.S_IFCHR  # with the device number 0:0, which is the default
 ID_MAX: Final = 0xFFFFFFFE  # highest UID or GID; to chown(2), the next value means "unchanged"
@@ -48,6 +52,7 @@ class Attributes(msgspec.Struct, frozen=True, gc=False):
 
 plain = lru_cache(maxsize=PLAIN_MAX)(Attributes)  # returns the interned object for (mode, uid, gid, replication)
 DIRECTORY: Final = plain(DIRECTORY_MODE, 0, 0, 0)  # default attributes of a directory, owned by root
+NO_INHERITANCE: Final = Inheritance()
 
 
 def make_attributes(
@@ -64,8 +69,59 @@ def make_attributes(
     return plain(mode, uid, gid, replication)
 
 
-def new_file(replication: int, new: NewAttributes | None) -> Attributes:
-    return changed(make_attributes(FILE_MODE, *creator_of(new), replication), new)
+def inheritance_of(directory: Attributes) -> Inheritance:
+    """Return what the new entries of a directory inherit."""
+    gid = directory.gid if directory.mode & stat.S_ISGID else None
+    default = dict(directory.xattrs).get(acl.DEFAULT) if directory.xattrs else None
+    return NO_INHERITANCE if gid is None and default is None else Inheritance(gid, default)
+
+
+def new_entry(
+    parent: Inheritance, mode: int, replication: int, new: NewAttributes | None, link: bytes = b""
+) -> Attributes:
+    """Return the attributes of a new entry whose default mode is `mode`.
+
+    The entry first inherits from `parent`, and `new` then changes it as chmod, chown and setxattr would. As with
+    mkdir(2), a mode cannot clear the inherited setgid bit of a directory.
+    """
+    uid, gid = creator_of(new)
+    if parent is NO_INHERITANCE:
+        return changed(make_attributes(mode, uid, gid, replication, link), new)
+    requested = mode | UMASK if mode & PERMISSIONS else mode
+    made = changed(_inherited(parent, make_attributes(requested, uid, gid, replication, link), UMASK), new)
+    if parent.gid is not None and stat.S_ISDIR(mode):
+        return made if made.mode & stat.S_ISGID else replace(made, mode=made.mode | stat.S_ISGID)
+    if made.mode & stat.S_ISGID and made.gid != gid and (new is None or new.gid is None):
+        return replace(made, mode=made.mode & ~stat.S_ISGID)  # the program would run with a group that nobody chose
+    return made
+
+
+def new_file(parent: Inheritance, replication: int, new: NewAttributes | None) -> Attributes:
+    return new_entry(parent, FILE_MODE, replication, new)
+
+
+def new_directory(parent: Inheritance, uid: int, gid: int) -> Attributes:
+    """Return the attributes of a directory that is created because an entry of this owner needs it as a parent."""
+    return _inherited(parent, plain(DIRECTORY_MODE | UMASK, uid, gid, 0), UMASK)
+
+
+def copied(parent: Inheritance, source: Attributes) -> Attributes:
+    """Return the attributes of a copy: those of its source, except for what it inherits, as with cp(1)."""
+    if parent is NO_INHERITANCE:
+        return source
+    made = _inherited(parent, source, 0)
+    if made.gid != source.gid and made.mode & stat.S_ISGID and not stat.S_ISDIR(made.mode):
+        return replace(made, mode=made.mode & ~stat.S_ISGID)
+    return made
+
+
+@lru_cache(maxsize=INHERITED_MAX)
+def _inherited(parent: Inheritance, requested: Attributes, umask: int) -> Attributes:
+    """Return `requested` with what it inherits. The cache lets the files of a directory share one ACL."""
+    mode, gid, acls = parent.apply(requested.mode, requested.gid, umask)
+    replaced = () if parent.default_acl is None else (acl.ACCESS, acl.DEFAULT)
+    xattrs = tuple(sorted([*(xattr for xattr in requested.xattrs if xattr[0] not in replaced), *acls]))
+    return make_attributes(mode, requested.uid, gid, requested.replication, requested.link, xattrs)
 
 
 def creator_of(new: NewAttributes | None) -> tuple[int, int]:
@@ -103,6 +159,8 @@ def changed(old: Attributes, new: NewAttributes | None) -> Attributes:
         xattrs = _changed_xattrs(() if new.drops_xattrs else xattrs, new)
     if xattrs and (access := dict(xattrs).get(acl.ACCESS)) is not None:
         mode, xattrs = _reconcile_acl(mode, xattrs, access, new)
+    if xattrs and (mode, uid, gid, xattrs) == (old.mode, old.uid, old.gid, old.xattrs):
+        return old  # it may be shared
     return make_attributes(mode, uid, gid, old.replication, old.link, xattrs)
 
 
@@ -147,8 +205,8 @@ def without_attributes(command: CommandT) -> CommandT:
     if getattr(command, "attributes", None) is not None:
         changes["attributes"] = None
     if any(file.attributes is not None for file in getattr(command, "files", ())):
-        changes["files"] = tuple(msgspec.structs.replace(file, attributes=None) for file in command.files)  # type: ignore[attr-defined]
-    return msgspec.structs.replace(command, **changes) if changes else command
+        changes["files"] = tuple(replace(file, attributes=None) for file in command.files)  # type: ignore[attr-defined]
+    return replace(command, **changes) if changes else command
 
 
 def without_nanoseconds(command: CommandT) -> CommandT:
@@ -157,10 +215,10 @@ def without_nanoseconds(command: CommandT) -> CommandT:
     if getattr(command, "mtime_ns", 0):
         changes["mtime_ns"] = 0
     if (new := getattr(command, "attributes", None)) is not None and new.mtime_rest_ns:
-        changes["attributes"] = msgspec.structs.replace(new, mtime_rest_ns=0)
+        changes["attributes"] = replace(new, mtime_rest_ns=0)
     if files := getattr(command, "files", ()):
         changes["files"] = tuple(map(without_nanoseconds, files))
-    return msgspec.structs.replace(command, **changes) if changes else command
+    return replace(command, **changes) if changes else command
 
 
 def xattrs_size(xattrs: Iterable[tuple[str, bytes]]) -> int:

@@ -34,7 +34,7 @@ from dfs.master.state.key_trash import TrashCharge, TrashExcess
 from dfs.master.state.lineage import Lineage
 from dfs.master.state.nodes import NANOSECONDS, Directory, File, Node, account, time_us
 from dfs.master.state.parts import StateParts
-from dfs.master.state.quotas import Quota
+from dfs.master.state.quotas import Quota, RemovedQuota
 from dfs.master.state.restore import Frame, Restore
 from dfs.master.state.schedules import Schedule
 from dfs.master.state.sessions import WRITER_ID_MAX, Session
@@ -95,6 +95,7 @@ def dump(parts: StateParts) -> Iterator[bytes]:
         (dumped.SnapshotRows, _snapshot_rows(parts)),
         (dumped.ScheduleRows, _schedule_rows(parts)),
         (dumped.QuotaRows, ((32 + len(path), dumped.QuotaRow(path, *quota)) for path, quota in quotas)),
+        (dumped.RemovedQuotaRows, _removed_quota_rows(parts)),
         (dumped.UnlinkedRows, _unlinked_rows(parts)),
         (nodes, _node_rows(parts, trees)),
         (dumped.Sessions, _session_rows(parts)),
@@ -155,6 +156,11 @@ def _snapshot_rows(parts: StateParts) -> Iterator[tuple[int, dumped.Row]]:
 def _schedule_rows(parts: StateParts) -> Iterator[tuple[int, dumped.Row]]:
     for one in parts.schedules:
         yield 48 + 32 * len(one.names), dumped.ScheduleRow(one.inode, one.period, one.keep, one.due_ms, one.names)
+
+
+def _removed_quota_rows(parts: StateParts) -> Iterator[tuple[int, dumped.Row]]:
+    for path, (quota, next_trash_id, is_waiting) in parts.quotas.removed.items():
+        yield 48 + len(path), dumped.RemovedQuotaRow(path, *quota, next_trash_id, is_waiting)
 
 
 def _unlinked_rows(parts: StateParts) -> Iterator[tuple[int, dumped.Row]]:
@@ -420,6 +426,11 @@ class Loader:
     def _take_quota(self, row: dumped.QuotaRow) -> None:
         _require(row.names >= 0 and row.stored_size >= 0, "a quota is negative")
         self.parts.quotas.set(row.path, Quota(row.names, row.stored_size))
+
+    def _take_removed_quota(self, row: dumped.RemovedQuotaRow) -> None:
+        quota = Quota(row.names, row.stored_size)
+        _require(min(quota) >= 0 and any(quota), "the quota of a removed directory is negative or empty")
+        self.parts.quotas.removed[row.path] = RemovedQuota(quota, row.next_trash_id, row.is_waiting)
 
     def _take_tail(self, row: dumped.TailRow) -> None:
         self.parts.tails.open(TailRecord(row.path, row.handle, row.servers, row.begun_ms, row.reserved))
@@ -717,6 +728,7 @@ _TAKERS: dict[type[dumped.Table], Callable[[Loader, Any], None]] = {  # in check
     dumped.SnapshotRows: Loader._take_snapshot,
     dumped.ScheduleRows: Loader._take_schedule,
     dumped.QuotaRows: Loader._take_quota,
+    dumped.RemovedQuotaRows: Loader._take_removed_quota,
     dumped.UnlinkedRows: Loader._take_unlinked,
     dumped.Nodes: Loader._take_level_1_node,
     dumped.FullNodes: Loader._take_node,

@@ -318,6 +318,20 @@ class QuotaRows(msgspec.Struct, frozen=True, array_like=True, tag=10):
     rows: list[QuotaRow]  # sorted by path
 
 
+class RemovedQuotaRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The quota of a removed directory (dfs.master.state.quotas.RemovedQuota)."""
+
+    path: str
+    names: int
+    stored_size: int
+    next_trash_id: int
+    is_waiting: bool
+
+
+class RemovedQuotaRows(msgspec.Struct, frozen=True, array_like=True, tag=160):
+    rows: list[RemovedQuotaRow]  # oldest first
+
+
 class End(msgspec.Struct, frozen=True, array_like=True, tag=7):
     """The end marker of a checkpoint. Its row count detects missing segments."""
 
@@ -502,6 +516,7 @@ Row: TypeAlias = (
     | SnapshotRow
     | ScheduleRow
     | QuotaRow
+    | RemovedQuotaRow
     | SessionRow
     | TailRow
     | TailSerialRow
@@ -539,6 +554,7 @@ Table: TypeAlias = (
     | SnapshotRows
     | ScheduleRows
     | QuotaRows
+    | RemovedQuotaRows
     | Sessions
     | TailRows
     | TailSerialRows

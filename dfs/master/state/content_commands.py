@@ -257,7 +257,7 @@ def resolve_file(
 def attributes_at(parts: StateParts, resolved: ResolvedPath, replication: int, new: NewAttributes | None) -> Attributes:
     """Return the attributes for a new or replaced file. A replaced file keeps those that `new` does not set."""
     if resolved.node is None:
-        return new_file(replication, new)
+        return new_file(parts.namespace.inheritance_at(resolved), replication, new)
     old = resolved.node.attributes
     return changed(
         with_replication(without_content_xattrs(old) if parts.level >= LEVEL_OBJECTS else old, replication), new
@@ -319,7 +319,9 @@ def append_extents(parts: StateParts, command: m.AppendExtents) -> m.StatReply:
         if seen is not None and ((file.version, file.size) < seen or lineage.is_lost(parts, seen[0])):
             raise Conflict(f"version {seen[0]} of {shown(command.path)} was lost when the metadata was restored")
     content = check_content(parts, command.chunks, command.extents)
-    attributes = new_file(parts.replication, command.attributes) if file is None else file.attributes
+    attributes = (
+        attributes_at(parts, resolved, parts.replication, command.attributes) if file is None else file.attributes
+    )
     replication, size = attributes.replication, content.size
     holes = packing.holes_in(content.extents)
     held = 0 if file is None else packing.count(file.extents)

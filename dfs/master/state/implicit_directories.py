@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
-from typing import Final
-
 from dfs.errors import MISSING_ROOT, InvalidArgument, NotADirectory, NotFound
-from dfs.master.state.attributes import Attributes, make_attributes, without_content_xattrs
-from dfs.master.state.nodes import Directory
+from dfs.feature_level import LEVEL_EMPTIED_DIRECTORIES
+from dfs.master.state.attributes import (
+    Attributes,
+    make_attributes,
+    without_content_xattrs,
+)
+from dfs.master.state.namespace import ResolvedPath
+from dfs.master.state.nodes import Directory, File, Node
 from dfs.master.state.parts import StateParts
+from dfs.net.directory_keys import EMPTIED, IMPLICIT, is_directory_key, is_stored
 from dfs.paths import parent, shown, split
-
-IMPLICIT: Final = ("system.dfs.implicit", b"")  # the extended attribute of an implicit directory
 
 
 def require_root(parts: StateParts, path: str, root_depth: int) -> None:
@@ -34,35 +37,76 @@ def mark_implicit(directories: list[Directory]) -> None:
 
 def with_implicit(old: Attributes, *, is_implicit: bool) -> Attributes:
     """Return a directory's attributes without content attributes, and with or without the implicit mark."""
-    xattrs = [xattr for xattr in without_content_xattrs(old).xattrs if xattr != IMPLICIT]
-    xattrs += [IMPLICIT] if is_implicit else []
-    return make_attributes(old.mode, old.uid, old.gid, 0, b"", tuple(sorted(xattrs)))
+    return _with_marks(without_content_xattrs(old), *([IMPLICIT] if is_implicit else []))
+
+
+def without_implicit(old: Attributes) -> Attributes:
+    """Return attributes that were set explicitly. They would be lost if their directory stayed implicit."""
+    return _with_marks(old) if IMPLICIT in old.xattrs else old
+
+
+def _with_marks(old: Attributes, *marks: tuple[str, bytes]) -> Attributes:
+    xattrs = [xattr for xattr in old.xattrs if xattr not in (IMPLICIT, EMPTIED)]
+    return make_attributes(old.mode, old.uid, old.gid, 0, b"", tuple(sorted([*xattrs, *marks])))
+
+
+def is_key(node: Node) -> bool:
+    if isinstance(node, File):
+        return node.attributes.is_regular
+    return is_directory_key(node.attributes.xattrs, is_empty=not len(node.entries))
 
 
 class Pruner:
-    """Removes empty implicit directories during one command."""
+    """Removes the implicit directories that one command leaves empty."""
 
     def __init__(self, parts: StateParts, root_depth: int) -> None:
         self._parts, self._root_depth = parts, root_depth
+        self._marks_emptied = parts.level >= LEVEL_EMPTIED_DIRECTORIES
         self._key_roots: frozenset[str] | None = None
+
+    def delete_key(self, resolved: ResolvedPath) -> None:
+        """Make a directory stop being a key. It is removed as soon as it is empty, unless someone relies on it."""
+        node = resolved.node
+        assert isinstance(node, Directory), "not a directory"
+        if self._is_key_root(resolved.path):
+            if self._marks_emptied and is_key(node):
+                self._mark(resolved, EMPTIED)
+            return
+        self._mark(resolved, IMPLICIT)
+        self.prune(resolved.path)
 
     def prune(self, path: str) -> None:
         """Remove the directory at `path` and its ancestors below the root, while they are empty and implicit.
 
-        A directory with a quota, a snapshot or an access key stays, because someone relies on it.
+        From feature level 4 on, an empty directory that stays is marked, so that it does not become a key.
         """
         parts = self._parts
         while len(split(path)) > self._root_depth:
             resolved = parts.namespace.force(path)
             node = resolved.node
-            if not isinstance(node, Directory) or len(node.entries) or IMPLICIT not in node.attributes.xattrs:
+            if not isinstance(node, Directory) or len(node.entries):
                 return
-            if path in parts.quotas or parts.snapshots.first_below(path) is not None or self.is_key_root(path):
+            if IMPLICIT not in node.attributes.xattrs or self._is_relied_on(path, node):
+                if self._marks_emptied and is_key(node) and not is_stored(node.attributes.xattrs):
+                    self._mark(resolved, EMPTIED)
                 return
             parts.namespace.discard(resolved, parts.now_us)
             path = parent(path)
 
-    def is_key_root(self, path: str) -> bool:
+    def _is_relied_on(self, path: str, node: Directory) -> bool:
+        """Whether a directory has a quota, a snapshot, an access key or a snapshot schedule."""
+        parts = self._parts
+        if path in parts.quotas or parts.snapshots.first_below(path) is not None or self._is_key_root(path):
+            return True
+        return self._marks_emptied and bool(parts.schedules.of(node.inode))
+
+    def _mark(self, resolved: ResolvedPath, mark: tuple[str, bytes]) -> None:
+        node = resolved.node
+        assert node is not None, "the path does not exist"
+        node.attributes, node.ctime_us = _with_marks(without_content_xattrs(node.attributes), mark), self._parts.now_us
+        self._parts.namespace.changed(resolved)
+
+    def _is_key_root(self, path: str) -> bool:
         if self._key_roots is None:
             self._key_roots = frozenset(key.root for key in self._parts.keys)
         return path in self._key_roots

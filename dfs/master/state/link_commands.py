@@ -80,11 +80,11 @@ def exchange(parts: StateParts, command: m.Exchange) -> m.StatReply:
     parts.namespace.unlink(first, parts.now_us)
     parts.namespace.unlink(second, parts.now_us)
     first.aliases, second.aliases = second.aliases, first.aliases
-    _place(parts, first, other)
-    _place(parts, second, one)
     for source, target in ((first.path, _ASIDE), (second.path, first.path), (_ASIDE, second.path)):
         parts.snapshots.rename(source, target)
         parts.quotas.rename(source, target)
+    _place(parts, first, other)
+    _place(parts, second, one)
     return stat_reply(second)
 
 
@@ -100,7 +100,7 @@ def create_temporary(parts: StateParts, command: m.CreateTemporary) -> m.StatRep
     resolved, directory = existing(parts, command.path)
     if isinstance(directory, File):
         raise errors.NotADirectory(f"{shown(command.path)} is a file")
-    attributes = new_file(parts.replication, command.attributes)
+    attributes = new_file(parts.namespace.inheritance(directory), parts.replication, command.attributes)
     mtime_us = modification_us(parts, 0, command.attributes)
     parts.require_total(1, 0)
     inode = parts.namespace.allocate_id()

@@ -17,7 +17,15 @@ from dataclasses import dataclass
 from itertools import islice
 
 from dfs.errors import InvalidName, NotADirectory, NotFound, ReadOnly
-from dfs.master.state.attributes import DIRECTORY_MODE, plain, with_replication, without_content_xattrs
+from dfs.inheritance import Inheritance
+from dfs.master.state.attributes import (
+    NO_INHERITANCE,
+    copied,
+    inheritance_of,
+    new_directory,
+    with_replication,
+    without_content_xattrs,
+)
 from dfs.master.state.detached import (
     TRASH_MARK,
     components,
@@ -113,6 +121,9 @@ class Namespace:
         self.index: InodeIndex | None = None  # None before feature level 3
         self.adopt: Callable[[Directory, str, Node], None] | None = None  # set while the index is being built
         self.check_alias: Callable[[str], None] | None = None  # set during a restore: `Restore.check`
+        self.has_inheritance = False  # True from LEVEL_INHERITANCE on
+        # Called with the path of each linked subtree that brings directories, its root, and the ancestors created.
+        self.on_directories: Callable[[str, Node, int], None] | None = None
         self.has_hard_links = False  # until one exists, batches skip looking for them
         self.changes: list[tuple[int, str, int]] = []  # by the current command, as in `FollowChangesReply.inodes`
 
@@ -316,13 +327,22 @@ class Namespace:
 
     # --- names
 
+    def inheritance(self, directory: Directory) -> Inheritance:
+        """Return what the new entries of a directory inherit."""
+        return inheritance_of(directory.attributes) if self.has_inheritance else NO_INHERITANCE
+
+    def inheritance_at(self, resolved: ResolvedPath) -> Inheritance:
+        """Return what a new entry at a path inherits. Missing ancestors pass it on unchanged."""
+        return self.inheritance(resolved.chain[-1])
+
     def link(self, resolved: ResolvedPath, node: Node, now_us: int) -> None:
-        """Insert `node` at a vacant path. Missing ancestors are created with the node's owner and group.
+        """Insert `node` at a vacant path. Missing ancestors are created as if by the node's owner.
 
         A node with inode 0 gets a new inode number. Only the node itself is indexed, not its descendants.
         """
+        missing_count = len(resolved.missing)
         for name in resolved.missing:
-            attributes = plain(DIRECTORY_MODE, node.attributes.uid, node.attributes.gid, 0)
+            attributes = new_directory(self.inheritance_at(resolved), node.attributes.uid, node.attributes.gid)
             directory = Directory(self.allocate_id(), now_us, now_us, attributes)
             self._link(resolved, name, directory, now_us)
             resolved.chain.append(directory)
@@ -330,6 +350,8 @@ class Namespace:
         node.inode = node.inode or self.allocate_id()
         self._link(resolved, resolved.name, node, now_us)
         resolved.node = node
+        if self.on_directories is not None and (missing_count or isinstance(node, Directory)):
+            self.on_directories(resolved.path, node, missing_count)
 
     def _link(self, resolved: ResolvedPath, name: str, node: Node, now_us: int) -> None:
         chain = resolved.chain
@@ -507,15 +529,15 @@ class Namespace:
         for directory in resolved.chain:
             directory.stored_size += node.size * replication - before
 
-    def copy(self, source: Node, now_us: int) -> Node:
+    def copy(self, source: Node, parent: Inheritance, now_us: int) -> Node:
         """Return a detached copy of a subtree, with the same extents but new inodes. The caller must `link` it."""
-        made = self._clone(source, now_us)
+        made = self._clone(source, parent, now_us)
         todo = [(source, made)]
         while todo:
             node, clone = todo.pop()
             if isinstance(node, Directory) and isinstance(clone, Directory):
                 for name, child in node.entries.items():
-                    cloned_child = self._clone(child, now_us)
+                    cloned_child = self._clone(child, parent, now_us)
                     clone.entries.add(name, cloned_child)
                     if self.index is not None:
                         self.index.add(cloned_child.inode, clone.inode, name)
@@ -523,12 +545,10 @@ class Namespace:
                         todo.append((child, cloned_child))
         return made
 
-    def _clone(self, node: Node, now_us: int) -> Node:
-        inode = self.allocate_id()
+    def _clone(self, node: Node, parent: Inheritance, now_us: int) -> Node:
+        inode, attributes = self.allocate_id(), copied(parent, node.attributes)
         if isinstance(node, File):
-            return File(
-                inode, inode, now_us, now_us, node.attributes, node.size, node.extents, hole_size=node.hole_size
-            )
-        clone = Directory(inode, now_us, now_us, node.attributes)
+            return File(inode, inode, now_us, now_us, attributes, node.size, node.extents, hole_size=node.hole_size)
+        clone = Directory(inode, now_us, now_us, attributes)
         take_totals(clone, node)
         return clone

@@ -215,6 +215,13 @@ class EntryTable(Generic[NodeT]):
             return nodes
         return () if self._shares.drop(nodes) else tuple(filterfalse(self._shares.drop, nodes))
 
+    def first(self) -> tuple[str, NodeT] | None:
+        """Return the first entry, or None if the table is empty."""
+        if not self._count:
+            return None
+        names = self._names[0]
+        return names[1 : names.index(_NUL, 1)].decode("utf-8", "surrogatepass"), self._nodes[0][0]
+
     def last_name(self) -> str:
         """Return the last name, or "" if the table is empty."""
         names = self._names[-1]

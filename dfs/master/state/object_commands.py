@@ -6,6 +6,7 @@ Each handler validates first and then modifies the state. `delete_many` applies 
 from __future__ import annotations
 
 from dfs import errors
+from dfs.feature_level import LEVEL_EMPTIED_DIRECTORIES
 from dfs.master.state import extent_tree, extents, file_extents, tree_commands
 from dfs.master.state.attributes import changed
 from dfs.master.state.content_commands import (
@@ -18,15 +19,15 @@ from dfs.master.state.content_commands import (
 )
 from dfs.master.state.extent_tree import Piece
 from dfs.master.state.file_walk import entries_in
-from dfs.master.state.implicit_directories import Pruner, mark_implicit, require_root, with_implicit
+from dfs.master.state.implicit_directories import Pruner, is_key, mark_implicit, require_root, with_implicit
 from dfs.master.state.namespace import ResolvedPath
 from dfs.master.state.nodes import Directory, File, count_nodes, stored_size_of
-from dfs.master.state.object_listing import has_content_xattr
 from dfs.master.state.parts import SUBTREE_MAX, StateParts
 from dfs.master.state.quotas import Growth, growths
 from dfs.master.state.tree_commands import existing, modification_us, require_content, require_expected, rest_ns
 from dfs.net import messages as m
-from dfs.net.parts import FileFailure, NewAttributes
+from dfs.net.directory_keys import is_stored
+from dfs.net.parts import CONTENT_XATTRS, FileFailure, NewAttributes
 from dfs.paths import is_below, join, parent, shown, split
 
 COMPOSE_EXTENTS_MAX = 100_000  # extents that one command copies, not counting shared pages; takes about 0.3 s
@@ -95,7 +96,7 @@ def _removed_directory(parts: StateParts, command: m.ComposeFile) -> ResolvedPat
 def put_directory(parts: StateParts, command: m.PutDirectory) -> m.StatReply:
     require_root(parts, command.path, command.root_depth)
     resolved = parts.namespace.locate(command.path, parents=True)
-    if isinstance(resolved.node, Directory) and command.overwrite:
+    if isinstance(resolved.node, Directory) and (command.overwrite or _only_adds_key(parts, resolved.node, command)):
         new = command.attributes or NewAttributes()
         attributes = changed(with_implicit(resolved.node.attributes, is_implicit=False), new)
         resolved.node.attributes, resolved.node.ctime_us = attributes, parts.now_us
@@ -106,6 +107,14 @@ def put_directory(parts: StateParts, command: m.PutDirectory) -> m.StatReply:
     reply = tree_commands.make_directory(parts, m.MakeDirectory(command.call, command.path, True, command.attributes))
     mark_implicit(parts.namespace.force(command.path).chain[len(resolved.chain) :])
     return reply
+
+
+def _only_adds_key(parts: StateParts, directory: Directory, command: m.PutDirectory) -> bool:
+    """Whether the command makes a key of an existing directory that is none, and changes nothing else about it."""
+    new = command.attributes or NewAttributes()
+    content = tuple(xattr for xattr in new.xattrs if xattr[0].startswith(CONTENT_XATTRS))
+    is_content_only = bool(content) and new == NewAttributes(xattrs=content, creator=new.creator)
+    return parts.level >= LEVEL_EMPTIED_DIRECTORIES and is_content_only and not is_key(directory)
 
 
 def delete_many(parts: StateParts, command: m.DeleteMany) -> m.CommitManyReply:
@@ -143,7 +152,7 @@ def _require_no_objects(parts: StateParts, root: str, hidden: str) -> None:
                 raise errors.LimitExceeded(f"{shown(root)} has more than {SUBTREE_MAX} directories; delete some first")
             if isinstance(node, Directory) and name == hidden:
                 continue
-            if isinstance(node, File) or has_content_xattr(node):
+            if isinstance(node, File) or is_stored(node.attributes.xattrs):
                 raise errors.DirectoryNotEmpty(f"{shown(root)} is not empty: it contains {shown(join(path, name))}")
             pending.append((join(path, name), node))
 
@@ -151,10 +160,7 @@ def _require_no_objects(parts: StateParts, root: str, hidden: str) -> None:
 def _delete(parts: StateParts, command: m.DeleteMany, entry: m.DeletedEntry, pruner: Pruner) -> ResolvedPath:
     resolved, node = existing(parts, entry.path)
     if isinstance(node, Directory) and entry.is_directory:
-        if not pruner.is_key_root(entry.path):
-            node.attributes, node.ctime_us = with_implicit(node.attributes, is_implicit=True), parts.now_us
-            parts.namespace.changed(resolved)
-            pruner.prune(entry.path)
+        pruner.delete_key(resolved)
     elif isinstance(node, File) and node.attributes.is_regular and not entry.is_directory:
         tree_commands.delete(parts, m.Delete(command.call, entry.path, False, command.skip_trash, 0, entry.version))
         pruner.prune(parent(entry.path))

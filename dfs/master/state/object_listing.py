@@ -14,13 +14,12 @@ from dfs.errors import InvalidArgument, NotADirectory, NotFound
 from dfs.key_order import common_prefix, successor
 from dfs.master.state.attributes import xattrs_size
 from dfs.master.state.file_walk import PATHS_SIZE_MAX, entries_in
-from dfs.master.state.implicit_directories import require_root
+from dfs.master.state.implicit_directories import is_key, require_root
 from dfs.master.state.nodes import Directory, File, Node
 from dfs.master.state.parts import StateParts
 from dfs.master.state.statuses import statuses_of
 from dfs.net import messages as m
-from dfs.net.parts import CONTENT_XATTRS
-from dfs.paths import split
+from dfs.paths import join, split
 
 VISITED_MAX: Final = 5000  # nodes per page, including those that are not keys
 
@@ -39,7 +38,9 @@ def list_objects(parts: StateParts, request: m.ListObjects) -> m.ListObjectsRepl
     start = max(request.start, request.prefix) if isinstance(root, Directory) else None
     while isinstance(root, Directory) and start is not None and not page.is_full:
         start = page.fill(root, start)
-    return m.ListObjectsReply(statuses_of(page.entries), tuple(page.prefixes), start)
+    keys = [key for key, _ in page.entries] if request.with_tails and len(parts.tails) else []
+    tails = tuple((key, tail.handle) for key in keys if (tail := parts.tails.at(join(request.path, key))) is not None)
+    return m.ListObjectsReply(statuses_of(page.entries), tuple(page.prefixes), start, tails)
 
 
 class _Page:
@@ -58,7 +59,7 @@ class _Page:
     def fill(self, root: Directory, start: str) -> str | None:
         """Add the keys from `start` on. Return where to continue if the page is full or must skip keys, else None."""
         prefix, delimiter, hidden = self._request.prefix, self._request.delimiter, self._request.hidden
-        is_shallow = delimiter == "/" and "/" not in prefix  # fast path: each directory is a common prefix
+        is_shallow = delimiter == "/" and "/" not in prefix + start  # fast path: no directory is entered
         for key, node in _walk(root, start, hidden, is_shallow=is_shallow):
             if not key.startswith(prefix):
                 return None
@@ -66,8 +67,11 @@ class _Page:
                 return key
             self._visited += 1
             if is_shallow and key.endswith("/"):
+                if not _starts_with_key(node, hidden):
+                    self._visited -= 1  # the next call searches this directory for a key
+                    return key
                 self.prefixes.append(key)
-            elif not _is_key(node) or not (key or self._lists_root):
+            elif not is_key(node) or not (key or self._lists_root):
                 continue
             elif delimiter and (common := common_prefix(key, prefix, delimiter)):
                 self.prefixes.append(common)
@@ -78,15 +82,14 @@ class _Page:
         return None
 
 
-def _is_key(node: Node) -> bool:
-    if isinstance(node, File):
-        return node.attributes.is_regular
-    return not len(node.entries) or has_content_xattr(node)
-
-
-def has_content_xattr(directory: Directory) -> bool:
-    """Whether a directory was stored as an object, which makes it a key even if it has entries."""
-    return any(name.startswith(CONTENT_XATTRS) for name, _ in directory.attributes.xattrs)
+def _starts_with_key(node: Node, hidden: str) -> bool:
+    """Whether a node is a key, or its first entry starts with one. This proves a common prefix without a search."""
+    while not is_key(node):
+        first = node.entries.first() if isinstance(node, Directory) else None
+        if first is None or first[0] == hidden:
+            return False
+        node = first[1]
+    return True
 
 
 def _walk(root: Directory, start: str, hidden: str, *, is_shallow: bool) -> Iterator[tuple[str, Node]]:

@@ -12,7 +12,14 @@ from dfs.errors import (
     QuotaExceeded,
     Unsupported,
 )
-from dfs.feature_level import LEVEL_ATTRIBUTES, LEVEL_FIRST, LEVEL_INODES, LEVEL_WRITERS
+from dfs.feature_level import (
+    LEVEL_ATTRIBUTES,
+    LEVEL_FIRST,
+    LEVEL_INHERITANCE,
+    LEVEL_INODES,
+    LEVEL_REMOVED_QUOTAS,
+    LEVEL_WRITERS,
+)
 from dfs.ids import ChunkHandle
 from dfs.master.state.backups import Backups, KeptCopies
 from dfs.master.state.chunkmap import FREE_STEP_MAX, ChunkMap
@@ -76,6 +83,7 @@ class StateParts:
         self.sessions = SessionTable()
         self.tails = self.namespace.tails
         self.quotas = QuotaTable(self.tails.reserved)
+        self.namespace.on_directories = self.quotas.reinstate
         self.trash = self.namespace.trash
         self.unlinked = self.namespace.unlinked
         self.index_build: IndexBuild | None = None
@@ -133,6 +141,7 @@ class StateParts:
     def raise_level(self, level: int) -> None:
         """Enable the behaviour of a feature level. A lower level than the current one is ignored."""
         self.level = self.sessions.level = self.locks.level = max(self.level, level)
+        self.namespace.has_inheritance = self.level >= LEVEL_INHERITANCE
         if self.level >= LEVEL_INODES and self.namespace.index is None:
             self.sharing.share_nodes()
             self.namespace.index = InodeIndex()
@@ -219,8 +228,12 @@ class StateParts:
             )
 
     def forget_directory(self, path: str, node: Node) -> None:
-        """Drop the quotas at and below a directory that is being removed."""
-        if self.quotas and isinstance(node, Directory):
+        """End the quotas at and below a removed directory. If it goes to the trash, it must be there already."""
+        if not self.quotas or not isinstance(node, Directory):
+            return
+        if self.level >= LEVEL_REMOVED_QUOTAS:
+            self.quotas.set_aside(path, self.trash.next_after(0) or self.trash.next_id, self.trash.next_id)
+        else:
             self.quotas.drop(path)
 
     def require_no_snapshots(self, path: str, verb: str) -> None:

@@ -3,23 +3,28 @@
 The name quota counts the files and directories below a directory, excluding the directory itself. The space quota
 counts size times replication factor, as in HDFS. Data in the trash or in snapshots does not count. The maximum size of
 an open tail chunk is reserved in advance, because sealing the chunk must not fail and must not exceed a quota.
+
+From feature level 4 on, the quota of a removed directory is set aside, and returns when an undelete brings the
+directory back. If an access key removed the directory, the quota returns with any directory that takes its path.
 """
 
 from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from typing import NamedTuple
 
-from dfs.errors import QuotaExceeded
+from dfs.errors import AccessDenied, QuotaExceeded
 from dfs.formatting import shell_quote
 from dfs.master.state.detached import is_detached
 from dfs.master.state.namespace import ResolvedPath
-from dfs.master.state.nodes import Directory
+from dfs.master.state.nodes import Directory, Node, node_below
 from dfs.net.parts import QuotaStatus
-from dfs.paths import is_below, join, shown
+from dfs.paths import is_below, join, parent, shown
 
 QUOTAS_MAX = 10_000  # directories with a quota
+REMOVED_MAX = 10_000  # quotas of removed directories; beyond it the oldest is dropped
 
 
 class Quota(NamedTuple):
@@ -27,6 +32,14 @@ class Quota(NamedTuple):
 
     names: int
     stored_size: int
+
+
+class RemovedQuota(NamedTuple):
+    """The quota of a removed directory."""
+
+    quota: Quota
+    next_trash_id: int  # only the trash entries before this one can have been in the directory
+    is_waiting: bool  # an access key removed the directory, so the quota applies to the next one at its path
 
 
 class Growth(NamedTuple):
@@ -57,6 +70,21 @@ class QuotaTable(dict[str, Quota]):
         """
         super().__init__()
         self._reserved = reserved
+        self.removed: dict[str, RemovedQuota] = {}  # by path, oldest first
+        self.is_protected = False
+
+    def __bool__(self) -> bool:
+        """Whether any command can be affected, by the quota of an existing or a removed directory."""
+        return bool(len(self) or self.removed)
+
+    @contextmanager
+    def protected(self, is_protected: bool) -> Iterator[None]:
+        """Enclose the command of an access key, which must not get rid of a quota."""
+        self.is_protected = is_protected
+        try:
+            yield
+        finally:
+            self.is_protected = False
 
     def paths_below(self, path: str) -> list[str]:
         """Return the sorted paths of the quotas at or below `path`."""
@@ -75,12 +103,15 @@ class QuotaTable(dict[str, Quota]):
             for path, directory in self._limited(growth):
                 _, names, stored_size = sums.get(path, (directory, 0, 0))
                 sums[path] = directory, names + growth.names, stored_size + growth.stored_size
+            for path, created_count in self._waiting_above(growth.resolved):
+                directory, names, stored_size = sums.get(path, (Directory(0, 0, 0), -created_count, 0))
+                sums[path] = directory, names + growth.names, stored_size + growth.stored_size
         for path, (directory, names, stored_size) in sums.items():
             self.check_directory(path, directory, names, stored_size)
 
     def check_directory(self, path: str, directory: Directory, names: int, stored_size: int) -> None:
         """Raise `QuotaExceeded` if this growth exceeds the quota of `directory`. Ancestors are not checked."""
-        quota = self[path]
+        quota = self.get(path) or self.removed[path].quota
         used = directory.file_count + directory.directory_count
         if names > 0 and 0 < quota.names < used + names:
             raise QuotaExceeded(
@@ -98,6 +129,40 @@ class QuotaTable(dict[str, Quota]):
                 f"dfs quota set --bytes SIZE {shell_quote(path)}",
                 directory=path,
             )
+
+    def check_departure(self, path: str) -> None:
+        """Raise `AccessDenied` if an access key moves a quota away, which would leave its path without a limit."""
+        if self.is_protected and (below := self.paths_below(path)):
+            raise AccessDenied(
+                f"an access key cannot move {shown(path)}, because {shown(below[0])} has a quota; move its contents, "
+                "or ask the administrator",
+                path=path,
+            )
+
+    def check_arrival(self, path: str, node: Node) -> None:
+        """Raise `QuotaExceeded` if a subtree that is moved or copied to `path` exceeds a quota that waits there."""
+        found = [(known, inner) for known, inner in self._removed_in(path, node) if self.removed[known].is_waiting]
+        if self.is_protected and path in self and isinstance(node, Directory):  # it replaces an empty directory
+            found.append((path, node))
+        for known, inner in found:
+            self.check_directory(known, Directory(0, 0, 0), inner.file_count + inner.directory_count, inner.stored_size)
+
+    def _waiting_above(self, resolved: ResolvedPath) -> Iterator[tuple[str, int]]:
+        """Yield each missing ancestor that a quota waits for, and the number of missing directories down to it."""
+        path = resolved.path
+        for count in range(len(resolved.missing) if self.removed else 0, 0, -1):
+            path = parent(path)
+            if path in self.removed and self.removed[path].is_waiting:
+                yield path, count
+
+    def _removed_in(self, path: str, node: Node) -> Iterator[tuple[str, Directory]]:
+        """Yield the directories of a subtree at `path` whose paths have the quota of a removed directory."""
+        if not isinstance(node, Directory):
+            return
+        for known in self.removed if node.directory_count else self.removed.keys() & {path}:
+            inner = node_below(node, known[len(path) :].split("/")[1:]) if is_below(known, path) else None
+            if isinstance(inner, Directory):
+                yield known, inner
 
     def room(self, names: Sequence[ResolvedPath]) -> tuple[int, str]:
         """Return how many bytes, counting replicas, a file with these names can grow by, and the limiting directory.
@@ -137,6 +202,37 @@ class QuotaTable(dict[str, Quota]):
         """Remove the quotas at and below `path`."""
         for known in self.paths_below(path):
             del self[known]
+
+    def set_aside(self, path: str, first_trash_id: int, next_trash_id: int) -> None:
+        """Keep the quotas at and below a removed directory for `reinstate`. The IDs delimit the trash's entries."""
+        for known, removed in list(self.removed.items()):
+            if removed.is_waiting and not self.is_protected and is_below(known, path):
+                self.removed[known] = removed._replace(is_waiting=False)
+        if not (below := self.paths_below(path)):
+            return
+        for known in below:
+            self.removed.pop(known, None)
+            self.removed[known] = RemovedQuota(self.pop(known), next_trash_id, self.is_protected)
+        usable = [it for it in self.removed.items() if it[1].is_waiting or it[1].next_trash_id > first_trash_id]
+        by_importance = sorted(usable, key=lambda it: it[1].is_waiting)
+        dropped = {known for known, _ in by_importance[:-REMOVED_MAX]}
+        self.removed = {known: removed for known, removed in usable if known not in dropped}
+
+    def reinstate(self, path: str, node: Node, created_count: int, trash_id: int | None = None) -> None:
+        """Return quotas to a subtree that was linked at `path`, and to the `created_count` new directories above it.
+
+        `trash_id` is the entry that the subtree comes from, if it was undeleted.
+        """
+        if not self.removed:
+            return
+        found = [known for known, _ in self._removed_in(path, node)]
+        for _ in range(created_count):
+            path = parent(path)
+            found += [path] if path in self.removed else []
+        for known in found:
+            removed = self.removed[known]
+            if removed.is_waiting or (trash_id is not None and trash_id < removed.next_trash_id):
+                self.setdefault(known, self.removed.pop(known).quota)
 
     def rename(self, source: str, target: str) -> None:
         """Move the quotas at and below a renamed directory to their new paths."""

@@ -62,7 +62,8 @@ def _open_tail(parts: StateParts, command: BeginTail, *, is_lost: bool) -> Done:
         )
     file_extents.require_room(parts, path, file, count)
     replication = parts.replication if file is None else file.replication
-    attributes = new_file(replication, NewAttributes(mode=REOPENED_MODE if is_lost else None, creator=command.creator))
+    new = NewAttributes(mode=REOPENED_MODE if is_lost else None, creator=command.creator)
+    attributes = new_file(parts.namespace.inheritance_at(resolved), replication, new)
     reserved = command.size_max * replication if command.reserves else 0
     parts.require_room(len(resolved.missing) + (file is None), reserved or replication, resolved)
     parts.require_total(0, command.size_max * replication)

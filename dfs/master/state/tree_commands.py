@@ -6,11 +6,18 @@ Each handler validates first and then modifies the state, so a handler that rais
 from __future__ import annotations
 
 from dfs import errors
-from dfs.feature_level import LEVEL_EARLY_TIMES, LEVEL_EMPTY_TARGETS, LEVEL_INODES, LEVEL_NAMES
+from dfs.feature_level import (
+    LEVEL_EARLY_TIMES,
+    LEVEL_EMPTIED_DIRECTORIES,
+    LEVEL_EMPTY_TARGETS,
+    LEVEL_INODES,
+    LEVEL_NAMES,
+)
 from dfs.master.state import extents
-from dfs.master.state.attributes import DIRECTORY_MODE, WHITEOUT_MODE, changed, creator_of, make_attributes, new_file
+from dfs.master.state.attributes import DIRECTORY_MODE, WHITEOUT_MODE, copied, new_entry, new_file
 from dfs.master.state.detached import is_detached
 from dfs.master.state.file_extents import has_version
+from dfs.master.state.implicit_directories import mark_implicit
 from dfs.master.state.namespace import ResolvedPath, files_below
 from dfs.master.state.nodes import NANOSECONDS, Directory, File, Node, count_nodes, stored_size_of, time_us
 from dfs.master.state.parts import SUBTREE_EXTENTS_MAX, SUBTREE_MAX, TIME_MAX_MS, StateParts
@@ -32,7 +39,7 @@ def make_directory(parts: StateParts, command: m.MakeDirectory) -> m.StatReply:
     if resolved.node is not None:
         raise errors.AlreadyExists(f"{shown(command.path)} already exists")
     mtime_us = modification_us(parts, 0, command.attributes)
-    attributes = changed(make_attributes(DIRECTORY_MODE, *creator_of(command.attributes), 0), command.attributes)
+    attributes = new_entry(parts.namespace.inheritance_at(resolved), DIRECTORY_MODE, 0, command.attributes)
     parts.require_room(len(resolved.missing) + 1, 0, resolved)
     node = Directory(0, mtime_us, parts.changed_us(mtime_us), attributes, mtime_rest_ns=rest_ns(command.attributes))
     parts.namespace.link(resolved, node, parts.now_us)
@@ -67,12 +74,13 @@ def delete(parts: StateParts, command: m.Delete) -> m.DeleteReply:
     kind, file_count = (Kind.FILE, 1) if isinstance(node, File) else (Kind.DIRECTORY, node.file_count)
     parts.require_no_snapshots(command.path, "removed")
     _record_move(parts, node, command.path, "")
-    parts.forget_directory(command.path, node)
     has_other_names = any(not is_detached(one.path) for one in resolved.aliases)
     if command.skip_trash or not parts.trash_keep_ms or has_other_names:
         parts.namespace.discard(resolved, parts.now_us)
+        parts.forget_directory(command.path, node)
         return m.DeleteReply(kind, 0 if has_other_names else file_count, node.size, 0, 0, parts.now_us)
     trash_id = parts.namespace.move_to_trash(resolved, parts.now_us, parts.clock_ms)
+    parts.forget_directory(command.path, node)
     return m.DeleteReply(kind, file_count, node.size, parts.calendar_ms + parts.trash_keep_ms, trash_id, parts.now_us)
 
 
@@ -98,7 +106,7 @@ def rename(parts: StateParts, command: m.Rename) -> m.StatReply:
     if is_same_file(parts, node, target.node):
         return stat_reply(target)  # POSIX: renaming a hard link onto another one does nothing
     check_movable(parts, command.source, command.target, node)
-    whiteout = None if command.whiteout is None else _new_whiteout(parts, command.whiteout)
+    whiteout = None if command.whiteout is None else _new_whiteout(parts, resolved, command.whiteout)
     if parts.quotas:
         growth = [Growth(target, count_nodes(node), stored_size_of(node))]
         growth.append(Growth(resolved, (whiteout is not None) - growth[0].names, -growth[0].stored_size))
@@ -122,8 +130,9 @@ def rename(parts: StateParts, command: m.Rename) -> m.StatReply:
     return stat_reply(target)
 
 
-def _new_whiteout(parts: StateParts, owner: tuple[int, int]) -> File:
-    attributes = make_attributes(WHITEOUT_MODE, *creator_of(NewAttributes(creator=owner)), parts.replication)
+def _new_whiteout(parts: StateParts, resolved: ResolvedPath, owner: tuple[int, int]) -> File:
+    parent = parts.namespace.inheritance_at(resolved)
+    attributes = new_entry(parent, WHITEOUT_MODE, parts.replication, NewAttributes(creator=owner))
     parts.require_total(1, 0)
     return File(0, 0, parts.now_us, parts.now_us, attributes, 0, extents.EMPTY)
 
@@ -139,7 +148,10 @@ def is_same_file(parts: StateParts, node: Node, other: Node | None) -> bool:
 
 
 def check_movable(parts: StateParts, source: str, target: str, node: Node) -> None:
-    """Raise `InvalidName` if moving a directory would make a path in it, or in its snapshots, too long."""
+    """Raise an error if moving a directory would evade a quota, or make a path in it or its snapshots too long."""
+    if parts.quotas and isinstance(node, Directory):
+        parts.quotas.check_departure(source)
+        parts.quotas.check_arrival(target, node)
     if parts.level >= LEVEL_NAMES and isinstance(node, Directory):
         check_names(target, node)
         for path, content in parts.snapshots.below(source):
@@ -164,15 +176,16 @@ def copy(parts: StateParts, command: m.Copy) -> m.StatReply:
         check_names(command.target, node)
     replaced_size = stored_size_of(target.node) if target.node else 0
     parts.require_room(count_nodes(node) - bool(target.node), stored_size_of(node) - replaced_size, target)
+    parts.quotas.check_arrival(command.target, node)
+    parent = parts.namespace.inheritance_at(target)
     for file in files_below(node):
         parts.chunks.reference_file(file.extents, file.replication)
     if isinstance(node, File) and target.node is not None:
-        content = File(
-            0, 0, parts.now_us, parts.now_us, node.attributes, node.size, node.extents, hole_size=node.hole_size
-        )
+        attributes = copied(parent, node.attributes)
+        content = File(0, 0, parts.now_us, parts.now_us, attributes, node.size, node.extents, hole_size=node.hole_size)
         parts.namespace.put(target, content, parts.now_us)
     else:
-        parts.namespace.link(target, parts.namespace.copy(node, parts.now_us), parts.now_us)
+        parts.namespace.link(target, parts.namespace.copy(node, parent, parts.now_us), parts.now_us)
     return stat_reply(target)
 
 
@@ -186,7 +199,7 @@ def touch(parts: StateParts, command: m.Touch) -> m.StatReply:
     elif command.no_create:
         raise errors.NotFound(f"{shown(command.path)} does not exist")
     else:
-        attributes = new_file(parts.replication, command.attributes)
+        attributes = new_file(parts.namespace.inheritance_at(resolved), parts.replication, command.attributes)
         parts.require_room(1, 0, resolved)
         file = File(0, 0, mtime_us, parts.changed_us(mtime_us), attributes, 0, extents.EMPTY)
         parts.namespace.create_file(resolved, file, parts.now_us)
@@ -219,6 +232,9 @@ def undelete(parts: StateParts, command: m.Undelete) -> m.StatReply:
     parts.quotas.check((Growth(resolved, missing + count_nodes(node), stored_size_of(node)),))
     parts.require_total(missing, stored_size_of(node))  # nodes in the trash already count towards the limit
     parts.namespace.attach(parts.namespace.locate_trash(trash_id), resolved, parts.now_us)
+    parts.quotas.reinstate(resolved.path, node, missing, trash_id)
+    if missing and parts.level >= LEVEL_EMPTIED_DIRECTORIES:
+        mark_implicit(resolved.chain[-missing:])
     _record_move(parts, node, entry.path, resolved.path)
     return stat_reply(resolved)
 

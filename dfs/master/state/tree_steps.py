@@ -11,7 +11,9 @@ from collections.abc import Callable
 from typing import Final
 
 from dfs.errors import AlreadyExists, DfsError, InvalidArgument, NotADirectory
+from dfs.inheritance import Inheritance
 from dfs.master.state import content_commands, extents
+from dfs.master.state.attributes import NO_INHERITANCE, copied
 from dfs.master.state.file_walk import entries_after
 from dfs.master.state.nodes import Directory, File, Node, count_nodes, stored_size_of
 from dfs.master.state.parts import StateParts
@@ -31,17 +33,18 @@ def copy_step(parts: StateParts, command: m.CopyStep) -> m.TreeStepReply:
         raise InvalidArgument(f"{shown(command.source)} cannot be copied into itself ({shown(command.target)})")
     target = parts.namespace.locate(command.target)
     check_names(command.target, source)
+    parent = parts.namespace.inheritance_at(target) if target.chain else NO_INHERITANCE
     if not command.after:
         parts.require_room(count_nodes(source), source.stored_size, target)
-        _copy_entry(parts, command.target, source)  # after these checks, no entry of this step can fail
+        _copy_entry(parts, command.target, source, parent)  # after these checks, no entry of this step can fail
 
     def copy(path: str, node: Node) -> None:
-        _copy_entry(parts, join(command.target, path), node)
+        _copy_entry(parts, join(command.target, path), node, parent)
 
     return _step(source, command.after, copy, lambda _: 1)
 
 
-def _copy_entry(parts: StateParts, path: str, node: Node) -> None:
+def _copy_entry(parts: StateParts, path: str, node: Node, parent: Inheritance) -> None:
     """Copy a file, or a directory without its entries."""
     target = parts.namespace.locate_known(path)
     if target.node is not None:
@@ -49,9 +52,9 @@ def _copy_entry(parts: StateParts, path: str, node: Node) -> None:
     parts.require_room(1, stored_size_of(node) if isinstance(node, File) else 0, target)
     if isinstance(node, File):
         parts.chunks.reference_file(node.extents, node.replication)
-        made = parts.namespace.copy(node, parts.now_us)
+        made = parts.namespace.copy(node, parent, parts.now_us)
     else:
-        made = Directory(0, parts.now_us, parts.now_us, node.attributes)
+        made = Directory(0, parts.now_us, parts.now_us, copied(parent, node.attributes))
     parts.namespace.link(target, made, parts.now_us)
 
 

@@ -3,13 +3,14 @@
 Each has the field `root_depth`, as CommitFile does: the first `root_depth` components of its path are the root of the
 tree. The root must exist, or the request fails with `NotFound` and the detail `missing_root`. No symbolic link is
 followed in any path of the request. Missing directories below the root are created as *implicit* directories, which
-disappear with their last entry.
+disappear with their last entry. `dfs.net.directory_keys` decides which directories are keys.
 """
 
 from __future__ import annotations
 
 from typing import Final
 
+from dfs.ids import ChunkHandle
 from dfs.net import parts as p
 from dfs.net.messages.base import Message, Mutation, message
 
@@ -41,9 +42,9 @@ class DeletedEntry(p.Part, frozen=True, array_like=True, gc=False):
 class ListObjects(Message, frozen=True, array_like=True):
     """List the keys below the directory `path` that begin with `prefix`, in code point order, from the key `start`.
 
-    A key is a relative path. Regular files are keys. So are directories that are empty or have a content attribute,
-    with a slash appended; the directory `path` itself is the key "". The keys that contain `delimiter` after the prefix
-    are reported once, as their common prefix. Entries named `hidden` are skipped. A missing `path` has no keys.
+    A key is a relative path. Regular files are keys. So are some directories, with a slash appended; the directory
+    `path` itself is the key "". The keys that contain `delimiter` after the prefix are reported once, as their common
+    prefix. Entries named `hidden` are skipped. A missing `path` has no keys.
     """
 
     path: str
@@ -54,6 +55,7 @@ class ListObjects(Message, frozen=True, array_like=True):
     limit: int = OBJECTS_PAGE_MAX
     hidden: str = ""
     stale_ms: int = 0  # as in Stat
+    with_tails: bool = False  # report open tails, instead of adding their last known lengths to the sizes
 
 
 @message(0x07A1)
@@ -61,6 +63,7 @@ class ListObjectsReply(Message, frozen=True, array_like=True):
     entries: tuple[p.FileStatus, ...]  # `path` is the key
     prefixes: tuple[str, ...]
     next: str | None  # `start` for the next page; None on the last page
+    tails: tuple[tuple[str, ChunkHandle], ...] = ()  # (key, handle) of the entries that have an open tail
 
 
 @message(0x07A2)
@@ -83,7 +86,10 @@ class ComposeFile(Mutation, frozen=True, array_like=True):
 
 @message(0x07A3)
 class PutDirectory(Mutation, frozen=True, array_like=True):
-    """Create a directory, or with `overwrite` give an existing one these attributes. Reply: StatReply."""
+    """Create a directory, or with `overwrite` give an existing one these attributes. Reply: StatReply.
+
+    From feature level 4 on, adding only content attributes to a directory that is not a key needs no `overwrite`.
+    """
 
     path: str
     root_depth: int
@@ -95,7 +101,8 @@ class PutDirectory(Mutation, frozen=True, array_like=True):
 class DeleteMany(Mutation, frozen=True, array_like=True):
     """Delete entries, each of which fails independently, and the implicit directories that become empty.
 
-    Files go to the trash unless `skip_trash` is set. A directory that is not empty becomes implicit instead.
+    Files go to the trash unless `skip_trash` is set. A directory that is not empty becomes implicit instead. From
+    feature level 4 on, any other directory that becomes empty is marked, so that it does not become a key.
 
     The only entry of a request may be the root directory. The whole tree is then deleted permanently, provided that it
     contains only directories without a content attribute, and directories named `hidden` with any contents.

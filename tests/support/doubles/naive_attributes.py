@@ -67,21 +67,40 @@ def changed(attrs: NaiveAttributes, new: NewAttributes | None) -> NaiveAttribute
     return NaiveAttributes(mode, uid, gid, attrs.link, tuple(sorted(xattrs.items())))
 
 
-def created(attrs: NaiveAttributes, new: NewAttributes | None) -> NaiveAttributes:
-    """Return the attributes of a new node, given the defaults and the requested attributes."""
-    uid, gid = (new and new.creator) or (0, 0)
-    return changed(attrs._replace(uid=uid, gid=gid), new)
-
-
 class AttributeModel:
     """A mixin with the attribute commands and link resolution. `NaiveState` provides the tree."""
 
     tree: Any
 
+    def _created(self: Any, path: str, attrs: NaiveAttributes, new: NewAttributes | None) -> NaiveAttributes:
+        """Return the attributes of a new node, given the defaults and the requested attributes."""
+        uid, gid = (new and new.creator) or (0, 0)
+        made = changed(attrs._replace(uid=uid, gid=gid), new)
+        inherited = self._inherited(path, made)
+        if new is None or new.gid is None:
+            return inherited
+        return inherited._replace(gid=new.gid) if stat.S_ISDIR(made.mode) else made
+
+    def _inherited(self: Any, path: str, attrs: NaiveAttributes) -> NaiveAttributes:
+        """Return `attrs` with the group of a setgid directory above `path`. The model has no ACLs."""
+        above = parent(path)
+        while above not in self.tree:
+            above = parent(above)
+        directory = getattr(self.tree[above], "attrs", DIRECTORY)
+        if self.level < 4 or not directory.mode & stat.S_ISGID:
+            return attrs
+        if stat.S_ISDIR(attrs.mode):
+            return attrs._replace(mode=attrs.mode | stat.S_ISGID, gid=directory.gid)
+        return (
+            attrs if attrs.gid == directory.gid else attrs._replace(mode=attrs.mode & ~stat.S_ISGID, gid=directory.gid)
+        )
+
     def _set_attributes(self: Any, command: m.SetAttributes) -> None:
         found = self._need(command.path)
         self._check_expected(found, command.inode, command.version)
         attrs = changed(found.attrs, command.attributes)
+        if self.level >= 4 and attrs != found.attrs:
+            attrs = attrs._replace(xattrs=tuple(it for it in attrs.xattrs if it[0] != "system.dfs.implicit"))
         mtime_ms = found if isinstance(found, int) else found.mtime_ms
         if command.attributes.mtime_us is not None:
             mtime_ms = self._mtime(0, command.attributes)
@@ -118,7 +137,7 @@ class AttributeModel:
         ):
             raise errors.InvalidArgument("type")
         attrs = NaiveAttributes(kind | (0o777 if command.link else 0o644), link=command.link)
-        self._put(command.path, self._empty_file(created(attrs, new), self._mtime(0, new)))
+        self._put(command.path, self._empty_file(self._created(command.path, attrs, new), self._mtime(0, new)))
 
     # --- links
 

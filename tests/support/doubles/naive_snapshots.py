@@ -41,6 +41,7 @@ class NaiveWholeState(NaiveState):
 
     snapshots: dict[str, dict[str, NaiveSnapshot]] = field(default_factory=dict)  # directory -> name -> snapshot
     quotas: dict[str, NaiveQuota] = field(default_factory=dict)
+    removed_quotas: dict[str, tuple[NaiveQuota, int]] = field(default_factory=dict)  # with the next trash ID
 
     def apply(self, now_ms: int, command: Any) -> str:
         before = deepcopy({name: value for name, value in self.__dict__.items() if name != "quotas"})
@@ -131,7 +132,19 @@ class NaiveWholeState(NaiveState):
         if is_directory:
             self._drop_quotas(path)
 
+    def _undelete(self, command: m.Undelete) -> None:
+        paths, trash = set(self.tree), set(self.trash)
+        super()._undelete(command)
+        (number,) = trash.difference(self.trash)
+        for path, (quota, next_trash_id) in list(self.removed_quotas.items()):
+            if path not in paths and isinstance(self.tree.get(path), int) and number < next_trash_id:
+                self.quotas[path] = quota
+                del self.removed_quotas[path]
+
     def _drop_quotas(self, path: str) -> None:
+        for known, quota in self.quotas.items():
+            if is_below(known, path) and self.level >= 4:
+                self.removed_quotas[known] = quota, self.next_trash_id
         self.quotas = {known: quota for known, quota in self.quotas.items() if not is_below(known, path)}
 
     def _rename(self, command: m.Rename) -> None:

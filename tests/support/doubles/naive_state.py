@@ -22,7 +22,6 @@ from tests.support.doubles.naive_attributes import (
     NaiveAttributes,
     NaiveDirectory,
     changed,
-    created,
 )
 
 Extents = list[tuple[ChunkHandle, int, int]]
@@ -138,7 +137,7 @@ class NaiveState(AttributeModel):
             raise errors.NotFound(path)
         return found
 
-    def _put(self, path: str, node: NaiveFile | int) -> None:
+    def _put(self, path: str, node: NaiveFile | int, parent_xattrs: tuple[tuple[str, bytes], ...] = ()) -> None:
         missing = []
         ancestor = parent(path)
         while ancestor not in self.tree:
@@ -146,7 +145,8 @@ class NaiveState(AttributeModel):
             ancestor = parent(ancestor)
         attrs = getattr(node, "attrs", DIRECTORY)
         for directory in reversed(missing):
-            self.tree[directory] = NaiveDirectory(self.now_ms, DIRECTORY._replace(uid=attrs.uid, gid=attrs.gid))
+            owned = DIRECTORY._replace(uid=attrs.uid, gid=attrs.gid, xattrs=parent_xattrs)
+            self.tree[directory] = NaiveDirectory(self.now_ms, self._inherited(directory, owned))
             self._stamp(parent(directory))
         if path not in self.tree:
             self._stamp(parent(path))
@@ -178,7 +178,7 @@ class NaiveState(AttributeModel):
         if found is not None:
             raise errors.AlreadyExists(command.path)
         mtime_ms = self._mtime(0, command.attributes)
-        self._put(command.path, NaiveDirectory(mtime_ms, created(DIRECTORY, command.attributes)))
+        self._put(command.path, NaiveDirectory(mtime_ms, self._created(command.path, DIRECTORY, command.attributes)))
 
     def _remove_directory(self, command: m.RemoveDirectory) -> None:
         found = self._need(command.path)
@@ -245,8 +245,11 @@ class NaiveState(AttributeModel):
         self._replaceable(command.target, found, command.overwrite)
         is_new = command.target not in self.tree
         for path, node in tree.items():
-            is_file, attrs = isinstance(node, NaiveFile), getattr(node, "attrs", DIRECTORY)
-            copied = replace(node, mtime_ms=self.now_ms) if is_file else NaiveDirectory(self.now_ms, attrs)
+            is_file, attrs = (
+                isinstance(node, NaiveFile),
+                self._inherited(command.target, getattr(node, "attrs", DIRECTORY)),
+            )
+            copied = replace(node, mtime_ms=self.now_ms, attrs=attrs) if is_file else NaiveDirectory(self.now_ms, attrs)
             self.tree[command.target + path] = copied
         if is_new:
             self._stamp(parent(command.target))
@@ -261,7 +264,7 @@ class NaiveState(AttributeModel):
         elif command.no_create:
             raise errors.NotFound(command.path)
         else:
-            self._put(command.path, self._empty_file(created(FILE, command.attributes), mtime_ms))
+            self._put(command.path, self._empty_file(self._created(command.path, FILE, command.attributes), mtime_ms))
 
     def _empty_file(self, attrs: NaiveAttributes, mtime_ms: int) -> NaiveFile:
         return NaiveFile([], self.replication, mtime_ms, attrs)
@@ -318,7 +321,10 @@ class NaiveState(AttributeModel):
         self._check_overwrite(found, command.version, command.overwrite)
         extents = self._content(command.chunks, command.extents)
         self._learn(command.chunks)
-        self._put(command.path, NaiveFile(extents, replication, mtime_ms, self._attributes(found, command.attributes)))
+        self._put(
+            command.path,
+            NaiveFile(extents, replication, mtime_ms, self._attributes(command.path, found, command.attributes)),
+        )
 
     def _check_overwrite(self, found: NaiveFile | int | None, version: int, overwrite: bool) -> None:
         if version:
@@ -332,8 +338,8 @@ class NaiveState(AttributeModel):
         if found is not None and found.attrs.mode & 0o170000 != 0o100000:
             raise errors.InvalidArgument(path)
 
-    def _attributes(self, found: NaiveFile | None, new: parts.NewAttributes | None) -> NaiveAttributes:
-        return created(FILE, new) if found is None else changed(found.attrs, new)
+    def _attributes(self, path: str, found: NaiveFile | None, new: parts.NewAttributes | None) -> NaiveAttributes:
+        return self._created(path, FILE, new) if found is None else changed(found.attrs, new)
 
     def _commit_many(self, command: m.CommitMany) -> None:
         if len(command.files) > m.PACKED_FILES_MAX:
@@ -350,7 +356,7 @@ class NaiveState(AttributeModel):
                 found = self._look(file.path, parents=command.parents)
                 self._need_content(file.path, found)
                 self._check_overwrite(found, file.version << (file.path in done), command.overwrite)
-                attrs, goal = self._attributes(found, file.attributes), replication
+                attrs, goal = self._attributes(file.path, found, file.attributes), replication
                 if file.version and file.attributes is None and self.level > LEVEL_FIRST:  # a repack
                     mtime_ms, goal = found.mtime_ms, found.replication
                 self._put_one(file.path, NaiveFile(file_extents, goal, mtime_ms, attrs))
@@ -373,7 +379,10 @@ class NaiveState(AttributeModel):
             self._check_overwrite(found, 0 if is_new else file.version, command.overwrite and not is_new)
             file_extents, extents = extents[: len(file.extents)], extents[len(file.extents) :]
             files.append(
-                (file.path, NaiveFile(file_extents, replication, mtime_ms, self._attributes(found, file.attributes)))
+                (
+                    file.path,
+                    NaiveFile(file_extents, replication, mtime_ms, self._attributes(file.path, found, file.attributes)),
+                )
             )
             above = parent(file.path)
             while above not in self.tree:
@@ -398,7 +407,7 @@ class NaiveState(AttributeModel):
         extents = self._content(command.chunks, command.extents)
         self._learn(command.chunks)
         if found is None:
-            attrs = created(FILE, command.attributes)
+            attrs = self._created(command.path, FILE, command.attributes)
             self._put(command.path, NaiveFile(extents, self.replication, self.now_ms, attrs))
         elif extents:
             self._put(command.path, replace(found, extents=found.extents + extents, mtime_ms=self.now_ms))
@@ -430,7 +439,7 @@ class NaiveState(AttributeModel):
         if self._look(target, parents=True) is not None:
             raise errors.AlreadyExists(target)
         tree = self.trash.pop(number).tree
-        self._put(target, tree.pop(""))
+        self._put(target, tree.pop(""), (("system.dfs.implicit", b""),) if self.level >= 4 else ())
         for path, node in tree.items():
             self.tree[target + path] = node
 

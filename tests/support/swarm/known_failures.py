@@ -22,12 +22,6 @@ KNOWN_FAILURES = (
         "s3 put upgrade offer",
         r"expected \d+, found 0$|400 |the connection broke",
     ),
-    KnownFailure("an S3 listing misses appended records", "s3 list size", r"listed with \d+ bytes"),
-    KnownFailure(
-        "only a mount gives a new file the group of a setgid directory",
-        "(library|cli|s3) inherit group.*",
-        r"expected \d+, found 0$",
-    ),
 )
 
 

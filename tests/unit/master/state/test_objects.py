@@ -43,7 +43,13 @@ def delete(master, *keys):
 def tree_of(master):
     """Return the library's view of the bucket, with its requests answered by the state directly."""
     core = SimpleNamespace(has_feature_level=lambda _: True, stale_ms=0)
-    core.look = lambda request, _: master.state.list_objects(m.decode(request.type_code, m.encode(request)))
+
+    def look(request, _):
+        if isinstance(request, m.Stat):
+            return m.StatReply(master.stat(request.path))
+        return master.state.list_objects(m.decode(request.type_code, m.encode(request)))
+
+    core.look = look
     return ObjectTree(SimpleNamespace(_core=core), "/b")
 
 
@@ -60,6 +66,10 @@ def listed(master, prefix="", delimiter="", after="", limit=1000):
 
 def keys_of(master):
     return [key for key, _ in listed(master)]
+
+
+def names_in(master):
+    return [entry.path for entry in master.state.list_directory("/b", "", 100)[0]]
 
 
 def expected(keys, prefix, delimiter, after):
@@ -98,8 +108,8 @@ def test_a_page_costs_its_size_wherever_it_starts(monkeypatch):
     master.do(m.MakeDirectory, "/b")
     for number in range(2000):
         put(master, f"{number // 1000}/{number:04}")
-    visited, is_key = [], object_listing._is_key
-    monkeypatch.setattr(object_listing, "_is_key", lambda node: visited.append(node) or is_key(node))
+    visited, is_key = [], object_listing.is_key
+    monkeypatch.setattr(object_listing, "is_key", lambda node: visited.append(node) or is_key(node))
     assert [key for key, _ in tree_of(master).list_keys(after="1/1900", limit=2).objects] == ["1/1901", "1/1902"]
     assert len(visited) == 3
 
@@ -111,10 +121,61 @@ def test_only_implicit_directories_are_pruned(master):
     master.do(m.SetQuota, "/b/limited", 10)
     master.do(m.CreateSnapshot, "/b/saved", "s")
     assert delete(master, "made/x/y/f", "marked/f", "limited/f", "saved/f", "plain/a/f") == []
-    assert keys_of(master) == ["limited/", "made/", "marked/", "saved/"]
+    assert keys_of(master) == ["marked/"]
+    assert names_in(master) == ["limited", "made", "marked", "saved"]
     assert delete(master, "made/", "marked/") == []
-    assert keys_of(master) == ["limited/", "saved/"]
+    assert (keys_of(master), names_in(master)) == ([], ["limited", "saved"])
     assert master.do(m.Undelete, "/b/plain/a/f").size == 10
+    assert delete(master, "plain/a/f") == []
+    assert names_in(master) == ["limited", "saved"]
+
+
+def test_deleting_all_keys_leaves_none_and_keeps_the_directories_of_other_interfaces(master):
+    for path in ("tree/a/b/f", "tree/a/g", "limited/f", "team/f", "links/f"):
+        master.put(f"/b/{path}")
+    master.do(m.MakeDirectory, "/b/tree/c/empty", True)
+    master.do(m.CreateFile, "/b/links/link", link=b"f")
+    master.do(m.SetQuota, "/b/limited", 10)
+    master.do(m.CreateKey, b"k" * 16, "k", "/b/team", 1)
+    master.do(m.CreateKey, b"l" * 16, "l", "/b/unused", 1)
+    for key in ("team/", "changed/f", "scheduled/f"):
+        put(master, key)
+    master.do(m.SetAttributes, "/b/changed", NewAttributes(mode=0o2770))
+    master.do(m.SetSchedule, "/b/scheduled", 1, 0, 0)
+    names = names_in(master)
+    assert delete(master, *keys_of(master)) == []
+    assert listed(master) == listed(master, delimiter="/") == listed(master, "tree/", "/") == []
+    assert names_in(master) == names
+    assert master.stat("/b/tree/a/b").file_count == 0
+
+
+@pytest.mark.parametrize("visited_max", [1, 2, 5000])
+def test_listings_and_lookups_agree_on_which_directories_are_keys(master, monkeypatch, visited_max):
+    monkeypatch.setattr(object_listing, "VISITED_MAX", visited_max)
+    for key in ("implicit/f", "left/f", "marked/", "marked/f", "mixed/z"):
+        put(master, key)
+    master.do(m.Delete, "/b/left/f")
+    master.do(m.MakeDirectory, "/b/outer/empty", True)
+    for path in ("links/a", "links/b", "mixed/a", "mixed/b"):
+        master.do(m.CreateFile, f"/b/{path}", parents=True, link=b"x")
+    assert keys_of(master) == ["implicit/f", "marked/", "marked/f", "mixed/z", "outer/empty/"]
+    prefixes = [(f"{name}/", "prefix") for name in ("implicit", "marked", "mixed", "outer")]
+    assert listed(master, delimiter="/") == listed(master, delimiter="/", limit=1) == prefixes
+    for key in ("marked/", "outer/empty/"):
+        assert tree_of(master).stat(key).path == f"/b/{key[:-1]}"
+    for key in ("implicit/", "left/", "links/", "mixed/", "outer/"):
+        with pytest.raises(errors.NotFound):
+            tree_of(master).stat(key)
+
+
+def test_a_directory_that_is_no_key_can_be_put_without_overwrite(master):
+    marker = NewAttributes(xattrs=((TAG, b"1"),))
+    put(master, "d/f")
+    for attributes in (TAGGED, NewAttributes(mode=0o777, xattrs=marker.xattrs)):
+        assert master.error(m.PutDirectory, "/b/d", 1, False, attributes) == "already_exists"
+    master.do(m.PutDirectory, "/b/d", 1, False, marker)
+    assert master.error(m.PutDirectory, "/b/d", 1, False, marker) == "already_exists"
+    assert keys_of(master) == ["d/", "d/f"]
 
 
 def test_deleting_a_directory_key_keeps_its_contents(master):
