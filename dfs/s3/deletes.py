@@ -13,7 +13,7 @@ from dfs.s3.context import Context
 from dfs.s3.documents import DOCUMENT_SIZE_MAX, document, element, fields, malformed, parse_document
 from dfs.s3.errors import S3Error, from_dfs, not_implemented
 from dfs.s3.metadata import etag_of, metadata_of
-from dfs.s3.request import check_key, check_version_id
+from dfs.s3.request import check_key, check_version_id, normalized_key
 
 KEYS_MAX: Final = 1000  # per request
 # These fail the whole request before it deletes anything, because every further lookup would fail the same way.
@@ -34,7 +34,7 @@ def delete_objects(context: Context) -> Response:
     objects = request.findall("Object")
     if not 1 <= len(objects) <= KEYS_MAX or not all(entry.findtext("Key") for entry in objects):
         raise malformed(f"it must name 1 to {KEYS_MAX} keys")
-    keys = {entry.findtext("Key", ""): entry for entry in objects}
+    keys = {normalized_key(entry.findtext("Key", "")): entry for entry in objects}
     versions: dict[str, int] = {}
     failures: dict[str, S3Error] = {}
     for key, entry in keys.items():
