@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Final
 
 from dfs import __version__
-from dfs.errors import DfsError, ProtocolError
+from dfs.errors import DfsError, ProtocolError, is_out_of_space
 from dfs.log import get_logger
 from dfs.mount import protocol as k
 from dfs.mount.device import RESTART
@@ -227,7 +227,8 @@ class Server:
             answer = handler(header, body)
         except (DfsError, OSError) as error:
             number = error_number(error)
-            log.debug("mount_request_failed", request=type(body).__name__, number=number, reason=str(error))
+            record = log.warning if is_out_of_space(error) else log.debug  # ENOSPC cannot say who can free space
+            record("mount_request_failed", request=type(body).__name__, number=number, reason=str(error))
             self._send(k.failure(header.unique, number))
             return
         except Exception:  # the process needs a reply even after a bug

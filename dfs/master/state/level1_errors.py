@@ -275,7 +275,8 @@ TEMPLATES: Final = (
     (
         (
             "the quota of {path!r} is {limit} files and directories; {used} are used, {names} more are needed. Remove "
-            "some (the trash does not count), or raise the quota: dfs quota set --names N {argument!s}"
+            "some (the trash does not count), or have an administrator raise the quota: dfs quota set --names N "
+            "{argument!s}"
         ),
         (
             "the quota of {path} is {limit} files and directories; {used} are there, {names} more are wanted. Remove "
@@ -285,8 +286,8 @@ TEMPLATES: Final = (
     (
         (
             "the quota of {path!r} is {limit} bytes with all replicas; {used} are used{kept}, {stored_size} more are "
-            "needed. Remove some files (the trash does not count), or raise the quota: dfs quota set --bytes SIZE "
-            "{argument!s}"
+            "needed. Remove some files (the trash does not count), or have an administrator raise the quota: dfs "
+            "quota set --bytes SIZE {argument!s}"
         ),
         (
             "the quota of {path} is {limit} bytes with all replicas; {used} are used{kept}, {stored_size} more are "

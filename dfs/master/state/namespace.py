@@ -433,7 +433,7 @@ class Namespace:
         return path
 
     def purge(self, trash_ids: list[int]) -> int:
-        """Remove consecutive entries from the trash; return their logical size in bytes."""
+        """Remove entries from the trash, by ascending ID; return their logical size in bytes."""
         for trash_id in trash_ids if self.adopt is not None else ():
             self.force(trash_path(trash_id))
         entries = self.trash.remove(trash_ids)

@@ -116,7 +116,7 @@ class QuotaTable(dict[str, Quota]):
         if names > 0 and 0 < quota.names < used + names:
             raise QuotaExceeded(
                 f"the quota of {shown(path)} is {quota.names} files and directories; {used} are used, {names} more "
-                "are needed. Remove some (the trash does not count), or raise the quota: "
+                "are needed. Remove some (the trash does not count), or have an administrator raise the quota: "
                 f"dfs quota set --names N {shell_quote(path)}",
                 directory=path,
             )
@@ -125,8 +125,8 @@ class QuotaTable(dict[str, Quota]):
             kept = f", {reserved} are kept for records being appended" if reserved else ""
             raise QuotaExceeded(
                 f"the quota of {shown(path)} is {quota.stored_size} bytes with all replicas; {used} are used{kept}, "
-                f"{stored_size} more are needed. Remove some files (the trash does not count), or raise the quota: "
-                f"dfs quota set --bytes SIZE {shell_quote(path)}",
+                f"{stored_size} more are needed. Remove some files (the trash does not count), or have an "
+                f"administrator raise the quota: dfs quota set --bytes SIZE {shell_quote(path)}",
                 directory=path,
             )
 

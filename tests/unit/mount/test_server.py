@@ -20,7 +20,7 @@ from typing import Any
 
 import pytest
 
-from dfs.errors import NotFound
+from dfs.errors import NotEnoughServers, NotFound
 from dfs.mount import protocol as k
 from dfs.mount.server import THREADS_MAX, Server, is_exiting
 from dfs.testing.cluster import wait_until
@@ -124,6 +124,17 @@ def test_every_request_is_answered_whatever_its_handler_does(kernel: Kernel) -> 
     assert kernel.answer() == (4, errno.ENOSYS, b"")
     kernel.send(request(LOOKUP, 6, b"no end"))
     assert kernel.answer() == (6, errno.EIO, b"")
+
+
+def test_the_reason_for_a_full_cluster_is_logged(kernel: Kernel, caplog: pytest.LogCaptureFixture) -> None:
+    def refuse(_header: k.Header, _body: k.Body) -> None:
+        raise NotEnoughServers("The trash holds 1 B", servers_full="yes")
+
+    kernel.handlers[k.Lookup] = refuse
+    kernel.send(request(LOOKUP, 1, b"name\0"))
+    assert kernel.answer() == (1, errno.ENOSPC, b"")
+    (warning,) = [record for record in caplog.records if record.levelname == "WARNING"]
+    assert "The trash holds 1 B" in warning.__dict__["dfs_fields"]["reason"]
 
 
 def test_requests_without_a_reply_get_none(kernel: Kernel) -> None:
