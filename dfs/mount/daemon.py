@@ -226,7 +226,7 @@ def _serve(task: Task, held: Held, ready: Callable[[], None], waiting: Callable[
         if held.is_first:
             _wait_for_cluster(client, is_patient=options.is_patient, waiting=waiting)
             if task.access.uses_key:
-                options = options_for(client.keys.own(), options)
+                options = options_for(client.keys.own(), options, client.cluster_status().level)
             fd = mount(folder, task.source or f"{task.access.cluster}:{task.path}", options)
         else:
             fd = held.device

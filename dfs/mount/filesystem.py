@@ -29,6 +29,7 @@ from dfs.mount.open_directories import OpenDirectories
 from dfs.mount.open_files import Notify, OpenFiles
 from dfs.mount.options import CACHED_INODES
 from dfs.mount.stale_retries import StaleRetries
+from dfs.net.messages import KeyRights
 from dfs.net.parts import Kind
 
 _MUTATING: Final = frozenset(
@@ -111,6 +112,7 @@ class Filesystem:
             is_async=is_async,
             has_close_to_open=has_close_to_open,
             has_direct_writes=k.Feature.DIRECT_IO_ALLOW_MMAP in features,
+            is_append_only=info.is_append_only,
         )
         self._holder = DelegatingHolder(client, handover, self._files)  # before any commit, which may need its token
         self._unanswered = self._restore_handles(handover)
@@ -237,8 +239,10 @@ def _describe(client: MountClient, path: str, features: k.Feature) -> FolderNote
         raise NotFound(f"{error.message} in the cluster; create it with `dfs mkdir -p`") from None
     if root.kind is not Kind.DIRECTORY:
         raise InvalidArgument(f"{path!r} is a file; only a directory can be mounted")
-    owners = None
+    owners, is_append_only = None, False
     if client.access.uses_key:
         key = client.keys.own()
         owners = OwnerMap.for_key(key, client.lookup(key.root))
-    return FolderNote(root, client.cluster_status().chunk_size, features.value, owners=owners)
+        is_append_only = not key.rights & KeyRights.WRITE
+    chunk_size = client.cluster_status().chunk_size
+    return FolderNote(root, chunk_size, features.value, owners=owners, is_append_only=is_append_only)

@@ -120,10 +120,12 @@ class OpenFiles:
         is_async: bool,
         has_direct_writes: bool,
         has_close_to_open: bool,
+        is_append_only: bool = False,
     ) -> None:
         """`contents` is the table of open files, which only this class modifies. `notify` sends a notification to the
         kernel. `is_async`: close does not wait for the commit. `has_direct_writes`: the kernel invalidates cached pages
-        on a direct write. `has_close_to_open`: every open asks the masters for the current version."""
+        on a direct write. `has_close_to_open`: every open asks the masters for the current version.
+        `is_append_only`: the access key may not change stored bytes."""
         self._client = client
         self.stored_time_ns = client.stored_time_ns
         self._nodes = nodes
@@ -132,6 +134,7 @@ class OpenFiles:
         self._notify = notify
         self._handover = handover
         self._is_async = is_async
+        self._is_append_only = is_append_only
         self._prefetcher = None if has_close_to_open else Prefetcher(client, nodes)
         self._has_direct_writes = has_direct_writes
         self._background = ThreadPoolExecutor(COMMITTERS, "dfs-mount-commit")
@@ -299,6 +302,7 @@ class OpenFiles:
             if open_flags & k.OPEN_KILL_SUIDGID:
                 self.drop_privileges(header, node)
             if flags & os.O_TRUNC:
+                self._require_end(content, 0)
                 content.truncate(0, layout)
                 if is_read_only:  # closing this handle commits nothing
                     content.commit_truncation()
@@ -619,6 +623,8 @@ class OpenFiles:
         if file.is_direct and not write_flags & k.WRITE_FROM_CACHE:  # the kernel does this for buffered writes only
             file.content.drop_capability(self._names.xattrs)
         if not file.is_appending or not flags & os.O_APPEND or write_flags & k.WRITE_FROM_CACHE:
+            if request == header.unique:  # else the previous daemon has checked, and may have the data
+                self._require_end(file.content, offset)
             file.content.end_append(header.pid)
             file.content.write(offset, data)
             if file.is_direct:
@@ -628,6 +634,11 @@ class OpenFiles:
         if flags & os.O_DSYNC:  # the kernel sends no FSYNC after a direct write
             file.commit(header)
         return (k.written(len(data)),)
+
+    def _require_end(self, content: Content, offset: int) -> None:
+        """Refuse a change at `offset` that the masters would deny. Its data would stay dirty, and hide the file's."""
+        if self._is_append_only and offset < content.size:
+            raise os_error(errno.EACCES)
 
     def _seek(self, _header: k.Header, body: k.Body) -> tuple[bytes, ...]:
         """Find the next data or hole, for SEEK_DATA or SEEK_HOLE. A file without holes needs no request."""
@@ -657,7 +668,9 @@ class OpenFiles:
             if is_killing:
                 self.drop_privileges(caller, node)
             layout = None if size else self._layout(self._file(handle).node)
-            (self._refreshed(handle) if layout is None else self._file(handle)).content.truncate(size, layout)
+            content = (self._refreshed(handle) if layout is None else self._file(handle)).content
+            self._require_end(content, size)
+            content.truncate(size, layout)
             return
         content, status, _ = self._get(node)
         try:
@@ -665,6 +678,7 @@ class OpenFiles:
             content.add_writer(session_of(caller.pid))
             if is_killing:
                 self.drop_privileges(caller, node)
+            self._require_end(content, size)
             content.truncate(size)
             content.commit_truncation()
         finally:
@@ -688,7 +702,7 @@ class OpenFiles:
                 )
         if not mode & KEEP_SIZE and offset + length > content.size:
             content.truncate(offset + length)
-        elif not is_zeroed and not mode & PUNCH_HOLE:
+        elif not is_zeroed and not mode & PUNCH_HOLE and not self._is_append_only:
             content.set_attributes(with_mtime(NOTHING_NEW, time.time_ns()))
         return ()
 
@@ -732,10 +746,13 @@ class OpenFiles:
 
     def set_attributes(self, node: Node, new: NewAttributes) -> None:
         """Change the attributes of any node, in order with its other changes."""
-        if (content := self._contents.get(node)) is not None:
-            content.set_attributes(new)
-        else:
+        if (content := self._contents.get(node)) is None:
             send_attributes(self._client, self._nodes, node, new)
+        elif self._is_append_only:  # a queued change that the masters deny would fail the commit of the data
+            content.commit()
+            content.update(send_attributes(self._client, self._nodes, node, new), is_own=True)
+        else:
+            content.set_attributes(new)
 
     def drop_privileges(self, caller: k.Header, node: Node, *, unless_capable: bool = False) -> None:
         """Clear the set-id bits of a file before `caller` changes its data.

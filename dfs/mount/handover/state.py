@@ -63,6 +63,7 @@ class FolderNote(msgspec.Struct, array_like=True):
     features: int = RELEASED_FEATURES
     has_inodes: bool = False  # the cluster accepts inode paths
     owners: OwnerMap | None = None  # for a mount with an access key
+    is_append_only: bool = False  # the access key lacks the write right
 
 
 class Orphan(msgspec.Struct, array_like=True):
