@@ -114,7 +114,8 @@ def _put(actor: Actor, path: str) -> None:
         via.put(style, path, content, exists=bool(old))
         if isinstance(via, S3):
             expect(lambda: actor.admin.client.stat(f"{ROOT}/{path}").size, lambda: len(content), 0)
-    if not old and path.startswith(actor.home) and "acls" in actor.configuration.features:
+    sets_group = style == "sync" and os.geteuid() == 0
+    if not old and not sets_group and path.startswith(actor.home) and "acls" in actor.configuration.features:
         with actor.record("inherit group", via, style, path):
             expect(lambda: actor.admin.client.stat(f"{ROOT}/{path}").gid, lambda: GROUP, 0)
 
