@@ -25,7 +25,11 @@ from dfs.formatting import shell_quote
 @json_option
 @pass_cli
 def undelete_command(cli: Cli, typed_paths: tuple[str, ...], trash_id: int | None, as_json: bool) -> None:
-    """Restore the most recently deleted version of PATHS from the trash."""
+    """Restore the most recently deleted version of PATHS from the trash.
+
+    If a directory is not in the trash itself, restore the entries that were deleted below it, as by an S3 client or
+    `rm -r` on a mount. An entry whose path exists again stays in the trash.
+    """
     if not typed_paths:
         raise click.UsageError("specify the path to restore, as listed by `dfs trash`")
     if trash_id is not None and len(typed_paths) > 1:
