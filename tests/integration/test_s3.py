@@ -476,6 +476,17 @@ def test_a_file_under_record_append_can_be_copied(s3, bucket, client):
     assert (read(s3, bucket, "copy"), read(s3, bucket, "log")) == (b"record", b"recordmore")
 
 
+def test_conditions_accept_the_listed_etag_of_a_file_under_record_append(s3, bucket, client):
+    for request in (s3.get_object, s3.put_object, s3.delete_object):
+        with client.appender(f"/s3/{bucket}/log") as appender:
+            appender.append(b"record").result()
+            (entry,) = s3.list_objects_v2(Bucket=bucket)["Contents"]
+            assert entry["Size"] == client.stat(f"/s3/{bucket}/log").size
+            answer = request(Bucket=bucket, Key="log", IfMatch=entry["ETag"])
+            assert "Body" not in answer or answer["Body"].read() == b"record"
+    assert keys_in(s3, bucket) == []
+
+
 def test_a_deleted_object_is_in_the_trash_and_in_snapshots(s3, bucket, client):
     s3.put_object(Bucket=bucket, Key="d/k", Body=b"data")
     client.snapshots.create(f"/s3/{bucket}", "monday")
@@ -523,6 +534,7 @@ def test_a_refused_bucket_deletion_changes_nothing(gateway, s3, bucket, client, 
     ids=["outside", "own directory", "too long"],
 )
 def test_one_refused_key_does_not_fail_a_bulk_delete(gateway, s3, bucket, client, key, code, condition):
+    s3.put_object(Bucket=bucket, Key="team/")
     with gateway.boto3(new_credentials(client, bucket, f"/s3/{bucket}/team")) as confined:
         for name in ("private", "team/a", "team/z"):
             s3.put_object(Bucket=bucket, Key=name)
