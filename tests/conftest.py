@@ -46,6 +46,7 @@ LONG = (
     "tests/integration/test_extent_ranges.py",
     "tests/integration/test_follow.py",
     "tests/integration/test_hard_links.py",
+    "tests/integration/test_http_tracing.py",
     "tests/integration/test_late_network.py",
     "tests/integration/test_local_cluster.py",
     "tests/integration/test_locales.py",

@@ -38,6 +38,14 @@ WORKERS_MAX: Final = 256
     help="Delete a multipart upload that gets no new part for this long.",
 )
 @click.option("--metrics", metavar="HOST:PORT", help="Serve Prometheus metrics at this address.")
+@click.option(
+    "--server-name",
+    "server_names",
+    metavar="NAME",
+    multiple=True,
+    help="A DNS name of the gateway; requests to BUCKET.NAME are refused. Can be repeated.",
+)
+@click.option("--no-request-log", is_flag=True, help="Do not log a line for each request.")
 @pass_cli
 def s3_command(
     cli: Cli,
@@ -45,17 +53,21 @@ def s3_command(
     certificate: Path | None,
     private_key: Path | None,
     plain: bool,
+    proxies: tuple[str, ...],
     root: str,
     workers: int | None,
     skip_trash: bool,
     upload_expiry: str,
     metrics: str | None,
+    server_names: tuple[str, ...],
+    no_request_log: bool,
 ) -> None:
     """Serve the cluster's files to S3 clients until SIGTERM.
 
     Buckets are the directories in DIR, and objects are the files below them. `dfs key create` prints the credentials
     for clients. The gateway needs the cluster secret and keeps no state, so any number of gateways can run.
     """
+    from dfs.http.proxies import parse_proxies
     from dfs.http.server import ServerOptions
     from dfs.net.parts import Kind
     from dfs.s3 import daemon
@@ -77,6 +89,7 @@ def s3_command(
         certificate=certificate,
         private_key=private_key,
         allows_plaintext=plain,
+        proxies=parse_proxies(proxies),
     )
 
     def announce(url: str) -> None:
@@ -85,5 +98,5 @@ def s3_command(
         click.echo(f"create credentials with: dfs key create NAME {scope}")
 
     log.configure("s3", "supervisor", "info", None)
-    settings = Settings(directory, skip_trash)
+    settings = Settings(directory, skip_trash, server_names, logs_requests=not no_request_log)
     daemon.run(client, settings, options, metrics_address=metrics, upload_expiry_s=expiry_s, on_ready=announce)

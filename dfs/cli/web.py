@@ -22,7 +22,14 @@ from dfs.net.sockets import split_bind_address
 @click.option("--link", is_flag=True, help="Print a new login link for the running dashboard with these options.")
 @pass_cli
 def web_command(
-    cli: Cli, listen: str, certificate: Path | None, private_key: Path | None, plain: bool, url: str | None, link: bool
+    cli: Cli,
+    listen: str,
+    certificate: Path | None,
+    private_key: Path | None,
+    plain: bool,
+    proxies: tuple[str, ...],
+    url: str | None,
+    link: bool,
 ) -> None:
     """Serve a dashboard and a file browser until SIGTERM, and print a one-time login link for the operator.
 
@@ -44,6 +51,7 @@ def web_command(
         click.echo(f"{origin(listen.rpartition(':')[2])}/#login={links.create()}")
         return
 
+    from dfs.http.proxies import parse_proxies
     from dfs.http.server import ServerOptions, serve
     from dfs.web.dashboard import Dashboard
 
@@ -54,7 +62,12 @@ def web_command(
         click.echo(f"  {address}/#login={links.create()}")
 
     options = ServerOptions(
-        role="web", address=listen, certificate=certificate, private_key=private_key, allows_plaintext=plain
+        role="web",
+        address=listen,
+        certificate=certificate,
+        private_key=private_key,
+        allows_plaintext=plain,
+        proxies=parse_proxies(proxies),
     )
     log.configure("web", "supervisor", "info", None)
     serve(partial(Dashboard, client, cli.find_config(), listen, public), options, announce)

@@ -4,107 +4,164 @@ from __future__ import annotations
 
 import asyncio
 import socket
+import struct
+import sys
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Final
 
-from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
+from dfs.http.protocol import StrictProtocol
+
+# Bytes per timeout that keep a connection open. The documented limit is four times as much, because a client's kernel
+# acknowledges data in steps, not as the program reads it.
+PROGRESS_SIZE: Final = 64 * 1024
+FLUSH_POLL_S: Final = 0.1  # between the checks of a TLS connection that is closed once its data is sent
+_TCP_INFO: Final = struct.Struct("=120xQ16xI")  # tcpi_bytes_acked and tcpi_notsent_bytes of Linux
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Limits:
-    """The limits of one worker process."""
+    """The limits of one worker process. A share is the requests of one access key; it gets half of the connections."""
 
     connections: int = 1024
     requests: int = 256  # in progress; each needs a thread
+    queued: int = 512  # requests that wait for one of those slots
+    share_requests: int = 128
+    share_queued: int = 384
+    queue_s: float = 50.0  # that a request may wait; below the response timeout of common clients and proxies
     head_size: int = 16 * 1024  # bytes of the request line and the headers
     head_s: float = 75.0  # to send a complete request head; above the idle timeout of common connection pools
     stall_s: float = 30.0  # without progress in sending a request body or in receiving a response
     body_rate: int = 1024  # bytes per second that a request body must average after `stall_s`
 
 
-class LimitedProtocol(HttpToolsProtocol):
-    """uvicorn's HTTP/1.1 protocol, with limits on connections, request heads and clients that stop reading."""
+class Watchdog:
+    """Calls `abort` after the first period of `period_s` in which `progress` grows by less than `PROGRESS_SIZE`."""
+
+    def __init__(self, period_s: float, progress: Callable[[], int], abort: Callable[[], None]) -> None:
+        self._period_s, self._progress, self._abort = period_s, progress, abort
+        self.timer: asyncio.TimerHandle | None = None
+        self._mark = 0
+
+    def start(self) -> None:
+        self.stop()
+        self._mark, self.timer = self._progress(), asyncio.get_running_loop().call_later(self._period_s, self.check)
+
+    def stop(self) -> None:
+        if self.timer is not None:
+            self.timer.cancel()
+        self.timer = None
+
+    def check(self) -> None:
+        if self._progress() - self._mark >= PROGRESS_SIZE:
+            self.start()
+        else:
+            self._abort()
+
+
+class LimitedProtocol(StrictProtocol):
+    """The HTTP/1.1 protocol, with limits on connections, request heads and clients that stop reading."""
 
     def __init__(self, *arguments: Any, limits: Limits, **options: Any) -> None:
         super().__init__(*arguments, **options)
         self._limits = limits
         self._unparsed_size = 0  # bytes received since the parser last completed a head or produced body data
-        self._head_timer: asyncio.TimerHandle | None = None
-        self._write_timer: asyncio.TimerHandle | None = None
+        self._unread_size = 0  # bytes of request bodies that arrived after their response
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         super().connection_made(transport)
-        self._expect_head()
+        self._socket = transport.get_extra_info("socket")
+        # Between requests, the last response may still be leaving the buffers, or an unread body may be arriving.
+        self.idle = Watchdog(self._limits.head_s, lambda: self._delivery()[0] + self._unread_size, transport.abort)
+        self.stalled = Watchdog(self._limits.stall_s, lambda: self._delivery()[0], transport.abort)
+        self.idle.start()
         if len(self.connections) > self._limits.connections:
             self._make_room()
 
+    def _delivery(self) -> tuple[int, int]:
+        """Return a number that grows with each byte that the client receives, and the bytes that are not yet sent.
+
+        The transport's buffer is a poor measure on Linux: it stays full until a megabyte has left the kernel's.
+        """
+        if sys.platform == "linux":
+            with suppress(OSError, ValueError, struct.error):  # the socket is closed, or the kernel lacks the fields
+                return _TCP_INFO.unpack(self._socket.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size))
+        buffered = 0 if self.transport.is_closing() else self.transport.get_write_buffer_size()
+        return -buffered, buffered
+
     def _make_room(self) -> None:
         """Close the connection that has waited longest for a request, so that idle peers cannot lock others out."""
-        timers = [(one._head_timer, one) for one in self.connections if isinstance(one, LimitedProtocol)]
-        waiting = [(timer.when(), one) for timer, one in timers if timer is not None]
+        waiting = [
+            (one.idle.timer.when(), one)
+            for one in self.connections
+            if isinstance(one, LimitedProtocol) and one.idle.timer is not None and one.stalled.timer is None
+        ]
         oldest = min(waiting, key=lambda entry: (entry[1] is self, entry[0]))[1]  # timers may be equal
         self.connections.discard(oldest)
         oldest.transport.abort()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self._head_timer = _cancelled(self._head_timer)
-        self._write_timer = _cancelled(self._write_timer)
+        self.idle.stop()
+        self.stalled.stop()
         super().connection_lost(exc)
 
     def data_received(self, data: bytes) -> None:
         self._unparsed_size += len(data)
+        if not self._owes_response and (self._receiving is not None or self._is_discarding):
+            self._unread_size += len(data)
         super().data_received(data)
         if self._unparsed_size > self._limits.head_size:  # also bounds trailers, which the parser buffers
-            self._refuse_head()
+            self.refuse(self._too_large)
+
+    @property
+    def _too_large(self) -> str:
+        return f"The request line and headers exceed {self._limits.head_size} bytes."
+
+    def head_problem(self) -> str:
+        size = len(self.url) + sum(len(name) + len(value) + 4 for name, value in self.headers)
+        return self._too_large if size > self._limits.head_size else super().head_problem()
 
     def on_headers_complete(self) -> None:
         self._unparsed_size = 0
-        if len(self.url) + sum(len(name) + len(value) + 4 for name, value in self.headers) > self._limits.head_size:
-            self._refuse_head()
-            raise ValueError("request head too large")  # stops the parser
-        self._head_timer = _cancelled(self._head_timer)
         super().on_headers_complete()
+        self.idle.stop()
 
     def on_body(self, body: bytes) -> None:
         self._unparsed_size = 0
         super().on_body(body)
 
-    def send_400_response(self, msg: str) -> None:
-        if not self.transport.is_closing():
-            super().send_400_response(msg)
-
-    def _refuse_head(self) -> None:
-        self.send_400_response(f"The request line and headers exceed {self._limits.head_size} bytes.")
-
     def on_response_complete(self) -> None:
         if not self.pipeline:
-            self._expect_head()
+            self.idle.start()
         super().on_response_complete()
 
-    def _expect_head(self) -> None:
-        _cancelled(self._head_timer)
-        self._head_timer = self.loop.call_later(self._limits.head_s, self.transport.abort)
+    def close(self) -> None:
+        if self.idle.timer is None and not self._peer.is_lost:
+            self.idle.start()
+        super().close()
+
+    def close_transport(self) -> None:
+        """Over TLS, first wait until the data is sent: asyncio drops what is left 30 s after `close`."""
+        if self.transport.is_closing():
+            return
+        if self.scheme == "https" and self._delivery()[1]:
+            self.loop.call_later(FLUSH_POLL_S, self.close_transport)
+        else:
+            self.transport.close()
 
     def shutdown(self) -> None:
         """Close the connection if it is idle. Over TLS, do not wait for `close_notify`, which idle peers never send."""
-        sock = self.transport.get_extra_info("socket")
         is_flushed = not self.transport.is_closing() and not self.transport.get_write_buffer_size()
         super().shutdown()
         if is_flushed and self.transport.is_closing():
-            with suppress(OSError), sock.dup() as duplicate:  # uvloop's socket object has no `shutdown`
+            with suppress(OSError), self._socket.dup() as duplicate:  # uvloop's socket object has no `shutdown`
                 duplicate.shutdown(socket.SHUT_RD)  # unlike `abort`, this lets the buffer below TLS drain
 
     def pause_writing(self) -> None:
-        self._write_timer = self.loop.call_later(self._limits.stall_s, self.transport.abort)
+        self.stalled.start()
         super().pause_writing()
 
     def resume_writing(self) -> None:
-        self._write_timer = _cancelled(self._write_timer)
+        self.stalled.stop()
         super().resume_writing()
-
-
-def _cancelled(timer: asyncio.TimerHandle | None) -> asyncio.TimerHandle | None:
-    if timer is not None:
-        timer.cancel()
-    return None

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Iterator
+import secrets
+import time
+from collections.abc import Callable, Generator, Hashable, Iterator
 from dataclasses import dataclass, field
 from typing import Protocol, TypeAlias
 
@@ -11,12 +13,24 @@ class BodyIncomplete(Exception):
     """The client disconnected, or was too slow, before the end of the request body."""
 
 
+class ShareFull(Exception):
+    """A share has no free slot. A handler lets this propagate, and is called again when the request has one."""
+
+    def __init__(self, share: Hashable) -> None:
+        super().__init__(share)
+        self.share = share
+
+
 @dataclass(slots=True)
 class Request:
     """An HTTP request. `path` and `query` are still percent-encoded.
 
     Header names are in lower case. Values are decoded as Latin-1, which preserves their bytes, and the values of a
-    repeated header are joined with commas. `body` blocks until data arrives, and raises `BodyIncomplete`.
+    repeated header are joined with commas. `body` blocks until data arrives, and raises `BodyIncomplete` unless it
+    has seen the true end. Its first use sends "100 Continue". `peer` is the client's IP address.
+
+    A handler calls `claim` with the name of the user, before it reads the body or has any effect. The request then
+    counts towards that user's share of the server until its response is sent. `claim` raises `ShareFull`.
     """
 
     method: str
@@ -26,15 +40,27 @@ class Request:
     body: Iterator[bytes]
     peer: str = ""
     is_tls: bool = False
+    claim: Callable[[Hashable], None] = lambda _: None
+    id: str = field(default_factory=lambda: secrets.token_hex(8))
+    began_s: float = field(default_factory=time.monotonic)
+
+    @property
+    def has_length(self) -> bool:
+        """Whether the request says where its body ends. If not, HTTP treats the body as empty."""
+        return "content-length" in self.headers or "transfer-encoding" in self.headers
 
 
 @dataclass(slots=True)
 class Response:
-    """An HTTP response. A streamed body needs a Content-Length header; if it raises, the connection is closed."""
+    """An HTTP response. A streamed body needs a Content-Length header; if it raises, the connection is closed.
+
+    `on_sent` is called in the event loop with the number of body bytes that were sent, and whether that was all.
+    """
 
     status: int = 200
     headers: dict[str, str] = field(default_factory=dict)
     body: bytes | Generator[bytes, None, None] = b""
+    on_sent: Callable[[int, bool], None] | None = None
 
 
 class Application(Protocol):
@@ -43,8 +69,8 @@ class Application(Protocol):
     def handle(self, request: Request) -> Response:
         """Answer a request. This runs in a thread and may block."""
 
-    def overloaded(self) -> Response:
-        """Return the response to a request beyond the concurrency limit. This must not block."""
+    def overloaded(self, request: Request) -> Response:
+        """Return the response to a request that got no slot in time. This must not block."""
 
     def close(self) -> None: ...
 

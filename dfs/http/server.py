@@ -28,6 +28,7 @@ from dfs.errors import ConfigError, DfsError, InternalError
 from dfs.http.bridge import Bridge
 from dfs.http.limits import LimitedProtocol, Limits
 from dfs.http.messages import ApplicationFactory
+from dfs.http.proxies import Network
 from dfs.net.sockets import MOVED_EVERY_S, ListenAddress, address_text, listening_socket, resolve_listen_address
 from dfs.system import signals
 from dfs.system.descriptor_limit import raise_descriptor_limit
@@ -49,6 +50,7 @@ class ServerOptions:
     certificate: Path | None = None
     private_key: Path | None = None
     allows_plaintext: bool = False
+    proxies: tuple[Network, ...] = ()  # whose X-Forwarded-For header is believed
     limits: Limits = field(default_factory=Limits)
 
 
@@ -166,7 +168,7 @@ def _work(
     except DfsError as error:
         pipe.send(error)
         return
-    with closing(application), closing(Bridge(application, options.limits)) as bridge:
+    with closing(application), closing(Bridge(application, options.limits, options.proxies)) as bridge:
         server = uvicorn.Server(uvicorn_config(bridge, options))
 
         def stop_with_supervisor() -> None:

@@ -12,24 +12,35 @@ from collections import Counter
 from collections.abc import Awaitable, Callable
 from typing import Final, TypeAlias
 
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from dfs.clock import Clock
-from dfs.errors import AuthenticationFailed, DfsError, InternalError, InvalidArgument, OutcomeUnknown, Overloaded
+from dfs.errors import (
+    AccessDenied,
+    AuthenticationFailed,
+    DfsError,
+    InternalError,
+    InvalidArgument,
+    OutcomeUnknown,
+    Overloaded,
+    ProtocolError,
+)
 from dfs.master.audit import DENIALS, AuditLog
 from dfs.master.key_feeds import KeyFeeds
 from dfs.master.key_grants import KeyGrants
 from dfs.master.key_limits import KeyLimits
 from dfs.master.key_replies import redacted
 from dfs.master.leadership import Leadership
-from dfs.master.raft_state import MasterState
+from dfs.master.raft_state import MUTATIONS, MasterState
 from dfs.master.state import calendar
 from dfs.master.state.authorization import check_request, is_known, valid_key
 from dfs.master.state.effects import with_denials
 from dfs.master.state.keys import is_crowded
 from dfs.net import messages as m
 from dfs.net.aio_server import CONNECTIONS_MAX, DirectFuture, RequestContext
+from dfs.net.auth import ClusterKey
 from dfs.net.caller import Caller, KeyGate
+from dfs.net.forwarding import HttpOrigin, is_authentic
 from dfs.net.parts import CallId
 from dfs.net.port import check_key_connections
 from dfs.raft.log import PENDING_COMMANDS_MAX
@@ -43,7 +54,7 @@ SWEEP_EVERY_S: Final = 0.25  # interval for closing the connections of keys that
 _UNAUDITED: Final[frozenset[type[m.Message]]] = frozenset(  # unless denied; reads are not audited either
     {
         *(m.Ping, m.GetMasterStatus, m.GetReport, m.SurveyFiles, m.SurveySpace, m.FollowChanges, m.ReadCheckpoint),
-        *(m.RegisterServer, m.Heartbeat, m.ChunkReport, m.TailReport, m.GetStatistics),
+        *(m.RegisterServer, m.Heartbeat, m.ChunkReport, m.TailReport, m.GetStatistics, m.ReportDenials),
         *(m.Allocate, m.KeepWrites, m.AbandonWrites, m.CloseTail, m.KeepOpen, m.LockFile, m.UnlockFile, m.KeepLocks),
         *(m.AcquireDelegation, m.ReturnDelegation, m.FollowRecalls, m.FollowTurns),
     }
@@ -51,6 +62,12 @@ _UNAUDITED: Final[frozenset[type[m.Message]]] = frozenset(  # unless denied; rea
 
 Dispatch: TypeAlias = Callable[[m.Message, RequestContext], Awaitable[m.Message]]
 Finish: TypeAlias = Callable[[m.Message], m.Message]
+
+
+class ForwardedContext(RequestContext, frozen=True, gc=False):
+    """The metadata of a mutation that a gateway has sent for an HTTP client."""
+
+    origin: HttpOrigin
 
 
 class AccessControl:
@@ -77,7 +94,7 @@ class AccessControl:
         self._applied: dict[
             CallId, m.Message | None
         ] = {}  # audited calls in progress, with resolved paths once applied
-        self.gate = KeyGate(self._admit_connection)
+        self.gate = KeyGate(self._admit_connection, self._record_refusal)
         self.feeds = KeyFeeds(state, leadership, clock)
 
     def valid_key(self, caller: Caller) -> m.KeyRecord:
@@ -111,9 +128,11 @@ class AccessControl:
 
     def _admit_connection(self, caller: Caller, own: int, total: int) -> None:
         if (error := self._refusal(caller)) is not None:
-            self._record(caller, "", None, m.ErrorReply.of(error))
             raise error
         check_key_connections("master", own, KEY_CONNECTIONS_MAX, total, KEYS_CONNECTIONS_MAX)
+
+    def _record_refusal(self, caller: Caller, peer: str, error: AuthenticationFailed) -> None:
+        self._record(caller, peer, None, m.ErrorReply.of(error))
 
     def _refusal(self, caller: Caller) -> AuthenticationFailed | None:
         """Return why a key may not be connected. A key that is newer than this master's state may be."""
@@ -202,6 +221,29 @@ class AccessControl:
         if self._applied and isinstance(command, m.Mutation) and command.call in self._applied:
             self._applied[command.call] = command
 
+    def unwrap(
+        self, request: m.ForwardedMutation, context: RequestContext, secret: ClusterKey
+    ) -> tuple[m.Message, RequestContext]:
+        """Return the enclosed mutation, and a context that names its HTTP client; raise a `DfsError`."""
+        if not is_authentic(secret, context.caller.key_id, request):
+            error = AccessDenied("naming the client of a request requires the cluster secret")
+            self._audited(request, context, m.ErrorReply.of(error))
+            raise error
+        if not m.is_known(request.code):
+            raise m.unknown(request.code)
+        mutation = m.decode(request.code, request.header)
+        if type(mutation) not in MUTATIONS:
+            raise ProtocolError(f"{type(mutation).__name__} cannot be forwarded")
+        return mutation, ForwardedContext(**asdict(context), origin=HttpOrigin(request.client, request.request_id))
+
+    async def record_denials(self, report: m.ReportDenials, context: RequestContext) -> m.Message:
+        """Record what a gateway has denied. A cluster without access keys has no audit log."""
+        self._leadership.require()
+        for denial in report.denials if self._state.keys else ():
+            key = self._state.keys.get(denial.key_id)
+            self._audit.record_reported(denial, None if key is None else key.name, context.peer)
+        return m.Done()
+
     def _expect(self, request: m.Message) -> None:
         if isinstance(request, m.Mutation) and type(request) not in self._unaudited:
             self._applied.setdefault(request.call, None)
@@ -209,12 +251,15 @@ class AccessControl:
     def _audited(self, request: m.Message, context: RequestContext, reply: m.Message) -> m.Message:
         if type(request) not in self._unaudited or (isinstance(reply, m.ErrorReply) and reply.code in DENIALS):
             applied = self._applied.pop(request.call, None) if isinstance(request, m.Mutation) else None
-            self._record(context.caller, context.peer, applied or request, reply)
+            origin = context.origin if isinstance(context, ForwardedContext) else None
+            self._record(context.caller, context.peer, applied or request, reply, origin)
         return reply
 
-    def _record(self, caller: Caller, peer: str, request: m.Message | None, reply: m.Message) -> None:
+    def _record(
+        self, caller: Caller, peer: str, request: m.Message | None, reply: m.Message, origin: HttpOrigin | None = None
+    ) -> None:
         key = self._state.keys.get(caller.key_id)
-        self._audit.record(caller, None if key is None else key.name, peer, request, reply)
+        self._audit.record(caller, None if key is None else key.name, peer, request, reply, origin)
 
 
 def _then(answer: Awaitable[m.Message], finish: Finish) -> Awaitable[m.Message]:

@@ -7,6 +7,7 @@ format.
 from __future__ import annotations
 
 import contextlib
+import json
 import os
 import threading
 from collections import Counter, deque
@@ -22,7 +23,9 @@ from dfs.errors import AccessDenied, AuthenticationFailed, NoQuorum, NotLeader, 
 from dfs.log import get_logger
 from dfs.master.state.tails import named_paths
 from dfs.net import messages as m
-from dfs.net.caller import Caller
+from dfs.net.access_key import KEY_ID_SIZE
+from dfs.net.caller import NODE, Caller
+from dfs.net.forwarding import HttpOrigin
 from dfs.paths import INODE_MARK
 
 FILE_NAME: Final = "audit.jsonl"
@@ -31,6 +34,8 @@ FILES_KEPT: Final = 8  # rotated files
 QUEUED_SIZE_MAX: Final = 32 * 1024 * 1024  # bytes that wait for the disk; further lines are counted and dropped
 FLUSH_EVERY_S: Final = 0.2
 DENIALS_PER_SECOND_MAX: Final = 100  # lines per key; further denials are counted
+UNAUTHENTICATED_PER_MINUTE_MAX: Final = 100  # lines for all such HTTP clients, who must not push out the history
+UNAUTHENTICATED_TEXT_MAX: Final = 256  # characters of a text in such a line
 DENIED_PATHS_MAX: Final = 10  # paths in the line of a denial
 TEXT_MAX: Final = 4096  # characters of a path or reason
 
@@ -127,25 +132,33 @@ class AuditLog:
         self._file, self._clock = file, clock
         self._second = 0
         self._denials: Counter[tuple[Caller, str | None]] = Counter()  # in the current second, by key and key name
+        self._minute = self._unauthenticated = self._unauthenticated_omitted = 0  # lines of the current minute
 
     def record(
-        self, caller: Caller, name: str | None, peer: str, request: m.Message | None, reply: m.Message | None
+        self,
+        caller: Caller,
+        name: str | None,
+        peer: str,
+        request: m.Message | None,
+        reply: m.Message | None,
+        origin: HttpOrigin | None = None,
     ) -> None:
         """Record the outcome of a request of the key `name`. Without a request, the key's connection was refused."""
         code = reply.code if isinstance(reply, m.ErrorReply) else "ok"
         if self._file is None or code in _RETRIED:
             return
         paths = [] if request is None else list(named_paths(request))
-        record = {"peer": peer, "request": "Connect" if request is None else type(request).__name__}
+        record = {"peer": peer, **(origin._asdict() if origin else {})}
+        record["request"] = "Connect" if request is None else type(request).__name__
         more: dict[str, Any] = {}
         if isinstance(request, m.Mutation):
             more["call"] = f"{request.call.session.hex()[:32]}:{request.call.sequence}"
         if hasattr(request, "name"):  # of a key, snapshot or server
             more["name"] = str(getattr(request, "name", ""))[:TEXT_MAX]
+        if isinstance(request, m.Delete | m.DeleteMany):
+            more["permanent"] = request.skip_trash or (isinstance(reply, m.DeleteReply) and not reply.trash_id)
         if isinstance(reply, m.ErrorReply) and code in DENIALS:
-            self.flush_denials()
-            self._denials[caller, name] += 1
-            if self._denials[caller, name] > DENIALS_PER_SECOND_MAX:
+            if not self._admit_denial(caller, name):
                 return
             code, more["reason"], paths = "denied", reply.text[:TEXT_MAX], paths[:DENIED_PATHS_MAX]
         elif isinstance(reply, m.CommitManyReply) and reply.failures:
@@ -155,8 +168,42 @@ class AuditLog:
         shown = [path[:TEXT_MAX].replace(INODE_MARK, "inode:", 1) for path in paths]
         self._write(caller, name, {**record, "paths": shown, "outcome": code, **more})
 
+    def record_reported(self, denial: m.DeniedRequest, name: str | None, peer: str) -> None:
+        """Record an HTTP request of the key `name` that the gateway at `peer` has denied."""
+        if self._file is None:
+            return
+        caller, text_max = Caller(denial.key_id[:KEY_ID_SIZE]), TEXT_MAX
+        if denial.is_authenticated:
+            if denial.omitted:
+                self._write(caller, name, {"outcome": "denied", "count": denial.omitted})
+            if denial.omitted or not self._admit_denial(caller, name):
+                return
+        else:
+            self.flush_denials()
+            if denial.omitted or self._unauthenticated >= UNAUTHENTICATED_PER_MINUTE_MAX:
+                self._unauthenticated_omitted += denial.omitted or 1
+                return
+            self._unauthenticated, text_max = self._unauthenticated + 1, UNAUTHENTICATED_TEXT_MAX
+        fields = {
+            "peer": peer,
+            "client": denial.client[:text_max],
+            "request_id": denial.request_id[:text_max],
+            "request": denial.operation[:text_max],
+            "paths": [denial.path[:text_max]] if denial.path else [],
+            "outcome": "denied",
+            "reason": denial.reason[:text_max],
+            "authenticated": denial.is_authenticated,
+        }
+        self._write(caller, name, fields)
+
+    def _admit_denial(self, caller: Caller, name: str | None) -> bool:
+        """Count a denial, and return whether it gets a line."""
+        self.flush_denials()
+        self._denials[caller, name] += 1
+        return self._denials[caller, name] <= DENIALS_PER_SECOND_MAX
+
     def flush_denials(self) -> None:
-        """Once a second has ended, record how many of its denials were omitted."""
+        """Once a second or a minute has ended, record how many of its denials were omitted."""
         if (second := int(self._clock.monotonic())) == self._second:
             return
         for (caller, name), count in self._denials.items():
@@ -164,9 +211,20 @@ class AuditLog:
                 self._write(caller, name, {"outcome": "denied", "count": count - DENIALS_PER_SECOND_MAX})
         self._second = second
         self._denials.clear()
+        if second // 60 != self._minute:
+            if count := self._unauthenticated_omitted:
+                self._write(NODE, None, {"outcome": "denied", "authenticated": False, "count": count})
+            self._minute, self._unauthenticated, self._unauthenticated_omitted = second // 60, 0, 0
 
     def _write(self, caller: Caller, name: str | None, fields: dict[str, Any]) -> None:
         assert self._file is not None, "there is no audit file"
         time = datetime.fromtimestamp(self._clock.wall_ms() / 1000, UTC).isoformat(timespec="milliseconds")
         record = {"time": time.replace("+00:00", "Z"), "key": name, "key_id": caller.key_id.hex() or None, **fields}
-        self._file.write(_ENCODER.encode(record) + b"\n")
+        self._file.write(_escaped(_ENCODER.encode(record)) + b"\n")
+
+
+def _escaped(encoded: bytes) -> bytes:
+    """Escape the characters that JSON allows but a terminal or `splitlines` acts on, such as C1 controls and U+2028."""
+    if (text := encoded.decode()).isprintable():
+        return encoded
+    return "".join(one if one.isprintable() else json.dumps(one)[1:-1] for one in text).encode()

@@ -68,7 +68,7 @@ from dfs.master.time_reset import TimeReset
 from dfs.master.upgrade import UpgradeCoordinator
 from dfs.master.writers import OpenWrites
 from dfs.net import messages as m
-from dfs.net.aio_server import RequestContext
+from dfs.net.aio_server import DirectFuture, RequestContext
 from dfs.net.auth import ClusterKey
 from dfs.net.parts import FileStatus, MasterStatus, ServerStatus
 from dfs.raft.replicated_log import ReplicatedLog
@@ -226,6 +226,7 @@ class MasterService:
             m.SurveySpace: self._survey_space,
             m.GetReport: self._diagnosis.report,
             m.GetStatistics: Statistics(self.state, self.view, self.leadership, self.meter).reply,
+            m.ReportDenials: lambda message, context: self.access_control.record_denials(message, context),  # noqa: PLW0108
             m.KeepOpen: self._keep_open,
             m.KeepWrites: self.writers.keep,
             m.AbandonWrites: self.writers.abandon,
@@ -237,7 +238,7 @@ class MasterService:
     @property
     def allowed(self) -> frozenset[type[m.Message]]:
         """The message types that a master accepts. Any other type is a protocol error."""
-        return frozenset((*self._reads, *MUTATIONS, *self._handlers))
+        return frozenset((*self._reads, *MUTATIONS, *self._handlers, m.ForwardedMutation))
 
     def _record_change(self, command: m.Message | None) -> None:
         self._changes.record(command)
@@ -293,6 +294,13 @@ class MasterService:
 
     def handle(self, message: m.Message, context: RequestContext) -> Awaitable[m.Message]:
         """Return an awaitable for the reply to a request. A failure is an `ErrorReply` or a raised `DfsError`."""
+        if type(message) is m.ForwardedMutation:
+            try:
+                message, context = self.access_control.unwrap(message, context, self._key)
+            except DfsError as error:
+                refused = DirectFuture()
+                refused.fail(error)
+                return refused
         if context.caller.key_id or self.state.keys or type(message) is m.CreateKey:
             return self.access_control.handle(message, context)
         return self._dispatch(message, context)

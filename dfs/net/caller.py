@@ -44,16 +44,24 @@ def refuse_keys(_caller: Caller, _own: int, _total: int) -> None:
 class KeyGate:
     """Admits access keys at one port and tracks their open connections. Thread-safe."""
 
-    def __init__(self, admit: Admit = refuse_keys) -> None:
-        self._admit = admit
+    def __init__(
+        self, admit: Admit = refuse_keys, on_refusal: Callable[[Caller, str, AuthenticationFailed], None] | None = None
+    ) -> None:
+        """`on_refusal` gets each key that is not valid, with the address of its peer and the reason."""
+        self._admit, self._on_refusal = admit, on_refusal
         self._lock = threading.RLock()
         self._open: dict[object, tuple[Caller, Callable[[], None]]] = {}  # bounded by the port's connection limit
         self._counts: Counter[bytes] = Counter()  # open connections by key ID
 
-    def enter(self, connection: object, caller: Caller, abort: Callable[[], None]) -> None:
+    def enter(self, connection: object, caller: Caller, abort: Callable[[], None], peer: str = "") -> None:
         """Register a key's connection and the function that aborts it, or raise the reason for refusing the key."""
         with self._lock:
-            self._admit(caller, self._counts[caller.key_id], len(self._open))
+            try:
+                self._admit(caller, self._counts[caller.key_id], len(self._open))
+            except AuthenticationFailed as error:
+                if self._on_refusal is not None:
+                    self._on_refusal(caller, peer, error)
+                raise
             self._open[connection] = caller, abort
             self._counts[caller.key_id] += 1
 

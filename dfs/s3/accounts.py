@@ -11,21 +11,32 @@ import re
 import threading
 import time
 import weakref
-from collections.abc import Iterator
-from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Final
 
 from dfs.client import DfsClient, DfsFile
 from dfs.errors import ConfigError, DfsError, NotFound
+from dfs.http.auditing import ForwardingClient
 from dfs.net.messages import KeyRecord, KeyRights
 from dfs.s3.errors import S3Error
 from dfs.s3.signature import Signature
 
 ACCOUNTS_MAX: Final = 256  # cached per worker; each has connections to the cluster
 RECORD_AGE_MAX_S: Final = 1.0  # a request that needs no master still notices a revocation within this time
-REQUESTS_PER_KEY_MAX: Final = 128  # in progress per worker: half of the worker's limit
 _KEY_ID: Final = re.compile(r"[0-9A-F]{32}")
+
+
+class KeyRefused(S3Error):
+    """The refusal of a key that exists. `is_authenticated` means that the request was signed with its secret."""
+
+    def __init__(self, code: str, message: str, key: KeyRecord, *, is_authenticated: bool) -> None:
+        super().__init__(code, message)
+        self.key, self.is_authenticated = key, is_authenticated
+
+
+def parse_key_id(text: str) -> bytes:
+    """Return the ID that a request names, or nothing if the text cannot be one."""
+    return bytes.fromhex(text) if _KEY_ID.fullmatch(text) else b""
 
 
 @dataclass(eq=False)
@@ -39,7 +50,6 @@ class Account:
     node: DfsClient
 
     def __post_init__(self) -> None:
-        self._slots = threading.Semaphore(REQUESTS_PER_KEY_MAX)
         weakref.finalize(self, self.client.close)
 
     @property
@@ -71,15 +81,6 @@ class Account:
                 raise S3Error("InvalidAccessKeyId", "The access key was rotated.")
             self.checked_s = now_s
 
-    @contextmanager
-    def request_slot(self) -> Iterator[None]:
-        if not self._slots.acquire(blocking=False):
-            raise S3Error("SlowDown", f"The access key has {REQUESTS_PER_KEY_MAX} requests in progress.")
-        try:
-            yield
-        finally:
-            self._slots.release()
-
 
 class Accounts:
     """The accounts of the most recently used access keys. Thread-safe."""
@@ -100,15 +101,17 @@ class Accounts:
         now_s, record = time.monotonic(), self._record(signature.key_id)  # the key may have been rotated just now
         secret = _secret_of(self._node, record)
         if not signature.verify(secret):
-            raise S3Error(
+            raise KeyRefused(
                 "SignatureDoesNotMatch",
                 "The request signature is wrong. Check the secret access key, and that no proxy changes the request.",
+                record,
+                is_authenticated=False,
             )
         _require_active(record)
         with self._lock:
             account = self._cached.pop(signature.key_id, None)
             if account is None or account.secret != secret:
-                account = Account(record, secret, self._node.as_key(record), now_s, self._node)
+                account = Account(record, secret, ForwardingClient(self._node, record), now_s, self._node)
             account.checked_s, self._cached[signature.key_id] = now_s, account
             if len(self._cached) > ACCOUNTS_MAX:
                 del self._cached[next(iter(self._cached))]
@@ -116,8 +119,8 @@ class Accounts:
 
     def _record(self, key_id: str) -> KeyRecord:
         try:
-            if _KEY_ID.fullmatch(key_id):
-                return self._node.keys.get(bytes.fromhex(key_id))
+            if parsed := parse_key_id(key_id):
+                return self._node.keys.get(parsed)
         except NotFound:
             pass
         raise S3Error("InvalidAccessKeyId", "The access key ID does not exist; create a key with `dfs key create`.")
@@ -127,12 +130,14 @@ def _secret_of(node: DfsClient, record: KeyRecord) -> str:
     try:
         return node.keys.key_file(record).key.secret.hex()
     except ConfigError:
-        raise S3Error(
+        raise KeyRefused(
             "InvalidAccessKeyId",
             "The cluster secret of the access key was dropped, or is missing from the gateway's secret file.",
+            record,
+            is_authenticated=False,
         ) from None
 
 
 def _require_active(record: KeyRecord) -> None:
     if (status := record.status(int(time.time() * 1000))) != "active":
-        raise S3Error("InvalidAccessKeyId", f"The access key is {status}.")
+        raise KeyRefused("InvalidAccessKeyId", f"The access key is {status}.", record, is_authenticated=True)

@@ -21,6 +21,8 @@ class Settings:
 
     root: str
     skip_trash: bool = False
+    server_names: tuple[str, ...] = ()  # the gateway's own DNS names
+    logs_requests: bool = True
 
 
 @dataclass(slots=True)

@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
-import secrets
 import time
+from contextlib import suppress
+from functools import partial
+from typing import Final
 
 from dfs.client import DfsClient
 from dfs.errors import DfsError
-from dfs.http.messages import BodyIncomplete, Request, Response
+from dfs.http.auditing import DenialReporter, on_behalf_of
+from dfs.http.messages import BodyIncomplete, Request, Response, ShareFull
 from dfs.log import get_logger
-from dfs.metrics import OTHER
-from dfs.s3.accounts import Accounts
+from dfs.s3.accounts import Accounts, KeyRefused
 from dfs.s3.context import Context, Settings
 from dfs.s3.documents import error_document
 from dfs.s3.errors import S3Error, from_dfs
@@ -18,7 +20,12 @@ from dfs.s3.metrics import Counters
 from dfs.s3.operations import select_operation
 from dfs.s3.payload import Payload
 from dfs.s3.request import adopt_query_headers, parse_request
+from dfs.s3.request_log import Trace
 from dfs.s3.signature import parse_signature
+from dfs.s3.virtual_hosts import VirtualHosts
+
+_DENIALS: Final = ("AccessDenied", "InvalidAccessKeyId", "RequestTimeTooSkewed", "SignatureDoesNotMatch")
+_STORING: Final = ("PutObject", "UploadPart")  # without a length, they would store an empty body
 
 log = get_logger(__name__)
 
@@ -28,40 +35,70 @@ class Gateway:
 
     def __init__(self, node: DfsClient, settings: Settings, counters: Counters, worker: int) -> None:
         self._node, self._settings, self._counters, self._worker = node, settings, counters, worker
-        self._accounts = Accounts(node)
+        self._accounts, self._denials = Accounts(node), DenialReporter(node)
+        self._virtual_hosts = VirtualHosts(node, settings.root, settings.server_names)
 
     def close(self) -> None:
+        self._denials.close()
         self._accounts.close()
         self._node.close()
 
-    def overloaded(self) -> Response:
-        response = error_document(S3Error("SlowDown", "The gateway has too many requests in progress."), "")
-        self._counters.record(self._worker, OTHER, response.status, 0.0, 0, 0)
-        return response
+    def overloaded(self, http: Request) -> Response:
+        trace = Trace(http)
+        with suppress(S3Error):
+            trace.request = parse_request(http)
+            trace.claimed_key = parse_signature(trace.request, time.time()).key_id
+        error = S3Error("SlowDown", "The gateway or the access key has too many requests in progress.")
+        return self._finish(trace, self._refuse(trace, error))
 
     def handle(self, http: Request) -> Response:
-        began_s, request_id = time.monotonic(), secrets.token_hex(8)
-        name, payload = OTHER, None
+        trace = Trace(http)
         try:
-            request = parse_request(http)
-            signature = parse_signature(request, time.time())
-            account = self._accounts.authenticate(signature)
-            adopt_query_headers(request)
-            operation = select_operation(request)
-            name = operation.name
-            payload = Payload(request.headers, request.body, signature.chunk_signer(account.secret))
-            with account.request_slot():
-                response = operation.run(Context(request, account, payload, self._settings))
+            with on_behalf_of(http):
+                response = self._run(trace)
+        except ShareFull:
+            raise
         except (S3Error, DfsError, BodyIncomplete) as error:
-            response = error_document(_as_s3_error(error, name, request_id), request_id)
+            response = self._refuse(trace, _as_s3_error(error, trace.operation, http.id))
         except Exception:  # a bug, but the client still needs a response
-            log.exception("request_failed", operation=name, request_id=request_id)
+            log.exception("request_failed", operation=trace.operation, request_id=http.id)
             failure = S3Error("InternalError", "The gateway failed; its log has the details under this request ID.")
-            response = error_document(failure, request_id)
-        response.headers["x-amz-request-id"] = request_id
+            response = self._refuse(trace, failure)
+        return self._finish(trace, response)
+
+    def _run(self, trace: Trace) -> Response:
+        request = trace.request = parse_request(trace.http)
+        signature = parse_signature(request, time.time())
+        trace.claimed_key = signature.key_id
+        try:
+            account = self._accounts.authenticate(signature)
+        except KeyRefused as error:
+            trace.key, trace.is_authenticated = error.key, error.is_authenticated
+            raise
+        trace.key, trace.is_authenticated = account.record, True
+        trace.http.claim(account.record.key_id)
+        adopt_query_headers(request)
+        self._virtual_hosts.check(request)
+        operation = select_operation(request)
+        trace.operation = operation.name
+        if operation.name in _STORING and not trace.http.has_length:
+            raise S3Error("MissingContentLength", "The request needs a Content-Length header.")
+        trace.payload = Payload(request.headers, request.body, signature.chunk_signer(account.secret))
+        return operation.run(Context(request, account, trace.payload, self._settings))
+
+    def _refuse(self, trace: Trace, error: S3Error) -> Response:
+        trace.error = error.code
+        if error.code in _DENIALS:
+            self._denials.add(trace.http, trace.denial(self._settings.root, error.message))
+        return error_document(error, trace.http.id)
+
+    def _finish(self, trace: Trace, response: Response) -> Response:
+        response.headers["x-amz-request-id"] = trace.http.id
         size = len(response.body) if isinstance(response.body, bytes) else int(response.headers["Content-Length"])
-        seconds = time.monotonic() - began_s
-        self._counters.record(self._worker, name, response.status, seconds, payload.size if payload else 0, size)
+        seconds = time.monotonic() - trace.http.began_s
+        self._counters.record(self._worker, trace.operation, response.status, seconds, trace.received_size, size)
+        if self._settings.logs_requests:
+            response.on_sent = partial(trace.write, response.status)
         return response
 
 

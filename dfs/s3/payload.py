@@ -26,7 +26,8 @@ class Payload:
         """Validate the headers that describe the body; raise `S3Error`."""
         self._headers, self._trailers = headers, dict[str, str]()
         self._body: Iterator[bytes | memoryview] = body
-        self._sha256, length = "", headers.get("content-length")
+        # If a client declares a decoded length but no chunked encoding, its chunk headers must not become content.
+        self._sha256, length = "", headers.get("x-amz-decoded-content-length", headers.get("content-length"))
         encoding = headers.get("x-amz-content-sha256", UNSIGNED_PAYLOAD)
         if encoding in (*SIGNED_CHUNKS, UNSIGNED_CHUNKS):
             self._body = decode_chunks(body, signer if encoding in SIGNED_CHUNKS else None, self._trailers)

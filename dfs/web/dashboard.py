@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import socket
 from collections.abc import Callable
+from contextlib import suppress
 from importlib import resources
 from pathlib import Path, PurePath
 from typing import Final
@@ -14,9 +15,10 @@ from dfs import __version__, paths
 from dfs.client import DfsClient
 from dfs.documents import Json
 from dfs.errors import AuthenticationFailed, DfsError
-from dfs.http.messages import BodyIncomplete, Request, Response
+from dfs.http.auditing import DenialReporter, on_behalf_of
+from dfs.http.messages import BodyIncomplete, Request, Response, ShareFull
 from dfs.log import get_logger
-from dfs.net.messages import KeyRights
+from dfs.net.messages import DeniedRequest, KeyRights
 from dfs.web import files
 from dfs.web.calls import Call, json_response, parse_query
 from dfs.web.errors import WebError, bad_request, busy, from_dfs, login_required
@@ -60,7 +62,7 @@ class Dashboard:
     """
 
     def __init__(self, node: DfsClient, config_path: Path | None, address: str, public: str, _worker: int = 0) -> None:
-        self._node = node
+        self._node, self._denials = node, DenialReporter(node)
         self._origins = Origins((address, socket.gethostname()), public)
         self._links, self._sessions = LoginLinks(node.access, address), Sessions(node)
         self._static = {
@@ -85,17 +87,22 @@ class Dashboard:
         }
 
     def close(self) -> None:
+        self._denials.close()
         self._sampler.close()
         self._sessions.close()
         self._node.close()
 
-    def overloaded(self) -> Response:
+    def overloaded(self, _request: Request) -> Response:
         return _secured(_refusal(busy("the dashboard has too many requests in progress")))
 
     def handle(self, request: Request) -> Response:
         try:
-            response = self._route(request)
+            with on_behalf_of(request):
+                response = self._route(request)
+        except ShareFull:
+            raise
         except WebError as error:
+            self._report(request, error)
             response = _refusal(error)
         except DfsError as error:
             response = _refusal(from_dfs(error))
@@ -106,6 +113,19 @@ class Dashboard:
             log.exception("request_failed", method=request.method, path=request.path)
             response = _refusal(WebError(500, "internal", "the dashboard failed; its log has the details"))
         return _secured(response)
+
+    def _report(self, request: Request, error: WebError) -> None:
+        """Report a denial to the audit log. A page that asks whether it is logged in is not denied anything."""
+        is_probe = request.path == "/api/session" and error.status == 401 and not error.is_authenticated
+        if error.status not in (401, 403, 421) or is_probe:
+            return
+        path, operation = "", f"{request.method} {request.path}"
+        with suppress(WebError):
+            path = parse_query(request).get("path", "")
+        denial = DeniedRequest(
+            error.key_id, error.is_authenticated, operation=operation, path=path, reason=error.message
+        )
+        self._denials.add(request, denial)
 
     def _route(self, request: Request) -> Response:
         self._origins.check(request)
@@ -118,16 +138,26 @@ class Dashboard:
             raise WebError(404, "no_such_page", "there is no such page")
         query = parse_query(request)
         session = self._sessions.find(_cookie(request), request.headers.get("x-dfs-token") or query.get("token", ""))
+        request.claim(session.key_id)
+        try:
+            result = self._call(handler, Call(request, query, session))
+        except WebError as error:
+            raise error.of_key(session.key_id) from None
+        except DfsError as error:
+            raise from_dfs(error).of_key(session.key_id) from None
+        return result if isinstance(result, Response) else json_response(result, request)
+
+    def _call(self, handler: Callable[[Call], Json | Response], call: Call) -> Json | Response:
+        session = call.session
         try:
             with slot(session.slots, "requests of this session"):
-                result = handler(Call(request, query, session))
+                return handler(call)
         except AuthenticationFailed as error:
             if session.key is None:
                 raise
             self._sessions.end(session)  # the masters no longer accept the key
             log.info("session_ended", user=session.name, reason=error.message)
             raise login_required(error.message) from None
-        return result if isinstance(result, Response) else json_response(result, request)
 
     def _log_in(self, request: Request) -> Response:
         login = _read_login(request)

@@ -16,11 +16,21 @@ _STATUSES: Final[tuple[tuple[int, tuple[type[errors.DfsError], ...]], ...]] = (
 
 
 class WebError(Exception):
-    """A refused request. The response is a JSON object with `code` and `message`."""
+    """A refused request. The response is a JSON object with `code` and `message`.
+
+    For the audit log, `key_id` is the access key that was refused, and `is_authenticated` means that the client has
+    proved that it has the key's secret, or is the operator.
+    """
+
+    key_id, is_authenticated = b"", False
 
     def __init__(self, status: int, code: str, message: str) -> None:
         super().__init__(message)
         self.status, self.code, self.message = status, code, message
+
+    def of_key(self, key_id: bytes, *, is_authenticated: bool = True) -> WebError:
+        self.key_id, self.is_authenticated = key_id, is_authenticated
+        return self
 
 
 def from_dfs(error: errors.DfsError) -> WebError:

@@ -16,6 +16,7 @@ from dfs.documents import Json, file_json, trash_entry_json
 from dfs.http.messages import Response
 from dfs.net.parts import Kind
 from dfs.web.calls import Call
+from dfs.web.errors import WebError
 from dfs.web.sessions import Session
 
 PAGE_SIZE: Final = 100  # entries of a directory or of the trash in one response
@@ -47,6 +48,8 @@ def make_directory(call: Call) -> Json:
 
 def upload(call: Call) -> Json:
     """Store the body as a new file, atomically. Only with `version` does it replace a file, and only that version."""
+    if not call.request.has_length:
+        raise WebError(411, "length_required", "an upload needs a Content-Length header")
     body = cast("BinaryIO", _BodyStream(call.session, call.request.body))
     status = call.client.put(body, call.path, parents=True, version=call.number("version"))
     return file_json(status, call.path)

@@ -23,6 +23,7 @@ from typing import Final
 from dfs.client import DfsClient
 from dfs.clock import SYSTEM_CLOCK, Clock
 from dfs.errors import ConfigError, NotFound
+from dfs.http.auditing import ForwardingClient
 from dfs.net.key_file import KeyFile
 from dfs.net.keyring import DerivedKeys, KeyRing
 from dfs.net.messages import KeyRecord
@@ -61,7 +62,8 @@ class Session:
         """Raise `WebError` if the session's secret was dropped. Transfers call this for each piece."""
         keys, number = self.ring.refresh(), self.secret.number
         if (keys.for_nodes if self.key is None else keys.for_access_keys).get(number) != self.secret:
-            raise login_required(f"the session has ended, because cluster secret {number} was dropped; log in again")
+            message = f"the session has ended, because cluster secret {number} was dropped; log in again"
+            raise login_required(message).of_key(self.key_id)
 
 
 @contextmanager
@@ -103,7 +105,7 @@ class Sessions:
             self._by_cookie.pop(session.cookie, None)
 
     def begin_as_operator(self, secret: DerivedKeys) -> Session:
-        return self._add(self._node, None, secret)
+        return self._add(None, secret)
 
     def begin_with_key_file(self, text: str) -> Session:
         """Log in with the credential in a key file. The file's addresses are never contacted."""
@@ -114,25 +116,25 @@ class Sessions:
         return self.begin_with_key(key.id.hex(), key.secret.hex())
 
     def begin_with_key(self, key_id: str, secret: str) -> Session:
-        record = None
+        record, named = None, bytes.fromhex(key_id) if _KEY_ID.fullmatch(key_id) else b""
         with slot(self._logins, "logins"):
             try:
-                record = self._node.keys.get(bytes.fromhex(key_id)) if _KEY_ID.fullmatch(key_id) else None
+                record = self._node.keys.get(named) if named else None
             except NotFound:
                 pass
         origin = self._ring.refresh().for_access_keys.get(record.secret_number) if record else None
         if not record or not origin or not _is_same(secret.lower(), self._node.keys.key_file(record).key.secret.hex()):
-            raise login_required("the key ID or the secret is wrong, or the key or the cluster secret was rotated")
+            message = "the key ID or the secret is wrong, or the key or the cluster secret was rotated"
+            raise login_required(message).of_key(record.key_id if record else b"", is_authenticated=False)
         if (status := record.status(self._clock.wall_ms())) != "active":
-            raise login_required(f"the access key is {status}; ask the administrator for a new one")
-        session = self._add(self._node.as_key(record), record, origin)
-        weakref.finalize(session, session.client.close)  # not before its last download ends
-        return session
+            raise login_required(f"the access key is {status}; ask the administrator for a new one").of_key(named)
+        return self._add(record, origin)
 
-    def _add(self, client: DfsClient, key: KeyRecord | None, secret: DerivedKeys) -> Session:
+    def _add(self, key: KeyRecord | None, secret: DerivedKeys) -> Session:
         """Add a session. At a limit, end the oldest of the same key, or else of any user, but never the operator's."""
         now_s = self._clock.monotonic()
-        session = Session(client, key, now_s + SESSION_LIFETIME_S, secret, self._ring)
+        session = Session(ForwardingClient(self._node, key), key, now_s + SESSION_LIFETIME_S, secret, self._ring)
+        weakref.finalize(session, session.client.close)  # not before its last download ends
         with self._lock:
             kept = [*(old for old in self._by_cookie.values() if old.expires_s > now_s), session]
             if len(same := [one for one in kept if one.key_id == session.key_id]) > SESSIONS_PER_KEY_MAX:

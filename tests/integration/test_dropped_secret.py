@@ -76,7 +76,8 @@ class Browser:
             self._headers["x-dfs-token"] = json.loads(self.login.body)["token"]
 
     def send(self, method, name, body=(), **query):
-        return self._dashboard.handle(Request(method, f"/api/{name}", urlencode(query), self._headers, iter(body)))
+        headers = {**self._headers, "transfer-encoding": "chunked"}
+        return self._dashboard.handle(Request(method, f"/api/{name}", urlencode(query), headers, iter(body)))
 
 
 def operator(dashboard, access):

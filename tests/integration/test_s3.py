@@ -282,7 +282,7 @@ def test_an_interrupted_put_keeps_the_old_object(gateway, credentials, s3, bucke
     with socket.create_connection(("127.0.0.1", urlsplit(gateway.url).port)) as connection:
         connection.sendall(head.encode() + b"\r\n" + DATA[:-1])
         connection.shutdown(socket.SHUT_WR)
-        assert connection.recv(100) == b""
+        assert connection.recv(12) == b"HTTP/1.1 400"
     assert read(s3, bucket, "k") == b"old"
 
 

@@ -16,13 +16,7 @@ class KnownFailure(NamedTuple):
     text: str
 
 
-KNOWN_FAILURES = (
-    KnownFailure(
-        "an S3 put that offers a protocol upgrade loses its body",
-        "s3 put upgrade offer",
-        r"expected \d+, found 0$|400 |the connection broke",
-    ),
-)
+KNOWN_FAILURES = ()
 
 
 def known_as(violation: Violation) -> str:

@@ -2,99 +2,16 @@
 
 from __future__ import annotations
 
-import http.client
+import asyncio
 import socket
 import ssl
-import threading
-from contextlib import ExitStack, closing, contextmanager, suppress
 
 import pytest
-import uvicorn
 
-from dfs.http.bridge import Bridge
-from dfs.http.limits import Limits
-from dfs.http.messages import BodyIncomplete, Response
-from dfs.http.server import SHUTDOWN_S, ServerOptions, uvicorn_config
+from dfs.http.server import SHUTDOWN_S
+from dfs.testing.cluster import wait_until
 from tests.support.certificate import write_certificate
-
-WAIT_S = 30
-LARGE_SIZE = 32 * 2**20  # more than the socket buffers hold
-
-
-class Application:
-    def __init__(self):
-        self.entered, self.released, self.stream_closed = threading.Semaphore(0), threading.Event(), threading.Event()
-
-    def handle(self, request):
-        if request.path == "/wait":
-            self.entered.release()
-            self.released.wait(WAIT_S)
-        if request.path in ("/endless", "/failing"):
-            return Response(200, {"Content-Length": str(2**40)}, self._stream(request.path))
-        if request.path == "/large":
-            return Response(body=bytes(LARGE_SIZE))
-        if request.path == "/refuse":
-            return Response(403)
-        try:
-            return Response(body=b"%d" % sum(map(len, request.body)))
-        except BodyIncomplete:
-            return Response(408)
-
-    def _stream(self, path):
-        try:
-            while True:
-                yield bytes(2**20)
-                if path == "/failing":
-                    raise OSError("the cluster is gone")
-        finally:
-            self.stream_closed.set()
-
-    def overloaded(self):
-        return Response(503)
-
-
-@contextmanager
-def serving(certificate=None, private_key=None, **limits):
-    """Yield the application, and a function that opens a connection. `application.stop` begins a graceful shutdown."""
-    application = Application()
-    options = ServerOptions(
-        role="test", address="", certificate=certificate, private_key=private_key, limits=Limits(**limits)
-    )
-    with socket.create_server(("127.0.0.1", 0)) as listener, closing(Bridge(application, options.limits)) as bridge:
-        server, port = uvicorn.Server(uvicorn_config(bridge, options)), listener.getsockname()[1]
-        application.stop = lambda: setattr(server, "should_exit", True)
-        thread = threading.Thread(target=server.run, args=([listener],))
-        thread.start()
-        try:
-            with ExitStack() as stack:
-
-                def connect():
-                    connection = stack.enter_context(closing(http.client.HTTPConnection("127.0.0.1", port, WAIT_S)))
-                    connection.connect()
-                    return connection
-
-                yield application, connect
-        finally:
-            application.released.set()
-            application.stop()
-            thread.join()
-
-
-def ask(connection, *arguments, **keywords):
-    connection.request(*arguments, **keywords)
-    response = connection.getresponse()
-    return response.status, response.read()
-
-
-def is_closed(connection):
-    """Return whether the server closes the connection within the socket's timeout."""
-    try:
-        with suppress(ConnectionResetError):
-            while connection.sock.recv(2**20):
-                pass
-    except TimeoutError:
-        return False
-    return True
+from tests.support.http_server import LARGE_SIZE, WAIT_S, ask, is_closed, serving
 
 
 @pytest.mark.parametrize("size", [0, 1, 70_000, 5_000_000])
@@ -155,8 +72,70 @@ def test_a_stream_ends_with_its_reader_or_with_an_error():
             assert application.stream_closed.wait(WAIT_S)
 
 
-def test_requests_beyond_the_limit_are_refused_at_once():
-    with serving(requests=2) as (application, connect):
+@pytest.mark.parametrize(("path", "watchdog"), [("/endless", "stalled"), ("/large", "stalled"), ("/large", "idle")])
+def test_a_download_lasts_while_the_client_reads_256_kib_per_period(path, watchdog):
+    """The test ends each period itself. The kernel's buffer is too large for the transport to notice such reads."""
+
+    async def end_period(timer):
+        if timer is not None and timer is dog.timer:  # otherwise a new period has just begun
+            dog.check()
+        return protocol.transport.is_closing()
+
+    def is_cut_after(size):
+        timer = dog.timer
+        assert len(response.read(size)) == size
+        return asyncio.run_coroutine_threadsafe(end_period(timer), protocol.loop).result(WAIT_S)
+
+    with serving(stall_s=1000, head_s=1000) as (application, connect):
+        connection = connect()
+        connection.sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 32 * 1024)
+        connection.request("GET", path)
+        response, (protocol,) = connection.getresponse(), application.connections
+        dog = getattr(protocol, watchdog)
+        wait_until(lambda: dog.timer is not None, WAIT_S, "the buffers are full")
+        assert not any(is_cut_after(256 * 1024) for _ in range(10))
+        wait_until(lambda: is_cut_after(0), WAIT_S, "a download that is not read is cut")
+        response.close()
+
+
+def test_a_share_waits_for_its_slots_and_delays_no_other():
+    with serving(requests=3, share_requests=2, share_queued=5) as (application, connect):
+        connections = [connect() for _ in range(7)]
+        for connection in connections:
+            connection.request("PUT", "/wait", b"body", {"share": "busy"})
+        wait_until(lambda: len(application.bridge.shares.queues.get("busy", ())) == 5, WAIT_S, "the queue is full")
+        assert ask(connect(), "GET", "/", headers={"share": "busy"})[0] == 503
+        assert ask(connect(), "GET", "/", headers={"share": "other"})[0] == 200
+        application.released.set()
+        assert [connection.getresponse().read() for connection in connections] == [b"4"] * 7
+        assert ask(connect(), "GET", "/", headers={"share": "busy"})[0] == 200
+
+
+def test_a_download_keeps_the_slot_of_its_share_and_a_wait_ends():
+    with serving(share_requests=1, queue_s=0.01) as (application, connect):
+        download = connect()
+        download.request("GET", "/endless", headers={"share": "a"})
+        with download.getresponse():
+            assert ask(connect(), "GET", "/", headers={"share": "a"})[0] == 503
+        assert not application.bridge.shares.queues
+
+
+def test_a_waiting_request_is_dropped_if_its_client_has_given_up():
+    with serving(requests=1) as (application, connect):
+        first, abandoned, last = connect(), connect(), connect()
+        first.request("GET", "/wait")
+        assert application.entered.acquire(timeout=WAIT_S)
+        abandoned.request("PUT", "/", b"stale")
+        abandoned.sock.shutdown(socket.SHUT_WR)
+        last.request("PUT", "/", b"new")
+        wait_until(lambda: len(application.bridge.slots.queues.get(None, ())) == 2, WAIT_S, "two requests wait")
+        application.released.set()
+        assert [connection.getresponse().status for connection in (first, abandoned, last)] == [200, 503, 200]
+        assert [body for _, body in application.stored] == [b"", b"new"]
+
+
+def test_requests_beyond_the_queue_are_refused_at_once():
+    with serving(requests=2, queued=0) as (application, connect):
         waiting = [connect(), connect()]
         for connection in waiting:
             connection.request("GET", "/wait")

@@ -79,6 +79,12 @@ def test_no_changed_or_missing_byte_yields_other_content(encoding):
         assert isinstance(received(encoding, changed), str), index
 
 
+def test_chunk_headers_are_not_stored_if_the_encoding_is_not_declared():
+    body, headers = chunked(is_signed=False, has_trailer=False)
+    with pytest.raises(S3Error, match="IncompleteBody"):
+        Payload({**headers, "content-length": str(len(body))}, iter([body]), ChunkSigner(KEY, CONTEXT, SEED)).read(1000)
+
+
 def test_a_wrong_length_or_a_missing_trailer_is_refused():
     encoding = "STREAMING-UNSIGNED-PAYLOAD-TRAILER"
     assert received(encoding, ENCODINGS[encoding][0], **{"x-amz-decoded-content-length": "5"}) == "IncompleteBody"

@@ -1,0 +1,203 @@
+"""The framing of HTTP/1.1 requests and the closing of connections, where uvicorn's protocol is not strict enough.
+
+httptools ends a request that offers an upgrade at its headers, and uvicorn then reports an empty body. uvicorn also
+adds trailers to the headers, writes a 400 response into the middle of an earlier response, queues any number of
+pipelined requests, and closes a socket that has unread input, which resets the connection and destroys the response.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any, Final, NamedTuple
+from urllib.parse import urlsplit
+
+import httptools
+from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol, RequestResponseCycle
+
+PIPELINE_MAX: Final = 64  # requests that wait behind the running one; the connection is closed after the last
+RECEPTION: Final = "dfs.reception"  # the key of a request's `Reception` in the `state` of its ASGI scope
+DISCONNECTED: Final = "the client disconnected before the end of the request body"
+_FRAMING: Final = (b"content-length", b"transfer-encoding")
+
+
+@dataclass(slots=True)
+class PeerState:
+    """What is known about the client's end of a connection."""
+
+    has_closed: bool = False  # it sends nothing more, but may still read
+    is_lost: bool = False
+
+
+@dataclass(slots=True)
+class Reception:
+    """How far the parser has got with one request. Only `has_ended` shows that its body is complete."""
+
+    peer: PeerState
+    expects_continue: bool
+    has_ended: bool = False
+    failure: str = DISCONNECTED  # the reason if it never ends
+
+
+class _ResponseTransport(NamedTuple):
+    """The part of a transport that uvicorn uses to send a response, with the protocol's own `close`."""
+
+    write: Callable[[bytes], None]
+    is_closing: Callable[[], bool]
+    close: Callable[[], None]
+
+
+class _StopParsing(Exception):
+    """Raised by a callback of the parser, which then reports an error."""
+
+
+class StrictProtocol(HttpToolsProtocol):
+    """uvicorn's HTTP/1.1 protocol, which here ignores upgrade offers and closes connections gracefully."""
+
+    def __init__(self, *arguments: Any, **options: Any) -> None:
+        super().__init__(*arguments, **options)
+        self._peer = PeerState()
+        self._receiving: Reception | None = None  # from the end of a request's head to the end of its body
+        self._running: RequestResponseCycle | None = None  # `cycle` is the last request, which may be queued
+        self._is_discarding = False  # no further input is parsed
+        self._has_discarded = self._is_closing = False
+
+    @property
+    def _owes_response(self) -> bool:
+        return not (self._is_closing or self._running is None or self.cycle.response_complete)
+
+    # --- parsing ----------------------------------------------------------------------------------------
+
+    def data_received(self, data: bytes) -> None:
+        self._unset_keepalive_if_required()
+        while not self._is_discarding:
+            try:
+                self.parser.feed_data(data)
+            except httptools.HttpParserUpgrade as offer:
+                data = self._restart_parser() + data[offer.args[0] :]
+            except httptools.HttpParserError:
+                self.refuse("The request is not valid HTTP.")
+            else:
+                return
+        self._has_discarded = True
+
+    def _restart_parser(self) -> bytes:
+        """Replace the parser, and return a head that makes it expect the body of the request that offered an upgrade.
+
+        The callbacks ignore that head, as they ignore trailers, because the request is still being received.
+        """
+        self.parser = httptools.HttpRequestParser(self)
+        framing = [b"%s: %s\r\n" % header for header in self.headers if header[0] in _FRAMING]
+        return b"".join([b"PUT / HTTP/1.1\r\n", *framing, b"\r\n"])
+
+    def on_message_begin(self) -> None:
+        if self._is_discarding:
+            raise _StopParsing
+        if self._receiving is None:
+            super().on_message_begin()
+
+    def on_header(self, name: bytes, value: bytes) -> None:
+        if self._receiving is None:
+            super().on_header(name, value)
+
+    def on_headers_complete(self) -> None:
+        if self._receiving is not None:
+            return
+        if problem := self.head_problem():
+            self.refuse(problem)
+            raise _StopParsing
+        if not self.url.startswith(b"/") and (authority := urlsplit(self.url).netloc):  # RFC 9112, section 3.2.2
+            self.headers[:] = [(b"host", authority), *(header for header in self.headers if header[0] != b"host")]
+        self.expect_100_continue &= self.parser.get_http_version() == "1.1"
+        reception = self.scope["state"][RECEPTION] = Reception(self._peer, self.expect_100_continue)
+        super().on_headers_complete()
+        self._receiving = reception
+        if len(self.pipeline) >= PIPELINE_MAX:
+            self.cycle.keep_alive = False
+
+    def head_problem(self) -> str:
+        """Return why the request whose head was just parsed is refused, or ""."""
+        codings = [value.lower() for name, value in self.headers if name == b"transfer-encoding"]
+        if codings and (codings != [b"chunked"] or self.parser.get_http_version() != "1.1"):
+            return "Transfer-Encoding must be chunked, and needs HTTP/1.1."
+        if sum(name == b"host" for name, _ in self.headers) > 1:
+            return "The request has more than one Host header."
+        return "A # in the request target must be percent-encoded." if b"#" in self.url else ""
+
+    def on_message_complete(self) -> None:
+        if self.parser.should_upgrade() or self._receiving is None:  # httptools has skipped the body
+            return
+        self._receiving.has_ended, self._receiving = True, None
+        self._is_discarding = not self.cycle.keep_alive
+        super().on_message_complete()
+
+    # --- closing ----------------------------------------------------------------------------------------
+
+    def refuse(self, message: str) -> None:
+        """Stop at invalid input. Earlier requests are still answered, and a request whose body is invalid fails."""
+        if self._is_discarding:
+            return
+        self._has_discarded = True
+        self._end_input("the request body is not valid HTTP")
+        if self._owes_response:
+            return
+        if self._receiving is None:
+            head = "HTTP/1.1 400 Bad Request\r\ncontent-type: text/plain; charset=utf-8\r\nconnection: close\r\n"
+            self.transport.write(f"{head}content-length: {len(message)}\r\n\r\n{message}".encode())
+        self.close()
+
+    def _end_input(self, failure: str) -> None:
+        """Make the last request end the connection, and fail its body if that is incomplete."""
+        if self._receiving is not None and not self._is_discarding:
+            self._receiving.failure, self.cycle.more_body = failure, False
+            self.cycle.message_event.set()
+        self._is_discarding = True
+        if self.cycle is not None:
+            self.cycle.keep_alive = False
+
+    def eof_received(self) -> bool:  # type: ignore[override]
+        """Keep the connection open for the responses that are due, which asyncio cannot do over TLS."""
+        self._peer.has_closed = True
+        self._end_input(DISCONNECTED)
+        return self._owes_response and self.scheme == "http"
+
+    def close(self) -> None:
+        """Close the connection. If the client may still be sending, discard its input until it closes its own end."""
+        is_sending = self._receiving is not None or self._has_discarded or bool(self.pipeline)
+        self._is_discarding = self._is_closing = True
+        self.pipeline.clear()
+        if self.transport.is_closing():
+            return
+        if self._peer.has_closed or not is_sending:
+            self.close_transport()
+            return
+        self.flow.resume_reading()
+        if self.transport.can_write_eof():
+            with suppress(OSError):  # the client has reset the connection
+                self.transport.write_eof()
+
+    def close_transport(self) -> None:
+        self.transport.close()
+
+    def timeout_keep_alive_handler(self) -> None:
+        self.close()
+
+    def shutdown(self) -> None:
+        if self._is_closing:
+            self.transport.close()
+        else:
+            super().shutdown()
+
+    def _start_asgi_task(self, cycle: RequestResponseCycle, app: Any) -> None:
+        transport: Any = _ResponseTransport(self.transport.write, self.transport.is_closing, self.close)
+        self._running, cycle.transport = cycle, transport
+        super()._start_asgi_task(cycle, app)
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._peer.has_closed = self._peer.is_lost = True
+        self._unset_keepalive_if_required()
+        if self._running is not None:  # uvicorn tells only the last request
+            self._running.disconnected = True
+            self._running.message_event.set()
+        super().connection_lost(exc)
