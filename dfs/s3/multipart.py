@@ -7,7 +7,7 @@ import hashlib
 import re
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from itertools import islice, pairwise
 from typing import Final
 from urllib.parse import quote
@@ -231,6 +231,7 @@ def list_parts(context: Context) -> Response:
         UploadId=request.query["uploadId"],
         StorageClass="STANDARD",
         ChecksumAlgorithm=upload.algorithm.upper() or None,
+        ChecksumType=("COMPOSITE" if upload.is_composite else "FULL_OBJECT") if upload.algorithm else None,
         PartNumberMarker=marker,
         NextPartNumberMarker=parts[-1][0] if parts else marker,
         MaxParts=limit,
@@ -295,13 +296,12 @@ def _base(context: Context) -> str:
 
 def _find_upload(context: Context) -> tuple[FileStatus, Upload]:
     upload_id, key = context.request.query["uploadId"], context.request.key
-    try:
+    with suppress(NotFound):
         if UPLOAD_ID.fullmatch(upload_id):
             directory = context.client.objects(_base(context)).stat(f"{UPLOADS}/{upload_name(key, upload_id)}/")
             if (upload := upload_of(directory)) and upload.key == key:
                 return directory, upload
-    except NotFound:
-        require_bucket(context)
+    require_bucket(context)
     raise _no_such_upload()
 
 
