@@ -250,7 +250,7 @@ class _Checker:
                 yield Violation(ERRORS, "never returned", one)
             elif one.error and not self._may_fail(one):
                 yield Violation(ERRORS, one.message, one)
-            elif not one.error and not one.is_permitted and one.style not in ("sync", "multipart"):
+            elif not one.error and not one.is_permitted and one.style != "sync":
                 yield Violation(ERRORS, "succeeded without the rights for it", one)
 
     def _may_fail(self, one: Operation) -> bool:

@@ -32,7 +32,7 @@ from dfs.cli.group import cli
 from dfs.client import DfsClient
 from tests.differential.mount_worker import FLOCK
 from tests.support.s3 import REGION, Gateway
-from tests.support.swarm.configuration import ALL_RIGHTS, ROOT, TIMEOUT_S, MountSetup
+from tests.support.swarm.configuration import ROOT, TIMEOUT_S, MountSetup
 from tests.support.swarm.history import Error
 
 PIECE_SIZE = 64 * 1024  # of a read in pieces
@@ -378,12 +378,13 @@ class Mounted(Interface):
     }
 
     def __init__(self, name: str, setup: MountSetup, point: Path) -> None:
-        is_writable = "write" in setup.credential.rights and "ro" not in setup.options
-        super().__init__(name, ALL_RIGHTS if is_writable else ("read", "list"))
+        super().__init__(name, ("read", "list") if "ro" in setup.options else setup.credential.rights)
         self.point, self._options = point, setup.options
         self.has_close_to_open = "nocto" not in setup.options
 
     def styles(self, call: str) -> tuple[str, ...]:
+        if call in ("descriptor", "lock") and self.rights == {"read", "list", "append"}:
+            return ()  # these steps expect the open to fail without the write right
         return () if call == "lock" and "locks=local" in self._options else super().styles(call)
 
     def commits(self, style: str) -> bool:

@@ -96,11 +96,17 @@ def list_crowd(actor: Actor) -> None:
 # --- contents
 
 
+def _rights_at(file: File, offset: int) -> str:
+    return "write" if offset < len(file.content) else "append"
+
+
 def _put(actor: Actor, path: str) -> None:
     old, content = actor.model.names.get(path), actor.data()
     rights = "write" if old else "append"
     via, style = actor.interface("put", rights)
-    if style in ("multipart", "sync"):
+    if isinstance(via, Mounted) and old and not old.content:  # a mount fills the file in place
+        rights = "append"
+    if style == "sync":
         rights += " read list"
     if old and old.dirty_on is not via:
         actor.commit(old)
@@ -127,12 +133,14 @@ def put(actor: Actor) -> None:
 
 @step(5)
 def write(actor: Actor) -> None:
-    path, (via, style) = actor.existing_path(), actor.interface("write", "write")
-    actor.prepare(via, path)
-    file, content = actor.model.names[path], actor.data()
+    path, content = actor.existing_path(), actor.data()
+    file = actor.model.names[path]
     offset = _offset(actor, file)
+    rights = _rights_at(file, offset)
+    via, style = actor.interface("write", rights)
+    actor.prepare(via, path)
     contents = [(file, _overwritten(file.content, offset, content))]
-    with actor.change("write", via, style, path, "write", contents=contents, detail=f"{len(content)} at {offset}"):
+    with actor.change("write", via, style, path, rights, contents=contents, detail=f"{len(content)} at {offset}"):
         via.write(style, path, offset, content)
 
 
@@ -149,11 +157,13 @@ def append(actor: Actor) -> None:
 
 @step(2)
 def truncate(actor: Actor) -> None:
-    path, (via, style) = actor.existing_path(), actor.interface("truncate", "write")
-    actor.prepare(via, path)
+    path = actor.existing_path()
     file = actor.model.names[path]
     size = actor.rng.choice((0, _offset(actor, file)))
-    with actor.change("truncate", via, style, path, "write", contents=[(file, file.content[:size].ljust(size, b"\0"))]):
+    rights = _rights_at(file, size)
+    via, style = actor.interface("truncate", rights)
+    actor.prepare(via, path)
+    with actor.change("truncate", via, style, path, rights, contents=[(file, file.content[:size].ljust(size, b"\0"))]):
         via.truncate(style, path, size)
 
 
@@ -222,9 +232,9 @@ def copy(actor: Actor) -> None:
 
 @step(3, "hard links")
 def link(actor: Actor) -> None:
-    source, target, (via, style) = actor.existing_path(), actor.free_path(), actor.interface("link", "read write")
+    source, target, (via, style) = actor.existing_path(), actor.free_path(), actor.interface("link", "read append")
     actor.prepare(via, source, target)
-    with actor.change("link", via, style, source, "read write", names={target: actor.model.names[source]}):
+    with actor.change("link", via, style, source, "read append", names={target: actor.model.names[source]}):
         via.link(style, source, target)
 
 
@@ -239,7 +249,8 @@ def undelete(actor: Actor) -> None:
 def set_acl(actor: Actor) -> None:
     path, (via, style) = actor.existing_path(), actor.interface("set acl", "write")
     actor.prepare(via, path)
-    value = access_list(actor.rng.randint(1000, 1009), actor.rng.choice((4, 6)))
+    user = actor.rng.randint(1000, 1009) if "write" in via.rights else 999  # setting the same ACL needs no such right
+    value = access_list(user, actor.rng.choice((4, 6)))
     with actor.record("set acl", via, style, path, "write"):
         via.set_acl(style, path, value)
     actor.commit(actor.model.names[path])
