@@ -12,13 +12,13 @@ from typing import Any, Final, TypeVar
 from msgspec.structs import replace
 
 from dfs.errors import AccessDenied, AuthenticationFailed, InvalidArgument, LimitExceeded, NotFound
-from dfs.feature_level import LEVEL_EFFECTS, LEVEL_LOCK_RETENTION
+from dfs.feature_level import LEVEL_EFFECTS, LEVEL_KEY_LIMITS, LEVEL_LOCK_RETENTION
 from dfs.ids import ID_SIZE
 from dfs.master.state import effects
 from dfs.master.state.commands import BeginTail
 from dfs.master.state.confinement import OutsideRoot, Subtree
 from dfs.master.state.key_attributes import restricted
-from dfs.master.state.keys import KEY_SHARE, KeyTable
+from dfs.master.state.keys import KEY_SHARE, KeyTable, is_crowded
 from dfs.master.state.parts import StateParts
 from dfs.master.state.request_paths import followed, takes_inode_paths
 from dfs.master.state.rights import APPEND, LIST, NODE_ONLY_OPTIONS, RULES, WRITE, Need
@@ -138,10 +138,10 @@ def _check_new_tail(parts: StateParts, subtree: Subtree, key: m.KeyRecord, path:
     if not subtree.contains(path):
         raise _outside(key, Need(APPEND, path))
     tails = parts.tails.all() if len(parts.tails) >= KEY_TAILS_MAX else ()
-    if sum(subtree.contains(tail.path) for tail in tails) >= KEY_TAILS_MAX:
+    own = sum(subtree.contains(tail.path) for tail in tails)
+    if own >= KEY_TAILS_MAX or (parts.level >= LEVEL_KEY_LIMITS and is_crowded(own, len(tails), OPEN_TAILS_MAX)):
         raise LimitExceeded(
-            f"access key {key.name!r} has reached its limit of {KEY_TAILS_MAX} files open for append; close some "
-            "appenders"
+            f"access key {key.name!r} has reached its limit of {own} files open for append; close some appenders"
         )
 
 

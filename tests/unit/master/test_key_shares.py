@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from dfs.master import access_control, key_limits, proposals, writers
-from dfs.master.state import keys, locks
+from dfs.master.state import authorization, keys, locks
 from dfs.master.state import tails as tail_table
 from dfs.master.state.commands import BeginTail, CommitTail, as_caller
 from dfs.master.state.sessions import SessionTable
@@ -88,6 +88,19 @@ def test_appenders(world: World, users: list[User], monkeypatch) -> None:
         return code
 
     fill(users, append)
+
+
+def test_files_open_for_append(world: World, users: list[User], monkeypatch) -> None:
+    monkeypatch.setattr(authorization, "KEY_TAILS_MAX", SHARE)
+    for module in (authorization, tail_table):
+        monkeypatch.setattr(module, "OPEN_TAILS_MAX", CAPACITY)
+
+    def begin(user: User, number: int) -> str:
+        path, handle = f"{user.do(m.GetKey).key.root}/{number}", user.do(m.Allocate, 1).chunks[0].handle
+        command = as_caller(user.caller, BeginTail(path, 0, 0, handle, (world.server.server_id,), 10))
+        return getattr(world.state.apply(world.state.clock_ms, command), "code", "ok")
+
+    fill(users, begin)
 
 
 @pytest.mark.parametrize("table", ["LOCKS", "HOLDERS"])
