@@ -98,8 +98,12 @@ def judges_effects(context: Context) -> bool:
 
 
 def unconditional_version(context: Context) -> int:
-    """Return the version for a write without conditions. Older masters let only the write right ask to replace."""
-    return 0 if context.account.may_replace or judges_effects(context) else ABSENT
+    """Return the version for a write without conditions. The masters judge, and audit, whether it may replace.
+
+    Without the write right, a directory must be put as absent, and below `LEVEL_EFFECTS` a file too.
+    """
+    is_file = not context.request.key.endswith("/")
+    return 0 if context.account.may_replace or (is_file and judges_effects(context)) else ABSENT
 
 
 @contextmanager

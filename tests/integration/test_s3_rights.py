@@ -154,6 +154,13 @@ def test_the_etag_of_a_copied_part_is_its_md5_or_has_a_dash(gateway, client, buc
     assert client.read_file(f"/{bucket}/k")[1] == b"con"
 
 
+def test_an_append_key_can_store_the_key_of_an_existing_directory_once(gateway, bucket, key_with):
+    with gateway.boto3(key_with("append")) as s3:
+        s3.put_object(Bucket=bucket, Key="d/f")
+        s3.put_object(Bucket=bucket, Key="d/")
+        assert error_code(s3.put_object, Bucket=bucket, Key="d/") == "AccessDenied"
+
+
 def test_a_page_of_uploads_reads_only_its_neighbours(client, bucket, monkeypatch):
     long = "l" * 100  # more than a name holds
     keys = ["a", "a", "a.b", "a/b", "a/c", "a0", *(long + end for end in "cba"), "é", *(f"m{n:02}" for n in range(30))]

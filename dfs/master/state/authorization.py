@@ -130,7 +130,7 @@ def _check_effect(parts: StateParts, key: m.KeyRecord, request: m.Message, needs
         if missing and (resolved.lesser is None or not effects.is_excused(parts, key, request, index, resolved)):
             raise _lacks(key, missing, need.path)
         is_change = resolved.rights & (APPEND | WRITE)
-        if is_change and not key.rights & WRITE and effects.misuses_upload(key, request, resolved.path):
+        if is_change and not key.rights & WRITE and effects.misuses_upload(parts, key, request, resolved.path):
             raise _denied(key, WRITE, need.path, "the path is in a multipart upload")
 
 

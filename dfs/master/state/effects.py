@@ -88,7 +88,7 @@ def _is_reduced(key: m.KeyRecord, request: m.Message) -> bool:
     return isinstance(request, m.CommitMany) and request.overwrite and not key.rights & WRITE
 
 
-def misuses_upload(key: m.KeyRecord, request: Any, path: str) -> bool:
+def misuses_upload(parts: StateParts, key: m.KeyRecord, request: Any, path: str) -> bool:
     """Whether a change of `path` needs the write right because it lies in a multipart upload.
 
     Uploads are deleted when they end. A key without that right may therefore put only parts there, only into its own,
@@ -98,7 +98,9 @@ def misuses_upload(key: m.KeyRecord, request: Any, path: str) -> bool:
         path = join(path, request.after)
     if not is_in_upload(path):
         return False
-    if isinstance(request, m.PutDirectory | m.Delete) or path == getattr(request, "removed", ""):
+    if isinstance(request, m.PutDirectory):  # an existing directory that became an upload would expire
+        upload_id = id_at(path) if _find(parts, path) is None else ""
+    elif isinstance(request, m.Delete) or path == getattr(request, "removed", ""):
         upload_id = id_at(path)
     else:
         upload_id = "" if getattr(request, "root_depth", None) is None else id_of_part(path)

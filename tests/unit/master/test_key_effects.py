@@ -13,7 +13,7 @@ import pytest
 from dfs.master.raft_state import MUTATIONS
 from dfs.master.state.rights import RULES
 from dfs.net import messages as m
-from dfs.net.parts import TIME_NOW, Kind, NewAttributes, PackedFile
+from dfs.net.parts import CONTENT_XATTRS, TIME_NOW, Kind, NewAttributes, PackedFile
 from dfs.paths import at_inode, is_below
 from dfs.upload_names import upload_name
 from tests.support.in_process.keys import EXTENTS, User, World, content
@@ -62,9 +62,16 @@ class Requests:
         required = len(kind.__struct_fields__) - len(kind.__struct_defaults__)
         fields = [name for at, name in enumerate(kind.__struct_fields__) if at < required or self._rng.random() < 0.6]
         values = {name: self._value(name) for name in fields if name != "call"}
+        if "replication" in kind.__struct_fields__:  # the leader's default differs from that of the state
+            values["replication"] = self._value("replication")
         return self._user.build(kind, **{name: value for name, value in values.items() if value is not ...})
 
-    def _path(self) -> str:
+    def _fresh(self) -> str:
+        return f"/data/fresh{self._rng.randrange(1000)}"
+
+    def _path(self, likely: str | None = None) -> str:
+        if likely is not None and self._rng.random() < 0.3:
+            return likely
         path = self._last = self._rng.choice(self._paths)
         if self._rng.random() < 0.1 and (node := self._node()) is not None:
             return at_inode(node.inode)
@@ -79,24 +86,24 @@ class Requests:
     def _value(self, name: str) -> Any:
         rng, value = self._rng, self._value
         some = range(rng.choice([1, 1, 2, 3]))
-        changes = [{}, {"mode": 0}, {"uid": 7}, {"mtime_us": 5}, {"mtime_us": TIME_NOW}, {"drops_xattrs": True}]
+        changes = [{}, {}, {"mode": 0}, {"uid": 7}, {"mtime_us": 5}, {"mtime_us": TIME_NOW}, {"drops_xattrs": True}]
         makers = {
-            **dict.fromkeys(("path", "source", "target", "removed"), self._path),
+            **dict.fromkeys(("path", "target"), lambda: self._path(self._fresh())),
+            "source": lambda: self._path("/data/d"),
+            "removed": lambda: self._path(""),
             "sources": lambda: tuple(self._path() for _ in some),
-            "ranges": lambda: tuple(
-                m.FileRange(rng.choice(["/data/f", "/data/f", self._path()]), 0, 0, 1) for _ in some
-            ),
+            "ranges": lambda: tuple(m.FileRange(self._path("/data/f"), 0, 0, 1) for _ in some),
             "entries": lambda: tuple(m.DeletedEntry(self._path(), 0, rng.random() < 0.5) for _ in some),
             "files": lambda: tuple(
                 PackedFile(self._path(), EXTENTS, 0, value("version"), value("attributes")) for _ in some
             ),
             "chunks": lambda: content()[0],
             "extents": lambda: EXTENTS,
-            "version": lambda: rng.choice([0, 0, m.ABSENT, *[getattr(self._node(), "version", 0)] * 2]),
+            "version": lambda: rng.choice([0, m.ABSENT, *[getattr(self._node(), "version", 0)] * 4]),
             "attributes": lambda: NewAttributes(**rng.choice([*changes, {"xattrs": (("user.a", b"other"),)}])),
             "replication": lambda: rng.choice([2, *[self._world.state.replication] * 3]),
             "root_depth": lambda: rng.choice([0, 1, 1, 3]),
-            **dict.fromkeys(("offset", "size"), lambda: rng.choice([0, 3, 4, 9, 40])),
+            **dict.fromkeys(("offset", "size"), lambda: getattr(self._node(), "size", 1) + rng.choice([-1, -1, 0, 1])),
             "mtime_ms": lambda: 1000,
             "link": lambda: rng.choice([b"", rng.choice(self._paths).encode()]),
             "after": lambda: rng.choice(["", "a"]),
@@ -122,6 +129,7 @@ def populate(world: World, user: User) -> tuple[list[str], str]:
     for path, target in links.items():
         admin.symlink(target, path)
     paths = ["/data", "/data/new", "/data/deleted", "/data/to-own/00001", f"{own}/00002", f"{foreign}/00002"]
+    paths += ["/data/f", "/data/d/f", "/data/empty"] * 4
     return paths + [path for path in entries(world) if path != "/data"], foreign
 
 
@@ -230,6 +238,8 @@ def test_an_upload_gives_no_access_to_anything_else(world: World) -> None:
     world.admin.put(f"/data/tree/{foreign.rpartition('/')[2]}/00002")
     third = world.key("third", rights=READ_LIST_APPEND)
     user.symlink(f"{own}/00002", "/data/diverted")
+    world.admin.put(f"{UPLOADS}/{'0' * 40}/f")  # as an upload, it would expire
+    described = NewAttributes(xattrs=((CONTENT_XATTRS + "s3-upload", b"x"),))
     before = world.files()
     for sender, *request in [
         (user, m.CommitFile, "/data/diverted", *content(), 1),
@@ -238,6 +248,7 @@ def test_an_upload_gives_no_access_to_anything_else(world: World) -> None:
         (user, m.ComposeFile, f"{own}/00002", 3, (m.FileRange("/data/f", 0, 0, 4),)),
         (user, m.ComposeFile, "/data/new", 1, (m.FileRange(f"{foreign}/00001", 0, 0, 4),)),
         (user, m.ComposeFile, "/data/new", 1, (), 1, False, None, 0, foreign),
+        (user, m.PutDirectory, f"{UPLOADS}/{'0' * 40}", 1, False, described),
         (user, m.Delete, own, True),
         (user, m.Delete, foreign, True, True),
         (user, m.Delete, UPLOADS, True, True),
