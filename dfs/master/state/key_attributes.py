@@ -144,15 +144,17 @@ def drop_privileges(parts: StateParts, key: m.KeyRecord, command: m.Message, rep
     if isinstance(command, m.Copy):
         resolved = namespace.force(command.target)
         assert resolved.node is not None, "the copy does not exist"
+        owner = _owner_of_copy(parts, key, command.target)
         for node in walk(resolved.node):  # all of them are new, so no snapshot shares them
-            node.attributes = _copied(node, key.owner)
+            node.attributes = _copied(node, owner)
         return m.StatReply(status_of(resolved.path, resolved.node))
     if isinstance(command, m.CopyStep):
+        owner = _owner_of_copy(parts, key, command.target)
         for path in [namespace.path_of(inode) for directory, _, inode in namespace.changes if directory]:
             assert path is not None, "a new entry is not indexed"
             copy = namespace.force(path).node
             assert copy is not None, "the copy does not exist"
-            copy.attributes = _copied(copy, key.owner)
+            copy.attributes = _copied(copy, owner)
     for path in _changed_files(command, reply):
         found = namespace.node_at(path)
         if isinstance(found, File) and is_privileged(found.attributes.mode, found.attributes.xattrs):
@@ -169,6 +171,14 @@ def drop_privileges(parts: StateParts, key: m.KeyRecord, command: m.Message, rep
     if isinstance(command, m.CommitFiles) and isinstance(reply, m.CommitFilesReply):
         return files_reply(parts, command, reply.failures)
     return reply
+
+
+def _owner_of_copy(parts: StateParts, key: m.KeyRecord, target: str) -> tuple[int, int] | None:
+    """Return the key's owner, with the group of the target's directory if that has the setgid bit."""
+    if key.owner is None:
+        return None
+    gid = parts.namespace.inheritance_at(parts.namespace.force(target)).gid
+    return key.owner if gid is None else (key.owner[0], gid)
 
 
 def _copied(node: Node, owner: tuple[int, int] | None) -> Attributes:
