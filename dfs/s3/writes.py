@@ -37,8 +37,6 @@ ATTEMPTS_MAX: Final = 5  # of a copy whose source keeps changing
 
 def put_object(context: Context) -> Response:
     request = context.request
-    if "content-length" not in request.headers and "transfer-encoding" not in request.headers:
-        raise S3Error("MissingContentLength", "The request needs a Content-Length header.")
     headers = headers_to_store(request.headers)
     with write_condition(context) as version:
         status, metadata = store(context, context.bucket, request.key, version, headers)
