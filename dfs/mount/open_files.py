@@ -669,8 +669,7 @@ class OpenFiles:
                 self.drop_privileges(caller, node)
             layout = None if size else self._layout(self._file(handle).node)
             content = (self._refreshed(handle) if layout is None else self._file(handle)).content
-            self._require_end(content, size)
-            content.truncate(size, layout)
+            self._resize(content, size, layout)
             return
         content, status, _ = self._get(node)
         try:
@@ -678,11 +677,15 @@ class OpenFiles:
             content.add_writer(session_of(caller.pid))
             if is_killing:
                 self.drop_privileges(caller, node)
-            self._require_end(content, size)
-            content.truncate(size)
+            self._resize(content, size)
             content.commit_truncation()
         finally:
             self._put(content)
+
+    def _resize(self, content: Content, size: int, layout: Layout | None = None) -> None:
+        self._require_end(content, size)
+        if not self._is_append_only or size != content.size:  # the masters would deny the new mtime alone
+            content.truncate(size, layout)
 
     def _allocate(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:
         """Handle fallocate(2). Chunks are immutable, so space cannot be reserved; zeroed ranges become holes."""
