@@ -16,6 +16,7 @@ from dfs.ids import ChunkHandle
 from dfs.master.state.commands import BeginTail
 from dfs.net import messages as m
 from dfs.net.parts import NewAttributes, PackedFile
+from tests.support.in_process.keys import World
 from tests.support.in_process.single_master import SERVERS, Master
 
 GROUP = 4321
@@ -135,6 +136,18 @@ def test_a_copy_in_steps_equals_an_atomic_copy_and_loses_setgid_with_its_group()
         assert described(master.stat(f"/d/steps{name}")) == described(master.stat(f"/d/atomic{name}"))
     assert described(master.stat("/d/steps/sub/program"))[:2] == (0o100750, GROUP)
     assert described(master.stat("/source/sub/program")) == (0o102755, 5, {})
+
+
+def test_an_access_key_with_an_owner_inherits_the_group():
+    with World() as world:
+        user = world.key("team", "/d", owner=(7, 8))
+        user.put("/d/source/f")
+        world.admin.do(m.SetAttributes, "/d", NewAttributes(mode=0o2775, gid=GROUP))
+        user.put("/d/put/f")
+        user.do(m.Copy, "/d/source", "/d/atomic", recursive=True)
+        user.do(m.CopyStep, "/d/source", "/d/steps", 0, "")
+        paths = [f"/d/{name}{inner}" for name in ("put", "atomic", "steps") for inner in ("", "/f")]
+        assert {(status.uid, status.gid) for status in map(world.state.stat, paths)} == {(7, GROUP)}
 
 
 @pytest.mark.parametrize("default", [b"", b"junk", SHARED + struct.pack("<HHI", acl.MASK, 7, 0)])
