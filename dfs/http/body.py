@@ -50,7 +50,9 @@ class RequestBody:
         An empty body always gets that reply. Without it, botocore misparses the next response on the connection.
         """
         if self._length is not None and self._length <= (0 if self._is_awaited else SMALL_BODY_SIZE):
+            self._reception.prefetching_since_s = self._loop.time()
             self._pieces.extend(await self._batch())
+            self._reception.prefetching_since_s = None
 
     def abandon(self) -> None:
         """Stop receiving, because the handler has returned or the server is stopping."""

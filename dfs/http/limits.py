@@ -90,14 +90,20 @@ class LimitedProtocol(StrictProtocol):
         buffered = 0 if self.transport.is_closing() else self.transport.get_write_buffer_size()
         return -buffered, buffered
 
+    @property
+    def waiting_since_s(self) -> float | None:
+        """Since when the server has waited for a request head, or for a small body that precedes authentication."""
+        if self.stalled.timer is not None:
+            return None
+        if self.idle.timer is not None:
+            return self.idle.timer.when() - self._limits.head_s
+        return None if self._receiving is None else self._receiving.prefetching_since_s
+
     def _make_room(self) -> None:
         """Close the connection that has waited longest for a request, so that idle peers cannot lock others out."""
-        waiting = [
-            (one.idle.timer.when(), one)
-            for one in self.connections
-            if isinstance(one, LimitedProtocol) and one.idle.timer is not None and one.stalled.timer is None
-        ]
-        oldest = min(waiting, key=lambda entry: (entry[1] is self, entry[0]))[1]  # timers may be equal
+        times = [(one.waiting_since_s, one) for one in self.connections if isinstance(one, LimitedProtocol)]
+        waiting = [(since_s, one) for since_s, one in times if since_s is not None]
+        oldest = min(waiting, key=lambda entry: (entry[1] is self, entry[0]))[1]  # times may be equal
         self.connections.discard(oldest)
         oldest.transport.abort()
 

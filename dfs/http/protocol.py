@@ -37,6 +37,7 @@ class Reception:
     peer: PeerState
     expects_continue: bool
     has_ended: bool = False
+    prefetching_since_s: float | None = None  # the event loop's time, while the body is awaited before any handler
     failure: str = DISCONNECTED  # the reason if it never ends
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Generator
 from contextlib import suppress
 from functools import partial
 from typing import Final
@@ -92,11 +93,21 @@ class Gateway:
             self._denials.add(trace.http, trace.denial(self._settings.root, error.message))
         return error_document(error, trace.http.id)
 
+    def _traced(self, trace: Trace, pieces: Generator[bytes, None, None]) -> Generator[bytes, None, None]:
+        """Record the error that cuts a download short, such as the revocation of its key."""
+        try:
+            yield from pieces
+        except (S3Error, DfsError) as error:
+            self._refuse(trace, _as_s3_error(error, trace.operation, trace.http.id))
+            raise
+
     def _finish(self, trace: Trace, response: Response) -> Response:
         response.headers["x-amz-request-id"] = trace.http.id
         size = len(response.body) if isinstance(response.body, bytes) else int(response.headers["Content-Length"])
         seconds = time.monotonic() - trace.http.began_s
         self._counters.record(self._worker, trace.operation, response.status, seconds, trace.received_size, size)
+        if not isinstance(response.body, bytes):
+            response.body = self._traced(trace, response.body)
         if self._settings.logs_requests:
             response.on_sent = partial(trace.write, response.status)
         return response

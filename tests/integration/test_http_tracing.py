@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import http.client
 import json
 import socket
+from contextlib import closing
 from urllib.parse import urlsplit
 
 import pytest
@@ -68,7 +70,16 @@ def test_gateway_requests_are_logged_and_audited(cluster, client, capfd):
         assert send(team, "GET", "/other/x") == (403, "AccessDenied")
         assert send(Credentials(team.access_key, "0" * 64), "GET", "/team/x") == (403, "SignatureDoesNotMatch")
         assert send(Credentials(team.secret_key, team.access_key), "GET", "/team/y") == (403, "InvalidAccessKeyId")
-        client.keys.revoke("team")
+        client.put(b"x", "/team/endless")
+        client.truncate("/team/endless", 2**40)
+        with closing(http.client.HTTPConnection(gateway.address, timeout=WAIT_S)) as download:
+            download.request(
+                "GET", "/team/endless", None, gateway.signed_headers(team, "GET", "/team/endless") | FORWARDED
+            )
+            with download.getresponse() as response:
+                client.keys.revoke("team")
+                while response.read(2**20):
+                    pass
         wait_until(lambda: send(team, "DELETE", "/team/z")[1] == "InvalidAccessKeyId", WAIT_S, "it is refused")
         assert_audited(
             cluster,
@@ -76,6 +87,7 @@ def test_gateway_requests_are_logged_and_audited(cluster, client, capfd):
             ("team", "GetObject", ["/other/x"], "denied", True),
             ("team", "GetObject", ["/team/x"], "denied", False),
             (None, "GetObject", ["/team/y"], "denied", False),
+            ("team", "GetObject", ["/team/endless"], "denied", True),
             ("team", "DeleteObject", ["/team/z"], "denied", True),
         )
     log = capfd.readouterr().err
@@ -83,6 +95,7 @@ def test_gateway_requests_are_logged_and_audited(cluster, client, capfd):
     for line in (
         f'{who} operation=PutObject bucket=team object="a\\nb\\u202e" status=200 received=3 sent=0 duration_s=',
         f"{who} operation=GetObject bucket=team object=java status=200 received=0 sent=5 ",
+        f"{who} operation=GetObject bucket=team object=endless status=200 error=InvalidAccessKeyId ",
         f"{who} operation=DeleteObject bucket=team object=z status=403 error=InvalidAccessKeyId ",
     ):
         assert line in log

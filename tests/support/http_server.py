@@ -22,6 +22,7 @@ LARGE_SIZE = 32 * 2**20  # more than the socket buffers hold
 class Application:
     def __init__(self):
         self.entered, self.released, self.stream_closed = threading.Semaphore(0), threading.Event(), threading.Event()
+        self.incomplete = threading.Event()
         self.stored = []  # the requests that were read to their end, with their bodies
 
     def handle(self, request):
@@ -41,6 +42,7 @@ class Application:
         except BodyIncomplete:
             with pytest.raises(BodyIncomplete):  # a second read must not look like the end
                 next(request.body, b"")
+            self.incomplete.set()
             return Response(408)
         self.stored.append((request, body))
         return Response(body=b"%d" % len(body))
@@ -59,7 +61,7 @@ class Application:
 
 
 @contextmanager
-def serving(certificate=None, private_key=None, proxies=(), **limits):
+def serving(certificate=None, private_key=None, proxies=(), loop="auto", **limits):
     """Yield the application, and a function that opens a connection. `application.stop` begins a graceful shutdown."""
     application = Application()
     options = ServerOptions(
@@ -69,7 +71,9 @@ def serving(certificate=None, private_key=None, proxies=(), **limits):
         socket.create_server(("127.0.0.1", 0)) as listener,
         closing(Bridge(application, options.limits, proxies)) as bridge,
     ):
-        server, port = uvicorn.Server(uvicorn_config(bridge, options)), listener.getsockname()[1]
+        config = uvicorn_config(bridge, options)
+        config.loop = loop
+        server, port = uvicorn.Server(config), listener.getsockname()[1]
         application.bridge, application.connections = bridge, server.server_state.connections
         application.stop = lambda: setattr(server, "should_exit", True)
         thread = threading.Thread(target=server.run, args=([listener],))

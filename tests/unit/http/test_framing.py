@@ -5,10 +5,12 @@ from __future__ import annotations
 import ipaddress
 import re
 import socket
+import ssl
 
 import pytest
 
 from dfs.http.protocol import PIPELINE_MAX
+from tests.support.certificate import write_certificate
 from tests.support.http_server import LARGE_SIZE, WAIT_S, ask, serving
 
 H2C = b"Connection: Upgrade, HTTP2-Settings\r\nUpgrade: h2c\r\nHTTP2-Settings: AAMAAABk\r\n"
@@ -19,9 +21,9 @@ PUT = b"PUT / HTTP/1.1\r\nHost: a\r\n"
 LAST = b"GET /last HTTP/1.1\r\nConnection: close\r\n\r\n"
 
 
-@pytest.fixture(scope="module")
-def shared_server():
-    with serving() as served:
+@pytest.fixture(scope="module", params=["auto", "asyncio"])  # the first is uvloop, if that is installed
+def shared_server(request):
+    with serving(loop=request.param) as served:
         yield served
 
 
@@ -173,3 +175,16 @@ def test_only_a_trusted_proxy_names_the_client(trusted, forwarded, expected):
     with serving(proxies=(ipaddress.ip_network(trusted),)) as (application, connect):
         assert ask(connect(), "GET", "/", headers={"X-Forwarded-For": forwarded})[0] == 200
         assert application.stored[0][0].peer == expected
+
+
+@pytest.mark.parametrize("loop", ["auto", "asyncio"])
+def test_responses_that_end_a_tls_connection_arrive_whole(tmp_path, loop):
+    certificate, private_key = write_certificate(tmp_path)
+    context, closing = ssl.create_default_context(cafile=certificate), {"Connection": "close"}
+    with serving(certificate, private_key, loop=loop) as (_, connect):
+        upload, download = connect(), connect()
+        for connection in upload, download:
+            connection.sock = context.wrap_socket(connection.sock, server_hostname="127.0.0.1")
+        assert ask(upload, "PUT", "/refuse", bytes(LARGE_SIZE), closing)[0] == 403
+        download.sock.sendall(b"GET /large HTTP/1.1\r\nConnection: close\r\n\r\n")
+        assert read_all(download.sock).partition(b"\r\n\r\n")[2] == bytes(LARGE_SIZE)

@@ -8,6 +8,7 @@ import ssl
 
 import pytest
 
+from dfs.http import server
 from dfs.http.server import SHUTDOWN_S
 from dfs.testing.cluster import wait_until
 from tests.support.certificate import write_certificate
@@ -154,6 +155,31 @@ def test_idle_connections_make_room_for_new_ones():
         assert is_closed(idle)
         application.released.set()
         assert busy.getresponse().read() == b"0"
+
+
+def test_a_request_whose_small_body_does_not_come_makes_room_too():
+    with serving(connections=1) as (application, connect):
+        silent = connect()
+        silent.request("PUT", "/", headers={"Content-Length": "5"})
+
+        def is_awaited():
+            return any(one.cycle and one.waiting_since_s is not None for one in list(application.connections))
+
+        wait_until(is_awaited, WAIT_S, "the server waits for the body")
+        assert ask(connect(), "GET", "/")[0] == 200
+        assert is_closed(silent)
+
+
+def test_a_body_that_outlasts_the_shutdown_is_incomplete(monkeypatch):
+    monkeypatch.setattr(server, "SHUTDOWN_S", 0.01)
+    with serving() as (application, connect):
+        connection = connect()
+        connection.request("PUT", "/", headers={"Transfer-Encoding": "chunked", "Expect": "100-continue"})
+        assert connection.sock.recv(12) == b"HTTP/1.1 100"
+        connection.send(b"1\r\na\r\n")
+        application.stop()
+        assert application.incomplete.wait(WAIT_S)
+        assert not application.stored
 
 
 def test_shutdown_closes_idle_tls_connections_at_once_and_completes_the_responses_of_others(tmp_path):
