@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 from hypothesis import HealthCheck, settings
 
+from tests.support.credentials import use_keys
 from tests.support.timeouts import patient_cluster_ini
 
 # Hypothesis's time limits would cause failures on a busy machine.
@@ -114,6 +115,14 @@ def patient_clusters(request: pytest.FixtureRequest) -> Iterator[None]:
         if not request.node.nodeid.startswith(FAILOVER):
             patch.setattr("dfs.testing.cluster.cluster_ini", patient_cluster_ini)
         yield
+
+
+@pytest.fixture(params=["secret", pytest.param("key", marks=pytest.mark.long)])
+def credential(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str:
+    """Run a test with the cluster secret, and again with an access key in the clients of every `MemoryCluster`."""
+    if request.param == "key":
+        use_keys(monkeypatch)
+    return str(request.param)
 
 
 _numbers = itertools.count()  # pytest's own numbering would list the directories of all earlier tests each time

@@ -12,6 +12,7 @@ from dfs.client import DfsClient
 from dfs.net.messages import Locate, LocateReply
 from dfs.testing.cluster import ClusterUnderTest, wait_until
 from tests.support.chaos.namespaces import Namespaces, is_permitted
+from tests.support.credentials import client_with
 
 pytestmark = [
     pytest.mark.timeout(240),
@@ -69,11 +70,12 @@ def test_partitioned_chain_head_causes_no_split_brain(tmp_path: Path) -> None:
         Namespaces(names) as network,
         ClusterUnderTest(
             tmp_path,
+            settings={"encrypt": "yes"},  # keys are refused on a network with plaintext
             hosts={name: network.address(name) for name in names},
             launchers={name: network.launcher(name) for name in names},
         ) as cluster,
         cluster.client(timeout_s=60) as client,
-        cluster.client(timeout_s=60) as other,
+        client_with("key", cluster, 60) as other,
     ):
         writers = [Writer(client, 1), Writer(other, 2)]
         wait_until(lambda: all(len(writer.acknowledged_records) > 20 for writer in writers), 60, "both append")

@@ -17,6 +17,7 @@ from dfs.testing.cluster import ClusterUnderTest, wait_until
 from tests.support.chaos import deathtraps
 from tests.support.chaos.appenders import locate
 from tests.support.chaos.deathtraps import APPEND, COPY, MOMENTS, SEAL, SMALL_WRITE, WRITE, CrashPoints
+from tests.support.credentials import CREDENTIALS, both_clients, client_with
 
 pytestmark = pytest.mark.timeout(300)
 SIZE = 700_000  # bytes: one chunk, too large for the small-file path
@@ -69,26 +70,36 @@ def test_health_check_detects_a_dead_server_before_the_leader_does(stage: Stage)
 @pytest.mark.parametrize(("size", "steps"), [(SIZE, WRITE), (SMALL_SIZE, SMALL_WRITE)], ids=["large", "small"])
 def test_put_survives_a_server_kill_in_every_phase(stage: Stage, size: int, steps: tuple[str, ...]) -> None:
     contents = {}
-    with stage.cluster.client(timeout_s=60) as client:
+    with both_clients(stage.cluster, 60) as clients:
         for number, (step, moment) in enumerate(itertools.product(steps, MOMENTS)):
             path = f"/written {size} {number}"
             contents[path] = os.urandom(size)
             stage.crash_points.set(moment, step)
-            client.put(io.BytesIO(contents[path]), path)
-            assert b"".join(client.read(path)) == contents[path], (moment, step)
+            writer = CREDENTIALS[(steps.index(step) + MOMENTS.index(moment)) % 2]  # a crash point fires only once
+            clients[writer].put(io.BytesIO(contents[path]), path)
+            for credential, client in clients.items():
+                assert b"".join(client.read(path)) == contents[path], (moment, step, credential)
             stage.revive(moment, step)
         for path, content in contents.items():
-            assert b"".join(client.read(path)) == content, path
+            assert b"".join(clients["secret"].read(path)) == content, path
 
 
 def test_append_is_exactly_once_with_a_server_kill_in_every_phase(stage: Stage) -> None:
     acknowledged_records: list[Acknowledged] = []
-    with stage.cluster.client(timeout_s=60) as client, client.appender("/log") as appender:
+    with (
+        stage.cluster.client(timeout_s=60) as client,
+        client.appender("/log") as appender,
+        client_with("key", stage.cluster, 60) as with_key,
+        with_key.appender("/log") as key_appender,
+    ):
 
         def append() -> None:
-            sequence = len(acknowledged_records) + 1
-            offset = appender.append(make_record(1, sequence, 500)).result(60)
-            acknowledged_records.append(Acknowledged(1, sequence, offset))
+            sequence = len(acknowledged_records) // 2 + 1
+            writers = {1: appender, 2: key_appender}
+            futures = {number: one.append(make_record(number, sequence, 500)) for number, one in writers.items()}
+            acknowledged_records.extend(
+                Acknowledged(number, sequence, one.result(60)) for number, one in futures.items()
+            )
 
         for step, moment in itertools.product((*APPEND, *SEAL), MOMENTS):
             append()
@@ -99,12 +110,13 @@ def test_append_is_exactly_once_with_a_server_kill_in_every_phase(stage: Stage) 
                 check_exactly_once(b"".join(client.read("/copy")), acknowledged_records)
                 append()
             append()
-            check_exactly_once(b"".join(client.read("/log")), acknowledged_records)
+            for reader in (with_key, client):
+                check_exactly_once(b"".join(reader.read("/log")), acknowledged_records)
             stage.revive(moment, step)
         assert (
             len(check_exactly_once(b"".join(client.read("/log")), acknowledged_records))
             == len(acknowledged_records)
-            > 24
+            > 48
         )
 
 

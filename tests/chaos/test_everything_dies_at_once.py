@@ -20,6 +20,7 @@ from dfs.chaos.records import Acknowledged, check_exactly_once, make_record
 from dfs.client import DfsClient
 from dfs.errors import DfsError, NotFound
 from dfs.testing.cluster import ClusterUnderTest, wait_until
+from tests.support.credentials import CREDENTIALS, both_clients, client_with, key_access
 
 ROUNDS = int(os.environ.get("DFS_ROUNDS", "3"))
 pytestmark = pytest.mark.timeout(120 + 30 * ROUNDS)
@@ -36,7 +37,8 @@ class Writers:
         self.acknowledged_records: list[Acknowledged] = []
         self._cluster = cluster
         self._stop = threading.Event()
-        works = (self._put_and_delete, self._append, self._put_and_delete)
+        key_access(cluster)
+        works = (self._put_and_delete, self._put_and_delete, self._append, self._append)  # with each credential
         self._threads = [threading.Thread(target=self._run, args=item, daemon=True) for item in enumerate(works)]
         for thread in self._threads:
             thread.start()
@@ -55,7 +57,7 @@ class Writers:
     def _run(self, number: int, work: Callable[[DfsClient, int, int], None]) -> None:
         turn = 0
         try:
-            with self._cluster.client(timeout_s=CALL_TIMEOUT_S) as client:
+            with client_with(CREDENTIALS[number % 2], self._cluster, CALL_TIMEOUT_S) as client:
                 client._masters._unreachable_grace_s = CALL_TIMEOUT_S  # a busy machine starts daemons slowly
                 while not self._stop.is_set():
                     turn += 1
@@ -81,11 +83,12 @@ class Writers:
         self.files[path] = hashlib.sha256(content).digest()
         self.acknowledged += 1
 
-    def _append(self, client: DfsClient, _number: int, turn: int) -> None:
+    def _append(self, client: DfsClient, number: int, turn: int) -> None:
+        writer = 2 * turn + number % 2
         with client.appender("/log") as appender:
             for sequence in (1, 2, 3, 4):
-                offset = appender.append(make_record(turn, sequence, 200)).result()
-                self.acknowledged_records.append(Acknowledged(turn, sequence, offset))
+                offset = appender.append(make_record(writer, sequence, 200)).result()
+                self.acknowledged_records.append(Acknowledged(writer, sequence, offset))
                 self.acknowledged += 1
 
 
@@ -118,6 +121,7 @@ def test_killing_all_daemons_loses_no_acknowledged_write(tmp_path: Path) -> None
             cluster.wait_healthy()
             assert writers.crash is None, f"round {turn + 1}: {writers.crash!r}"
         writers.end()
-        with cluster.client(timeout_s=60) as client:
-            check_nothing_lost(client, writers)
+        with both_clients(cluster, 60) as clients:
+            for client in clients.values():
+                check_nothing_lost(client, writers)
         assert len(writers.acknowledged_records) > 4

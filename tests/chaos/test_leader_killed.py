@@ -25,6 +25,7 @@ from dfs.net.messages import Delete, DeleteReply, Message, Mutation, Rename, Sta
 from dfs.net.parts import CallId
 from dfs.testing.cluster import ClusterUnderTest
 from tests.support.chaos.phases import ANSWERED, CHANGE, RECEIVED, Phases
+from tests.support.credentials import CREDENTIALS, client_with, key_access
 
 pytestmark = pytest.mark.timeout(300)
 MASTERS = ("m1", "m2", "m3")
@@ -77,6 +78,7 @@ def watched(tmp_path: Path) -> Iterator[Watched]:
     settings = {"election_timeout_min": "300 ms", "election_timeout_max": "600 ms"}
     launchers = phases.launchers(MASTERS)
     with ClusterUnderTest(tmp_path, chunk_size=CHUNK_SIZE, settings=settings, launchers=launchers) as cluster:
+        key_access(cluster)
         yield Watched(cluster, phases)
 
 
@@ -101,9 +103,9 @@ def test_leader_killed_in_every_phase_of_put_and_commit(watched: Watched, client
     client.put(io.BytesIO(before), "/file")
     stored = [before]
 
-    def replace(_number: int) -> None:
+    def replace(number: int) -> None:
         stored.append(os.urandom(2 * CHUNK_SIZE + 1))
-        with watched.cluster.client(timeout_s=LONG_TIMEOUT_S) as fresh:
+        with client_with(CREDENTIALS[number % 2], watched.cluster, LONG_TIMEOUT_S) as fresh:
             status = fresh.put(io.BytesIO(stored[-1]), "/file", overwrite=True)
         assert status.size == len(stored[-1])
         assert content(client, "/file") == stored[-1]
@@ -117,7 +119,7 @@ def test_leader_killed_in_every_phase_of_append(watched: Watched, client: DfsCli
 
     def append_and_seal(number: int) -> None:
         records = [b"%d-%d." % (number, sequence) * 50 for sequence in range(6)]
-        with watched.cluster.client(timeout_s=LONG_TIMEOUT_S) as fresh:
+        with client_with(CREDENTIALS[number % 2], watched.cluster, LONG_TIMEOUT_S) as fresh:
             with fresh.appender(f"/log-{number}") as appender:
                 offsets = [appender.append(record).result(LONG_TIMEOUT_S) for record in records[:3]]
                 fresh.rename(f"/log-{number}", f"/sealed-{number}")

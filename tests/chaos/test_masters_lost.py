@@ -25,6 +25,7 @@ from dfs.testing.cluster import ClusterUnderTest, wait_until
 from tests.support.chaos.faults import sequential_plan
 from tests.support.chaos.namespaces import Namespaces, is_permitted
 from tests.support.chaos.run import run_chaos
+from tests.support.credentials import client_with, key_access
 
 pytestmark = pytest.mark.timeout(300)
 MASTERS, SERVERS = ("m1", "m2", "m3"), ("c1", "c2", "c3", "c4")
@@ -34,20 +35,21 @@ LATE_S = 60.0  # extra time for the planned faults and recovery on a busy machin
 
 
 class Writer:
-    """A thread that puts small files until stopped and records the outcome of each."""
+    """A thread that puts small files with an access key until stopped and records the outcome of each."""
 
     def __init__(self, cluster: ClusterUnderTest) -> None:
         self.stored: list[str] = []
         self.in_doubt: list[str] = []
         self.refused: list[str] = []
         self._cluster = cluster
+        key_access(cluster)
         self._stop = threading.Event()
         self._thread = threading.Thread(target=self._run, daemon=True)
         self._thread.start()
 
     def _run(self) -> None:
         number = 0
-        with self._cluster.client(timeout_s=SHORT_TIMEOUT_S) as client:
+        with client_with("key", self._cluster, SHORT_TIMEOUT_S) as client:
             while not self._stop.is_set():
                 number += 1
                 path = f"/written-{number}"

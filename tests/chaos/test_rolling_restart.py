@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import itertools
 import os
 import threading
 from collections import Counter
@@ -14,15 +15,16 @@ import pytest
 from dfs.chaos.records import Acknowledged, check_exactly_once, make_record
 from dfs.client import DfsClient
 from dfs.testing.cluster import ClusterUnderTest, wait_until
+from tests.support.credentials import CREDENTIALS, client_with, key_access
 
 pytestmark = pytest.mark.timeout(300)
 CALL_TIMEOUT_S = 20.0  # the default for test clusters
 CONTENT = os.urandom(300_000)
-CALLS_BETWEEN = 8  # calls that every client must complete before the next daemon is stopped
+CALLS_BETWEEN = 4  # calls that every client must complete before the next daemon is stopped
 
 
 class Load:
-    """Clients that make calls continuously. Each stops at its first error, which is recorded."""
+    """Clients of both credentials that make calls continuously. Each stops at its first error, which is recorded."""
 
     def __init__(self, cluster: ClusterUnderTest) -> None:
         self.failures: list[str] = []
@@ -31,7 +33,13 @@ class Load:
         self._cluster = cluster
         self._stop = threading.Event()
         works = {"names": self._names, "puts": self._puts, "gets": self._gets, "appends": self._appends}
-        self._threads = [threading.Thread(target=self._run, args=item, daemon=True) for item in works.items()]
+        key_access(cluster)
+        cases = {f"{name} ({kind})": (kind, work) for name, work in works.items() for kind in CREDENTIALS}
+        self._clients = list(cases)
+        self._numbers = itertools.count()
+        self._threads = [
+            threading.Thread(target=self._run, args=(name, *case), daemon=True) for name, case in cases.items()
+        ]
         for thread in self._threads:
             thread.start()
 
@@ -40,9 +48,7 @@ class Load:
         before = self.counts.copy()
 
         def is_done() -> bool:
-            return bool(self.failures) or all(
-                self.counts[name] - before[name] >= count for name in ("names", "puts", "gets", "appends")
-            )
+            return bool(self.failures) or all(self.counts[name] - before[name] >= count for name in self._clients)
 
         wait_until(is_done, 120, f"every client makes {count} calls")
 
@@ -51,11 +57,11 @@ class Load:
         for thread in self._threads:
             thread.join()
 
-    def _run(self, name: str, work: Callable[[DfsClient, int], None]) -> None:
+    def _run(self, name: str, credential: str, work: Callable[[DfsClient, int], None]) -> None:
         try:
-            with self._cluster.client(timeout_s=CALL_TIMEOUT_S) as client:
+            with client_with(credential, self._cluster, CALL_TIMEOUT_S) as client:
                 while not self._stop.is_set():
-                    work(client, self.counts[name])
+                    work(client, next(self._numbers))
                     self.counts[name] += 1
         except Exception as error:  # noqa: BLE001 - the test asserts that `failures` is empty
             self.failures.append(f"{name}, call {self.counts[name]}: {error!r}")

@@ -6,15 +6,17 @@ import io
 import os
 import signal
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
 
-from dfs.testing.cluster import ClusterUnderTest
+from dfs.client import DfsClient
+from dfs.testing.cluster import WAIT_S, ClusterUnderTest
+from tests.support.credentials import CREDENTIALS, both_clients, side_by_side
 
 pytestmark = pytest.mark.timeout(240)
-SIZE = 64 << 20
+SIZE = 32 << 20  # for each of two clients
 
 
 @pytest.fixture(scope="module")
@@ -33,22 +35,26 @@ def cluster(shared: ClusterUnderTest) -> ClusterUnderTest:
 
 
 class KillAt:
-    """A progress callback that runs `action` once, after `size` bytes were transferred."""
+    """Runs `action` once, when the transfers of both credentials have passed `size` bytes."""
 
-    def __init__(self, size: int, action: object) -> None:
-        self._left = size
-        self._action = action
-        self._lock = threading.Lock()
-        self.has_fired = False
+    def __init__(self, size: int, action: Callable[[], None]) -> None:
+        self._left = dict.fromkeys(CREDENTIALS, size)
+        self._barrier = threading.Barrier(len(CREDENTIALS), action, WAIT_S)
+        self._locks = {credential: threading.Lock() for credential in CREDENTIALS}
 
-    def __call__(self, count: int) -> None:
-        with self._lock:
-            self._left -= count
-            is_due = self._left <= 0 and not self.has_fired
-            self.has_fired |= is_due
-        if is_due:
-            assert callable(self._action)
-            self._action()
+    @property
+    def has_fired(self) -> bool:
+        return max(self._left.values()) <= 0
+
+    def progress(self, credential: str) -> Callable[[int], None]:
+        def advance(count: int) -> None:
+            with self._locks[credential]:
+                if self._left[credential] > 0:
+                    self._left[credential] -= count
+                    if self._left[credential] <= 0:
+                        self._barrier.wait()
+
+        return advance
 
 
 @pytest.mark.parametrize("how", [signal.SIGKILL, signal.SIGSTOP], ids=["killed", "paused"])
@@ -57,11 +63,14 @@ def test_put_survives_the_loss_of_a_chunk_server(
 ) -> None:
     source = tmp_path / "source"
     source.write_bytes(os.urandom(SIZE))
-    progress = KillAt(SIZE // 3, lambda: cluster.kill("c2", how))
-    with cluster.client() as client:
-        client.put(source, f"/put-{how.name}", progress=progress)
-        assert progress.has_fired
-        assert b"".join(client.read(f"/put-{how.name}")) == source.read_bytes()
+    kill = KillAt(SIZE // 3, lambda: cluster.kill("c2", how))
+
+    def put(credential: str, client: DfsClient) -> None:
+        client.put(source, f"/put-{how.name}-{credential}", progress=kill.progress(credential))
+        assert b"".join(client.read(f"/put-{how.name}-{credential}")) == source.read_bytes()
+
+    side_by_side(cluster, put)
+    assert kill.has_fired
 
 
 @pytest.mark.parametrize("how", [signal.SIGKILL, signal.SIGSTOP], ids=["killed", "paused"])
@@ -69,46 +78,52 @@ def test_get_survives_the_loss_of_a_chunk_server(
     cluster: ClusterUnderTest, tmp_path: Path, how: signal.Signals
 ) -> None:
     content = os.urandom(SIZE)
-    target = tmp_path / "target"
-    progress = KillAt(SIZE // 3, lambda: cluster.kill("c1", how))
+    kill = KillAt(SIZE // 3, lambda: cluster.kill("c1", how))
     with cluster.client() as client:
         client.put(io.BytesIO(content), f"/get-{how.name}")
-        client.get(f"/get-{how.name}", target, progress=progress)
-    assert progress.has_fired
-    assert target.read_bytes() == content
+
+    def get(credential: str, client: DfsClient) -> None:
+        client.get(f"/get-{how.name}", tmp_path / credential, progress=kill.progress(credential))
+        assert (tmp_path / credential).read_bytes() == content
+
+    side_by_side(cluster, get)
+    assert kill.has_fired
     assert [path.name for path in tmp_path.iterdir() if "part" in path.name] == []
 
 
 def test_reads_survive_two_of_four_chunk_servers_dead(cluster: ClusterUnderTest) -> None:
     content = os.urandom(24 << 20)
-    with cluster.client() as client:
-        client.put(io.BytesIO(content), "/two-dead")
+    with both_clients(cluster) as clients:
+        clients["key"].put(io.BytesIO(content), "/two-dead")
         cluster.kill("c1")
         cluster.kill("c4")
-        assert b"".join(client.read("/two-dead")) == content
+        for client in clients.values():
+            assert b"".join(client.read("/two-dead")) == content
 
 
 def test_a_restarted_chunk_server_serves_its_chunks_again(cluster: ClusterUnderTest) -> None:
     content = os.urandom(24 << 20)
-    with cluster.client() as client:
-        client.put(io.BytesIO(content), "/restarted", replication=1)
+    with both_clients(cluster) as clients:
+        clients["key"].put(io.BytesIO(content), "/restarted", replication=1)
         for name in ("c1", "c2", "c3", "c4"):
             cluster.kill(name)
         for name in ("c1", "c2", "c3", "c4"):
             cluster.start(name)
         cluster.wait_healthy(60)
-        assert b"".join(client.read("/restarted")) == content
+        for client in clients.values():
+            assert b"".join(client.read("/restarted")) == content
 
 
 def test_a_flipped_byte_on_disk_is_never_served(cluster: ClusterUnderTest) -> None:
     """The replicas on one server are corrupt, and reads still return the correct data."""
     content = os.urandom(12 << 20)
-    with cluster.client() as client:
-        client.put(io.BytesIO(content), "/damaged")
+    with both_clients(cluster) as clients:
+        clients["key"].put(io.BytesIO(content), "/damaged")
         damaged = 0
         for replica in cluster.replicas("c1"):
             replica.damage()
             damaged += 1
         for _ in range(6):  # repeat, so that each replica is tried first at some point
-            assert b"".join(client.read("/damaged")) == content
+            for client in clients.values():
+                assert b"".join(client.read("/damaged")) == content
     assert damaged > 0

@@ -29,6 +29,7 @@ from dfs.errors import (
 )
 from dfs.net.auth import ClusterKey
 from dfs.net.blocking import Channel
+from dfs.net.caller import KeyGate
 from dfs.net.listener import Listener, ServeLimits, serve_forever
 from dfs.net.messages import (
     Done,
@@ -43,8 +44,10 @@ from dfs.net.messages import (
     StatReply,
 )
 from dfs.net.parts import CallId, MasterStatus
+from tests.support.credentials import both_credentials
 
 KEY = ClusterKey.from_secret(b"s" * 32, "test")
+ACCESS_KEY = ClusterKey.from_access_key(KEY.derive_access_key(b"k" * 16, 1))
 OTHER_KEY = ClusterKey.from_secret(b"x" * 32, "test")
 PONG = Pong("m", "master", "1")
 SHORT_S = 1.0  # for calls that are expected to time out; long enough for a busy machine
@@ -60,7 +63,11 @@ class ScriptedMaster:
         self.address = listener.address
         self._stop = threading.Event()
         limits = ServeLimits(drain_s=0.3)
-        self._thread = threading.Thread(target=serve_forever, args=(listener, key, self._serve, limits, self._stop))
+        self._thread = threading.Thread(
+            target=serve_forever,
+            args=(listener, key, self._serve, limits, self._stop),
+            kwargs={"gate": KeyGate(lambda *_: None)},
+        )
         self._thread.start()
 
     def _serve(self, channel: Channel) -> None:
@@ -88,7 +95,8 @@ class HangUp(Exception):
 
 
 class Cluster:
-    def __init__(self) -> None:
+    def __init__(self, client_key: ClusterKey) -> None:
+        self._client_key = client_key
         self.started: list[ScriptedMaster] = []
         self.pools: list[ChannelPool] = []
         self._held: list[socket.socket] = []
@@ -106,7 +114,7 @@ class Cluster:
 
     def masters(self, *addresses: str, attempt_timeout_s: float = 60.0, unreachable_grace_s: float = 0.2) -> Masters:
         """Return a `Masters` client. Only tests with an unresponsive master need a short `attempt_timeout_s`."""
-        self.pools.append(ChannelPool(KEY))
+        self.pools.append(ChannelPool(self._client_key))
         return Masters(
             "test",
             addresses,
@@ -125,11 +133,12 @@ class Cluster:
 
 
 @pytest.fixture
-def cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[Cluster]:
+def cluster(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[Cluster]:
     """Use long discovery timeouts: the fake masters always complete the handshake and answer status requests."""
     monkeypatch.setattr(discovery, "CONNECT_TIMEOUT_S", 60.0)
     monkeypatch.setattr(discovery, "OPINION_TIMEOUT_S", 60.0)
-    running = Cluster()
+    uses_key = "credential" in request.fixturenames and request.getfixturevalue("credential") == "key"
+    running = Cluster(ACCESS_KEY if uses_key else KEY)
     yield running
     running.close()
 
@@ -153,6 +162,7 @@ def points_to(address: str) -> Callable[[Message], DfsError]:
 # --- discovery ----------------------------------------------------------------------------------------------
 
 
+@both_credentials
 def test_one_reachable_follower_is_enough_to_find_the_leader(cluster: Cluster) -> None:
     leader = cluster.start(lambda _: PONG)
     follower = cluster.start(points_to(leader.address))
@@ -179,6 +189,7 @@ def test_redirect_loop_is_bounded(cluster: Cluster) -> None:
     assert len(first.requests) < 30
 
 
+@both_credentials
 def test_client_waits_for_an_election(cluster: Cluster) -> None:
     answers: Iterator[Message | DfsError] = iter([NoQuorum("no leader"), NotLeader("not me"), PONG])
     master = cluster.start(lambda _: next(answers))
@@ -205,6 +216,7 @@ def test_slow_leader_gets_a_longer_timeout_on_retry(cluster: Cluster) -> None:
     assert ping(cluster.masters(master.address, attempt_timeout_s=0.2)) == PONG
 
 
+@both_credentials
 def test_dead_pooled_connection_is_replaced(cluster: Cluster) -> None:
     master = cluster.start(lambda _: PONG)
     masters = cluster.masters(master.address)
@@ -286,6 +298,7 @@ def test_wrong_secret_fails_immediately(cluster: Cluster) -> None:
         ping(cluster.masters(master.address, cluster.dead_address()), timeout_s=60)
 
 
+@both_credentials
 def test_master_with_another_secret_does_not_hide_the_others(cluster: Cluster) -> None:
     foreign = cluster.start(lambda _: PONG, OTHER_KEY)
     leader = cluster.start(lambda _: PONG)
@@ -331,6 +344,7 @@ def received_call_ids(*masters: ScriptedMaster) -> set[CallId]:
     return {message.call for master in masters for message in master.requests if isinstance(message, MakeDirectory)}
 
 
+@both_credentials
 def test_a_call_whose_reply_was_lost_is_resent_under_the_same_id(cluster: Cluster) -> None:
     deaths = iter([True, True, False])
 
@@ -345,6 +359,7 @@ def test_a_call_whose_reply_was_lost_is_resent_under_the_same_id(cluster: Cluste
     assert len(received_call_ids(leader)) == 1
 
 
+@both_credentials
 def test_a_call_to_a_paused_leader_goes_to_the_next_one_under_the_same_id(cluster: Cluster) -> None:
     paused = cluster.start(lambda _: None)
     new_leader = cluster.start(lambda _: Done())
@@ -352,6 +367,7 @@ def test_a_call_to_a_paused_leader_goes_to_the_next_one_under_the_same_id(cluste
     assert len(received_call_ids(paused, new_leader)) == 1
 
 
+@both_credentials
 def test_unknown_outcome_is_retried_under_the_same_id(cluster: Cluster) -> None:
     replies: Iterator[Message | DfsError] = iter(
         [OutcomeUnknown("?"), NotLeader("election"), AlreadyExists("the first")]

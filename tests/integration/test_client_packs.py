@@ -28,6 +28,7 @@ from dfs.errors import (
 from dfs.feature_level import LEVEL
 from dfs.net.messages import LocateManyReply
 from dfs.net.parts import Kind
+from tests.support.credentials import both_credentials
 from tests.support.in_process.cluster import MemoryCluster
 
 CHUNK = 8 * 1024 * 1024
@@ -206,6 +207,7 @@ def test_files_replaced_after_locate_are_read_in_the_old_version_or_skipped(clie
     assert len(got) + len(outcomes.left) == len(made)
 
 
+@both_credentials
 def test_unpack_survives_corrupt_and_missing_replicas(
     cluster: MemoryCluster, client: DfsClient, tmp_path: Path
 ) -> None:
@@ -329,6 +331,7 @@ def test_fifo_is_returned_to_the_caller_without_blocking(client: DfsClient, tmp_
     assert (outcomes.left, outcomes.stored) == (["/piped/pipe"], {"/piped/file": 4})
 
 
+@both_credentials
 def test_unreachable_chunk_does_not_time_out_once_per_file(
     client: DfsClient, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:

@@ -34,6 +34,7 @@ from dfs.net.messages import Locate, LocateReply, Message, encode
 from dfs.net.parts import FileStatus
 from dfs.testing.cluster import wait_until
 from dfs.testing.replicas import put
+from tests.support.credentials import both_credentials
 from tests.support.in_process.cluster import MemoryChunkServer, MemoryCluster
 
 CHUNK = 256 * 1024
@@ -367,6 +368,7 @@ def test_full_local_disk_raises_a_local_file_error(
 
 
 @pytest.mark.parametrize("size", [100, 5 * CHUNK])
+@both_credentials
 def test_new_chains_exclude_dead_servers(cluster: MemoryCluster, client: DfsClient, tmp_path: Path, size: int) -> None:
     dead = [cluster.chunk_server("c1"), cluster.chunk_server("c2")]
     for server in dead:
@@ -383,6 +385,7 @@ def test_new_chains_exclude_dead_servers(cluster: MemoryCluster, client: DfsClie
 
 
 @pytest.mark.usefixtures("quick_stalls")
+@both_credentials
 def test_put_survives_a_paused_server(cluster: MemoryCluster, client: DfsClient) -> None:
     released = threading.Event()
 
@@ -397,6 +400,7 @@ def test_put_survives_a_paused_server(cluster: MemoryCluster, client: DfsClient)
     assert all("c2" not in {server.name for server in servers} for _, servers in located(cluster, "/file"))
 
 
+@both_credentials
 def test_put_survives_a_restart_of_all_chunk_servers(
     cluster: MemoryCluster, client: DfsClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -408,6 +412,7 @@ def test_put_survives_a_restart_of_all_chunk_servers(
     assert fetched(client, "/file") == b"data"
 
 
+@both_credentials
 def test_chain_failure_error_lists_each_attempt(
     cluster: MemoryCluster, client: DfsClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -423,6 +428,7 @@ def test_chain_failure_error_lists_each_attempt(
 # --- reading from failing servers -----------------------------------------------------------------------------------
 
 
+@both_credentials
 def test_corrupt_replica_is_never_returned_and_is_reported(cluster: MemoryCluster, tmp_path: Path) -> None:
     data = content(2 * CHUNK + 5)
     with cluster.client(reads=ReadRules(hedged=False)) as client:  # on a busy machine, a hedged read might always win
@@ -440,6 +446,7 @@ def test_corrupt_replica_is_never_returned_and_is_reported(cluster: MemoryCluste
         wait_until(is_found, 30, "a corrupt replica is tried first")  # not while its server is considered slow
 
 
+@both_credentials
 def test_replica_with_the_content_of_another_chunk_is_never_returned(cluster: MemoryCluster, client: DfsClient) -> None:
     data = content(CHUNK)
     client.put(io.BytesIO(data), "/file")
@@ -451,6 +458,7 @@ def test_replica_with_the_content_of_another_chunk_is_never_returned(cluster: Me
         assert b"".join(client.read("/file", offset=start, length=100)) == data[start : start + 100]
 
 
+@both_credentials
 def test_corruption_of_all_replicas_raises_an_error(cluster: MemoryCluster, tmp_path: Path) -> None:
     with cluster.client() as writer, cluster.client(timeout_s=2.0) as client:
         writer.put(io.BytesIO(content(CHUNK)), "/file")
@@ -464,6 +472,7 @@ def test_corruption_of_all_replicas_raises_an_error(cluster: MemoryCluster, tmp_
         assert not (tmp_path / "target").exists()
 
 
+@both_credentials
 def test_reads_succeed_with_one_live_replica(cluster: MemoryCluster, client: DfsClient) -> None:
     data = content(3 * CHUNK)
     client.put(io.BytesIO(data), "/file")
@@ -475,6 +484,7 @@ def test_reads_succeed_with_one_live_replica(cluster: MemoryCluster, client: Dfs
 
 
 @pytest.mark.usefixtures("quick_stalls")
+@both_credentials
 def test_read_fails_over_from_paused_replicas(cluster: MemoryCluster, tmp_path: Path) -> None:
     data = content(3 * CHUNK)
     released = threading.Event()
@@ -488,6 +498,7 @@ def test_read_fails_over_from_paused_replicas(cluster: MemoryCluster, tmp_path: 
     assert (tmp_path / "target").read_bytes() == data
 
 
+@both_credentials
 def test_located_chunks_are_read_without_masters(cluster: MemoryCluster, client: DfsClient) -> None:
     data = content(40 * CHUNK)
     client.put(io.BytesIO(data), "/file")
@@ -500,6 +511,7 @@ def test_located_chunks_are_read_without_masters(cluster: MemoryCluster, client:
 # --- versions ---------------------------------------------------------------------------------------------------------
 
 
+@both_credentials
 def test_a_get_whose_file_is_replaced_restarts_and_never_mixes(
     cluster: MemoryCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -521,6 +533,7 @@ def test_a_get_whose_file_is_replaced_restarts_and_never_mixes(
         assert (status.size, sum(got)) == (len(new), len(new))
 
 
+@both_credentials
 def test_a_read_whose_file_is_replaced_fails_rather_than_mixes(
     cluster: MemoryCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -537,6 +550,7 @@ def test_a_read_whose_file_is_replaced_fails_rather_than_mixes(
         assert old.startswith(b"".join(got))
 
 
+@both_credentials
 def test_replicas_are_looked_up_again_when_all_failed(
     cluster: MemoryCluster, client: DfsClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -593,6 +607,7 @@ def test_threads_may_share_one_client(shared: MemoryCluster) -> None:
         assert walked == sorted(walked)
 
 
+@both_credentials
 def test_calls_continue_after_a_leader_change(tmp_path: Path) -> None:
     with MemoryCluster(tmp_path, masters=3, chunk_size=CHUNK) as cluster, cluster.client() as client:
         data = content(CHUNK + 1)

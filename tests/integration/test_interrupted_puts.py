@@ -14,6 +14,7 @@ from dfs.errors import Conflict
 from dfs.ids import ChunkHandle
 from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import GiveUpWrites
+from tests.support.credentials import both_credentials
 from tests.support.in_process.cluster import MemoryCluster
 
 CHUNK = 256 * 1024
@@ -54,6 +55,7 @@ def upgraded(cluster: MemoryCluster) -> MasterState:
 
 @pytest.mark.parametrize("error", [KeyboardInterrupt(), SystemExit(143), RuntimeError("callback")])
 @pytest.mark.parametrize("is_file", [True, False], ids=["file", "stream"])
+@both_credentials
 def test_interrupted_put_releases_its_chunks(
     cluster: MemoryCluster, client: DfsClient, source: Path, error: BaseException, is_file: bool
 ) -> None:
@@ -71,6 +73,7 @@ def test_interrupted_put_releases_its_chunks(
     assert client.put(io.BytesIO(DATA), "/interrupted").size == len(DATA), "the client is still usable"
 
 
+@both_credentials
 def test_expired_put_is_retried_or_fails_atomically(cluster: MemoryCluster, client: DfsClient, source: Path) -> None:
     """Simulates a client whose host was suspended for an hour during the put."""
     state, gone = upgraded(cluster), set[ChunkHandle]()

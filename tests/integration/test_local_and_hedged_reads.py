@@ -40,6 +40,7 @@ from dfs.net.local import LocalChannel, LocalListener
 from dfs.net.messages import ErrorReply, OpenReplica, OpenReplicaReply, Ping, Pong, ReadRanges, ReadRangesReply
 from dfs.testing.cluster import wait_until
 from dfs.testing.replicas import flip, path_of, put
+from tests.support.credentials import both_credentials
 from tests.support.in_process.chunk_server import KEY, LoopbackChunkServer, info, soon, token
 from tests.support.in_process.cluster import MemoryCluster
 
@@ -382,6 +383,7 @@ class Stall:
         return True
 
 
+@both_credentials
 def test_hedged_read_overtakes_a_slow_replica(cluster: MemoryCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(chunk_reads, "READ_STALL_S", 60.0)  # so that only a hedged read can end the wait
     with cluster.client() as writer:
@@ -399,6 +401,7 @@ def test_hedged_read_overtakes_a_slow_replica(cluster: MemoryCluster, monkeypatc
         stall.released.set()
 
 
+@both_credentials
 def test_without_hedging_a_read_fails_over_at_the_stall_timeout(
     cluster: MemoryCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -435,6 +438,7 @@ def test_hedged_reads_are_rate_limited_when_all_servers_are_slow(
         assert 1 <= counts.hedged <= 4 + 60 * 0.05 + 1
 
 
+@both_credentials
 def test_slow_replica_is_used_when_the_hedged_replicas_lack_the_chunk(
     cluster: MemoryCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -26,6 +26,7 @@ from dfs.errors import ChunkNotFound, ConnectionFailed, DeadlineExceeded, Invali
 from dfs.net import blocking
 from dfs.net.blocking import Channel
 from dfs.net.messages import Locate, Message, encode
+from tests.support.credentials import both_credentials
 from tests.support.in_process.cluster import MemoryCluster
 from tests.support.waiting import wait_for_error
 
@@ -244,6 +245,7 @@ def test_misuse_gets_a_clear_error(shared: MemoryCluster, content: bytes) -> Non
             file.read_at(0, 1)
 
 
+@both_credentials
 def test_lost_replicas_are_located_again_once(cluster: MemoryCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     data = os.urandom(CHUNK)
     with cluster.client() as client:
@@ -285,6 +287,7 @@ def read_sequentially(client: DfsClient, path: str, step: int = 100_000) -> byte
         return b"".join(iter(lambda: file.read(step), b""))
 
 
+@both_credentials
 def test_readahead_never_returns_corrupt_data(cluster: MemoryCluster) -> None:
     data = os.urandom(CHUNK)
     with cluster.client(reads=TRANSPORTS["network"]) as client:
@@ -296,6 +299,7 @@ def test_readahead_never_returns_corrupt_data(cluster: MemoryCluster) -> None:
     assert cluster.chunk_servers[2].store.replica(handle) is not None
 
 
+@both_credentials
 def test_sequential_read_hedges_a_slow_server(cluster: MemoryCluster) -> None:
     data, released, late = os.urandom(4 * CHUNK), threading.Event(), []
 
@@ -317,6 +321,7 @@ def test_sequential_read_hedges_a_slow_server(cluster: MemoryCluster) -> None:
         released.set()
 
 
+@both_credentials
 def test_idle_reader_continues_after_the_server_closes_the_connection(cluster: MemoryCluster) -> None:
     data = os.urandom(3 * CHUNK)
     with cluster.client(reads=TRANSPORTS["network"]) as client:
@@ -415,6 +420,7 @@ def test_readahead_shrinks_on_a_slow_network(
     assert 1 <= len(late) <= 2, "the oversized request, and the one already in flight"
 
 
+@both_credentials
 def test_sequential_read_avoids_a_server_that_stalls_mid_reply(
     shared: MemoryCluster, content: bytes, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -34,6 +34,7 @@ from dfs.errors import (
 )
 from dfs.master.upgrade import UpgradeCoordinator
 from dfs.testing.cluster import wait_until
+from tests.support.credentials import both_credentials
 from tests.support.in_process.cluster import MemoryCluster
 
 CHUNK = MIB + 512 * 1024  # one and a half 1 MiB buffers
@@ -182,6 +183,7 @@ def test_quota_error_is_raised_early_and_no_file_is_created(client: DfsClient) -
     assert not client.exists("/small/file")
 
 
+@both_credentials
 def test_upload_failure_is_raised_in_the_writer(client: DfsClient, monkeypatch: pytest.MonkeyPatch) -> None:
     def fail(*_: object) -> None:
         raise ChainBroken("no server takes it")
@@ -241,6 +243,7 @@ def test_discard_wakes_a_blocked_writer(
             writing.result(20)
 
 
+@both_credentials
 def test_idle_writer_releases_its_chunk_servers(client: DfsClient, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(writer, "PAUSE_S", 0.01)
     paused, store = threading.Event(), writer._StreamingUpload._store_once
@@ -374,6 +377,7 @@ def test_unclosed_text_file_aborts_its_transaction(client: DfsClient) -> None:
     assert not client.exists("/beside-a-forgotten-one")
 
 
+@both_credentials
 def test_failed_upload_aborts_its_transaction(client: DfsClient, monkeypatch: pytest.MonkeyPatch) -> None:
     def fail(*_: object) -> None:
         raise ChainBroken("no server takes it")

@@ -13,9 +13,11 @@ from dfs.clock import Deadline
 from dfs.errors import DeadlineExceeded, DfsError
 from dfs.net.auth import ClusterKey
 from dfs.net.messages import Stat, StatReply
+from tests.support.credentials import both_credentials
 from tests.support.in_process.cluster import MemoryCluster
 
 
+@both_credentials
 def test_chunk_server_timeout_does_not_blame_the_masters(tmp_path: Path) -> None:
     with MemoryCluster(tmp_path) as cluster, cluster.client(timeout_s=1) as client:
         client.put(io.BytesIO(b"data"), "/file")

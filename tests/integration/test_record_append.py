@@ -40,6 +40,7 @@ from dfs.net.parts import NewAttributes, ReplicaReport
 from dfs.testing.cluster import ClusterUnderTest, wait_until
 from dfs.testing.replicas import put
 from tests.support.chaos.appenders import AppendChaos, ChaosPlan
+from tests.support.credentials import both_credentials
 from tests.support.in_process.cluster import MemoryChunkServer, MemoryCluster
 
 pytestmark = pytest.mark.timeout(240)
@@ -112,6 +113,7 @@ def test_records_of_concurrent_appenders_roll_over_without_padding(cluster: Memo
     cluster.masters[0].state.check_invariants()
 
 
+@both_credentials
 def test_acknowledged_records_survive_servers_that_stop_and_restart(cluster: MemoryCluster, client: DfsClient) -> None:
     acknowledged: list[Acknowledged] = []
     threads = in_threads(*((client, number, acknowledged) for number in range(1, APPENDERS + 1)))
@@ -131,6 +133,7 @@ def test_acknowledged_records_survive_servers_that_stop_and_restart(cluster: Mem
     assert len(check_exactly_once(content(client), acknowledged)) == len(acknowledged) == APPENDERS * RECORDS
 
 
+@both_credentials
 def test_a_restarted_server_refuses_its_old_tails(cluster: MemoryCluster, client: DfsClient) -> None:
     with client.appender("/log") as appender:
         appender.append(b"one").result(30)
@@ -142,6 +145,7 @@ def test_a_restarted_server_refuses_its_old_tails(cluster: MemoryCluster, client
     assert content(client) == b"onetwo"
 
 
+@both_credentials
 def test_acknowledged_records_are_readable_after_the_head_server_stops(
     cluster: MemoryCluster, client: DfsClient
 ) -> None:
@@ -158,6 +162,7 @@ def test_acknowledged_records_are_readable_after_the_head_server_stops(
             head.start()
 
 
+@both_credentials
 def test_head_server_partitioned_from_the_masters_is_fenced(
     cluster: MemoryCluster, client: DfsClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -333,6 +338,7 @@ def test_follow_delivers_each_record_across_roll_overs_and_seals(cluster: Memory
     assert client.stat("/log").extent_count > 3
 
 
+@both_credentials
 def test_appender_resumes_under_its_identity(cluster: MemoryCluster, client: DfsClient) -> None:
     first = client.appender("/log")
     for number in range(1, 6):
@@ -390,6 +396,7 @@ def test_unsent_record_is_not_reported_as_indeterminate(cluster: MemoryCluster, 
         server.start()
 
 
+@both_credentials
 def test_indeterminate_record_is_never_resent_to_another_file(
     cluster: MemoryCluster, client: DfsClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -601,6 +608,7 @@ async def _simulate_import(cluster: MemoryCluster) -> None:
     state._parts.born_ms = state.clock_ms + 1
 
 
+@both_credentials
 def test_tail_moves_off_a_draining_server(cluster: MemoryCluster, client: DfsClient) -> None:
     client.append_record("/log", b"one")
     before, service, state = tail_of(cluster), cluster.masters[0].service, cluster.masters[0].state

@@ -22,7 +22,7 @@ from typing import Any
 import pytest
 
 import dfs.client
-from dfs.client import DfsClient, packs
+from dfs.client import ClusterAccess, DfsClient, packs
 from dfs.client.inspection import Finding
 from dfs.client.read.chunks import ReplicaReader
 from dfs.client.write.upload import Upload
@@ -31,6 +31,8 @@ from dfs.errors import ConnectionFailed, DfsError
 from dfs.fsspec import DfsFileSystem
 from dfs.fsspec.clients import close_clients
 from dfs.net.blocking import Channel
+from dfs.net.key_file import KeyFile
+from tests.support.credentials import key_access
 from tests.support.in_process.cluster import MemoryChunkServer, MemoryCluster
 
 TIMEOUT_S = 0.5
@@ -48,6 +50,7 @@ Call = Callable[[DfsClient, Path], object]
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MemoryCluster]:
     with MemoryCluster(tmp_path_factory.mktemp("cluster"), chunk_size=CHUNK) as running:
+        key_access(running)
         with running.client() as client:
             client.make_directory("/many")
             client.put(DATA, "/file")
@@ -121,20 +124,22 @@ def unresponsive_masters(cluster: MemoryCluster) -> Iterator[None]:
 
 
 def calls_without_error(cluster: MemoryCluster, directory: Path, calls: dict[str, Call]) -> list[str]:
-    """Run all calls concurrently, each with its own client. Return those that did not fail with an error."""
-    left, lock = set(calls), threading.Lock()
+    """Run all calls concurrently, once per credential. Return those that did not fail with an error."""
+    accesses = {"secret": cluster.access(), "key": key_access(cluster)}
+    cases = {f"{name}, {kind}": (call, access) for name, call in calls.items() for kind, access in accesses.items()}
+    left, lock = set(cases), threading.Lock()
 
-    def make(name: str, call: Call) -> None:
+    def make(name: str, call: Call, access: ClusterAccess) -> None:
         own = directory / name
         own.mkdir()
-        with cluster.client(timeout_s=TIMEOUT_S) as client:
+        with DfsClient(access, timeout_s=TIMEOUT_S) as client:
             try:
                 call(client, own)
             except DfsError:
                 with lock:
                     left.discard(name)
 
-    threads = [threading.Thread(target=make, args=item, daemon=True) for item in calls.items()]
+    threads = [threading.Thread(target=make, args=(name, *case), daemon=True) for name, case in cases.items()]
     for thread in threads:
         thread.start()
     deadline = Deadline.after(WAIT_S)
@@ -143,8 +148,11 @@ def calls_without_error(cluster: MemoryCluster, directory: Path, calls: dict[str
     return sorted(left)
 
 
-def fsspec_of(client: DfsClient) -> DfsFileSystem:
+def fsspec_of(client: DfsClient, directory: Path) -> DfsFileSystem:
     access = client.access
+    if access.key is not None:
+        KeyFile(access.key, access.masters, "/", "test", 0).write(directory / "key")
+        return DfsFileSystem(key_file=str(directory / "key"), timeout_s=TIMEOUT_S)
     return DfsFileSystem(
         masters=access.masters, cluster=access.cluster, secret_file=str(access.secret_file), timeout_s=TIMEOUT_S
     )
@@ -190,7 +198,7 @@ WRITES: dict[str, Call] = {
     "transaction": together,
     "put_many": lambda client, _: client.put_many({f"/{number}": DATA for number in range(30)}),
     "put_many small": lambda client, _: client.put_many({f"/s{number}": DATA[:90_000] for number in range(400)}),
-    "fsspec": lambda client, _: fsspec_of(client).pipe("/piped", DATA),
+    "fsspec": lambda client, directory: fsspec_of(client, directory).pipe("/piped", DATA),
     "append_record": lambda client, _: client.append_record("/log", b"another one"),
     "append_record new": lambda client, _: client.append_record("/new log", b"the first one"),
 }
@@ -208,7 +216,7 @@ READS: dict[str, Call] = {
     "get_files": lambda client, directory: client.get_files(
         {f"/many/{number}": directory / str(number) for number in range(40)}
     ),
-    "fsspec": lambda client, _: fsspec_of(client).cat("/file"),
+    "fsspec": lambda client, directory: fsspec_of(client, directory).cat("/file"),
     "read the tail": lambda client, _: b"".join(client.read("/log")),
     "stat the tail": lambda client, _: client.stat("/log"),
     "verify": verified,
