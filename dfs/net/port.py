@@ -104,7 +104,7 @@ class Port(Generic[ConnectionT]):
             )
         with self._lock:
             if not peer.identity.is_node:
-                self._enter_gate(connection, peer.identity, abort)
+                self._enter_gate(connection, peer, abort)
             if len(self._entries) >= self._connections_max and not self._evict_idle(lambda _: True):
                 self._gate.leave(connection)
                 raise Overloaded(
@@ -114,10 +114,11 @@ class Port(Generic[ConnectionT]):
             if self._problem(peer):  # the rules changed during the handshake
                 self._reviewed = None
 
-    def _enter_gate(self, connection: ConnectionT, caller: Caller, abort: Callable[[], None]) -> None:
+    def _enter_gate(self, connection: ConnectionT, peer: Peer, abort: Callable[[], None]) -> None:
+        caller = peer.identity
         while True:
             try:
-                return self._gate.enter(connection, caller, abort)
+                return self._gate.enter(connection, caller, abort, peer.address)
             except _OwnLimit:
                 if not self._evict_idle(lambda other: other.key_id == caller.key_id):
                     raise
