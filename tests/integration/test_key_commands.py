@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -57,10 +58,12 @@ def test_create_use_rotate_and_revoke(dfs: Dfs, admin: DfsClient, tmp_path: Path
         assert alice.put(b"x" * 300_000, "/alice/f").uid == 7
         with pytest.raises(AccessDenied, match="requires the cluster secret"):
             alice.keys.create("mine", "/alice", "read")
+        old = replace(alice.access, key_file=None, key=KeyFile.load(file).key)
         rotated = json.loads(dfs("key", "rotate", "alice", "--output", str(file), "--force", "--json"))
         assert (rotated["id"], rotated["expires_ms"]) == (made["id"], made["expires_ms"])
-        with pytest.raises(AuthenticationFailed, match="was rotated"):
-            alice.stat("/alice")
+        assert alice.stat("/alice"), "the client reads the replaced key file"
+        with DfsClient(old) as outdated, pytest.raises(AuthenticationFailed, match="was rotated"):
+            outdated.stat("/alice")
     with DfsClient(ClusterAccess.from_key_file(file)) as alice:
         assert alice.stat("/alice/f").size == 300_000
         assert json.loads(dfs("key", "revoke", "alice", "--json"))["status"] == "revoked"
