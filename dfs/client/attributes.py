@@ -99,10 +99,10 @@ class AttributeCalls(Caller):
 
     # --- symbolic links -----------------------------------------------------------------------------
 
-    def symlink(self, src: str, dst: str) -> None:
+    def symlink(self, src: str, dst: str, *, attributes: NewAttributes | None = None) -> None:
         """Create the symbolic link `dst` with the target `src`. The target is stored verbatim."""
-        dst, link = paths.normalise(dst), _link_bytes(src)
-        self._change(lambda call: m.CreateFile(call, dst, creator(), True, False, link), m.StatReply)
+        dst, link, new = paths.normalise(dst), _link_bytes(src), with_creator(attributes) if attributes else creator()
+        self._change(lambda call: m.CreateFile(call, dst, new, True, False, link), m.StatReply)
 
     def readlink(self, path: str) -> str:
         """Return the target of a symbolic link; raise `InvalidArgument` if `path` is not one."""

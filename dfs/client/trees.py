@@ -12,7 +12,7 @@ from typing import Final
 
 from dfs import paths
 from dfs.client.rpc.masters import Caller
-from dfs.errors import DfsError, LimitExceeded
+from dfs.errors import DfsError, LimitExceeded, NotFound
 from dfs.feature_level import LEVEL_TREE_STEPS
 from dfs.net import messages as m
 from dfs.net.parts import CallId, FileStatus, Kind
@@ -29,6 +29,9 @@ class TreeCalls(Caller):
         except LimitExceeded:
             if not recursive or (root := self._large_tree(source)) is None:
                 raise
+        if self._is_append_only():  # the key could neither rename nor remove a draft
+            self._in_steps(lambda call, after: m.CopyStep(call, source, target, root.inode, after))
+            return self._ask(m.Stat(target), m.StatReply).status
         draft = paths.join(paths.parent(target), DRAFT_PREFIX + secrets.token_hex(4))
         try:
             self._in_steps(lambda call, after: m.CopyStep(call, source, draft, root.inode, after))
@@ -37,6 +40,12 @@ class TreeCalls(Caller):
             with contextlib.suppress(DfsError):
                 self._change(lambda call: m.Delete(call, draft, recursive=True, skip_trash=True), m.DeleteReply)
             raise
+
+    def _is_append_only(self) -> bool:
+        try:
+            return not self._ask(m.GetKey(), m.KeyReply).key.rights & m.KeyRights.WRITE
+        except NotFound:  # the client has the cluster secret
+            return False
 
     def _set_replication(self, path: str, replication: int, *, recursive: bool) -> int:
         try:
