@@ -14,6 +14,7 @@ from dfs.client.attributes import creator, told
 from dfs.client.core import Core
 from dfs.client.locks import LockCalls
 from dfs.client.trees import TreeCalls
+from dfs.client.undelete import undelete
 from dfs.errors import AlreadyExists, DfsError, LinkLoop, NotADirectory, NotFound, Unsupported
 from dfs.feature_level import LEVEL_INODES
 from dfs.net import messages as m
@@ -227,8 +228,13 @@ class NamespaceCalls(LockCalls, TreeCalls):
     # --- trash --------------------------------------------------------------------------------------------
 
     def undelete(self, path: AnyPath, *, trash_id: int = 0) -> FileStatus:
-        """Restore the entry deleted from `path`, by default the newest; raise `NotFound` or `AlreadyExists`."""
-        path = paths.normalise(path)
+        """Restore the entry deleted from `path`, by default the newest; raise `NotFound` or `AlreadyExists`.
+
+        If the trash has no such entry, restore the newest entry of each missing path below `path`, one at a time.
+        """
+        return undelete(paths.normalise(path), trash_id, self._undelete_entry, self.list_trash, self.stat)
+
+    def _undelete_entry(self, path: str, trash_id: int) -> FileStatus:
         return self._change(lambda call: m.Undelete(call, path, trash_id), m.StatReply).status
 
     def list_trash(self) -> Iterator[TrashEntry]:

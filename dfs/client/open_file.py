@@ -71,6 +71,11 @@ class DfsFile(io.RawIOBase):
         self._ahead: ReadAhead | None = None  # active during sequential reads
 
     @property
+    def is_sealed(self) -> bool:
+        """Whether all of the content is in sealed chunks, and none in a chunk that is open for record append."""
+        return self._sealed_size == self.status.size
+
+    @property
     def size(self) -> int:
         return self.status.size
 
