@@ -82,8 +82,6 @@ def part_range(metadata: Metadata, number: int) -> range:
     """Return the bytes of a part, counted from 1. An object that was not uploaded in parts has one."""
     if metadata.part_count and not metadata.part_runs:
         raise not_implemented("reads by part number for an object whose parts have so many different sizes")
-    if number < 1:
-        raise S3Error("InvalidArgument", "partNumber must be at least 1.")
     start, index = 0, number - 1
     for size, count in metadata.part_runs or ((metadata.size, 1),):
         if 0 <= index < count and start + (index + 1) * size <= metadata.size:

@@ -28,6 +28,7 @@ OVERRIDES: Final = {f"response-{name}": name for name in STANDARD_HEADERS}
 
 
 def head_object(context: Context) -> Response:
+    _check_part_number(context.request)
     with no_such_key(context):
         return _response(context.request, context.bucket.stat(context.request.key))[0]
 
@@ -36,6 +37,7 @@ def get_object(context: Context) -> Response:
     """Serve one version of a file: the status and the content come from the same lookup."""
     if context.request.key.endswith("/"):
         return head_object(context)
+    _check_part_number(context.request)
     with ExitStack() as stack:
         with no_such_key(context):
             file = stack.enter_context(context.bucket.open(context.request.key))
@@ -73,7 +75,8 @@ def get_object_attributes(context: Context) -> Response:
     etag, mtime_s = etag_of(status, metadata), status.mtime_ms // 1000
     if not is_modified(headers, etag, mtime_s):
         return Response(304, {"ETag": etag, "Last-Modified": http_date(mtime_s)})
-    checksum = fields(**metadata.checksum_fields())
+    # Unlike in a header, a composite checksum has no "-PARTS" suffix here.
+    checksum = fields(**{name: text.partition("-")[0] for name, text in metadata.checksum_fields().items()})
     values = {
         "ETag": etag.strip('"'),
         "Checksum": checksum and checksum + fields(ChecksumType=metadata.checksum_type()),
@@ -115,6 +118,13 @@ def no_such_key(context: Context) -> Iterator[None]:
         raise S3Error("NoSuchKey", "The key does not exist.") from None
 
 
+def _check_part_number(request: S3Request) -> None:
+    if request.number("partNumber", 1) < 1:
+        raise S3Error("InvalidArgument", "partNumber must be at least 1.")
+    if "partNumber" in request.query and "range" in request.headers:
+        raise S3Error("InvalidRequest", "A request must not have both partNumber and Range.")
+
+
 def _response(request: S3Request, status: FileStatus) -> tuple[Response, range]:
     """Return the response without its body, and the bytes of the object that belong in it."""
     metadata = metadata_of(status)
@@ -126,8 +136,6 @@ def _response(request: S3Request, status: FileStatus) -> tuple[Response, range]:
     headers |= described
     if "partNumber" not in request.query:
         selected = requested_range(request.headers, size, etag, mtime_s)
-    elif "range" in request.headers:
-        raise S3Error("InvalidRequest", "A request must not have both partNumber and Range.")
     else:
         selected = part_range(metadata, request.number("partNumber", 0))
         if metadata.part_count:

@@ -61,6 +61,8 @@ def parse_request(request: Request) -> S3Request:
     for pair in filter(None, request.query.split("&")):
         name, _, value = pair.replace("+", " ").partition("=")
         if (name := decoded(name)) in query:
+            if name == "events":  # the one parameter that clients repeat, as in `mc watch`
+                raise not_implemented("notifications")
             raise S3Error("InvalidArgument", f"Duplicate query parameter {name!r}.")
         query[name] = decoded(value)
     return S3Request(request.method, request.path, bucket, normalized_key(key), query, request.headers, request.body)

@@ -370,7 +370,7 @@ def test_object_attributes_list_the_parts_in_pages(s3, bucket):
     wanted = {"Bucket": bucket, "Key": "k", "ObjectAttributes": ["ETag", "Checksum", "ObjectParts", "ObjectSize"]}
     first, second = (s3.get_object_attributes(**wanted, MaxParts=1, PartNumberMarker=marker) for marker in (0, 1))
     assert (f'"{first["ETag"]}"', first["ObjectSize"]) == (done["ETag"], 5 * MIB + 3)
-    assert done["ChecksumCRC32"].startswith(first["Checksum"]["ChecksumCRC32"])
+    assert done["ChecksumCRC32"] == first["Checksum"]["ChecksumCRC32"] + "-2"
     assert [(page["ObjectParts"]["Parts"], page["ObjectParts"]["IsTruncated"]) for page in (first, second)] == [
         ([{"PartNumber": 1, "Size": 5 * MIB}], True),
         ([{"PartNumber": 2, "Size": 3}], False),
@@ -399,6 +399,27 @@ def test_validators_of_a_cache(gateway, credentials, s3, bucket):
         ranged = {"Range": "bytes=1-2", "If-Range": date}
         assert gateway.send_signed(credentials, "GET", f"/{bucket}/k", b"", ranged)[2] == content
     assert gateway.send_signed(credentials, "GET", f"/{bucket}/k?partNumber=2")[:2] == (416, "InvalidPartNumber")
+
+
+def test_a_copy_computes_another_checksum(s3, bucket):
+    s3.put_object(Bucket=bucket, Key="a", Body=b"data", ChecksumAlgorithm="CRC32")
+    s3.copy_object(Bucket=bucket, Key="b", CopySource=f"{bucket}/a", ChecksumAlgorithm="SHA256")
+    head = s3.head_object(Bucket=bucket, Key="b", ChecksumMode="ENABLED")
+    assert base64.b64decode(head["ChecksumSHA256"]) == hashlib.sha256(b"data").digest()
+
+
+def test_a_virtual_hosted_request_does_not_reach_another_bucket(gateway, s3, bucket, client):
+    confined = new_credentials(client, bucket, f"/s3/{bucket}")  # it cannot see the bucket in the host name
+    for name in ("photos", "s3"):
+        client.make_directory(f"/s3/{name}")
+
+    def put(key, host):
+        return gateway.send_signed(confined, "PUT", f"/{bucket}/{key}", b"data", {"Host": host})
+
+    status, _, content = put("virtual", "photos.s3.example.com")
+    assert (status, b"virtual-hosted" in content) == (501, True)
+    assert put("a", "s3.example.com")[0] == put("b", "photos.example.com")[0] == 200
+    assert keys_in(s3, bucket) == ["a", "b"]
 
 
 def test_a_post_form_is_not_implemented(gateway, bucket):

@@ -52,7 +52,7 @@ def test_no_operation_of_s3_is_taken_for_another():
         ("PUT", "/b/k", {"x-amz-checksum-xxhash64": "AA=="}, "NotImplemented"),
         ("PUT", "/b/k?partNumber=1", {}, "InvalidArgument"),
         ("GET", "/b/k", {"x-amz-server-side-encryption-customer-key": "AA=="}, "NotImplemented"),
-        ("GET", "/b?events=s3:ObjectCreated:*", {}, "NotImplemented"),
+        ("GET", "/b?events=s3:ObjectCreated:*&events=s3:ObjectRemoved:*", {}, "NotImplemented"),
         ("DELETE", "/b/k", {"x-amz-if-match-size": "1"}, "NotImplemented"),
         ("DELETE", "/b/k", {"if-none-match": "*"}, "NotImplemented"),
         ("DELETE", "/b?unknown", {}, "NotImplemented"),
