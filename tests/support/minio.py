@@ -1,0 +1,51 @@
+"""A MinIO server on loopback, as the reference for the S3 gateway."""
+
+from __future__ import annotations
+
+import http.client
+import secrets
+import shutil
+import subprocess
+from contextlib import closing, contextmanager
+
+from botocore.credentials import Credentials
+
+from dfs.local.ports import free_ports
+from dfs.testing.cluster import wait_until
+
+PROGRAM = shutil.which("minio")
+
+
+@contextmanager
+def running_minio(folder):
+    """Yield the address and the credentials of a server with one drive. It inherits no environment."""
+    address, credentials = f"127.0.0.1:{free_ports(1)[0]}", Credentials("reference", secrets.token_hex(16))
+    environment = {
+        "HOME": str(folder),
+        "MINIO_ROOT_USER": credentials.access_key,
+        "MINIO_ROOT_PASSWORD": credentials.secret_key,
+        "MINIO_UPDATE": "off",
+        "MINIO_CALLHOME_ENABLE": "off",
+        "MINIO_BROWSER": "off",
+        "MINIO_CI_CD": "on",  # small buffers, and a directory of the root file system may be a drive
+    }
+    command = [PROGRAM, "server", "--address", address, "--certs-dir", str(folder / "certs"), str(folder / "drive")]
+    with (
+        (folder / "minio.log").open("wb") as log,
+        subprocess.Popen(command, env=environment, stdin=subprocess.DEVNULL, stdout=log, stderr=log) as process,
+    ):
+        try:
+            wait_until(lambda: process.poll() is not None or _is_ready(address), 120, "MinIO is ready")
+            assert process.poll() is None, (folder / "minio.log").read_text()
+            yield address, credentials
+        finally:
+            process.kill()
+
+
+def _is_ready(address):
+    with closing(http.client.HTTPConnection(address, timeout=10)) as connection:
+        try:
+            connection.request("GET", "/minio/health/cluster")
+            return connection.getresponse().status == 200
+        except OSError:
+            return False
