@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 from typing import Final
+from xml.etree.ElementTree import Element
 
 from dfs import paths
 from dfs.errors import AlreadyExists, LinkLoop, NotADirectory, NotFound
@@ -40,10 +41,9 @@ def list_buckets(context: Context) -> Response:
 def create_bucket(context: Context) -> Response:
     """Create a bucket. As in S3's default region, it is not an error if the bucket exists."""
     name = context.request.bucket
-    if content := context.payload.read(DOCUMENT_SIZE_MAX):
-        for option in parse_document(content, "CreateBucketConfiguration"):
-            if option.tag != "LocationConstraint":
-                raise not_implemented(f"the bucket option {option.tag}")
+    for option in _bucket_options(context):
+        if option.tag != "LocationConstraint":
+            raise not_implemented(f"the bucket option {option.tag}")
     if not _exists(context):
         check_new_bucket(name)
         with suppress(AlreadyExists):
@@ -51,6 +51,17 @@ def create_bucket(context: Context) -> Response:
         if not _exists(context):
             raise S3Error("BucketAlreadyExists", "A file or a symbolic link has the name of the bucket.")
     return Response(headers={"Location": f"/{name}"} if name.isascii() and name.isprintable() else {})
+
+
+def _bucket_options(context: Context) -> list[Element]:
+    try:
+        content = context.payload.read(DOCUMENT_SIZE_MAX)
+        return list(parse_document(content, "CreateBucketConfiguration")) if content else []
+    except S3Error as error:
+        if error.code not in ("EntityTooLarge", "MalformedXML"):
+            raise
+        cause = "A PUT without a key creates a bucket; virtual-hosted-style addresses are not supported."
+        raise S3Error(error.code, f"{error.message} {cause}") from None
 
 
 def head_bucket(context: Context) -> Response:

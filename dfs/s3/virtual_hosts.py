@@ -66,13 +66,11 @@ def bucket_in_host(request: S3Request, server_names: frozenset[str], is_bucket: 
     for bucket, rest in splits:
         if rest in server_names or _IPV4.fullmatch(rest):
             return bucket
-    if host.startswith(f"{request.bucket}."):
-        return ""
     for bucket, rest in splits:
-        if rest.count(".") != 1 and is_dns_compatible(bucket) and is_bucket(bucket):
-            return bucket
         if rest.count(".") == 1:  # the next split would leave only a top-level domain
             break
+        if bucket != request.bucket and is_dns_compatible(bucket) and is_bucket(bucket):
+            return bucket
     return ""
 
 

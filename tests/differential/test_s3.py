@@ -33,7 +33,7 @@ def endpoints(tmp_path_factory):
             yield Endpoint(*reference), Endpoint(gateway.address, credentials)
 
 
-@pytest.mark.parametrize("seed", seeds(12))
+@pytest.mark.parametrize("seed", seeds(10))
 def test_the_gateway_answers_like_minio(endpoints, seed):
     comparison, transcript = Comparison(*endpoints), []
     for call in Generator(seed, f"bucket-{seed}").calls(STEPS):

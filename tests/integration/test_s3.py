@@ -418,6 +418,7 @@ def test_a_virtual_hosted_request_does_not_reach_another_bucket(gateway, s3, buc
 
     status, _, content = put("virtual", "photos.s3.example.com")
     assert (status, b"virtual-hosted" in content) == (501, True)
+    assert b"virtual-hosted" in gateway.send_signed(confined, "PUT", "/cat.jpg", b"data", {"Host": "a.example.com"})[2]
     assert put("a", "s3.example.com")[0] == put("b", "photos.example.com")[0] == 200
     assert keys_in(s3, bucket) == ["a", "b"]
 

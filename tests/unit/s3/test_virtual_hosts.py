@@ -8,7 +8,7 @@ from dfs.s3.operations import select_operation
 from dfs.s3.request import parse_request
 from dfs.s3.virtual_hosts import bucket_in_host
 
-BUCKETS = {"s3", "photos", "backup", "my.photos", "storage", "storage.example"}
+BUCKETS = {"s3", "photos", "backup", "my.photos", "backup.old", "storage", "storage.example"}
 
 
 def request_to(host, target="/backup/x", method="PUT"):
@@ -32,6 +32,7 @@ def request_to(host, target="/backup/x", method="PUT"):
         ("photos.localhost:9000", (), "photos"),
         ("Photos.S3.example.com.", (), "photos"),
         ("my.photos.s3.example.com", (), "my.photos"),
+        ("backup.old.s3.example.com", (), "backup.old"),
         ("photos.dfs.internal", ("dfs.internal",), "photos"),
         ("missing.s3.example.com", ("s3.example.com",), "missing"),
         ("backup.s3.example.com", ("s3.example.com",), "backup"),
