@@ -125,12 +125,12 @@ class ObjectTree:
     def open(self, key: str) -> DfsFile:
         """Open a regular file for reading; raise `NotFound`."""
         file = self._open(key)
-        if file._sealed_size == file.size:  # noqa: SLF001
+        if file.is_sealed:
             return file
         file.close()
         status = self.stat(key)
         file = self._open(key)
-        if file._sealed_size == file.size and file.status.version >= status.version:  # noqa: SLF001
+        if file.is_sealed and file.status.version >= status.version:
             return file
         file.close()  # more records have arrived since the request began
         return self._core.download.assume(status.path, status, [])

@@ -509,6 +509,15 @@ def test_conditions_accept_the_listed_etag_of_a_file_under_record_append(s3, buc
     assert keys_in(s3, bucket) == []
 
 
+def test_undelete_of_a_directory_restores_its_deleted_objects(s3, bucket, client):
+    for key in ("a/b/f", "g"):
+        s3.put_object(Bucket=bucket, Key=key)
+        s3.delete_object(Bucket=bucket, Key=key)
+    assert keys_in(s3, bucket) == []
+    client.undelete(f"/s3/{bucket}")
+    assert keys_in(s3, bucket) == ["a/b/f", "g"]
+
+
 def test_a_deleted_object_is_in_the_trash_and_in_snapshots(s3, bucket, client):
     s3.put_object(Bucket=bucket, Key="d/k", Body=b"data")
     client.snapshots.create(f"/s3/{bucket}", "monday")

@@ -13,7 +13,7 @@ from dfs.testing.memory_client import MemoryClient
 from tests.support.in_process.cluster import MemoryCluster
 
 
-@pytest.fixture(params=["fake"])
+@pytest.fixture(params=["fake", "real"])
 def client(request, tmp_path):
     if request.param == "fake":
         yield MemoryClient()
