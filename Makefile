@@ -15,7 +15,7 @@ PYTEST = $(BIN)/python -m pytest -q -n $(or $(JOBS),4) --dist loadscope --no-loa
 	$(addprefix --ignore=,$(STATIC_TESTS))
 
 .DEFAULT_GOAL := help
-.PHONY: help demo test test-long flaky sim chaos swarm deployment fuzz report check format docs bench performance newest clean
+.PHONY: help demo test test-long programs flaky sim chaos swarm deployment fuzz report check format docs bench performance newest clean
 
 help: ## list the targets
 	@sed -n 's/^\([a-z-]*\):.*## /\1|/p' Makefile | while IFS='|' read -r word text; do printf '  make %-11s %s\n' "$$word" "$$text"; done
@@ -28,6 +28,13 @@ test: $(VENV)/.dev ## run the quick tests, JOBS=4 at a time; skipped tests are l
 
 test-long: $(VENV)/.dev ## run the tests that `make test` leaves out
 	@$(PYTEST) -m long $(ARGS)
+
+programs: $(VENV)/.pip ## install MinIO, mc, s5cmd and the AWS SDK for JavaScript for the S3 tests, with micromamba and npm
+	@if ! command -v micromamba >/dev/null; then echo 'micromamba is not installed: skipping MinIO, mc and s5cmd'; else \
+		micromamba create --quiet --yes --prefix $(abspath $(VENV))/programs --override-channels --channel conda-forge \
+			minio-server=2025.01.20.14.49.07 minio-client=2025.08.13.08.35.41 s5cmd=2.3.0; fi
+	@if ! command -v npm >/dev/null; then echo 'npm is not installed: skipping the AWS SDK for JavaScript'; else \
+		cp tests/support/s3_clients/package*.json $(VENV) && npm ci --loglevel=error --no-audit --no-fund --ignore-scripts --prefix $(VENV); fi
 
 flaky: $(VENV)/.dev ## run the test modules changed since BASE=main, or ARGS, N=3 times while pausing their daemons; SEED=7
 	@$(BIN)/python -m tests.support.flaky --base $(or $(BASE),main) --count $(or $(N),3) --jobs $(or $(JOBS),4) \

@@ -25,6 +25,9 @@ settings.load_profile("any machine")
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.dont_write_bytecode = False
 
+# The programs that `make programs` installs.
+os.environ["PATH"] = f"{Path(sys.prefix, 'programs', 'bin')}{os.pathsep}{os.environ['PATH']}"
+
 # Node ID prefixes of the tests that `make test-long` runs instead of `make test`.
 LONG = (
     "tests/chaos/",

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import importlib.util
+import itertools
 import os
 import random
 import shutil
@@ -25,7 +26,8 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
 
 MIB = 1024 * 1024
 WAIT_S = 200
-PROGRAMS = Path(__file__).parents[1] / "support" / "s3_programs.py"
+PROGRAMS = Path(__file__).parents[1] / "support" / "s3_clients"
+NODE_MODULES = Path(sys.prefix, "node_modules")  # installed by `make programs`
 FILES = {  # the large file needs several parts in every client
     "empty": b"",
     "a-b": b"sorts before a/",
@@ -66,14 +68,18 @@ def s3(gateway, credentials):
         yield made
 
 
-def write_tree(folder):
-    for name, content in FILES.items():
+def write_tree(folder, files):
+    for name, content in files.items():
         (folder / name).parent.mkdir(parents=True, exist_ok=True)
         (folder / name).write_bytes(content)
 
 
 def digests(files):
     return {name: hashlib.sha256(content).hexdigest() for name, content in files.items()}
+
+
+def under_each(prefixes):
+    return digests({f"{prefix}/{name}": content for prefix in prefixes for name, content in FILES.items()})
 
 
 def local_tree(folder):
@@ -112,7 +118,7 @@ def leader_killed(cluster, client, bucket):
 @pytest.fixture
 def run(gateway, credentials, tmp_path):
     """Return a function that runs a client in a directory that has the test files in `source`."""
-    write_tree(tmp_path / "source")
+    write_tree(tmp_path / "source", FILES)
     environ = {name: value for name, value in gateway.environment(credentials).items() if not _is_foreign(name)}
     environ |= {"HOME": str(tmp_path), "LC_ALL": "C.UTF-8"}
 
@@ -127,7 +133,7 @@ def run(gateway, credentials, tmp_path):
 
 
 def _is_foreign(name):
-    return name.startswith(("RCLONE_", "RESTIC_", "XDG_"))
+    return name.startswith(("MC_", "RCLONE_", "RESTIC_", "S3_", "XDG_"))
 
 
 def needs(program):
@@ -193,14 +199,75 @@ def test_restic_survives_the_death_of_the_leader(cluster, client, gateway, run, 
     assert local_tree(tmp_path / "back/source") == digests(FILES)
 
 
-@pytest.mark.parametrize("library", ["boto3", "s3fs", "pyarrow", "polars", "duckdb"])
+@needs("s5cmd")
+def test_s5cmd_moves_the_right_objects_and_is_never_told_to_slow_down(client, gateway, run, tmp_path):
+    def s5cmd(*arguments):
+        return run("s5cmd", "--endpoint-url", gateway.url, "--retry-count", "0", *arguments)
+
+    more = {"a b": b"space", "a+b": b"plus"} | {f"many/{index}": b"%d" % index for index in range(300)}
+    write_tree(tmp_path / "source", more)
+    s5cmd("mb", "s3://s5cmd")
+    s5cmd("sync", "--part-size", "5", "source/", "s3://s5cmd/first/")  # 256 requests at a time
+    s5cmd("mv", "s3://s5cmd/first/*", "s3://s5cmd/second/")
+    s5cmd("cp", "s3://s5cmd/second/*", "back/")
+    assert local_tree(tmp_path / "back") == cluster_tree(client, "/s3/s5cmd/second") == digests(FILES | more)
+    s5cmd("rm", "s3://s5cmd/*")
+    assert list(client.list("/s3/s5cmd")) == []
+
+
+@needs("mc")
+def test_mc_mirrors_a_tree_with_its_attributes(client, gateway, credentials, run, tmp_path):
+    if "MinIO" not in run("mc", "--version"):
+        pytest.skip("mc is not the MinIO client")
+
+    def mc(*arguments):
+        alias = f"http://{credentials.access_key}:{credentials.secret_key}@{gateway.address}"
+        return run("mc", "--config-dir", "mc", *arguments, MC_HOST_dfs=alias)
+
+    (tmp_path / "source/a-b").chmod(0o640)
+    mc("mb", "dfs/mc-first", "dfs/mc-second")
+    mc("mirror", "-a", "source", "dfs/mc-first")
+    mc("mirror", "-a", "dfs/mc-first", "dfs/mc-second")
+    mc("mirror", "-a", "dfs/mc-second", "back")
+    assert local_tree(tmp_path / "back") == cluster_tree(client, "/s3/mc-second") == digests(FILES)
+    assert (tmp_path / "back/a-b").stat().st_mode & 0o777 == 0o640
+    assert "private" in mc("anonymous", "get", "dfs/mc-first")
+
+
+@needs("node")
+@pytest.mark.skipif(not NODE_MODULES.is_dir(), reason="the AWS SDK for JavaScript is not installed")
+def test_the_javascript_sdk_uploads_by_every_method(client, s3, run, tmp_path):
+    s3.create_bucket(Bucket="javascript")
+    run("node", str(PROGRAMS / "sdk.cjs"), NODE_PATH=str(NODE_MODULES))
+    expected = under_each(["buffer", "stream", "copy", "presigned", "parts"])
+    assert local_tree(tmp_path / "back") == cluster_tree(client, "/s3/javascript") == expected
+
+
+@needs("javac")
+def test_the_http_client_of_java_replaces_objects_although_it_offers_an_upgrade(
+    client, gateway, credentials, run, tmp_path
+):
+    methods, requests = ["sized", "expect", "chunked"], []
+    with gateway.boto3(credentials, signature_version="s3v4") as s3:
+        s3.create_bucket(Bucket="java")
+        for method, name in itertools.product(methods, FILES):
+            target = {"Bucket": "java", "Key": f"{method}/{name}"}
+            s3.put_object(**target, Body=b"old")
+            requests.append(f"{method}\t{s3.generate_presigned_url('put_object', target)}\tsource/{name}")
+            requests.append(f"get\t{s3.generate_presigned_url('get_object', target)}\tback/{method}/{name}")
+    (tmp_path / "requests").write_text("\n".join(requests), encoding="utf-8")
+    assert run("java", "-XX:TieredStopAtLevel=1", str(PROGRAMS / "Transfer.java")).split() == ["200"] * len(requests)
+    assert local_tree(tmp_path / "back") == cluster_tree(client, "/s3/java") == under_each(methods)
+
+
+@pytest.mark.parametrize("library", ["boto3", "minio", "s3fs", "pyarrow", "polars", "duckdb"])
 def test_a_library_survives_the_death_of_the_leader(cluster, client, s3, run, tmp_path, library):
     for module in (library, "duckdb_extension_httpfs") if library == "duckdb" else (library,):
         if importlib.util.find_spec(module) is None:
             pytest.skip(f"{module} is not installed")
     s3.create_bucket(Bucket=library)
     with leader_killed(cluster, client, f"/s3/{library}"):
-        run(sys.executable, "-P", str(PROGRAMS), library)
+        run(sys.executable, "-P", str(PROGRAMS / "libraries.py"), library)
     assert local_tree(tmp_path / "back") == digests(FILES)
     stored = cluster_tree(client, f"/s3/{library}")
     if library in ("polars", "duckdb"):

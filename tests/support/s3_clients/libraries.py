@@ -1,4 +1,4 @@
-"""Programs that send the files in ./source through an S3 library and write them to ./back: `s3_programs.py LIBRARY`.
+"""Programs that send the files in ./source through an S3 library and write them to ./back: `libraries.py LIBRARY`.
 
 Each runs in its own process, because these libraries start threads and read global settings. The bucket has the name
 of the library. The endpoint and the credentials come from the environment and are passed explicitly.
@@ -27,6 +27,21 @@ def with_boto3():
     for name in FILES:
         bucket.upload_file(str(SOURCE / name), name)
     return [(entry.key, entry.get()["Body"].read()) for entry in bucket.objects.all()]
+
+
+def with_minio():
+    from minio import Minio
+    from minio.commonconfig import ComposeSource
+    from urllib3 import PoolManager
+
+    s3 = Minio(URL.removeprefix("http://"), KEY, SECRET, secure=False, http_client=PoolManager(retries=False))
+    for name in FILES:
+        s3.fput_object("minio", f"/new/{name}", str(SOURCE / name), part_size=PART_SIZE)
+        s3.compose_object("minio", name, [ComposeSource("minio", f"new/{name}")])
+        s3.remove_object("minio", f"new/{name}")
+    assert (s3.get_bucket_tags("minio"), s3.get_bucket_lifecycle("minio")) == (None, None)
+    names = [entry.object_name for entry in s3.list_objects("minio", recursive=True, include_user_meta=True)]
+    return [(name, s3.get_object("minio", name).data) for name in names]
 
 
 def with_s3fs():
