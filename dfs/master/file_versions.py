@@ -28,6 +28,7 @@ from dfs.paths import shown
 
 RETAIN_S: Final = 3600.0  # after the last request for a version, and after the release of a chunk
 VERSIONS_MAX: Final = 4096  # the least recently used version is dropped first
+RENEWABLE_MAX: Final = 16_384  # versions of at most PAGE_MAX extents that are retained only to renew a key's tokens
 EXTENTS_MAX: Final = 10_000_000  # in all retained versions but the newest; 400 MB if no file shares their pages
 RELEASED_SIZE_MAX: Final = 64 * 1024 * 1024  # bytes of memory for released chunks, including inline data
 _RELEASED_ENTRY_SIZE: Final = 400
@@ -52,6 +53,7 @@ class FileVersions:
         self._state, self._clock = state, clock
         # The key includes the path, because access to a file is granted by path.
         self._retained: OrderedDict[tuple[str, int], _Retained] = OrderedDict()
+        self._renewable: OrderedDict[tuple[str, int], _Retained] = OrderedDict()  # these displace no long file
         self._extent_count = 0
         self._newest_ms = 0  # no retained version has a chunk that was allocated later
         self._released: OrderedDict[ChunkHandle, _Released] = OrderedDict()
@@ -63,14 +65,15 @@ class FileVersions:
             return self._by_index(message)
         if message.length < 0 or message.count < 0:
             raise InvalidArgument(f"length and count must not be negative, got {message.length} and {message.count}")
-        if self._retained:
+        if self._retained or self._renewable:
             self._trim()
         try:
             file = self._state.file(message.path)
             if message.version and not self._state.tails.is_prefix(file, message.version):
                 raise _changed(message, file.version)
         except (Conflict, NotFound, NotADirectory, IsADirectory):
-            known = self._retained.get((message.path, message.version)) if message.takes_retained else None
+            key = message.path, message.version
+            known = (self._retained.get(key) or self._renewable.get(key)) if message.takes_retained else None
             if known is None:
                 raise
             self._retain(message, known.status, known.root)
@@ -125,10 +128,15 @@ class FileVersions:
 
     def _retain(self, message: m.Locate, status: FileStatus, root: Page) -> None:
         key = message.path, message.version or status.version
-        if (known := self._retained.pop(key, None)) is not None:
-            self._extent_count -= known.root.count
-        self._retained[key] = _Retained(status, root, self._clock.monotonic() + RETAIN_S)
-        self._extent_count += root.count
+        entry = _Retained(status, root, self._clock.monotonic() + RETAIN_S)
+        self._renewable.pop(key, None)
+        if message.takes_retained and not message.version and root.count <= PAGE_MAX:  # see `KeyGrants.admit`
+            self._renewable[key] = entry
+        else:
+            if (known := self._retained.pop(key, None)) is not None:
+                self._extent_count -= known.root.count
+            self._retained[key] = entry
+            self._extent_count += root.count
         self._state.chunks.on_release = self._remember
         self._trim()
 
@@ -148,7 +156,10 @@ class FileVersions:
             if not is_large and next(iter(retained.values())).until_s > now_s:
                 break
             self._extent_count -= retained.popitem(last=False)[1].root.count
-        if not retained:
+        renewable = self._renewable
+        while renewable and (len(renewable) > RENEWABLE_MAX or next(iter(renewable.values())).until_s <= now_s):
+            renewable.popitem(last=False)
+        if not retained and not renewable:
             self._state.chunks.on_release, self._released_size = None, 0
             released.clear()
         while released and (self._released_size > RELEASED_SIZE_MAX or next(iter(released.values())).until_s <= now_s):

@@ -49,6 +49,9 @@ class KeyGrants:
         """Verify that every chunk in a key's request was allocated to it, and return the request without receipts."""
         if not getattr(request, "takes_inline", True):  # otherwise a read would make the leader move chunks
             raise InvalidArgument("a client with an access key must accept inline data (takes_inline)")
+        if isinstance(request, m.Locate) and request.retain and not request.version:
+            # The reader must renew its tokens within minutes, so the version is retained even if the file is short.
+            return replace(request, takes_retained=True)
         if isinstance(request, m.Allocate | m.KeepWrites | m.AbandonWrites):
             if request.first or not isinstance(request, m.Allocate):
                 check_receipt(self._key, caller.key_id, request.first, request.receipt)

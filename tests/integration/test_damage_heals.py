@@ -19,6 +19,7 @@ from dfs.ids import id_text
 from dfs.testing.cluster import ClusterUnderTest, wait_until
 from dfs.testing.replicas import StoredReplica
 from tests.support.chaos.appenders import locate
+from tests.support.credentials import client_with
 
 pytestmark = pytest.mark.timeout(180)
 WAIT_S = 90.0
@@ -135,7 +136,7 @@ def test_damage_found_by_a_reader_is_repaired() -> None:
     files = {f"/file{number}": os.urandom(size) for number, size in enumerate((5_000, 2 * VOLUME_CHUNK_MAX))}
     with (
         ClusterUnderTest(masters=1, settings={**SETTINGS, "scrub_period": "0 s"}) as cluster,
-        cluster.client() as client,
+        client_with("key", cluster) as client,  # the other tests' readers use the cluster secret
     ):
         for path, content in files.items():
             client.put(io.BytesIO(content), path)

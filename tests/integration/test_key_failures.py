@@ -22,8 +22,8 @@ from dfs.client.parallel import Cancellation
 from dfs.client.rpc import connections
 from dfs.client.write import upload
 from dfs.clock import Deadline
-from dfs.errors import AuthenticationFailed, Overloaded, TokenInvalid
-from dfs.master import access_control, key_grants
+from dfs.errors import AuthenticationFailed, NotFound, Overloaded, TokenInvalid
+from dfs.master import access_control, file_versions, key_grants
 from dfs.mount.error_numbers import error_number
 from dfs.net import messages as m
 from dfs.net import port
@@ -121,6 +121,41 @@ def test_sequential_read_of_a_packed_file_renews_its_token(team: DfsClient) -> N
         file = team.open("/team/c")
     with file:
         assert file.read(0) + file.read() == DATA[FILES["/team/c"]]
+
+
+CHANGES: dict[str, Callable[[DfsClient], object]] = {
+    "replaced": lambda client: client.put(b"new", "/team/d/c", overwrite=True),
+    "renamed": lambda client: client.rename("/team/d/c", "/team/other"),
+    "directory renamed": lambda client: client.rename("/team/d", "/team/e"),
+    "deleted": lambda client: client.delete("/team/d/c", skip_trash=True),
+}
+
+
+@pytest.mark.parametrize("change", CHANGES)
+def test_token_is_renewed_for_a_file_that_changed_while_it_was_open(team: DfsClient, change: str) -> None:
+    """The tokens of a key expire within minutes, long before the masters stop retaining the version."""
+    team.make_directory("/team/d")
+    team.rename("/team/c", "/team/d/c")
+    with pytest.MonkeyPatch.context() as patch:
+        issue_expired_tokens(patch)
+        file = team.open("/team/d/c")
+    with file:
+        CHANGES[change](team)
+        assert file.read() == DATA[FILES["/team/c"]]
+
+
+def test_versions_retained_for_keys_have_their_own_limit(team: DfsClient, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(file_versions, "RENEWABLE_MAX", 2)
+    monkeypatch.setattr(file_versions, "VERSIONS_MAX", 1)
+    with pytest.MonkeyPatch.context() as patch:
+        issue_expired_tokens(patch)
+        oldest, newer, newest = map(team.open, FILES)
+    for path in FILES:
+        team.delete(path)
+    with oldest, newer, newest:
+        with pytest.raises(NotFound):
+            oldest.read()
+        assert (newer.read(), newest.read()) == (DATA[FILES["/team/b"]], DATA[FILES["/team/c"]])
 
 
 def test_upload_discards_all_its_allocations_when_one_token_has_expired(
