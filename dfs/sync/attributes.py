@@ -43,6 +43,9 @@ class Preserve(NamedTuple):
     def is_enabled(self) -> bool:
         return self.modes or self.times or self.owners or self.groups
 
+    def may_set_group(self, gid: int) -> bool:
+        return self.groups and (self.allowed_groups is None or gid in self.allowed_groups)
+
 
 class Update(NamedTuple):
     """The attributes to set on one entry in the target; the path "" is the target directory itself."""
@@ -77,9 +80,8 @@ def changes_for(source: Attributes, target: Attributes, preserve: Preserve) -> N
         source.mtime_us != target.mtime_us or (preserve.nanoseconds and source.mtime_rest_ns != target.mtime_rest_ns)
     ):
         mtime_us, rest_ns = split_time(source.mtime_us * 1000 + source.mtime_rest_ns)
-    may_set_group = preserve.groups and (preserve.allowed_groups is None or source.gid in preserve.allowed_groups)
     uid = source.uid if preserve.owners else target.uid
-    gid = source.gid if may_set_group else target.gid
+    gid = source.gid if preserve.may_set_group(source.gid) else target.gid
     is_owner_changed = (uid, gid) != (target.uid, target.gid)
     mode = stat.S_IMODE(source.mode if preserve.modes else target.mode)
     if kind == stat.S_IFREG and (uid, gid) != (source.uid, source.gid) and (preserve.modes or is_owner_changed):

@@ -228,3 +228,21 @@ def test_mount_follows_the_rights_of_the_key(cluster: ClusterUnderTest, home: Pa
     reader.dfs("umount", str(home / "m"))
     writer = User(cluster, home, "writer", "--rights", "list,write")
     assert "lacks read" in writer.dfs("--key-file", str(writer.key_file), "mount", "-o", "log=m.log", "m", status=1)
+
+
+def test_mount_with_an_append_key_adds_and_changes_nothing(cluster: ClusterUnderTest, home: Path) -> None:
+    user = User(cluster, home, "adder", "--rights", "read,list,append")
+    user.dfs("mount", "-o", f"key_file={user.key_file},log={home}/m.log", str(home / "m"))
+    user.shell("""
+        umask 022; mkdir -p t/sub; echo one > t/small; head -c 9000000 /dev/urandom > t/sub/large; ln -s small t/link
+        touch t/empty; truncate -s 3M t/sparse; echo end >> t/sparse; truncate -s 5M t/sparse
+        cp -r t m/t; cp m/t/small m/copy; touch m/marker; echo two | tee -a t/small >> m/t/small; ln m/copy m/name
+        truncate -s 4 m/copy
+    """)
+    changes = "cp t/sparse m/t/small", "truncate -s 1 m/t/small", "dd if=t/small of=m/t/sparse conv=notrunc"
+    for change in (*changes, "rm m/t/small", "mv m/t m/u", "chmod 0 m/t/small", "chmod 600 t/small; cp -p t/small m/p"):
+        user.shell("touch -d 2001-01-01 t/small")
+        assert os.strerror(errno.EACCES) in user.shell(change, status=1), change
+    user.dfs("umount", str(home / "m"))
+    user.dfs("--key-file", str(user.key_file), "sync", f"dfs:{user.root}", "back")
+    user.shell("diff -r t back/t; cmp t/small back/p; test $(cat back/name) = one")

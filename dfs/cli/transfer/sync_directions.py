@@ -12,6 +12,8 @@ from itertools import chain, islice
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from msgspec.structs import replace
+
 from dfs import paths
 from dfs.cli import output
 from dfs.cli.exit_codes import EXIT_NOT_FOUND, LocalError, is_fatal
@@ -23,8 +25,8 @@ from dfs.client.packs import PACKED_FILE_SIZE_MAX, PackEvents, PackItem
 from dfs.client.unpacking import UnpackEvents, UnpackItem, is_packable
 from dfs.errors import AlreadyExists, DfsError, InvalidName, LimitExceeded, NotADirectory, NotFound, Unsupported
 from dfs.feature_level import LEVEL_INODES
-from dfs.net.messages import LocateManyReply
-from dfs.net.parts import TIME_MS_MIN, Kind, NewAttributes
+from dfs.net.messages import KeyRights, LocateManyReply
+from dfs.net.parts import TIME_MS_MIN, Kind, NewAttributes, split_time
 from dfs.sync.attributes import Attributes, ListAttributes, Preserve, Update, plan_attributes
 from dfs.sync.hard_links import HardLinks
 from dfs.sync.large_files import download_large, has_same_content, set_remote_time, upload_large
@@ -56,6 +58,7 @@ from dfs.sync.remote_tree import RemoteAttributes, RemoteTree, list_directory, r
 BULK_FILES_MIN: Final = 100  # fewer small files are downloaded one by one instead of locating the whole tree
 _SPECIAL_TYPES: Final = {Type.PIPE: stat.S_IFIFO, Type.SOCKET: stat.S_IFSOCK}
 _PUBLIC_DIRECTORY: Final = 0o755
+_NO_WRITE_RIGHT: Final = "it differs from the stored file, and the access key lacks the write right"
 
 
 class RunOptions(NamedTuple):
@@ -117,6 +120,12 @@ class Direction(abc.ABC):
     def time_ms_min(self) -> int:
         """The earliest modification time that the cluster stores."""
         return self.client.stored_time_ns(TIME_MS_MIN * 1_000_000) // 1_000_000
+
+    @cached_property
+    def is_append_only(self) -> bool:
+        """Whether entries can only be added to the target. Each then gets its attributes when it is created."""
+        is_key = not self.plan_options.is_target_local and self.client.access.uses_key
+        return is_key and not self.client.keys.own().rights & KeyRights.WRITE
 
     @abc.abstractmethod
     def copy_content(self) -> None:
@@ -211,7 +220,7 @@ class Direction(abc.ABC):
         plan_options = self.plan_options._replace(time_ms_min=self.time_ms_min)
         steps = plan_tree(*listers, plan_options, protection, self.options.check_roots)
         failed_prefix = "/"  # a directory that could not be created: a symbolic link out of the tree may have its name
-        for step in steps:
+        for step in _additions(steps) if self.is_append_only else steps:
             if step.path.startswith(failed_prefix) or self._hard_links.hold(step):
                 continue
             if not (yield from self._start(step)):
@@ -320,6 +329,9 @@ class Direction(abc.ABC):
     def compare(self, step: Step) -> None:
         """Compare a source and a target file of equal size; copy the file if they differ, otherwise only its mtime."""
         if not has_same_content(self.client, self.remote_path(step.path), self.local_path(step.path)):
+            if self.is_append_only:
+                self.report(step._replace(action=Action.CONFLICT, reason=_NO_WRITE_RIGHT))
+                return
             self.report(step._replace(action=Action.REPLACE))
             if self.options.is_dry:
                 self._hard_links.record(step.path, is_replaced=True)
@@ -327,8 +339,9 @@ class Direction(abc.ABC):
                 self._transfer(step.path, step.entry.size)
             return
         # A new time must not reach hard links that exist only in the target, so such a file is copied instead.
-        is_replaced = not step.has_same_time and self.link_count(step.path) > self._hard_links.existing_count(step)
-        if not step.has_same_time and not self.options.is_dry:
+        sets_time = not step.has_same_time and not self.is_append_only
+        is_replaced = sets_time and self.link_count(step.path) > self._hard_links.existing_count(step)
+        if sets_time and not self.options.is_dry:
             if is_replaced:
                 self.send(step.path, step.entry.size)
             else:
@@ -386,7 +399,7 @@ class Direction(abc.ABC):
                 self._print("attrs", update.path, is_directory=update.is_directory)
             if self.options.is_dry:
                 continue
-            if update.link_count > len(names):
+            if update.link_count > len(names) and not self.is_append_only:
                 self._shared.add(names[0])
             else:
                 yield partial(self._update, update)
@@ -397,7 +410,7 @@ class Direction(abc.ABC):
         Changing the attributes in place would also change those other links, such as a backup made with `cp -al`.
         """
 
-        def replace(path: str) -> None:
+        def copy_again(path: str) -> None:
             self.send(path, 0)
             self._hard_links.record(path, is_replaced=True)
 
@@ -406,7 +419,7 @@ class Direction(abc.ABC):
                 self.report(Step(Action.CONFLICT, path, reason=reason))
                 continue
             self.prepare_parent(path)
-            self.run.do(path, partial(replace, path))
+            self.run.do(path, partial(copy_again, path))
 
     def _list_attributes(self, lister: ListAttributes, path: str) -> Mapping[str, Attributes]:
         try:
@@ -430,6 +443,15 @@ class Direction(abc.ABC):
                 )
 
 
+def _additions(steps: Iterator[Step]) -> Iterator[Step]:
+    """Adapt a plan to a key without the write right: report changed files instead of uploading them in vain."""
+    for step in steps:
+        if step.action is Action.REPLACE:
+            yield step._replace(action=Action.CONFLICT, reason=_NO_WRITE_RIGHT)
+        elif step.action is not Action.EXPIRE:
+            yield step
+
+
 class Upload(Direction):
     """A sync from a local directory to the cluster."""
 
@@ -445,10 +467,12 @@ class Upload(Direction):
             )
         if not self.options.is_dry:
             with contextlib.suppress(AlreadyExists):  # `make_root` explains that the target is a file
-                self._make_private("")
+                self._make_early("")
             make_root(self.client, self.remote, parents=True)
         events = PackEvents(self._uploaded, self._failed, lambda item: self.submit(self._relative(item), 0))
-        self.client.put_many(self._small_files(), events, overwrite=True, parents=True, keeps_time=True)
+        self.client.put_many(
+            self._small_files(), events, overwrite=not self.is_append_only, parents=True, keeps_time=True
+        )
 
     def copy_attributes(self) -> None:
         for task in self.attribute_updates(is_upload=True):
@@ -458,10 +482,30 @@ class Upload(Direction):
         # Without a protection, the plan does not need to list a directory before removing it.
         protection = self.protection if self.options.nested_source else None
         for step in self.run_plan(self.list_local, self.list_remote, protection):
-            if step.entry.size > PACKED_FILE_SIZE_MAX or step.entry.time_ms <= EPOCH_MS:
+            if step.entry.size > PACKED_FILE_SIZE_MAX or step.entry.time_ms <= EPOCH_MS or self._needs_group(step.path):
                 self.submit(step.path, step.entry.size)
             else:
                 yield PackItem(self.local_path(step.path), self.remote_path(step.path))
+
+    def _needs_group(self, path: str) -> bool:
+        """Whether a new file must be created with a group that `put_many` would not give it."""
+        if not (self.is_append_only and self.options.preserve.groups and os.geteuid()):
+            return False
+        with contextlib.suppress(OSError):  # the upload reports it
+            return self.local_path(path).stat().st_gid != os.getegid()
+        return False
+
+    def _preserved(self, path: str) -> NewAttributes:
+        """Return the owner, group and time to create an entry with, if the attribute pass cannot set them."""
+        preserve, new = self.options.preserve, creator()
+        if not self.is_append_only:
+            return new
+        status = self.local_path(path).lstat() if path else self.local.stat()
+        if preserve.times:
+            mtime_us, rest_ns = split_time(self.client.stored_time_ns(status.st_mtime_ns))
+            new = replace(new, mtime_us=mtime_us, mtime_rest_ns=rest_ns)
+        uid, gid = status.st_uid if preserve.owners else None, status.st_gid
+        return replace(new, uid=uid, gid=gid if preserve.may_set_group(gid) else None)
 
     def _relative(self, item: PackItem) -> str:
         return item.path.removeprefix(self.remote).lstrip("/")
@@ -477,29 +521,31 @@ class Upload(Direction):
         source, target = self.local_path(path), self.remote_path(path)
         status = source.stat()
         entry = Entry(Type.FILE, status.st_size, time_ms(status))
-        if entry.size > self.plan_options.part_size:
+        if entry.size > self.plan_options.part_size and not self.is_append_only:  # resuming needs a rename
             upload_large(self.client, source, target, entry, self.run.advance, self.plan_options.part_size)
         else:
+            new = attributes_of(status, self.client.stored_time_ns(status.st_mtime_ns))
             self.client.put(
                 source,
                 target,
-                overwrite=True,
+                overwrite=not self.is_append_only,
                 parents=True,
                 mtime_ms=max(EPOCH_MS, entry.time_ms),  # for feature level 1, which ignores `attributes`
-                attributes=attributes_of(status, self.client.stored_time_ns(status.st_mtime_ns)),
+                attributes=replace(new, gid=status.st_gid) if self._preserved(path).gid is not None else new,
                 progress=self.run.advance,
             )
         return entry.size
 
     def link(self, step: Step) -> None:
         link = self.remote_path(step.path)
+        create = partial(self.client.symlink, step.entry.link, link, attributes=self._preserved(step.path))
         if step.action is Action.REPLACE:
             self.client.delete(link)  # to the trash: a file may have replaced the link since it was listed
         try:
-            self.client.symlink(step.entry.link, link)
+            create()
         except NotFound:  # the parent is created implicitly by files that are still in flight
             self.client.make_directory(paths.parent(link), parents=True)
-            self.client.symlink(step.entry.link, link)
+            create()
         self.created(step.path)
 
     def hard_link(self, primary: str, step: Step) -> None:
@@ -516,25 +562,26 @@ class Upload(Direction):
 
     def make_special(self, step: Step) -> None:
         mode = _SPECIAL_TYPES[step.entry.type] | stat.S_IMODE(self.local_path(step.path).lstat().st_mode)
-        attributes = NewAttributes(mode=mode, creator=creator().creator)
+        attributes = replace(self._preserved(step.path), mode=mode)
         self.client.create_file(self.remote_path(step.path), attributes, parents=True)
         self.created(step.path)
 
     def make(self, step: Step) -> None:
-        if not self._make_private(step.path) and step.is_empty:  # other directories are created with their files
+        if not self._make_early(step.path) and step.is_empty:  # other directories are created with their files
             self.client.make_directory(self.remote_path(step.path), parents=True)
 
-    def _make_private(self, path: str) -> bool:
-        """If the source directory has restricted access, create the target with that mode and return True.
+    def _make_early(self, path: str) -> bool:
+        """If the attributes of a directory cannot wait for the attribute pass, create it with them and return True.
 
-        Setting the mode only at the end of the sync would expose its files to other users of a mount until then.
+        Setting a restrictive mode only at the end would expose the files to other users of a mount until then.
         """
-        if not self.options.preserve.modes:
+        preserve = self.options.preserve
+        mode = stat.S_IMODE(self.local_path(path).stat().st_mode) if preserve.modes else None
+        is_private = mode is not None and mode & _PUBLIC_DIRECTORY != _PUBLIC_DIRECTORY
+        if not is_private and not (self.is_append_only and preserve.is_enabled):
             return False
-        mode = stat.S_IMODE(self.local_path(path).stat().st_mode)
-        if mode & _PUBLIC_DIRECTORY == _PUBLIC_DIRECTORY:
-            return False
-        self.client.make_directory(self.remote_path(path), parents=True, attributes=NewAttributes(mode=mode))
+        new = replace(self._preserved(path), mode=mode)
+        self.client.make_directory(self.remote_path(path), parents=True, attributes=new)
         return True
 
     def has_source(self, path: str) -> bool:
