@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import NamedTuple
 
-from dfs.errors import AccessDenied, QuotaExceeded
+from dfs.errors import QuotaExceeded
 from dfs.formatting import shell_quote
 from dfs.master.state.detached import is_detached
 from dfs.master.state.namespace import ResolvedPath
@@ -128,15 +128,6 @@ class QuotaTable(dict[str, Quota]):
                 f"{stored_size} more are needed. Remove some files (the trash does not count), or have an "
                 f"administrator raise the quota: dfs quota set --bytes SIZE {shell_quote(path)}",
                 directory=path,
-            )
-
-    def check_departure(self, path: str) -> None:
-        """Raise `AccessDenied` if an access key moves a quota away, which would leave its path without a limit."""
-        if self.is_protected and (below := self.paths_below(path)):
-            raise AccessDenied(
-                f"an access key cannot move {shown(path)}, because {shown(below[0])} has a quota; move its contents, "
-                "or ask the administrator",
-                path=path,
             )
 
     def check_arrival(self, path: str, node: Node) -> None:

@@ -148,9 +148,8 @@ def is_same_file(parts: StateParts, node: Node, other: Node | None) -> bool:
 
 
 def check_movable(parts: StateParts, source: str, target: str, node: Node) -> None:
-    """Raise an error if moving a directory would evade a quota, or make a path in it or its snapshots too long."""
+    """Raise an error if moving a directory would exceed a quota, or make a path in it or its snapshots too long."""
     if parts.quotas and isinstance(node, Directory):
-        parts.quotas.check_departure(source)
         parts.quotas.check_arrival(target, node)
     if parts.level >= LEVEL_NAMES and isinstance(node, Directory):
         check_names(target, node)

@@ -98,18 +98,15 @@ def test_a_quota_applies_to_the_successor_of_a_directory_that_a_key_removed(how)
     assert limits(master) == {LIMITED: 15}
 
 
-def test_a_key_cannot_move_a_quota_or_replace_it():
+def test_a_key_can_move_a_quota_but_not_replace_it():
     master = prepared()
     master.put("/team/large/f", 16)
     master.put("/team/small/f", 15)
-    for path in (LIMITED, "/team/a"):
-        assert as_key(master, m.Rename, path, "/team/moved") == "access_denied"
-        assert as_key(master, m.Exchange, "/team/small", path) == "access_denied"
     master.do(m.Delete, f"{LIMITED}/f")
     assert as_key(master, m.Rename, "/team/large", LIMITED, overwrite=True) == "quota_exceeded"
     assert as_key(master, m.Rename, "/team/small", LIMITED, overwrite=True) is None
     assert limits(master) == {LIMITED: 15}
-    master.do(m.Rename, "/team/a", "/team/b")
+    assert as_key(master, m.Rename, "/team/a", "/team/b") is None
     assert limits(master) == {"/team/b/scratch": 15}
 
 
