@@ -19,6 +19,11 @@ STANDARD_CODES = {  # MinIO's own codes, and those that S3 has for the same faul
     "XMinioInvalidObjectName": {"InvalidArgument", "KeyTooLongError"},
     "XMinioInvalidResourceName": {"InvalidArgument"},
 }
+TWO_FAULTS = {  # MinIO checks the destination first, and dfs what the request sends
+    ("NoSuchBucket", "BadDigest"),
+    ("PreconditionFailed", "EntityTooSmall"),
+    ("PreconditionFailed", "InvalidPart"),
+}
 PAGE_FACTS = ("MaxKeys", "IsTruncated", "KeyCount", "NextContinuationToken")
 
 
@@ -122,14 +127,14 @@ def _is_intended_outcome(call: Call, minio: dict, dfs: dict) -> bool:
     statuses = minio["status"], dfs["status"]
     if statuses[0] == statuses[1] and ours in STANDARD_CODES.get(theirs, ()):
         return intended("s3-error-codes")
-    if min(statuses) >= 400 and ours in _evident_faults(call):
+    if min(statuses) >= 400 and (ours in _evident_faults(call) or (theirs, ours) in TWO_FAULTS):
         return intended("s3-error-precedence")
     if statuses[1] == 400 and re.search(r"\.snapshot|\.s3-uploads", f"{call.key} {call.source}"):
         return intended("s3-reserved-names")
     if ours == "NotImplemented" and not MISSING_FEATURES.items().isdisjoint(call.headers.items()):
         return intended("s3-missing-features")
     if call.name in OBJECT_READS:
-        return _is_intended_read(call, minio, dfs["status"])
+        return _is_intended_read(call, minio, dfs)
     if call.name.startswith("List") and ours == "200":
         prefix, marker = call.query.get("prefix", ""), call.query.get("marker") or call.query.get("key-marker")
         if theirs == "NotImplemented":
@@ -146,7 +151,7 @@ def _is_intended_outcome(call: Call, minio: dict, dfs: dict) -> bool:
         ("CompleteMultipartUpload", "InvalidRequest", "MalformedXML"),
     ):
         return intended("s3-error-codes")
-    if (call.name, theirs, ours) == ("DeleteBucketConfiguration", "204", "NoSuchBucket"):
+    if statuses[0] < 300 and ours == "NoSuchBucket" and call.name.startswith(("List", "DeleteBucketConfiguration")):
         return call.bucket == MISSING_BUCKET and intended("s3-bucket-names")
     if theirs == "PreconditionFailed" and "x-amz-copy-source-if-unmodified-since" in call.headers:
         return call.headers.get("x-amz-copy-source-if-match") in ("*", "<etag>") and intended("s3-condition-order")
@@ -154,14 +159,16 @@ def _is_intended_outcome(call: Call, minio: dict, dfs: dict) -> bool:
     return (call.name, theirs, ours) in repeated and intended("s3-repeated-requests")
 
 
-def _is_intended_read(call: Call, minio: dict, ours: int) -> bool:
-    headers, theirs = call.headers, minio["status"]
+def _is_intended_read(call: Call, minio: dict, dfs: dict) -> bool:
+    headers, theirs, ours = call.headers, minio["status"], dfs["status"]
     if theirs == 416 and headers.get("range") in ("bytes=3-1", "bytes=-0"):
         return intended("s3-invalid-range")
     if theirs in (206, 416) and ours == 200 and headers.get("if-range", "<etag>") not in ("<etag>", "<modified>"):
         return intended("s3-if-range")
     if theirs == 206 and minio["content-length"] == "0":
         return ours == (200 if "partNumber" in call.query else 416) and intended("s3-empty-object")
+    if (theirs, ours) == (416, 200) and "x-amz-mp-parts-count" in dfs:
+        return dfs["content-length"] == "0" and intended("s3-empty-object")
     if theirs == 304 and headers.get("if-none-match") == '"0"' and "if-modified-since" in headers:
         return intended("s3-condition-order")
     return (theirs, ours) in ((304, 412), (416, 304), (416, 412)) and intended("s3-condition-order")
