@@ -14,7 +14,8 @@ from dfs.s3.context import Context
 from dfs.s3.documents import document, element, escaped, fields, timestamp
 from dfs.s3.errors import S3Error
 from dfs.s3.metadata import etag_of, metadata_of
-from dfs.s3.request import UPLOADS, S3Request, check_version_id
+from dfs.s3.request import S3Request, check_version_id
+from dfs.upload_names import UPLOADS
 
 KEYS_MAX: Final = 1000  # per page
 

@@ -13,8 +13,8 @@ from dfs.errors import InvalidName
 from dfs.http.messages import Request
 from dfs.s3 import checksums
 from dfs.s3.errors import S3Error, not_implemented
+from dfs.upload_names import UPLOADS
 
-UPLOADS: Final = ".s3-uploads"  # the reserved name of the directory that holds unfinished multipart uploads
 # The query parameters that select an operation or a feature, in S3 and in MinIO's extensions.
 SUBRESOURCES: Final = frozenset(
     {

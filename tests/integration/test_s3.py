@@ -49,7 +49,7 @@ def credentials(client):
 
 @pytest.fixture(scope="module")
 def gateway(cluster, credentials):
-    with running_gateway(cluster, "--root", "/s3") as made:
+    with running_gateway(cluster, "--root", "/s3", "--server-name", "dfs.internal") as made:
         yield made
 
 
@@ -419,6 +419,7 @@ def test_a_virtual_hosted_request_does_not_reach_another_bucket(gateway, s3, buc
     status, _, content = put("virtual", "photos.s3.example.com")
     assert (status, b"virtual-hosted" in content) == (501, True)
     assert b"virtual-hosted" in gateway.send_signed(confined, "PUT", "/cat.jpg", b"data", {"Host": "a.example.com"})[2]
+    assert put("virtual", "missing.dfs.internal:9000")[0] == 501
     assert put("a", "s3.example.com")[0] == put("b", "photos.example.com")[0] == 200
     assert keys_in(s3, bucket) == ["a", "b"]
 
