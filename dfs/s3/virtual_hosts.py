@@ -7,6 +7,7 @@ decides from its own names, from the names of the buckets, and from what the req
 from __future__ import annotations
 
 import re
+import socket
 import time
 from collections.abc import Callable, Iterable
 from functools import lru_cache
@@ -33,12 +34,14 @@ class VirtualHosts:
     def __init__(self, node: DfsClient, root: str, server_names: Iterable[str]) -> None:
         self._node, self._root = node, root
         self._server_names = frozenset(map(host_name, server_names))
+        self._machine = host_name(socket.gethostname()).partition(".")[0]
         self._cached = lru_cache(CACHE_SIZE)(self._is_bucket)
 
     def check(self, request: S3Request) -> None:
         """Raise `S3Error` if an authenticated request is virtual-hosted."""
         period = int(time.monotonic()) // CACHE_S
-        if bucket := bucket_in_host(request, self._server_names, lambda name: self._cached(name, period)):
+        bucket = bucket_in_host(request, self._server_names, self._machine, lambda name: self._cached(name, period))
+        if bucket:
             raise virtual_hosted(
                 f"the host name begins with the bucket name {bucket!r}",
                 " If this host name is the gateway's own, start the gateway with --server-name.",
@@ -51,12 +54,13 @@ class VirtualHosts:
             return False
 
 
-def bucket_in_host(request: S3Request, server_names: frozenset[str], is_bucket: Callable[[str], bool]) -> str:
+def bucket_in_host(
+    request: S3Request, server_names: frozenset[str], machine: str, is_bucket: Callable[[str], bool]
+) -> str:
     """Return the bucket that the Host header names, or "" for a path-style request.
 
-    A name below an IP address or a server name is always virtual. Any other is virtual if it begins with the name of a
-    bucket. Two cases of this are more likely a coincidence and count as path-style: the rest has two labels, as in
-    `backup.example.com`, or the path names the same bucket.
+    A name below an IP address or a server name is always virtual. Any other is virtual if it consists of the name of a
+    bucket other than the one in the path and a likely name of the gateway. `machine` is this machine's short name.
     """
     host = host_name(request.headers.get("host", ""))
     if host in server_names or not _has_labels(host):
@@ -66,12 +70,25 @@ def bucket_in_host(request: S3Request, server_names: frozenset[str], is_bucket: 
     for bucket, rest in splits:
         if rest in server_names or _IPV4.fullmatch(rest):
             return bucket
+    if labels[0] == machine:
+        return ""
     for bucket, rest in splits:
-        if rest.count(".") == 1:  # the next split would leave only a top-level domain
-            break
-        if bucket != request.bucket and is_dns_compatible(bucket) and is_bucket(bucket):
+        if (
+            _may_be_gateway(rest, machine)
+            and bucket != request.bucket
+            and is_dns_compatible(bucket)
+            and is_bucket(bucket)
+        ):
             return bucket
     return ""
+
+
+def _may_be_gateway(name: str, machine: str) -> bool:
+    """Whether a name is more likely a host than a domain, such as `lan`, `example.com` or a Kubernetes namespace."""
+    labels = name.split(".")
+    if name == "localhost" or labels[0] == machine:
+        return True
+    return len(labels) > 2 and "svc" not in labels[:2]
 
 
 def check_path(request: S3Request) -> None:

@@ -8,7 +8,7 @@ from dfs.s3.operations import select_operation
 from dfs.s3.request import parse_request
 from dfs.s3.virtual_hosts import bucket_in_host
 
-BUCKETS = {"s3", "photos", "backup", "my.photos", "backup.old", "storage", "storage.example"}
+BUCKETS = {"s3", "photos", "backup", "my.photos", "backup.old", "storage", "storage.example", "node1"}
 
 
 def request_to(host, target="/backup/x", method="PUT"):
@@ -28,6 +28,15 @@ def request_to(host, target="/backup/x", method="PUT"):
         ("backup.eu.example.com", (), ""),
         ("files.eu.example.com", (), ""),
         ("storage.eu.example.com", ("storage.eu.example.com",), ""),
+        ("storage.lan", (), ""),
+        ("storage.prod:9000", (), ""),
+        ("storage.prod.svc", (), ""),
+        ("storage.prod.svc.cluster.local:9000", (), ""),
+        ("node1.eu.example.com", (), ""),
+        ("photos.storage.prod.svc.cluster.local", (), "photos"),
+        ("photos.node1:9000", (), "photos"),
+        ("photos.node1.lan", (), "photos"),
+        ("my.photos.localhost", (), "my.photos"),
         ("photos.127.0.0.1:9000", (), "photos"),
         ("photos.localhost:9000", (), "photos"),
         ("Photos.S3.example.com.", (), "photos"),
@@ -39,7 +48,7 @@ def request_to(host, target="/backup/x", method="PUT"):
     ],
 )
 def test_the_bucket_in_a_host_name_is_found(host, server_names, bucket):
-    assert bucket_in_host(request_to(host), frozenset(server_names), BUCKETS.__contains__) == bucket
+    assert bucket_in_host(request_to(host), frozenset(server_names), "node1", BUCKETS.__contains__) == bucket
 
 
 @pytest.mark.parametrize(
