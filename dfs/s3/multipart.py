@@ -44,9 +44,13 @@ from dfs.upload_names import UPLOAD_ID, UPLOADS, is_part_name, owner_of, part_na
 PARTS_MAX: Final = 10_000
 PART_SIZE_MIN: Final = 5 * 1024 * 1024  # of every part but the last
 PAGE_MAX: Final = 1000  # parts or uploads in a listing
-_UPLOAD_PATH: Final = re.compile(rf"""(['"])/(?:(?!\1).)*?{re.escape(UPLOADS)}(?:\\.|(?!\1).)*\1…?""")  # as quoted
+_QUOTED_PATH: Final = re.compile(r"""(['"])(/(?:\\.|(?!\1)[^\\])*+)\1…?""")  # as `paths.shown` writes it
 
 Operation = Callable[[Context], Response]
+
+
+def without_upload_paths(message: str) -> str:
+    return _QUOTED_PATH.sub(lambda path: "the upload" if UPLOADS in path[2].split("/") else path[0], message)
 
 
 def _hiding_paths(operation: Operation) -> Operation:
@@ -57,7 +61,7 @@ def _hiding_paths(operation: Operation) -> Operation:
         try:
             return operation(context)
         except DfsError as error:
-            raise ErrorReply(error.code, _UPLOAD_PATH.sub("the upload", error.message), error.details).error() from None
+            raise ErrorReply(error.code, without_upload_paths(error.message), error.details).error() from None
 
     return run
 
