@@ -48,7 +48,7 @@ class Gateway:
         trace = Trace(http)
         with suppress(S3Error):
             trace.request = parse_request(http)
-            trace.claimed_key = parse_signature(trace.request, time.time()).key_id
+            trace.claimed_key = parse_signature(trace.request, _arrival_s(http)).key_id
         error = S3Error("SlowDown", "The gateway or the access key has too many requests in progress.")
         return self._finish(trace, self._refuse(trace, error))
 
@@ -69,7 +69,7 @@ class Gateway:
 
     def _run(self, trace: Trace) -> Response:
         request = trace.request = parse_request(trace.http)
-        signature = parse_signature(request, time.time())
+        signature = parse_signature(request, _arrival_s(trace.http))
         trace.claimed_key = signature.key_id
         try:
             account = self._accounts.authenticate(signature)
@@ -111,6 +111,11 @@ class Gateway:
         if self._settings.logs_requests:
             response.on_sent = partial(trace.write, response.status)
         return response
+
+
+def _arrival_s(http: Request) -> float:
+    """Return the wall-clock time at which a request arrived, so that its signature cannot expire while it waits."""
+    return time.time() - (time.monotonic() - http.began_s)
 
 
 def _as_s3_error(error: S3Error | DfsError | BodyIncomplete, operation: str, request_id: str) -> S3Error:
