@@ -6,6 +6,7 @@ Other unknown parameters and headers are ignored, as in S3.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from typing import Final, Literal
@@ -120,6 +121,7 @@ _MISSING_WRITE_FEATURES: Final = (  # the same for PUT and POST; S3 ignores them
 _IMPLEMENTED: Final = frozenset(  # exceptions to these prefixes
     {"x-amz-tagging-directive", *(checksums.HEADER + it for it in ("algorithm", "mode", "type", *checksums.ALGORITHMS))}
 )
+_RANGE_FROM_START: Final = re.compile(r"bytes 0-(-1|[0-9]{1,18})/([0-9]{1,18})")
 _DEFAULT_VALUES: Final = {  # values, in lower case, that ask for nothing new; an empty value never does
     "x-amz-acl": ("private", "bucket-owner-read", "bucket-owner-full-control"),
     "x-amz-bucket-namespace": ("global",),
@@ -167,6 +169,8 @@ def _check_parameters(request: S3Request, operation: Operation) -> None:
 
 def _check_headers(request: S3Request, operation: Operation) -> None:
     missing: tuple[str, ...] = _MISSING_FEATURES
+    if operation.name == "PutObject" and not _is_whole(request.headers.get("content-range", "")):
+        missing += ("content-range",)  # a resumed upload would replace the object with its last piece
     if request.method in ("PUT", "POST"):
         missing += _MISSING_WRITE_FEATURES
     if request.method not in ("GET", "HEAD"):
@@ -179,3 +183,8 @@ def _check_headers(request: S3Request, operation: Operation) -> None:
         is_refused = name.startswith(missing) and name not in _IMPLEMENTED
         if is_refused and value and value.lower() not in _DEFAULT_VALUES.get(name, ()):
             raise not_implemented(f"the header {name} with this value in {operation.name}")
+
+
+def _is_whole(content_range: str) -> bool:
+    found = _RANGE_FROM_START.fullmatch(content_range)
+    return found is not None and int(found[1]) + 1 == int(found[2])
