@@ -160,6 +160,8 @@ class LimitedProtocol(StrictProtocol):
         """Close the connection if it is idle. Over TLS, do not wait for `close_notify`, which idle peers never send."""
         is_flushed = not self.transport.is_closing() and not self.transport.get_write_buffer_size()
         super().shutdown()
+        # uvicorn cancels the requests that outlast the shutdown, but then closes the loop with their connections open.
+        self.loop.call_later(self.config.timeout_graceful_shutdown or 0, self.transport.abort)
         if is_flushed and self.transport.is_closing():
             with suppress(OSError), self._socket.dup() as duplicate:  # uvloop's socket object has no `shutdown`
                 duplicate.shutdown(socket.SHUT_RD)  # unlike `abort`, this lets the buffer below TLS drain
