@@ -10,7 +10,7 @@ import itertools
 import os
 import threading
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -77,7 +77,7 @@ class ChannelPool:
         try:
             yield channel
         except ConnectionFailed as error:
-            with channel:
+            with closing(channel):
                 raise close_reason(channel, error) from None
         except BaseException:
             channel.close()
