@@ -75,6 +75,13 @@ def test_sync_reports_changed_files_and_still_adds_new_ones(client: DfsClient, o
     assert [entry.path for entry in client.list("/backup/sub")] == ["empty", "large", "moved"]
 
 
+def test_a_dry_run_with_a_read_only_key_lists_the_changed_files(client: DfsClient, admin: DfsClient) -> None:
+    Dfs(client)("sync", "src", "dfs:/backup")
+    Path("src/small").write_bytes(b"changed")
+    with admin.as_key(admin.keys.create("reader", "/backup", "read,list")) as reader:
+        assert Dfs(reader)("sync", "-n", "src", "dfs:/backup") == Dfs(admin)("sync", "-n", "src", "dfs:/backup")
+
+
 def test_overwriting_commands_work_where_nothing_exists(client: DfsClient) -> None:
     dfs = Dfs(client)
     for command in ("put -f src/small /backup/a", "cp -f /backup/a /backup/b", "ln -f /backup/a /backup/c"):

@@ -125,7 +125,7 @@ class Direction(abc.ABC):
     def is_append_only(self) -> bool:
         """Whether entries can only be added to the target. Each then gets its attributes when it is created."""
         is_key = not self.plan_options.is_target_local and self.client.access.uses_key
-        return is_key and not self.client.keys.own().rights & KeyRights.WRITE
+        return is_key and self.client.keys.own().rights & (KeyRights.APPEND | KeyRights.WRITE) == KeyRights.APPEND
 
     @abc.abstractmethod
     def copy_content(self) -> None:
