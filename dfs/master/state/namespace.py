@@ -333,7 +333,7 @@ class Namespace:
 
     def inheritance_at(self, resolved: ResolvedPath) -> Inheritance:
         """Return what a new entry at a path inherits. Missing ancestors pass it on unchanged."""
-        return self.inheritance(resolved.chain[-1])
+        return NO_INHERITANCE if resolved.is_root else self.inheritance(resolved.chain[-1])
 
     def link(self, resolved: ResolvedPath, node: Node, now_us: int) -> None:
         """Insert `node` at a vacant path. Missing ancestors are created as if by the node's owner.

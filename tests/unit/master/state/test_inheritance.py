@@ -8,6 +8,7 @@ import shutil
 import stat
 import struct
 import subprocess
+from unittest import mock
 
 import pytest
 
@@ -148,6 +149,16 @@ def test_an_access_key_with_an_owner_inherits_the_group():
         user.do(m.CopyStep, "/d/source", "/d/steps", 0, "")
         paths = [f"/d/{name}{inner}" for name in ("put", "atomic", "steps") for inner in ("", "/f")]
         assert {(status.uid, status.gid) for status in map(world.state.stat, paths)} == {(7, GROUP)}
+
+
+@pytest.mark.parametrize("level", [3, 4])
+def test_a_copy_step_into_the_root_directory_gets_the_owner_of_the_key(level):
+    with mock.patch("dfs.master.upgrade.LEVEL", level), World() as world:
+        user = world.key("team", "/", owner=(7, 8))
+        world.admin.put("/source/program", attributes=NewAttributes(mode=0o4755))
+        user.do(m.CopyStep, "/source", "/", 0, "a")
+        status = world.state.stat("/program")
+        assert (status.mode, status.uid, status.gid) == (0o100755, 7, 8)
 
 
 @pytest.mark.parametrize("default", [b"", b"junk", SHARED + struct.pack("<HHI", acl.MASK, 7, 0)])
