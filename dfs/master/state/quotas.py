@@ -33,6 +33,10 @@ class Quota(NamedTuple):
     names: int
     stored_size: int
 
+    def within(self, other: Quota | None) -> Quota:
+        """Return the lower of each limit of two quotas."""
+        return Quota(*(min(one or two, two or one) for one, two in zip(self, other or self, strict=True)))
+
 
 class RemovedQuota(NamedTuple):
     """The quota of a removed directory."""
@@ -130,10 +134,13 @@ class QuotaTable(dict[str, Quota]):
                 directory=path,
             )
 
-    def check_arrival(self, path: str, node: Node) -> None:
-        """Raise `QuotaExceeded` if a subtree that is moved or copied to `path` exceeds a quota that waits there."""
+    def check_arrival(self, path: str, node: Node, *, is_replacing: bool = False) -> None:
+        """Raise `QuotaExceeded` if a subtree that is moved or copied to `path` exceeds a quota that waits there.
+
+        `is_replacing`: the subtree replaces an empty directory, whose quota it gets in the command of an access key.
+        """
         found = [(known, inner) for known, inner in self._removed_in(path, node) if self.removed[known].is_waiting]
-        if self.is_protected and path in self and isinstance(node, Directory):  # it replaces an empty directory
+        if is_replacing and self.is_protected and path in self and isinstance(node, Directory):
             found.append((path, node))
         for known, inner in found:
             self.check_directory(known, Directory(0, 0, 0), inner.file_count + inner.directory_count, inner.stored_size)
@@ -223,12 +230,13 @@ class QuotaTable(dict[str, Quota]):
         for known in found:
             removed = self.removed[known]
             if removed.is_waiting or (trash_id is not None and trash_id < removed.next_trash_id):
-                self.setdefault(known, self.removed.pop(known).quota)
+                self[known] = self.removed.pop(known).quota.within(self.get(known))
 
     def rename(self, source: str, target: str) -> None:
         """Move the quotas at and below a renamed directory to their new paths."""
         for path in self.paths_below(source):
-            self[target + path[len(source) :]] = self.pop(path)
+            moved = target + path[len(source) :]
+            self[moved] = self.pop(path).within(self.get(moved) if self.is_protected else None)
 
 
 def status(path: str, quota: Quota, directory: Directory) -> QuotaStatus:

@@ -105,7 +105,7 @@ def rename(parts: StateParts, command: m.Rename) -> m.StatReply:
         check_replaceable(target, node, command.overwrite or command.target_version > 0)
     if is_same_file(parts, node, target.node):
         return stat_reply(target)  # POSIX: renaming a hard link onto another one does nothing
-    check_movable(parts, command.source, command.target, node)
+    check_movable(parts, command.source, command.target, node, is_replacing=is_onto_empty)
     whiteout = None if command.whiteout is None else _new_whiteout(parts, resolved, command.whiteout)
     if parts.quotas:
         growth = [Growth(target, count_nodes(node), stored_size_of(node))]
@@ -147,10 +147,10 @@ def is_same_file(parts: StateParts, node: Node, other: Node | None) -> bool:
     return other is not None and other.inode == node.inode and parts.level >= LEVEL_INODES
 
 
-def check_movable(parts: StateParts, source: str, target: str, node: Node) -> None:
+def check_movable(parts: StateParts, source: str, target: str, node: Node, *, is_replacing: bool = False) -> None:
     """Raise an error if moving a directory would exceed a quota, or make a path in it or its snapshots too long."""
     if parts.quotas and isinstance(node, Directory):
-        parts.quotas.check_arrival(target, node)
+        parts.quotas.check_arrival(target, node, is_replacing=is_replacing)
     if parts.level >= LEVEL_NAMES and isinstance(node, Directory):
         check_names(target, node)
         for path, content in parts.snapshots.below(source):

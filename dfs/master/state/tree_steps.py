@@ -13,7 +13,7 @@ from typing import Final
 from dfs.errors import AlreadyExists, DfsError, InvalidArgument, NotADirectory
 from dfs.inheritance import Inheritance
 from dfs.master.state import content_commands, extents
-from dfs.master.state.attributes import NO_INHERITANCE, copied
+from dfs.master.state.attributes import copied
 from dfs.master.state.file_walk import entries_after
 from dfs.master.state.nodes import Directory, File, Node, count_nodes, stored_size_of
 from dfs.master.state.parts import StateParts
@@ -33,9 +33,10 @@ def copy_step(parts: StateParts, command: m.CopyStep) -> m.TreeStepReply:
         raise InvalidArgument(f"{shown(command.source)} cannot be copied into itself ({shown(command.target)})")
     target = parts.namespace.locate(command.target)
     check_names(command.target, source)
-    parent = parts.namespace.inheritance_at(target) if target.chain else NO_INHERITANCE
+    parent = parts.namespace.inheritance_at(target)
     if not command.after:
         parts.require_room(count_nodes(source), source.stored_size, target)
+        parts.quotas.check_arrival(command.target, source)
         _copy_entry(parts, command.target, source, parent)  # after these checks, no entry of this step can fail
 
     def copy(path: str, node: Node) -> None:

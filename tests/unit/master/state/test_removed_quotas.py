@@ -81,6 +81,7 @@ RECREATIONS = {
     "put": lambda master, size: as_key(master, m.CommitFile, f"{LIMITED}/f", *master.content(size), 1, parents=True),
     "rename": lambda master, size: as_key(master, m.Rename, f"/team/{size}", "/team/a"),
     "copy": lambda master, size: as_key(master, m.Copy, f"/team/{size}", "/team/a", recursive=True),
+    "copy in steps": lambda master, size: as_key(master, m.CopyStep, f"/team/{size}", "/team/a", 0, ""),
     "exchange": lambda master, size: (
         as_key(master, m.MakeDirectory, "/team/a", True) or as_key(master, m.Exchange, f"/team/{size}", "/team/a")
     ),
@@ -108,6 +109,35 @@ def test_a_key_can_move_a_quota_but_not_replace_it():
     assert limits(master) == {LIMITED: 15}
     assert as_key(master, m.Rename, "/team/a", "/team/b") is None
     assert limits(master) == {"/team/b/scratch": 15}
+
+
+def test_a_copy_step_that_exceeds_a_waiting_quota_creates_nothing():
+    master = prepared()
+    master.put("/team/large/f", 16)
+    assert as_key(master, m.Delete, LIMITED, recursive=True) is None
+    assert as_key(master, m.CopyStep, "/team/large", LIMITED, 0, "") == "quota_exceeded"
+    assert not master.stat("/team/a").directory_count
+
+
+def test_a_key_can_exchange_a_directory_that_has_a_quota_with_a_larger_one():
+    master = prepared()
+    master.put("/team/large/f", 16)
+    assert as_key(master, m.Exchange, "/team/large", LIMITED) is None
+    assert limits(master) == {"/team/large": 15}
+
+
+@pytest.mark.parametrize("how", ["replace", "rename", "exchange"])
+def test_the_lower_limits_apply_where_a_key_moves_one_quota_onto_another(how):
+    master = prepared()
+    master.put("/team/other/f")
+    master.do(m.SetQuota, "/team/other", 3, 1000)
+    assert as_key(master, m.Delete, f"{LIMITED}/f" if how == "replace" else LIMITED, recursive=True) is None
+    if how == "exchange":
+        master.put(LIMITED)
+        assert as_key(master, m.Exchange, "/team/other", LIMITED) is None
+    else:
+        assert as_key(master, m.Rename, "/team/other", LIMITED, overwrite=True) is None
+    assert master.state.parts.quotas == {LIMITED: quotas.Quota(3, 15)}
 
 
 def test_removing_an_ancestor_with_the_secret_ends_a_waiting_quota():
