@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import math
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator
 
 import msgspec
 
@@ -227,19 +227,32 @@ class NamespaceCalls(LockCalls, TreeCalls):
 
     # --- trash --------------------------------------------------------------------------------------------
 
-    def undelete(self, path: AnyPath, *, trash_id: int = 0) -> FileStatus:
+    def undelete(
+        self, path: AnyPath, *, trash_id: int = 0, on_entry: Callable[[TrashEntry], None] | None = None
+    ) -> FileStatus:
         """Restore the entry deleted from `path`, by default the newest; raise `NotFound` or `AlreadyExists`.
 
-        If the trash has no such entry, restore the newest entry of each missing path below `path`, one at a time.
+        If entries below `path` were deleted after it, or it has no entry, restore instead the newest entry of each
+        missing path below it, one at a time, and call `on_entry` after each.
         """
-        return undelete(paths.normalise(path), trash_id, self._undelete_entry, self.list_trash, self.stat)
+        return undelete(paths.normalise(path), trash_id, self._undelete_entry, self._trash_since, self.stat, on_entry)
+
+    def _trash_since(self, path: str) -> Iterable[TrashEntry]:
+        """Return the trash from the newest entry of `path` on, or nothing if that entry is a file."""
+        found = self._ask(m.ListTrash(newest_of=path), m.ListTrashReply).entries
+        own = [entry for entry in found if entry.path == path]  # an earlier release returns its first page
+        if own and own[-1].kind is Kind.FILE:
+            return ()
+        return self._trash_after(own[-1].trash_id if own else 0)
 
     def _undelete_entry(self, path: str, trash_id: int) -> FileStatus:
         return self._change(lambda call: m.Undelete(call, path, trash_id), m.StatReply).status
 
     def list_trash(self) -> Iterator[TrashEntry]:
         """Yield the trash entries, oldest first."""
-        after = 0
+        yield from self._trash_after(0)
+
+    def _trash_after(self, after: int) -> Iterator[TrashEntry]:
         while True:
             reply = self._ask(m.ListTrash(after), m.ListTrashReply)
             yield from reply.entries

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
-from dfs.errors import AccessDenied, AlreadyExists, NotADirectory, NotFound
+from dfs.errors import AccessDenied, AlreadyExists, DfsError, NotADirectory
 from dfs.net.parts import FileStatus, TrashEntry
 from dfs.paths import is_below, shown
 
@@ -13,26 +13,36 @@ def undelete(
     path: str,
     trash_id: int,
     restore: Callable[[str, int], FileStatus],
-    list_trash: Callable[[], Iterable[TrashEntry]],
+    candidates: Callable[[str], Iterable[TrashEntry]],
     stat: Callable[[str], FileStatus],
+    on_entry: Callable[[TrashEntry], None] | None,
 ) -> FileStatus:
-    """Restore the trash entry of `path` or, if it has none, the entries below it. `restore` restores one entry."""
+    """Restore the entries that were deleted below `path` since its own deletion or, if there are none, its own entry.
+
+    `restore` restores one entry. `candidates` lists the trash, and may omit what precedes the newest entry of a path.
+    """
     try:
+        entries = [] if trash_id else entries_below(path, candidates(path))
+    except AccessDenied:  # an access key without the list right
+        entries = []
+    if not entries:
         return restore(path, trash_id)
-    except (NotFound, AccessDenied) as error:  # the latter for the directory of an access key
-        try:
-            entries = [] if trash_id else entries_below(path, list_trash())
-        except AccessDenied:
-            raise error from None
-        if not entries:
-            raise
     restored_count = 0
     for entry in entries:
         try:
             restore(entry.path, entry.trash_id)
         except (AlreadyExists, NotADirectory):
             continue  # the name is in use again, so the entry stays in the trash
+        except DfsError as error:
+            if not restored_count:
+                raise
+            progress = f"restored {restored_count} of the {len(entries)} entries below {shown(path)}"
+            raise type(error)(
+                f"{progress}; repeat the undelete to continue: {error.message}", **error.details
+            ) from None
         restored_count += 1
+        if on_entry is not None:
+            on_entry(entry)
     if not restored_count:
         raise AlreadyExists(f"the paths that were deleted below {shown(path)} exist again; rename them, then undelete")
     return stat(path)

@@ -166,7 +166,7 @@ class MasterService:
             ),
             m.ListObjects: self._list_objects,
             m.CheckPut: lambda message: check_put(self.state.parts, message),
-            m.ListTrash: lambda message: m.ListTrashReply(*self.state.list_trash(message.after, m.LIST_LIMIT_MAX)),
+            m.ListTrash: self._list_trash,
             m.ListSnapshots: lambda message: m.ListSnapshotsReply(
                 *self.state.list_snapshots(message.path, (message.after_directory, message.after_name))
             ),
@@ -336,6 +336,11 @@ class MasterService:
                 lambda: self._read_queue.wait(message, read, context.deadline, context.caller), context.deadline
             )
         return self._read_queue.wait(message, read, context.deadline, context.caller)
+
+    def _list_trash(self, query: m.ListTrash) -> m.ListTrashReply:
+        if query.newest_of:
+            return self.state.subtree("/").list_trash(query)
+        return m.ListTrashReply(*self.state.list_trash(query.after, m.LIST_LIMIT_MAX))
 
     def _read_for_key(self, message: m.Message, key: m.KeyRecord) -> Callable[[Any], m.Message] | None:
         """Return the handler of a read that names no path and must be filtered by the key's directory."""

@@ -405,8 +405,11 @@ class MemoryClient(MemoryPacking):
 
     # --- trash --------------------------------------------------------------------------------------------
 
-    def undelete(self, path: str, *, trash_id: int = 0) -> FileStatus:
-        return undelete(paths.normalise(path), trash_id, self._undelete_entry, self.list_trash, self.stat)
+    def undelete(
+        self, path: str, *, trash_id: int = 0, on_entry: Callable[[TrashEntry], None] | None = None
+    ) -> FileStatus:
+        path = paths.normalise(path)
+        return undelete(path, trash_id, self._undelete_entry, lambda _: self.list_trash(), self.stat, on_entry)
 
     def _undelete_entry(self, path: str, trash_id: int) -> FileStatus:
         with self._lock:

@@ -14,7 +14,8 @@ from dfs.cli.operands import REMOTE
 from dfs.cli.quantities import Count
 from dfs.documents import trash_entry_json
 from dfs.errors import DfsError, NotFound
-from dfs.formatting import shell_quote
+from dfs.formatting import count_text, shell_quote
+from dfs.net.parts import TrashEntry
 
 
 @command("undelete")
@@ -27,8 +28,9 @@ from dfs.formatting import shell_quote
 def undelete_command(cli: Cli, typed_paths: tuple[str, ...], trash_id: int | None, as_json: bool) -> None:
     """Restore the most recently deleted version of PATHS from the trash.
 
-    If a directory is not in the trash itself, restore the entries that were deleted below it, as by an S3 client or
-    `rm -r` on a mount. An entry whose path exists again stays in the trash.
+    S3 clients and `rm -r` on a mount delete one file at a time. For such a directory, restore everything in the trash
+    that was deleted below it, however long ago, unless its path exists again. The trash has only the files then:
+    missing directories are created as by `dfs mkdir`, without their former mode, owner and ACL.
     """
     if not typed_paths:
         raise click.UsageError("specify the path to restore, as listed by `dfs trash`")
@@ -39,8 +41,9 @@ def undelete_command(cli: Cli, typed_paths: tuple[str, ...], trash_id: int | Non
     for typed in typed_paths:
         with failures.catch():
             path = cli.resolve(typed)
+            below: list[TrashEntry] = []
             try:
-                status = cli.client.undelete(path, trash_id=trash_id or 0)
+                status = cli.client.undelete(path, trash_id=trash_id or 0, on_entry=below.append)
             except NotFound as error:
                 above = [entry.path for entry in cli.client.list_trash() if entry.path != path]
                 above = [directory for directory in above if paths.is_below(path, directory)]
@@ -50,10 +53,19 @@ def undelete_command(cli: Cli, typed_paths: tuple[str, ...], trash_id: int | Non
                 raise NotFound(f"{error}; {hint}") from error
             restored.append(output.file_json(status, status.path))
             if not as_json:
-                output.line(f"restored {output.display(status.path)}")
+                output.line(_restored_text(status.path, len(below)))
     if as_json:
         output.print_json(restored)
     failures.finish()
+
+
+def _restored_text(path: str, entry_count: int) -> str:
+    if not entry_count:
+        return f"restored {output.display(path)}"
+    return (
+        f"restored {count_text(entry_count, 'entry', 'entries')} below {output.display(path)}; "
+        "check the permissions of its directories, because missing ones were created with the defaults"
+    )
 
 
 @click.group("trash", cls=SubcommandGroup, default="ls")

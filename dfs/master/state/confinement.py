@@ -68,6 +68,10 @@ class Subtree:
     def list_trash(self, query: m.ListTrash) -> m.ListTrashReply:
         """Return a page of the entries that were deleted from inside. A page may be empty and have a successor."""
         trash, after = self._parts.trash, query.after
+        if query.newest_of:
+            if (newest := trash.newest(query.newest_of)) is None or not self.has_trash_entry(newest):
+                return m.ListTrashReply((), has_more=False)
+            return m.ListTrashReply(self._trash_entry_after(newest - 1), has_more=False)
         found: list[TrashEntry] = []
         for _ in range(TRASH_SCAN_MAX):
             if (trash_id := trash.next_after(after)) is None:
@@ -75,9 +79,12 @@ class Subtree:
             if len(found) == m.LIST_LIMIT_MAX:
                 break
             if self.has_trash_entry(trash_id):
-                found += trash.page(after, 1, self._parts.trash_keep_ms, self._parts.clock_offset_ms)[0]
+                found += self._trash_entry_after(after)
             after = trash_id
         return m.ListTrashReply(tuple(found), has_more=True, after=after)
+
+    def _trash_entry_after(self, after: int) -> tuple[TrashEntry, ...]:
+        return self._parts.trash.page(after, 1, self._parts.trash_keep_ms, self._parts.clock_offset_ms)[0]
 
     def find_files(self, query: m.FindFiles) -> m.FindFilesReply:
         """Return the current paths of files. A file that was moved outside is unknown, like one that was freed."""

@@ -102,7 +102,7 @@ RULES: Final[dict[type[m.Message], Rule]] = {
     m.ListSchedules: _on_path(LIST),
     m.ListQuotas: lambda request: (Need(ANY if request.is_effective else LIST, request.path),),
     m.SurveyFiles: _on_path(LIST),
-    m.ListTrash: _on_root(LIST),
+    m.ListTrash: lambda request: (Need(WRITE if request.newest_of else LIST),),  # the former precedes an undelete
     m.FollowChanges: _on_root(LIST),
     m.FindFiles: _on_root(LIST),
     # adding

@@ -251,6 +251,7 @@ class ListTrash(Message, frozen=True, array_like=True):
     """List the trash entries whose ID is greater than `after`, oldest first."""
 
     after: int = 0
+    newest_of: str = ""  # if set, list only the newest entry of this path
 
 
 @message(0x0119)

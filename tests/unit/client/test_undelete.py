@@ -7,7 +7,7 @@ import io
 import pytest
 
 from dfs.client.undelete import undelete
-from dfs.errors import AccessDenied, AlreadyExists, NotFound
+from dfs.errors import AccessDenied, AlreadyExists, NotFound, QuotaExceeded
 from dfs.net.parts import Kind, TrashEntry
 from dfs.testing.memory_client import MemoryClient
 from tests.support.in_process.cluster import MemoryCluster
@@ -44,6 +44,38 @@ def test_the_newest_version_of_each_missing_path_is_restored(client):
         client.undelete("/d")
 
 
+def test_later_deletes_below_a_directory_take_precedence_over_its_own_entry(client):
+    client.put(io.BytesIO(b"1"), "/d/f", parents=True)
+    client.delete("/d", recursive=True)
+    put_and_delete(client, "/d/f", b"22")
+    client.remove_directory("/d")
+    restored = []
+    client.undelete("/d", on_entry=restored.append)
+    assert (sizes(client), [entry.path for entry in restored]) == ({"/d/f": 2}, ["/d/f"])
+    assert [entry.path for entry in client.list_trash()] == ["/d"]
+
+
+def test_the_undelete_of_a_file_does_not_list_the_trash(tmp_path, monkeypatch):
+    with MemoryCluster(tmp_path, chunk_servers=1, replication=1) as cluster, cluster.client() as client:
+        for path in ("/a", "/b", "/c"):
+            put_and_delete(client, path)
+        monkeypatch.setattr(client, "_trash_after", None)
+        client.undelete("/b")
+        assert sizes(client) == {"/b": 1}
+
+
+def test_a_failure_says_how_many_entries_were_restored(tmp_path):
+    with MemoryCluster(tmp_path, chunk_servers=1, replication=1) as cluster, cluster.client() as client:
+        for name in "abc":
+            put_and_delete(client, f"/d/{name}")
+        client.quotas.set("/d", names=2)
+        with pytest.raises(QuotaExceeded, match="restored 2 of the 3 entries below '/d'"):
+            client.undelete("/d")
+        client.quotas.set("/d", names=3)
+        client.undelete("/d")
+        assert len(sizes(client)) == 3
+
+
 def test_older_entries_do_not_take_the_path_of_a_deleted_ancestor(client):
     put_and_delete(client, "/a/b/old")
     client.delete("/a", recursive=True)
@@ -61,5 +93,5 @@ def test_an_access_key_restores_the_entries_of_its_own_directory():
             raise AccessDenied("a key cannot remove, rename or replace its own directory")
         restored.append(trash_id)
 
-    undelete("/team", 0, restore, lambda: [TrashEntry(7, "/team/f", Kind.FILE, 1, 0, 1)], str)
+    undelete("/team", 0, restore, lambda _: [TrashEntry(7, "/team/f", Kind.FILE, 1, 0, 1)], str, None)
     assert restored == [7]
