@@ -131,7 +131,7 @@ def _check_effect(parts: StateParts, key: m.KeyRecord, request: m.Message, needs
             raise _lacks(key, missing, need.path)
         is_change = resolved.rights & (APPEND | WRITE)
         if is_change and not key.rights & WRITE and effects.misuses_upload(parts, key, request, resolved.path):
-            raise _denied(key, WRITE, need.path, "the path is in a multipart upload")
+            raise _denied(key, WRITE, need.path, "the path leads into a multipart upload")
 
 
 def _check_new_tail(parts: StateParts, subtree: Subtree, key: m.KeyRecord, path: str) -> None:

@@ -93,7 +93,10 @@ def misuses_upload(parts: StateParts, key: m.KeyRecord, request: Any, path: str)
 
     Uploads are deleted when they end. A key without that right may therefore put only parts there, only into its own,
     and only with requests that follow no symbolic link. Otherwise a link could divert its later files into one.
+    Nor may it create a link into an upload, which would divert the files of others.
     """
+    if isinstance(request, m.CreateFile) and UPLOADS.encode() in request.link.split(b"/"):
+        return True
     if isinstance(request, m.CopyStep) and request.after:  # the step adds entries to the directories above `after`
         path = join(path, request.after)
     if not is_in_upload(path):

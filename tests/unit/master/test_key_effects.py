@@ -237,13 +237,14 @@ def test_an_upload_gives_no_access_to_anything_else(world: World) -> None:
     world.admin.put("/data/f")
     world.admin.put(f"/data/tree/{foreign.rpartition('/')[2]}/00002")
     third = world.key("third", rights=READ_LIST_APPEND)
-    user.symlink(f"{own}/00002", "/data/diverted")
+    world.admin.symlink(f"{own}/00002", "/data/diverted")
     world.admin.put(f"{UPLOADS}/{'0' * 40}/f")  # as an upload, it would expire
     described = NewAttributes(xattrs=((CONTENT_XATTRS + "s3-upload", b"x"),))
     before = world.files()
     for sender, *request in [
         (user, m.CommitFile, "/data/diverted", *content(), 1),
         (user, m.CreateFile, f"{own}/00002", None, True, False, b"/data/f"),
+        (user, m.CreateFile, "/data/trap", None, True, False, f"{own}/00002".encode()),
         (user, m.Locate, f"{own}/00001"),
         (user, m.ComposeFile, f"{own}/00002", 3, (m.FileRange("/data/f", 0, 0, 4),)),
         (user, m.ComposeFile, "/data/new", 1, (m.FileRange(f"{foreign}/00001", 0, 0, 4),)),
