@@ -103,7 +103,8 @@ class Accounts:
         if not signature.verify(secret):
             raise KeyRefused(
                 "SignatureDoesNotMatch",
-                "The request signature is wrong. Check the secret access key, and that no proxy changes the request.",
+                "The request signature is wrong. Check the secret access key, which changes when the key is rotated, "
+                "and that no proxy changes the request.",
                 record,
                 is_authenticated=False,
             )

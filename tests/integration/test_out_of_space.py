@@ -9,6 +9,7 @@ import pytest
 
 from dfs import errors
 from dfs.mount.error_numbers import error_number
+from dfs.net import messages as m
 from dfs.net.parts import DiskReport
 from dfs.s3 import errors as s3_errors
 from dfs.testing.cluster import wait_until
@@ -34,6 +35,9 @@ def test_no_space_is_reported_only_if_freeing_space_would_help(
             client.touch("/log")
             client.put(bytes(3072), "/other-team")
             client.delete("/other-team")
+            client._ask(m.KeepOpen(), m.Done)  # as a mount does
+            client.put(bytes(2048), "/gone")
+            client.delete("/gone", skip_trash=True)
             key = client.keys.create("team", "/", "read,write")
         for server, state in zip(cluster.chunk_servers, states.split(), strict=True):
             seen = cluster.masters[0].service.view.get(server.store.server_id)
@@ -62,6 +66,7 @@ def test_no_space_is_reported_only_if_freeing_space_would_help(
     advice = "The trash holds 3.0 KiB, which an administrator can free with `dfs expunge`"
     for error in (*refusals.values(), s3_errors.from_dfs(refusal), web_errors.from_dfs(refusal)):
         assert (advice in str(error)) == (number == errno.ENOSPC)
+        assert ("Another 2.0 KiB of deleted files" in str(error)) == (number == errno.ENOSPC)
         assert "other-team" not in str(error)
     assert s3_errors.from_dfs(refusal).status == web_errors.from_dfs(refusal).status == status
     assert error_number(refusals["record"]) == (errno.ENOSPC if number == errno.ENOSPC else errno.ETIMEDOUT)
