@@ -44,7 +44,7 @@ from dfs.upload_names import UPLOAD_ID, UPLOADS, is_part_name, owner_of, part_na
 PARTS_MAX: Final = 10_000
 PART_SIZE_MIN: Final = 5 * 1024 * 1024  # of every part but the last
 PAGE_MAX: Final = 1000  # parts or uploads in a listing
-_QUOTED_PATH: Final = re.compile(r"""(['"])(/(?:\\.|(?!\1)[^\\])*+)\1…?""")  # as `paths.shown` writes it
+_QUOTED_PATH: Final = re.compile(r"""(['"])(/(?:\\.|(?!\1)[^\\])*)\1…?""")  # as `paths.shown` writes it
 
 Operation = Callable[[Context], Response]
 
