@@ -26,6 +26,11 @@ def has_capability(caller: Header, capability: int) -> bool:
     return not effective or bool(int(effective[0], 16) >> capability & 1)
 
 
+def is_kernel_thread(caller: Header) -> bool:
+    """Return whether the caller is visible and has no address space."""
+    return bool(_status_field(caller.pid, "Pid")) and not _status_field(caller.pid, "VmSize")
+
+
 def may_keep_setgid(caller: Header, gid: int) -> bool:
     """Return whether the caller is a member of a group or has CAP_FSETID."""
     return caller.gid == gid or has_capability(caller, CAP_FSETID) or str(gid) in _status_field(caller.pid, "Groups")

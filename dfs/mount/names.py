@@ -23,7 +23,7 @@ from dfs.mount.content import Content
 from dfs.mount.freshness import NEVER, is_superseded
 from dfs.mount.nodes import NO_ACLS, Listing, Node, Nodes
 from dfs.mount.stale_retries import StaleRetries
-from dfs.mount.status import DIRTY_VERSION, GrowingStatus, attributes_of, version_of
+from dfs.mount.status import DIRTY_VERSION, NO_VERSION, GrowingStatus, attributes_of, version_of
 from dfs.net.parts import FileStatus, Kind, NewAttributes
 
 VALID_S: Final = 0.7  # one second, together with the age of a cached listing
@@ -89,6 +89,8 @@ class Names:
             if dirty is not None or not is_superseded(version, node):
                 break
             status = self.status(node)  # the given one predates a local commit
+        is_larger = node.kernel_version == NO_VERSION or version[1] > node.kernel_version[1]
+        node.has_grown = (node.has_grown or is_larger) and not node.is_uncached
         node.kernel_version, node.replied_s = version, time.monotonic()
         node.inherited_gid = status.gid if status.mode & stat.S_ISGID and status.kind is Kind.DIRECTORY else None
         node.acls = dict(status.xattrs) if status.xattrs else NO_ACLS
@@ -117,13 +119,18 @@ class Names:
     def _referenced(self, parent: Node, node: Node, status: FileStatus, asked_s: float) -> bytes:
         """Return the reply that gives the kernel a reference, which the caller has counted."""
         try:
-            reply = k.entry(node.id, self.attributes(node, status), self._valid_s(status, asked_s, parent, node))
+            reply = self._entry_reply(parent, node, status, asked_s)
         except BaseException:
             self._nodes.forget(node.id, 1)  # the kernel gets an error instead
             raise
         if not node.is_open:
             self._note_attributes(node, asked_s)
         return reply
+
+    def _entry_reply(self, parent: Node, node: Node, status: FileStatus, asked_s: float) -> bytes:
+        attributes = self.attributes(node, status)
+        node.has_grown &= node.references > 1  # the first reply creates the kernel's inode, with this size
+        return k.entry(node.id, attributes, self._valid_s(status, asked_s, parent, node))
 
     def attributes_reply(self, node: Node) -> bytes:
         """Return the reply to GETATTR or SETATTR."""
@@ -351,7 +358,7 @@ class Names:
             node = self._nodes.add_unnamed(parent, status)
         node.no_xattrs_s, node.attributes_s = NEVER if status.xattrs else asked_s, asked_s
         self._nodes.cache(node, status, asked_s)
-        return k.entry(node.id, self.attributes(node, status), self._valid_s(status, asked_s, parent, node)), node
+        return self._entry_reply(parent, node, status, asked_s), node
 
     def _make_directory(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:
         parent, (name, mode, umask) = self.with_attributes(header), body

@@ -93,6 +93,7 @@ class Node:
         "committed_version",
         "copy_inode",
         "created_s",
+        "has_grown",
         "has_pages",
         "id",
         "inherited_gid",
@@ -153,7 +154,8 @@ class Node:
         # Regular files
         self.is_open = False
         self.committed_version = NO_VERSION  # of the last local commit
-        self.kernel_version = NO_VERSION  # of the attributes that the kernel has
+        self.kernel_version = NO_VERSION  # of the attributes that the kernel was last sent
+        self.has_grown = False  # the kernel may have a smaller size, because it can discard replies
         self.cached_version = NO_VERSION  # of the kernel's page cache
         self.has_pages = False  # whether the page cache may hold any of its data
         self.pages_s = NEVER  # when the status was requested that last confirmed `cached_version`

@@ -24,7 +24,7 @@ from dfs.mount.client import MountClient, status_of
 from dfs.mount.close_batches import CloseBatches
 from dfs.mount.commit import Services, send_attributes
 from dfs.mount.content import Content
-from dfs.mount.credentials import CAP_FSETID, SET_IDS, has_capability, without_privileges
+from dfs.mount.credentials import CAP_FSETID, SET_IDS, has_capability, is_kernel_thread, without_privileges
 from dfs.mount.fencing import Scope, session_of
 from dfs.mount.freshness import NEVER, may_keep_pages, may_open_at
 from dfs.mount.handover.calls import COMMIT
@@ -308,6 +308,8 @@ class OpenFiles:
                     content.commit_truncation()
         except BaseException:
             self._put(content)
+            if node.has_grown:  # no invalidation may overtake the replies of the kernel's retry
+                self._stop_caching(node)
             raise
         # Through the page cache, the reader of a log would get zeros if the size grows while the last page is being
         # read, and an appender would wait for that page.
@@ -327,13 +329,15 @@ class OpenFiles:
         return k.opened(handle, (k.OPEN_DIRECT_IO if is_direct else 0) | (k.OPEN_KEEP_CACHE if is_cached else 0))
 
     def _require_size(self, header: k.Header, node: Node, version: Version) -> None:
-        """Make the kernel look a file up again and retry the open, if the size that it has cached is too small.
+        """Make the kernel look a file up again and retry the open, if the size that it has cached may be too small.
 
         `copy_file_range`, `sendfile` and `splice` stop at that size, even after it has been invalidated.
         """
-        known, is_named = node.kernel_version, node.parent is not None  # a file handle has no name to look up
-        if is_named and known > NO_VERSION and known[1] < version[1] and not self._names.retries.is_retry(header):
-            self._stop_caching(node)
+        if not node.has_grown and node.kernel_version[1] >= version[1]:
+            return
+        node.has_grown = True
+        is_named = node.parent is not None  # a file handle has no name to look up
+        if is_named and not self._names.retries.is_retry(header) and not is_kernel_thread(header):  # nfsd never retries
             raise self._names.retry(header, node)
 
     def _unchanged(self, header: k.Header, node: Node) -> FileStatus | None:

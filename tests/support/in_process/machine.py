@@ -24,6 +24,7 @@ class Machine:
         *,
         is_async: bool = False,
         has_close_to_open: bool = True,
+        has_cached_sizes: bool = False,
         features: k.Feature = k.WANTED,
         memory_size: int = 1 << 26,
         path: str = "/",
@@ -43,8 +44,8 @@ class Machine:
             handover=self.handover,
             features=features,
         )
-        # There is no cached size to refresh here. tests/integration/test_mount.py covers this with a real kernel.
-        self.filesystem._files._require_size = lambda *_: None
+        if not has_cached_sizes:  # then no open has to be retried to refresh one
+            self.filesystem._files._require_size = lambda *_: None
 
     def ask(self, body: Any, node: int = k.ROOT) -> bytes:
         return b"".join(self.filesystem.handlers[type(body)](HEADER._replace(node=node), body))
