@@ -23,7 +23,7 @@ from dfs.mount.content import Content
 from dfs.mount.freshness import NEVER, is_superseded
 from dfs.mount.nodes import NO_ACLS, Listing, Node, Nodes
 from dfs.mount.stale_retries import StaleRetries
-from dfs.mount.status import DIRTY_VERSION, NO_VERSION, GrowingStatus, attributes_of, version_of
+from dfs.mount.status import DIRTY_VERSION, GrowingStatus, attributes_of, version_of
 from dfs.net.parts import FileStatus, Kind, NewAttributes
 
 VALID_S: Final = 0.7  # one second, together with the age of a cached listing
@@ -89,12 +89,11 @@ class Names:
             if dirty is not None or not is_superseded(version, node):
                 break
             status = self.status(node)  # the given one predates a local commit
-        is_larger = node.kernel_version == NO_VERSION or version[1] > node.kernel_version[1]
-        node.has_grown = (node.has_grown or is_larger) and not node.is_uncached
         node.kernel_version, node.replied_s = version, time.monotonic()
         node.inherited_gid = status.gid if status.mode & stat.S_ISGID and status.kind is Kind.DIRECTORY else None
         node.acls = dict(status.xattrs) if status.xattrs else NO_ACLS
         found = attributes_of(dirty or status, node.shown_inode(status.inode) if node.salt else status.inode)
+        node.kernel_size.replied(found.size, node.replied_s)
         if self._has_owner_map:
             uid, gid = self.owners.shown(dirty or status)
             found = found._replace(uid=uid, gid=gid)
@@ -119,7 +118,7 @@ class Names:
     def _referenced(self, parent: Node, node: Node, status: FileStatus, asked_s: float) -> bytes:
         """Return the reply that gives the kernel a reference, which the caller has counted."""
         try:
-            reply = self._entry_reply(parent, node, status, asked_s)
+            reply = k.entry(node.id, self.attributes(node, status), self._valid_s(status, asked_s, parent, node))
         except BaseException:
             self._nodes.forget(node.id, 1)  # the kernel gets an error instead
             raise
@@ -127,14 +126,9 @@ class Names:
             self._note_attributes(node, asked_s)
         return reply
 
-    def _entry_reply(self, parent: Node, node: Node, status: FileStatus, asked_s: float) -> bytes:
-        attributes = self.attributes(node, status)
-        node.has_grown &= node.references > 1  # the first reply creates the kernel's inode, with this size
-        return k.entry(node.id, attributes, self._valid_s(status, asked_s, parent, node))
-
     def attributes_reply(self, node: Node) -> bytes:
         """Return the reply to GETATTR or SETATTR."""
-        status, asked_s = self._committed_status(node)
+        status, asked_s = self._committed_status(node, is_fresh=node.kernel_size.is_refreshing(time.monotonic()))
         reply = k.attributes(self.attributes(node, status), self._valid_s(status, asked_s, node))
         self._note_attributes(node, asked_s)
         return reply
@@ -149,7 +143,7 @@ class Names:
 
     def _valid_s(self, status: FileStatus, asked_s: float, *nodes: Node) -> float:
         """Return how long the kernel may cache a reply about the last of these nodes."""
-        if nodes[-1].is_uncached:
+        if not nodes[-1].may_be_cached():
             return 0.0
         content = self._contents.get(nodes[-1])
         if (content is not None and content.is_writable) or isinstance(status, GrowingStatus):
@@ -241,7 +235,8 @@ class Names:
         parent, name = self._nodes[header.node], body[0]
         while True:
             known = parent.children.get(name)
-            status, asked_s = self.find(parent, name, is_fresh=self.retries.is_retry(header))
+            is_refreshing = known is not None and known.kernel_size.is_refreshing(time.monotonic())
+            status, asked_s = self.find(parent, name, is_fresh=is_refreshing or self.retries.is_retry(header))
             if parent.children.get(name) is known:
                 break  # otherwise a local change has overtaken the reply
         if status is not None:
@@ -358,7 +353,7 @@ class Names:
             node = self._nodes.add_unnamed(parent, status)
         node.no_xattrs_s, node.attributes_s = NEVER if status.xattrs else asked_s, asked_s
         self._nodes.cache(node, status, asked_s)
-        return self._entry_reply(parent, node, status, asked_s), node
+        return k.entry(node.id, self.attributes(node, status), self._valid_s(status, asked_s, parent, node)), node
 
     def _make_directory(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:
         parent, (name, mode, umask) = self.with_attributes(header), body

@@ -28,6 +28,7 @@ from dfs.clock import random_fraction
 from dfs.errors import Conflict
 from dfs.mount.freshness import NEVER, Freshness
 from dfs.mount.handover.state import HandoverState, NodeNote, Orphan
+from dfs.mount.kernel_size import KernelSize
 from dfs.mount.protocol import ROOT
 from dfs.mount.status import NO_VERSION, GrowingStatus, growing, is_growing, is_set_back
 from dfs.net.parts import FileStatus, Kind
@@ -93,7 +94,6 @@ class Node:
         "committed_version",
         "copy_inode",
         "created_s",
-        "has_grown",
         "has_pages",
         "id",
         "inherited_gid",
@@ -102,6 +102,7 @@ class Node:
         "is_large",
         "is_open",
         "is_uncached",
+        "kernel_size",
         "kernel_version",
         "kind",
         "listed_s",
@@ -154,8 +155,8 @@ class Node:
         # Regular files
         self.is_open = False
         self.committed_version = NO_VERSION  # of the last local commit
-        self.kernel_version = NO_VERSION  # of the attributes that the kernel was last sent
-        self.has_grown = False  # the kernel may have a smaller size, because it can discard replies
+        self.kernel_version = NO_VERSION  # of the attributes that the kernel has
+        self.kernel_size = KernelSize()
         self.cached_version = NO_VERSION  # of the kernel's page cache
         self.has_pages = False  # whether the page cache may hold any of its data
         self.pages_s = NEVER  # when the status was requested that last confirmed `cached_version`
@@ -176,6 +177,10 @@ class Node:
         self.seen: tuple[str, tuple[int, ...]] | None = None  # its path and inodes, if they differ from its names
         self.copy_inode = 0  # of the hidden copy that holds the content of a deleted open file
         self.orphan: Orphan | None = None
+
+    def may_be_cached(self) -> bool:
+        """Return whether the kernel may cache the attributes, and so needs invalidations."""
+        return not (self.is_uncached or self.kernel_size.is_refreshing(time.monotonic()))
 
     def names(self) -> list[tuple[Node, str]]:
         """Return the names under which the kernel may have cached this node, oldest first."""
@@ -352,7 +357,7 @@ class Nodes:
     def is_uncached(self, node_id: int) -> bool:
         """Return whether the attributes of a node need no invalidation."""
         node = self._nodes.get(node_id)
-        return node is not None and node.is_uncached
+        return node is not None and not node.may_be_cached()
 
     # --- references -----------------------------------------------------------------------------------------
 

@@ -30,6 +30,7 @@ from dfs.mount.freshness import NEVER, may_keep_pages, may_open_at
 from dfs.mount.handover.calls import COMMIT
 from dfs.mount.handover.records import Record
 from dfs.mount.handover.state import HandleNote, HandoverState, RecoveredFile
+from dfs.mount.kernel_size import RACE_S
 from dfs.mount.layers import NOTHING_NEW
 from dfs.mount.memory import Memory
 from dfs.mount.names import DEVICES, PERMISSIONS, TRACKED_VALID_S, Handler, Names, check_new_name, os_error
@@ -289,7 +290,7 @@ class OpenFiles:
         try:
             if is_checked:
                 if not (is_write_only or flags & os.O_TRUNC):
-                    self._require_size(header, node, version)
+                    self._require_size(header, node, version[1], asked_s)
                 self._names.require_named(header, node, status)
             content.is_writable |= not is_read_only
             if not is_read_only or flags & os.O_TRUNC:
@@ -304,12 +305,11 @@ class OpenFiles:
             if flags & os.O_TRUNC:
                 self._require_end(content, 0)
                 content.truncate(0, layout)
+                node.kernel_size.emptied()
                 if is_read_only:  # closing this handle commits nothing
                     content.commit_truncation()
         except BaseException:
             self._put(content)
-            if node.has_grown:  # no invalidation may overtake the replies of the kernel's retry
-                self._stop_caching(node)
             raise
         # Through the page cache, the reader of a log would get zeros if the size grows while the last page is being
         # read, and an appender would wait for that page.
@@ -328,16 +328,20 @@ class OpenFiles:
         self._files[handle] = _OpenFile(content, flags, slot, NO_VERSION if is_cached else version)
         return k.opened(handle, (k.OPEN_DIRECT_IO if is_direct else 0) | (k.OPEN_KEEP_CACHE if is_cached else 0))
 
-    def _require_size(self, header: k.Header, node: Node, version: Version) -> None:
-        """Make the kernel look a file up again and retry the open, if the size that it has cached may be too small.
-
-        `copy_file_range`, `sendfile` and `splice` stop at that size, even after it has been invalidated.
-        """
-        if not node.has_grown and node.kernel_version[1] >= version[1]:
+    def _require_size(self, header: k.Header, node: Node, size: int, asked_s: float) -> None:
+        """Make the kernel look a file up again and retry the open, if the size that it has cached may be too small."""
+        was_cached = node.may_be_cached()
+        if node.parent is None or node.kernel_size.admit(  # a file handle has no name to look up
+            size,
+            asked_s,
+            is_disturbed=not self._nodes.freshness.is_undisturbed(asked_s - RACE_S, node),
+            is_retry=self._names.retries.is_retry(header),
+            has_thread_id=header.pid != 0,
+        ):
             return
-        node.has_grown = True
-        is_named = node.parent is not None  # a file handle has no name to look up
-        if is_named and not self._names.retries.is_retry(header) and not is_kernel_thread(header):  # nfsd never retries
+        if was_cached:
+            self._notify(k.invalidate_inode(node.id, with_pages=False))
+        if not is_kernel_thread(header):  # the NFS server does not retry
             raise self._names.retry(header, node)
 
     def _unchanged(self, header: k.Header, node: Node) -> FileStatus | None:
@@ -373,8 +377,8 @@ class OpenFiles:
         Invalidations cannot do that: one that arrives during a GETATTR makes the kernel discard the reply, and the read
         then stops at the old size.
         """
-        if not node.is_uncached:
-            node.is_uncached = True
+        was_cached, node.is_uncached = node.may_be_cached(), True
+        if was_cached:
             self._notify(k.invalidate_inode(node.id, with_pages=False))
 
     def _begin_pages(self, content: Content, version: Version) -> bool:
@@ -637,6 +641,7 @@ class OpenFiles:
             file.content.append(data, request, header.pid)
         if flags & os.O_DSYNC:  # the kernel sends no FSYNC after a direct write
             file.commit(header)
+        file.node.kernel_size.written(offset + len(data))
         return (k.written(len(data)),)
 
     def _require_end(self, content: Content, offset: int) -> None:
@@ -709,6 +714,7 @@ class OpenFiles:
                 )
         if not mode & KEEP_SIZE and offset + length > content.size:
             content.truncate(offset + length)
+            file.node.kernel_size.written(offset + length)
         elif not is_zeroed and not mode & PUNCH_HOLE and not self._is_append_only:
             content.set_attributes(with_mtime(NOTHING_NEW, time.time_ns()))
         return ()
@@ -747,7 +753,9 @@ class OpenFiles:
         self._changed(target.content, status, asked_s)
         if status.size <= target_offset:
             raise os_error(errno.EOPNOTSUPP)
-        return (k.written(min(status.size - target_offset, size)),)
+        copied = min(status.size - target_offset, size)
+        target.node.kernel_size.written(target_offset + copied)
+        return (k.written(copied),)
 
     # --- attributes -----------------------------------------------------------------------------------------
 

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from dfs import errors
+from dfs.mount import kernel_size, open_files
 from dfs.mount import protocol as k
 from tests.support.in_process.cluster import MemoryCluster
 from tests.support.in_process.machine import HEADER, Machine
@@ -48,8 +49,9 @@ def grown(cluster, here, name):
     return node
 
 
-def test_an_open_is_retried_once_although_the_kernel_was_sent_the_new_size(here, grown, name):
+def test_an_open_is_retried_once_although_the_kernel_was_sent_the_new_size(here, grown, name, monkeypatch):
     """The kernel discards a reply if an invalidation arrives while it waits for that reply."""
+    monkeypatch.setattr(open_files, "RACE_S", 3600)
     here.filesystem._feed.poll()
     here.ask(k.GetAttributes(0, 0), grown)
     with pytest.raises(errors.Conflict):
@@ -59,13 +61,32 @@ def test_an_open_is_retried_once_although_the_kernel_was_sent_the_new_size(here,
     here.close(here.open(grown, os.O_RDONLY))
 
 
-def test_no_invalidation_can_overtake_the_lookup_of_the_retry(here, grown):
+def test_no_invalidation_can_overtake_the_lookup_of_the_retry(here, grown, monkeypatch):
+    monkeypatch.setattr(kernel_size, "RACE_S", 3600)
     with pytest.raises(errors.Conflict):
         here.open(grown, os.O_RDONLY)
     here.notifications.clear()
+    with pytest.raises(errors.Conflict):  # another reader
+        here.filesystem.handlers[k.Open](HEADER._replace(node=grown, pid=os.getpid()), k.Open(os.O_RDONLY))
     here.filesystem._feed.start()
     here.filesystem._feed.catch_up()
     assert b"".join(k.invalidate_inode(grown, with_pages=False)) not in here.notifications
+
+
+@pytest.mark.parametrize("is_lookup", [False, True])
+def test_attributes_bypass_the_cache_during_a_refresh(cluster, here, grown, name, monkeypatch, is_lookup):
+    """A caller without a thread ID is not refused again, so its permission check must fetch the size."""
+    monkeypatch.setattr(kernel_size, "RACE_S", 3600)
+    with pytest.raises(errors.Conflict):
+        here.open(grown, os.O_RDONLY)
+    here.look(name)
+    here.close(here.open(grown, os.O_RDONLY))
+    here.look(name)
+    here.look(name)
+    with cluster.client() as other:
+        other.truncate(f"/{name}", 0x123456)
+    reply = here.ask(k.Lookup(name)) if is_lookup else here.ask(k.GetAttributes(0, 0), grown)
+    assert (0x123456).to_bytes(8, "little") in reply
 
 
 def test_a_file_that_has_not_grown_elsewhere_opens_at_once(cluster, here):
@@ -75,6 +96,10 @@ def test_a_file_that_has_not_grown_elsewhere_opens_at_once(cluster, here):
         here.write(handle, b"x", offset)
     here.close(handle)
     here.ask(k.GetAttributes(0, 0), node)
+    here.close(here.open(node, os.O_RDONLY))
+    handle = here.open(node, os.O_WRONLY | os.O_APPEND)
+    here.write(handle, b"more", 2)
+    here.close(handle)
     here.close(here.open(node, os.O_RDONLY))
     there = Machine(cluster, has_cached_sizes=True)
     node = there.look("local")
