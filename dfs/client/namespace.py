@@ -232,8 +232,8 @@ class NamespaceCalls(LockCalls, TreeCalls):
     ) -> FileStatus:
         """Restore the entry deleted from `path`, by default the newest; raise `NotFound` or `AlreadyExists`.
 
-        If entries below `path` were deleted after it, or it has no entry, restore instead the newest entry of each
-        missing path below it, one at a time, and call `on_entry` after each.
+        If `path` has no entry, or is a directory below which entries were deleted after it, restore instead the newest
+        entry of each missing path below it, one at a time, and call `on_entry` after each.
         """
         return undelete(paths.normalise(path), trash_id, self._undelete_entry, self._trash_since, self.stat, on_entry)
 

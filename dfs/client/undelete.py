@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 
 from dfs.errors import AccessDenied, AlreadyExists, DfsError, NotADirectory
-from dfs.net.parts import FileStatus, TrashEntry
+from dfs.net.parts import FileStatus, Kind, TrashEntry
 from dfs.paths import is_below, shown
 
 
@@ -52,11 +52,15 @@ def entries_below(path: str, trash: Iterable[TrashEntry]) -> list[TrashEntry]:
     """Return the newest entry of each path below a directory, newest first. `trash` is in the order of deletion.
 
     Entries that are older than a deleted ancestor are omitted: restoring them would occupy the path of that ancestor.
+    If the newest entry of `path` is a file, `path` means that file, and the result is empty.
     """
     newest: dict[str, TrashEntry] = {}
+    is_file = False
     for entry in trash:
+        if entry.path == path:
+            is_file = entry.kind is Kind.FILE
         if is_below(path, entry.path):
             newest.clear()
         elif is_below(entry.path, path):
             newest[entry.path] = entry
-    return sorted(newest.values(), key=lambda entry: entry.trash_id, reverse=True)
+    return [] if is_file else sorted(newest.values(), key=lambda entry: entry.trash_id, reverse=True)

@@ -28,9 +28,9 @@ from dfs.net.parts import TrashEntry
 def undelete_command(cli: Cli, typed_paths: tuple[str, ...], trash_id: int | None, as_json: bool) -> None:
     """Restore the most recently deleted version of PATHS from the trash.
 
-    S3 clients and `rm -r` on a mount delete one file at a time. For such a directory, restore everything in the trash
-    that was deleted below it, however long ago, unless its path exists again. The trash has only the files then:
-    missing directories are created as by `dfs mkdir`, without their former mode, owner and ACL.
+    S3 clients and `rm -r` on a mount delete one file at a time. For such a directory, restore everything that was
+    deleted below it since it was last deleted as a whole, however long ago, unless its path exists again. The trash has
+    only the files then: missing directories are created as by `dfs mkdir`, without their former mode, owner and ACL.
     """
     if not typed_paths:
         raise click.UsageError("specify the path to restore, as listed by `dfs trash`")

@@ -95,3 +95,11 @@ def test_an_access_key_restores_the_entries_of_its_own_directory():
 
     undelete("/team", 0, restore, lambda _: [TrashEntry(7, "/team/f", Kind.FILE, 1, 0, 1)], str, None)
     assert restored == [7]
+
+
+def test_a_path_that_was_deleted_as_a_file_means_that_file(client):
+    put_and_delete(client, "/d")
+    put_and_delete(client, "/d/f", b"22")
+    client.remove_directory("/d")
+    client.undelete("/d")
+    assert sizes(client) == {"/d": 1}
