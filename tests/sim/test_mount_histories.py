@@ -79,6 +79,7 @@ class History:
         try:
             return k.node_of(self.server.ask(k.Open(flags), self.node))
         except Conflict:
+            self.server.ask(k.GetAttributes(0, 0), self.node)  # for the permission check
             return k.node_of(self.server.ask(k.Open(flags), self.node))
 
     def resize(self, size: int) -> None:
