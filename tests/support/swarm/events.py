@@ -64,7 +64,9 @@ class Events:
             begun_s = time.monotonic()
             getattr(self, event.replace("-", "_"))()
             self._record(Operation(name=event, via=history.EVENT, begun_s=begun_s))
-            self._stages.run(*([Stage.RESTORED] if event in c.LOSSES else []), Stage.WORK)
+            if event in (*c.COPIES, *c.LOSSES):
+                self._stages.run(Stage.AFTER_COPY if event in c.COPIES else Stage.RESTORED)
+            self._stages.run(Stage.WORK)
 
     def conclude(self) -> None:
         """Check what the clients cannot see, after they have ended. Then release all pins, so that space returns."""

@@ -40,6 +40,9 @@ class Losses:
             self._rounds = [list(self._holders(number)) for number in range(actor.configuration.loss_count)]
             self._rounds = [self._advance(running, stage) for running in self._rounds]
             return
+        if stage is Stage.AFTER_COPY:  # a mount's appender may have opened a new tail before the copy was made
+            self._seal()
+            return
         if stage is Stage.RESTORED:
             self._renew_key()
         self._rounds[0] = self._advance(self._rounds[0], stage)
@@ -47,12 +50,17 @@ class Losses:
             del self._rounds[0]
             self._return_to_copy()
 
-    def _sealed_model(self) -> Model:
-        """Return what a copy will hold. A restored file also has the later records of a tail that is open now."""
-        actor, model = self._actor, self._actor.model
-        for path in [path for path in model.names if ".snapshot" not in path]:
+    def _seal(self) -> None:
+        """Seal all files. A restored file also has the later records of a tail that is open in the copy."""
+        actor = self._actor
+        for path in [path for path in actor.model.names if ".snapshot" not in path]:
             with contextlib.suppress(Skip), actor.record("seal", actor.admin, "", path):
                 actor.admin.client.servers.end_tail(f"{ROOT}/{path}")
+
+    def _sealed_model(self) -> Model:
+        """Return what a copy will hold."""
+        self._seal()
+        model = self._actor.model
         opened = [descriptor.file for descriptor in model.descriptors]  # one in the trash has no path to seal it by
         trash = {path: file for path, file in model.trash.items() if file not in opened}
         return Model(model.names, [], trash, model.snapshots)

@@ -17,6 +17,7 @@ class Stage(enum.StrEnum):
     WORK = "work"  # perform some steps, and go on
     PAUSE = "pause"  # commit everything
     BEFORE_COPY = "before the copy"
+    AFTER_COPY = "after the copy"
     BEFORE_LOSS = "before the loss"
     OUTAGE = "during the outage"
     RESTORED = "after the restore"
