@@ -52,6 +52,7 @@ def grown(cluster, here, name):
 def test_an_open_is_retried_once_although_the_kernel_was_sent_the_new_size(here, grown, name, monkeypatch):
     """The kernel discards a reply if an invalidation arrives while it waits for that reply."""
     monkeypatch.setattr(open_files, "RACE_S", 3600)
+    monkeypatch.setattr(kernel_size, "RACE_S", 3600)
     here.filesystem._feed.poll()
     here.ask(k.GetAttributes(0, 0), grown)
     with pytest.raises(errors.Conflict):
@@ -104,7 +105,9 @@ def test_a_file_that_has_not_grown_elsewhere_opens_at_once(cluster, here):
     there = Machine(cluster, has_cached_sizes=True)
     node = there.look("local")
     assert there.look("local") == node
-    there.close(there.open(node, os.O_RDONLY))
+    handle = there.open(node, os.O_RDONLY)
+    assert there.ask(k.Read(handle, 0, 100)) == b"xxmore"
+    there.close(handle)
     there.end()
 
 
@@ -114,4 +117,6 @@ def test_a_kernel_thread_is_not_asked_to_retry(here, grown):
     if not name.exists() or name.read_text() != "kthreadd\n":
         pytest.skip("kernel threads are not visible in this PID namespace")
     (reply,) = here.filesystem.handlers[k.Open](HEADER._replace(node=grown, pid=KTHREADD), k.Open(os.O_RDONLY))
-    here.close(int.from_bytes(reply[:8], "little"))
+    handle = int.from_bytes(reply[:8], "little")
+    assert here.ask(k.Read(handle, 0, 100)) == b"onetwo"
+    here.close(handle)
