@@ -23,10 +23,10 @@ from dfs.ids import ChunkHandle, ServerId
 from dfs.local import backup_restore
 from dfs.local.backup_restore import CALL_TIMEOUT_S, SEARCH_THREADS, Search, backups_token, connect
 from dfs.master.raft_state import MasterState
-from dfs.master.state import extents
-from dfs.master.state.extent_tree import extents_from
-from dfs.master.state.inline import is_inline
-from dfs.master.state.nodes import File, Node
+from dfs.master.state.content import extents
+from dfs.master.state.content.extent_tree import extents_from
+from dfs.master.state.content.inline import is_inline
+from dfs.master.state.tree.nodes import File, Node
 from dfs.net import messages as m
 from dfs.net.auth import ClusterKey
 from dfs.net.blocking import expect

@@ -24,7 +24,7 @@ from dfs.master.backup.copies import DISK_RATE_MIN
 from dfs.master.backup.pins import allocation_times
 from dfs.master.backup.schedule import COPIES_DURABLE
 from dfs.master.raft_state import MasterState
-from dfs.master.state.backups import Backups, Pin
+from dfs.master.state.cluster.backups import Backups, Pin
 from dfs.net import messages as m
 from dfs.net.auth import ClusterKey, Rights, sign_token
 from dfs.net.blocking import Channel, expect

@@ -32,10 +32,10 @@ from dfs.master.key_limits import KeyLimits
 from dfs.master.key_replies import redacted
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MUTATIONS, MasterState
-from dfs.master.state import calendar
-from dfs.master.state.authorization import check_request, is_known, valid_key
-from dfs.master.state.effects import with_denials
-from dfs.master.state.keys import is_crowded
+from dfs.master.state.access.authorization import check_request, is_known, valid_key
+from dfs.master.state.access.effects import with_denials
+from dfs.master.state.clients.keys import is_crowded
+from dfs.master.state.handlers import calendar
 from dfs.net import messages as m
 from dfs.net.aio_server import CONNECTIONS_MAX, DirectFuture, RequestContext
 from dfs.net.auth import ClusterKey

@@ -21,7 +21,7 @@ import msgspec
 from dfs.clock import Clock
 from dfs.errors import AccessDenied, AuthenticationFailed, NoQuorum, NotLeader, Overloaded, SessionExpired, TokenInvalid
 from dfs.log import get_logger
-from dfs.master.state.tails import named_paths
+from dfs.master.state.tree.tails import named_paths
 from dfs.net import messages as m
 from dfs.net.access_key import KEY_ID_SIZE
 from dfs.net.caller import NODE, Caller

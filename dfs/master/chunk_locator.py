@@ -21,10 +21,10 @@ from dfs.master.healing.placement import Candidate, plan_chains, replicas_needed
 from dfs.master.healing.sampling import ChainSampler
 from dfs.master.healing.servers import ClusterView, Liveness, replaced_servers, room_of, why_ineligible
 from dfs.master.raft_state import MasterState
-from dfs.master.state.extents import HOLE
-from dfs.master.state.inline import MEMORY_MAX
-from dfs.master.state.nodes import Directory, Node
-from dfs.master.state.tails import TailRecord
+from dfs.master.state.content.extents import HOLE
+from dfs.master.state.content.inline import MEMORY_MAX
+from dfs.master.state.tree.nodes import Directory, Node
+from dfs.master.state.tree.tails import TailRecord
 from dfs.master.state.views import Extent, RegisteredServer
 from dfs.net import messages as m
 from dfs.net import parts

@@ -18,9 +18,9 @@ from dfs.master.healing.servers import ClusterView
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
 from dfs.master.reports import Reports
-from dfs.master.state.extents import HOLE
-from dfs.master.state.file_walk import FoundFile
-from dfs.master.state.tails import TailRecord
+from dfs.master.state.content.extents import HOLE
+from dfs.master.state.tree.file_walk import FoundFile
+from dfs.master.state.tree.tails import TailRecord
 from dfs.net import messages as m
 from dfs.net.aio_server import RequestContext
 from dfs.net.auth import ClusterKey, Rights, sign_token

@@ -23,12 +23,13 @@ from dfs.errors import DfsError, StorageCorrupt, VersionMismatch
 from dfs.feature_level import LEVEL_ATTRIBUTES, LEVEL_FIRST, LEVEL_INODES
 from dfs.ids import ChunkHandle
 from dfs.master.raft_state import MasterState
-from dfs.master.state import checkpoint_rows as rows
-from dfs.master.state import extents, inodes
-from dfs.master.state.backups import Backups, KeptCopies
-from dfs.master.state.checkpoint import INCREMENTAL_COPY_NAME, PIECE_SIZE, read_piece
-from dfs.master.state.extent_pages import PageRow, PageRows
-from dfs.master.state.key_trash import TrashCharge, TrashExcess
+from dfs.master.state.checkpoint import rows
+from dfs.master.state.checkpoint.checkpoint import INCREMENTAL_COPY_NAME, PIECE_SIZE, read_piece
+from dfs.master.state.cluster.backups import Backups, KeptCopies
+from dfs.master.state.content import extents
+from dfs.master.state.content.extent_pages import PageRow, PageRows
+from dfs.master.state.tree import inodes
+from dfs.master.state.tree.key_trash import TrashCharge, TrashExcess
 from dfs.master.state.views import Extent
 from dfs.net.messages import KeyRecord
 from dfs.paths import SNAPSHOTS, join

@@ -18,9 +18,9 @@ from dfs.errors import Conflict, InvalidArgument, IsADirectory, NotADirectory, N
 from dfs.feature_level import LEVEL_EXTENT_PAGES
 from dfs.ids import ChunkHandle, allocated_ms
 from dfs.master.raft_state import MasterState
-from dfs.master.state import extent_tree, extents
-from dfs.master.state.extent_tree import PAGE_MAX, Page
-from dfs.master.state.statuses import status_of
+from dfs.master.state.content import extent_tree, extents
+from dfs.master.state.content.extent_tree import PAGE_MAX, Page
+from dfs.master.state.queries.statuses import status_of
 from dfs.master.state.views import ChunkView, ExtentsView
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus

@@ -1,6 +1,6 @@
 """What must happen before a master's first proposals: a check of the clock, and a skip of the identifiers.
 
-See dfs.master.state.lineage for the reason for the skip.
+See dfs.master.state.cluster.lineage for the reason for the skip.
 """
 
 from __future__ import annotations
@@ -14,8 +14,8 @@ from dfs.feature_level import LEVEL_ID_SKIPS
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
 from dfs.master.rollback import RollbackGuard
+from dfs.master.state.cluster.lineage import IDS_PER_MS, SKIP_MAX, SKIP_MIN
 from dfs.master.state.commands import AsKey, BeginTail, RecordRollback, SkipIdentifiers
-from dfs.master.state.lineage import IDS_PER_MS, SKIP_MAX, SKIP_MIN
 from dfs.master.state.parts import TIME_MAX_MS
 from dfs.net import messages as m
 

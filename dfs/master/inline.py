@@ -27,7 +27,7 @@ from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
 from dfs.master.reports import Reports
 from dfs.master.state.commands import InlineMove, MoveInline, ReplicaChange
-from dfs.master.state.inline import MEMORY_MAX
+from dfs.master.state.content.inline import MEMORY_MAX
 from dfs.master.state.views import RegisteredServer
 from dfs.net import messages as m
 from dfs.net.aio_channel import AioChannel

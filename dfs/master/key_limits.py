@@ -17,10 +17,10 @@ from dfs.log import get_logger
 from dfs.master.chunk_locator import KEEP_WITHIN_S
 from dfs.master.healing.garbage import Unclaimed
 from dfs.master.raft_state import MasterState
-from dfs.master.state.key_trash import EarlyExpiry
-from dfs.master.state.keys import KEY_SHARE, is_crowded
-from dfs.master.state.sessions import WRITERS_MAX
-from dfs.master.state.tails import APPENDERS_MAX
+from dfs.master.state.clients.keys import KEY_SHARE, is_crowded
+from dfs.master.state.clients.sessions import WRITERS_MAX
+from dfs.master.state.tree.key_trash import EarlyExpiry
+from dfs.master.state.tree.tails import APPENDERS_MAX
 from dfs.net import messages as m
 
 KEY_PUTS_MAX: Final = WRITERS_MAX // KEY_SHARE  # uploads that last long enough to need keepalives

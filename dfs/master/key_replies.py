@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from dfs.config import host_of, is_loopback
 from dfs.errors import NotEnoughServers, Overloaded, QuotaExceeded
-from dfs.master.state.nodes import Directory
+from dfs.master.state.tree.nodes import Directory
 from dfs.net import messages as m
 from dfs.net.lock_ranges import inode_for_key
 from dfs.net.parts import DiskReport, FileLock, FileStatus, Kind, QuotaStatus, ServerStatus, SpaceStatus

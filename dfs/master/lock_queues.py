@@ -31,8 +31,8 @@ from dfs.feature_level import LEVEL_LOCK_QUEUES
 from dfs.ids import ID_SIZE
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
-from dfs.master.state.keys import KEY_SHARE
-from dfs.master.state.lock_commands import checked, live_blocker, to_file_lock
+from dfs.master.state.clients.keys import KEY_SHARE
+from dfs.master.state.handlers.lock_commands import checked, live_blocker, to_file_lock
 from dfs.net import messages as m
 from dfs.net.aio_server import RequestContext
 from dfs.net.caller import Caller

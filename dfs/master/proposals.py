@@ -22,8 +22,8 @@ from dfs.log import get_logger
 from dfs.master.leadership import BARRIER_TIMEOUT_S, PROPOSE_TIMEOUT_S, Leadership
 from dfs.master.meter import MasterMeter
 from dfs.master.raft_state import MasterState
+from dfs.master.state.clients.keys import is_crowded
 from dfs.master.state.commands import AsKey, as_caller
-from dfs.master.state.keys import is_crowded
 from dfs.master.tails import TailCoordinator, is_tail_open
 from dfs.net.aio_server import DirectFuture, FastPath, internal_error
 from dfs.net.caller import NODE, Caller

@@ -17,7 +17,7 @@ Invariants:
    unlinked list. The inode index has one row for each of its names, and all of its names have identical records.
 
 Error text is replicated too, because the session table stores error replies. From feature level 2 on, the text affects
-no decision and may differ between releases. For feature level 1, see `dfs.master.state.level1_errors`.
+no decision and may differ between releases. For feature level 1, see `dfs.master.state.legacy.level1_errors`.
 
 A checkpoint is loaded incrementally while the current state stays in use, and is then swapped in atomically. The old
 state is also freed incrementally: freeing a million files in one step would take as long as an election timeout.
@@ -60,27 +60,32 @@ from dfs.feature_level import (
     LEVEL_WRITERS,
 )
 from dfs.ids import ID_SIZE, ChunkHandle, ServerId, writer_of
-from dfs.master.state import (
+from dfs.master.state import commands
+from dfs.master.state.access.authorization import authorize, valid_key
+from dfs.master.state.access.key_attributes import drop_privileges
+from dfs.master.state.access.key_replication import limit_copies, limit_replication
+from dfs.master.state.checkpoint import checkpoint
+from dfs.master.state.checkpoint.canonical import canonical_dump
+from dfs.master.state.checkpoint.checkpoint import Loader
+from dfs.master.state.clients.keys import KeyTable
+from dfs.master.state.clients.sessions import WriterTable
+from dfs.master.state.cluster import history, lineage
+from dfs.master.state.cluster.backups import Backups, KeptCopies
+from dfs.master.state.content import extent_tree, extents
+from dfs.master.state.content.chunkmap import ChunkMap
+from dfs.master.state.content.inline import InlineTable
+from dfs.master.state.handlers import (
     atomic_commits,
     attribute_commands,
     backup_commands,
     batch_commands,
     calendar,
-    checkpoint,
-    commands,
     content_commands,
     delegations,
-    extent_tree,
-    extents,
-    history,
-    holds,
     key_commands,
-    lineage,
     link_commands,
     lock_commands,
     object_commands,
-    object_listing,
-    quotas,
     relocation,
     schedule_commands,
     server_commands,
@@ -89,31 +94,24 @@ from dfs.master.state import (
     tree_commands,
     tree_steps,
 )
-from dfs.master.state.attributes import check_new, xattrs_size
-from dfs.master.state.authorization import authorize, valid_key
-from dfs.master.state.backups import Backups, KeptCopies
-from dfs.master.state.canonical import canonical_dump
-from dfs.master.state.checkpoint import Loader
-from dfs.master.state.chunkmap import ChunkMap
-from dfs.master.state.confinement import Subtree, places_of
-from dfs.master.state.detached import is_detached
-from dfs.master.state.directory_walk import directories_page
-from dfs.master.state.file_walk import PATHS_SIZE_MAX, WalkPage, entries_after, walk_page
-from dfs.master.state.inline import InlineTable
-from dfs.master.state.inodes import RETIRED
 from dfs.master.state.invariants import check_invariants
-from dfs.master.state.key_attributes import drop_privileges
-from dfs.master.state.key_replication import limit_copies, limit_replication
-from dfs.master.state.key_trash import EarlyExpiry
-from dfs.master.state.keys import KeyTable
-from dfs.master.state.level1_errors import stored_text
-from dfs.master.state.nodes import Directory, File, Node
+from dfs.master.state.legacy import holds
+from dfs.master.state.legacy.level1_errors import stored_text
 from dfs.master.state.parts import NODES_MAX, TIME_MAX_MS, StateParts
-from dfs.master.state.request_paths import followed
-from dfs.master.state.sessions import WriterTable
-from dfs.master.state.statuses import status_of, statuses_of
-from dfs.master.state.symlinks import follow
-from dfs.master.state.tails import TailRecord, TailTable
+from dfs.master.state.queries import object_listing
+from dfs.master.state.queries.confinement import Subtree, places_of
+from dfs.master.state.queries.directory_walk import directories_page
+from dfs.master.state.queries.request_paths import followed
+from dfs.master.state.queries.statuses import status_of, statuses_of
+from dfs.master.state.queries.symlinks import follow
+from dfs.master.state.tree import quotas
+from dfs.master.state.tree.attributes import check_new, xattrs_size
+from dfs.master.state.tree.detached import is_detached
+from dfs.master.state.tree.file_walk import PATHS_SIZE_MAX, WalkPage, entries_after, walk_page
+from dfs.master.state.tree.inodes import RETIRED
+from dfs.master.state.tree.key_trash import EarlyExpiry
+from dfs.master.state.tree.nodes import Directory, File, Node
+from dfs.master.state.tree.tails import TailRecord, TailTable
 from dfs.master.state.views import ChunkView, Extent, ExtentsView, RegisteredServer
 from dfs.net import messages as m
 from dfs.net.caller import Caller
@@ -320,11 +318,11 @@ class MasterState:
         check_new(command)
 
     def followed(self, message: MessageT) -> MessageT:
-        """Return `message` with its paths resolved; see `dfs.master.state.request_paths.followed`."""
+        """Return `message` with its paths resolved; see `dfs.master.state.queries.request_paths.followed`."""
         return followed(self._parts, message)
 
     def authorize(self, message: MessageT, caller: Caller) -> MessageT:
-        """Return a caller's request with its paths resolved; see `dfs.master.state.authorization.authorize`."""
+        """Return a caller's request with its paths resolved; see `dfs.master.state.access.authorization.authorize`."""
         parts = self._parts
         if caller.is_node:
             return followed(parts, message)
@@ -702,7 +700,7 @@ class MasterState:
         return [path]
 
     def walk_page(self, path: str, after: str, extents_told: int, limit: int) -> WalkPage:
-        """Return a page of the files at and below `path`; see dfs.master.state.file_walk."""
+        """Return a page of the files at and below `path`; see dfs.master.state.tree.file_walk."""
         return walk_page(self._parts.find(path), after, extents_told, limit, self.chunks.pages)
 
     def content_below(self, path: str, after: str) -> Iterator[tuple[str, Node, tuple[Extent, ...] | None]]:

@@ -1,7 +1,7 @@
 """Recalls a lock delegation when another client needs the file's locks, and revokes it if the mount does not respond.
 
 Recalls are soft state of the leader. A client that waits for one keeps retrying, so a new leader recalls again. The
-timeout affects only availability: a revoked mount is fenced by the replicated state (dfs.master.state.delegations).
+timeout affects only availability: a revoked mount is fenced by the replicated state (dfs.master.state.handlers.delegations).
 """
 
 from __future__ import annotations
@@ -19,8 +19,8 @@ from dfs.log import get_logger
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import ExpireLocks, RevokeDelegations
-from dfs.master.state.delegations import require_delegate
-from dfs.master.state.lock_commands import live_delegation, require_undelegated
+from dfs.master.state.handlers.delegations import require_delegate
+from dfs.master.state.handlers.lock_commands import live_delegation, require_undelegated
 from dfs.net import messages as m
 from dfs.net.aio_server import RequestContext
 from dfs.net.lock_ranges import LockKey

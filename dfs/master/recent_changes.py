@@ -16,7 +16,7 @@ from dfs.clock import Clock, Deadline
 from dfs.ids import SessionId
 from dfs.master.leadership import Leadership
 from dfs.master.state.commands import BeginTail, CommitTail, ReopenTail, SetCalendar
-from dfs.master.state.schedule_commands import RunSchedule
+from dfs.master.state.handlers.schedule_commands import RunSchedule
 from dfs.net import messages as m
 from dfs.paths import INODE_MARK, ROOT, SNAPSHOTS, join
 

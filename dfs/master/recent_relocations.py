@@ -11,7 +11,7 @@ from itertools import accumulate
 from typing import Final
 
 from dfs.errors import LimitExceeded
-from dfs.master.state.relocation import ChunkRange, RelocateExtents
+from dfs.master.state.handlers.relocation import ChunkRange, RelocateExtents
 from dfs.net import messages as m
 
 RANGES_MAX: Final = 200_000  # remembered source ranges, about 30 MB; the oldest chunks are forgotten first

@@ -1,4 +1,4 @@
-"""Keep background compaction away from the files that clients of earlier releases locate (dfs.master.state.holds)."""
+"""Keep background compaction away from the files that clients of earlier releases locate (dfs.master.state.legacy.holds)."""
 
 from __future__ import annotations
 

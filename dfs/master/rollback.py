@@ -1,6 +1,6 @@
 """Detect that the masters went back in time, and suspend all deletions until an administrator has decided.
 
-The leader hands the latest mark of the state's history (dfs.master.state.history) to the chunk servers, and checks the
+The leader hands the latest mark of the state's history (dfs.master.state.cluster.history) to the chunk servers, and checks the
 mark that each of them presents. A mark is sent only after it is committed, so every later leader has it, unless the
 masters' disks were rolled back.
 """
@@ -17,8 +17,8 @@ from dfs.log import get_logger
 from dfs.master.healing.servers import ClusterView, Liveness
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
+from dfs.master.state.cluster.history import EPOCH_ID_MAX
 from dfs.master.state.commands import AddMark, ClearRollback, RecordRollback
-from dfs.master.state.history import EPOCH_ID_MAX
 from dfs.net import messages as m
 from dfs.net.aio_server import RequestContext
 

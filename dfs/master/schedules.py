@@ -1,4 +1,4 @@
-"""The leader's task that runs snapshot schedules (dfs.master.state.schedule_commands)."""
+"""The leader's task that runs snapshot schedules (dfs.master.state.handlers.schedule_commands)."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from dfs.errors import DfsError, NoQuorum, NotLeader, OutcomeUnknown, Overloaded
 from dfs.log import get_logger
 from dfs.master.leadership import TASK_TIMEOUT_S, Leadership
 from dfs.master.raft_state import MasterState
-from dfs.master.state.schedule_commands import RunSchedule
+from dfs.master.state.handlers.schedule_commands import RunSchedule
 from dfs.master.tails import TailCoordinator
 from dfs.net import messages as m
 

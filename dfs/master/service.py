@@ -56,9 +56,9 @@ from dfs.master.recent_relocations import RecentRelocations
 from dfs.master.released_readers import ReleasedReaders
 from dfs.master.reports import Reports
 from dfs.master.schedules import ScheduleTask
-from dfs.master.state.attributes import without_attributes, without_nanoseconds
-from dfs.master.state.key_trash import EarlyExpiry
-from dfs.master.state.put_checks import check_put
+from dfs.master.state.handlers.put_checks import check_put
+from dfs.master.state.tree.attributes import without_attributes, without_nanoseconds
+from dfs.master.state.tree.key_trash import EarlyExpiry
 from dfs.master.state.views import RegisteredServer
 from dfs.master.state_summary import summarize_state
 from dfs.master.statistics import Statistics

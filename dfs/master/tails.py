@@ -27,9 +27,9 @@ from dfs.master.healing.servers import ClusterView, Liveness
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
 from dfs.master.sealing import plan_seal
+from dfs.master.state.access.key_attributes import is_privileged
 from dfs.master.state.commands import BeginTail, ChangeReplicas, CommitTail, ForgetAppenders, ReplicaChange, as_caller
-from dfs.master.state.key_attributes import is_privileged
-from dfs.master.state.tails import TailRecord, named_paths
+from dfs.master.state.tree.tails import TailRecord, named_paths
 from dfs.net import messages as m
 from dfs.net.auth import ClusterKey, Rights, sign_token
 from dfs.net.caller import NODE, Caller

@@ -11,8 +11,8 @@ from dfs.master.cluster_clock import TOLERANCE_MS, poll_clock
 from dfs.master.healing.servers import ClusterView, Liveness
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
-from dfs.master.state.calendar import plan_reset
 from dfs.master.state.commands import SetCalendar
+from dfs.master.state.handlers.calendar import plan_reset
 from dfs.net import messages as m
 from dfs.net.aio_server import RequestContext
 from dfs.net.auth import ClusterKey

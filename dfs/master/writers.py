@@ -19,8 +19,8 @@ from dfs.master.chunk_locator import KEEP_WITHIN_S
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
 from dfs.master.reports import CLASSIFIED_PER_SLICE, Reports
+from dfs.master.state.clients.sessions import WRITERS_MAX
 from dfs.master.state.commands import BeginLife, GiveUpWrites
-from dfs.master.state.sessions import WRITERS_MAX
 from dfs.net import messages as m
 from dfs.net.aio_server import RequestContext
 

@@ -19,7 +19,7 @@ from dfs.local import backup_restore
 from dfs.master.data_directory import RAFT_DIRECTORY, is_set_aside
 from dfs.master.export import read_export
 from dfs.master.raft_state import MasterState
-from dfs.master.state.lineage import summarize
+from dfs.master.state.cluster.lineage import summarize
 from dfs.master.state_summary import summarize_directory
 from dfs.net import messages as m
 from dfs.net.auth import ClusterKey

@@ -16,7 +16,7 @@ from typing import Any, Final
 
 from dfs.client import ClusterAccess, DfsClient
 from dfs.config import load_config
-from dfs.master.state.extent_tree import PAGE_MAX
+from dfs.master.state.content.extent_tree import PAGE_MAX
 from dfs.net.messages import FileRange
 from dfs.s3 import metadata, uploads
 from tests.compat.commands import Commands

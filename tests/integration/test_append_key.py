@@ -13,7 +13,7 @@ import pytest
 from dfs.cli.transfer import sync
 from dfs.client import DfsClient
 from dfs.errors import AccessDenied
-from dfs.master.state import tree_commands, tree_steps
+from dfs.master.state.handlers import tree_commands, tree_steps
 from tests.support.in_process.cluster import MemoryCluster
 from tests.support.in_process.commands import Dfs
 

@@ -15,7 +15,7 @@ from dfs.errors import Conflict
 from dfs.master import file_versions
 from dfs.master.state.commands import ForgetGarbage
 from dfs.master.state.file_extents import extents_in
-from dfs.master.state.relocation import ChunkRange, RelocateExtents, SurveyedHolder
+from dfs.master.state.handlers.relocation import ChunkRange, RelocateExtents, SurveyedHolder
 from dfs.mount import protocol as k
 from dfs.net import messages as m
 from dfs.net.parts import NewExtent

@@ -16,8 +16,8 @@ from dfs.ids import ServerId
 from dfs.master import chunk_locator, inline
 from dfs.master.inline import InlineChunks, InlineTask
 from dfs.master.reports import Reports
-from dfs.master.state import inline as table
 from dfs.master.state.commands import ReplicaChange
+from dfs.master.state.content import inline as table
 from dfs.net import messages as m
 from dfs.net.parts import DiskReport
 from tests.support.in_process.cluster import MemoryCluster

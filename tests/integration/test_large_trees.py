@@ -7,7 +7,7 @@ import io
 import pytest
 
 from dfs.errors import AlreadyExists, Conflict, InvalidArgument, QuotaExceeded, ReadOnly
-from dfs.master.state import content_commands, tree_commands, tree_steps
+from dfs.master.state.handlers import content_commands, tree_commands, tree_steps
 from dfs.net import messages as m
 from tests.support.in_process.cluster import MemoryCluster
 

@@ -33,7 +33,7 @@ from dfs.errors import (
 from dfs.ids import ChunkHandle
 from dfs.master.chunk_report import Verdict
 from dfs.master.state.commands import PutServer, SetServerMode
-from dfs.master.state.tails import TailRecord
+from dfs.master.state.tree.tails import TailRecord
 from dfs.master.tails import TailCoordinator, TailTask
 from dfs.net.messages import Message, OpenTail, OpenTailReply
 from dfs.net.parts import NewAttributes, ReplicaReport

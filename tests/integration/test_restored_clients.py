@@ -15,8 +15,8 @@ from dfs.client import DfsClient
 from dfs.clock import SYSTEM_CLOCK
 from dfs.feature_level import LEVEL
 from dfs.master.raft_state import MasterState
+from dfs.master.state.cluster.lineage import SKIP_MIN
 from dfs.master.state.commands import FenceStrays, PutServer, RaiseLevel, SkipIdentifiers
-from dfs.master.state.lineage import SKIP_MIN
 from dfs.mount import protocol as k
 from dfs.mount.appenders import EXTENT_SIZE_MAX, EXTENTS_MIN
 from dfs.mount.device import STORED

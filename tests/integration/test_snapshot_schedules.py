@@ -17,7 +17,7 @@ from dfs.health.codes import Level
 from dfs.health.observation import Observation
 from dfs.master import schedules
 from dfs.master.export import export_lines, load_export
-from dfs.master.state import schedule_commands, snapshot_commands
+from dfs.master.state.handlers import schedule_commands, snapshot_commands
 from dfs.net import messages as m
 from dfs.testing.cluster import ClusterUnderTest, wait_until
 from tests.support.in_process.cluster import MemoryCluster

@@ -19,8 +19,8 @@ import pytest
 
 from dfs.chunk.heartbeat import DeletionOrders
 from dfs.errors import DfsError
-from dfs.master.state.sessions import SessionTable
-from dfs.master.state.tails import TailTable
+from dfs.master.state.clients.sessions import SessionTable
+from dfs.master.state.tree.tails import TailTable
 from tests.support.crash_points.operations import OPERATIONS
 from tests.support.crash_points.world import CrashPoints, CrashWorld, Fault
 

@@ -16,7 +16,7 @@ from dfs.chaos.records import Acknowledged, check_exactly_once, make_record
 from dfs.chunk.tails.log import Round, TailFile
 from dfs.chunk.tails.open_tail import OpenTail
 from dfs.errors import DfsError
-from dfs.master.state import tails as memory
+from dfs.master.state.tree import tails as memory
 from dfs.net.messages import ReplicateRecords
 from tests.support.in_process.record_append import run_seed as run
 

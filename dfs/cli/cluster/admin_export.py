@@ -43,7 +43,7 @@ def admin_export(cli: Cli, file: str, force: bool, data_dir: Path | None) -> Non
     from dfs.master.data_directory import RAFT_DIRECTORY
     from dfs.master.export import export_lines
     from dfs.master.raft_state import MasterState
-    from dfs.master.state.lineage import summarize
+    from dfs.master.state.cluster.lineage import summarize
     from dfs.raft.checkpoint import read_pieces, verify_checkpoint
     from dfs.raft.offline import read_data_dir
 

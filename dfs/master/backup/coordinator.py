@@ -27,7 +27,7 @@ from dfs.master.healing.servers import ClusterView, Liveness, replaced_servers, 
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
 from dfs.master.reports import Reports
-from dfs.master.state.backups import Pin
+from dfs.master.state.cluster.backups import Pin
 from dfs.master.state.commands import DiscardBackups, DropBackup, FinishBackup, PinExport, StageBackup, UnpinExports
 from dfs.net import messages as m
 from dfs.net.aio_server import RequestContext

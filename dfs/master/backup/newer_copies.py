@@ -26,7 +26,7 @@ from dfs.master.connections import call_once
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
 from dfs.master.reports import Reports
-from dfs.master.state.backups import merge_copies, merge_examined
+from dfs.master.state.cluster.backups import merge_copies, merge_examined
 from dfs.master.state.commands import AcceptNewerCopies, KeepNewerCopies
 from dfs.net import messages as m
 from dfs.net.aio_server import RequestContext

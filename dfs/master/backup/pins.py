@@ -10,7 +10,7 @@ from typing import Final
 
 from dfs.ids import ChunkHandle, ServerId, allocated_ms
 from dfs.master.raft_state import MasterState
-from dfs.master.state.backups import Backups, Pin
+from dfs.master.state.cluster.backups import Backups, Pin
 from dfs.master.state.views import GarbageChunk
 
 SLICE_SIZE: Final = 2000  # chunks examined between two yields to the event loop: a few milliseconds

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from dfs.master.state.backups import Backups, KeptCopies
+from dfs.master.state.cluster.backups import Backups, KeptCopies
 from dfs.net.messages import BackupFile
 
 

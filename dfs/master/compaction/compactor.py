@@ -22,7 +22,7 @@ from dfs.master.compaction.plan import Job, Options, Planner
 from dfs.master.compaction.survey import Survey
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
-from dfs.master.state.nodes import File
+from dfs.master.state.tree.nodes import File
 from dfs.net import messages as m
 from dfs.net.aio_server import RequestContext
 from dfs.net.caller import NODE, Caller

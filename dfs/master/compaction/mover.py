@@ -16,7 +16,7 @@ from dfs.master.compaction.plan import Job
 from dfs.master.healing.servers import ClusterView, room_of, why_ineligible
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
-from dfs.master.state.relocation import ChunkRange, RelocatedExtents, RelocateExtents, SurveyedHolder
+from dfs.master.state.handlers.relocation import ChunkRange, RelocatedExtents, RelocateExtents, SurveyedHolder
 from dfs.master.state.views import ChunkView, RegisteredServer
 from dfs.net.auth import ClusterKey, Rights, sign_token
 from dfs.net.copy_orders import CopyOrder, CopyResult

@@ -18,13 +18,13 @@ import msgspec
 
 from dfs.ids import ChunkHandle, ServerId
 from dfs.master.compaction.survey import Area, Range, Survey, Use, covered, union
-from dfs.master.state import extent_tree, extents
-from dfs.master.state.extents import HOLE, Packable
+from dfs.master.state.content import extent_tree, extents
+from dfs.master.state.content.extents import HOLE, Packable
 from dfs.master.state.file_extents import EXTENTS_TOTAL_MAX, extents_in
-from dfs.master.state.holds import is_held
-from dfs.master.state.namespace import files_below
-from dfs.master.state.nodes import File, Node
-from dfs.master.state.relocation import WORK_MAX, ChunkRange, SurveyedHolder
+from dfs.master.state.handlers.relocation import WORK_MAX, ChunkRange, SurveyedHolder
+from dfs.master.state.legacy.holds import is_held
+from dfs.master.state.tree.namespace import files_below
+from dfs.master.state.tree.nodes import File, Node
 
 COPIED_PER_RECLAIMED: Final = 4  # a chunk is rewritten when that copies at most this many bytes per reclaimed byte
 EXTENT_WEIGHT: Final = 1024  # removing an extent is worth as much as reclaiming this many bytes
@@ -48,7 +48,7 @@ class Options:
     live: frozenset[ServerId]
     unreadable: Container[ChunkHandle] = ()
     is_full: bool = False  # the cluster is full, so only dead bytes count
-    is_background: bool = False  # the chunks of held files are left alone too (dfs.master.state.holds)
+    is_background: bool = False  # the chunks of held files are left alone too (dfs.master.state.legacy.holds)
 
 
 class Job(msgspec.Struct, frozen=True, array_like=True):

@@ -13,11 +13,11 @@ from typing import NamedTuple, TypeAlias
 
 from dfs import paths
 from dfs.ids import ID_SIZE, ChunkHandle
-from dfs.master.state import extents
-from dfs.master.state.extent_tree import Page
-from dfs.master.state.nodes import Directory, File, Node, decode_names
+from dfs.master.state.content import extents
+from dfs.master.state.content.extent_tree import Page
 from dfs.master.state.parts import StateParts
-from dfs.master.state.sharing import Visited
+from dfs.master.state.tree.nodes import Directory, File, Node, decode_names
+from dfs.master.state.tree.sharing import Visited
 from dfs.net.messages import SpaceUsage
 
 Range: TypeAlias = tuple[int, int]  # start, stop

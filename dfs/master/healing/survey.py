@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 from dfs.ids import ServerId
 from dfs.master.healing.servers import Availability, ServerSet, ServerSnapshot
-from dfs.master.state.chunkmap import ReplicaSet
+from dfs.master.state.content.chunkmap import ReplicaSet
 
 MANY = 2  # chunks with at least this many live replicas share the last slot of `Survey.waiting`
 

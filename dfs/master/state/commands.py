@@ -20,7 +20,7 @@ import msgspec
 from dfs.errors import ProtocolError, VersionMismatch
 from dfs.feature_level import LEVEL
 from dfs.ids import ChunkHandle, ServerId
-from dfs.master.state.backups import Pin
+from dfs.master.state.cluster.backups import Pin
 from dfs.net import messages as m
 from dfs.net.caller import Caller
 from dfs.net.parts import AppenderState, Part
@@ -174,7 +174,7 @@ class FenceStrays(m.Message, frozen=True, array_like=True):
 
 @m.message(0x0842)
 class HoldFile(m.Message, frozen=True, array_like=True):
-    """Exempt a version of a file from background compaction until `until_ms` (dfs.master.state.holds). Reply: Done."""
+    """Exempt a version of a file from background compaction until `until_ms` (dfs.master.state.legacy.holds). Reply: Done."""
 
     inode: int
     version: int
@@ -275,7 +275,7 @@ class SkipIdentifiers(m.Message, frozen=True, array_like=True):
 
 @m.message(0x0880)
 class SetCalendar(m.Message, frozen=True, array_like=True):
-    """Set the calendar time back to `time_ms` (dfs.master.state.calendar). Reply: ResetTimeReply."""
+    """Set the calendar time back to `time_ms` (dfs.master.state.handlers.calendar). Reply: ResetTimeReply."""
 
     time_ms: int
 
@@ -376,7 +376,7 @@ class RevokeDelegations(m.Message, frozen=True, array_like=True):
 class PinInodes(m.Message, frozen=True, array_like=True):
     """Renew the lease that all mounts share, and keep these deleted but open files until it ends. Reply: Done.
 
-    With a `holder`, they also replace the files that are retained for that mount (dfs.master.state.unlinked).
+    With a `holder`, they also replace the files that are retained for that mount (dfs.master.state.tree.unlinked).
     """
 
     inodes: tuple[int, ...]

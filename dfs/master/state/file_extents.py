@@ -11,12 +11,12 @@ from typing import Final
 
 from dfs.errors import LimitExceeded
 from dfs.feature_level import LEVEL_EXTENT_PAGES
-from dfs.master.state import extent_tree, extents
-from dfs.master.state.chunkmap import ChunkMap
-from dfs.master.state.extent_tree import PAGE_MAX, Page, Piece
-from dfs.master.state.extents import Packable
-from dfs.master.state.nodes import File
+from dfs.master.state.content import extent_tree, extents
+from dfs.master.state.content.chunkmap import ChunkMap
+from dfs.master.state.content.extent_tree import PAGE_MAX, Page, Piece
+from dfs.master.state.content.extents import Packable
 from dfs.master.state.parts import StateParts
+from dfs.master.state.tree.nodes import File
 from dfs.master.state.views import Extent
 from dfs.paths import shown
 

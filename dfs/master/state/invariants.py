@@ -6,14 +6,14 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 
 from dfs.ids import ChunkHandle
-from dfs.master.state import extents
-from dfs.master.state.detached import detached_name, trash_path, unlinked_path
-from dfs.master.state.inline import on_servers
-from dfs.master.state.inodes import DETACHED, RETIRED, InodeIndex
-from dfs.master.state.namespace import walk
-from dfs.master.state.nodes import Directory, EntryTable, File, Node, account
+from dfs.master.state.content import extents
+from dfs.master.state.content.inline import on_servers
 from dfs.master.state.parts import StateParts
-from dfs.master.state.share_counts import ShareCounts
+from dfs.master.state.tree.detached import detached_name, trash_path, unlinked_path
+from dfs.master.state.tree.inodes import DETACHED, RETIRED, InodeIndex
+from dfs.master.state.tree.namespace import walk
+from dfs.master.state.tree.nodes import Directory, EntryTable, File, Node, account
+from dfs.master.state.tree.share_counts import ShareCounts
 from dfs.paths import ROOT, join
 
 Contents = dict[tuple[int, int], tuple[int, int]]  # (inode, version) -> (size, hole size)

@@ -21,32 +21,32 @@ from dfs.feature_level import (
     LEVEL_WRITERS,
 )
 from dfs.ids import ChunkHandle
-from dfs.master.state.backups import Backups, KeptCopies
-from dfs.master.state.chunkmap import FREE_STEP_MAX, ChunkMap
+from dfs.master.state.clients.keys import KeyTable
+from dfs.master.state.clients.locks import LockTable
+from dfs.master.state.clients.sessions import SessionTable, WriterTable
+from dfs.master.state.cluster.backups import Backups, KeptCopies
+from dfs.master.state.cluster.history import History
+from dfs.master.state.cluster.lineage import Lineage
+from dfs.master.state.cluster.schedules import ScheduleTable
+from dfs.master.state.cluster.server_registry import ServerRegistry
 from dfs.master.state.commands import BALANCE_AUTOMATIC, ORPHAN_GRACE_MS
-from dfs.master.state.detached import is_detached
-from dfs.master.state.expiry import expire_key_trash, expire_step
-from dfs.master.state.extents import EXTENTS_MAX
-from dfs.master.state.history import History
-from dfs.master.state.holds import HoldTable
-from dfs.master.state.index_build import IndexBuild
-from dfs.master.state.inodes import InodeIndex
-from dfs.master.state.key_trash import EarlyExpiry
-from dfs.master.state.keys import KeyTable
-from dfs.master.state.lineage import Lineage
-from dfs.master.state.locks import LockTable
-from dfs.master.state.moves import MoveLog
-from dfs.master.state.namespace import Namespace, ResolvedPath
-from dfs.master.state.nodes import Directory, File, Node, node_below, stored_size_of, time_us
-from dfs.master.state.quotas import QuotaTable, growths
-from dfs.master.state.restore import Restore, RestoreStep
-from dfs.master.state.schedules import ScheduleTable
-from dfs.master.state.server_registry import ServerRegistry
-from dfs.master.state.sessions import SessionTable, WriterTable
-from dfs.master.state.sharing import Sharing
-from dfs.master.state.snapshots import SnapshotTable
-from dfs.master.state.trash import ReleaseQueue, Trash
-from dfs.master.state.unlinked import UnlinkedList
+from dfs.master.state.content.chunkmap import FREE_STEP_MAX, ChunkMap
+from dfs.master.state.content.extents import EXTENTS_MAX
+from dfs.master.state.legacy.holds import HoldTable
+from dfs.master.state.legacy.index_build import IndexBuild
+from dfs.master.state.legacy.moves import MoveLog
+from dfs.master.state.tree.detached import is_detached
+from dfs.master.state.tree.expiry import expire_key_trash, expire_step
+from dfs.master.state.tree.inodes import InodeIndex
+from dfs.master.state.tree.key_trash import EarlyExpiry
+from dfs.master.state.tree.namespace import Namespace, ResolvedPath
+from dfs.master.state.tree.nodes import Directory, File, Node, node_below, stored_size_of, time_us
+from dfs.master.state.tree.quotas import QuotaTable, growths
+from dfs.master.state.tree.restore import Restore, RestoreStep
+from dfs.master.state.tree.sharing import Sharing
+from dfs.master.state.tree.snapshots import SnapshotTable
+from dfs.master.state.tree.trash import ReleaseQueue, Trash
+from dfs.master.state.tree.unlinked import UnlinkedList
 from dfs.net.parts import SIZE_TOTAL_MAX
 from dfs.paths import ROOT, SNAPSHOTS_MARK, shown, split
 
@@ -62,7 +62,7 @@ class StateParts:
     def __init__(self, trash_keep_ms: int, replication: int) -> None:
         self.level = LEVEL_FIRST  # the cluster's feature level (dfs.feature_level); never decreases
         self.clock_ms = 0  # the state clock: the highest leader timestamp seen; never decreases
-        self.clock_offset_ms = 0  # how far it is ahead of the calendar time (dfs.master.state.calendar)
+        self.clock_offset_ms = 0  # how far it is ahead of the calendar time (dfs.master.state.handlers.calendar)
         self.now_us = 0  # the timestamp that the current command gives to files; unique from LEVEL_ATTRIBUTES on
         self.born_ms = 0  # creation time: the state clock at the first command of this incarnation
         self.horizon_ms = 0  # chunks allocated before this time can no longer be committed; never decreases

@@ -9,9 +9,9 @@ from msgspec.structs import replace
 
 from dfs.ids import ChunkHandle
 from dfs.master.raft_state import MasterState
-from dfs.master.state.extents import HOLE
-from dfs.master.state.relocation import ChunkRange, RelocatedExtents, RelocateExtents, SurveyedHolder
-from dfs.master.state.schedule_commands import RunSchedule
+from dfs.master.state.content.extents import HOLE
+from dfs.master.state.handlers.relocation import ChunkRange, RelocatedExtents, RelocateExtents, SurveyedHolder
+from dfs.master.state.handlers.schedule_commands import RunSchedule
 from dfs.net import messages as m
 from dfs.net import parts
 from dfs.net.caller import NODE, Caller

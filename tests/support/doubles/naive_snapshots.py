@@ -11,7 +11,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any, TypeVar
 
 from dfs import errors
-from dfs.master.state import sharing
+from dfs.master.state.tree import sharing
 from dfs.net import messages as m
 from dfs.paths import ROOT, is_below, join, parent, split, split_snapshot
 from tests.support.doubles.naive_state import HOLE, Extents, NaiveFile, NaiveState, Tree

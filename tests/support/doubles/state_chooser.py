@@ -19,7 +19,7 @@ from dfs.master.state.commands import (
     ForgetAppenders,
     PinInodes,
 )
-from dfs.master.state.schedule_commands import RunSchedule
+from dfs.master.state.handlers.schedule_commands import RunSchedule
 from dfs.net import messages as m
 from dfs.net import parts
 from dfs.paths import at_inode, join

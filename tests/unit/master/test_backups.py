@@ -33,7 +33,7 @@ from dfs.master.backup.schedule import FIRST_DELAY_S
 from dfs.master.data_directory import needs_restore, replace_state
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
-from dfs.master.state.backups import EXPORT_PINS_MAX, Pin
+from dfs.master.state.cluster.backups import EXPORT_PINS_MAX, Pin
 from dfs.master.state.commands import BeginLife, FinishBackup, PinExport, RecordRollback, StageBackup
 from dfs.net import messages as m
 from dfs.net.aio_channel import AioChannel

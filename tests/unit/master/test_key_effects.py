@@ -11,7 +11,7 @@ from unittest import mock
 import pytest
 
 from dfs.master.raft_state import MUTATIONS
-from dfs.master.state.rights import RULES
+from dfs.master.state.access.rights import RULES
 from dfs.net import messages as m
 from dfs.net.parts import CONTENT_XATTRS, TIME_NOW, Kind, NewAttributes, PackedFile
 from dfs.paths import at_inode, is_below

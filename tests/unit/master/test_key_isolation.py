@@ -12,8 +12,9 @@ import pytest
 from dfs import acl
 from dfs.errors import ConnectionFailed
 from dfs.ids import SessionId
-from dfs.master.state import confinement, restore
 from dfs.master.state.commands import BeginTail, as_caller
+from dfs.master.state.queries import confinement
+from dfs.master.state.tree import restore
 from dfs.net import messages as m
 from dfs.net.caller import NODE
 from dfs.net.parts import LOCK_END, FileLock, NewAttributes, PackedFile

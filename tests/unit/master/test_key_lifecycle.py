@@ -16,7 +16,8 @@ from dfs.master.audit import AuditFile
 from dfs.master.data_directory import check_empty
 from dfs.master.export import export_lines, import_pieces, load_export
 from dfs.master.raft_state import MasterState
-from dfs.master.state import authorization, keys, locks, sessions
+from dfs.master.state.access import authorization
+from dfs.master.state.clients import keys, locks, sessions
 from dfs.master.state.commands import BeginTail, CommitTail, RaiseLevel, RecordRollback, as_caller
 from dfs.net import messages as m
 from dfs.net.caller import Caller

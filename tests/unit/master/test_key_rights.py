@@ -11,8 +11,8 @@ import pytest
 
 from dfs.errors import NotEnoughServers
 from dfs.ids import ChunkHandle
-from dfs.master.state import request_paths
-from dfs.master.state.rights import NODE_ONLY, RULES
+from dfs.master.state.access.rights import NODE_ONLY, RULES
+from dfs.master.state.queries import request_paths
 from dfs.net import messages as m
 from dfs.net.key_tokens import sign_receipt
 from dfs.net.messages import base
@@ -153,7 +153,7 @@ def has_path(request: m.Message) -> bool:
 
 def test_every_request_type_has_exactly_one_rule(world: World) -> None:
     undecided = world.service.allowed - RULES.keys() - NODE_ONLY
-    assert not undecided, "add these to RULES or NODE_ONLY in dfs/master/state/rights.py"
+    assert not undecided, "add these to RULES or NODE_ONLY in dfs/master/state/access/rights.py"
     assert not NODE_ONLY & RULES.keys()
     assert {type(request) for _, request in cases(world.key("k"), "/data", 1)} == RULES.keys()
 

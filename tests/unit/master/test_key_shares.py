@@ -9,10 +9,11 @@ from typing import Any
 import pytest
 
 from dfs.master import access_control, key_limits, proposals, writers
-from dfs.master.state import authorization, keys, locks
-from dfs.master.state import tails as tail_table
+from dfs.master.state.access import authorization
+from dfs.master.state.clients import keys, locks
+from dfs.master.state.clients.sessions import SessionTable
 from dfs.master.state.commands import BeginTail, CommitTail, as_caller
-from dfs.master.state.sessions import SessionTable
+from dfs.master.state.tree import tails as tail_table
 from dfs.net import messages as m
 from dfs.net.parts import AppenderState, CallId, FileLock
 from tests.support.in_process.keys import User, World

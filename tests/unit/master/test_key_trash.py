@@ -8,8 +8,8 @@ import pytest
 
 from dfs.master.export import export_lines, import_pieces
 from dfs.master.raft_state import MasterState
-from dfs.master.state import key_trash
 from dfs.master.state.commands import AsKey, ExpireTrash, RaiseLevel, as_caller, encode_command
+from dfs.master.state.tree import key_trash
 from dfs.net import messages as m
 from tests.support.in_process.keys import ALL, User, World
 

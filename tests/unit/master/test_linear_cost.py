@@ -14,9 +14,9 @@ import bench.linear
 from bench.linear import WORKS, Filled
 from dfs.ids import ChunkHandle
 from dfs.master.healing import monitor
-from dfs.master.state.attributes import FILE_MODE, plain
-from dfs.master.state.nodes import File
-from dfs.master.state.trash import Trash, Trashed
+from dfs.master.state.tree.attributes import FILE_MODE, plain
+from dfs.master.state.tree.nodes import File
+from dfs.master.state.tree.trash import Trash, Trashed
 
 FEW, MANY = 300, 2_400
 RATIO_MAX = 1.25  # eight times as many files; anything quadratic would be near 8

@@ -9,8 +9,9 @@ import pytest
 
 from dfs.errors import Conflict, LimitExceeded, Unsupported
 from dfs.feature_level import LEVEL, LEVEL_ATTRIBUTES
-from dfs.master.state import index_build, restore
 from dfs.master.state.commands import RaiseLevel
+from dfs.master.state.legacy import index_build
+from dfs.master.state.tree import restore
 from dfs.master.tasks import LocksTask, TrashTask
 from dfs.net import messages as m
 from dfs.net.parts import HeldTail, NewAttributes, PackedFile

@@ -23,7 +23,7 @@ from dfs.master.healing.repair import (
 )
 from dfs.master.healing.servers import Availability, ServerSet, ServerSnapshot
 from dfs.master.healing.survey import Bucket, Survey, Work, assess, choose_surplus_replica
-from dfs.master.state.chunkmap import ReplicaSet
+from dfs.master.state.content.chunkmap import ReplicaSet
 from dfs.master.state.views import ChunkView
 from dfs.net.messages import COPIES_WAITING_MAX
 

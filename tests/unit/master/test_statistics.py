@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dfs.master import statistics
-from dfs.master.state.rights import RULES
+from dfs.master.state.access.rights import RULES
 
 
 def test_long_polls_are_not_counted() -> None:

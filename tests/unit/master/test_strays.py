@@ -16,7 +16,7 @@ from dfs.ids import new_chunk_handle, new_session_id
 from dfs.master.backup.newer_copies import request_keep
 from dfs.master.export import export_lines, load_export
 from dfs.master.raft_state import MasterState
-from dfs.master.state.backups import LOST_MAX, KeptCopies
+from dfs.master.state.cluster.backups import LOST_MAX, KeptCopies
 from dfs.master.state.commands import RecordRollback, SetServerMode
 from dfs.master.tails import LOST_REPORT_S, TailTask
 from dfs.net import messages as m

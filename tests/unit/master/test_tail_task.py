@@ -9,7 +9,7 @@ from dfs.errors import NotEnoughServers
 from dfs.ids import ChunkHandle, ServerId
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
-from dfs.master.state.tails import TailRecord
+from dfs.master.state.tree.tails import TailRecord
 from dfs.master.tails import SEALS_PER_RUN, TailCoordinator, TailTask
 
 LOST = 2 * SEALS_PER_RUN + 5

@@ -11,7 +11,7 @@ import pytest
 from dfs.feature_level import LEVEL
 from dfs.ids import new_session_id
 from dfs.master.chunk_locator import KEEP_WITHIN_S
-from dfs.master.state import sessions
+from dfs.master.state.clients import sessions
 from dfs.master.state.commands import RaiseLevel
 from dfs.master.tasks import BackgroundTask, all_tasks
 from dfs.master.writers import WritersTask

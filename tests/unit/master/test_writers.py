@@ -17,8 +17,8 @@ from dfs.master import writers
 from dfs.master.chunk_locator import KEEP_WITHIN_S
 from dfs.master.chunk_report import ORPHANS_MAX
 from dfs.master.raft_state import MasterState
+from dfs.master.state.clients.sessions import WriterTable
 from dfs.master.state.commands import BeginLife, GiveUpWrites, RaiseLevel
-from dfs.master.state.sessions import WriterTable
 from dfs.master.writers import WritersTask
 from dfs.net.messages import AbandonWrites, Allocate, AllocateReply, CommitFile, Done, KeepWrites
 from dfs.net.parts import NewChunk, NewExtent

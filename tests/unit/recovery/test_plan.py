@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from dfs.cli.cluster.admin_recover import _advice_lines
 from dfs.cli.cluster.admin_restore import newer_lines
 from dfs.config import MasterConfig
-from dfs.master.state.lineage import NEVER_MS
+from dfs.master.state.cluster.lineage import NEVER_MS
 from dfs.net.messages import BackupFile, NewerCopy, StateSummary
 from dfs.recovery.commands import CommandWriter, Supervisor
 from dfs.recovery.copies import CopyKind, MetadataCopy, newest_copies

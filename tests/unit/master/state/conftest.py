@@ -4,17 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from dfs.master.state import (
-    expiry,
-    extent_pages,
-    extent_tree,
-    file_extents,
-    index_build,
-    inodes,
-    nodes,
-    restore,
-    sharing,
-)
+from dfs.master.state import file_extents
+from dfs.master.state.content import extent_pages, extent_tree
+from dfs.master.state.legacy import index_build
+from dfs.master.state.tree import expiry, inodes, nodes, restore, sharing
 
 
 @pytest.fixture

@@ -12,8 +12,9 @@ import pytest
 from dfs.feature_level import LEVEL
 from dfs.ids import SessionId
 from dfs.master.raft_state import MasterState
-from dfs.master.state import nodes, sessions
+from dfs.master.state.clients import sessions
 from dfs.master.state.commands import RaiseLevel
+from dfs.master.state.tree import nodes
 from dfs.net import messages as m
 from dfs.net.parts import CallId
 from tests.differential.differences import seeds

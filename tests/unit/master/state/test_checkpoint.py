@@ -13,11 +13,13 @@ from dfs.errors import InternalError, StorageCorrupt, VersionMismatch
 from dfs.feature_level import LEVEL
 from dfs.ids import ChunkHandle, ServerId, SessionId
 from dfs.master.raft_state import MasterState
-from dfs.master.state import checkpoint, checkpoint_rows, sharing
 from dfs.master.state import parts as parts_module
+from dfs.master.state.checkpoint import checkpoint
+from dfs.master.state.checkpoint import rows as checkpoint_rows
 from dfs.master.state.commands import BALANCE_ASKED, PutServer, RaiseLevel, SetBalance, SetServerMode
-from dfs.master.state.namespace import walk
-from dfs.master.state.nodes import Directory
+from dfs.master.state.tree import sharing
+from dfs.master.state.tree.namespace import walk
+from dfs.master.state.tree.nodes import Directory
 from dfs.net import messages as m
 from dfs.net import parts
 

@@ -12,7 +12,6 @@ from dfs.errors import Conflict, IsADirectory, NotFound
 from dfs.feature_level import LEVEL, LEVEL_EMPTY_TARGETS
 from dfs.ids import ChunkHandle, ServerId, SessionId
 from dfs.master.raft_state import MasterState
-from dfs.master.state import extents as packing
 from dfs.master.state import parts as limits
 from dfs.master.state.commands import (
     ChangeReplicas,
@@ -23,7 +22,8 @@ from dfs.master.state.commands import (
     ReplicaChange,
     SetOptions,
 )
-from dfs.master.state.trash import RELEASE_STEP_MAX
+from dfs.master.state.content import extents as packing
+from dfs.master.state.tree.trash import RELEASE_STEP_MAX
 from dfs.net import messages as m
 from dfs.net import parts
 from dfs.paths import PATH_SIZE_MAX
@@ -279,7 +279,7 @@ def test_a_recursive_copy_is_independent_of_its_source(master: Master) -> None:
 def test_recursive_commands_are_limited_in_size(
     master: Master, monkeypatch: pytest.MonkeyPatch, command: type[m.Mutation]
 ) -> None:
-    monkeypatch.setattr("dfs.master.state.tree_commands.SUBTREE_MAX", 3)
+    monkeypatch.setattr("dfs.master.state.handlers.tree_commands.SUBTREE_MAX", 3)
     for name in "abcd":
         master.ok(m.StatReply, m.Touch, f"/{name}")
     master.ok(m.StatReply, m.MakeDirectory, "/d2")
@@ -431,7 +431,7 @@ def test_a_large_release_is_spread_over_the_next_commands(master: Master) -> Non
 
 
 def test_empty_trash_is_bounded_and_reports_more(master: Master, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("dfs.master.state.tree_commands.EMPTY_TRASH_MAX", 2)
+    monkeypatch.setattr("dfs.master.state.handlers.tree_commands.EMPTY_TRASH_MAX", 2)
     for name in "abc":
         master.put(f"/{name}")
         master.ok(m.DeleteReply, m.Delete, f"/{name}")

@@ -10,10 +10,11 @@ from dfs.ids import ChunkHandle
 from dfs.master.compaction import plan
 from dfs.master.compaction.plan import Options, Planner
 from dfs.master.compaction.survey import Survey
-from dfs.master.state import extents, holds
 from dfs.master.state.commands import BeginTail, CommitTail, ForgetGarbage, HoldFile
+from dfs.master.state.content import extents
 from dfs.master.state.file_extents import extents_in
-from dfs.master.state.relocation import RelocateExtents
+from dfs.master.state.handlers.relocation import RelocateExtents
+from dfs.master.state.legacy import holds
 from dfs.net import messages as m
 from dfs.net.parts import HOLE_NUMBER, NewChunk, NewExtent, PackedFile
 from tests.support.in_process.single_master import SERVERS, Master

@@ -8,9 +8,9 @@ from random import Random
 import pytest
 
 from dfs.ids import ChunkHandle
-from dfs.master.state import extents
-from dfs.master.state.attributes import FILE_MODE, plain
-from dfs.master.state.nodes import BLOCK_MAX, EntryTable, File
+from dfs.master.state.content import extents
+from dfs.master.state.tree.attributes import FILE_MODE, plain
+from dfs.master.state.tree.nodes import BLOCK_MAX, EntryTable, File
 from dfs.master.state.views import Extent
 
 

@@ -7,8 +7,9 @@ from random import Random
 import pytest
 
 from dfs.ids import ChunkHandle
-from dfs.master.state import extent_pages, extent_tree, extents, file_extents
+from dfs.master.state import file_extents
 from dfs.master.state.commands import ExpireTrash, RaiseLevel
+from dfs.master.state.content import extent_pages, extent_tree, extents
 from dfs.net import messages as m
 from dfs.net.parts import HOLE_NUMBER, NewChunk, NewExtent
 from tests.support.in_process.single_master import SERVERS, Master

@@ -10,9 +10,10 @@ from dfs.errors import DfsError, InvalidArgument, LimitExceeded
 from dfs.ids import ChunkHandle, ServerId, SessionId
 from dfs.master.export import export_lines, import_pieces
 from dfs.master.raft_state import MasterState
-from dfs.master.state import checkpoint_rows, inline
-from dfs.master.state.checkpoint import read_piece
+from dfs.master.state.checkpoint import rows as checkpoint_rows
+from dfs.master.state.checkpoint.checkpoint import read_piece
 from dfs.master.state.commands import ChangeReplicas, ForgetServer, InlineMove, MoveInline, PutServer, ReplicaChange
+from dfs.master.state.content import inline
 from dfs.net import messages as m
 from dfs.net.parts import CallId, NewChunk, NewExtent
 

@@ -8,10 +8,13 @@ from dfs.errors import InvalidName, LimitExceeded, Overloaded
 from dfs.feature_level import LEVEL, LEVEL_ATTRIBUTES, LEVEL_FIRST
 from dfs.ids import ChunkHandle
 from dfs.master.raft_state import MasterState
-from dfs.master.state import content_commands, extents, index_build, restore, sharing
 from dfs.master.state.commands import BeginTail, CommitTail, ExpireLocks, ExpireTrash, RaiseLevel
-from dfs.master.state.extent_tree import PAGE_MAX
-from dfs.master.state.inodes import InodeIndex
+from dfs.master.state.content import extents
+from dfs.master.state.content.extent_tree import PAGE_MAX
+from dfs.master.state.handlers import content_commands
+from dfs.master.state.legacy import index_build
+from dfs.master.state.tree import restore, sharing
+from dfs.master.state.tree.inodes import InodeIndex
 from dfs.net import messages as m
 from dfs.net.parts import HOLE_NUMBER, NewExtent, PackedFile
 from dfs.paths import at_inode, decode_name

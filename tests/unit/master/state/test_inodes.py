@@ -14,8 +14,8 @@ import pytest
 from dfs.errors import Conflict, InvalidName, NotFound, Overloaded
 from dfs.feature_level import LEVEL, LEVEL_ATTRIBUTES
 from dfs.ids import ChunkHandle
-from dfs.master.state import inodes
 from dfs.master.state.commands import BeginTail, CommitTail, ExpireLocks, ExpireTrash, RaiseLevel
+from dfs.master.state.tree import inodes
 from dfs.net import messages as m
 from dfs.net.parts import HOLE_NUMBER, Kind, NewAttributes, NewExtent, PackedFile
 from dfs.paths import at_inode, decode_name

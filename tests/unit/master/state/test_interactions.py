@@ -15,7 +15,7 @@ from dfs.feature_level import LEVEL, LEVEL_CLOCK_RESET
 from dfs.ids import ChunkHandle, ServerId, SessionId
 from dfs.master.export import export_lines, import_pieces
 from dfs.master.raft_state import MasterState
-from dfs.master.state import content_commands, extents, file_extents, sharing, tails, tree_steps
+from dfs.master.state import file_extents
 from dfs.master.state.commands import (
     BeginTail,
     CommitTail,
@@ -26,12 +26,15 @@ from dfs.master.state.commands import (
     as_caller,
     encode_command,
 )
-from dfs.master.state.namespace import walk
-from dfs.master.state.nodes import File
+from dfs.master.state.content import extents
+from dfs.master.state.handlers import content_commands, tree_steps
+from dfs.master.state.handlers.relocation import RelocateExtents
+from dfs.master.state.handlers.schedule_commands import RunSchedule
 from dfs.master.state.parts import SIZE_TOTAL_MAX
-from dfs.master.state.relocation import RelocateExtents
-from dfs.master.state.schedule_commands import RunSchedule
-from dfs.master.state.tails import named_paths
+from dfs.master.state.tree import sharing, tails
+from dfs.master.state.tree.namespace import walk
+from dfs.master.state.tree.nodes import File
+from dfs.master.state.tree.tails import named_paths
 from dfs.net import messages as m
 from dfs.net import parts
 from dfs.net.caller import NODE, Caller

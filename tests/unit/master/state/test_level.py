@@ -19,9 +19,11 @@ from dfs.ids import ServerId, SessionId
 from dfs.master import raft_state
 from dfs.master.export import export_lines, load_export
 from dfs.master.raft_state import MasterState
-from dfs.master.state import checkpoint, checkpoint_rows, sessions
+from dfs.master.state.checkpoint import checkpoint
+from dfs.master.state.checkpoint import rows as checkpoint_rows
+from dfs.master.state.clients import sessions
+from dfs.master.state.clients.sessions import SessionTable
 from dfs.master.state.commands import Envelope, PutServer, RaiseLevel, SetBalance, decode_command, encode_command
-from dfs.master.state.sessions import SessionTable
 from dfs.net import messages as m
 from dfs.net.parts import CallId, FileFailure, NewAttributes, PackedFile
 

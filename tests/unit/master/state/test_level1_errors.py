@@ -14,9 +14,9 @@ from dfs.feature_level import LEVEL, LEVEL_FIRST
 from dfs.formatting import shell_quote
 from dfs.ids import SessionId
 from dfs.master.raft_state import MasterState
-from dfs.master.state import level1_errors
 from dfs.master.state.commands import RaiseLevel
-from dfs.master.state.level1_errors import TEMPLATES, stored_text
+from dfs.master.state.legacy import level1_errors
+from dfs.master.state.legacy.level1_errors import TEMPLATES, stored_text
 from dfs.net import messages as m
 from dfs.net.parts import CallId, PackedFile
 from dfs.paths import shown

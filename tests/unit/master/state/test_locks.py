@@ -20,9 +20,9 @@ from dfs.feature_level import LEVEL
 from dfs.ids import SessionId
 from dfs.master.export import export_lines, import_pieces
 from dfs.master.raft_state import MasterState
-from dfs.master.state import locks
+from dfs.master.state.clients import locks
+from dfs.master.state.clients.locks import LockTable
 from dfs.master.state.commands import ExpireLocks, RaiseLevel, encode_command
-from dfs.master.state.locks import LockTable
 from dfs.net import messages as m
 from dfs.net.parts import LOCK_END, CallId, FileLock
 

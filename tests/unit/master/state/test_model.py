@@ -17,10 +17,10 @@ from dfs.feature_level import LEVEL
 from dfs.ids import ChunkHandle, ServerId, SessionId
 from dfs.master.export import export_lines, import_pieces
 from dfs.master.raft_state import MasterState
-from dfs.master.state import sharing
-from dfs.master.state.chunkmap import ChunkMap
 from dfs.master.state.commands import PutServer, RaiseLevel, encode_command
-from dfs.master.state.inline import on_servers
+from dfs.master.state.content.chunkmap import ChunkMap
+from dfs.master.state.content.inline import on_servers
+from dfs.master.state.tree import sharing
 from dfs.net import messages as m
 from dfs.net import parts
 from dfs.paths import join

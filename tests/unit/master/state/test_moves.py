@@ -9,8 +9,8 @@ import pytest
 from dfs.feature_level import LEVEL_ATTRIBUTES
 from dfs.ids import SessionId
 from dfs.master.raft_state import MasterState
-from dfs.master.state import moves
 from dfs.master.state.commands import RaiseLevel
+from dfs.master.state.legacy import moves
 from dfs.net import messages as m
 from dfs.net.parts import CallId, Kind
 

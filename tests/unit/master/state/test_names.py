@@ -12,9 +12,9 @@ from dfs.errors import InvalidName
 from dfs.feature_level import LEVEL
 from dfs.ids import SessionId
 from dfs.master.raft_state import MasterState
-from dfs.master.state import path_bounds
 from dfs.master.state.commands import RaiseLevel
-from dfs.master.state.nodes import Directory
+from dfs.master.state.tree import path_bounds
+from dfs.master.state.tree.nodes import Directory
 from dfs.net import messages as m
 from dfs.net.parts import CallId
 

@@ -10,7 +10,8 @@ from hypothesis import strategies as st
 
 from dfs import errors
 from dfs.client.objects import ObjectTree
-from dfs.master.state import file_extents, object_listing
+from dfs.master.state import file_extents
+from dfs.master.state.queries import object_listing
 from dfs.net import messages as m
 from dfs.net.parts import CONTENT_XATTRS, CallId, NewAttributes
 from tests.support.in_process.single_master import SESSION, Master
@@ -297,7 +298,7 @@ def test_the_root_is_deleted_only_without_objects(master, monkeypatch):
         assert delete(master, key) == []
     assert delete_root(m.DeletedEntry("/b/missing")) == ["invalid_argument", "not_found"]
     with monkeypatch.context() as patch:
-        patch.setattr("dfs.master.state.object_commands.SUBTREE_MAX", 2)
+        patch.setattr("dfs.master.state.handlers.object_commands.SUBTREE_MAX", 2)
         assert delete_root() == ["limit_exceeded"]
     assert keys_of(master) == before
     assert delete_root() == []

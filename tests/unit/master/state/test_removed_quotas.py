@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from dfs.master.state import quotas
 from dfs.master.state.commands import as_caller
+from dfs.master.state.tree import quotas
 from dfs.net import messages as m
 from dfs.net.caller import Caller
 from dfs.net.parts import CallId

@@ -4,7 +4,7 @@ tests/data/log_level_N.msgpack holds logs that cover every command of feature le
 the checkpoint after it, as recorded by the release that introduced that level. Never regenerate an existing file.
 
 A mismatch means that masters would diverge during a rolling upgrade: gate new behaviour with `if parts.level >= n`.
-At level 1 the CRC also covers error text (see dfs.master.state.level1_errors).
+At level 1 the CRC also covers error text (see dfs.master.state.legacy.level1_errors).
 
 To record the file for a new level N, add N to `FILES` and run this with the release that introduces the level:
 
@@ -28,9 +28,9 @@ from dfs.ids import ChunkHandle, SessionId
 from dfs.master import raft_state
 from dfs.master.raft_state import MasterState
 from dfs.master.state import commands
-from dfs.master.state.backups import Pin
-from dfs.master.state.relocation import ChunkRange, RelocateExtents, SurveyedHolder
-from dfs.master.state.schedule_commands import RunSchedule
+from dfs.master.state.cluster.backups import Pin
+from dfs.master.state.handlers.relocation import ChunkRange, RelocateExtents, SurveyedHolder
+from dfs.master.state.handlers.schedule_commands import RunSchedule
 from dfs.net import messages as m
 from dfs.net import parts
 from dfs.net.caller import NODE, Caller

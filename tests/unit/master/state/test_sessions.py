@@ -7,9 +7,9 @@ import pytest
 from dfs.errors import Overloaded
 from dfs.ids import SessionId
 from dfs.master.raft_state import MasterState
-from dfs.master.state import sessions
+from dfs.master.state.clients import sessions
+from dfs.master.state.clients.sessions import IDLE_KEPT_MS, SessionTable
 from dfs.master.state.commands import ExpireSessions
-from dfs.master.state.sessions import IDLE_KEPT_MS, SessionTable
 from dfs.net.messages import OUTSTANDING_CALLS_MAX, Done, ErrorReply, MakeDirectory, Message, RemoveDirectory
 from dfs.net.parts import CallId
 

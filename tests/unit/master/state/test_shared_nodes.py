@@ -13,11 +13,13 @@ from dfs.feature_level import LEVEL, LEVEL_ATTRIBUTES
 from dfs.ids import ChunkHandle, ServerId, SessionId
 from dfs.master.export import export_lines, import_pieces
 from dfs.master.raft_state import MasterState
-from dfs.master.state import checkpoint_rows, index_build, nodes, sharing, trash
-from dfs.master.state.checkpoint import read_piece
+from dfs.master.state.checkpoint import rows as checkpoint_rows
+from dfs.master.state.checkpoint.checkpoint import read_piece
 from dfs.master.state.commands import ExpireTrash, PutServer, RaiseLevel
-from dfs.master.state.namespace import walk
-from dfs.master.state.nodes import Directory, File
+from dfs.master.state.legacy import index_build
+from dfs.master.state.tree import nodes, sharing, trash
+from dfs.master.state.tree.namespace import walk
+from dfs.master.state.tree.nodes import Directory, File
 from dfs.net import messages as m
 from dfs.net.parts import CallId, NewChunk, NewExtent, PackedFile
 

@@ -16,9 +16,10 @@ from dfs.feature_level import LEVEL
 from dfs.ids import ChunkHandle, ServerId, SessionId
 from dfs.master.export import export_lines, import_pieces
 from dfs.master.raft_state import MasterState
-from dfs.master.state import extents as packing
-from dfs.master.state import quotas, sharing, snapshot_commands
 from dfs.master.state.commands import ExpireTrash, PutServer, RaiseLevel
+from dfs.master.state.content import extents as packing
+from dfs.master.state.handlers import snapshot_commands
+from dfs.master.state.tree import quotas, sharing
 from dfs.master.state.views import Extent
 from dfs.net import messages as m
 from dfs.net import parts
@@ -464,7 +465,7 @@ def test_limit_below_usage_only_stops_growth(master: Master) -> None:
 
 
 def test_the_number_of_quotas_is_limited(master: Master, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("dfs.master.state.snapshot_commands.QUOTAS_MAX", 1)
+    monkeypatch.setattr("dfs.master.state.handlers.snapshot_commands.QUOTAS_MAX", 1)
     master.put("/a/f")
     master.ok(m.QuotaReply, m.SetQuota, "/", 50)
     assert master.refused(m.SetQuota, "/a", 5).code == "limit_exceeded"

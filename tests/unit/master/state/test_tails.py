@@ -12,8 +12,8 @@ from dfs.errors import Conflict, InvalidArgument, LimitExceeded, NotFound, Quota
 from dfs.ids import ChunkHandle, ServerId, SessionId
 from dfs.master.export import export_lines, load_export
 from dfs.master.raft_state import MasterState
-from dfs.master.state import tails as limits
 from dfs.master.state.commands import BeginTail, ChangeReplicas, CommitTail, ForgetAppenders, PutServer, ReplicaChange
+from dfs.master.state.tree import tails as limits
 from dfs.net import messages as m
 from dfs.net import parts
 from dfs.net.parts import AppenderState

@@ -1,0 +1,1 @@
+"""The authorization of the requests of access keys."""

@@ -1,0 +1,203 @@
+"""The attributes that an access key may set.
+
+An administrator's download or mount gives a file its stored owner, mode and extended attributes. A key must therefore
+not be able to plant a setuid program, a file capability or a device, or to change the content of such a program.
+It may create whiteouts, as any Linux user may: their device number is 0:0, and a key cannot set another.
+"""
+
+from __future__ import annotations
+
+import stat
+from collections.abc import Iterable, Iterator
+from itertools import islice
+from typing import Any, Final, TypeVar
+
+from msgspec.structs import replace
+
+from dfs import acl
+from dfs.errors import AccessDenied, DfsError
+from dfs.feature_level import LEVEL_WHITEOUTS
+from dfs.master.state.commands import BeginTail
+from dfs.master.state.handlers import tree_steps
+from dfs.master.state.handlers.batch_commands import files_reply
+from dfs.master.state.handlers.tree_commands import check_subtree
+from dfs.master.state.parts import StateParts
+from dfs.master.state.queries.statuses import status_of
+from dfs.master.state.tree.attributes import WHITEOUT_MODE, Attributes, make_attributes
+from dfs.master.state.tree.file_walk import entries_after
+from dfs.master.state.tree.namespace import walk
+from dfs.master.state.tree.nodes import Directory, File, Node
+from dfs.net import messages as m
+from dfs.net.parts import CONTENT_XATTRS, DEVICE_XATTR, NewAttributes, PackedFile
+from dfs.paths import shown
+
+MessageT = TypeVar("MessageT", bound=m.Message)
+
+SET_IDS: Final = stat.S_ISUID | stat.S_ISGID
+CAPABILITY: Final = "security.capability"
+_ACLS: Final = (acl.ACCESS, acl.DEFAULT)
+_DEVICES: Final = (stat.S_IFCHR, stat.S_IFBLK)
+
+
+def is_settable(xattr: str) -> bool:
+    return xattr.startswith(("user.", CONTENT_XATTRS)) or xattr in _ACLS
+
+
+def is_privileged(mode: int, xattrs: Iterable[tuple[str, bytes]]) -> bool:
+    """Whether executing a file with these attributes grants privileges."""
+    return bool(mode & SET_IDS) or any(name == CAPABILITY for name, _ in xattrs)
+
+
+# --- before the command
+
+
+def restricted(parts: StateParts, key: m.KeyRecord, request: MessageT) -> MessageT:
+    """Return a resolved request with the attributes that the key may set, or raise `AccessDenied`."""
+    changes: dict[str, Any] = {}
+    if isinstance(request, m.CommitMany | m.CommitTogether):
+        changes["files"] = tuple(_restricted_file(parts, key, file) for file in request.files)
+    elif isinstance(request, m.OpenTail) and key.owner is not None:
+        changes["creator"] = key.owner
+    elif isinstance(request, m.Rename) and request.whiteout is not None and key.owner is not None:
+        changes["whiteout"] = key.owner
+    elif isinstance(request, m.Copy | m.CopyStep):
+        _check_copy(parts, key, request)
+    elif "attributes" in request.__struct_fields__:
+        changes["attributes"] = _restricted(parts, key, request)
+    return replace(request, **changes) if changes else request
+
+
+def _restricted_file(parts: StateParts, key: m.KeyRecord, file: PackedFile) -> PackedFile:
+    if file.attributes is None and (file.version > 0 or key.owner is None):  # with a version, None marks a repack
+        return file
+    return replace(file, attributes=_restricted(parts, key, file))
+
+
+def _restricted(parts: StateParts, key: m.KeyRecord, request: Any) -> NewAttributes | None:
+    """Return the restricted `attributes` of a request, or of one file of it."""
+    new: NewAttributes | None = request.attributes
+    if new is None:
+        return None if key.owner is None else NewAttributes(creator=key.owner)
+    for name, _ in new.xattrs:
+        if not is_settable(name):
+            raise _denied(key, f"set the extended attribute {name[:60]!r} of", request.path)
+    if new.drops_xattrs and (node := _find(parts, request.path)) is not None:
+        kept = tuple(xattr for xattr in node.attributes.xattrs if not is_settable(xattr[0]))
+        new = replace(new, xattrs=new.xattrs + kept)
+    if new.mode is not None and new.mode >= 0:
+        if isinstance(request, m.CreateFile) and _is_device(parts, new.mode, ()):
+            raise _denied(key, "create the device", request.path)
+        if not isinstance(request, m.MakeDirectory | m.PutDirectory | m.SetAttributes):  # see `drop_privileges`
+            new = replace(new, mode=new.mode & ~SET_IDS)
+    if key.owner is None:
+        return new
+    uid, gid = key.owner
+    if not isinstance(request, m.SetAttributes):
+        return replace(
+            new, creator=key.owner, uid=None if new.uid is None else uid, gid=None if new.gid is None else gid
+        )
+    if (node := _find(parts, request.path)) is not None:
+        old = node.attributes
+        if new.uid not in (None, uid, old.uid) or new.gid not in (None, gid, old.gid):
+            raise _denied(key, f"set an owner other than {uid}:{gid} on", request.path)
+    return new
+
+
+def _check_copy(parts: StateParts, key: m.KeyRecord, request: m.Copy | m.CopyStep) -> None:
+    source = _find(parts, request.source)
+    copied: Iterable[Node] = ()
+    if isinstance(request, m.CopyStep):
+        parts.require_index()  # for `drop_privileges`
+        if isinstance(source, Directory):
+            copied = (node for _, node in islice(entries_after(source, request.after), tree_steps.STEP_MAX))
+    elif source is not None and (request.recursive or isinstance(source, File)):
+        check_subtree(source, request.source)
+        copied = walk(source)
+    if any(_is_device(parts, node.attributes.mode, node.attributes.xattrs) for node in copied):
+        raise _denied(key, "copy devices from", request.source)
+
+
+def _is_device(parts: StateParts, mode: int, xattrs: Iterable[tuple[str, bytes]]) -> bool:
+    """Whether an entry is a device other than a whiteout."""
+    if mode == WHITEOUT_MODE and parts.level >= LEVEL_WHITEOUTS:
+        return dict(xattrs).get(DEVICE_XATTR, b"0:0") != b"0:0"
+    return mode & ~0o7777 in _DEVICES
+
+
+def _find(parts: StateParts, path: str) -> Node | None:
+    try:
+        return parts.find(path)
+    except DfsError:
+        return None  # the command's handler reports the error, or creates the entry
+
+
+def _denied(key: m.KeyRecord, action: str, path: str) -> AccessDenied:
+    return AccessDenied(f"access key {key.name!r} cannot {action} {shown(path)}", path=path)
+
+
+# --- after the command
+
+
+def drop_privileges(parts: StateParts, key: m.KeyRecord, command: m.Message, reply: m.Message) -> m.Message:
+    """Clear setuid, setgid and capabilities on the files that a key's command changed; return the updated reply."""
+    namespace = parts.namespace
+    if isinstance(command, m.Copy):
+        resolved = namespace.force(command.target)
+        assert resolved.node is not None, "the copy does not exist"
+        owner = _owner_of_copy(parts, key, command.target)
+        for node in walk(resolved.node):  # all of them are new, so no snapshot shares them
+            node.attributes = _copied(node, owner)
+        return m.StatReply(status_of(resolved.path, resolved.node))
+    if isinstance(command, m.CopyStep):
+        owner = _owner_of_copy(parts, key, command.target)
+        for path in [namespace.path_of(inode) for directory, _, inode in namespace.changes if directory]:
+            assert path is not None, "a new entry is not indexed"
+            copy = namespace.force(path).node
+            assert copy is not None, "the copy does not exist"
+            copy.attributes = _copied(copy, owner)
+    for path in _changed_files(command, reply):
+        found = namespace.node_at(path)
+        if isinstance(found, File) and is_privileged(found.attributes.mode, found.attributes.xattrs):
+            resolved = namespace.force(path)
+            assert resolved.node is not None, "the file does not exist"
+            old = resolved.node.attributes
+            xattrs = tuple(xattr for xattr in old.xattrs if xattr[0] != CAPABILITY)
+            resolved.node.attributes = make_attributes(
+                old.mode & ~SET_IDS, old.uid, old.gid, old.replication, old.link, xattrs
+            )
+            namespace.changed(resolved)
+            if isinstance(reply, m.StatReply):
+                reply = replace(reply, status=status_of(path, resolved.node))
+    if isinstance(command, m.CommitFiles) and isinstance(reply, m.CommitFilesReply):
+        return files_reply(parts, command, reply.failures)
+    return reply
+
+
+def _owner_of_copy(parts: StateParts, key: m.KeyRecord, target: str) -> tuple[int, int] | None:
+    """Return the key's owner, with the group of the target's directory if that has the setgid bit."""
+    if key.owner is None:
+        return None
+    gid = parts.namespace.inheritance_at(parts.namespace.force(target)).gid
+    return key.owner if gid is None else (key.owner[0], gid)
+
+
+def _copied(node: Node, owner: tuple[int, int] | None) -> Attributes:
+    old = node.attributes
+    mode = old.mode & ~SET_IDS if isinstance(node, File) else old.mode
+    xattrs = tuple(xattr for xattr in old.xattrs if is_settable(xattr[0]))
+    return make_attributes(mode, *(owner or (old.uid, old.gid)), old.replication, old.link, xattrs)
+
+
+def _changed_files(command: m.Message, reply: m.Message) -> Iterator[str]:
+    """Yield the paths whose content, mode or owner a successful command changed."""
+    match command:
+        case m.CommitFile() | m.ComposeFile() | m.AppendExtents() | m.WriteRange() | m.Truncate() | BeginTail():
+            yield command.path
+        case m.Concat():
+            yield command.target
+        case m.CommitMany() | m.CommitTogether():
+            failed = {failure.index for failure in reply.failures} if isinstance(reply, m.CommitManyReply) else set()
+            yield from (file.path for index, file in enumerate(command.files) if index not in failed)
+        case m.SetAttributes(attributes=new):
+            if (new.mode, new.uid, new.gid) != (None, None, None) or any(name in _ACLS for name, _ in new.xattrs):
+                yield command.path

@@ -1,0 +1,87 @@
+"""The replication factors that an access key may choose.
+
+A factor above the number of chunk servers leaves the cluster degraded, and a key without the write right could not even
+undo it. A key's new files and copies therefore get a lower factor instead. They have as many replicas as they would
+have had, and no upload fails at its end. Only a request to change the factor is refused.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+from msgspec.structs import replace
+
+from dfs.errors import DfsError, InvalidArgument
+from dfs.formatting import count_text
+from dfs.master.state.parts import StateParts
+from dfs.master.state.tree.attributes import with_replication
+from dfs.master.state.tree.namespace import ResolvedPath, files_below, walk
+from dfs.master.state.tree.nodes import File, stored_size_of
+from dfs.net import messages as m
+
+_COMMITS = m.CommitFile | m.ComposeFile | m.CommitMany | m.CommitTogether
+
+
+def limit_replication(parts: StateParts, key: m.KeyRecord, command: m.Message) -> m.Message:
+    """Return a key's resolved command with a factor that the cluster can hold, or raise `InvalidArgument`.
+
+    Files that already have a higher factor, which only an administrator can have set, keep it when they are rewritten.
+    """
+    if not isinstance(command, _COMMITS | m.SetReplication | m.SetReplicationStep):
+        return command
+    if not parts.replication < command.replication <= m.REPLICATION_MAX:
+        return command  # the handler refuses an invalid factor
+    if command.replication <= (limit := _limit(parts)):
+        return command
+    if isinstance(command, m.SetReplication | m.SetReplicationStep):
+        raise InvalidArgument(
+            f"access key {key.name!r} can set a replication of at most {limit}, because the cluster has "
+            f"{count_text(_server_count(parts), 'chunk server')}"
+        )
+    files = command.files if isinstance(command, m.CommitMany | m.CommitTogether) else (command,)
+    existing = min((_replication_at(parts, file.path) for file in files), default=0)
+    return replace(command, replication=min(command.replication, max(limit, existing)))
+
+
+def limit_copies(parts: StateParts, command: m.Message) -> None:
+    """Lower the factor of the files that a key's successful command has copied to what the cluster can hold."""
+    namespace = parts.namespace
+    if isinstance(command, m.Copy):
+        _lower(parts, namespace.force(command.target), _limit(parts))
+    elif isinstance(command, m.CopyStep):
+        limit = _limit(parts)
+        for path in [namespace.path_of(inode) for directory, _, inode in namespace.changes if directory]:
+            assert path is not None, "a new entry is not indexed"
+            if isinstance(node := namespace.node_at(path), File) and node.replication > limit:
+                _lower(parts, namespace.force(path), limit)
+
+
+def _lower(parts: StateParts, copy: ResolvedPath, limit: int) -> None:
+    """Lower the factors in a new file or tree, which has no hard links and is in no snapshot."""
+    assert copy.node is not None, "the copy does not exist"
+    if all(file.replication <= limit for file in files_below(copy.node)):
+        return
+    before = stored_size_of(copy.node)
+    for node in reversed(list(walk(copy.node))):
+        if not isinstance(node, File):
+            node.stored_size = sum(map(stored_size_of, node.entries.nodes()))
+        elif node.replication > limit:
+            parts.chunks.change_file_replication(node.extents, node.replication, limit)
+            node.attributes = with_replication(node.attributes, limit)
+    for directory in copy.chain:
+        directory.stored_size += stored_size_of(copy.node) - before
+
+
+def _limit(parts: StateParts) -> int:
+    return max(parts.replication, _server_count(parts))
+
+
+def _server_count(parts: StateParts) -> int:
+    """Count the servers that are not being drained. A server with new disks is briefly registered twice."""
+    return len({server.address for server in parts.servers.values() if not server.is_leaving})
+
+
+def _replication_at(parts: StateParts, path: str) -> int:
+    with suppress(DfsError):
+        return parts.find(path).attributes.replication
+    return 0

@@ -1,0 +1,1 @@
+"""The tables that describe clients: their sessions, locks and access keys."""

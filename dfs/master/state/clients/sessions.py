@@ -1,0 +1,292 @@
+"""Client sessions, which make retried calls idempotent, and the writer table, which fences abandoned uploads.
+
+A session stores the result of each call until the client acknowledges it. A retry receives the stored result.
+The session IDs of an access key are prefixed with the key's ID, so no other caller can reach its sessions.
+
+A chunk handle encodes the ID of its upload (its *writer*) and the incarnation of the replicated state that allocated it
+(`life`; see dfs.ids). Masters that lost their disks or started from an import have a new incarnation, and never abandon
+chunks of an earlier one.
+
+Each upload has a cutoff time (`floor_ms`). Chunks allocated to it before that time can never be committed, so their
+replicas may be deleted. Uploads without an entry share a default cutoff (`horizon_ms`). No command lowers a cutoff, so
+an abandoned chunk stays abandoned across leader changes.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Callable, Collection, Iterable, Iterator
+from dataclasses import dataclass
+
+import msgspec
+
+from dfs.errors import InvalidArgument, Overloaded, SessionExpired
+from dfs.feature_level import LEVEL_ATTRIBUTES, LEVEL_FIRST, LEVEL_KEY_LIMITS
+from dfs.ids import ID_SIZE, ChunkHandle, SessionId, allocated_ms, id_text, writer_of
+from dfs.master.state.clients.keys import KEY_SHARE, is_crowded
+from dfs.net import messages as m
+from dfs.net.parts import CallId
+
+SESSIONS_MAX = 100_000  # about 700 bytes each; each run of the command line tool is one session
+IDLE_KEPT_MS = 20 * 60 * 1000  # a full table evicts sessions idle this long; clients retry for at most 10 minutes
+RESULTS_SIZE_MAX = 8 * 1024 * 1024  # bytes of unacknowledged results per session; the last result may exceed it
+TYPE_SIZE = 2  # bytes of the type code that precedes an encoded result
+_RESULT_SIZE = 512  # nominal bytes per result
+_FAILURE_SIZE = 512  # nominal bytes per failed file in a CommitManyReply
+_LEVEL_1_STATUS_FIELDS = 11  # fields of a FileStatus at feature level 1
+_LEVEL_1_DELETE_FIELDS = 5  # fields of a DeleteReply at feature level 1
+_MANY = m.CommitManyReply.type_code.to_bytes(TYPE_SIZE, "big")
+_FILES = m.CommitFilesReply.type_code.to_bytes(TYPE_SIZE, "big")
+
+
+@dataclass(slots=True, eq=False)
+class Session:
+    """One client's session. `results` maps each sequence number from `first_unacked` on to its encoded reply."""
+
+    first_unacked: int
+    last_used_ms: int
+    results: dict[int, bytes]
+
+
+class SessionTable(OrderedDict[SessionId, Session]):
+    """Client sessions, least recently used first."""
+
+    def __init__(self, sessions_max: int = SESSIONS_MAX) -> None:
+        super().__init__()
+        self.level = LEVEL_FIRST  # the state's feature level
+        self._sessions_max = sessions_max
+        self._of_keys: dict[bytes, OrderedDict[SessionId, None]] = {}  # by key ID, least recently used first
+
+    def __setitem__(self, session_id: SessionId, session: Session) -> None:
+        super().__setitem__(session_id, session)
+        if key_id := session_id[:-ID_SIZE]:
+            self._of_keys.setdefault(key_id, OrderedDict())[session_id] = None
+
+    def _drop(self, session_id: SessionId) -> None:
+        del self[session_id]
+        if key_id := session_id[:-ID_SIZE]:
+            del self._of_keys[key_id][session_id]
+            if not self._of_keys[key_id]:
+                del self._of_keys[key_id]
+
+    def forget_key(self, key_id: bytes) -> None:
+        """Drop all sessions of an access key."""
+        for session_id in self._of_keys.pop(key_id, ()):
+            del self[session_id]
+
+    def begin(self, call: CallId, now_ms: int, key_id: bytes = b"") -> m.Message | None:
+        """Start a call: return the stored result if the call is a retry, or None if it must be applied.
+
+        A new session must start with sequence number 1. An error raised here is not stored as the call's result:
+        nothing was applied, and the client may send the same call again.
+        """
+        if len(call.session) != ID_SIZE or not 1 <= call.first_unacked <= call.sequence:
+            raise InvalidArgument(
+                f"invalid call ID (session {id_text(call.session)[:64]}, sequence {call.sequence}, first "
+                f"unacknowledged {call.first_unacked}): the session ID must be {ID_SIZE} bytes, and the first "
+                "unacknowledged number must be between 1 and the sequence number"
+            )
+        session_id = SessionId(key_id + call.session) if key_id else call.session
+        session = self.get(session_id)
+        if session is None:
+            session = self._open(call, now_ms, key_id)
+        elif call.sequence < session.first_unacked:
+            raise SessionExpired(
+                f"call {call.sequence} of session {id_text(call.session)} was already acknowledged "
+                f"(first unacknowledged: {session.first_unacked}), so its result has been discarded"
+            )
+        self.move_to_end(session_id)
+        if key_id:
+            self._of_keys[key_id].move_to_end(session_id)
+        session.last_used_ms = now_ms
+        known = session.results.get(call.sequence)
+        if known is None and call.sequence > call.first_unacked:  # the oldest outstanding call is never refused
+            _require_capacity(session, call, _size_of if self.level > LEVEL_FIRST else len)
+        _acknowledge(session, call.first_unacked)
+        return None if known is None else _decode_result(known)
+
+    def _open(self, call: CallId, now_ms: int, key_id: bytes) -> Session:
+        if call.sequence != 1:
+            raise SessionExpired(
+                f"session {id_text(call.session)} is unknown and may have expired; check whether its last call took "
+                "effect, then start a new session"
+            )
+        if key_id:
+            self._make_room_for_key(key_id, now_ms)
+        if len(self) >= self._sessions_max:
+            self.expire(IDLE_KEPT_MS, 1, now_ms)
+        if len(self) >= self._sessions_max:
+            raise Overloaded(
+                f"the masters have reached their limit of {self._sessions_max} client sessions; retry after idle "
+                "sessions have expired, and reuse one client per program"
+            )
+        session = self[SessionId(key_id + call.session)] = Session(1, now_ms, {})
+        return session
+
+    def _make_room_for_key(self, key_id: bytes, now_ms: int) -> None:
+        """Limit a key to one share of the table, and reserve one share for nodes, which must be able to revoke keys."""
+        own, share = self._of_keys.get(key_id, ()), self._sessions_max // KEY_SHARE
+        if len(own) >= share:
+            oldest = next(iter(own))
+            if now_ms - self[oldest].last_used_ms < IDLE_KEPT_MS:
+                raise Overloaded(
+                    f"this access key has reached its limit of {share} client sessions; retry after idle sessions have "
+                    "expired, and reuse one client per program"
+                )
+            self._drop(oldest)
+        elif len(self) >= self._sessions_max - share or (
+            self.level >= LEVEL_KEY_LIMITS and is_crowded(len(own), len(self), self._sessions_max)
+        ):
+            if not self.has_idle(IDLE_KEPT_MS, now_ms):
+                raise Overloaded("the masters have no more client sessions for this access key; try again later")
+            self.expire(IDLE_KEPT_MS, 1, now_ms)
+
+    def finish(self, call: CallId, result: m.Message, key_id: bytes = b"") -> m.Message:
+        """Store the result of a call started with `begin`; return it exactly as a retry would receive it."""
+        early = _level_1_result(result) if self.level < LEVEL_ATTRIBUTES else None
+        session = self[SessionId(key_id + call.session) if key_id else call.session]
+        session.results[call.sequence] = encode_result(result) if early is None else early
+        return result if early is None else _decode_result(early)
+
+    def has_idle(self, idle_ms: int, now_ms: int) -> bool:
+        oldest = next(iter(self.values()), None)
+        return oldest is not None and now_ms - oldest.last_used_ms >= idle_ms
+
+    def expire(self, idle_ms: int, limit: int, now_ms: int) -> None:
+        """Drop up to `limit` sessions that have been idle for `idle_ms`, least recently used first."""
+        while limit > 0 and self.has_idle(idle_ms, now_ms):
+            self._drop(next(iter(self)))
+            limit -= 1
+
+    def check_invariants(self) -> None:
+        assert len(self) <= self._sessions_max, f"{len(self)} sessions exceed the limit"
+        of_keys = sorted((known for known in self if known[:-ID_SIZE]), key=lambda known: known[:-ID_SIZE])
+        indexed = [known for _, own in sorted(self._of_keys.items()) for known in own]
+        assert of_keys == indexed, "the index of the sessions of access keys is wrong"
+        times = [session.last_used_ms for session in self.values()]
+        assert times == sorted(times), "sessions are not in the order of their last use"
+        for session_id, session in self.items():
+            text = f"session {id_text(session_id)}"
+            assert len(session.results) <= m.OUTSTANDING_CALLS_MAX, f"{text} keeps {len(session.results)} results"
+            low, high = session.first_unacked, session.first_unacked + m.OUTSTANDING_CALLS_MAX
+            assert all(low <= sequence < high for sequence in session.results), f"{text} keeps acknowledged results"
+
+
+def _require_capacity(session: Session, call: CallId, size_of: Callable[[bytes], int]) -> None:
+    """Apply backpressure: raise `Overloaded` if a session has too many or too large unacknowledged results.
+
+    The oldest outstanding call is exempt, because the others can only be acknowledged after it. `size_of` measures an
+    encoded result.
+    """
+    first = max(session.first_unacked, call.first_unacked)
+    if call.sequence - first >= m.OUTSTANDING_CALLS_MAX:
+        raise Overloaded(
+            f"session {id_text(call.session)} has {m.OUTSTANDING_CALLS_MAX} unacknowledged calls; wait for replies"
+        )
+    size = sum(size_of(result) for sequence, result in session.results.items() if sequence >= first)
+    if call.sequence > first and size >= RESULTS_SIZE_MAX:
+        raise Overloaded(
+            f"session {id_text(call.session)} has {size} bytes of unacknowledged results, the limit is "
+            f"{RESULTS_SIZE_MAX}; wait for replies"
+        )
+
+
+def _size_of(result: bytes) -> int:
+    """Return the nominal size of a result, which does not depend on a release's error text or reply fields.
+
+    Feature level 1 uses the real size instead, so its error text is frozen (dfs.master.state.legacy.level1_errors).
+    """
+    if result.startswith(_FILES):
+        return _RESULT_SIZE * m.COMMIT_FILES_MAX
+    reply = _decode_result(result) if result.startswith(_MANY) else None
+    return _RESULT_SIZE + (_FAILURE_SIZE * len(reply.failures) if isinstance(reply, m.CommitManyReply) else 0)
+
+
+def _level_1_result(reply: m.Message) -> bytes | None:
+    """Encode a result without the fields that were added after feature level 1; return None if it has none."""
+    fields: tuple[object, ...]
+    if isinstance(reply, m.StatReply):
+        fields = msgspec.structs.astuple(reply.status)[:_LEVEL_1_STATUS_FIELDS], reply.is_open
+    elif isinstance(reply, m.DeleteReply):
+        fields = msgspec.structs.astuple(reply)[:_LEVEL_1_DELETE_FIELDS]
+    else:
+        return None
+    return reply.type_code.to_bytes(TYPE_SIZE, "big") + msgspec.msgpack.encode(fields)
+
+
+def encode_result(result: m.Message) -> bytes:
+    return result.type_code.to_bytes(TYPE_SIZE, "big") + m.encode(result)
+
+
+def _decode_result(data: bytes) -> m.Message:
+    return m.decode(int.from_bytes(data[:TYPE_SIZE], "big"), data[TYPE_SIZE:])
+
+
+def _acknowledge(session: Session, first_unacked: int) -> None:
+    """Discard the results with sequence numbers below `first_unacked`."""
+    if first_unacked <= session.first_unacked:
+        return
+    if first_unacked - session.first_unacked <= len(session.results):
+        for sequence in range(session.first_unacked, first_unacked):
+            session.results.pop(sequence, None)
+    else:
+        for sequence in [known for known in session.results if known < first_unacked]:
+            del session.results[sequence]
+    session.first_unacked = first_unacked
+
+
+WRITERS_MAX = 10_000  # table entries; only writers with a minutes-long upload or a recently abandoned one have one
+ALL_WRITERS = 0  # reserved writer ID under which a checkpoint stores the common horizon
+WRITER_ID_MAX = 0xFFFFFFFF  # highest writer ID and incarnation ID
+
+
+class WriterTable:
+    """Fences abandoned uploads: chunks allocated to an upload before its cutoff time (Unix ms) cannot be committed."""
+
+    def __init__(self) -> None:
+        self.life = 0  # incarnation ID, assigned by the first leader at LEVEL_WRITERS; 0: handles have no writer ID yet
+        self.is_imported = False  # whether this incarnation started from an import
+        self.horizon_ms = 0
+        self._floors_ms: dict[int, int] = {}
+
+    def __len__(self) -> int:
+        return len(self._floors_ms)
+
+    def is_given_up(self, handle: ChunkHandle) -> bool:
+        """Whether the chunk belongs to an upload that was abandoned after the chunk was allocated."""
+        writer = writer_of(handle, self.life)
+        return writer is not None and allocated_ms(handle) < self._floors_ms.get(writer, self.horizon_ms)
+
+    def give_up(self, writers: Iterable[int], now_ms: int) -> None:
+        """Abandon all chunks allocated to these uploads so far.
+
+        An upload that would exceed `WRITERS_MAX` entries is skipped; `advance` abandons its chunks later.
+        """
+        for writer in writers:
+            if writer in self._floors_ms or len(self._floors_ms) < WRITERS_MAX:
+                self._floors_ms[writer] = now_ms + 1
+
+    def advance(self, horizon_ms: int, living: Iterable[int]) -> None:
+        """Abandon uncommitted chunks allocated before `horizon_ms`, except those of the active uploads in `living`."""
+        if horizon_ms <= self.horizon_ms:
+            return
+        before, floors_ms = self.horizon_ms, self._floors_ms
+        kept = {writer: floors_ms.get(writer, before) for writer in living}
+        kept |= {writer: floor_ms for writer, floor_ms in floors_ms.items() if floor_ms > horizon_ms}
+        self.horizon_ms, self._floors_ms = horizon_ms, kept
+
+    def has_stale(self, horizon_ms: int, living: Collection[int]) -> bool:
+        """Whether an inactive upload has a cutoff time at or before `horizon_ms`, so that `advance` could drop it."""
+        return any(floor_ms <= horizon_ms and writer not in living for writer, floor_ms in self._floors_ms.items())
+
+    def rows(self) -> Iterator[tuple[int, int, int, bool]]:
+        """Yield the uploads' cutoff times for a checkpoint, the default cutoff first, or nothing if never used."""
+        if self.life or self.horizon_ms or self.is_imported:
+            yield ALL_WRITERS, self.horizon_ms, self.life, self.is_imported
+            yield from ((writer, floor_ms, 0, False) for writer, floor_ms in self._floors_ms.items())
+
+    def restore(self, writer: int, floor_ms: int, life: int, *, is_imported: bool) -> None:
+        if writer == ALL_WRITERS:
+            self.horizon_ms, self.life, self.is_imported = floor_ms, life, is_imported
+        else:
+            self._floors_ms[writer] = floor_ms

@@ -1,0 +1,101 @@
+"""The history of the replicated state, from which a leader can tell that the masters went back in time.
+
+Each leader starts an *epoch* with a random ID and, while the state changes, adds a *mark* to it every heartbeat
+interval. Chunk servers store the latest mark. Masters that were rolled back lack the later marks of an epoch, or the
+whole epoch, however many commands they have applied since (docs/internals/healing.md).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+from dfs.errors import InvalidArgument
+from dfs.feature_level import LEVEL_ID_SKIPS
+from dfs.master.state.checkpoint.rows import HistoryRow
+from dfs.master.state.clients.sessions import WRITER_ID_MAX
+from dfs.master.state.cluster.lineage import end_incarnation
+from dfs.master.state.commands import AddMark, ClearRollback, RecordRollback
+from dfs.net import messages as m
+
+if TYPE_CHECKING:
+    from dfs.master.state.parts import StateParts
+
+EPOCHS_MAX = 10_000  # a mark that is older than all remaining epochs proves nothing
+EPOCH_ID_MAX = (1 << 53) - 1  # exact in JSON
+
+
+class History:
+    """The last mark of each epoch, and the rollback that an administrator has not accepted yet."""
+
+    def __init__(self) -> None:
+        self.floor_ms = 0  # marks up to this time may be missing from the history
+        self.rollback: m.RollbackStatus | None = None
+        self._epochs: dict[int, m.HistoryMark] = {}  # oldest first
+
+    @property
+    def last(self) -> m.HistoryMark | None:
+        return next(reversed(self._epochs.values()), None)
+
+    def __contains__(self, mark: m.HistoryMark) -> bool:
+        last = self._epochs.get(mark.epoch)
+        return last is not None and mark.count <= last.count
+
+    def time_before(self, time_ms: int) -> int:
+        """Return the time of the last epoch that ended before `time_ms`, or 0."""
+        return max((mark.time_ms for mark in self._epochs.values() if mark.time_ms < time_ms), default=0)
+
+    def add(self, epoch: int, time_ms: int) -> None:
+        last = self._epochs.pop(epoch, None)
+        count = 1 if last is None else last.count + 1
+        self._epochs[epoch] = m.HistoryMark(epoch, count, max(time_ms, self.floor_ms + 1))
+        if len(self._epochs) > EPOCHS_MAX:
+            self.floor_ms = max(self.floor_ms, self._epochs.pop(next(iter(self._epochs))).time_ms)
+
+    def rows(self) -> Iterator[HistoryRow]:
+        """Yield the rows for a checkpoint: the floor and any rollback under epoch 0, then the epochs."""
+        if self.floor_ms or self.rollback:
+            found = self.rollback or m.RollbackStatus("", 0, 0)
+            yield HistoryRow(0, 0, self.floor_ms, found.server, found.lost_ms, found.detected_ms)
+        yield from (HistoryRow(mark.epoch, mark.count, mark.time_ms) for mark in self._epochs.values())
+
+    def restore(self, row: HistoryRow) -> None:
+        """Load one row of a checkpoint; raise ValueError if it is invalid."""
+        if not row.epoch:
+            self.floor_ms = row.time_ms
+            self.rollback = m.RollbackStatus(row.witness, row.lost_ms, row.detected_ms) if row.detected_ms else None
+        elif 0 < row.epoch <= EPOCH_ID_MAX and row.count > 0 and row.epoch not in self._epochs:
+            self._epochs[row.epoch] = m.HistoryMark(row.epoch, row.count, row.time_ms)
+        else:
+            raise ValueError("invalid or duplicate epoch")
+
+    def check_invariants(self) -> None:
+        assert len(self._epochs) <= EPOCHS_MAX, f"the history has {len(self._epochs)} epochs"
+        assert all(mark.count > 0 for mark in self._epochs.values()), "an epoch has no mark"
+
+
+def add_mark(parts: StateParts, command: AddMark) -> m.Done:
+    if not 0 < command.epoch <= EPOCH_ID_MAX:
+        raise InvalidArgument(f"epoch ID {command.epoch} is out of range")
+    parts.history.add(command.epoch, max(parts.clock_ms, parts.born_ms + 1))
+    return m.Done()
+
+
+def record_rollback(parts: StateParts, command: RecordRollback) -> m.Done:
+    if not 0 < command.life <= WRITER_ID_MAX:
+        raise InvalidArgument(f"incarnation ID {command.life} is out of range")
+    if parts.history.rollback is None:
+        parts.history.rollback = m.RollbackStatus(command.server, command.lost_ms, max(1, parts.clock_ms))
+        if parts.level >= LEVEL_ID_SKIPS:  # clients may have changed the state since it went back
+            end_incarnation(parts, min(parts.lineage.changed_ms, parts.history.time_before(command.lost_ms)))
+        parts.born_ms, parts.writers.life, parts.writers.is_imported = parts.clock_ms, command.life, True
+        parts.keys.disable_all(parts.calendar_ms)
+    return m.Done()
+
+
+def clear_rollback(parts: StateParts, _command: ClearRollback) -> m.Done:
+    history = parts.history
+    if history.rollback is not None:
+        history.floor_ms = max(history.floor_ms, parts.clock_ms, history.rollback.lost_ms)
+        history.rollback = None
+    return m.Done()

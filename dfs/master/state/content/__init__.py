@@ -1,0 +1,1 @@
+"""File content: extent lists, their pages, and the chunk map."""

@@ -1,0 +1,455 @@
+"""The chunk map: the replica locations and reference count of every sealed chunk.
+
+A chunk that loses its last reference is tracked as garbage until every server has confirmed deleting its replica.
+
+The map is designed for millions of chunks. Python's garbage collector tracks none of the records, a chunk takes 150
+bytes including its key and dict slot, and the map is sharded so that neither a resize nor a scan causes a long pause.
+
+Unlike GFS (SOSP 2003, section 2.6.1), replica locations are part of the replicated state.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from itertools import islice
+from typing import TypeVar
+
+import msgspec
+
+from dfs.ids import ChunkHandle, ServerId, id_text
+from dfs.master.state.content import extents
+from dfs.master.state.content.extent_pages import PageTable
+from dfs.master.state.content.inline import INLINE, InlineTable, is_inline, on_servers
+from dfs.master.state.views import ChunkView, GarbageChunk
+from dfs.net.frames import PAYLOAD_SIZE_MAX
+
+CHUNK_LENGTH_MAX = PAYLOAD_SIZE_MAX  # bytes
+SETS_PER_PIECE = 300  # replica sets checked before yielding to the event loop: about 3 ms
+FREE_STEP_MAX = 4_000  # objects of a replaced state that are freed per step: about 1 ms
+KeyT = TypeVar("KeyT")
+_SHARDS = 256  # indexed by the first byte of the handle, which is random
+
+
+class ReplicaSet(msgspec.Struct, gc=False):
+    """The chunks that have the same servers and replication factor (`goal`): `count` chunks, `size` bytes in total."""
+
+    servers: tuple[ServerId, ...]
+    goal: int
+    count: int = 0
+    size: int = 0
+
+
+class Chunk(msgspec.Struct, gc=False):
+    """A sealed chunk. It cannot be part of a reference cycle, so GC tracking is off."""
+
+    length: int
+    crc: int
+    reference_count: int
+    replicas: ReplicaSet
+
+
+class Garbage(msgspec.Struct, gc=False):
+    """An unreferenced chunk whose deletion `servers` have not confirmed yet."""
+
+    length: int
+    servers: tuple[ServerId, ...]
+    since_ms: int
+
+
+class ChunkMap:
+    """Referenced chunks and garbage chunks. Both iterate in the same order on every master.
+
+    Chunks are ordered by the first byte of the handle, then by insertion. Garbage is ordered oldest first.
+
+    A chunk's target replica count (`goal`) is the highest replication factor of the files that reference it, including
+    files in the trash, in snapshots and in deleted trees that are not freed yet. Nearly all chunks are referenced with
+    a single factor; `_by_factor` holds the per-factor reference counts of the others.
+    """
+
+    def __init__(self) -> None:
+        self._shards: tuple[dict[ChunkHandle, Chunk], ...] = tuple({} for _ in range(_SHARDS))
+        self._count = 0
+        self._sets: dict[int, dict[tuple[ServerId, ...], ReplicaSet]] = {}  # goal -> servers -> set
+        self._ids: dict[ServerId, ServerId] = {}  # interned server IDs
+        self._by_factor: dict[ChunkHandle, dict[int, int]] = {}  # handle -> replication factor -> references
+        self._garbage: dict[ChunkHandle, Garbage] = {}
+        self._garbage_counts: Counter[ServerId] = Counter()
+        self.garbage_stored_size = 0
+        self.inline = InlineTable()
+        self.pages = PageTable()
+        self.on_release: Callable[[ChunkHandle], None] | None = None  # called before a chunk leaves the map
+
+    # --- reads
+
+    def __len__(self) -> int:
+        return self._count
+
+    def __contains__(self, handle: ChunkHandle) -> bool:
+        return self._find(handle) is not None
+
+    def is_garbage(self, handle: ChunkHandle) -> bool:
+        return handle in self._garbage
+
+    @property
+    def unused_count(self) -> int:
+        """The number of chunks added but not yet referenced; 0 between commands. O(replica sets)."""
+        return sum(replicas.count for replicas in self._sets.get(0, {}).values())
+
+    @property
+    def garbage_count(self) -> int:
+        return len(self._garbage)
+
+    def _find(self, handle: ChunkHandle) -> Chunk | None:
+        return self._shards[handle[0]].get(handle) if handle else None
+
+    def view(self, handle: ChunkHandle) -> ChunkView | None:
+        chunk = self._find(handle)
+        if chunk is None:
+            return None
+        replicas = chunk.replicas
+        servers = replicas.servers
+        if is_inline(servers):
+            return ChunkView(chunk.length, chunk.crc, replicas.goal, servers[1:], chunk.reference_count, is_inline=True)
+        return ChunkView(chunk.length, chunk.crc, replicas.goal, servers, chunk.reference_count)
+
+    def handles(self, first_piece: int = 0) -> Iterator[list[ChunkHandle]]:
+        """Yield all handles, one shard at a time. The map may change between shards.
+
+        A chunk that exists throughout the scan is yielded exactly once. The scan starts at shard `first_piece` and
+        wraps around. The number of shards is fixed, so each has about 4,000 handles per million chunks.
+        """
+        for number in range(_SHARDS):
+            yield list(self._shards[(first_piece + number) % _SHARDS])
+
+    def handles_on(self, server_id: ServerId) -> Iterator[list[ChunkHandle]]:
+        """Yield the handles of the chunks that have a registered replica on a server, one shard at a time."""
+        for shard in self._shards:
+            yield [handle for handle, chunk in shard.items() if server_id in chunk.replicas.servers]
+
+    def replicas_on(self, servers: Collection[ServerId]) -> Iterator[list[tuple[ServerId, ChunkHandle]]]:
+        """Yield (server, chunk) for the registered replicas on a set of servers, one shard at a time."""
+        for shard in self._shards:
+            yield [(it, handle) for handle, chunk in shard.items() for it in chunk.replicas.servers if it in servers]
+
+    def chunks(self) -> Iterator[tuple[ChunkHandle, Chunk]]:
+        for shard in self._shards:
+            yield from shard.items()
+
+    def garbage(self, start_at: int = 0) -> Iterator[GarbageChunk]:
+        """Yield garbage chunks, oldest first, from index `start_at`. Skipping a million takes 10 ms.
+
+        The caller must consume a bounded number and apply no command while iterating.
+        """
+        for handle, item in islice(self._garbage.items(), start_at, None):
+            yield GarbageChunk(handle, item.length, item.servers, item.since_ms)
+
+    def garbage_since(self, since_ms: int) -> Iterator[GarbageChunk]:
+        """Yield the garbage released at or after `since_ms`, newest first. The rules of `garbage` apply."""
+        for handle, item in reversed(self._garbage.items()):
+            if item.since_ms < since_ms:
+                return
+            yield GarbageChunk(handle, item.length, item.servers, item.since_ms)
+
+    def garbage_of(self, handle: ChunkHandle) -> GarbageChunk | None:
+        item = self._garbage.get(handle)
+        return None if item is None else GarbageChunk(handle, item.length, item.servers, item.since_ms)
+
+    def garbage_handles(self) -> list[ChunkHandle]:
+        return list(self._garbage)
+
+    def garbage_servers(self, handle: ChunkHandle) -> tuple[ServerId, ...]:
+        """Return the servers that may still hold a replica of a garbage chunk."""
+        item = self._garbage.get(handle)
+        return () if item is None else item.servers
+
+    def is_garbage_on(self, handle: ChunkHandle, server_id: ServerId) -> bool:
+        item = self._garbage.get(handle)
+        return item is not None and server_id in item.servers
+
+    def tallies(self, live: Collection[ServerId] | None) -> Iterator[tuple[int, int, int, int, int]]:
+        """Yield (registered replicas, live replicas, target replicas, chunk count, bytes), grouped by the first three.
+
+        The cost is linear in the number of distinct server combinations: 45 ms for 115,000, which a large cluster of
+        100 servers can have. Chunks stored on the masters (inline) are reported with a target of 0 and with their real
+        target as the live count, so they never appear under-replicated.
+        """
+        dead = frozenset(() if live is None else self._ids.keys() - frozenset(live))
+        for goal, sets in self._sets.items():
+            totals: dict[tuple[int, int], list[int]] = {}
+            for servers, replicas in sets.items():
+                count = len(servers)
+                if is_inline(servers):
+                    yield count - 1, goal, 0, replicas.count, replicas.size
+                    continue
+                key = (count, count if dead.isdisjoint(servers) else count - len(dead.intersection(servers)))
+                total = totals.get(key)
+                if total is None:
+                    totals[key] = [replicas.count, replicas.size]
+                else:
+                    total[0] += replicas.count
+                    total[1] += replicas.size
+            for (count, live_count), (chunk_count, size) in totals.items():
+                yield count, live_count, goal, chunk_count, size
+
+    def sets_to_heal(self) -> Iterator[list[ReplicaSet]]:
+        """Yield batches of replica sets (chunks grouped by servers and replication factor), except for inline chunks.
+
+        The chunk map may change between batches.
+        """
+        sets = [replicas for sets in self._sets.values() for replicas in sets.values()]
+        for start in range(0, len(sets), SETS_PER_PIECE):
+            piece = sets[start : start + SETS_PER_PIECE]
+            yield [replicas for replicas in piece if replicas.count and not is_inline(replicas.servers)]
+
+    def sets_on(self, server_id: ServerId) -> list[ReplicaSet]:
+        """Return the replica sets that include a server. O(replica sets)."""
+        return [found for sets in self._sets.values() for found in sets.values() if server_id in found.servers]
+
+    def select(
+        self, handles: Iterable[ChunkHandle], wanted: Mapping[tuple[tuple[ServerId, ...], int], KeyT]
+    ) -> list[tuple[ChunkHandle, KeyT]]:
+        """Return (handle, value in `wanted`) for each chunk whose (servers, replication factor) is in `wanted`."""
+        found = []
+        for handle in handles:
+            chunk = self._find(handle)
+            if chunk is not None:
+                key = wanted.get((chunk.replicas.servers, chunk.replicas.goal))
+                if key is not None:
+                    found.append((handle, key))
+        return found
+
+    def replica_count_of(self, server_id: ServerId) -> int:
+        """Count the chunks that have a registered replica on a server. O(replica sets)."""
+        return sum(replicas.count for replicas in self.sets_on(server_id))
+
+    def garbage_count_of(self, server_id: ServerId) -> int:
+        return self._garbage_counts.get(server_id, 0)
+
+    # --- changes
+
+    def add(
+        self,
+        handle: ChunkHandle,
+        length: int,
+        crc: int,
+        servers: Sequence[ServerId],
+        replication: int = 0,
+        reference_count: int = 0,
+        content: bytes = b"",
+    ) -> None:
+        """Add a chunk that is referenced by `reference_count` extents of files with this replication factor.
+
+        If both are 0, the same command must go on to reference the chunk. `content` is the data of an inline chunk.
+        """
+        if content:
+            self.inline.put(handle, content)
+            servers = (INLINE, *servers)
+        replicas = self._intern(tuple(sorted(servers)), replication)
+        self._shards[handle[0]][handle] = Chunk(length, crc, reference_count, replicas)
+        self._count += 1
+        replicas.count += 1
+        replicas.size += length
+
+    def reference(self, handle: ChunkHandle, replication: int) -> int:
+        """Add a reference from a file with this replication factor; return the chunk's length."""
+        chunk = self._shards[handle[0]][handle]
+        self._recount(handle, chunk, replication, 1)
+        return chunk.length
+
+    def reference_file(self, packed: bytes, replication: int) -> None:
+        """Add the references of a file's extent list, with a fast path for the common single-chunk file."""
+        chunk = self._shards[packed[0]].get(ChunkHandle(packed)) if packed else None
+        if chunk is not None and chunk.replicas.goal == replication and not self._by_factor and chunk.reference_count:
+            chunk.reference_count += 1
+            return
+        if extents.is_paged(packed):
+            self.pages.reference(packed, replication)
+            return
+        for handle in extents.handles(packed):
+            self.reference(handle, replication)
+
+    def change_file_replication(self, packed: bytes, old: int, new: int) -> None:
+        """Update the references of an extent list after its file's replication factor changed from `old` to `new`."""
+        if extents.is_paged(packed):
+            self.pages.reference(packed, new)
+            self.pages.reference(packed, old, -1)
+            return
+        for handle in extents.handles(packed):
+            self.change_replication(handle, old, new)
+
+    def dereference(self, handle: ChunkHandle, replication: int, now_ms: int) -> None:
+        """Drop a reference. Dropping the last one turns the chunk into garbage."""
+        shard = self._shards[handle[0]]
+        chunk = shard[handle]
+        self._recount(handle, chunk, replication, -1)
+        if chunk.reference_count == 0:
+            if self.on_release is not None:
+                self.on_release(handle)
+            self._leave(chunk.replicas, chunk.length)
+            del shard[handle]
+            self._count -= 1
+            if is_inline(chunk.replicas.servers):
+                self.inline.drop(handle)
+            if servers := on_servers(chunk.replicas.servers):
+                self.add_garbage(GarbageChunk(handle, chunk.length, servers, now_ms))
+
+    def add_garbage(self, item: GarbageChunk) -> None:
+        self._garbage[item.handle] = Garbage(item.length, item.servers, item.since_ms)
+        self._garbage_counts.update(item.servers)
+        self.garbage_stored_size += item.length * len(item.servers)
+
+    def add_replica(self, handle: ChunkHandle, server_id: ServerId, length: int, crc: int) -> None:
+        """Register a replica, unless the chunk is unknown or the length or CRC differs from the sealed chunk's."""
+        chunk = self._find(handle)
+        if chunk is None or chunk.length != length or chunk.crc != crc or server_id in chunk.replicas.servers:
+            return
+        self._move(chunk, tuple(sorted((*chunk.replicas.servers, server_id))), chunk.replicas.goal)
+
+    def restore_content(self, handle: ChunkHandle, content: bytes) -> None:
+        """Attach inline data from a checkpoint to its chunk; raise KeyError or ValueError if they do not match."""
+        chunk = self._shards[handle[0]][handle]
+        if len(content) != chunk.length or handle in self.inline:
+            raise ValueError("inline data is duplicated or does not match the chunk's length")
+        self.inline.put(handle, content)
+        self._move(chunk, (INLINE, *chunk.replicas.servers), chunk.replicas.goal)
+
+    def drop_inline_data(self, handle: ChunkHandle, wanted: Collection[ServerId]) -> None:
+        """Drop the masters' copy of a chunk's data if `wanted` is not empty and all its servers have a replica."""
+        chunk = self._find(handle)
+        if chunk is not None and handle in self.inline and wanted:
+            known = on_servers(chunk.replicas.servers)
+            if all(server_id in known for server_id in wanted):
+                self.inline.drop(handle)
+                self._move(chunk, known, chunk.replicas.goal)
+
+    def drop_replica(self, handle: ChunkHandle, server_id: ServerId) -> None:
+        """Unregister a replica of a chunk or garbage chunk, if present. Garbage is removed with its last replica."""
+        chunk = self._find(handle)
+        if chunk is None:
+            self.forget_garbage(handle, server_id)
+        elif server_id in chunk.replicas.servers:
+            rest = tuple(known for known in chunk.replicas.servers if known != server_id)
+            self._move(chunk, rest, chunk.replicas.goal)
+
+    def forget_garbage(self, handle: ChunkHandle, server_id: ServerId) -> None:
+        item = self._garbage.get(handle)
+        if item is None or server_id not in item.servers:
+            return
+        item.servers = tuple(known for known in item.servers if known != server_id)
+        self.garbage_stored_size -= item.length
+        self._garbage_counts[server_id] -= 1
+        if not self._garbage_counts[server_id]:
+            del self._garbage_counts[server_id]
+        if not item.servers:
+            del self._garbage[handle]
+
+    def _recount(self, handle: ChunkHandle, chunk: Chunk, replication: int, change: int) -> None:
+        goal = chunk.replicas.goal
+        if goal == replication and not self._by_factor:  # fast path
+            chunk.reference_count += change
+            return
+        levels = self._by_factor.get(handle)
+        if levels is None and (replication == goal or chunk.reference_count == 0):
+            wanted = replication
+        else:
+            if levels is None:
+                levels = self._by_factor[handle] = {goal: chunk.reference_count}
+            levels[replication] = levels.get(replication, 0) + change
+            if not levels[replication]:
+                del levels[replication]
+            wanted = max(levels)
+            if len(levels) == 1:
+                del self._by_factor[handle]
+        chunk.reference_count += change
+        if wanted != goal:
+            self._move(chunk, chunk.replicas.servers, wanted)
+
+    def change_replication(self, handle: ChunkHandle, old: int, new: int) -> None:
+        """Update one reference after its file's replication factor changed from `old` to `new`."""
+        chunk = self._shards[handle[0]][handle]
+        if chunk.reference_count == 1:
+            self._move(chunk, chunk.replicas.servers, new)
+        else:
+            self._recount(handle, chunk, new, 1)
+            self._recount(handle, chunk, old, -1)
+
+    def _intern(self, servers: tuple[ServerId, ...], goal: int) -> ReplicaSet:
+        sets = self._sets.get(goal)
+        if sets is None:
+            sets = self._sets[goal] = {}
+        replicas = sets.get(servers)
+        if replicas is None:
+            servers = tuple(self._ids.setdefault(server_id, server_id) for server_id in servers)
+            replicas = sets[servers] = ReplicaSet(servers, goal)
+        return replicas
+
+    def _move(self, chunk: Chunk, servers: tuple[ServerId, ...], goal: int) -> None:
+        """Move a chunk to the group of chunks that have these servers and this replication factor."""
+        before = chunk.replicas
+        chunk.replicas = replicas = self._intern(servers, goal)
+        replicas.count += 1
+        replicas.size += chunk.length
+        self._leave(before, chunk.length)
+
+    def _leave(self, replicas: ReplicaSet, length: int) -> None:
+        """Subtract a chunk from a replica set, and remove the set when it becomes empty."""
+        replicas.count -= 1
+        replicas.size -= length
+        if not replicas.count:
+            sets = self._sets[replicas.goal]
+            del sets[replicas.servers]
+            if not sets:
+                del self._sets[replicas.goal]
+
+    def free_in_steps(self) -> Iterator[None]:
+        """Free the map in steps of about 1 ms per million chunks. The map is unusable after the first step."""
+        for shard in self._shards:
+            shard.clear()
+            yield
+        while self._garbage:
+            for _ in range(min(FREE_STEP_MAX, len(self._garbage))):
+                self._garbage.popitem()
+            yield
+        yield from self.pages.free_in_steps(FREE_STEP_MAX)
+        yield from self.inline.free_in_steps(FREE_STEP_MAX)
+
+    def check_invariants(self, expected: dict[ChunkHandle, dict[int, int]]) -> None:
+        """Raise AssertionError unless the map is consistent and matches `expected` (handle -> factor -> references)."""
+        chunks = dict(self.chunks())
+        assert len(chunks) == self._count, f"{len(chunks)} chunks are stored, the counter is {self._count}"
+        assert expected.keys() == chunks.keys(), (
+            f"chunks used but unknown: {[id_text(h) for h in expected.keys() - chunks.keys()]}, "
+            f"known but unused: {[id_text(h) for h in chunks.keys() - expected.keys()]}"
+        )
+        tallies: dict[tuple[int, tuple[ServerId, ...]], tuple[int, int]] = {}
+        for handle, chunk in chunks.items():
+            levels, text = expected[handle], id_text(handle)
+            count, goal = chunk.reference_count, chunk.replicas.goal
+            assert count == sum(levels.values()), f"{text}: {count} references, used with {levels}"
+            assert goal == max(levels), f"{text}: goal {goal}, used with {levels}"
+            assert self._by_factor.get(handle) == (levels if len(levels) > 1 else None), f"{text}: levels {levels}"
+            servers = chunk.replicas.servers
+            assert self._sets[goal].get(servers) is chunk.replicas, f"{text}: its replica set is not the interned one"
+            assert list(servers) == sorted(set(servers)), f"{text}: servers are unsorted or duplicated"
+            number, size = tallies.get((goal, servers), (0, 0))
+            tallies[goal, servers] = number + 1, size + chunk.length
+        inline = {handle: chunk.length for handle, chunk in chunks.items() if is_inline(chunk.replicas.servers)}
+        lengths = {handle: len(content) for handle, content in self.inline.items()}
+        assert inline == lengths, f"inline chunks have lengths {inline}, their data has {lengths}"
+        assert sum(lengths.values()) == self.inline.size, f"the inline size counter, {self.inline.size}, is wrong"
+        kept = {
+            (goal, servers): (replicas.count, replicas.size)
+            for goal, sets in self._sets.items()
+            for servers, replicas in sets.items()
+        }
+        assert kept == tallies, f"tallies are {kept}, the chunks add up to {tallies}"
+        assert self._by_factor.keys() <= chunks.keys(), "reference counts exist for unknown chunks"
+        assert not self._garbage.keys() & chunks.keys(), "a chunk is both referenced and garbage"
+        assert all(item.servers for item in self._garbage.values()), "a garbage chunk has no servers"
+        stored = sum(item.length * len(item.servers) for item in self._garbage.values())
+        assert stored == self.garbage_stored_size, f"garbage counted {self.garbage_stored_size} B, adds up to {stored}"
+        counts = Counter(server for item in self._garbage.values() for server in item.servers)
+        assert counts == self._garbage_counts, f"garbage by server is {self._garbage_counts}, adds up to {counts}"
+        since = [item.since_ms for item in self._garbage.values()]
+        assert since == sorted(since), "garbage is not ordered oldest first"

@@ -1,0 +1,1 @@
+"""The command handlers, which change the tables."""

@@ -1,0 +1,82 @@
+"""Command handlers for attributes (chmod, chown, utime, xattrs) and for creating empty files, links and special files.
+
+Each handler validates first and then modifies the state, so a handler that raises `DfsError` has changed nothing.
+"""
+
+from __future__ import annotations
+
+import stat
+from typing import Final
+
+from dfs.errors import AlreadyExists, InvalidArgument, IsADirectory
+from dfs.feature_level import LEVEL_EMPTIED_DIRECTORIES
+from dfs.master.state.content import extents
+from dfs.master.state.handlers.tree_commands import existing, modification_us, require_expected, rest_ns, stat_reply
+from dfs.master.state.implicit_directories import without_implicit
+from dfs.master.state.parts import StateParts
+from dfs.master.state.tree.attributes import (
+    FILE_MODE,
+    LINK_MODE,
+    LINK_SIZE_MAX,
+    PERMISSIONS,
+    changed,
+    new_entry,
+)
+from dfs.master.state.tree.namespace import ResolvedPath
+from dfs.master.state.tree.nodes import Directory, File
+from dfs.net import messages as m
+from dfs.net.parts import NewAttributes
+from dfs.paths import shown
+
+_TYPES: Final = (stat.S_IFREG, stat.S_IFLNK, stat.S_IFIFO, stat.S_IFSOCK, stat.S_IFCHR, stat.S_IFBLK)
+
+
+def set_attributes(parts: StateParts, command: m.SetAttributes) -> m.StatReply:
+    resolved, node = existing(parts, command.path)
+    require_expected(command.path, node, command.inode, command.version)
+    attributes = changed(node.attributes, command.attributes)
+    if isinstance(node, Directory) and attributes != node.attributes and parts.level >= LEVEL_EMPTIED_DIRECTORIES:
+        attributes = without_implicit(attributes)
+    mtime_us = node.mtime_us
+    if command.attributes.mtime_us is not None:
+        mtime_us = modification_us(parts, 0, command.attributes)
+        node.mtime_rest_ns = rest_ns(command.attributes)
+    node.attributes, node.mtime_us, node.ctime_us = attributes, mtime_us, parts.changed_us(mtime_us)
+    parts.namespace.changed(resolved)
+    return _reply(parts, resolved)
+
+
+def create_file(parts: StateParts, command: m.CreateFile) -> m.StatReply:
+    resolved = parts.namespace.locate(command.path, parents=command.parents)
+    new = command.attributes or NewAttributes()
+    kind = (new.mode or 0) & ~PERMISSIONS or (stat.S_IFLNK if command.link else stat.S_IFREG)
+    if resolved.node is not None:
+        if command.is_exclusive or kind != stat.S_IFREG:
+            raise AlreadyExists(f"{shown(command.path)} already exists")
+        if isinstance(resolved.node, Directory):
+            raise IsADirectory(f"{shown(command.path)} is a directory")
+        return _reply(parts, resolved)
+    _check_type(kind, command.link)
+    default = LINK_MODE if command.link else kind | FILE_MODE & PERMISSIONS
+    attributes = new_entry(parts.namespace.inheritance_at(resolved), default, parts.replication, new, command.link)
+    mtime_us = modification_us(parts, 0, new)
+    parts.require_room(len(resolved.missing) + 1, 0, resolved)
+    file = File(0, 0, mtime_us, parts.changed_us(mtime_us), attributes, 0, extents.EMPTY, rest_ns(new))
+    parts.namespace.create_file(resolved, file, parts.now_us)
+    parts.has_links |= bool(command.link)
+    return stat_reply(resolved)
+
+
+def _reply(parts: StateParts, resolved: ResolvedPath) -> m.StatReply:
+    """Return the file's status. `is_open` is set if it has an unsealed record-append chunk, which the size excludes."""
+    reply = stat_reply(resolved)
+    return m.StatReply(reply.status, is_open=True) if parts.tails.at(resolved.path) is not None else reply
+
+
+def _check_type(kind: int, link: bytes) -> None:
+    if kind not in _TYPES:
+        raise InvalidArgument(f"file type {kind:#o} is not a regular file, symbolic link, FIFO, socket or device")
+    if (kind == stat.S_IFLNK) != bool(link):
+        raise InvalidArgument("a symbolic link must have a target, and other file types must not")
+    if len(link) > LINK_SIZE_MAX or b"\0" in link:
+        raise InvalidArgument(f"symbolic link target must be 1 to {LINK_SIZE_MAX} bytes without NUL, got {len(link)}")

@@ -1,0 +1,27 @@
+"""The handler for `CommitFiles`: a `CommitMany` whose reply has the new statuses."""
+
+from __future__ import annotations
+
+from dfs.errors import LimitExceeded
+from dfs.master.state.handlers.content_commands import commit_many
+from dfs.master.state.parts import StateParts
+from dfs.master.state.queries.statuses import status_of
+from dfs.net import messages as m
+from dfs.net.parts import FileFailure
+
+
+def commit_files(parts: StateParts, command: m.CommitFiles) -> m.CommitFilesReply:
+    if len(command.files) > m.COMMIT_FILES_MAX:
+        raise LimitExceeded(f"request has {len(command.files)} files, the limit is {m.COMMIT_FILES_MAX}; split it")
+    return files_reply(parts, command, commit_many(parts, command).failures)
+
+
+def files_reply(parts: StateParts, command: m.CommitFiles, failures: tuple[FileFailure, ...]) -> m.CommitFilesReply:
+    """Return the reply to an applied command, with the current statuses of its files."""
+    failed, statuses = {failure.index for failure in failures}, []
+    for index, file in enumerate(command.files):
+        if index not in failed:
+            node = parts.namespace.node_at(file.path)
+            assert node is not None, "a committed file does not exist"
+            statuses.append(status_of(file.path, node))
+    return m.CommitFilesReply(failures, tuple(statuses))

@@ -1,0 +1,103 @@
+"""Command handlers that create, rotate and revoke access keys.
+
+Each handler validates first and then modifies the state, so a handler that raises `DfsError` has changed nothing.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+from msgspec.structs import replace
+
+from dfs.errors import AlreadyExists, InvalidArgument, LimitExceeded, NotADirectory, NotFound
+from dfs.master.state.clients.keys import FIRST_GENERATION
+from dfs.master.state.handlers.tree_commands import make_directory
+from dfs.master.state.parts import TIME_MAX_MS, StateParts
+from dfs.master.state.tree.attributes import creator_of
+from dfs.master.state.tree.nodes import File
+from dfs.net import messages as m
+from dfs.net.access_key import GENERATION_MAX, KEY_ID_SIZE, SECRET_NUMBER_MAX
+from dfs.net.parts import NewAttributes
+from dfs.paths import shown
+
+_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._@-]{0,63}")
+_ALL_RIGHTS: Final = sum(m.KeyRights)
+
+
+def create_key(parts: StateParts, command: m.CreateKey) -> m.KeyReply:
+    """Add a key, and create its directory if it is missing."""
+    if not _NAME.fullmatch(command.name):
+        raise InvalidArgument(
+            f"invalid key name {command.name[:80]!r}: use 1 to 64 ASCII letters, digits and the characters . _ @ -, "
+            "starting with a letter or digit"
+        )
+    if len(command.key_id) != KEY_ID_SIZE or not any(command.key_id) or parts.keys.get(command.key_id):
+        raise InvalidArgument(f"the ID of a new access key must be {KEY_ID_SIZE} random bytes")
+    if not 0 < command.rights <= _ALL_RIGHTS:
+        raise InvalidArgument("an access key needs one or more of the rights read, list, append and write")
+    _check_validity(parts, command.secret_number, command.expires_ms)
+    attributes = NewAttributes(creator=command.owner or command.creator)
+    creator_of(attributes)  # validates the IDs
+    if parts.keys.has_name(command.name):
+        raise AlreadyExists(
+            f"access key {command.name!r} already exists; `dfs key rotate` replaces its secret, and `dfs key revoke` "
+            "frees its name"
+        )
+    parts.keys.require_room()
+    if isinstance(parts.namespace.locate(command.path, parents=True, with_aliases=False).node, File):
+        raise NotADirectory(f"{shown(command.path)} is a file; an access key needs a directory")
+    make_directory(parts, m.MakeDirectory(command.call, command.path, True, attributes))
+    key = m.KeyRecord(
+        command.key_id,
+        command.name,
+        command.path,
+        command.rights | (m.KeyRights.APPEND.value if command.rights & m.KeyRights.WRITE else 0),
+        FIRST_GENERATION,
+        command.secret_number,
+        m.KeyState.ACTIVE,
+        parts.calendar_ms,
+        parts.calendar_ms,
+        command.expires_ms,
+        command.owner,
+    )
+    return _store(parts, key)
+
+
+def rotate_key(parts: StateParts, command: m.RotateKey) -> m.KeyReply:
+    """Move a key to a new generation.
+
+    A disabled key comes from an older copy of the state, so its next generations may have been issued and leaked since.
+    It skips them by continuing at the state clock in seconds.
+    """
+    key = parts.keys.named(command.name)
+    expires_ms = key.expires_ms if command.expires_ms is None else command.expires_ms
+    if command.expires_ms is None and 0 < expires_ms <= parts.calendar_ms:
+        raise InvalidArgument(f"access key {key.name!r} has expired; rotate it with a new expiry time (--expires)")
+    _check_validity(parts, command.secret_number, expires_ms)
+    generation = max(key.generation + 1, parts.clock_ms // 1000 if key.state is m.KeyState.DISABLED else 0)
+    if generation > GENERATION_MAX:
+        raise LimitExceeded(f"access key {key.name!r} cannot be rotated again; revoke it and create a new one")
+    key = replace(key, generation=generation, secret_number=command.secret_number, expires_ms=expires_ms)
+    return _store(parts, replace(key, state=m.KeyState.ACTIVE, changed_ms=parts.calendar_ms))
+
+
+def revoke_key(parts: StateParts, command: m.RevokeKey) -> m.KeyReply:
+    key = parts.keys.named(command.name)
+    if command.key_id not in (b"", key.key_id):
+        raise NotFound(f"access key {key.name!r} has another ID")
+    parts.sessions.forget_key(key.key_id)
+    parts.locks.forget_key(key.key_id)
+    return _store(parts, replace(key, state=m.KeyState.REVOKED, changed_ms=parts.calendar_ms))
+
+
+def _check_validity(parts: StateParts, secret_number: int, expires_ms: int) -> None:
+    if not 0 <= secret_number <= SECRET_NUMBER_MAX:
+        raise InvalidArgument(f"the secret number must be between 0 and {SECRET_NUMBER_MAX}, got {secret_number}")
+    if expires_ms and not parts.calendar_ms < expires_ms <= TIME_MAX_MS:
+        raise InvalidArgument("the expiry time of an access key must be in the future, and not after the year 9999")
+
+
+def _store(parts: StateParts, key: m.KeyRecord) -> m.KeyReply:
+    parts.keys.put(key)
+    return m.KeyReply(key)

@@ -1,0 +1,177 @@
+"""Command handlers for object trees (dfs.net.messages.objects).
+
+Each handler validates first and then modifies the state. `delete_many` applies this rule per entry.
+"""
+
+from __future__ import annotations
+
+from dfs import errors
+from dfs.feature_level import LEVEL_EMPTIED_DIRECTORIES
+from dfs.master.state import file_extents
+from dfs.master.state.content import extent_tree, extents
+from dfs.master.state.content.extent_tree import Piece
+from dfs.master.state.handlers import tree_commands
+from dfs.master.state.handlers.content_commands import (
+    FAILURE_TEXT_MAX,
+    LINKED_NAMES_MAX,
+    attributes_at,
+    check_replication,
+    put_file,
+    resolve_file,
+)
+from dfs.master.state.handlers.tree_commands import (
+    existing,
+    modification_us,
+    require_content,
+    require_expected,
+    rest_ns,
+)
+from dfs.master.state.implicit_directories import Pruner, is_key, mark_implicit, require_root, with_implicit
+from dfs.master.state.parts import SUBTREE_MAX, StateParts
+from dfs.master.state.tree.attributes import changed
+from dfs.master.state.tree.file_walk import entries_in
+from dfs.master.state.tree.namespace import ResolvedPath
+from dfs.master.state.tree.nodes import Directory, File, count_nodes, stored_size_of
+from dfs.master.state.tree.quotas import Growth, growths
+from dfs.net import messages as m
+from dfs.net.directory_keys import is_stored
+from dfs.net.parts import CONTENT_XATTRS, FileFailure, NewAttributes
+from dfs.paths import is_below, join, parent, shown, split
+
+COMPOSE_EXTENTS_MAX = 100_000  # extents that one command copies, not counting shared pages; takes about 0.3 s
+
+
+def compose_file(parts: StateParts, command: m.ComposeFile) -> m.StatReply:
+    replication = command.replication or parts.replication
+    check_replication(replication)
+    mtime_us = modification_us(parts, 0, command.attributes)
+    pieces = _pieces(parts, command.ranges)
+    resolved = resolve_file(parts, command, command.path, command.version)
+    attributes = attributes_at(parts, resolved, replication, command.attributes)
+    file_extents.require_room(parts, command.path, None, extent_tree.count_of(pieces))
+    replaced_size = 0 if resolved.node is None else stored_size_of(resolved.node)
+    size = sum(source.length for source in command.ranges)
+    growth = growths(resolved, len(resolved.missing) + (resolved.node is None), size * replication - replaced_size)
+    removed = _removed_directory(parts, command) if command.removed else None
+    if removed is not None and removed.node is not None:
+        growth.append(Growth(removed, -count_nodes(removed.node), -stored_size_of(removed.node)))
+    parts.quotas.check(growth)
+    parts.require_total(growth[0].names, sum(item.stored_size for item in growth))
+    file = File(0, 0, mtime_us, parts.changed_us(mtime_us), attributes, 0, extents.EMPTY, rest_ns(command.attributes))
+    file_extents.replace_range(parts, file, 0, 0, pieces)
+    reply = put_file(parts, resolved, file, is_object=True)
+    if removed is not None and removed.node is not None:
+        parts.forget_directory(removed.path, removed.node)
+        parts.namespace.discard(removed, parts.now_us)
+        Pruner(parts, command.root_depth).prune(parent(removed.path))
+    return reply
+
+
+def _pieces(parts: StateParts, ranges: tuple[m.FileRange, ...]) -> list[Piece]:
+    if len(ranges) > m.COMPOSE_RANGES_MAX:
+        raise errors.LimitExceeded(f"request has {len(ranges)} ranges, the limit is {m.COMPOSE_RANGES_MAX}")
+    pieces: list[Piece] = []
+    for source in ranges:
+        file = parts.find(source.path)
+        if isinstance(file, Directory):
+            raise errors.IsADirectory(f"{shown(source.path)} is a directory; only files have content")
+        require_content(source.path, file)
+        require_expected(source.path, file, 0, source.version)
+        if source.offset < 0 or source.length < 0 or source.offset + source.length > file.size:
+            raise errors.InvalidArgument(
+                f"range [{source.offset}, +{source.length}) is not within the {file.size} bytes of {shown(source.path)}"
+            )
+        if source.length:
+            pieces += file_extents.pieces_of(parts.chunks, file, source.offset, source.offset + source.length)
+        if len(pieces) > COMPOSE_EXTENTS_MAX:
+            raise errors.LimitExceeded(
+                f"the ranges have more than {COMPOSE_EXTENTS_MAX} extents; merge them with `dfs compact`"
+            )
+    return pieces
+
+
+def _removed_directory(parts: StateParts, command: m.ComposeFile) -> ResolvedPath:
+    path = command.removed
+    if is_below(command.path, path) or split(path)[: command.root_depth] != split(command.path)[: command.root_depth]:
+        raise errors.InvalidArgument(f"{shown(path)} must be in the same tree as the new file, and must not contain it")
+    resolved, node = existing(parts, path)
+    if not isinstance(node, Directory):
+        raise errors.NotADirectory(f"{shown(path)} is a file")
+    parts.require_no_snapshots(path, "removed")
+    return resolved
+
+
+def put_directory(parts: StateParts, command: m.PutDirectory) -> m.StatReply:
+    require_root(parts, command.path, command.root_depth)
+    resolved = parts.namespace.locate(command.path, parents=True)
+    if isinstance(resolved.node, Directory) and (command.overwrite or _only_adds_key(parts, resolved.node, command)):
+        new = command.attributes or NewAttributes()
+        attributes = changed(with_implicit(resolved.node.attributes, is_implicit=False), new)
+        resolved.node.attributes, resolved.node.ctime_us = attributes, parts.now_us
+        parts.namespace.changed(resolved)
+        return tree_commands.stat_reply(resolved)
+    if resolved.node is not None:
+        raise errors.AlreadyExists(f"{shown(command.path)} already exists")
+    reply = tree_commands.make_directory(parts, m.MakeDirectory(command.call, command.path, True, command.attributes))
+    mark_implicit(parts.namespace.force(command.path).chain[len(resolved.chain) :])
+    return reply
+
+
+def _only_adds_key(parts: StateParts, directory: Directory, command: m.PutDirectory) -> bool:
+    """Whether the command makes a key of an existing directory that is none, and changes nothing else about it."""
+    new = command.attributes or NewAttributes()
+    content = tuple(xattr for xattr in new.xattrs if xattr[0].startswith(CONTENT_XATTRS))
+    is_content_only = bool(content) and new == NewAttributes(xattrs=content, creator=new.creator)
+    return parts.level >= LEVEL_EMPTIED_DIRECTORIES and is_content_only and not is_key(directory)
+
+
+def delete_many(parts: StateParts, command: m.DeleteMany) -> m.CommitManyReply:
+    if len(command.entries) > m.DELETE_ENTRIES_MAX:
+        raise errors.LimitExceeded(f"request has {len(command.entries)} entries, the limit is {m.DELETE_ENTRIES_MAX}")
+    for entry in command.entries:
+        require_root(parts, entry.path, command.root_depth)
+    pruner, failures, link_count = Pruner(parts, command.root_depth), [], 0
+    for index, entry in enumerate(command.entries):
+        try:
+            if link_count >= LINKED_NAMES_MAX:
+                raise errors.Overloaded("the earlier files of this request had too many hard links; try again")
+            if len(split(entry.path)) > command.root_depth:
+                link_count += len(_delete(parts, command, entry, pruner).aliases)
+            elif entry.is_directory and len(command.entries) == 1:
+                _require_no_objects(parts, entry.path, command.hidden)
+                tree_commands.delete(parts, m.Delete(command.call, entry.path, recursive=True, skip_trash=True))
+            else:
+                raise errors.InvalidArgument(f"{shown(entry.path)} is the root of the tree; delete it by itself")
+        except errors.NotADirectory as error:
+            failures.append(FileFailure(index, errors.NotFound.code, error.message[:FAILURE_TEXT_MAX]))
+        except errors.DfsError as error:
+            failures.append(FileFailure(index, error.code, error.message[:FAILURE_TEXT_MAX]))
+    return m.CommitManyReply(tuple(failures))
+
+
+def _require_no_objects(parts: StateParts, root: str, hidden: str) -> None:
+    """Raise `DirectoryNotEmpty` if a tree has a file, or a directory that `PutDirectory` stored, outside `hidden`."""
+    pending, visited = [(root, parts.find(root))], 0
+    while pending:
+        path, directory = pending.pop()
+        assert isinstance(directory, Directory)
+        for name, node in entries_in(directory, ""):
+            if (visited := visited + 1) > SUBTREE_MAX:
+                raise errors.LimitExceeded(f"{shown(root)} has more than {SUBTREE_MAX} directories; delete some first")
+            if isinstance(node, Directory) and name == hidden:
+                continue
+            if isinstance(node, File) or is_stored(node.attributes.xattrs):
+                raise errors.DirectoryNotEmpty(f"{shown(root)} is not empty: it contains {shown(join(path, name))}")
+            pending.append((join(path, name), node))
+
+
+def _delete(parts: StateParts, command: m.DeleteMany, entry: m.DeletedEntry, pruner: Pruner) -> ResolvedPath:
+    resolved, node = existing(parts, entry.path)
+    if isinstance(node, Directory) and entry.is_directory:
+        pruner.delete_key(resolved)
+    elif isinstance(node, File) and node.attributes.is_regular and not entry.is_directory:
+        tree_commands.delete(parts, m.Delete(command.call, entry.path, False, command.skip_trash, 0, entry.version))
+        pruner.prune(parent(entry.path))
+    else:
+        raise errors.NotFound(f"{shown(entry.path)} is not a {'directory' if entry.is_directory else 'regular file'}")
+    return resolved

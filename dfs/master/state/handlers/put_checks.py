@@ -1,0 +1,33 @@
+"""The handler for `CheckPut`, which only reads the state."""
+
+from __future__ import annotations
+
+from dfs.errors import AlreadyExists, InvalidArgument, IsADirectory
+from dfs.master.state.handlers.content_commands import check_replication
+from dfs.master.state.handlers.tree_commands import require_content, require_expected
+from dfs.master.state.implicit_directories import require_root
+from dfs.master.state.parts import StateParts
+from dfs.master.state.tree.nodes import Directory, stored_size_of
+from dfs.net import messages as m
+from dfs.paths import shown
+
+
+def check_put(parts: StateParts, query: m.CheckPut) -> m.Done:
+    path, replication = query.path, query.replication or parts.replication
+    check_replication(replication)
+    if query.size < 0:
+        raise InvalidArgument(f"the size must not be negative, got {query.size}")
+    require_root(parts, path, query.root_depth)
+    parts.namespace.check_changeable(path)
+    resolved = parts.namespace.look(path, parents=True, with_aliases=query.version > 0)
+    old = resolved.node
+    if isinstance(old, Directory):
+        raise IsADirectory(f"{shown(path)} is a directory")
+    if old is not None:
+        require_content(path, old)
+        require_expected(path, old, 0, query.version)
+        if not (query.overwrite or query.version):
+            raise AlreadyExists(f"{shown(path)} already exists")
+    growth = query.size * replication - (0 if old is None else stored_size_of(old))
+    parts.require_room(len(resolved.missing) + (old is None), growth, resolved)
+    return m.Done()

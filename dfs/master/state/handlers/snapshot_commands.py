@@ -1,0 +1,220 @@
+"""Command handlers for snapshots (create, remove, restore) and quotas.
+
+Each handler validates first and then modifies the state, so a handler that raises `DfsError` has changed nothing.
+
+Creating and removing a snapshot is O(depth) for a directory of any size, because subtrees are shared, not copied. The
+first later change to a live path copies the nodes on that path. For restore, see `dfs.master.state.tree.restore`.
+"""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from dfs.errors import (
+    AlreadyExists,
+    HasSnapshots,
+    InvalidArgument,
+    InvalidName,
+    LimitExceeded,
+    NotADirectory,
+    Overloaded,
+)
+from dfs.feature_level import LEVEL_INODES, LEVEL_NAMES
+from dfs.master.state.handlers.tree_commands import stat_reply
+from dfs.master.state.parts import NODES_MAX, StateParts
+from dfs.master.state.queries.statuses import status_of
+from dfs.master.state.tree import sharing
+from dfs.master.state.tree.namespace import ResolvedPath, descend
+from dfs.master.state.tree.nodes import Directory, File, Node, account, count_nodes, node_below, stored_size_of
+from dfs.master.state.tree.path_bounds import check_names
+from dfs.master.state.tree.quotas import QUOTAS_MAX, Growth, Quota, status
+from dfs.master.state.tree.restore import Restore, RestoreStep
+from dfs.master.state.tree.sharing import exchange, share
+from dfs.master.state.tree.snapshots import SNAPSHOTS_MAX
+from dfs.net import messages as m
+from dfs.net.parts import SIZE_TOTAL_MAX
+from dfs.paths import SNAPSHOTS, check_name, join, shown, split
+
+
+def create_snapshot(parts: StateParts, command: m.CreateSnapshot) -> m.SnapshotReply:
+    directory = live_directory(parts, command.path)
+    check_new_snapshot(parts, command.path, command.name, directory)
+    add_snapshot(parts, command.path, command.name, directory)
+    return m.SnapshotReply(parts.snapshots.status(command.path, command.name))
+
+
+def remove_snapshot(parts: StateParts, command: m.RemoveSnapshot) -> m.SnapshotReply:
+    directory = live_directory(parts, command.path)
+    parts.snapshots.get(command.path, command.name)
+    reply = m.SnapshotReply(parts.snapshots.status(command.path, command.name))
+    drop_snapshot(parts, command.path, command.name, directory)
+    return reply
+
+
+def restore_snapshot(parts: StateParts, command: m.RestoreSnapshot) -> m.StatReply:
+    """Restore a directory, or a path inside it, from a snapshot. Quotas stay if their directory still exists."""
+    if parts.level >= LEVEL_INODES:
+        parts.require_index()
+    if parts.restore is not None:
+        raise Overloaded(f"{shown(parts.restore.path)} is being restored from a snapshot; try again in a moment")
+    live_directory(parts, command.path)
+    directory = parts.namespace.locate(command.path).node  # may raise Overloaded, so it must precede any change
+    assert isinstance(directory, Directory), "checked by live_directory"
+    root = parts.snapshots.get(command.path, command.name)
+    path = join(command.path, command.inner) if command.inner else command.path
+    inner = split(path, has_escapes=parts.level >= LEVEL_INODES)[len(split(command.path)) :]
+    source = descend(root, inner, join(command.path, f"{SNAPSHOTS}/{command.name}/{command.inner}"))
+    if command.safety_name:
+        check_new_snapshot(parts, command.path, command.safety_name, directory)
+        if not parts.sharing.shares_nodes:
+            _check_small(directory, inner[:-1] if command.inner else None, path)
+    _check_restorable(parts, command, path, source)
+    if parts.level >= LEVEL_INODES:
+        parts.namespace.locate(path, parents=True)  # may raise, so it must precede any change
+    if command.safety_name:
+        add_snapshot(parts, command.path, command.safety_name, directory)
+    if parts.level >= LEVEL_INODES:
+        origin = join(join(command.path, SNAPSHOTS), command.name)
+        return _begin_restore(parts, Restore(path, join(origin, command.inner) if command.inner else origin), source)
+    resolved = parts.namespace.locate(path, parents=True)
+    if isinstance(source, Directory) and isinstance(resolved.node, Directory):
+        _exchange(parts, resolved, resolved.node, source)
+    else:
+        if resolved.node is not None:
+            parts.release(parts.namespace.unlink(resolved, parts.now_us))
+        parts.namespace.link(resolved, parts.sharing.clone(source), parts.now_us)
+    parts.drop_orphaned_quotas(path)
+    parts.moves.forget(parts.now_us, parts.namespace.next_id)
+    return stat_reply(resolved)
+
+
+def _begin_restore(parts: StateParts, restore: Restore, source: Node) -> m.StatReply:
+    """Start a validated snapshot restore, and return the status that the restored path will have when it completes."""
+    resolved = parts.namespace.force(restore.path, parents=True)
+    RestoreStep(parts.namespace, restore, source, parts.now_us).begin(resolved)
+    parts.continue_restore(restore)
+    node = parts.namespace.find(restore.path)
+    status = status_of(restore.path, node if parts.restore is None else source)
+    return m.StatReply(replace(status, inode=node.inode))
+
+
+def live_directory(parts: StateParts, path: str) -> Directory:
+    """Return the live directory at a path, for reading only: no copy-on-write is done."""
+    parts.namespace.check_changeable(path)
+    node = parts.namespace.find(path)
+    if isinstance(node, File):
+        raise NotADirectory(f"{shown(path)} is a file; only directories have snapshots (cp copies a file at no cost)")
+    return node
+
+
+def check_new_snapshot(parts: StateParts, path: str, name: str, directory: Directory, replaced: int = 0) -> None:
+    """Check that a snapshot with this name can be created by a command that also removes `replaced` snapshots."""
+    check_name(name, has_escapes=parts.level >= LEVEL_INODES)
+    if name == SNAPSHOTS:
+        raise InvalidName(f"a snapshot cannot be named {name!r}")
+    snapshot_dir = parts.snapshots.snapshot_dir(path)
+    if snapshot_dir is not None and name in snapshot_dir.created_ms:
+        raise AlreadyExists(f"{shown(path)} has a snapshot {shown(name)} already; choose another name, or remove it")
+    if parts.level >= LEVEL_NAMES:
+        check_names(join(join(path, SNAPSHOTS), name), directory)
+    if parts.snapshots.count - replaced >= SNAPSHOTS_MAX:
+        raise LimitExceeded(f"the cluster has reached its limit of {SNAPSHOTS_MAX} snapshots; remove some")
+    if parts.snapshots.stored_size + directory.stored_size > SIZE_TOTAL_MAX:
+        raise LimitExceeded(f"snapshots would exceed their total limit of {SIZE_TOTAL_MAX} bytes; remove some")
+
+
+def add_snapshot(parts: StateParts, path: str, name: str, directory: Directory) -> None:
+    if parts.snapshots.snapshot_dir(path) is None:
+        parts.snapshots.create_snapshot_dir(path, parts.namespace.allocate_id(), parts.calendar_ms)
+    parts.snapshots.add(path, name, share(directory), parts.calendar_ms)
+    _report(parts, directory)
+
+
+def drop_snapshot(parts: StateParts, path: str, name: str, directory: Directory) -> None:
+    parts.release(parts.snapshots.remove(path, name, parts.calendar_ms))
+    parts.schedules.forget_snapshot(directory.inode, name)
+    _report(parts, directory)
+
+
+def _report(parts: StateParts, directory: Directory) -> None:
+    """Tell the change feed that the snapshots of a directory have changed."""
+    if parts.level >= LEVEL_INODES:
+        parts.namespace.changes.append((directory.inode, SNAPSHOTS, 0))
+
+
+def _check_restorable(parts: StateParts, command: m.RestoreSnapshot, path: str, source: Node) -> None:
+    """Check that `source` can replace the node at `path`: nested snapshots, path lengths, quotas and limits."""
+    inner = parts.snapshots.first_below(path, itself=path != command.path)
+    if inner is not None:
+        raise HasSnapshots(
+            f"{shown(path)} cannot be restored: {shown(inner)} has its own snapshots, which would be lost; remove "
+            "them first, or restore the other entries individually"
+        )
+    if path == "/" and isinstance(source, File):
+        raise InvalidArgument("the root directory cannot become a file")
+    if parts.level >= LEVEL_NAMES:
+        check_names(path, source)
+    resolved = parts.namespace.look(path, parents=True)
+    names, stored_size = count_nodes(source), stored_size_of(source)
+    if resolved.node is not None:
+        names, stored_size = names - count_nodes(resolved.node), stored_size - stored_size_of(resolved.node)
+    names += len(resolved.missing)
+    is_directory = isinstance(source, Directory)
+    parts.quotas.check((Growth(resolved, names, stored_size, is_inside=is_directory),))
+    parts.require_total(max(0, names), stored_size)
+    for known in parts.quotas.paths_below(path):
+        now, then = parts.namespace.find(known), node_below(source, split(known)[len(split(path)) :])
+        if known != path and isinstance(now, Directory) and isinstance(then, Directory):
+            growth = count_nodes(then) - count_nodes(now)
+            parts.quotas.check_directory(known, now, growth, then.stored_size - now.stored_size)
+
+
+def _check_small(directory: Directory, names: tuple[str, ...] | None, path: str) -> None:
+    """Raise `LimitExceeded` if a directory above `path` is too large for copy-on-write within one command.
+
+    The automatic snapshot that is taken before a restore shares these directories, so the restore has to copy them.
+    """
+    node: Node | None = directory if names is not None else None
+    for name in (*(names or ()), ""):
+        if isinstance(node, Directory):
+            if len(node.entries) > sharing.IMMEDIATE_COPY_MAX:
+                raise LimitExceeded(
+                    f"{shown(path)} is in a directory with {len(node.entries)} entries, more than the "
+                    f"{sharing.IMMEDIATE_COPY_MAX} that allow an automatic safety snapshot; run "
+                    "`dfs snapshot create` first, then restore with --no-safety"
+                )
+            node = node.entries.get(name) if name else None
+
+
+def _exchange(parts: StateParts, resolved: ResolvedPath, directory: Directory, source: Directory) -> None:
+    """Replace a directory's contents with those of `source`, and update its ancestors' totals and path bounds."""
+    account(resolved.chain, directory, -1)
+    before = exchange(directory, source)
+    directory.ctime_us = parts.changed_us(directory.mtime_us)
+    account(resolved.chain, directory, 1)
+    if resolved.chain and resolved.chain[-1].extend_bounds(resolved.name, directory):
+        parts.namespace.propagate_bounds(resolved)
+    parts.release(before)
+
+
+def set_quota(parts: StateParts, command: m.SetQuota) -> m.QuotaReply:
+    parts.namespace.check_changeable(command.path)
+    node = parts.namespace.find(command.path)
+    if isinstance(node, File):
+        raise NotADirectory(f"{shown(command.path)} is a file; quotas are for directories")
+    if not -1 <= command.names <= NODES_MAX:
+        raise InvalidArgument(f"name quota must be between 1 and {NODES_MAX}, or 0 for no limit, got {command.names}")
+    if not -1 <= command.stored_size <= SIZE_TOTAL_MAX:
+        raise InvalidArgument(
+            f"space quota must be between 1 and {SIZE_TOTAL_MAX} bytes, or 0 for no limit, got {command.stored_size}"
+        )
+    known = parts.quotas.get(command.path)
+    if known is None and len(parts.quotas) >= QUOTAS_MAX and (command.names > 0 or command.stored_size > 0):
+        raise LimitExceeded(f"the cluster has reached its limit of {QUOTAS_MAX} quotas; clear some")
+    known = known or Quota(0, 0)
+    quota = Quota(
+        known.names if command.names < 0 else command.names,
+        known.stored_size if command.stored_size < 0 else command.stored_size,
+    )
+    parts.quotas.set(command.path, quota)
+    return m.QuotaReply(status(command.path, quota, node))

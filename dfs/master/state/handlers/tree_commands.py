@@ -1,0 +1,328 @@
+"""Command handlers for the namespace: mkdir, rmdir, rm, mv, cp, touch, undelete and expunge.
+
+Each handler validates first and then modifies the state, so a handler that raises `DfsError` has changed nothing.
+"""
+
+from __future__ import annotations
+
+from dfs import errors
+from dfs.feature_level import (
+    LEVEL_EARLY_TIMES,
+    LEVEL_EMPTIED_DIRECTORIES,
+    LEVEL_EMPTY_TARGETS,
+    LEVEL_INODES,
+    LEVEL_NAMES,
+)
+from dfs.master.state.content import extents
+from dfs.master.state.file_extents import has_version
+from dfs.master.state.implicit_directories import mark_implicit
+from dfs.master.state.parts import SUBTREE_EXTENTS_MAX, SUBTREE_MAX, TIME_MAX_MS, StateParts
+from dfs.master.state.queries.statuses import status_of
+from dfs.master.state.queries.symlinks import follow
+from dfs.master.state.tree.attributes import DIRECTORY_MODE, WHITEOUT_MODE, copied, new_entry, new_file
+from dfs.master.state.tree.detached import is_detached
+from dfs.master.state.tree.namespace import ResolvedPath, files_below
+from dfs.master.state.tree.nodes import NANOSECONDS, Directory, File, Node, count_nodes, stored_size_of, time_us
+from dfs.master.state.tree.path_bounds import check_names
+from dfs.master.state.tree.quotas import Growth
+from dfs.net import messages as m
+from dfs.net.parts import TIME_MS_MIN, TIME_NOW, Kind, NewAttributes, split_time
+from dfs.paths import ROOT, SNAPSHOTS, join, shown
+
+EMPTY_TRASH_MAX = 1_000  # entries released per EmptyTrash command
+
+
+def make_directory(parts: StateParts, command: m.MakeDirectory) -> m.StatReply:
+    resolved = parts.namespace.locate(command.path, parents=command.parents)
+    if isinstance(resolved.node, Directory) and command.parents:
+        return stat_reply(resolved)
+    if resolved.node is not None:
+        raise errors.AlreadyExists(f"{shown(command.path)} already exists")
+    mtime_us = modification_us(parts, 0, command.attributes)
+    attributes = new_entry(parts.namespace.inheritance_at(resolved), DIRECTORY_MODE, 0, command.attributes)
+    parts.require_room(len(resolved.missing) + 1, 0, resolved)
+    node = Directory(0, mtime_us, parts.changed_us(mtime_us), attributes, mtime_rest_ns=rest_ns(command.attributes))
+    parts.namespace.link(resolved, node, parts.now_us)
+    return stat_reply(resolved)
+
+
+def remove_directory(parts: StateParts, command: m.RemoveDirectory) -> m.Done:
+    resolved, node = existing(parts, command.path)
+    if resolved.is_root:
+        raise errors.InvalidArgument("the root directory cannot be removed")
+    if isinstance(node, File):
+        raise errors.NotADirectory(f"{shown(command.path)} is a file; rm removes it")
+    if len(node.entries):
+        raise errors.DirectoryNotEmpty(f"{shown(command.path)} is not empty; rm -r removes it with its contents")
+    parts.require_no_snapshots(command.path, "removed")
+    parts.namespace.discard(resolved, parts.now_us)
+    parts.forget_directory(command.path, node)
+    return m.Done()
+
+
+def delete(parts: StateParts, command: m.Delete) -> m.DeleteReply:
+    """Move a subtree to the trash in O(depth), or discard it if the trash is skipped or disabled.
+
+    Only the last live name of a file with hard links goes to the trash.
+    """
+    resolved, node = existing(parts, command.path)
+    require_expected(command.path, node, command.inode, command.version)
+    if resolved.is_root:
+        raise errors.InvalidArgument("the root directory cannot be removed")
+    if isinstance(node, Directory) and not command.recursive:
+        raise errors.IsADirectory(f"{shown(command.path)} is a directory; rm -r removes it with its contents")
+    kind, file_count = (Kind.FILE, 1) if isinstance(node, File) else (Kind.DIRECTORY, node.file_count)
+    parts.require_no_snapshots(command.path, "removed")
+    _record_move(parts, node, command.path, "")
+    has_other_names = any(not is_detached(one.path) for one in resolved.aliases)
+    if command.skip_trash or not parts.trash_keep_ms or has_other_names:
+        parts.namespace.discard(resolved, parts.now_us)
+        parts.forget_directory(command.path, node)
+        return m.DeleteReply(kind, 0 if has_other_names else file_count, node.size, 0, 0, parts.now_us)
+    trash_id = parts.namespace.move_to_trash(resolved, parts.now_us, parts.clock_ms)
+    parts.forget_directory(command.path, node)
+    return m.DeleteReply(kind, file_count, node.size, parts.calendar_ms + parts.trash_keep_ms, trash_id, parts.now_us)
+
+
+def rename(parts: StateParts, command: m.Rename) -> m.StatReply:
+    resolved, node = existing(parts, command.source)
+    require_expected(command.source, node, command.inode, command.version)
+    if resolved.is_root:
+        raise errors.InvalidArgument("the root directory cannot be renamed")
+    if command.source == command.target:
+        return stat_reply(resolved)
+    if isinstance(node, Directory) and command.target.startswith(command.source + "/"):
+        raise errors.InvalidArgument(f"{shown(command.source)} cannot be moved into itself ({shown(command.target)})")
+    target = parts.namespace.locate(command.target)
+    if command.target_version:
+        if target.node is None:
+            raise errors.Conflict(f"{shown(command.target)} was removed: expected version {command.target_version}")
+        require_expected(command.target, target.node, 0, command.target_version)
+    is_onto_empty = parts.level >= LEVEL_EMPTY_TARGETS and command.overwrite and _are_directories(node, target.node)
+    if is_onto_empty:
+        parts.require_no_snapshots(command.target, "replaced")
+    else:
+        check_replaceable(target, node, command.overwrite or command.target_version > 0)
+    if is_same_file(parts, node, target.node):
+        return stat_reply(target)  # POSIX: renaming a hard link onto another one does nothing
+    check_movable(parts, command.source, command.target, node, is_replacing=is_onto_empty)
+    whiteout = None if command.whiteout is None else _new_whiteout(parts, resolved, command.whiteout)
+    if parts.quotas:
+        growth = [Growth(target, count_nodes(node), stored_size_of(node))]
+        growth.append(Growth(resolved, (whiteout is not None) - growth[0].names, -growth[0].stored_size))
+        if target.node is not None:
+            growth.append(Growth(target, -1, -stored_size_of(target.node)))
+        parts.quotas.check(growth)
+    if target.node is not None:
+        _record_move(parts, target.node, command.target, "")
+        parts.forget_directory(command.target, target.node)
+        parts.namespace.discard(target, parts.now_us)
+    parts.namespace.unlink(resolved, parts.now_us)
+    parts.namespace.link(target, node, parts.now_us)
+    _record_move(parts, node, command.source, command.target)
+    node.ctime_us, target.aliases = parts.changed_us(node.mtime_us), resolved.aliases
+    parts.namespace.changed(target)
+    if isinstance(node, Directory):
+        parts.snapshots.rename(command.source, command.target)
+        parts.quotas.rename(command.source, command.target)
+    if whiteout is not None:
+        parts.namespace.create_file(resolved, whiteout, parts.now_us)
+    return stat_reply(target)
+
+
+def _new_whiteout(parts: StateParts, resolved: ResolvedPath, owner: tuple[int, int]) -> File:
+    parent = parts.namespace.inheritance_at(resolved)
+    attributes = new_entry(parent, WHITEOUT_MODE, parts.replication, NewAttributes(creator=owner))
+    parts.require_total(1, 0)
+    return File(0, 0, parts.now_us, parts.now_us, attributes, 0, extents.EMPTY)
+
+
+def _record_move(parts: StateParts, node: Node, source: str, target: str) -> None:
+    if not parts.is_indexed:
+        parts.moves.record(node, source, target, parts.now_us)
+
+
+def is_same_file(parts: StateParts, node: Node, other: Node | None) -> bool:
+    """Whether two located nodes are names of one file. Before feature level 3, different files can share an inode."""
+    return other is not None and other.inode == node.inode and parts.level >= LEVEL_INODES
+
+
+def check_movable(parts: StateParts, source: str, target: str, node: Node, *, is_replacing: bool = False) -> None:
+    """Raise an error if moving a directory would exceed a quota, or make a path in it or its snapshots too long."""
+    if parts.quotas and isinstance(node, Directory):
+        parts.quotas.check_arrival(target, node, is_replacing=is_replacing)
+    if parts.level >= LEVEL_NAMES and isinstance(node, Directory):
+        check_names(target, node)
+        for path, content in parts.snapshots.below(source):
+            check_names(join(target + path, SNAPSHOTS), content)
+
+
+def copy(parts: StateParts, command: m.Copy) -> m.StatReply:
+    """Copy a file or subtree by sharing its chunks. O(extents), which `check_subtree` bounds."""
+    node = parts.find(command.source)
+    if isinstance(node, File):
+        if command.source == command.target:
+            raise errors.InvalidArgument(f"{shown(command.source)} cannot be copied onto itself")
+    elif not command.recursive:
+        raise errors.IsADirectory(f"{shown(command.source)} is a directory; cp -r copies it with its contents")
+    elif command.source == ROOT or f"{command.target}/".startswith(command.source + "/"):
+        raise errors.InvalidArgument(f"{shown(command.source)} cannot be copied into itself ({shown(command.target)})")
+    target = parts.namespace.locate(command.target)
+    check_replaceable(target, node, command.overwrite)
+    target.breaks_link = bool(target.aliases)
+    check_subtree(node, command.source)
+    if parts.level >= LEVEL_NAMES:
+        check_names(command.target, node)
+    replaced_size = stored_size_of(target.node) if target.node else 0
+    parts.require_room(count_nodes(node) - bool(target.node), stored_size_of(node) - replaced_size, target)
+    parts.quotas.check_arrival(command.target, node)
+    parent = parts.namespace.inheritance_at(target)
+    for file in files_below(node):
+        parts.chunks.reference_file(file.extents, file.replication)
+    if isinstance(node, File) and target.node is not None:
+        attributes = copied(parent, node.attributes)
+        content = File(0, 0, parts.now_us, parts.now_us, attributes, node.size, node.extents, hole_size=node.hole_size)
+        parts.namespace.put(target, content, parts.now_us)
+    else:
+        parts.namespace.link(target, parts.namespace.copy(node, parent, parts.now_us), parts.now_us)
+    return stat_reply(target)
+
+
+def touch(parts: StateParts, command: m.Touch) -> m.StatReply:
+    mtime_us = modification_us(parts, command.mtime_ms)
+    resolved = parts.namespace.locate(command.path)
+    if resolved.node is not None:
+        resolved.node.mtime_us, resolved.node.ctime_us = mtime_us, parts.changed_us(mtime_us)
+        resolved.node.mtime_rest_ns = 0
+        parts.namespace.changed(resolved)
+    elif command.no_create:
+        raise errors.NotFound(f"{shown(command.path)} does not exist")
+    else:
+        attributes = new_file(parts.namespace.inheritance_at(resolved), parts.replication, command.attributes)
+        parts.require_room(1, 0, resolved)
+        file = File(0, 0, mtime_us, parts.changed_us(mtime_us), attributes, 0, extents.EMPTY)
+        parts.namespace.create_file(resolved, file, parts.now_us)
+    return stat_reply(resolved)
+
+
+def undelete(parts: StateParts, command: m.Undelete) -> m.StatReply:
+    """Restore a trash entry. Its path is tried both as given and resolved, since an ancestor may now be a symlink."""
+    paths = command.path, follow(parts, command.path, is_followed=False)
+    trash_id = command.trash_id or max(parts.trash.newest(path) or 0 for path in paths) or None
+    entry = None if trash_id is None else parts.trash.get(trash_id)
+    if trash_id is None or entry is None:
+        if command.trash_id:
+            raise errors.NotFound(f"{shown(command.path)}: entry {command.trash_id} is not in the trash")
+        raise errors.NotFound(f"{shown(command.path)} is not in the trash")
+    if entry.path not in paths:
+        raise errors.InvalidArgument(
+            f"trash entry {trash_id} was deleted from {shown(entry.path)}, not {shown(command.path)}"
+        )
+    path = follow(parts, entry.path, is_followed=False)
+    if parts.restore is not None:
+        parts.restore.check(path)
+    resolved = parts.namespace.locate(path, parents=True)
+    if resolved.node is not None:
+        raise errors.AlreadyExists(f"{shown(resolved.path)} exists again; rename it, then undelete")
+    node = entry.node
+    if parts.level >= LEVEL_INODES:
+        check_names(resolved.path, node)
+    missing = len(resolved.missing)
+    parts.quotas.check((Growth(resolved, missing + count_nodes(node), stored_size_of(node)),))
+    parts.require_total(missing, stored_size_of(node))  # nodes in the trash already count towards the limit
+    parts.namespace.attach(parts.namespace.locate_trash(trash_id), resolved, parts.now_us)
+    parts.quotas.reinstate(resolved.path, node, missing, trash_id)
+    if missing and parts.level >= LEVEL_EMPTIED_DIRECTORIES:
+        mark_implicit(resolved.chain[-missing:])
+    _record_move(parts, node, entry.path, resolved.path)
+    return stat_reply(resolved)
+
+
+def empty_trash(parts: StateParts, command: m.EmptyTrash) -> m.EmptyTrashReply:
+    """Release trash entries in O(entries). Their subtrees are freed afterwards, in bounded steps."""
+    if command.trash_id and parts.trash.get(command.trash_id) is None:
+        raise errors.NotFound(f"entry {command.trash_id} is not in the trash")
+    ids = [command.trash_id] if command.trash_id else parts.trash.oldest_ids(EMPTY_TRASH_MAX)
+    size = parts.namespace.purge(ids)
+    return m.EmptyTrashReply(len(ids), size, not command.trash_id and len(parts.trash) > 0)
+
+
+def modification_us(parts: StateParts, mtime_ms: int, new: NewAttributes | None = None) -> int:
+    """Return the mtime that a command requests (`mtime_ms` 0: now); raise `InvalidArgument` if it is out of range."""
+    has_early_times = parts.level >= LEVEL_EARLY_TIMES
+    min_ms, years = (TIME_MS_MIN, "the years 1000 and 9999") if has_early_times else (0, "1970 and the year 9999")
+    if not min_ms <= mtime_ms <= TIME_MAX_MS:
+        raise errors.InvalidArgument(f"modification time {mtime_ms} ms is not between {years}")
+    if new is None or new.mtime_us is None:
+        return time_us(mtime_ms) if mtime_ms else parts.now_us
+    if new.mtime_us != TIME_NOW and not min_ms * 1000 <= new.mtime_us <= TIME_MAX_MS * 1000:
+        raise errors.InvalidArgument(f"modification time {new.mtime_us} us is not between {years}")
+    time_ns = new.mtime_us * 1000 + new.mtime_rest_ns
+    if not 0 <= new.mtime_rest_ns < 1000 and split_time(time_ns) != (new.mtime_us, new.mtime_rest_ns):
+        raise errors.InvalidArgument(f"the nanosecond part of a time must be below 1000, got {new.mtime_rest_ns}")
+    return parts.now_us if new.mtime_us == TIME_NOW else time_ns // 1000
+
+
+def rest_ns(new: NewAttributes | None) -> int:
+    """Return the nanoseconds to add to the result of `modification_us`."""
+    return 0 if new is None or new.mtime_us in (None, TIME_NOW) else NANOSECONDS[new.mtime_rest_ns % 1000]
+
+
+def require_expected(path: str, node: Node, inode: int, version: int) -> None:
+    """Raise `Conflict` unless a node has the expected inode and version. An expected value of 0 matches anything."""
+    if inode not in (0, node.inode):
+        raise errors.Conflict(f"{shown(path)} was replaced: expected inode {inode}, found {node.inode}")
+    if version and not (isinstance(node, File) and has_version(node, version)):
+        raise errors.Conflict(f"{shown(path)} changed: it no longer has version {version}")
+
+
+def check_subtree(node: Node, path: str) -> None:
+    """Raise `LimitExceeded` if a subtree is too large for a command that visits all of it."""
+    if isinstance(node, Directory) and node.file_count + node.directory_count > SUBTREE_MAX:
+        raise errors.LimitExceeded(
+            f"{shown(path)} has {node.file_count} files and {node.directory_count} directories, more than the limit "
+            f"of {SUBTREE_MAX} per command; run the command on each subdirectory"
+        )
+    count = sum(extents.weight(file.extents) for file in files_below(node))
+    if count > SUBTREE_EXTENTS_MAX:
+        raise errors.LimitExceeded(
+            f"{shown(path)} has {count} extents, more than the limit of {SUBTREE_EXTENTS_MAX} per command; "
+            "run the command on each subdirectory"
+        )
+
+
+def existing(parts: StateParts, path: str, *, with_aliases: bool = True) -> tuple[ResolvedPath, Node]:
+    resolved = parts.namespace.locate(path, with_aliases=with_aliases)
+    if resolved.node is None:
+        raise errors.NotFound(f"{shown(path)} does not exist")
+    return resolved, resolved.node
+
+
+def _are_directories(node: Node, target: Node | None) -> bool:
+    """Whether both are directories and `target` is empty, in which case POSIX rename replaces `target`."""
+    return isinstance(node, Directory) and isinstance(target, Directory) and not len(target.entries)
+
+
+def check_replaceable(target: ResolvedPath, node: Node, overwrite: bool) -> None:
+    """Raise `AlreadyExists` unless the target is vacant, or both nodes are files and `overwrite` is set."""
+    if target.node is None:
+        return
+    if isinstance(target.node, Directory) or isinstance(node, Directory):
+        raise errors.AlreadyExists(
+            f"{shown(target.path)} already exists; only a file can be replaced, and only by a file"
+        )
+    if not overwrite:
+        raise errors.AlreadyExists(f"{shown(target.path)} already exists; use overwrite to replace it")
+
+
+def require_content(path: str, file: File) -> None:
+    """Raise `InvalidArgument` for a symbolic link, FIFO, socket or device, none of which has content."""
+    if not file.attributes.is_regular:
+        raise errors.InvalidArgument(
+            f"{shown(path)} is a symbolic link, FIFO, socket or device; only regular files have content"
+        )
+
+
+def stat_reply(resolved: ResolvedPath) -> m.StatReply:
+    assert resolved.node is not None, "the path does not exist"
+    return m.StatReply(status_of(resolved.path, resolved.node))

@@ -1,0 +1,1 @@
+"""Code that only serves older feature levels and the clients of earlier releases."""

@@ -1,0 +1,77 @@
+"""Holds: the files that background compaction skips because a client of an earlier release may have them open.
+
+Such a client identifies extents by index and chunk handle, so it cannot follow an extent that has moved. It never
+reports that it has closed a file, so a hold ends at a fixed time (docs/internals/compaction.md).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Final
+
+from dfs.master.state.checkpoint.rows import HoldRow
+from dfs.master.state.commands import HoldFile
+from dfs.master.state.tree.nodes import File
+from dfs.net import messages as m
+
+if TYPE_CHECKING:
+    from dfs.master.state.parts import StateParts
+
+HOLDS_MAX: Final = 100_000  # a further hold applies to all existing files
+EXPIRED_PER_COMMAND: Final = 100
+ALL_FILES: Final = 0  # in place of an inode
+
+
+class HoldTable:
+    """The holds by inode. Each covers the versions up to its own; versions increase across all files."""
+
+    def __init__(self) -> None:
+        self._holds: dict[int, HoldRow] = {}  # least recently renewed first
+
+    def __len__(self) -> int:
+        return len(self._holds)
+
+    def until_ms(self, inode: int, version: int) -> int:
+        """Return the time until which a version of a file is held, or 0."""
+        holds = self._holds.get(inode), self._holds.get(ALL_FILES)
+        return max([hold.until_ms for hold in holds if hold is not None and version <= hold.version], default=0)
+
+    def add(self, hold: HoldRow) -> None:
+        old = self._holds.pop(hold.inode, hold)
+        self._holds[hold.inode] = HoldRow(hold.inode, max(hold.version, old.version), max(hold.until_ms, old.until_ms))
+
+    def expire(self, now_ms: int) -> None:
+        for _ in range(min(EXPIRED_PER_COMMAND, len(self._holds))):
+            oldest = next(iter(self._holds.values()))
+            if oldest.until_ms > now_ms:
+                return
+            del self._holds[oldest.inode]
+
+    def rows(self) -> Iterator[HoldRow]:
+        return iter(self._holds.values())
+
+    def check_invariants(self) -> None:
+        assert len(self._holds.keys() - {ALL_FILES}) <= HOLDS_MAX, f"{len(self._holds)} files are held"
+
+
+def is_held(parts: StateParts, file: File) -> bool:
+    """Whether a file has a held version, or extends one by record appends. Any other change invalidates its readers."""
+    if not parts.holds:
+        return False
+    history = parts.tails.histories.get(file.inode)
+    oldest = history.versions[0] if history is not None and file.version in history.versions else file.version
+    return parts.holds.until_ms(file.inode, oldest) > parts.clock_ms
+
+
+def hold_all(parts: StateParts, until_ms: int) -> None:
+    """Hold the current version of every file."""
+    parts.holds.add(HoldRow(ALL_FILES, parts.namespace.next_id - 1, until_ms))
+
+
+def hold_file(parts: StateParts, command: HoldFile) -> m.Done:
+    parts.holds.expire(parts.clock_ms)
+    if len(parts.holds) < HOLDS_MAX:
+        parts.holds.add(HoldRow(command.inode, command.version, command.until_ms))
+    else:
+        hold_all(parts, command.until_ms)
+    return m.Done()

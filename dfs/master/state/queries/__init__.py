@@ -1,0 +1,1 @@
+"""Reads that span several tables: path resolution, statuses and listings."""

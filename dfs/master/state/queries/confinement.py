@@ -1,0 +1,109 @@
+"""What lies inside the directory of an access key (its *root*), and the queries that are filtered by it.
+
+An entry of the trash or of the unlinked list belongs to the directory from which it was deleted. A file with hard links
+is inside if any of its names is.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+from dfs.errors import LimitExceeded
+from dfs.master.state.parts import StateParts
+from dfs.master.state.tree.detached import is_detached
+from dfs.master.state.tree.nodes import Directory, node_below
+from dfs.net import messages as m
+from dfs.net.parts import TrashEntry
+from dfs.paths import SNAPSHOTS_MARK, is_below, parent, split
+
+TRASH_SCAN_MAX: Final = 20_000  # trash entries examined for one page, which takes about 10 ms
+
+
+class OutsideRoot(Exception):
+    """Resolving the request path `path` would leave the key's directory."""
+
+    def __init__(self, path: str) -> None:
+        super().__init__(path)
+        self.path = path
+
+
+def place_of(parts: StateParts, path: str) -> str:
+    """Return the live path that decides which keys may use a resolved path."""
+    return parent(parts.namespace.former_path(path)) if is_detached(path) else path
+
+
+def places_of(parts: StateParts, inode: int) -> Iterator[str]:
+    """Yield the `place_of` each name of an inode."""
+    return (place_of(parts, path) for path in parts.namespace.paths_of(inode))
+
+
+class Subtree:
+    """A read-only view of the state below `root`. Use it only until the next command is applied."""
+
+    def __init__(self, parts: StateParts, root: str) -> None:
+        self._parts, self.root = parts, root
+
+    def directory(self) -> Directory | None:
+        """Return the root directory, or None if it is missing. Symbolic links are not followed."""
+        node = node_below(self._parts.namespace.root, split(self.root))
+        return node if isinstance(node, Directory) else None
+
+    def contains(self, path: str) -> bool:
+        """Whether a resolved path is inside."""
+        return is_below(place_of(self._parts, path), self.root)
+
+    def path_of(self, inode: int) -> str | None:
+        """Return a name of an inode that is inside, preferably a live one, or None if there is none."""
+        namespace = self._parts.namespace
+        first = namespace.path_of(inode)
+        if first is None or self.contains(first):
+            return first
+        return next(filter(self.contains, namespace.paths_of(inode)), None)
+
+    def has_trash_entry(self, trash_id: int) -> bool:
+        entry = self._parts.trash.get(trash_id)
+        return entry is not None and is_below(parent(entry.path), self.root)
+
+    def list_trash(self, query: m.ListTrash) -> m.ListTrashReply:
+        """Return a page of the entries that were deleted from inside. A page may be empty and have a successor."""
+        trash, after = self._parts.trash, query.after
+        if query.newest_of:
+            if (newest := trash.newest(query.newest_of)) is None or not self.has_trash_entry(newest):
+                return m.ListTrashReply((), has_more=False)
+            return m.ListTrashReply(self._trash_entry_after(newest - 1), has_more=False)
+        found: list[TrashEntry] = []
+        for _ in range(TRASH_SCAN_MAX):
+            if (trash_id := trash.next_after(after)) is None:
+                return m.ListTrashReply(tuple(found), has_more=False)
+            if len(found) == m.LIST_LIMIT_MAX:
+                break
+            if self.has_trash_entry(trash_id):
+                found += self._trash_entry_after(after)
+            after = trash_id
+        return m.ListTrashReply(tuple(found), has_more=True, after=after)
+
+    def _trash_entry_after(self, after: int) -> tuple[TrashEntry, ...]:
+        return self._parts.trash.page(after, 1, self._parts.trash_keep_ms, self._parts.clock_offset_ms)[0]
+
+    def find_files(self, query: m.FindFiles) -> m.FindFilesReply:
+        """Return the current paths of files. A file that was moved outside is unknown, like one that was freed."""
+        if len(query.files) > m.FOUND_FILES_MAX:
+            raise LimitExceeded(f"request names {len(query.files)} files, the limit is {m.FOUND_FILES_MAX}")
+        self._parts.require_index()
+        return m.FindFilesReply(tuple(map(self._find_again, query.files)), self._parts.now_us)
+
+    def _find_again(self, file: m.SeenFile) -> str | None:
+        if SNAPSHOTS_MARK in file.path or not file.inodes or file.inodes[0] < 1:
+            return None
+        path = self.path_of(file.inodes[0])
+        if path is not None and is_detached(path):  # "deleted" makes a mount discard its pending writes
+            return "" if is_detached(self._parts.namespace.path_of(file.inodes[0]) or "") else None
+        is_unmoved = path is not None and file.path in self._parts.namespace.paths_of(file.inodes[0])
+        return file.path if is_unmoved and not is_detached(file.path) and self.contains(file.path) else path
+
+    def space_quota(self) -> int:
+        """Return the lowest space quota at or above the root, in bytes including replicas, or 0 if there is none."""
+        names = split(self.root) if self._parts.quotas else ()
+        quotas = (self._parts.quotas.get("/" + "/".join(names[:depth])) for depth in range(len(names) + 1))
+        return min((quota.stored_size for quota in quotas if quota is not None and quota.stored_size), default=0)

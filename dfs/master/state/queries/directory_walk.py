@@ -1,0 +1,70 @@
+"""Paged listing of whole directories in a compact columnar form, with only the fields that `dfs sync` compares.
+
+The order is depth-first, with names in code point order and each directory before its subdirectories.
+"""
+
+from __future__ import annotations
+
+import stat
+from collections.abc import Iterator
+from typing import Final
+
+from dfs.master.state.tree.file_walk import walk_after
+from dfs.master.state.tree.nodes import Directory, node_below
+from dfs.net.parts import ListedDirectory
+
+PAGE_SIZE: Final = 256 * 1024  # bytes: about 10,000 files, which take the master about 3 ms
+ENTRY_SIZE: Final = 16  # estimated bytes for the numeric columns of one entry
+ENTRIES_MAX: Final = 10_000  # a larger directory is only flagged `is_long`; this many maximal names fit in a frame
+IS_DIRECTORY: Final = -1  # marker in the size column
+IS_SPECIAL: Final = -2  # marker in the size column for a symbolic link, FIFO, socket or device
+
+
+def directories_page(root: Directory, start: str) -> tuple[tuple[ListedDirectory, ...], str]:
+    """Return a page of directories from the relative path `start` ("": the top), and the next `start` ("": done)."""
+    found: list[ListedDirectory] = []
+    room = PAGE_SIZE
+    for path, directory in _directories_from(root, start):
+        if room <= 0:
+            return tuple(found), path
+        listed = _listed(path, directory)
+        room -= len(path) + len(listed.names) + ENTRY_SIZE * (len(listed.sizes) + 1)
+        found.append(listed)
+    return tuple(found), ""
+
+
+def _listed(path: str, directory: Directory) -> ListedDirectory:
+    if len(directory.entries) > ENTRIES_MAX:
+        return ListedDirectory(path, is_long=True)
+    sizes: list[int] = []
+    times_ms: list[int] = []
+    undated: list[int] = []
+    links: list[bytes] = []
+    is_regular = stat.S_ISREG
+    for node in directory.entries.nodes():
+        size, time_ms = IS_DIRECTORY, 0
+        if not isinstance(node, Directory):
+            if is_regular(node.attributes.mode):
+                size, time_us = node.size, node.mtime_us
+                time_ms = time_us // 1000
+                if time_us == node.ctime_us and node.version == node.inode:
+                    undated.append(len(sizes))
+            else:
+                size = IS_SPECIAL
+                links.append(node.attributes.link)
+        sizes.append(size)
+        times_ms.append(time_ms)
+    return ListedDirectory(
+        path, directory.entries.joined_names(), tuple(sizes), tuple(times_ms), tuple(undated), tuple(links)
+    )
+
+
+def _directories_from(root: Directory, start: str) -> Iterator[tuple[str, Directory]]:
+    """Yield (relative path, directory) for `root` and its descendants, from the relative path `start` on.
+
+    The tree must not change during iteration.
+    """
+    first = node_below(root, start.split("/")) if start else root
+    if isinstance(first, Directory):
+        yield start, first
+    yield from walk_after(root, start, Directory.directories)

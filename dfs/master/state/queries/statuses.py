@@ -1,0 +1,83 @@
+"""Conversion of nodes to the `FileStatus` records of replies."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from msgspec.structs import replace
+
+from dfs.master.state.content.extents import count as extent_count
+from dfs.master.state.tree.nodes import File, Node
+from dfs.net.parts import SYSTEM_XATTRS, FileStatus, Kind
+from dfs.paths import (
+    INODE_MARK,
+)
+
+
+def status_of(path: str, node: Node, *, with_xattrs: bool = False) -> FileStatus:
+    status = statuses_of(((path, node),), with_xattrs=with_xattrs)[0]
+    return replace(status, link_count=0) if path.startswith(INODE_MARK) else status
+
+
+def statuses_of(entries: Iterable[tuple[str, Node]], *, with_xattrs: bool = False) -> tuple[FileStatus, ...]:
+    """Return the status of each (path, node).
+
+    This is the hot loop of directory listings. Spelling out the positional arguments in both branches takes a third
+    less time than unpacking a tuple of the common ones.
+    """
+    found = []
+    for path, node in entries:
+        attrs, time_us = node.attributes, node.mtime_us
+        xattrs = attrs.xattrs
+        if xattrs and not with_xattrs and not (len(xattrs) == 1 and xattrs[0][0].startswith(SYSTEM_XATTRS)):
+            xattrs = tuple([xattr for xattr in xattrs if xattr[0].startswith(SYSTEM_XATTRS)])
+        if isinstance(node, File):
+            size, goal = node.size, attrs.replication
+            status = FileStatus(
+                path,
+                Kind.FILE,
+                size or len(attrs.link),
+                size * goal,
+                time_us // 1000,
+                node.inode,
+                node.version,
+                goal,
+                extent_count(node.extents),
+                0,
+                0,
+                attrs.mode,
+                attrs.uid,
+                attrs.gid,
+                time_us,
+                node.ctime_us,
+                attrs.link,
+                xattrs,
+                node.link_count,
+                node.mtime_rest_ns,
+                node.hole_size,
+            )
+        else:
+            status = FileStatus(
+                path,
+                Kind.DIRECTORY,
+                node.size,
+                node.stored_size,
+                time_us // 1000,
+                node.inode,
+                0,
+                0,
+                0,
+                node.file_count,
+                node.directory_count,
+                attrs.mode,
+                attrs.uid,
+                attrs.gid,
+                time_us,
+                node.ctime_us,
+                attrs.link,
+                xattrs,
+                1,
+                node.mtime_rest_ns,
+            )
+        found.append(status)
+    return tuple(found)

@@ -1,0 +1,74 @@
+"""Resolution of POSIX symbolic links.
+
+An absolute link target starts at the root of the dfs namespace. A relative link in a snapshot resolves from its
+location in the snapshot.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from dfs.errors import LinkLoop, NotFound
+from dfs.feature_level import LEVEL_INODES
+from dfs.master.state.parts import StateParts
+from dfs.master.state.queries.confinement import OutsideRoot
+from dfs.master.state.tree.nodes import Directory, File, Node
+from dfs.paths import ROOT, SNAPSHOTS, decode_name, is_below, join, parent, shown
+
+LINKS_MAX: Final = 40  # per path resolution, as in Linux
+
+_UNNORMALIZED = frozenset({"", ".", ".."})  # components allowed in a link target but not in a normalized path
+
+
+def follow(parts: StateParts, path: str, is_followed: bool = True, root: str = ROOT) -> str:
+    """Resolve the symbolic links in a normalized path. A link in the last component is followed if `is_followed`.
+
+    A path that is not normalized, or that has no link, is returned unchanged; the handler reports any error in it.
+    Raise `LinkLoop`, `NotFound` or `Overloaded` (the path leads through a tree that is being restored).
+
+    Raise `OutsideRoot` before looking up a name that is neither below the directory `root` nor on the way to it.
+    """
+    names, current, count = path.split("/")[:0:-1], ROOT, 0
+    found: Node | None = parts.namespace.root
+    if not _UNNORMALIZED.isdisjoint(names):
+        return path
+    while names:
+        name = names.pop()
+        if name in ("", "."):
+            continue
+        if name == "..":
+            current = parent(current)
+            found = parts.find(current)
+            continue
+        if root != ROOT and not (is_below(join(current, name), root) or is_below(root, join(current, name))):
+            raise OutsideRoot(path)
+        if parts.restore is not None:
+            parts.restore.check(join(current, name), is_shallow=True)
+        child = _child(parts, current, found, name)
+        if isinstance(child, File) and child.attributes.link and (is_followed or names):
+            count += 1
+            if count > LINKS_MAX:
+                raise LinkLoop(
+                    f"{shown(path)}: too many levels of symbolic links (more than {LINKS_MAX}); check for a loop"
+                )
+            link = child.attributes.link
+            target = decode_name(link) if parts.level >= LEVEL_INODES else link.decode("utf-8", "surrogateescape")
+            names += target.split("/")[::-1]
+            if target.startswith("/"):
+                current, found = ROOT, parts.namespace.root
+            continue
+        if child is None and ".." in names:
+            raise NotFound(f"{shown(path)} does not exist: there is no {shown(join(current, name))}")
+        current, found = join(current, name), child
+    if not is_below(current, root):
+        raise OutsideRoot(path)
+    return current if count else path
+
+
+def _child(parts: StateParts, current: str, node: Node | None, name: str) -> Node | None:
+    if not isinstance(node, Directory):
+        return None
+    if name == SNAPSHOTS:
+        snapshot_dir = parts.snapshots.snapshot_dir(current)
+        return None if snapshot_dir is None else snapshot_dir.content
+    return node.entries.get(name)

@@ -1,0 +1,554 @@
+"""The live directory tree, with exact usage totals in every directory.
+
+A node stores neither its name nor its parent. Each operation walks its path from the root and updates the totals of the
+directories that it passes. A rename is thus O(depth), a subtree in the trash needs no maintenance, and there are no
+reference cycles.
+
+From feature level 3 on, the inode index maps an inode back to its paths. Subtrees in the trash and in the unlinked list
+(deleted files that may still be open) have internal *detached* paths, so command handlers work on them as on live
+files. Each name of a file with hard links has its own `File` record. `locate` resolves all of them, and `changed`
+copies a change to the others, so totals, chunk references and snapshots need no special case.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from itertools import islice
+
+from dfs.errors import InvalidName, NotADirectory, NotFound, ReadOnly
+from dfs.inheritance import Inheritance
+from dfs.master.state.tree.attributes import (
+    NO_INHERITANCE,
+    copied,
+    inheritance_of,
+    new_directory,
+    with_replication,
+    without_content_xattrs,
+)
+from dfs.master.state.tree.detached import (
+    TRASH_MARK,
+    components,
+    detached_name,
+    is_detached,
+    trash_path,
+    unlinked_id,
+    unlinked_path,
+)
+from dfs.master.state.tree.inodes import DETACHED, ROOT_INODE, InodeIndex
+from dfs.master.state.tree.nodes import Directory, File, Node, account, node_below
+from dfs.master.state.tree.sharing import Sharing, take_totals
+from dfs.master.state.tree.tails import TailTable
+from dfs.master.state.tree.trash import Trash, Trashed
+from dfs.master.state.tree.unlinked import Unlinked, UnlinkedList
+from dfs.paths import (
+    INODE_MARK,
+    ROOT,
+    SNAPSHOTS,
+    SNAPSHOTS_MARK,
+    check_canonical,
+    shown,
+    split,
+    split_snapshot,
+)
+
+FIRST_ID = 2  # the first inode or version number to be allocated; the root has inode 1
+_NAMES_EXAMINED = 8  # by `unlinked_name`, whose cost must not grow with the number of hard links
+
+
+@dataclass(slots=True)
+class ResolvedPath:
+    """A resolved path: the directories from the root to the parent (`chain`), and the node at the path, if any.
+
+    `missing` names the ancestors below the end of `chain` that do not exist yet. It is set only with `parents=True`.
+    """
+
+    path: str
+    chain: list[Directory]
+    missing: tuple[str, ...]
+    name: str  # "" for the root
+    node: Node | None
+    aliases: Sequence[ResolvedPath] = ()  # the other names of a file with hard links; set only by `locate`
+    breaks_link: bool = False  # the command replaces this name with a new file and leaves the other names alone
+
+    @property
+    def is_root(self) -> bool:
+        return not self.chain
+
+
+def walk(node: Node) -> Iterator[Node]:
+    """Yield a node and its descendants, each directory before its entries, in the same order on every master."""
+    stack = [node]
+    while stack:
+        node = stack.pop()
+        yield node
+        if isinstance(node, Directory):
+            stack.extend(node.entries.nodes())
+
+
+def files_below(node: Node) -> Iterator[File]:
+    """Yield `node` if it is a file, or else all files below it."""
+    return (found for found in walk(node) if isinstance(found, File))
+
+
+def descend(root: Directory, parts: Sequence[str], path: str) -> Node:
+    """Return the node at components `parts` below `root`; raise `NotFound` or `NotADirectory`, citing `path`."""
+    node: Node = root
+    for name in parts:
+        if isinstance(node, File):
+            raise NotADirectory(f"{shown(path)}: the parent of {shown(name)} is a file")
+        child = node.entries.get(name)
+        if child is None:
+            raise NotFound(f"{shown(path)} does not exist: there is no {shown(name)}")
+        node = child
+    return node
+
+
+class Namespace:
+    """The live directory tree, the trash, and the deleted files that may still be open (the unlinked list).
+
+    The methods that modify them assume that the caller has validated the operation. `sharing` clones the entry
+    tables and nodes on a path before a change if a snapshot shares them.
+    """
+
+    def __init__(self, sharing: Sharing) -> None:
+        self.sharing = sharing
+        self.root = Directory(ROOT_INODE, 0, 0)
+        self.trash = Trash()
+        self.unlinked = UnlinkedList()
+        self.tails = TailTable()
+        self.next_id = FIRST_ID  # one counter for inodes and versions, so that new content never reuses a version
+        self.index: InodeIndex | None = None  # None before feature level 3
+        self.adopt: Callable[[Directory, str, Node], None] | None = None  # set while the index is being built
+        self.check_alias: Callable[[str], None] | None = None  # set during a restore: `Restore.check`
+        self.has_inheritance = False  # True from LEVEL_INHERITANCE on
+        # Called with the path of each linked subtree that brings directories, its root, and the ancestors created.
+        self.on_directories: Callable[[str, Node, int], None] | None = None
+        self.has_hard_links = False  # until one exists, batches skip looking for them
+        self.changes: list[tuple[int, str, int]] = []  # by the current command, as in `FollowChangesReply.inodes`
+
+    def allocate_id(self) -> int:
+        self.next_id += 1
+        return self.next_id - 1
+
+    # --- lookup
+
+    def locate(self, path: str, *, parents: bool = False, with_aliases: bool = True) -> ResolvedPath:
+        """Resolve a path for writing. Directories shared with snapshots are copied, so the result may be modified.
+
+        Raise `InvalidName`, `ReadOnly` (inside a snapshot), `NotADirectory` (an ancestor is a file), `NotFound` (an
+        ancestor is missing and `parents` is false) or `Overloaded` (a directory is still being copied, or another name
+        of the file is being restored). If `with_aliases` is false, the file's other hard links are not resolved, so it
+        may be removed but not changed.
+        """
+        if SNAPSHOTS_MARK in path:
+            self.check_changeable(path)
+        resolved = self._walk(path, self._split(path), parents, self.sharing.unshare)
+        if resolved.node is None:
+            if self.index is not None and not path.isascii():
+                for name in (*resolved.missing, resolved.name):
+                    check_canonical(name)
+        elif with_aliases:
+            self._add_aliases(resolved, self.sharing.unshare, self.check_alias)
+        return resolved
+
+    def locate_known(self, path: str) -> ResolvedPath:
+        """Resolve, for writing, a path that comes from stored metadata, not from a client. Raises only `Overloaded`.
+
+        The path is not validated: earlier feature levels accepted names and path lengths that `locate` refuses.
+        """
+        resolved = self._walk(path, components(path), False, self.sharing.unshare)
+        return self._add_aliases(resolved, self.sharing.unshare)
+
+    def force(self, path: str, *, parents: bool = False) -> ResolvedPath:
+        """Resolve a valid path for writing. Unlike `locate` this never fails, however much copy-on-write it takes."""
+        resolved = self._walk(path, components(path), parents, self.sharing.unshare_now)
+        return self._add_aliases(resolved, self.sharing.unshare_now)
+
+    def _add_aliases(
+        self,
+        resolved: ResolvedPath,
+        unshare: Callable[[Directory], None] | None,
+        check: Callable[[str], None] | None = None,
+    ) -> ResolvedPath:
+        node = resolved.node
+        if isinstance(node, File) and node.link_count > 1:
+            others = [other for other in self.paths_of(node.inode) if other != resolved.path]
+            if check is not None:
+                for other in others:
+                    check(other)
+            resolved.aliases = [self._walk(other, components(other), False, unshare) for other in others]
+        return resolved
+
+    def look(self, path: str, *, parents: bool = False, with_aliases: bool = False) -> ResolvedPath:
+        """Resolve a path for reading."""
+        resolved = self._walk(path, self._split(path), parents, None)
+        return self._add_aliases(resolved, None) if with_aliases else resolved
+
+    def look_former(self, path: str) -> ResolvedPath:
+        """Resolve, for reading, the original path of a deleted entry; raise `NotADirectory`."""
+        former = self.former_path(path)
+        return self._walk(former, components(former), True, None)
+
+    def split_snapshot(self, path: str) -> tuple[str, tuple[str, ...]] | None:
+        """Like `dfs.paths.split_snapshot`, with the current feature level's rules for names.
+
+        The internal path of a deleted file never refers to a snapshot.
+        """
+        if SNAPSHOTS_MARK not in path:
+            return None
+        self._split(path)
+        return None if is_detached(path) else split_snapshot(path)
+
+    def check_changeable(self, path: str) -> None:
+        """Raise `ReadOnly` if a path is a snapshot or inside one, and `InvalidName` if it is `.snapshot` itself."""
+        in_snapshot = self.split_snapshot(path)
+        if in_snapshot is None:
+            return
+        directory, inner = in_snapshot
+        if not inner:
+            raise InvalidName(
+                f"{shown(path)}: the name {SNAPSHOTS!r} is reserved for the snapshots of {shown(directory)}; "
+                "choose another"
+            )
+        if len(inner) == 1:
+            raise ReadOnly(
+                f"{shown(path)} is a snapshot and is read-only; remove it with `dfs snapshot rm`, or roll back to it "
+                "with `dfs snapshot restore`"
+            )
+        raise ReadOnly(
+            f"{shown(path)} is in a snapshot and is read-only; copy it out with `dfs cp`, or restore it with "
+            "`dfs snapshot restore`"
+        )
+
+    def _split(self, path: str) -> Sequence[str]:
+        if self.index is None:
+            return split(path, has_escapes=False)
+        return components(path) if path.startswith(INODE_MARK) else split(path)
+
+    def _walk(
+        self, path: str, names: Sequence[str], parents: bool, unshare: Callable[[Directory], None] | None
+    ) -> ResolvedPath:
+        if not names:
+            return ResolvedPath(path, [], (), "", self.root)
+        adopt = self.adopt if unshare is not None else None
+        chain: list[Directory] = []
+        node: Node | None = self.root
+        for depth, name in enumerate(names):
+            if node is None:
+                if parents:
+                    return ResolvedPath(path, chain, tuple(names[depth - 1 : -1]), names[-1], None)
+                raise NotFound(f"{shown(path)}: directory {shown('/' + '/'.join(names[:depth]))} does not exist")
+            if isinstance(node, File):
+                raise NotADirectory(f"{shown(path)}: {shown('/' + '/'.join(names[:depth]))} is a file")
+            if not depth and path.startswith(INODE_MARK):
+                directory, entry = self._detached(name)
+                node = entry.node
+            else:
+                directory = node
+                if unshare is None:
+                    node = directory.entries.get(name)
+                else:
+                    if directory.entries.sharers > 1:
+                        unshare(directory)
+                    node = directory.entries.own(name, self.sharing.clone)
+            chain.append(directory)
+            if adopt is not None and node is not None:
+                adopt(directory, name, node)
+        return ResolvedPath(path, chain, (), names[-1], node)
+
+    def _detached(self, name: str) -> tuple[Directory, Trashed | Unlinked]:
+        """Look up a deleted file or tree by the first component of its internal path.
+
+        Return the usage totals of the area that holds it (the trash or the unlinked list), and its entry there.
+        """
+        area = self.trash if name.startswith(TRASH_MARK) else self.unlinked
+        entry = area.get(int(name[1:])) if name[1:].isascii() and name[1:].isdigit() else None
+        if entry is None:
+            raise NotFound("the file was deleted")
+        return area.totals, entry
+
+    def find(self, path: str) -> Node:
+        """Return the node at a path, for reading only; raise `NotFound`, `NotADirectory` or `InvalidName`."""
+        node = None if path.startswith(INODE_MARK) else node_below(self.root, split(path, self.index is not None))
+        if node is None:
+            node = self.look(path).node  # raises a more specific error if an ancestor is the problem
+        if node is None:
+            raise NotFound(f"{shown(path)} does not exist")
+        return node
+
+    def node_at(self, path: str) -> Node | None:
+        """Return the node at a path from `paths_of`, for reading only. The path may exceed the length limits."""
+        return self._walk(path, components(path), False, None).node
+
+    def former_path(self, path: str) -> str:
+        """Return the original path of the deleted entry that contains an internal path."""
+        return self._detached(detached_name(path))[1].path
+
+    def paths_of(self, inode: int) -> list[str]:
+        """Return all paths of an inode, live ones first. The list is empty if the inode has been released."""
+        return sorted(self._paths(inode), key=is_detached)
+
+    def path_of(self, inode: int) -> str | None:
+        """Return the first of `paths_of`, or None, without resolving the names after it."""
+        detached = None
+        for path in self._paths(inode):
+            if not is_detached(path):
+                return path
+            detached = detached or path
+        return detached
+
+    def _paths(self, inode: int) -> Iterator[str]:
+        """Yield the paths of an inode, oldest name first."""
+        if inode == ROOT_INODE:
+            yield ROOT
+            return
+        assert self.index is not None, "inodes are not indexed before feature level 3"
+        for parent, name in self.index.entries(inode):
+            top, names = parent, [name]
+            while top > ROOT_INODE and (above := self.index.first(top)):
+                top = above[0]
+                names.append(above[1])
+            if top in (ROOT_INODE, DETACHED):
+                yield (ROOT if top == ROOT_INODE else INODE_MARK) + "/".join(reversed(names))
+
+    def unlinked_name(self, inode: int) -> str | None:
+        """Return the internal path of a deleted file that must be kept while it is open.
+
+        Return None if a live name or the trash already keeps the file. Only its oldest hard links are examined; keeping
+        a name needlessly merely delays its release.
+        """
+        paths = []
+        for path in islice(self._paths(inode), _NAMES_EXAMINED):
+            if unlinked_id(path) is None:
+                return None
+            paths.append(path)
+        return paths[0] if paths else None
+
+    # --- names
+
+    def inheritance(self, directory: Directory) -> Inheritance:
+        """Return what the new entries of a directory inherit."""
+        return inheritance_of(directory.attributes) if self.has_inheritance else NO_INHERITANCE
+
+    def inheritance_at(self, resolved: ResolvedPath) -> Inheritance:
+        """Return what a new entry at a path inherits. Missing ancestors pass it on unchanged."""
+        return NO_INHERITANCE if resolved.is_root else self.inheritance(resolved.chain[-1])
+
+    def link(self, resolved: ResolvedPath, node: Node, now_us: int) -> None:
+        """Insert `node` at a vacant path. Missing ancestors are created as if by the node's owner.
+
+        A node with inode 0 gets a new inode number. Only the node itself is indexed, not its descendants.
+        """
+        missing_count = len(resolved.missing)
+        for name in resolved.missing:
+            attributes = new_directory(self.inheritance_at(resolved), node.attributes.uid, node.attributes.gid)
+            directory = Directory(self.allocate_id(), now_us, now_us, attributes)
+            self._link(resolved, name, directory, now_us)
+            resolved.chain.append(directory)
+        resolved.missing = ()
+        node.inode = node.inode or self.allocate_id()
+        self._link(resolved, resolved.name, node, now_us)
+        resolved.node = node
+        if self.on_directories is not None and (missing_count or isinstance(node, Directory)):
+            self.on_directories(resolved.path, node, missing_count)
+
+    def _link(self, resolved: ResolvedPath, name: str, node: Node, now_us: int) -> None:
+        chain = resolved.chain
+        chain[-1].entries.add(name, node)
+        chain[-1].entries_changed(now_us)
+        account(chain, node, 1)
+        if chain[-1].extend_bounds(name, node):
+            self.propagate_bounds(resolved)
+        if self.index is not None:
+            self.index.add(node.inode, chain[-1].inode, name)
+            self.changes.append((chain[-1].inode, name, node.inode))
+
+    def propagate_bounds(self, resolved: ResolvedPath) -> None:
+        """Propagate the parent directory's path length and depth bounds up to the root."""
+        names, chain = components(resolved.path), resolved.chain
+        for index in range(len(chain) - 2, -1, -1):
+            if not chain[index].extend_bounds(names[index], chain[index + 1]):
+                return
+
+    def unlink(self, resolved: ResolvedPath, now_us: int) -> Node:
+        """Remove and return the node at a path other than the root. The caller must relink or release it."""
+        node, parent = resolved.node, resolved.chain[-1]
+        assert node is not None, "nothing to unlink"
+        parent.entries.remove(resolved.name)
+        parent.entries_changed(now_us)
+        account(resolved.chain, node, -1)
+        resolved.node = None
+        if self.index is not None:
+            self.index.remove(node.inode, parent.inode, resolved.name)
+            self.changes.append((parent.inode, resolved.name, node.inode))
+        return node
+
+    def add_name(self, source: ResolvedPath, target: ResolvedPath, now_us: int) -> None:
+        """Make the vacant path `target` a hard link to the file at `source`."""
+        assert isinstance(source.node, File), "only a file can have hard links"
+        file = self.sharing.clone_file(source.node)
+        file.ctime_us, self.has_hard_links = now_us, True
+        self.link(target, file, now_us)
+        target.aliases = [source, *source.aliases]
+        self.changed(target)
+
+    def discard(self, resolved: ResolvedPath, now_us: int) -> None:
+        """Remove a name without using the trash.
+
+        Unless the file has another live hard link, it goes to the unlinked list, because it may still be open.
+        """
+        node, aliases = self.unlink(resolved, now_us), resolved.aliases
+        resolved.aliases = ()
+        if self.index is None:
+            self.sharing.release(node)
+        elif aliases and not is_detached(aliases[0].path):
+            self.sharing.release(node)
+            survivor = aliases[0]
+            assert survivor.node is not None, "an indexed path does not exist"
+            survivor.aliases, survivor.node.ctime_us = aliases[1:], now_us
+            self.changed(survivor)
+        else:
+            self.keep_unlinked(resolved.path, node)
+
+    def keep_unlinked(self, former_path: str, node: Node) -> str:
+        """Keep a node that has no name, because a mount may have it open; return its internal path."""
+        return self._index_detached(unlinked_path(self.unlinked.add(former_path, node)), node)
+
+    def take_out(self, path: str, now_us: int) -> None:
+        """Split a node that is still in use off from its deleted tree, so that the rest of the tree can be freed."""
+        resolved = self._walk(path, components(path), False, self.sharing.unshare)
+        self.tails.move(path, self.keep_unlinked(self.former_path(path), self.unlink(resolved, now_us)))
+
+    def move_to_trash(self, resolved: ResolvedPath, now_us: int, now_ms: int) -> int:
+        """Move the subtree at a path to the trash; return the ID of its entry."""
+        node = self.unlink(resolved, now_us)
+        trash_id = self.trash.add(Trashed(resolved.path, node, now_ms))
+        self._index_detached(trash_path(trash_id), node)
+        return trash_id
+
+    def _index_detached(self, path: str, node: Node) -> str:
+        if self.index is not None:
+            self.index.add(node.inode, DETACHED, detached_name(path))
+        return path
+
+    def purge(self, trash_ids: list[int]) -> int:
+        """Remove entries from the trash, by ascending ID; return their logical size in bytes."""
+        for trash_id in trash_ids if self.adopt is not None else ():
+            self.force(trash_path(trash_id))
+        entries = self.trash.remove(trash_ids)
+        size = sum(entry.node.size for entry in entries)
+        for trash_id, entry in zip(trash_ids, entries, strict=True):
+            if self.index is None:
+                self.sharing.release(entry.node)
+            else:
+                path = trash_path(trash_id)
+                self.index.remove(entry.node.inode, DETACHED, detached_name(path))
+                self.tails.move(path, self.keep_unlinked(entry.path, entry.node))
+        return size
+
+    def attach(self, source: ResolvedPath, target: ResolvedPath, now_us: int) -> None:
+        """Move a file or tree that is in the trash, or has no name, to the vacant path `target`."""
+        node, number = source.node, int(source.name[1:])
+        assert node is not None, "nothing to attach"
+        if source.name.startswith(TRASH_MARK):
+            self.trash.remove([number])
+        else:
+            self.unlinked.remove(number)
+        if self.index is not None:
+            self.index.remove(node.inode, DETACHED, source.name)
+        self.link(target, node, now_us)
+        target.aliases = source.aliases
+        self.tails.move(source.path, target.path)
+
+    def locate_trash(self, trash_id: int) -> ResolvedPath:
+        """Resolve an existing trash entry for writing, so that `attach` can move it back into the live tree."""
+        return self.locate_known(trash_path(trash_id))
+
+    # --- files
+
+    def create_file(self, resolved: ResolvedPath, file: File, now_us: int) -> None:
+        """Insert a new file at a vacant path and allocate its inode number, which is also its first version."""
+        self.link(resolved, file, now_us)
+        file.version = file.inode
+
+    def changed(self, resolved: ResolvedPath) -> None:
+        """Finish a change to a node: apply it to the file's other hard links, and record it for cache invalidation."""
+        node = resolved.node
+        assert node is not None, "the path does not exist"
+        if self.index is not None:
+            self.changes.append((0, "", node.inode))
+        if isinstance(node, File):
+            node.link_count = 1 + len(resolved.aliases)
+            for alias in resolved.aliases:
+                assert isinstance(alias.node, File), "an indexed path does not exist"
+                account(alias.chain, alias.node, -1)
+                self.sharing.assign(alias.node, node)
+                account(alias.chain, alias.node, 1)
+
+    def set_content(self, resolved: ResolvedPath, content: File) -> File:
+        """Replace a file's extents, attributes and times with those of `content`, keeping its inode.
+
+        Return a detached file that holds the old content. The attributes that describe the old content are dropped.
+        """
+        if self.index is not None:
+            content.attributes = without_content_xattrs(content.attributes)
+        return self._replace_content(resolved, content)
+
+    def _replace_content(self, resolved: ResolvedPath, content: File) -> File:
+        file = resolved.node
+        assert isinstance(file, File), "cannot set the content of a directory"
+        old = File(file.inode, file.version, file.mtime_us, file.ctime_us, file.attributes, file.size, file.extents)
+        account(resolved.chain, old, -1)
+        file.extents, file.size, file.hole_size = content.extents, content.size, content.hole_size
+        file.attributes, file.version = content.attributes, self.allocate_id()
+        file.mtime_us, file.mtime_rest_ns, file.ctime_us = content.mtime_us, content.mtime_rest_ns, content.ctime_us
+        account(resolved.chain, file, 1)
+        self.changed(resolved)
+        return old
+
+    def put(self, resolved: ResolvedPath, file: File, now_us: int) -> None:
+        """Create the file at a path, or replace its content and release the old content."""
+        if resolved.breaks_link:
+            self.discard(resolved, now_us)
+        if resolved.node is None:
+            self.create_file(resolved, file, now_us)
+        else:
+            self.sharing.release(self._replace_content(resolved, file))
+
+    def set_replication(self, resolved: ResolvedPath, replication: int) -> None:
+        """Set the replication factor of all files at or below a path, and update the stored size totals."""
+        node = resolved.node
+        assert node is not None, "the path does not exist"
+        before = node.stored_size if isinstance(node, Directory) else node.size * node.replication
+        for found in walk(node):
+            if isinstance(found, File):
+                found.attributes = with_replication(found.attributes, replication)
+            else:
+                found.stored_size = found.size * replication
+        for directory in resolved.chain:
+            directory.stored_size += node.size * replication - before
+
+    def copy(self, source: Node, parent: Inheritance, now_us: int) -> Node:
+        """Return a detached copy of a subtree, with the same extents but new inodes. The caller must `link` it."""
+        made = self._clone(source, parent, now_us)
+        todo = [(source, made)]
+        while todo:
+            node, clone = todo.pop()
+            if isinstance(node, Directory) and isinstance(clone, Directory):
+                for name, child in node.entries.items():
+                    cloned_child = self._clone(child, parent, now_us)
+                    clone.entries.add(name, cloned_child)
+                    if self.index is not None:
+                        self.index.add(cloned_child.inode, clone.inode, name)
+                    if isinstance(child, Directory):
+                        todo.append((child, cloned_child))
+        return made
+
+    def _clone(self, node: Node, parent: Inheritance, now_us: int) -> Node:
+        inode, attributes = self.allocate_id(), copied(parent, node.attributes)
+        if isinstance(node, File):
+            return File(inode, inode, now_us, now_us, attributes, node.size, node.extents, hole_size=node.hole_size)
+        clone = Directory(inode, now_us, now_us, attributes)
+        take_totals(clone, node)
+        return clone

@@ -1,0 +1,244 @@
+"""Directory quotas on the number of names and on stored bytes.
+
+The name quota counts the files and directories below a directory, excluding the directory itself. The space quota
+counts size times replication factor, as in HDFS. Data in the trash or in snapshots does not count. The maximum size of
+an open tail chunk is reserved in advance, because sealing the chunk must not fail and must not exceed a quota.
+
+From feature level 4 on, the quota of a removed directory is set aside, and returns when an undelete brings the
+directory back. If an access key removed the directory, the quota returns with any directory that takes its path.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import NamedTuple
+
+from dfs.errors import QuotaExceeded
+from dfs.formatting import shell_quote
+from dfs.master.state.tree.detached import is_detached
+from dfs.master.state.tree.namespace import ResolvedPath
+from dfs.master.state.tree.nodes import Directory, Node, node_below
+from dfs.net.parts import QuotaStatus
+from dfs.paths import is_below, join, parent, shown
+
+QUOTAS_MAX = 10_000  # directories with a quota
+REMOVED_MAX = 10_000  # quotas of removed directories; beyond it the oldest is dropped
+
+
+class Quota(NamedTuple):
+    """The limits of one directory; 0 means unlimited."""
+
+    names: int
+    stored_size: int
+
+    def within(self, other: Quota | None) -> Quota:
+        """Return the lower of each limit of two quotas."""
+        return Quota(*(min(one or two, two or one) for one, two in zip(self, other or self, strict=True)))
+
+
+class RemovedQuota(NamedTuple):
+    """The quota of a removed directory."""
+
+    quota: Quota
+    next_trash_id: int  # only the trash entries before this one can have been in the directory
+    is_waiting: bool  # an access key removed the directory, so the quota applies to the next one at its path
+
+
+class Growth(NamedTuple):
+    """The usage that a command adds to each ancestor of a path. Negative values reduce usage.
+
+    With `is_inside`, the usage also counts towards the directory at the path itself.
+    """
+
+    resolved: ResolvedPath
+    names: int
+    stored_size: int
+    is_inside: bool = False
+
+
+def growths(resolved: ResolvedPath, names: int, stored_size: int, *, is_inside: bool = False) -> list[Growth]:
+    """Return the added quota usage at a path, and at each other hard link of the file. Quotas count every link."""
+    aliases = () if resolved.breaks_link else resolved.aliases
+    return [Growth(resolved, names, stored_size, is_inside), *(Growth(alias, 0, stored_size) for alias in aliases)]
+
+
+class QuotaTable(dict[str, Quota]):
+    """Quotas by the path of their directory."""
+
+    def __init__(self, reserved: Callable[[str], int]) -> None:
+        """Create an empty quota table.
+
+        `reserved(path)` returns the bytes, counting replicas, reserved for unsealed chunks at or below a path.
+        """
+        super().__init__()
+        self._reserved = reserved
+        self.removed: dict[str, RemovedQuota] = {}  # by path, oldest first
+        self.is_protected = False
+
+    def __bool__(self) -> bool:
+        """Whether any command can be affected, by the quota of an existing or a removed directory."""
+        return bool(len(self) or self.removed)
+
+    @contextmanager
+    def protected(self, is_protected: bool) -> Iterator[None]:
+        """Enclose the command of an access key, which must not get rid of a quota."""
+        self.is_protected = is_protected
+        try:
+            yield
+        finally:
+            self.is_protected = False
+
+    def paths_below(self, path: str) -> list[str]:
+        """Return the sorted paths of the quotas at or below `path`."""
+        return sorted(known for known in self if is_below(known, path))
+
+    def paths_above(self, path: str) -> list[str]:
+        """Return the sorted paths of the quotas at or above `path`."""
+        return sorted(known for known in self if is_below(path, known))
+
+    def check(self, growths: Sequence[Growth]) -> None:
+        """Raise `QuotaExceeded` if the net growth of one command exceeds any quota that it affects."""
+        if not self:
+            return
+        sums: dict[str, tuple[Directory, int, int]] = {}
+        for growth in growths:
+            for path, directory in self._limited(growth):
+                _, names, stored_size = sums.get(path, (directory, 0, 0))
+                sums[path] = directory, names + growth.names, stored_size + growth.stored_size
+            for path, created_count in self._waiting_above(growth.resolved):
+                directory, names, stored_size = sums.get(path, (Directory(0, 0, 0), -created_count, 0))
+                sums[path] = directory, names + growth.names, stored_size + growth.stored_size
+        for path, (directory, names, stored_size) in sums.items():
+            self.check_directory(path, directory, names, stored_size)
+
+    def check_directory(self, path: str, directory: Directory, names: int, stored_size: int) -> None:
+        """Raise `QuotaExceeded` if this growth exceeds the quota of `directory`. Ancestors are not checked."""
+        quota = self.get(path) or self.removed[path].quota
+        used = directory.file_count + directory.directory_count
+        if names > 0 and 0 < quota.names < used + names:
+            raise QuotaExceeded(
+                f"the quota of {shown(path)} is {quota.names} files and directories; {used} are used, {names} more "
+                "are needed. Remove some (the trash does not count), or have an administrator raise the quota: "
+                f"dfs quota set --names N {shell_quote(path)}",
+                directory=path,
+            )
+        used, reserved = directory.stored_size, self._reserved(path)
+        if stored_size > 0 and 0 < quota.stored_size < used + reserved + stored_size:
+            kept = f", {reserved} are kept for records being appended" if reserved else ""
+            raise QuotaExceeded(
+                f"the quota of {shown(path)} is {quota.stored_size} bytes with all replicas; {used} are used{kept}, "
+                f"{stored_size} more are needed. Remove some files (the trash does not count), or have an "
+                f"administrator raise the quota: dfs quota set --bytes SIZE {shell_quote(path)}",
+                directory=path,
+            )
+
+    def check_arrival(self, path: str, node: Node, *, is_replacing: bool = False) -> None:
+        """Raise `QuotaExceeded` if a subtree that is moved or copied to `path` exceeds a quota that waits there.
+
+        `is_replacing`: the subtree replaces an empty directory, whose quota it gets in the command of an access key.
+        """
+        found = [(known, inner) for known, inner in self._removed_in(path, node) if self.removed[known].is_waiting]
+        if is_replacing and self.is_protected and path in self and isinstance(node, Directory):
+            found.append((path, node))
+        for known, inner in found:
+            self.check_directory(known, Directory(0, 0, 0), inner.file_count + inner.directory_count, inner.stored_size)
+
+    def _waiting_above(self, resolved: ResolvedPath) -> Iterator[tuple[str, int]]:
+        """Yield each missing ancestor that a quota waits for, and the number of missing directories down to it."""
+        path = resolved.path
+        for count in range(len(resolved.missing) if self.removed else 0, 0, -1):
+            path = parent(path)
+            if path in self.removed and self.removed[path].is_waiting:
+                yield path, count
+
+    def _removed_in(self, path: str, node: Node) -> Iterator[tuple[str, Directory]]:
+        """Yield the directories of a subtree at `path` whose paths have the quota of a removed directory."""
+        if not isinstance(node, Directory):
+            return
+        for known in self.removed if node.directory_count else self.removed.keys() & {path}:
+            inner = node_below(node, known[len(path) :].split("/")[1:]) if is_below(known, path) else None
+            if isinstance(inner, Directory):
+                yield known, inner
+
+    def room(self, names: Sequence[ResolvedPath]) -> tuple[int, str]:
+        """Return how many bytes, counting replicas, a file with these names can grow by, and the limiting directory.
+
+        The directory is "" if no space quota applies.
+        """
+        least, where = 0, ""
+        limited = Counter(found for resolved in names for found in self._limited(Growth(resolved, 0, 0)))
+        for (path, directory), count in limited.items():
+            limit = self[path].stored_size
+            left = max(0, limit - directory.stored_size - self._reserved(path)) // count
+            if limit and (not where or left < least):
+                least, where = left, path
+        return least, where
+
+    def _limited(self, growth: Growth) -> Iterator[tuple[str, Directory]]:
+        """Yield (path, directory) for each ancestor directory whose quota applies to an increase in usage."""
+        resolved, path = growth.resolved, "/"
+        if is_detached(resolved.path):
+            return
+        names = resolved.path[1:].split("/")
+        for index, directory in enumerate(resolved.chain):
+            if path in self:
+                yield path, directory
+            path = join(path, names[index])
+        if growth.is_inside and path in self and isinstance(resolved.node, Directory):
+            yield path, resolved.node
+
+    def set(self, path: str, quota: Quota) -> None:
+        """Set a directory's quota, or remove it if both limits are 0."""
+        if quota == (0, 0):
+            self.pop(path, None)
+        else:
+            self[path] = quota
+
+    def drop(self, path: str) -> None:
+        """Remove the quotas at and below `path`."""
+        for known in self.paths_below(path):
+            del self[known]
+
+    def set_aside(self, path: str, first_trash_id: int, next_trash_id: int) -> None:
+        """Keep the quotas at and below a removed directory for `reinstate`. The IDs delimit the trash's entries."""
+        for known, removed in list(self.removed.items()):
+            if removed.is_waiting and not self.is_protected and is_below(known, path):
+                self.removed[known] = removed._replace(is_waiting=False)
+        if not (below := self.paths_below(path)):
+            return
+        for known in below:
+            self.removed.pop(known, None)
+            self.removed[known] = RemovedQuota(self.pop(known), next_trash_id, self.is_protected)
+        usable = [it for it in self.removed.items() if it[1].is_waiting or it[1].next_trash_id > first_trash_id]
+        by_importance = sorted(usable, key=lambda it: it[1].is_waiting)
+        dropped = {known for known, _ in by_importance[:-REMOVED_MAX]}
+        self.removed = {known: removed for known, removed in usable if known not in dropped}
+
+    def reinstate(self, path: str, node: Node, created_count: int, trash_id: int | None = None) -> None:
+        """Return quotas to a subtree that was linked at `path`, and to the `created_count` new directories above it.
+
+        `trash_id` is the entry that the subtree comes from, if it was undeleted.
+        """
+        if not self.removed:
+            return
+        found = [known for known, _ in self._removed_in(path, node)]
+        for _ in range(created_count):
+            path = parent(path)
+            found += [path] if path in self.removed else []
+        for known in found:
+            removed = self.removed[known]
+            if removed.is_waiting or (trash_id is not None and trash_id < removed.next_trash_id):
+                self[known] = self.removed.pop(known).quota.within(self.get(known))
+
+    def rename(self, source: str, target: str) -> None:
+        """Move the quotas at and below a renamed directory to their new paths."""
+        for path in self.paths_below(source):
+            moved = target + path[len(source) :]
+            self[moved] = self.pop(path).within(self.get(moved) if self.is_protected else None)
+
+
+def status(path: str, quota: Quota, directory: Directory) -> QuotaStatus:
+    used = directory.file_count + directory.directory_count
+    return QuotaStatus(path, quota.names, quota.stored_size, used, directory.stored_size)

@@ -1,0 +1,145 @@
+"""The snapshot table: read-only subtrees, indexed by the path of the snapshotted directory.
+
+The snapshots of one directory are the entries of its *snapshot directory*, which users see as `DIRECTORY/.snapshot`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
+
+from dfs.errors import NotFound
+from dfs.master.state.tree.namespace import descend
+from dfs.master.state.tree.nodes import Directory, Node, account
+from dfs.net.parts import SnapshotStatus
+from dfs.paths import is_below, shown
+
+SNAPSHOTS_MAX = 10_000  # per cluster; in the worst case each one ends up holding a full copy of its tree's metadata
+
+
+@dataclass(slots=True, eq=False)
+class SnapshotDirectory:
+    """A `.snapshot` directory. `content` holds the snapshot roots by name, and `created_ms` their creation times."""
+
+    content: Directory
+    created_ms: dict[str, int] = field(default_factory=dict)
+
+
+class SnapshotTable:
+    """Snapshot directories, by the path of their parent. Each has at least one snapshot."""
+
+    def __init__(self) -> None:
+        self._snapshot_dirs: dict[str, SnapshotDirectory] = {}
+        self.count = 0
+        self.size = 0  # bytes of the files in all snapshots
+        self.stored_size = 0
+
+    def snapshot_dir(self, path: str) -> SnapshotDirectory | None:
+        return self._snapshot_dirs.get(path)
+
+    def snapshot_dirs(self) -> Iterator[tuple[str, SnapshotDirectory]]:
+        """Yield (parent path, snapshot directory), sorted by path."""
+        for path in sorted(self._snapshot_dirs):
+            yield path, self._snapshot_dirs[path]
+
+    def roots(self) -> Iterator[tuple[str, str, int, Directory]]:
+        """Yield (directory, name, created_ms, root) for each snapshot, sorted by directory and name."""
+        for path, snapshot_dir in self.snapshot_dirs():
+            for name, root in snapshot_dir.content.entries.items():
+                assert isinstance(root, Directory), "a snapshot root is not a directory"
+                yield path, name, snapshot_dir.created_ms[name], root
+
+    def get(self, path: str, name: str) -> Directory:
+        """Return the root of a snapshot; raise `NotFound`."""
+        snapshot_dir = self._snapshot_dirs.get(path)
+        root = snapshot_dir.content.entries.get(name) if snapshot_dir is not None else None
+        if not isinstance(root, Directory):
+            raise NotFound(f"{shown(path)} has no snapshot {shown(name)}; see `dfs snapshot ls`")
+        return root
+
+    def find(self, path: str, inner: Sequence[str], shown_path: str) -> Node:
+        """Return the node at the components `inner` below `path`/.snapshot; raise `NotFound` or `NotADirectory`."""
+        snapshot_dir = self._snapshot_dirs.get(path)
+        if snapshot_dir is None:
+            raise NotFound(f"{shown(shown_path)} does not exist: {shown(path)} has no snapshots")
+        return descend(snapshot_dir.content, inner, shown_path)
+
+    def first_below(self, path: str, *, itself: bool = True) -> str | None:
+        """Return the first path below `path` that has snapshots. `path` is included if `itself` is true."""
+        found = (known for known in self._snapshot_dirs if is_below(known, path) and (itself or known != path))
+        return min(found, default=None) if self._snapshot_dirs else None
+
+    def page(self, path: str, after: tuple[str, str], limit: int) -> tuple[tuple[SnapshotStatus, ...], bool]:
+        """Return up to `limit` snapshots at or below `path` that sort after `after`, and whether more follow."""
+        found: list[SnapshotStatus] = []
+        for directory, name, _, _ in self.roots():
+            if is_below(directory, path) and (directory, name) > after:
+                if len(found) == limit:
+                    return tuple(found), True
+                found.append(self.status(directory, name))
+        return tuple(found), False
+
+    def status(self, path: str, name: str) -> SnapshotStatus:
+        root = self.get(path, name)
+        created_ms = self._snapshot_dirs[path].created_ms[name]
+        return SnapshotStatus(
+            path, name, created_ms, root.file_count, root.directory_count, root.size, root.stored_size
+        )
+
+    # --- changes
+
+    def create_snapshot_dir(self, path: str, inode: int, now_ms: int) -> SnapshotDirectory:
+        """Create the snapshot directory of `path`. The same command must add a snapshot to it."""
+        snapshot_dir = self._snapshot_dirs[path] = SnapshotDirectory(Directory(inode, now_ms * 1000, now_ms * 1000))
+        return snapshot_dir
+
+    def add(self, path: str, name: str, root: Directory, created_ms: int) -> None:
+        """Add a snapshot to the existing snapshot directory of `path`."""
+        snapshot_dir = self._snapshot_dirs[path]
+        snapshot_dir.content.entries.add(name, root)
+        account((snapshot_dir.content,), root, 1)
+        snapshot_dir.content.extend_bounds(name, root)
+        snapshot_dir.created_ms[name] = created_ms
+        snapshot_dir.content.entries_changed(created_ms * 1000)
+        self._count(root, 1)
+
+    def remove(self, path: str, name: str, now_ms: int) -> Directory:
+        """Remove a snapshot and return its root. The snapshot directory is removed with its last snapshot."""
+        root, snapshot_dir = self.get(path, name), self._snapshot_dirs[path]
+        snapshot_dir.content.entries.remove(name)
+        account((snapshot_dir.content,), root, -1)
+        snapshot_dir.content.entries_changed(now_ms * 1000)
+        del snapshot_dir.created_ms[name]
+        if not snapshot_dir.created_ms:
+            del self._snapshot_dirs[path]
+        self._count(root, -1)
+        return root
+
+    def _count(self, root: Directory, sign: int) -> None:
+        self.count += sign
+        self.size += sign * root.size
+        self.stored_size += sign * root.stored_size
+
+    def below(self, path: str) -> Iterator[tuple[str, Directory]]:
+        """Yield (path suffix after `path`, `.snapshot` node) for each directory at or below `path` with snapshots."""
+        for known, snapshot_dir in self.snapshot_dirs():
+            if is_below(known, path):
+                yield known[len(path) :], snapshot_dir.content
+
+    def rename(self, source: str, target: str) -> None:
+        """Move the snapshots at and below a renamed directory to their new paths."""
+        for path in [known for known in self._snapshot_dirs if is_below(known, source)]:
+            self._snapshot_dirs[target + path[len(source) :]] = self._snapshot_dirs.pop(path)
+
+    def check_invariants(self) -> None:
+        """Raise AssertionError if the counters or creation times do not match the snapshots."""
+        roots = [root for _, _, _, root in self.roots()]
+        assert self.count == len(roots), f"{len(roots)} snapshots exist, the counter is {self.count}"
+        assert self.size == sum(root.size for root in roots), "the size of snapshots does not add up"
+        assert self.stored_size == sum(root.stored_size for root in roots), "the stored size of snapshots is wrong"
+        for path, snapshot_dir in self.snapshot_dirs():
+            names = [name for name, _ in snapshot_dir.content.entries.items()]
+            assert names, f"{path}: the snapshot directory is empty"
+            assert names == sorted(snapshot_dir.created_ms), (
+                f"{path}: times of {sorted(snapshot_dir.created_ms)}, roots of {names}"
+            )

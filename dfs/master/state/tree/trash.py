@@ -1,0 +1,171 @@
+"""Subtrees removed from the namespace: the trash, from which they can be undeleted, and those queued to be freed."""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+
+from dfs.master.state.content import extents
+from dfs.master.state.content.chunkmap import ChunkMap
+from dfs.master.state.tree.inodes import DETACHED
+from dfs.master.state.tree.key_trash import KeyTrash, TrashCharge, TrashExcess, delete_sorted
+from dfs.master.state.tree.nodes import Directory, EntryTable, File, Node, account, count_nodes
+from dfs.net.parts import Kind, TrashEntry
+
+_SHARED_PER_NODE = 16  # skipping this many entries that a snapshot shares takes as long as freeing one node
+RELEASE_STEP_MAX = 2_000  # extents and nodes released after each command: a few milliseconds
+
+
+@dataclass(slots=True, eq=False)
+class Trashed:
+    """A deleted subtree."""
+
+    path: str
+    node: Node
+    deleted_ms: int
+
+
+class Trash:
+    """Trash entries by ascending ID, which is also the order of deletion and expiry."""
+
+    def __init__(self) -> None:
+        self.next_id = 1
+        self.totals = Directory(DETACHED, 0, 0)  # the sum of all entries; has no entries itself
+        self.of_keys = KeyTrash()
+        self._ids: list[int] = []
+        self._entries: dict[int, Trashed] = {}
+        self._by_path: dict[str, list[int]] = {}  # original path -> ascending IDs
+
+    def __len__(self) -> int:
+        return len(self._ids)
+
+    @property
+    def size(self) -> int:
+        """Logical bytes."""
+        return self.totals.size
+
+    @property
+    def node_count(self) -> int:
+        return self.totals.file_count + self.totals.directory_count
+
+    def next_after(self, trash_id: int) -> int | None:
+        position = bisect_right(self._ids, trash_id)
+        return self._ids[position] if position < len(self._ids) else None
+
+    def get(self, trash_id: int) -> Trashed | None:
+        return self._entries.get(trash_id)
+
+    def newest(self, path: str) -> int | None:
+        """Return the ID of the newest entry deleted from exactly this path."""
+        found = self._by_path.get(path)
+        return found[-1] if found else None
+
+    def items(self) -> Iterator[tuple[int, Trashed]]:
+        for trash_id in self._ids:
+            yield trash_id, self._entries[trash_id]
+
+    def oldest_ids(self, limit: int) -> list[int]:
+        return self._ids[: max(0, limit)]
+
+    def oldest_ms(self) -> int | None:
+        return self._entries[self._ids[0]].deleted_ms if self._ids else None
+
+    def page(self, after: int, limit: int, keep_ms: int, offset_ms: int) -> tuple[tuple[TrashEntry, ...], bool]:
+        """Return entries with calendar times, which are `offset_ms` behind the state clock."""
+        start = bisect_right(self._ids, after)
+        ids = self._ids[start : start + limit]
+        return tuple(self._status(trash_id, keep_ms, offset_ms) for trash_id in ids), start + limit < len(self._ids)
+
+    def _status(self, trash_id: int, keep_ms: int, offset_ms: int) -> TrashEntry:
+        entry = self._entries[trash_id]
+        kind = Kind.FILE if isinstance(entry.node, File) else Kind.DIRECTORY
+        deleted_ms = max(0, entry.deleted_ms - offset_ms)
+        return TrashEntry(trash_id, entry.path, kind, entry.node.size, deleted_ms, deleted_ms + keep_ms)
+
+    def add(self, entry: Trashed) -> int:
+        trash_id = self.next_id
+        self.restore(trash_id, entry)
+        self.next_id = trash_id + 1
+        return trash_id
+
+    def restore(self, trash_id: int, entry: Trashed) -> None:
+        """Add an entry with a given ID, which must be greater than all existing IDs."""
+        self._ids.append(trash_id)
+        self._entries[trash_id] = entry
+        self._by_path.setdefault(entry.path, []).append(trash_id)
+        account((self.totals,), entry.node, 1)
+
+    def charge(self, key_id: bytes, first_id: int, size_max: int) -> None:
+        """Charge the entries from `first_id` on to the access key whose command has just added them."""
+        for trash_id in range(first_id, self.next_id):
+            node = self._entries[trash_id].node
+            self.of_keys.charge(TrashCharge(trash_id, key_id, count_nodes(node), node.size))
+        self.of_keys.enforce(TrashExcess(key_id, first_id, size_max))
+
+    def remove(self, trash_ids: Sequence[int]) -> list[Trashed]:
+        """Remove and return existing entries. `trash_ids` must be ascending."""
+        entries = [self._entries.pop(trash_id) for trash_id in trash_ids]
+        by_path: defaultdict[str, list[int]] = defaultdict(list)
+        for trash_id, entry in zip(trash_ids, entries, strict=True):
+            by_path[entry.path].append(trash_id)
+            account((self.totals,), entry.node, -1)
+        for path, ids in by_path.items():
+            delete_sorted(self._by_path[path], ids)
+            if not self._by_path[path]:
+                del self._by_path[path]
+        delete_sorted(self._ids, trash_ids)
+        self.of_keys.forget(trash_ids)
+        return entries
+
+    def check_invariants(self) -> None:
+        assert self._ids == sorted(self._entries), "trash ids and entries differ"
+        assert all(trash_id < self.next_id for trash_id in self._ids), "a trash id is not below the counter"
+        assert self.size == sum(entry.node.size for entry in self._entries.values()), "trash size does not add up"
+        node_count = sum(count_nodes(entry.node) for entry in self._entries.values())
+        assert self.node_count == node_count, f"trash counts {self.node_count} nodes, holds {node_count}"
+        times = [entry.deleted_ms for _, entry in self.items()]
+        assert times == sorted(times), "trash is not in the order of deletion"
+        by_path: dict[str, list[int]] = {}
+        for trash_id, entry in self.items():
+            by_path.setdefault(entry.path, []).append(trash_id)
+        assert by_path == self._by_path, f"trash by path is {self._by_path}, should be {by_path}"
+        self.of_keys.check_invariants(self._ids)
+
+
+class ReleaseQueue(list[Node]):
+    """Unreachable subtrees whose chunks are dereferenced incrementally, one bounded step after each command.
+
+    Releasing a million files in one step would take seconds, which is longer than an election timeout.
+    """
+
+    def step(
+        self, chunks: ChunkMap, now_ms: int, leave: Callable[[EntryTable[Node]], None], budget: int = RELEASE_STEP_MAX
+    ) -> None:
+        """Free up to `budget` extents and nodes of deleted trees.
+
+        Directory entries that another tree still shares are not freed; `leave` is called to drop the reference to them.
+        """
+        while self and budget > 0:
+            node = self.pop()
+            if not isinstance(node, File):
+                if node.entries.sharers > 1:
+                    leave(node.entries)  # another tree still uses these entries
+                else:
+                    freed = node.entries.release()
+                    self.extend(freed)
+                    budget -= (len(node.entries) - len(freed)) // _SHARED_PER_NODE
+                budget -= 1
+                continue
+            if extents.is_paged(node.extents):
+                chunks.pages.reference(node.extents, node.replication, -1)
+                budget -= 1
+                continue
+            rest, last = extents.split_last(node.extents, budget)
+            for handle in extents.handles(last):
+                chunks.dereference(handle, node.replication, now_ms)
+            budget -= max(1, extents.count(last))
+            if rest:
+                node.extents, node.size = rest, extents.end(rest)
+                self.append(node)
