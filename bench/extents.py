@@ -15,7 +15,7 @@ from typing import Any
 from dfs.clock import SYSTEM_CLOCK
 from dfs.feature_level import LEVEL
 from dfs.ids import ServerId, SessionId, new_chunk_handle
-from dfs.master.file_versions import FileVersions
+from dfs.master.files.file_versions import FileVersions
 from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import PutServer, RaiseLevel
 from dfs.net import messages as m

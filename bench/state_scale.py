@@ -30,8 +30,8 @@ from msgspec import structs
 from dfs.feature_level import LEVEL
 from dfs.ids import ChunkHandle, ServerId, SessionId
 from dfs.log import configure
-from dfs.master.chunk_report import HandleColumn
 from dfs.master.daemon import settle_memory
+from dfs.master.healing.chunk_report import HandleColumn
 from dfs.master.healing.garbage import DeleteOrders, plan_garbage
 from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import ChangeReplicas, PutServer, RaiseLevel, ReplicaChange, encode_command

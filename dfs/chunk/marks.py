@@ -1,7 +1,7 @@
 """The last history mark that a leader sent to this chunk server, stored so that it survives a restart.
 
 The server presents the mark in every heartbeat. Masters whose history lacks it have gone back in time
-(dfs.master.rollback). Leaders send marks only from feature level 3 on.
+(dfs.master.healing.rollback). Leaders send marks only from feature level 3 on.
 """
 
 from __future__ import annotations

@@ -16,16 +16,16 @@ from dfs.config import ClusterConfig, MasterConfig, folder_reason
 from dfs.errors import ConfigError, DfsError
 from dfs.feature_level import LEVEL_BOUND_HELLO, LEVEL_FIRST
 from dfs.log import configure, get_logger
-from dfs.master.audit import AuditFile
+from dfs.master.access.audit import AuditFile
+from dfs.master.admin.data_directory import RAFT_DIRECTORY, foreign_names
+from dfs.master.admin.upgrade import NewClusterTask
 from dfs.master.backup.offline_exports import send_request
-from dfs.master.data_directory import RAFT_DIRECTORY, foreign_names
+from dfs.master.files.tails import TailTask
+from dfs.master.files.writers import WritersTask
 from dfs.master.healing.probes import ProbeTask, probe
 from dfs.master.raft_state import MasterState
 from dfs.master.service import MasterService
-from dfs.master.tails import TailTask
 from dfs.master.tasks import OptionsTask, all_tasks, run_and_log_errors, run_periodically
-from dfs.master.upgrade import NewClusterTask
-from dfs.master.writers import WritersTask
 from dfs.members import differences
 from dfs.net.aio_server import CONNECTIONS_MAX, AioServer
 from dfs.net.auth import ClusterKey

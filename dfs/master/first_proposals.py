@@ -11,9 +11,9 @@ from typing import Any
 
 from dfs.errors import DfsError, NoQuorum
 from dfs.feature_level import LEVEL_ID_SKIPS
+from dfs.master.healing.rollback import RollbackGuard
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
-from dfs.master.rollback import RollbackGuard
 from dfs.master.state.cluster.lineage import IDS_PER_MS, SKIP_MAX, SKIP_MIN
 from dfs.master.state.commands import AsKey, BeginTail, RecordRollback, SkipIdentifiers
 from dfs.master.state.parts import TIME_MAX_MS

@@ -19,12 +19,12 @@ import msgspec
 from dfs.clock import Deadline
 from dfs.errors import DeadlineExceeded, DfsError, InternalError, InvalidArgument, Overloaded
 from dfs.log import get_logger
+from dfs.master.files.tails import TailCoordinator, is_tail_open
 from dfs.master.leadership import BARRIER_TIMEOUT_S, PROPOSE_TIMEOUT_S, Leadership
 from dfs.master.meter import MasterMeter
 from dfs.master.raft_state import MasterState
 from dfs.master.state.clients.keys import is_crowded
 from dfs.master.state.commands import AsKey, as_caller
-from dfs.master.tails import TailCoordinator, is_tail_open
 from dfs.net.aio_server import DirectFuture, FastPath, internal_error
 from dfs.net.caller import NODE, Caller
 from dfs.net.messages import ErrorReply, Message, Mutation, Touch
@@ -246,7 +246,7 @@ class ReadIndexQueue:
         """Return a fast-path handler (see dfs.net.aio_server) that is equivalent to `wait` for messages of `kind`.
 
         The handler declines messages for which `is_eligible` is false, such as those that allow stale reads. It also
-        declines all messages of access keys, which must pass through dfs.master.access_control.
+        declines all messages of access keys, which must pass through dfs.master.access.control.
         """
         decode = msgspec.msgpack.Decoder(kind).decode
 

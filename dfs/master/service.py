@@ -21,52 +21,52 @@ from dfs.errors import DfsError, InvalidArgument, LimitExceeded, NotFound, Proto
 from dfs.feature_level import LEVEL, LEVEL_ATTRIBUTES, LEVEL_ID_SKIPS, LEVEL_INODES
 from dfs.ids import ID_SIZE, ServerId
 from dfs.log import get_logger, unexpected
-from dfs.master import key_replies
-from dfs.master.access_control import AccessControl
-from dfs.master.administration import MasterAdmin, ServerAdministration
-from dfs.master.audit import AuditFile, AuditLog
+from dfs.master.access import replies as key_replies
+from dfs.master.access.audit import AuditFile, AuditLog
+from dfs.master.access.control import AccessControl
+from dfs.master.access.grants import KeyGrants
+from dfs.master.access.limits import KeyLimits
+from dfs.master.admin.administration import MasterAdmin, ServerAdministration
+from dfs.master.admin.diagnosis import Diagnosis, disk_space
+from dfs.master.admin.disks import DiskAdministration
+from dfs.master.admin.members import MemberAdministration
+from dfs.master.admin.state_summary import summarize_state
+from dfs.master.admin.statistics import Statistics
+from dfs.master.admin.time_reset import TimeReset
+from dfs.master.admin.upgrade import UpgradeCoordinator
 from dfs.master.backup.coordinator import BackupCoordinator
-from dfs.master.chunk_locator import ChunkLocator, server_info
 from dfs.master.cluster_clock import ClocksTask, ClusterClock
 from dfs.master.compaction.compactor import Compactor
 from dfs.master.compaction.mover import Mover
-from dfs.master.diagnosis import Diagnosis, disk_space
-from dfs.master.disks import DiskAdministration
+from dfs.master.files.chunk_locator import ChunkLocator, server_info
+from dfs.master.files.inline import InlineChunks, InlineTask
+from dfs.master.files.lock_queues import LockQueues
+from dfs.master.files.lost_tails import LostTails
+from dfs.master.files.recalls import Recalls
+from dfs.master.files.recent_changes import RecentChanges
+from dfs.master.files.recent_relocations import RecentRelocations
+from dfs.master.files.schedules import ScheduleTask
+from dfs.master.files.tails import TailCoordinator
+from dfs.master.files.writers import OpenWrites
 from dfs.master.first_proposals import FirstProposals
 from dfs.master.healing.eviction import EvictionTask
 from dfs.master.healing.monitor import ReplicationMonitor
 from dfs.master.healing.orders import Healing
+from dfs.master.healing.reports import Reports
 from dfs.master.healing.salvage import SalvageTask
 from dfs.master.healing.servers import ClusterView, Liveness, ServerView, replaced_servers
 from dfs.master.healing.status import healing_status, server_mode
 from dfs.master.healing.tasks import BalanceTask, CopyScheduler, RepairTask, ReplacedServersTask, SurplusTask
-from dfs.master.inline import InlineChunks, InlineTask
-from dfs.master.key_grants import KeyGrants
-from dfs.master.key_limits import KeyLimits
 from dfs.master.leadership import Leadership
-from dfs.master.lock_queues import LockQueues
-from dfs.master.lost_tails import LostTails
-from dfs.master.members import MemberAdministration
+from dfs.master.legacy.released_readers import ReleasedReaders
 from dfs.master.meter import MasterMeter
 from dfs.master.proposals import ProposalQueue, ReadIndexQueue
 from dfs.master.raft_state import MUTATIONS, SINCE, MasterState
-from dfs.master.recalls import Recalls
-from dfs.master.recent_changes import RecentChanges
-from dfs.master.recent_relocations import RecentRelocations
-from dfs.master.released_readers import ReleasedReaders
-from dfs.master.reports import Reports
-from dfs.master.schedules import ScheduleTask
 from dfs.master.state.handlers.put_checks import check_put
 from dfs.master.state.tree.attributes import without_attributes, without_nanoseconds
 from dfs.master.state.tree.key_trash import EarlyExpiry
 from dfs.master.state.views import RegisteredServer
-from dfs.master.state_summary import summarize_state
-from dfs.master.statistics import Statistics
-from dfs.master.tails import TailCoordinator
 from dfs.master.tasks import BackgroundTask
-from dfs.master.time_reset import TimeReset
-from dfs.master.upgrade import UpgradeCoordinator
-from dfs.master.writers import OpenWrites
 from dfs.net import messages as m
 from dfs.net.aio_server import DirectFuture, RequestContext
 from dfs.net.auth import ClusterKey

@@ -14,10 +14,10 @@ from dfs.feature_level import LEVEL_LOCK_RETENTION
 from dfs.log import get_logger
 from dfs.master.cluster_clock import ClocksTask
 from dfs.master.healing.garbage import Pressure, plan_garbage, shortened_grace_ms, shortfall
+from dfs.master.healing.reports import Reports
 from dfs.master.healing.servers import ClusterView, Liveness, Transition, room_of
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
-from dfs.master.reports import Reports
 from dfs.master.state.commands import ExpireLocks, ExpireSessions, ExpireTrash, SetOptions
 from dfs.net.messages import HOLDER_LEASE_MS, RETENTION_MS
 from dfs.net.parts import ReplicaReport, SpaceStatus

@@ -16,11 +16,11 @@ from dfs.config import ClusterConfig, MasterConfig
 from dfs.errors import AuthenticationFailed, ConfigError, DfsError
 from dfs.feature_level import LEVEL_SUMMARIES
 from dfs.local import backup_restore
-from dfs.master.data_directory import RAFT_DIRECTORY, is_set_aside
-from dfs.master.export import read_export
+from dfs.master.admin.data_directory import RAFT_DIRECTORY, is_set_aside
+from dfs.master.admin.export import read_export
+from dfs.master.admin.state_summary import summarize_directory
 from dfs.master.raft_state import MasterState
 from dfs.master.state.cluster.lineage import summarize
-from dfs.master.state_summary import summarize_directory
 from dfs.net import messages as m
 from dfs.net.auth import ClusterKey
 from dfs.net.blocking import Channel, expect

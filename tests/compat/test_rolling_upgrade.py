@@ -22,7 +22,7 @@ from dfs.clock import Deadline
 from dfs.errors import Unsupported
 from dfs.feature_level import LEVEL
 from dfs.local.cluster import LocalCluster
-from dfs.master.data_directory import install
+from dfs.master.admin.data_directory import install
 from dfs.master.raft_state import MasterState
 from dfs.raft.offline import read_data_dir
 from dfs.testing.cluster import wait_until

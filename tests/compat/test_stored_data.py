@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 from dfs.config import load_config
-from dfs.master.export import export_lines, load_export
+from dfs.master.admin.export import export_lines, load_export
 from tests.compat.clusters import adopt_as_original, give_free_ports, running
 from tests.compat.commands import ROOT, Commands
 from tests.compat.mounted import check_later_program_can_take_over, check_programs_go_on, next_server

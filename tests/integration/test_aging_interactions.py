@@ -12,11 +12,11 @@ import pytest
 from dfs.client import DfsClient
 from dfs.clock import Deadline
 from dfs.errors import NotEnoughServers
+from dfs.master.admin.upgrade import UpgradeCoordinator
 from dfs.master.backup.offline_exports import REQUEST_FILE, request_pin, send_request
 from dfs.master.compaction.compactor import Compactor
-from dfs.master.released_readers import HOLD_MS, RENEW_MS
+from dfs.master.legacy.released_readers import HOLD_MS, RENEW_MS
 from dfs.master.state.commands import ChangeReplicas, KeepNewerCopies, RaiseLevel, RecordRollback, ReplicaChange
-from dfs.master.upgrade import UpgradeCoordinator
 from dfs.net import messages as m
 from dfs.net.blocking import Channel
 from dfs.testing.cluster import wait_until

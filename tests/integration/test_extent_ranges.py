@@ -12,7 +12,7 @@ from dfs.checksum import crc32c
 from dfs.client import merging
 from dfs.client.parallel import Cancellation
 from dfs.errors import Conflict
-from dfs.master import file_versions
+from dfs.master.files import file_versions
 from dfs.master.state.commands import ForgetGarbage
 from dfs.master.state.file_extents import extents_in
 from dfs.master.state.handlers.relocation import ChunkRange, RelocateExtents, SurveyedHolder

@@ -13,9 +13,9 @@ from dfs.client import DfsClient
 from dfs.errors import ChunkCorrupt, InvalidArgument
 from dfs.feature_level import LEVEL_FIRST
 from dfs.ids import ServerId
-from dfs.master import chunk_locator, inline
-from dfs.master.inline import InlineChunks, InlineTask
-from dfs.master.reports import Reports
+from dfs.master.files import chunk_locator, inline
+from dfs.master.files.inline import InlineChunks, InlineTask
+from dfs.master.healing.reports import Reports
 from dfs.master.state.commands import ReplicaChange
 from dfs.master.state.content import inline as table
 from dfs.net import messages as m

@@ -13,7 +13,7 @@ import pytest
 from dfs.client import ClusterAccess, DfsClient
 from dfs.clock import SYSTEM_CLOCK, Deadline
 from dfs.errors import AccessDenied, AuthenticationFailed, ConfigError, ConnectionFailed, NotFound
-from dfs.master.audit import AuditLog
+from dfs.master.access.audit import AuditLog
 from dfs.master.state.queries import confinement
 from dfs.net.blocking import Channel
 from dfs.net.key_file import KeyFile

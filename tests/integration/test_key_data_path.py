@@ -16,7 +16,7 @@ from dfs.client.parallel import Cancellation
 from dfs.client.write.upload import NO_CALL
 from dfs.clock import Deadline
 from dfs.errors import ChunkCorrupt, DfsError, StaleReplica, TokenInvalid
-from dfs.master import key_grants
+from dfs.master.access import grants as key_grants
 from dfs.net import messages as m
 from dfs.net.blocking import Channel
 from dfs.net.parts import CRC_HIDDEN, LocatedExtent, NewChunk, NewExtent, PackedFile

@@ -23,7 +23,9 @@ from dfs.client.rpc import connections
 from dfs.client.write import upload
 from dfs.clock import Deadline
 from dfs.errors import AuthenticationFailed, NotFound, Overloaded, TokenInvalid
-from dfs.master import access_control, file_versions, key_grants
+from dfs.master.access import control as access_control
+from dfs.master.access import grants as key_grants
+from dfs.master.files import file_versions
 from dfs.mount.error_numbers import error_number
 from dfs.net import messages as m
 from dfs.net import port

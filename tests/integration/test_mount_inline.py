@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from dfs import errors
 from dfs.client.write.upload import NO_CALL, _inline_chunk
-from dfs.master import inline
+from dfs.master.files import inline
 from dfs.net import messages as m
 from dfs.net.parts import NewExtent
 from tests.integration.test_inline_chunks import held, stored_count

@@ -56,7 +56,7 @@ __all__ = [  # these hold at both feature levels, and run again with the fixture
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[MemoryCluster]:
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("dfs.master.upgrade.LEVEL", 2)
+        patch.setattr("dfs.master.admin.upgrade.LEVEL", 2)
         running = MemoryCluster(tmp_path)
     with running:
         yield running

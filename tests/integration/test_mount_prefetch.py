@@ -83,7 +83,7 @@ def test_files_that_share_a_chunk_are_read_together_and_prefill_the_page_cache(h
 def test_the_next_window_starts_where_a_reply_was_cut(
     here: Machine, calls: Counter[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("dfs.master.chunk_locator.LOCATE_MANY_EXTENTS_MAX", 4)
+    monkeypatch.setattr("dfs.master.files.chunk_locator.LOCATE_MANY_EXTENTS_MAX", 4)
     nodes = {name: here.look(name) for name in FILES}
     calls.clear()
     assert {name: read(here, node) for name, node in nodes.items()} == FILES

@@ -32,7 +32,7 @@ from dfs.errors import (
     QuotaExceeded,
     Unsupported,
 )
-from dfs.master.upgrade import UpgradeCoordinator
+from dfs.master.admin.upgrade import UpgradeCoordinator
 from dfs.testing.cluster import wait_until
 from tests.support.credentials import both_credentials
 from tests.support.in_process.cluster import MemoryCluster

@@ -31,10 +31,10 @@ from dfs.errors import (
     QuotaExceeded,
 )
 from dfs.ids import ChunkHandle
-from dfs.master.chunk_report import Verdict
+from dfs.master.files.tails import TailCoordinator, TailTask
+from dfs.master.healing.chunk_report import Verdict
 from dfs.master.state.commands import PutServer, SetServerMode
 from dfs.master.state.tree.tails import TailRecord
-from dfs.master.tails import TailCoordinator, TailTask
 from dfs.net.messages import Message, OpenTail, OpenTailReply
 from dfs.net.parts import NewAttributes, ReplicaReport
 from dfs.testing.cluster import ClusterUnderTest, wait_until

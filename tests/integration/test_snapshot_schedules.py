@@ -15,8 +15,8 @@ from dfs.errors import InvalidArgument, LimitExceeded, NotADirectory, NotFound, 
 from dfs.health.checks.schedules import check_schedules
 from dfs.health.codes import Level
 from dfs.health.observation import Observation
-from dfs.master import schedules
-from dfs.master.export import export_lines, load_export
+from dfs.master.admin.export import export_lines, load_export
+from dfs.master.files import schedules
 from dfs.master.state.handlers import schedule_commands, snapshot_commands
 from dfs.net import messages as m
 from dfs.testing.cluster import ClusterUnderTest, wait_until

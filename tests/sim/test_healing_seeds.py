@@ -10,7 +10,7 @@ from typing import TypeAlias
 
 import pytest
 
-from dfs.master.reports import Reports
+from dfs.master.healing.reports import Reports
 from tests.support.in_process.healing_world import run_seed
 
 Mutation: TypeAlias = Callable[[pytest.MonkeyPatch], None]

@@ -18,8 +18,8 @@ import pytest
 from dfs.chunk.volumes.volumes import VolumeSet
 from dfs.client import DfsClient
 from dfs.errors import ConnectionFailed, DfsError
-from dfs.master import inline
-from dfs.master.inline import InlineChunks, InlineTask
+from dfs.master.files import inline
+from dfs.master.files.inline import InlineChunks, InlineTask
 from dfs.master.tasks import ReportsTask
 from dfs.net.aio_channel import AioChannel
 from dfs.net.parts import ReplicaReport

@@ -39,9 +39,9 @@ def admin_export(cli: Cli, file: str, force: bool, data_dir: Path | None) -> Non
     but no chunk data. Its last line has record counts and a checksum. The leader keeps serving requests during the
     export, and keeps the chunks that it references for export_keep.
     """
+    from dfs.master.admin.data_directory import RAFT_DIRECTORY
+    from dfs.master.admin.export import export_lines
     from dfs.master.backup.offline_exports import request_pin
-    from dfs.master.data_directory import RAFT_DIRECTORY
-    from dfs.master.export import export_lines
     from dfs.master.raft_state import MasterState
     from dfs.master.state.cluster.lineage import summarize
     from dfs.raft.checkpoint import read_pieces, verify_checkpoint

@@ -219,8 +219,8 @@ class _Installation:
         self, state: MasterState, source: str, key: ClusterKey | None, backups: Search, restored: BackupFile | None
     ) -> list[MetadataCopy]:
         """Write `state` for each master after all checks have passed; return the newer copies, which are kept."""
+        from dfs.master.admin.data_directory import needs_restore, replace_state
         from dfs.master.backup.newer_copies import request_keep
-        from dfs.master.data_directory import needs_restore, replace_state
         from dfs.master.state.cluster.lineage import summarize
         from dfs.recovery.inventory import Inventory
         from dfs.recovery.search import take_inventory

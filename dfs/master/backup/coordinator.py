@@ -20,13 +20,13 @@ from dfs.log import get_logger
 from dfs.master.backup import retention, schedule
 from dfs.master.backup.copies import BackupCopies, file_crc
 from dfs.master.backup.newer_copies import NewerCopies
-from dfs.master.backup.pins import SLICE_SIZE, GarbageUsage, allocation_times
 from dfs.master.backup.schedule import Reason, Server
 from dfs.master.healing.garbage import shortfall
+from dfs.master.healing.pins import SLICE_SIZE, GarbageUsage, allocation_times
+from dfs.master.healing.reports import Reports
 from dfs.master.healing.servers import ClusterView, Liveness, replaced_servers, room_of
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
-from dfs.master.reports import Reports
 from dfs.master.state.cluster.backups import Pin
 from dfs.master.state.commands import DiscardBackups, DropBackup, FinishBackup, PinExport, StageBackup, UnpinExports
 from dfs.net import messages as m

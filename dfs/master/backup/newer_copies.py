@@ -23,9 +23,9 @@ from dfs.log import get_logger
 from dfs.master.backup.copies import BackupCopies
 from dfs.master.backup.offline_exports import write_request
 from dfs.master.connections import call_once
+from dfs.master.healing.reports import Reports
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
-from dfs.master.reports import Reports
 from dfs.master.state.cluster.backups import merge_copies, merge_examined
 from dfs.master.state.commands import AcceptNewerCopies, KeepNewerCopies
 from dfs.net import messages as m

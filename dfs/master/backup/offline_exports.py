@@ -16,7 +16,7 @@ from dfs.clock import Deadline
 from dfs.errors import DfsError
 from dfs.feature_level import LEVEL_BACKUPS
 from dfs.log import get_logger
-from dfs.master.backup.pins import allocation_times
+from dfs.master.healing.pins import allocation_times
 from dfs.master.leader_calls import call_leader
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState

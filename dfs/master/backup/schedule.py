@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from dfs.ids import ServerId
-from dfs.master.backup.pins import GarbageUsage
+from dfs.master.healing.pins import GarbageUsage
 
 COPIES_MIN: Final = 3  # copies of a backup, even if files have fewer replicas
 COPIES_DURABLE: Final = 2  # copies without which a backup does not replace the previous one

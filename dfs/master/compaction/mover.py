@@ -11,8 +11,8 @@ import msgspec
 from dfs.errors import DeadlineExceeded, DfsError, NotEnoughServers
 from dfs.ids import ChunkHandle, ServerId
 from dfs.master.children import Child
-from dfs.master.chunk_locator import ChunkLocator, ServerTable, server_info
 from dfs.master.compaction.plan import Job
+from dfs.master.files.chunk_locator import ChunkLocator, ServerTable, server_info
 from dfs.master.healing.servers import ClusterView, room_of, why_ineligible
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState

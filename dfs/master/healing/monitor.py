@@ -16,11 +16,11 @@ from dfs.ids import ChunkHandle, ServerId
 from dfs.log import get_logger
 from dfs.master.healing.balance import THRESHOLD_DEFAULT, Filled
 from dfs.master.healing.orders import Healing
+from dfs.master.healing.reports import Reports
 from dfs.master.healing.servers import Availability, ClusterView, ServerSet, make_server_set
 from dfs.master.healing.survey import Bucket, Survey, Work
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
-from dfs.master.reports import Reports
 from dfs.master.state.commands import BALANCE_ASKED, BALANCE_STOPPED
 
 BUCKET_MAX = 20_000  # chunks kept per bucket; the next scan finds the rest

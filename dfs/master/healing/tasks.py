@@ -1,7 +1,7 @@
 """Background tasks for healing: re-replication, trimming surplus replicas, balancing, and removing replaced servers.
 
 The tasks call the pure planners and queue copy and delete requests, which chunk servers receive in heartbeat replies
-(dfs.master.reports). `Removal` removes a server from the replicated state in idempotent steps.
+(dfs.master.healing.reports). `Removal` removes a server from the replicated state in idempotent steps.
 """
 
 from __future__ import annotations
@@ -20,11 +20,11 @@ from dfs.master.healing.balance import MoveBudget, plan_balance
 from dfs.master.healing.monitor import ReplicationMonitor
 from dfs.master.healing.orders import MOVE_SOURCES_MAX, UNSEEN_MAX_S, FailureHistory
 from dfs.master.healing.repair import CopyCandidate, CopyPlan, plan_repairs
+from dfs.master.healing.reports import Reports, batches
 from dfs.master.healing.servers import Availability, ClusterView, Liveness, ServerSet, ServerSnapshot
 from dfs.master.healing.survey import Assessment, Bucket, Survey, Work, assess, choose_surplus_replica
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
-from dfs.master.reports import Reports, batches
 from dfs.master.state import commands as c
 from dfs.master.state.views import ChunkView, RegisteredServer
 from dfs.net.parts import ReplicaReport

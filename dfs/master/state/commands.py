@@ -319,7 +319,7 @@ class BeginTail(m.Message, frozen=True, array_like=True):
 
 @m.message(0x08F1)
 class ReopenTail(m.Message, frozen=True, array_like=True):
-    """Create the file `path`, with a fenced tail of a lost state as its open tail (dfs.master.lost_tails). Reply: Done.
+    """Create the file `path`, with a fenced tail of a lost state as its open tail (dfs.master.files.lost_tails). Reply: Done.
 
     `servers` have at least `length` bytes of it.
     """

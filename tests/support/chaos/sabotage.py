@@ -24,7 +24,7 @@ from dfs.client.read import local_replicas as local_reads
 from dfs.client.read import requests as read_requests
 from dfs.clock import Deadline
 from dfs.errors import DfsError
-from dfs.master.file_versions import FileVersions
+from dfs.master.files.file_versions import FileVersions
 from dfs.master.proposals import ReadIndexQueue
 from dfs.master.raft_state import MasterState
 from dfs.master.service import MasterService

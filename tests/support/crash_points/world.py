@@ -23,10 +23,10 @@ from dfs.client import DfsClient, core
 from dfs.client.rpc.connections import ChannelPool
 from dfs.clock import SYSTEM_CLOCK, Clock, Deadline
 from dfs.errors import ConnectionFailed, DfsError
+from dfs.master.files.tails import TailTask
+from dfs.master.files.writers import WritersTask
 from dfs.master.raft_state import MasterState
-from dfs.master.tails import TailTask
 from dfs.master.tasks import BackgroundTask, all_tasks
-from dfs.master.writers import WritersTask
 from dfs.net.blocking import Channel
 from dfs.net.messages import Message
 from dfs.net.parts import Kind, ScrubStatus

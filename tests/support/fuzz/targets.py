@@ -29,7 +29,7 @@ from dfs.client.settings import Settings
 from dfs.config import DEFAULT_CONFIG, parse_config
 from dfs.errors import DfsError, VersionMismatch
 from dfs.ids import ChunkHandle, ServerId, SessionId
-from dfs.master.export import export_lines, load_export
+from dfs.master.admin.export import export_lines, load_export
 from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import PutServer, encode_command
 from dfs.mount.protocol import parse as parse_request

@@ -16,10 +16,10 @@ from dfs.config import ChunkServerConfig, ClusterConfig
 from dfs.feature_level import LEVEL
 from dfs.ids import ChunkHandle
 from dfs.local import backup_restore
+from dfs.master.files.writers import WritersTask
 from dfs.master.raft_state import MasterState
 from dfs.master.service import MasterService
 from dfs.master.tasks import GarbageTask, run_and_log_errors
-from dfs.master.writers import WritersTask
 from dfs.net import messages as m
 from dfs.net.parts import DeleteReplica, DiskReport, ReplicaReport
 from dfs.testing.clock import FakeClock

@@ -37,5 +37,5 @@ class Dfs:
 
 def cluster_at_level(directory: Path, level: int) -> MemoryCluster:
     """Start a cluster whose upgrade has stopped at a feature level."""
-    with mock.patch("dfs.master.upgrade.LEVEL", level):
+    with mock.patch("dfs.master.admin.upgrade.LEVEL", level):
         return MemoryCluster(directory)

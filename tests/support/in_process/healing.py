@@ -8,8 +8,8 @@ from typing import Any
 
 from dfs.ids import ChunkHandle
 from dfs.master.cluster_clock import ClocksTask
+from dfs.master.files.writers import WritersTask
 from dfs.master.tasks import LivenessTask, ReportsTask
-from dfs.master.writers import WritersTask
 from dfs.net.messages import (
     GetClusterStatus,
     GetClusterStatusReply,

@@ -21,9 +21,9 @@ from dfs.errors import DfsError
 from dfs.feature_level import LEVEL
 from dfs.ids import ID_SIZE, ChunkHandle, ServerId, SessionId
 from dfs.master.cluster_clock import ClocksTask
+from dfs.master.files.writers import WritersTask
 from dfs.master.state.commands import RaiseLevel
 from dfs.master.tasks import BackgroundTask, GarbageTask, LivenessTask, OptionsTask, ReportsTask
-from dfs.master.writers import WritersTask
 from dfs.net.messages import (
     Allocate,
     AllocateReply,

@@ -30,12 +30,12 @@ from dfs.chunk.tails.service import TailService
 from dfs.clock import SYSTEM_CLOCK, Deadline
 from dfs.errors import ChunkNotFound, ConnectionFailed, DfsError, NotEnoughServers, OutcomeUnknown, TailClosed
 from dfs.ids import ChunkHandle, ServerId, new_chunk_handle
-from dfs.master.chunk_locator import ChunkLocator
+from dfs.master.files.chunk_locator import ChunkLocator
+from dfs.master.files.tails import TailCoordinator
 from dfs.master.healing.servers import ClusterView
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import PutServer
-from dfs.master.tails import TailCoordinator
 from dfs.net.auth import ClusterKey
 from dfs.net.caller import NODE
 from dfs.net.messages import (

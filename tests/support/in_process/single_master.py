@@ -5,7 +5,7 @@ from __future__ import annotations
 from dfs.errors import Overloaded
 from dfs.feature_level import LEVEL
 from dfs.ids import ChunkHandle, ServerId, SessionId
-from dfs.master.export import export_lines, import_pieces
+from dfs.master.admin.export import export_lines, import_pieces
 from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import ExpireLocks, ExpireTrash, PutServer, RaiseLevel
 from dfs.net import messages as m

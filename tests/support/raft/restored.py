@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
 
-from dfs.master.data_directory import install
+from dfs.master.admin.data_directory import install
 from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import encode_command
 from dfs.net import messages as m

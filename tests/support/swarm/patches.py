@@ -42,7 +42,7 @@ THRESHOLDS: dict[tuple[str, str], tuple[float, ...]] = {
     ("dfs.master.state", "RELEASE_STEP_MAX"): (3,),
     ("dfs.master.state", "IMMEDIATE_COPY_MAX"): (2,),
     ("dfs.master.state", "BLOCK_MAX"): (4,),
-    ("dfs.master.file_versions", "VERSIONS_MAX"): (4,),
+    ("dfs.master.files.file_versions", "VERSIONS_MAX"): (4,),
     (CLIENTS, "CACHED_MAX"): (4, 50),
     (CLIENTS, "CHANGED_MAX"): (4,),
     (CLIENTS, "ABSENT_MAX"): (2,),
@@ -68,7 +68,7 @@ ALWAYS = {
     "dfs.client.write AGE_MAX_S": RESERVE_AGE_S,
     "dfs.s3 PART_SIZE_MIN": 1,  # so that small objects can have several parts
     "dfs.mount CACHED_INODES_MIN": 1,
-    "dfs.master.tails IDLE_S": 8.0,  # a deleted file keeps its space until its tail is sealed
+    "dfs.master.files.tails IDLE_S": 8.0,  # a deleted file keeps its space until its tail is sealed
     # On a starved machine, a slow handshake must not count as a failed server, nor a slow restart as a dead mount.
     "dfs.client dfs.chunk CONNECT_TIMEOUT_S": 10.0,
     "dfs.net RECALL_TIMEOUT_MS": 45_000,

@@ -11,10 +11,11 @@ import pytest
 from dfs.clock import Deadline
 from dfs.errors import Conflict, DiskFailed, InvalidArgument, NoQuorum, NotFound, NotLeader, OutcomeUnknown, Unsupported
 from dfs.feature_level import LEVEL, LEVEL_FIRST
-from dfs.master import raft_state, upgrade
+from dfs.master import raft_state
+from dfs.master.admin import upgrade
+from dfs.master.admin.upgrade import NewClusterTask
 from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import RaiseLevel, SetServerMode, encode_command
-from dfs.master.upgrade import NewClusterTask
 from dfs.net import messages
 from dfs.net.messages import (
     FinishUpgrade,

@@ -13,7 +13,7 @@ from dfs.errors import AuthenticationFailed, NoQuorum
 from dfs.http import auditing
 from dfs.http.auditing import DenialReporter, ForwardHttpOrigin, on_behalf_of
 from dfs.http.messages import Request
-from dfs.master import audit
+from dfs.master.access import audit
 from dfs.net import messages as m
 from dfs.net.auth import ClusterKey
 from dfs.net.forwarding import HttpOrigin, forwarded

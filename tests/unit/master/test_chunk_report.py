@@ -8,8 +8,8 @@ from hypothesis import strategies as st
 
 from dfs.errors import InvalidArgument
 from dfs.ids import ChunkHandle, ServerId, new_chunk_handle
-from dfs.master import chunk_report
-from dfs.master.chunk_report import HandleColumn, RecentChanges, ReportReceiver, Verdict, classify
+from dfs.master.healing import chunk_report
+from dfs.master.healing.chunk_report import HandleColumn, RecentChanges, ReportReceiver, Verdict, classify
 from dfs.master.state.views import ChunkView
 from dfs.net.messages import ChunkReport
 from dfs.net.parts import ReplicaReport

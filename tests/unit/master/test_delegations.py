@@ -10,8 +10,8 @@ import pytest
 from msgspec.structs import replace
 
 from dfs.errors import Unsupported
-from dfs.master import recalls
-from dfs.master.export import export_lines, import_pieces
+from dfs.master.admin.export import export_lines, import_pieces
+from dfs.master.files import recalls
 from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import ExpireLocks, RaiseLevel, RevokeDelegations
 from dfs.net import messages as m

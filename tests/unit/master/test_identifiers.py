@@ -5,8 +5,8 @@ import random
 import pytest
 
 from dfs.errors import NoQuorum
+from dfs.master.admin.export import export_lines, load_export
 from dfs.master.cluster_clock import ALONE_AFTER_S
-from dfs.master.export import export_lines, load_export
 from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import RaiseLevel, decode_command
 from dfs.net import messages as m

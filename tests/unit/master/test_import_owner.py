@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from dfs.master.data_directory import install
+from dfs.master.admin.data_directory import install
 from dfs.master.raft_state import MasterState
 
 

@@ -186,7 +186,7 @@ ADDITIONS = [
 @pytest.mark.parametrize(("level", "code"), [(3, "access_denied"), (4, "ok")])
 def test_requests_that_only_add_need_append_from_feature_level_4(level: int, code: str) -> None:
     for addition in ADDITIONS:
-        with mock.patch("dfs.master.upgrade.LEVEL", level), World() as world:
+        with mock.patch("dfs.master.admin.upgrade.LEVEL", level), World() as world:
             user = world.key("k", rights=READ_LIST_APPEND)
             world.admin.put("/data/f")
             world.admin.symlink("new", "/data/to-new")

@@ -11,10 +11,13 @@ import pytest
 
 from dfs.errors import AuthenticationFailed, Overloaded, Unsupported
 from dfs.ids import SessionId
-from dfs.master import access_control, audit, key_limits, proposals
-from dfs.master.audit import AuditFile
-from dfs.master.data_directory import check_empty
-from dfs.master.export import export_lines, import_pieces, load_export
+from dfs.master import proposals
+from dfs.master.access import audit
+from dfs.master.access import control as access_control
+from dfs.master.access import limits as key_limits
+from dfs.master.access.audit import AuditFile
+from dfs.master.admin.data_directory import check_empty
+from dfs.master.admin.export import export_lines, import_pieces, load_export
 from dfs.master.raft_state import MasterState
 from dfs.master.state.access import authorization
 from dfs.master.state.clients import keys, locks, sessions

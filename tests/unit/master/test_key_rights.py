@@ -233,7 +233,7 @@ def test_no_request_reaches_outside_the_directory(world: World, directory: str) 
 
 
 def test_state_machine_denies_without_the_leader_s_early_check(world: World, monkeypatch) -> None:
-    monkeypatch.setattr("dfs.master.access_control.check_request", lambda *_: None)
+    monkeypatch.setattr("dfs.master.access.control.check_request", lambda *_: None)
     user = key_with(world, "rl")
     inode = world.admin.put("/data/f").inode
     before = world.files()

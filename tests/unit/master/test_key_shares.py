@@ -8,7 +8,10 @@ from typing import Any
 
 import pytest
 
-from dfs.master import access_control, key_limits, proposals, writers
+from dfs.master import proposals
+from dfs.master.access import control as access_control
+from dfs.master.access import limits as key_limits
+from dfs.master.files import writers
 from dfs.master.state.access import authorization
 from dfs.master.state.clients import keys, locks
 from dfs.master.state.clients.sessions import SessionTable

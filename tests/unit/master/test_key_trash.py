@@ -6,7 +6,7 @@ import logging
 
 import pytest
 
-from dfs.master.export import export_lines, import_pieces
+from dfs.master.admin.export import export_lines, import_pieces
 from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import AsKey, ExpireTrash, RaiseLevel, as_caller, encode_command
 from dfs.master.state.tree import key_trash

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from dfs.master import lock_queues
+from dfs.master.files import lock_queues
 from dfs.net import messages as m
 from dfs.net.lock_ranges import lock_inode
 from dfs.net.parts import LOCK_END, FileLock

@@ -12,8 +12,8 @@ import pytest
 from dfs.clock import SYSTEM_CLOCK
 from dfs.errors import ChunkCorrupt
 from dfs.ids import SessionId
+from dfs.master.files.tails import TailTask
 from dfs.master.state.commands import ChangeReplicas, ReplicaChange
-from dfs.master.tails import TailTask
 from dfs.net.messages import Delete, TailReport
 from dfs.net.parts import CallId
 from tests.support.in_process.record_append import DEADLINE, PATH, TIME_MS, SimServer, TailWorld

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from dfs import errors
+from dfs.master.admin.export import export_lines, load_export
 from dfs.master.backup.newer_copies import ABSENT_WAIT_MS, REQUEST_FILE, request_keep
-from dfs.master.export import export_lines, load_export
 from dfs.master.raft_state import MasterState
 from dfs.master.state.cluster.backups import NEWER_COPIES_MAX, KeptCopies
 from dfs.master.state.cluster.lineage import summarize

@@ -10,9 +10,9 @@ import pytest
 
 from dfs.errors import Conflict, InvalidArgument, NotEnoughServers
 from dfs.ids import ChunkHandle, allocated_ms, new_chunk_handle
-from dfs.master.chunk_report import ORPHANS_MAX
+from dfs.master.healing.chunk_report import ORPHANS_MAX
+from dfs.master.healing.reports import REPORT_EVERY_S
 from dfs.master.raft_state import MasterState
-from dfs.master.reports import REPORT_EVERY_S
 from dfs.master.state import parts as limits
 from dfs.master.tasks import OptionsTask
 from dfs.net.messages import Allocate, AllocateReply, CommitFile, Delete, EmptyTrash, MakeDirectory, Touch, Undelete

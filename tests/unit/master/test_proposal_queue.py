@@ -22,11 +22,11 @@ from dfs.errors import (
 )
 from dfs.ids import new_session_id
 from dfs.master import proposals
+from dfs.master.files.tails import TailCoordinator
 from dfs.master.leadership import PROPOSE_TIMEOUT_S, Leadership
 from dfs.master.meter import MasterMeter
 from dfs.master.proposals import ProposalQueue
 from dfs.master.raft_state import MasterState
-from dfs.master.tails import TailCoordinator
 from dfs.net.aio_server import DirectFuture
 from dfs.net.caller import NODE
 from dfs.net.messages import Done, ErrorReply, Message, Mutation, Touch

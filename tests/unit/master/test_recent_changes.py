@@ -10,8 +10,8 @@ import pytest
 
 from dfs.clock import SYSTEM_CLOCK, Deadline
 from dfs.ids import SessionId
+from dfs.master.files.recent_changes import CHANGES_MAX, PATHS_MAX, RecentChanges, changed_paths
 from dfs.master.raft_state import MUTATIONS
-from dfs.master.recent_changes import CHANGES_MAX, PATHS_MAX, RecentChanges, changed_paths
 from dfs.net import messages as m
 from dfs.net.parts import CallId, PackedFile
 

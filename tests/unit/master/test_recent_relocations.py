@@ -6,8 +6,8 @@ import pytest
 
 from dfs.errors import LimitExceeded
 from dfs.ids import ChunkHandle
-from dfs.master import recent_relocations
-from dfs.master.recent_relocations import RecentRelocations
+from dfs.master.files import recent_relocations
+from dfs.master.files.recent_relocations import RecentRelocations
 from dfs.master.state.handlers.relocation import ChunkRange, RelocateExtents
 from dfs.net import messages as m
 from dfs.net.parts import NewChunk

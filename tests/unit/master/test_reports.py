@@ -11,7 +11,7 @@ import pytest
 from dfs.config import DATA_DIRS_MAX
 from dfs.errors import InvalidArgument, NotLeader, OutcomeUnknown
 from dfs.ids import ChunkHandle, ServerId, new_chunk_handle
-from dfs.master import chunk_report, reports
+from dfs.master.healing import chunk_report, reports
 from dfs.master.healing.garbage import RESEND_AFTER_S
 from dfs.master.state.commands import ForgetServer
 from dfs.master.tasks import GarbageTask, OptionsTask

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from dfs.errors import NoQuorum, NotLeader
-from dfs.master.export import export_lines, import_pieces, load_export
+from dfs.master.admin.export import export_lines, import_pieces, load_export
+from dfs.master.healing.rollback import EPOCH_MIN_S
 from dfs.master.raft_state import MasterState
-from dfs.master.rollback import EPOCH_MIN_S
 from dfs.master.state.cluster import history
 from dfs.net import messages as m
 from tests.support.in_process.healing import QUICK, run

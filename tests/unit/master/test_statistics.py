@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dfs.master import statistics
+from dfs.master.admin import statistics
 from dfs.master.state.access.rights import RULES
 
 

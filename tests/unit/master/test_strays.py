@@ -13,12 +13,12 @@ from dfs import errors
 from dfs.client import DfsClient
 from dfs.clock import Deadline
 from dfs.ids import new_chunk_handle, new_session_id
+from dfs.master.admin.export import export_lines, load_export
 from dfs.master.backup.newer_copies import request_keep
-from dfs.master.export import export_lines, load_export
+from dfs.master.files.tails import LOST_REPORT_S, TailTask
 from dfs.master.raft_state import MasterState
 from dfs.master.state.cluster.backups import LOST_MAX, KeptCopies
 from dfs.master.state.commands import RecordRollback, SetServerMode
-from dfs.master.tails import LOST_REPORT_S, TailTask
 from dfs.net import messages as m
 from dfs.net.caller import NODE
 from dfs.net.parts import CallId, Kind, NewChunk, NewExtent
@@ -122,7 +122,7 @@ def saved(client: DfsClient) -> dict[str, bytes]:
 
 
 def test_records_of_lost_tails_are_saved_as_files(cluster: BackupCluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("dfs.master.disks.TAILS_PER_PAGE", 2)
+    monkeypatch.setattr("dfs.master.admin.disks.TAILS_PER_PAGE", 2)
     lose_tails(cluster, 3)
     with cluster.client() as client:
         dfs = Dfs(client)

@@ -7,10 +7,10 @@ from typing import cast
 
 from dfs.errors import NotEnoughServers
 from dfs.ids import ChunkHandle, ServerId
+from dfs.master.files.tails import SEALS_PER_RUN, TailCoordinator, TailTask
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
 from dfs.master.state.tree.tails import TailRecord
-from dfs.master.tails import SEALS_PER_RUN, TailCoordinator, TailTask
 
 LOST = 2 * SEALS_PER_RUN + 5
 SERVERS = (ServerId(b"s" * 16),)

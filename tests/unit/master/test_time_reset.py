@@ -17,8 +17,8 @@ from dfs.clock import Deadline
 from dfs.errors import AuthenticationFailed, Conflict, InvalidArgument, Unsupported
 from dfs.feature_level import LEVEL_CLOCK_RESET
 from dfs.ids import allocated_ms
+from dfs.master.admin.export import export_lines, load_export
 from dfs.master.cluster_clock import ALONE_AFTER_S
-from dfs.master.export import export_lines, load_export
 from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import RaiseLevel, SetCalendar
 from dfs.master.tasks import OptionsTask, TrashTask

@@ -10,11 +10,11 @@ import pytest
 
 from dfs.feature_level import LEVEL
 from dfs.ids import new_session_id
-from dfs.master.chunk_locator import KEEP_WITHIN_S
+from dfs.master.files.chunk_locator import KEEP_WITHIN_S
+from dfs.master.files.writers import WritersTask
 from dfs.master.state.clients import sessions
 from dfs.master.state.commands import RaiseLevel
 from dfs.master.tasks import BackgroundTask, all_tasks
-from dfs.master.writers import WritersTask
 from dfs.net.messages import Allocate, AllocateReply, Delete, MakeDirectory
 from dfs.net.parts import CallId
 from tests.support.in_process.masters import FakeChunkServer, MasterTrio

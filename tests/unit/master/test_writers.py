@@ -13,13 +13,13 @@ from hypothesis import strategies as st
 from dfs.errors import Conflict, Overloaded
 from dfs.feature_level import LEVEL
 from dfs.ids import ChunkHandle, new_nonzero_id, new_writers_handle
-from dfs.master import writers
-from dfs.master.chunk_locator import KEEP_WITHIN_S
-from dfs.master.chunk_report import ORPHANS_MAX
+from dfs.master.files import writers
+from dfs.master.files.chunk_locator import KEEP_WITHIN_S
+from dfs.master.files.writers import WritersTask
+from dfs.master.healing.chunk_report import ORPHANS_MAX
 from dfs.master.raft_state import MasterState
 from dfs.master.state.clients.sessions import WriterTable
 from dfs.master.state.commands import BeginLife, GiveUpWrites, RaiseLevel
-from dfs.master.writers import WritersTask
 from dfs.net.messages import AbandonWrites, Allocate, AllocateReply, CommitFile, Done, KeepWrites
 from dfs.net.parts import NewChunk, NewExtent
 from tests.support.in_process.masters import FakeChunkServer, MasterTrio

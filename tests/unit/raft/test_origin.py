@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from dfs.errors import StorageCorrupt
-from dfs.master.data_directory import install
+from dfs.master.admin.data_directory import install
 from dfs.master.raft_state import MasterState
 from dfs.raft.offline import read_origin
 from dfs.raft.origin import FILE, Origin, conflict

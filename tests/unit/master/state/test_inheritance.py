@@ -153,7 +153,7 @@ def test_an_access_key_with_an_owner_inherits_the_group():
 
 @pytest.mark.parametrize("level", [3, 4])
 def test_a_copy_step_into_the_root_directory_gets_the_owner_of_the_key(level):
-    with mock.patch("dfs.master.upgrade.LEVEL", level), World() as world:
+    with mock.patch("dfs.master.admin.upgrade.LEVEL", level), World() as world:
         user = world.key("team", "/", owner=(7, 8))
         world.admin.put("/source/program", attributes=NewAttributes(mode=0o4755))
         user.do(m.CopyStep, "/source", "/", 0, "a")

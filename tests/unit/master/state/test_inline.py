@@ -8,7 +8,7 @@ import pytest
 
 from dfs.errors import DfsError, InvalidArgument, LimitExceeded
 from dfs.ids import ChunkHandle, ServerId, SessionId
-from dfs.master.export import export_lines, import_pieces
+from dfs.master.admin.export import export_lines, import_pieces
 from dfs.master.raft_state import MasterState
 from dfs.master.state.checkpoint import rows as checkpoint_rows
 from dfs.master.state.checkpoint.checkpoint import read_piece

@@ -13,7 +13,7 @@ import pytest
 from dfs.errors import InvalidName
 from dfs.feature_level import LEVEL, LEVEL_CLOCK_RESET
 from dfs.ids import ChunkHandle, ServerId, SessionId
-from dfs.master.export import export_lines, import_pieces
+from dfs.master.admin.export import export_lines, import_pieces
 from dfs.master.raft_state import MasterState
 from dfs.master.state import file_extents
 from dfs.master.state.commands import (

@@ -17,7 +17,7 @@ from dfs.errors import InvalidArgument, Overloaded, ProtocolError, Unsupported, 
 from dfs.feature_level import LEVEL, LEVEL_FIRST, LEVEL_IMPORTS
 from dfs.ids import ServerId, SessionId
 from dfs.master import raft_state
-from dfs.master.export import export_lines, load_export
+from dfs.master.admin.export import export_lines, load_export
 from dfs.master.raft_state import MasterState
 from dfs.master.state.checkpoint import checkpoint
 from dfs.master.state.checkpoint import rows as checkpoint_rows

@@ -18,7 +18,7 @@ from hypothesis import strategies as st
 from dfs.errors import Conflict, InvalidArgument, LimitExceeded
 from dfs.feature_level import LEVEL
 from dfs.ids import SessionId
-from dfs.master.export import export_lines, import_pieces
+from dfs.master.admin.export import export_lines, import_pieces
 from dfs.master.raft_state import MasterState
 from dfs.master.state.clients import locks
 from dfs.master.state.clients.locks import LockTable

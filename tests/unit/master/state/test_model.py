@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from dfs.errors import VersionMismatch
 from dfs.feature_level import LEVEL
 from dfs.ids import ChunkHandle, ServerId, SessionId
-from dfs.master.export import export_lines, import_pieces
+from dfs.master.admin.export import export_lines, import_pieces
 from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import PutServer, RaiseLevel, encode_command
 from dfs.master.state.content.chunkmap import ChunkMap

@@ -14,7 +14,7 @@ import pytest
 
 from dfs.feature_level import LEVEL
 from dfs.ids import ChunkHandle, ServerId, SessionId
-from dfs.master.export import export_lines, import_pieces
+from dfs.master.admin.export import export_lines, import_pieces
 from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import ExpireTrash, PutServer, RaiseLevel
 from dfs.master.state.content import extents as packing

@@ -10,7 +10,7 @@ import pytest
 
 from dfs.errors import Conflict, InvalidArgument, LimitExceeded, NotFound, QuotaExceeded, TailOpen
 from dfs.ids import ChunkHandle, ServerId, SessionId
-from dfs.master.export import export_lines, load_export
+from dfs.master.admin.export import export_lines, load_export
 from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import BeginTail, ChangeReplicas, CommitTail, ForgetAppenders, PutServer, ReplicaChange
 from dfs.master.state.tree import tails as limits

@@ -14,7 +14,7 @@ from dfs.clock import Clock
 from dfs.errors import LimitExceeded, Overloaded, QuotaExceeded
 from dfs.ids import ChunkHandle, allocated_ms
 from dfs.log import get_logger
-from dfs.master.chunk_locator import KEEP_WITHIN_S
+from dfs.master.files.chunk_locator import KEEP_WITHIN_S
 from dfs.master.healing.garbage import Unclaimed
 from dfs.master.raft_state import MasterState
 from dfs.master.state.clients.keys import KEY_SHARE, is_crowded

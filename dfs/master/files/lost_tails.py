@@ -12,11 +12,11 @@ from datetime import UTC, datetime
 from dfs import errors
 from dfs.ids import ChunkHandle, ServerId, allocated_ms, id_text
 from dfs.log import get_logger
+from dfs.master.files.tails import TailCoordinator
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import ReopenTail
 from dfs.master.state.parts import TIME_MAX_MS
-from dfs.master.tails import TailCoordinator
 from dfs.net import messages as m
 
 log = get_logger(__name__)

@@ -14,7 +14,7 @@ from itertools import count, zip_longest
 from pathlib import Path
 
 from dfs.errors import AlreadyExists, DfsError, NotFound, StorageCorrupt
-from dfs.master.audit import FILE_NAME as AUDIT_FILE
+from dfs.master.access.audit import FILE_NAME as AUDIT_FILE
 from dfs.master.raft_state import MasterState
 from dfs.raft.checkpoint import CheckpointDirectory, CheckpointHead, read_pieces, write_checkpoint
 from dfs.raft.journal import Journal, disk_error, sync_directory

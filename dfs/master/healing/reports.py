@@ -2,7 +2,7 @@
 
 The replica changes in a heartbeat are first applied to the chunk map and then complete any matching copy or delete
 requests (*orders*). The reply carries the requests that are due (dfs.master.healing). Replicas are classified by pure
-code in dfs.master.chunk_report.
+code in dfs.master.healing.chunk_report.
 
 All state here is soft and lasts for one leadership term: a new leader asks every server to register and report again.
 """
@@ -19,8 +19,7 @@ from dfs.config import DATA_DIRS_MAX, split_address
 from dfs.errors import ConfigError, InvalidArgument
 from dfs.ids import ID_SIZE, ChunkHandle, ServerId, allocated_ms, id_text
 from dfs.log import get_logger
-from dfs.master.backup.pins import Pins
-from dfs.master.chunk_report import (
+from dfs.master.healing.chunk_report import (
     CHANGE_MEMORY_S,
     HEARTBEATS_AWAITED,
     STALLED_AFTER_S,
@@ -33,11 +32,12 @@ from dfs.master.chunk_report import (
 )
 from dfs.master.healing.garbage import ORDERS_WAITING_MAX, DeleteOrders
 from dfs.master.healing.orders import MOVE_SOURCES_MAX, Healing
+from dfs.master.healing.pins import Pins
+from dfs.master.healing.rollback import RollbackGuard
 from dfs.master.healing.servers import ClusterView, Liveness
 from dfs.master.healing.survey import Work
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
-from dfs.master.rollback import RollbackGuard
 from dfs.master.state.commands import ChangeReplicas, ForgetGarbage, PutServer, ReplicaChange
 from dfs.net import messages as m
 from dfs.net.auth import ClusterKey, Rights, sign_token

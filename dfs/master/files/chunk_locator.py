@@ -16,7 +16,7 @@ from dfs.errors import SERVERS_FULL, InvalidArgument, NotEnoughServers, Unsuppor
 from dfs.feature_level import LEVEL_INLINE, LEVEL_WRITERS
 from dfs.formatting import size_text
 from dfs.ids import ChunkHandle, ServerId, new_chunk_handle, new_nonzero_id, new_writers_handle
-from dfs.master.file_versions import FileVersions
+from dfs.master.files.file_versions import FileVersions
 from dfs.master.healing.placement import Candidate, plan_chains, replicas_needed
 from dfs.master.healing.sampling import ChainSampler
 from dfs.master.healing.servers import ClusterView, Liveness, replaced_servers, room_of, why_ineligible

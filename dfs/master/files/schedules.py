@@ -10,10 +10,10 @@ from msgspec.structs import replace
 from dfs.clock import Deadline
 from dfs.errors import DfsError, NoQuorum, NotLeader, OutcomeUnknown, Overloaded
 from dfs.log import get_logger
+from dfs.master.files.tails import TailCoordinator
 from dfs.master.leadership import TASK_TIMEOUT_S, Leadership
 from dfs.master.raft_state import MasterState
 from dfs.master.state.handlers.schedule_commands import RunSchedule
-from dfs.master.tails import TailCoordinator
 from dfs.net import messages as m
 
 RUNS_MAX: Final = 50  # commands per run; the next run continues

@@ -1,7 +1,7 @@
 """Record append on the leader: open and seal the last chunk of a file, and tell servers which leftovers to delete.
 
 A tail is the open last chunk of a file that is being appended to. Every step is idempotent, so any leader can repeat it
-after a failure (docs/internals/record-append.md). dfs.master.sealing chooses the length at which to seal.
+after a failure (docs/internals/record-append.md). dfs.master.files.sealing chooses the length at which to seal.
 """
 
 from __future__ import annotations
@@ -21,12 +21,12 @@ from dfs.feature_level import LEVEL_ATTRIBUTES, LEVEL_INODES
 from dfs.formatting import shell_quote
 from dfs.ids import ChunkHandle, ServerId, allocated_ms, id_text
 from dfs.log import get_logger
-from dfs.master.chunk_locator import ChunkLocator, ServerTable
 from dfs.master.connections import call_once
+from dfs.master.files.chunk_locator import ChunkLocator, ServerTable
+from dfs.master.files.sealing import plan_seal
 from dfs.master.healing.servers import ClusterView, Liveness
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
-from dfs.master.sealing import plan_seal
 from dfs.master.state.access.key_attributes import is_privileged
 from dfs.master.state.commands import BeginTail, ChangeReplicas, CommitTail, ForgetAppenders, ReplicaChange, as_caller
 from dfs.master.state.tree.tails import TailRecord, named_paths

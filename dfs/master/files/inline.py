@@ -21,11 +21,11 @@ from dfs.errors import DfsError, Overloaded, ProtocolError
 from dfs.feature_level import LEVEL_INLINE
 from dfs.ids import ChunkHandle, ServerId
 from dfs.log import get_logger
-from dfs.master.chunk_locator import ChunkLocator
 from dfs.master.connections import connected
+from dfs.master.files.chunk_locator import ChunkLocator
+from dfs.master.healing.reports import Reports
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
-from dfs.master.reports import Reports
 from dfs.master.state.commands import InlineMove, MoveInline, ReplicaChange
 from dfs.master.state.content.inline import MEMORY_MAX
 from dfs.master.state.views import RegisteredServer

@@ -12,9 +12,9 @@ from collections.abc import Iterable, Iterator
 from typing import Final
 
 from dfs.clock import Clock, Deadline
+from dfs.master.files.recent_changes import NO_SESSION, Change, RecentChanges, changed_paths
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
-from dfs.master.recent_changes import NO_SESSION, Change, RecentChanges, changed_paths
 from dfs.net import messages as m
 from dfs.paths import INODE_MARK, ROOT, is_below, parent
 

@@ -13,11 +13,11 @@ from dfs import paths
 from dfs.config import ClusterConfig
 from dfs.errors import ConfigError, InvalidArgument
 from dfs.ids import ChunkHandle
-from dfs.master.chunk_locator import ServerTable
+from dfs.master.files.chunk_locator import ServerTable
+from dfs.master.healing.reports import Reports
 from dfs.master.healing.servers import ClusterView
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
-from dfs.master.reports import Reports
 from dfs.master.state.content.extents import HOLE
 from dfs.master.state.tree.file_walk import FoundFile
 from dfs.master.state.tree.tails import TailRecord

@@ -19,8 +19,8 @@ from dfs.ids import new_nonzero_id
 from dfs.log import get_logger
 from dfs.master.healing.servers import ClusterView
 from dfs.master.leadership import Leadership
+from dfs.master.legacy.released_readers import HOLD_MS
 from dfs.master.raft_state import MasterState
-from dfs.master.released_readers import HOLD_MS
 from dfs.master.state.commands import BeginLife, RaiseLevel
 from dfs.master.state.views import RegisteredServer
 from dfs.net.aio_server import RequestContext

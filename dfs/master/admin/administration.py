@@ -16,12 +16,12 @@ from dfs.ids import ServerId, id_text
 from dfs.log import get_logger
 from dfs.master.healing.balance import plan_balance
 from dfs.master.healing.monitor import ReplicationMonitor
+from dfs.master.healing.reports import Reports
 from dfs.master.healing.servers import NEVER_SEEN_S, Availability, ClusterView, Liveness, ServerSet
 from dfs.master.healing.status import balance_status, seconds, server_mode
 from dfs.master.healing.tasks import Removal
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
-from dfs.master.reports import Reports
 from dfs.master.state.commands import BALANCE_ASKED, BALANCE_STOPPED, SetBalance, SetServerMode
 from dfs.master.state.views import RegisteredServer
 from dfs.net import messages as m

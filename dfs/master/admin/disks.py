@@ -16,15 +16,15 @@ from dfs.feature_level import LEVEL_DISKS
 from dfs.formatting import size_text
 from dfs.ids import ChunkHandle, allocated_ms
 from dfs.log import get_logger
-from dfs.master.administration import ServerAdministration
+from dfs.master.admin.administration import ServerAdministration
 from dfs.master.backup.coordinator import BackupCoordinator
 from dfs.master.connections import call_once
+from dfs.master.files.lost_tails import LostTails
+from dfs.master.healing.reports import Reports
 from dfs.master.healing.servers import ClusterView, Liveness
 from dfs.master.healing.survey import may_move
 from dfs.master.leadership import Leadership
-from dfs.master.lost_tails import LostTails
 from dfs.master.raft_state import MasterState
-from dfs.master.reports import Reports
 from dfs.master.state.commands import FenceStrays
 from dfs.master.state.views import RegisteredServer
 from dfs.net import messages as m

@@ -25,11 +25,11 @@ from dfs.errors import (
     Overloaded,
     ProtocolError,
 )
-from dfs.master.audit import DENIALS, AuditLog
-from dfs.master.key_feeds import KeyFeeds
-from dfs.master.key_grants import KeyGrants
-from dfs.master.key_limits import KeyLimits
-from dfs.master.key_replies import redacted
+from dfs.master.access.audit import DENIALS, AuditLog
+from dfs.master.access.feeds import KeyFeeds
+from dfs.master.access.grants import KeyGrants
+from dfs.master.access.limits import KeyLimits
+from dfs.master.access.replies import redacted
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MUTATIONS, MasterState
 from dfs.master.state.access.authorization import check_request, is_known, valid_key

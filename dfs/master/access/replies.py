@@ -1,6 +1,6 @@
 """Remove from a reply whatever its access key may not see. Pure.
 
-dfs.master.key_grants does the same for tokens and chunk data.
+dfs.master.access.grants does the same for tokens and chunk data.
 """
 
 from __future__ import annotations

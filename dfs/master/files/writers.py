@@ -15,10 +15,10 @@ from dfs.errors import Conflict, Overloaded
 from dfs.feature_level import LEVEL_WRITERS
 from dfs.ids import allocated_ms, new_nonzero_id
 from dfs.log import get_logger
-from dfs.master.chunk_locator import KEEP_WITHIN_S
+from dfs.master.files.chunk_locator import KEEP_WITHIN_S
+from dfs.master.healing.reports import CLASSIFIED_PER_SLICE, Reports
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
-from dfs.master.reports import CLASSIFIED_PER_SLICE, Reports
 from dfs.master.state.clients.sessions import WRITERS_MAX
 from dfs.master.state.commands import BeginLife, GiveUpWrites
 from dfs.net import messages as m

@@ -4,7 +4,7 @@ Line 1 is the header. It is followed by one record per line in dump order, and b
 of each type and the CRC32C of all preceding bytes. IDs are hexadecimal, sizes are in bytes, and times are in
 milliseconds since the epoch. The header includes the feature level (dfs.feature_level) unless that is level 1.
 
-An import validates all lines before dfs.master.data_directory writes anything.
+An import validates all lines before dfs.master.admin.data_directory writes anything.
 """
 
 from __future__ import annotations

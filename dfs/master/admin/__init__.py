@@ -1,0 +1,1 @@
+"""Administrative requests, and the offline operations on the state of a master."""

@@ -1,0 +1,1 @@
+"""Code that only serves the clients of earlier releases."""
