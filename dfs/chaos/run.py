@@ -21,10 +21,10 @@ from dfs.chaos.nodes import Node
 from dfs.chaos.scenario import Fault, Target
 from dfs.chaos.verdict import ExecutedFault, RunLog
 from dfs.client import ClusterAccess, DfsClient
-from dfs.client.fsck import classify_chunk
 from dfs.config import ClusterConfig
 from dfs.errors import DfsError
 from dfs.health.collector import observe
+from dfs.health.fsck import classify_chunk
 from dfs.net.messages import GetClusterStatusReply
 
 TICK_S = 0.05

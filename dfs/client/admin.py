@@ -8,8 +8,8 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from typing import BinaryIO
 
+from dfs.client.calls.verification import MasterChecksum, compare_masters
 from dfs.client.rpc.masters import Caller
-from dfs.client.verification import MasterChecksum, compare_masters
 from dfs.clock import Deadline
 from dfs.errors import ConnectionFailed, DeadlineExceeded, DfsError, InvalidArgument, NoQuorum, NotLeader, Unsupported
 from dfs.feature_level import LEVEL_MEMBERS, LEVEL_STATE_CHECKSUMS

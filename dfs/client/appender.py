@@ -23,7 +23,7 @@ from itertools import repeat
 
 from dfs import errors
 from dfs.checksum import Buffer, crc32c
-from dfs.client.attributes import creator
+from dfs.client.calls.attributes import creator
 from dfs.client.parallel import begin
 from dfs.client.plan import backoff_s, patience_s, pick
 from dfs.client.rpc.connections import CONNECT_TIMEOUT_S, ChannelPool, ForkGuard

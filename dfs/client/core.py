@@ -11,9 +11,9 @@ from collections.abc import Sequence
 from typing import TypeVar
 
 from dfs.client.appender import Appender, finish_appending
-from dfs.client.attributes import creator, with_creator
-from dfs.client.locks import LockHolder
-from dfs.client.merging import InlineMerge, random_page
+from dfs.client.calls.attributes import creator, with_creator
+from dfs.client.calls.locks import LockHolder
+from dfs.client.legacy.merging import InlineMerge, random_page
 from dfs.client.plan import ServerHealth
 from dfs.client.read.chunks import ReplicaReader
 from dfs.client.read.download import Download

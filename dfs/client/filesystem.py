@@ -18,7 +18,7 @@ from dfs import paths
 from dfs.checksum import Buffer
 from dfs.client.admin import ClusterAdmin
 from dfs.client.appender import Appender
-from dfs.client.attributes import attributes_of, creator
+from dfs.client.calls.attributes import attributes_of, creator
 from dfs.client.core import PARALLEL, Core
 from dfs.client.inspection import Inspection
 from dfs.client.keys import Keys

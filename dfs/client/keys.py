@@ -9,7 +9,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from dfs import paths
-from dfs.client.attributes import creator
+from dfs.client.calls.attributes import creator
 from dfs.client.rpc.masters import Caller, Calls, Masters
 from dfs.clock import SYSTEM_CLOCK, Deadline
 from dfs.errors import InvalidArgument, Unsupported

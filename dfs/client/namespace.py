@@ -10,11 +10,11 @@ from collections.abc import Callable, Iterable, Iterator
 import msgspec
 
 from dfs import paths
-from dfs.client.attributes import creator, told
+from dfs.client.calls.attributes import creator, told
+from dfs.client.calls.locks import LockCalls
+from dfs.client.calls.trees import TreeCalls
+from dfs.client.calls.undelete import undelete
 from dfs.client.core import Core
-from dfs.client.locks import LockCalls
-from dfs.client.trees import TreeCalls
-from dfs.client.undelete import undelete
 from dfs.errors import AlreadyExists, DfsError, LinkLoop, NotADirectory, NotFound, Unsupported
 from dfs.feature_level import LEVEL_INODES
 from dfs.net import messages as m

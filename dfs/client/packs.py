@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from dfs import paths
 from dfs.checksum import Buffer
-from dfs.client.attributes import attributes_of, creator, kept_time_us, with_creator
+from dfs.client.calls.attributes import attributes_of, creator, kept_time_us, with_creator
 from dfs.client.local_files import local_error
 from dfs.client.parallel import Cancellation, in_order
 from dfs.client.write.upload import Upload

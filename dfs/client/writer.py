@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Final, Protocol, cast
 
 from msgspec.structs import replace
 
-from dfs.client.attributes import with_creator
+from dfs.client.calls.attributes import with_creator
 from dfs.client.local_files import PIECE_SIZE
 from dfs.client.parallel import Cancellation, CancelledTransfer, begin
 from dfs.client.rpc.connections import ForkGuard

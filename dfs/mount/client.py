@@ -12,9 +12,9 @@ from msgspec.structs import replace
 from dfs import errors
 from dfs.client import ClusterAccess
 from dfs.client.appender import Appender
+from dfs.client.calls.locks import LockHolder
 from dfs.client.core import Core
 from dfs.client.keys import Keys
-from dfs.client.locks import LockHolder
 from dfs.client.namespace import NamespaceCalls
 from dfs.client.open_file import DfsFile, extent_at, sealed_size_of
 from dfs.client.quotas import Quotas

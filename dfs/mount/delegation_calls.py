@@ -8,7 +8,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from dfs.client.locks import END_TIMEOUT_S, LockHolder
+from dfs.client.calls.locks import END_TIMEOUT_S, LockHolder
 from dfs.client.rpc.interceptors import Interceptor, Send
 from dfs.client.rpc.masters import Caller, Calls, Masters
 from dfs.clock import Deadline

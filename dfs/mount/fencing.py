@@ -15,7 +15,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
-from dfs.client.locks import HolderListener, LockHolder, OwnerKey, owner_key
+from dfs.client.calls.locks import HolderListener, LockHolder, OwnerKey, owner_key
 from dfs.ids import ID_SIZE
 from dfs.mount.handover.state import HandoverState, HeldLocksNote
 from dfs.net.lock_ranges import Lock, LockKey, with_lock, without_range

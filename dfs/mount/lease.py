@@ -11,7 +11,7 @@ from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 from typing import Final
 
-from dfs.client.locks import END_TIMEOUT_S
+from dfs.client.calls.locks import END_TIMEOUT_S
 from dfs.clock import Deadline
 from dfs.errors import DfsError
 from dfs.log import get_logger

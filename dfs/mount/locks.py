@@ -17,7 +17,7 @@ from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from typing import Final
 
-from dfs.client.locks import PAUSE_MAX_S, PAUSE_MIN_S
+from dfs.client.calls.locks import PAUSE_MAX_S, PAUSE_MIN_S
 from dfs.errors import ConnectionFailed, DeadlineExceeded, DfsError, LimitExceeded, NoQuorum, Overloaded
 from dfs.log import get_logger
 from dfs.mount import protocol as k

@@ -8,7 +8,7 @@ from typing import Final, TypeAlias
 from msgspec.structs import astuple, replace
 
 from dfs import errors
-from dfs.client import attributes
+from dfs.client.calls import attributes
 from dfs.mount.protocol import Attributes
 from dfs.net.parts import DEVICE_XATTR, FileStatus, Kind, NewAttributes
 

@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from dfs import paths
 from dfs.checksum import crc32c
 from dfs.client import DfsClient
-from dfs.client.attributes import attributes_of, set_local
+from dfs.client.calls.attributes import attributes_of, set_local
 from dfs.client.local_files import FileRange, SourceFile, local_error, settle, take_over
 from dfs.errors import Conflict, DfsError, NotFound, Unsupported
 from dfs.net.parts import CONTENT_XATTRS, FileStatus

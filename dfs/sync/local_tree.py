@@ -16,7 +16,7 @@ from itertools import repeat
 from pathlib import Path
 from typing import Final
 
-from dfs.client.attributes import kept_time_ns
+from dfs.client.calls.attributes import kept_time_ns
 from dfs.net.parts import NewAttributes
 from dfs.paths import decode_name, encode_name, from_local
 from dfs.sync.attributes import Attributes

@@ -19,9 +19,9 @@ import msgspec
 
 from dfs import __version__, checksum, paths
 from dfs.client import FileChecksum
-from dfs.client.attributes import kept_time_ns, kept_time_us
+from dfs.client.calls.attributes import kept_time_ns, kept_time_us
+from dfs.client.calls.undelete import undelete
 from dfs.client.rpc.connections import ClusterAccess
-from dfs.client.undelete import undelete
 from dfs.errors import (
     AlreadyExists,
     Conflict,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator
 
 from dfs import paths
-from dfs.client.attributes import kept_time_us
+from dfs.client.calls.attributes import kept_time_us
 from dfs.client.packs import PackEvents, PackItem
 from dfs.client.repacking import RepackReport
 from dfs.client.unpacking import UnpackEvents, UnpackItem

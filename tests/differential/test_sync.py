@@ -23,7 +23,7 @@ from dfs.checksum import crc32c
 from dfs.cli.context import Cli
 from dfs.cli.group import cli
 from dfs.client import DfsClient
-from dfs.client.attributes import with_mtime
+from dfs.client.calls.attributes import with_mtime
 from dfs.net.parts import NewAttributes
 from dfs.paths import from_local, to_local
 from dfs.sync.patterns import Rule, Rules

@@ -9,7 +9,7 @@ import random
 import pytest
 
 from dfs.checksum import crc32c
-from dfs.client import merging
+from dfs.client.legacy import merging
 from dfs.client.parallel import Cancellation
 from dfs.errors import Conflict
 from dfs.master.files import file_versions

@@ -13,7 +13,8 @@ from click.testing import CliRunner
 
 from dfs.cli.context import Cli
 from dfs.cli.group import cli
-from dfs.client import DfsClient, locks
+from dfs.client import DfsClient
+from dfs.client.calls import locks
 from dfs.client.write.upload import NO_CALL
 from dfs.errors import Conflict, DeadlineExceeded
 from dfs.master.state.commands import ExpireLocks

@@ -15,7 +15,8 @@ from click.testing import CliRunner, Result
 from dfs.checksum import BLOCK_SIZE
 from dfs.cli.context import Cli
 from dfs.cli.group import cli
-from dfs.client import DfsClient, merging, repacking
+from dfs.client import DfsClient, repacking
+from dfs.client.legacy import merging
 from dfs.errors import (
     AlreadyExists,
     Conflict,

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dfs.client import DfsClient
-from dfs.client.worker import Leader, run_worker
+from dfs.client.workers.entry import Leader, run_worker
 
 
 def main(_client: DfsClient, leader: Leader) -> None:

@@ -14,8 +14,8 @@ from dfs.cli.cluster.fsck import full_path
 from dfs.cli.context import Cli
 from dfs.cli.group import command, json_option, pass_cli
 from dfs.cli.operands import REMOTE
-from dfs.client.fsck import ChunkVerdict, Totals, classify_chunk, is_file_healthy
 from dfs.errors import NotADirectory, NotFound
+from dfs.health.fsck import ChunkVerdict, Totals, classify_chunk, is_file_healthy
 from dfs.net.parts import FileStatus, Kind, TrashEntry
 
 TRASHED_KEPT_MAX: Final = 5  # most recent deletions shown for a path

@@ -11,8 +11,8 @@ from functools import cached_property
 
 from dfs.cli import output
 from dfs.cli.output import count_text, display, duration_text, size_text
-from dfs.client.fsck import ChunkVerdict, Problem, Totals
 from dfs.formatting import shell_quote
+from dfs.health.fsck import ChunkVerdict, Problem, Totals
 from dfs.ids import ServerId
 from dfs.net.messages import GetClusterStatusReply, GetReportReply
 from dfs.net.parts import FileStatus, Kind, ServerStatus, TrashEntry

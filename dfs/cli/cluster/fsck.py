@@ -17,8 +17,8 @@ from dfs.cli.context import Cli
 from dfs.cli.group import command, json_option, pass_cli
 from dfs.cli.operands import REMOTE, expand
 from dfs.cli.output import count_text
-from dfs.client.fsck import ChunkVerdict, Problem, Totals, classify_chunk
 from dfs.errors import InvalidArgument
+from dfs.health.fsck import ChunkVerdict, Problem, Totals, classify_chunk
 from dfs.net.messages import SurveyFilesReply
 from dfs.net.parts import SurveyedFile
 

@@ -25,7 +25,7 @@ from dfs.cli.transfer.filters import PatternCommand, pattern_options
 from dfs.cli.transfer.runner import Run, run_transfer
 from dfs.cli.transfer.targets import check_target, is_stdout
 from dfs.cli.transfer.walk import local_child, remote_pages
-from dfs.client.attributes import set_local
+from dfs.client.calls.attributes import set_local
 from dfs.client.local_files import drop_special_link, is_special, open_special, replacing, settle
 from dfs.client.unpacking import UnpackEvents, UnpackItem, is_packable
 from dfs.errors import AlreadyExists, DfsError, IsADirectory

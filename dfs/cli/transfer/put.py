@@ -31,7 +31,7 @@ from dfs.cli.transfer.filters import PatternCommand, pattern_options
 from dfs.cli.transfer.runner import STREAM, Run, run_transfer
 from dfs.cli.transfer.walk import local_entries, local_size, make_root
 from dfs.client import DfsClient
-from dfs.client.attributes import attributes_of
+from dfs.client.calls.attributes import attributes_of
 from dfs.client.packs import PACKED_FILE_SIZE_MAX, PackEvents, PackItem
 from dfs.errors import AlreadyExists, Conflict, DfsError, InvalidName, IsADirectory, NotADirectory, NotFound
 from dfs.net.messages import REPLICATION_MAX

@@ -19,7 +19,7 @@ from dfs.cli import output
 from dfs.cli.exit_codes import EXIT_NOT_FOUND, LocalError, is_fatal
 from dfs.cli.transfer.runner import Run, Workers
 from dfs.cli.transfer.walk import local_child, make_root
-from dfs.client.attributes import attributes_of, creator, set_local
+from dfs.client.calls.attributes import attributes_of, creator, set_local
 from dfs.client.local_files import settle
 from dfs.client.packs import PACKED_FILE_SIZE_MAX, PackEvents, PackItem
 from dfs.client.unpacking import UnpackEvents, UnpackItem, is_packable

@@ -29,7 +29,7 @@ from dfs.net.caller import NODE, Caller
 from dfs.net.messages import CompactionStatus, SpaceUsage
 from dfs.net.parts import SpaceStatus
 
-WORKER: Final = "dfs.client.compaction_worker"
+WORKER: Final = "dfs.client.workers.compaction"
 SURVEY_DUTY: Final = 0.05  # largest share of one CPU that background surveys use
 SURVEY_TIMEOUT_S: Final = 3600.0
 QUICK_SURVEY_S: Final = 2.0  # `df` waits this long for current figures

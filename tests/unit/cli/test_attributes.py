@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from dfs.cli.files.permissions import changed_mode
 from dfs.cli.files.xattrs import shown_value, typed_value
-from dfs.client.attributes import set_local
+from dfs.client.calls.attributes import set_local
 from dfs.net.parts import Kind, LocatedFile
 
 MODES = (

@@ -11,7 +11,7 @@ import pytest
 
 from dfs.cli import output
 from dfs.cli.cluster.explanation import Facts, explain_absent, explain_directory, explain_file, group_chunks
-from dfs.client.fsck import ChunkVerdict, Problem, Totals, classify_chunk
+from dfs.health.fsck import ChunkVerdict, Problem, Totals, classify_chunk
 from dfs.ids import ChunkHandle, ServerId
 from dfs.net.messages import GetClusterStatusReply, GetReportReply
 from dfs.net.parts import (

@@ -12,9 +12,9 @@ import msgspec
 import pytest
 from click.testing import Result
 
-from dfs.client.fsck import Problem, Totals, classify_chunk
 from dfs.client.inspection import Finding, Findings
 from dfs.errors import NoQuorum
+from dfs.health.fsck import Problem, Totals, classify_chunk
 from dfs.ids import ChunkHandle, ServerId
 from dfs.net.parts import ServerInfo, SpaceStatus, SurveyedChunk
 from dfs.testing.memory_client import MemoryClient, healthy_status

@@ -8,7 +8,7 @@ from itertools import accumulate
 
 import pytest
 
-from dfs.client.merging import MERGE_SIZE_MAX, densest_run
+from dfs.client.legacy.merging import MERGE_SIZE_MAX, densest_run
 from dfs.client.plan import Located, located_in
 from dfs.client.read import extent_table
 from dfs.client.read.extent_table import ExtentTable

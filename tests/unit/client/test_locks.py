@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from dfs.client.locks import LockHolder
+from dfs.client.calls.locks import LockHolder
 from dfs.net import messages as m
 from dfs.net.parts import LOCK_END, CallId, FileLock
 

@@ -6,7 +6,7 @@ import io
 
 import pytest
 
-from dfs.client.undelete import undelete
+from dfs.client.calls.undelete import undelete
 from dfs.errors import AccessDenied, AlreadyExists, NotFound, QuotaExceeded
 from dfs.net.parts import Kind, TrashEntry
 from dfs.testing.memory_client import MemoryClient

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from dfs.client.admin import MasterAnswer
-from dfs.client.verification import results_of
+from dfs.client.calls.verification import results_of
 from dfs.net.parts import MasterStatus
 
 

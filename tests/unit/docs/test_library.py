@@ -11,10 +11,10 @@ from pathlib import Path
 from dfs.client import ClusterAccess, DfsClient, FileChecksum, ReadRules, filesystem
 from dfs.client.admin import ClusterAdmin, HandOver, MasterAnswer
 from dfs.client.appender import Appender
-from dfs.client.attributes import AttributeCalls
+from dfs.client.calls.attributes import AttributeCalls
+from dfs.client.calls.locks import LockCalls
 from dfs.client.inspection import Inspection, NodeAnswer
 from dfs.client.keys import Keys
-from dfs.client.locks import LockCalls
 from dfs.client.namespace import NamespaceCalls
 from dfs.client.objects import FileRange, KeyPage, ObjectTree
 from dfs.client.open_file import DfsFile

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from dfs.client.locks import LockHolder
+from dfs.client.calls.locks import LockHolder
 from dfs.errors import ConnectionFailed
 from dfs.mount import protocol as k
 from dfs.mount.delegations import DelegatingHolder

@@ -16,7 +16,7 @@ from dfs.client.parallel import Cancellation
 from dfs.client.plan import ServerHealth
 from dfs.client.read.chunks import ReplicaReader
 from dfs.client.unpacking import GAP_MAX, read_blocks
-from dfs.client.worker import Leader, run_worker
+from dfs.client.workers.entry import Leader, run_worker
 from dfs.client.write.chunks import ChunkNotWritten, ChunkWriter, WriteTarget
 from dfs.errors import DfsError
 from dfs.ids import id_text

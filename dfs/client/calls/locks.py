@@ -18,8 +18,8 @@ from hashlib import blake2b
 from typing import Final, TypeAlias, TypeVar
 
 from dfs import paths
-from dfs.client.attributes import AttributeCalls
-from dfs.client.lock_turns import LockTurns
+from dfs.client.calls.attributes import AttributeCalls
+from dfs.client.calls.lock_turns import LockTurns
 from dfs.client.rpc.masters import Caller, Calls, Masters
 from dfs.clock import Deadline, boot_s
 from dfs.errors import Conflict, ConnectionFailed, DeadlineExceeded, DfsError, FileLocked, NoQuorum, NotFound

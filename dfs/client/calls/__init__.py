@@ -1,0 +1,1 @@
+"""Groups of requests to the masters, from which `DfsClient` is built."""

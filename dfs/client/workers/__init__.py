@@ -1,0 +1,1 @@
+"""Client code that the leader runs in a child process."""
