@@ -33,13 +33,13 @@ from dfs.errors import (
     Overloaded,
 )
 from dfs.log import configure, get_logger
-from dfs.mount import protocol as k
 from dfs.mount.access_key import options_for, pinned
-from dfs.mount.client import MountClient
 from dfs.mount.device import ROOT, UNMOUNT_WAIT_S, detach, mount, mounts, set_readahead
 from dfs.mount.filesystem import Filesystem
+from dfs.mount.fuse import protocol as k
 from dfs.mount.handover.state import HandoverState
 from dfs.mount.options import MountOptions
+from dfs.mount.remote.client import MountClient
 from dfs.mount.server import Server, begin, notify
 from dfs.mount.supervisor import RESTART_SIGNAL, TRIAL, Held, Supervisor, new_held, python
 from dfs.system.signals import handled

@@ -16,12 +16,12 @@ from typing import Final
 from dfs.clock import Deadline
 from dfs.errors import DfsError
 from dfs.log import get_logger
-from dfs.mount import protocol as k
-from dfs.mount.client import MountClient
-from dfs.mount.invalidation import Invalidator, Notification
-from dfs.mount.names import TRACKED_VALID_S
-from dfs.mount.nodes import Node, Nodes
-from dfs.mount.sweep import Sweeper
+from dfs.mount.cache.nodes import Node, Nodes
+from dfs.mount.cache.sweep import Sweeper
+from dfs.mount.fuse import protocol as k
+from dfs.mount.fuse.invalidation import Invalidator, Notification
+from dfs.mount.handlers.names import TRACKED_VALID_S
+from dfs.mount.remote.client import MountClient
 from dfs.net import messages as m
 from dfs.net.parts import Kind
 from dfs.paths import SNAPSHOTS

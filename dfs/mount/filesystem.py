@@ -10,25 +10,25 @@ from typing import Final
 from msgspec.structs import replace
 
 from dfs.errors import InvalidArgument, NotFound
-from dfs.mount import protocol as k
 from dfs.mount.access_key import OwnerMap
-from dfs.mount.attributes import AttributeRequests
-from dfs.mount.client import MountClient
-from dfs.mount.content import Content
-from dfs.mount.delegations import DelegatingHolder
-from dfs.mount.eviction import Evictor
+from dfs.mount.cache.eviction import Evictor
+from dfs.mount.cache.nodes import Node, Nodes
+from dfs.mount.cache.stale_retries import StaleRetries
+from dfs.mount.data.content import Content
+from dfs.mount.data.memory import Memory
 from dfs.mount.feed import ChangeFeed
-from dfs.mount.fencing import Scope, Sessions, changing, session_of
+from dfs.mount.fuse import protocol as k
+from dfs.mount.handlers.attributes import AttributeRequests
+from dfs.mount.handlers.locks import LockRequests
+from dfs.mount.handlers.names import Handler, Names
+from dfs.mount.handlers.open_directories import OpenDirectories
+from dfs.mount.handlers.open_files import Notify, OpenFiles
 from dfs.mount.handover.state import FolderNote, HandoverState
-from dfs.mount.lease import OpenFileLease
-from dfs.mount.locks import LockRequests
-from dfs.mount.memory import Memory
-from dfs.mount.names import Handler, Names
-from dfs.mount.nodes import Node, Nodes
-from dfs.mount.open_directories import OpenDirectories
-from dfs.mount.open_files import Notify, OpenFiles
 from dfs.mount.options import CACHED_INODES
-from dfs.mount.stale_retries import StaleRetries
+from dfs.mount.remote.client import MountClient
+from dfs.mount.remote.delegations import DelegatingHolder
+from dfs.mount.remote.fencing import Scope, Sessions, changing, session_of
+from dfs.mount.remote.lease import OpenFileLease
 from dfs.net.messages import KeyRights
 from dfs.net.parts import Kind
 

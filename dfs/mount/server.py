@@ -21,10 +21,10 @@ from typing import Final
 from dfs import __version__
 from dfs.errors import DfsError, ProtocolError, is_out_of_space
 from dfs.log import get_logger
-from dfs.mount import protocol as k
 from dfs.mount.device import RESTART
-from dfs.mount.error_numbers import error_number
 from dfs.mount.filesystem import Filesystem
+from dfs.mount.fuse import protocol as k
+from dfs.mount.fuse.error_numbers import error_number
 
 CRASHES_MAX: Final = 8  # a request fails with EIO after this many daemons have died while handling it
 THREADS_MAX: Final = 64  # concurrent requests; further ones are queued

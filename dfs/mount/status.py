@@ -9,7 +9,7 @@ from msgspec.structs import astuple, replace
 
 from dfs import errors
 from dfs.client.calls import attributes
-from dfs.mount.protocol import Attributes
+from dfs.mount.fuse.protocol import Attributes
 from dfs.net.parts import DEVICE_XATTR, FileStatus, Kind, NewAttributes
 
 # The errors for a file that was released, or whose snapshot was removed:

@@ -17,9 +17,9 @@ from typing import Any
 
 from dfs.client import ClusterAccess
 from dfs.config import ClusterConfig
-from dfs.mount import protocol as k
 from dfs.mount.daemon import Task
 from dfs.mount.filesystem import Filesystem
+from dfs.mount.fuse import protocol as k
 from dfs.mount.handover.records import make_memory
 from dfs.mount.handover.state import HandoverState
 from dfs.mount.options import MountOptions

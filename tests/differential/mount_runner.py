@@ -23,7 +23,7 @@ from typing import Any
 from dfs import paths
 from dfs.client import DfsClient
 from dfs.errors import DeadlineExceeded
-from dfs.mount.commit_plan import GAP_SIZE_MAX
+from dfs.mount.changes.commit_plan import GAP_SIZE_MAX
 from dfs.testing.cluster import wait_until
 from tests.differential.differences import intended
 from tests.differential.mount_steps import NAMES, STAFF, USERS, Case, Step

@@ -16,7 +16,7 @@ from dfs.master.files import file_versions
 from dfs.master.state.commands import ForgetGarbage
 from dfs.master.state.file_extents import extents_in
 from dfs.master.state.handlers.relocation import ChunkRange, RelocateExtents, SurveyedHolder
-from dfs.mount import protocol as k
+from dfs.mount.fuse import protocol as k
 from dfs.net import messages as m
 from dfs.net.parts import NewExtent
 from tests.integration.test_mount_requests import Machine

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from dfs.mount import protocol as k
+from dfs.mount.fuse import protocol as k
 from dfs.net import messages as m
 from tests.integration.test_mount_requests import CHUNK, Machine
 from tests.support.in_process.cluster import MemoryCluster

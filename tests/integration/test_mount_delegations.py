@@ -18,12 +18,12 @@ import pytest
 
 from dfs import errors
 from dfs.master.state.commands import ExpireLocks
-from dfs.mount import delegations
-from dfs.mount import protocol as k
-from dfs.mount.error_numbers import error_number
 from dfs.mount.filesystem import Filesystem
+from dfs.mount.fuse import protocol as k
+from dfs.mount.fuse.error_numbers import error_number
 from dfs.mount.handover.records import make_memory
 from dfs.mount.handover.state import HELD_LOCKS, HandoverState
+from dfs.mount.remote import delegations
 from dfs.net import messages as m
 from dfs.net.lock_ranges import LockKey
 from dfs.net.parts import LOCK_END

@@ -10,11 +10,11 @@ from pathlib import Path
 
 import pytest
 
-from dfs.mount import protocol as k
-from dfs.mount.client import MountClient
 from dfs.mount.device import detach, mount
 from dfs.mount.filesystem import Filesystem
-from dfs.mount.invalidation import Notification
+from dfs.mount.fuse import protocol as k
+from dfs.mount.fuse.invalidation import Notification
+from dfs.mount.remote.client import MountClient
 from dfs.mount.server import Server, begin, notify
 from dfs.testing.cluster import wait_until
 from tests.support.in_process.cluster import MemoryCluster

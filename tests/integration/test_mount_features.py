@@ -8,8 +8,8 @@ from collections.abc import Iterator
 import msgspec
 import pytest
 
-from dfs.mount import protocol as k
 from dfs.mount.feed import ChangeFeed
+from dfs.mount.fuse import protocol as k
 from dfs.mount.handover.state import FolderNote
 from tests.integration.test_mount_requests import Machine
 from tests.integration.test_mount_successor import Server, copy

@@ -13,7 +13,7 @@ import pytest
 
 from dfs import errors
 from dfs.client import DfsClient
-from dfs.mount import protocol as k
+from dfs.mount.fuse import protocol as k
 from tests.integration.test_mount_requests import Machine
 from tests.integration.test_mount_successor import Server
 from tests.support.in_process.cluster import MemoryCluster

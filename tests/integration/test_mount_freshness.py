@@ -11,7 +11,7 @@ import time
 
 import pytest
 
-from dfs.mount import protocol as k
+from dfs.mount.fuse import protocol as k
 from dfs.net.parts import LOCK_END
 from dfs.testing.cluster import wait_until
 from tests.integration.test_mount_requests import Machine, cluster, here, there

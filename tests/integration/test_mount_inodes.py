@@ -16,9 +16,9 @@ import pytest
 from dfs import errors, paths
 from dfs.client import DfsClient
 from dfs.client.open_file import DfsFile
-from dfs.mount import protocol as k
-from dfs.mount.error_numbers import error_number
-from dfs.mount.freshness import Freshness
+from dfs.mount.cache.freshness import Freshness
+from dfs.mount.fuse import protocol as k
+from dfs.mount.fuse.error_numbers import error_number
 from dfs.net import messages as m
 from tests.integration.test_mount_requests import Machine, names
 from tests.support.in_process.cluster import MemoryCluster

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from dfs.mount import protocol as k
+from dfs.mount.fuse import protocol as k
 from dfs.mount.handover.state import HandleNote
 from tests.integration.test_mount_successor import Server, begin
 from tests.support.in_process.cluster import MemoryCluster

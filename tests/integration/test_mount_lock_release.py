@@ -10,8 +10,8 @@ from collections.abc import Iterator
 
 import pytest
 
-import dfs.mount.lock_owners
-from dfs.mount import protocol as k
+import dfs.mount.handlers.lock_owners
+from dfs.mount.fuse import protocol as k
 from dfs.mount.handover.state import LOCK_OWNER
 from dfs.net import messages as m
 from dfs.net.parts import LOCK_END
@@ -94,8 +94,8 @@ def test_a_late_release_keeps_the_lock_of_a_new_open_file_with_the_same_owner_id
 def test_a_nonblocking_lock_waits_for_the_release_of_a_closed_file(
     daemon: Server, monkeypatch: pytest.MonkeyPatch, is_flock: bool
 ) -> None:
-    monkeypatch.setattr(dfs.mount.lock_owners, "RELEASE_GAP_MAX_S", 60.0)
-    monkeypatch.setattr(dfs.mount.lock_owners, "CLOSED_FOR_S", 60.0)
+    monkeypatch.setattr(dfs.mount.handlers.lock_owners, "RELEASE_GAP_MAX_S", 60.0)
+    monkeypatch.setattr(dfs.mount.handlers.lock_owners, "CLOSED_FOR_S", 60.0)
     node, first = daemon.create("f")
     wanted = lock(reopen(daemon, node), OTHER, is_flock=is_flock)
     daemon.ask(lock(first, OPEN_FILE, is_flock=is_flock), node)

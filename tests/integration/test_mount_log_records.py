@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from dfs.mount.appenders import EXTENTS_MIN
+from dfs.mount.data.appenders import EXTENTS_MIN
 from tests.integration.test_mount_requests import Machine
 from tests.support.in_process.cluster import MemoryCluster
 

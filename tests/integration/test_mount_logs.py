@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 from msgspec import structs
 
-from dfs.mount import protocol as k
-from dfs.mount.reader import Reader
+from dfs.mount.data.reader import Reader
+from dfs.mount.fuse import protocol as k
 from dfs.testing.cluster import wait_until
 from tests.integration.test_mount_requests import Machine, cluster, here, names, there
 

@@ -16,14 +16,14 @@ from typing import Any
 
 import pytest
 
-import dfs.mount.commit
-import dfs.mount.open_files
+import dfs.mount.data.commit
+import dfs.mount.handlers.open_files
 from dfs import acl, errors
 from dfs.client import DfsClient
-from dfs.mount import protocol as k
-from dfs.mount.appenders import EXTENTS_MIN
-from dfs.mount.commit import COMMIT_AFTER_S
-from dfs.mount.content import CAPABILITY
+from dfs.mount.data.appenders import EXTENTS_MIN
+from dfs.mount.data.commit import COMMIT_AFTER_S
+from dfs.mount.data.content import CAPABILITY
+from dfs.mount.fuse import protocol as k
 from dfs.net.parts import NewAttributes
 from tests.integration.test_mount_requests import CHUNK, HEADER, Machine
 from tests.integration.test_mount_successor import Server
@@ -149,7 +149,7 @@ def test_a_late_commit_keeps_the_time_of_the_write(here: Machine, name: str, fla
 def test_the_mtime_of_a_log_follows_its_last_line(
     here: Machine, other: DfsClient, name: str, interval_s: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(dfs.mount.commit, "TOUCH_INTERVAL_S", interval_s)
+    monkeypatch.setattr(dfs.mount.data.commit, "TOUCH_INTERVAL_S", interval_s)
     node = here.put(name, b"")
     for _ in range(EXTENTS_MIN + 4):
         before_us, stored_us = time.time_ns() // 1000, other.stat(f"/{name}").mtime_us
@@ -241,7 +241,7 @@ def test_a_truncation_alone_is_committed_by_the_timer(here: Machine, name: str) 
 def test_a_truncation_is_committed_when_its_handle_is_released(
     here: Machine, other: DfsClient, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(dfs.mount.open_files, "has_descriptor", lambda *_: True)
+    monkeypatch.setattr(dfs.mount.handlers.open_files, "has_descriptor", lambda *_: True)
     node = here.put(name, OLD)
     here.open(node, os.O_RDONLY)
     here.close(here.open(node, os.O_RDWR | os.O_TRUNC))

@@ -13,8 +13,8 @@ import pytest
 
 from dfs.errors import Unsupported
 from dfs.feature_level import LEVEL_WHITEOUTS
-from dfs.mount.client import MountClient
-from dfs.mount.names import RENAME_NOREPLACE, RENAME_WHITEOUT
+from dfs.mount.handlers.names import RENAME_NOREPLACE, RENAME_WHITEOUT
+from dfs.mount.remote.client import MountClient
 from dfs.net.parts import NewAttributes
 from tests.support.in_process.commands import cluster_at_level
 from tests.support.in_process.folders import Folders, mounted_folders

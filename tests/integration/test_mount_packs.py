@@ -15,8 +15,8 @@ import pytest
 from dfs import errors
 from dfs.client import DfsClient
 from dfs.client.rpc.masters import Masters
-from dfs.mount import close_batches
-from dfs.mount import protocol as k
+from dfs.mount.data import close_batches
+from dfs.mount.fuse import protocol as k
 from dfs.mount.handover.records import Records
 from dfs.net import messages as m
 from dfs.net.parts import LOCK_END, PackedFile
@@ -55,7 +55,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MemoryCluster]
 
 @pytest.fixture
 def network(monkeypatch: pytest.MonkeyPatch) -> Network:
-    monkeypatch.setattr("dfs.mount.close_batches.IDLE_S", 1e9)  # only a full batch or a flush starts
+    monkeypatch.setattr("dfs.mount.data.close_batches.IDLE_S", 1e9)  # only a full batch or a flush starts
     return Network(monkeypatch)
 
 
@@ -122,7 +122,7 @@ def test_closed_files_share_chunks_and_one_commit(here: Server, other: DfsClient
 
 
 def test_a_full_batch_starts_without_waiting(here: Server, other: DfsClient, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("dfs.mount.close_batches.BATCH_FILES_MAX", 2)
+    monkeypatch.setattr("dfs.mount.data.close_batches.BATCH_FILES_MAX", 2)
     files = {"a": b"a", "b": b"b"}
     with ThreadPoolExecutor(2) as pool:
         list(pool.map(lambda handle: here.ask(k.Release(handle)), write_files(here, files)))

@@ -17,9 +17,9 @@ from msgspec.structs import replace as with_fields
 
 from dfs.client import DfsClient
 from dfs.master.state.commands import ExpireTrash
-from dfs.mount import protocol as k
-from dfs.mount.content import Content
-from dfs.mount.path_adapter import HIDDEN_PREFIX
+from dfs.mount.data.content import Content
+from dfs.mount.fuse import protocol as k
+from dfs.mount.legacy.path_adapter import HIDDEN_PREFIX
 from dfs.net import messages as m
 from tests.integration.test_mount_inodes import (
     MANUAL_FEED,

@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 
 from dfs import errors
-from dfs.mount import prefetch
-from dfs.mount import protocol as k
+from dfs.mount.data import prefetch
+from dfs.mount.fuse import protocol as k
 from dfs.net.parts import NewAttributes
 from dfs.testing.cluster import wait_until
 from tests.integration.test_mount_requests import CHUNK, Machine

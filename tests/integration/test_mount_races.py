@@ -12,9 +12,9 @@ from typing import Any
 import pytest
 
 from dfs import errors
-from dfs.mount import freshness
-from dfs.mount import protocol as k
+from dfs.mount.cache import freshness
 from dfs.mount.device import STORED
+from dfs.mount.fuse import protocol as k
 from dfs.testing.cluster import wait_until
 from tests.integration.test_mount_requests import HEADER, Machine, cluster, here, names, there
 from tests.support.in_process.cluster import MemoryCluster
@@ -177,7 +177,7 @@ def test_a_failed_chmod_behind_an_append_is_retried(here: Machine, monkeypatch: 
         patch.setattr(here.client, "set_attributes", fail)
         with pytest.raises(errors.NoQuorum):
             here.ask(k.Fsync(handle))
-    monkeypatch.setattr("dfs.mount.commit.COMMIT_AFTER_S", 0.0)
+    monkeypatch.setattr("dfs.mount.data.commit.COMMIT_AFTER_S", 0.0)
     here.filesystem.commit_due()
     wait_until(lambda: here.client.lookup("/mode-later").mode == 0o100600, 30, "the mode is set")
 
@@ -185,7 +185,7 @@ def test_a_failed_chmod_behind_an_append_is_retried(here: Machine, monkeypatch: 
 def test_an_append_is_committed_while_the_file_stays_open(
     here: Machine, there: Machine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("dfs.mount.commit.COMMIT_AFTER_S", 0.0)
+    monkeypatch.setattr("dfs.mount.data.commit.COMMIT_AFTER_S", 0.0)
     here.write(here.open(here.create("new.log")[0], os.O_WRONLY | os.O_APPEND), b"line")
     here.filesystem.commit_due()
     wait_until(lambda: there.client.lookup("/new.log").size == 4, 30, "the line is stored")
@@ -222,7 +222,7 @@ def test_a_failed_async_commit_is_retried(cluster: MemoryCluster, monkeypatch: p
         machine.close(handle)
         machine.filesystem._nodes.forget(node, 1)
         assert machine.ask(k.Read(machine.open(machine.look("left")), 0, 10)) == b"closed"
-    monkeypatch.setattr("dfs.mount.commit.COMMIT_AFTER_S", 0.0)
+    monkeypatch.setattr("dfs.mount.data.commit.COMMIT_AFTER_S", 0.0)
     machine.filesystem.commit_due()
     wait_until(lambda: machine.client.lookup("/left").size == 6, 30, "the file is stored")
     wait_until(lambda: machine.filesystem.commit_due() or not machine.filesystem._files._retrying, 30, "retries end")
@@ -599,7 +599,7 @@ def test_a_failed_commit_of_a_mapping_is_retried_after_close(
     def fail(*_: Any, **__: Any) -> Any:
         raise errors.NotEnoughServers("not now")
 
-    monkeypatch.setattr("dfs.mount.commit.COMMIT_AFTER_S", 0.0)
+    monkeypatch.setattr("dfs.mount.data.commit.COMMIT_AFTER_S", 0.0)
     with monkeypatch.context() as patch:
         patch.setattr(here.client.committer, "apply", fail)
         here.ask(k.Write(handle, 0, memoryview(b"mapped"), k.WRITE_FROM_CACHE, 0))

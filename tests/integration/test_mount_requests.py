@@ -17,16 +17,16 @@ from typing import Any
 import pytest
 from msgspec import structs
 
-import dfs.mount.names
-import dfs.mount.open_files
+import dfs.mount.handlers.names
+import dfs.mount.handlers.open_files
 from dfs import acl, errors
-from dfs.mount import protocol as k
-from dfs.mount.content import Content
-from dfs.mount.error_numbers import error_number
+from dfs.mount.cache.freshness import Freshness
+from dfs.mount.data.content import Content
 from dfs.mount.feed import ChangeFeed
 from dfs.mount.filesystem import Filesystem
-from dfs.mount.freshness import Freshness
-from dfs.mount.open_files import SHUTDOWN_S, has_descriptor
+from dfs.mount.fuse import protocol as k
+from dfs.mount.fuse.error_numbers import error_number
+from dfs.mount.handlers.open_files import SHUTDOWN_S, has_descriptor
 from dfs.net.parts import LOCK_END
 from dfs.testing.cluster import wait_until
 from tests.support.in_process.cluster import MemoryCluster
@@ -126,7 +126,7 @@ def test_a_late_listing_does_not_resurrect_a_deleted_name(here: Machine, monkeyp
         return reply
 
     monkeypatch.setattr(here.client, "list_page", delayed)
-    monkeypatch.setattr(dfs.mount.names, "LOOKUPS_WITHIN_S", 60.0)
+    monkeypatch.setattr(dfs.mount.handlers.names, "LOOKUPS_WITHIN_S", 60.0)
     here.look("one")
     here.look("two")  # fetches the directory whole
     monkeypatch.setattr(here.client, "list_page", list_page)
@@ -304,7 +304,7 @@ def test_lookups_in_sorted_order_are_batched(here: Machine, monkeypatch: pytest.
 
     monkeypatch.setattr(here.client, "list_page", short)
     monkeypatch.setattr(Freshness, "is_current", lambda _nodes, asked_s: asked_s > 0)
-    monkeypatch.setattr(dfs.mount.names, "LOOKUPS_WITHIN_S", 60.0)
+    monkeypatch.setattr(dfs.mount.handlers.names, "LOOKUPS_WITHIN_S", 60.0)
     look = here.client.lookup
     monkeypatch.setattr(here.client, "lookup", lambda path: asked.append(path) or look(path))
     assert all(here.look(name) for name in wanted)
@@ -315,7 +315,7 @@ def test_lookups_in_sorted_order_are_batched(here: Machine, monkeypatch: pytest.
 def test_creating_a_file_needs_no_read_request(here: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
     directory_node = int.from_bytes(here.ask(k.MakeDirectory("made", 0o755, 0))[:8], "little")
     monkeypatch.setattr(Freshness, "is_current", lambda _nodes, asked_s: asked_s > 0)
-    monkeypatch.setattr(dfs.mount.names, "LOOKUPS_WITHIN_S", 60.0)
+    monkeypatch.setattr(dfs.mount.handlers.names, "LOOKUPS_WITHIN_S", 60.0)
     here.ask(k.GetAttributes(0, 0), directory_node)
     here.ask(k.Lookup("one"), directory_node)
     here.ask(k.Lookup("two"), directory_node)  # fetches the directory whole
@@ -342,7 +342,9 @@ def test_closing_the_last_descriptor_commits_a_truncation(here: Machine, monkeyp
         assert has_descriptor(os.getpid(), "status")
         assert not has_descriptor(os.getpid(), "emptied")
     for has_more, left in ((True, b"old"), (False, b"")):
-        monkeypatch.setattr(dfs.mount.open_files, "has_descriptor", lambda _pid, _name, has_more=has_more: has_more)
+        monkeypatch.setattr(
+            dfs.mount.handlers.open_files, "has_descriptor", lambda _pid, _name, has_more=has_more: has_more
+        )
         handle = here.open(node, os.O_WRONLY | os.O_TRUNC)
         here.ask(k.Flush(handle))
         assert here.client.read_file("/emptied")[1] == left
@@ -614,7 +616,7 @@ def test_a_partly_failed_commit_is_completed_by_the_next(here: Machine, monkeypa
         return write(*arguments)
 
     monkeypatch.setattr(here.client.committer, "_write_planned", once)
-    monkeypatch.setattr("dfs.mount.commit_plan.KEPT_EXTENTS_MAX", 0)  # one call per range
+    monkeypatch.setattr("dfs.mount.changes.commit_plan.KEPT_EXTENTS_MAX", 0)  # one call per range
     here.ask(k.SetAttributes(k.SET_SIZE | k.SET_HANDLE, handle, 8, 0, 0, 0, 0, 0))
     here.write(handle, b"a", 1)
     here.write(handle, b"bcd", 7)
@@ -665,7 +667,7 @@ def test_shutdown_is_bounded_while_the_cluster_is_unreachable(
         raise errors.DeadlineExceeded("no answer")
 
     monkeypatch.setattr(machine.client.committer, "apply", fail)
-    monkeypatch.setattr("dfs.mount.open_files.time", SimpleNamespace(monotonic=lambda: sum(skipped_s)))
+    monkeypatch.setattr("dfs.mount.handlers.open_files.time", SimpleNamespace(monotonic=lambda: sum(skipped_s)))
     machine.end()
     assert 0 < len(tried) < 12
     assert len(tried) == len(set(tried))
@@ -682,7 +684,7 @@ def test_background_commits_do_not_pile_up_while_the_cluster_is_unreachable(
         return apply(*arguments, **named)
 
     monkeypatch.setattr(here.client.committer, "apply", delayed)
-    monkeypatch.setattr("dfs.mount.commit.COMMIT_AFTER_S", 0.0)
+    monkeypatch.setattr("dfs.mount.data.commit.COMMIT_AFTER_S", 0.0)
     for handle in handles:
         here.write(handle, b"x")
     try:
@@ -696,7 +698,7 @@ def test_background_commits_do_not_pile_up_while_the_cluster_is_unreachable(
 @pytest.fixture
 def inline_data(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make a file's data arrive with its status, as it does for an inline file."""
-    monkeypatch.setattr("dfs.mount.content.inline_bytes", lambda file: memoryview(file.read_at(0, file.size)))
+    monkeypatch.setattr("dfs.mount.data.content.inline_bytes", lambda file: memoryview(file.read_at(0, file.size)))
 
 
 @pytest.mark.usefixtures("inline_data")

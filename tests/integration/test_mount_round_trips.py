@@ -13,7 +13,7 @@ import pytest
 from bench.costs import PERIODIC
 from dfs import errors
 from dfs.client.rpc.masters import Masters
-from dfs.mount import protocol as k
+from dfs.mount.fuse import protocol as k
 from dfs.net import messages as m
 from dfs.net.parts import KEPT_EXTENTS_MAX, KEPT_NUMBER, NewExtent
 from dfs.testing.cluster import wait_until

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from dfs.client import DfsClient
-from dfs.mount import commit_plan
-from dfs.mount import protocol as k
+from dfs.mount.changes import commit_plan
+from dfs.mount.fuse import protocol as k
 from dfs.net import messages as m
 from tests.integration.test_mount_requests import Machine
 from tests.integration.test_mount_successor import Killed, Server, begin, copy

@@ -11,8 +11,9 @@ from pathlib import Path
 import pytest
 
 from dfs import errors
-from dfs.mount import kernel_size, open_files
-from dfs.mount import protocol as k
+from dfs.mount.cache import kernel_size
+from dfs.mount.fuse import protocol as k
+from dfs.mount.handlers import open_files
 from tests.support.in_process.cluster import MemoryCluster
 from tests.support.in_process.machine import HEADER, Machine
 

@@ -18,9 +18,9 @@ import pytest
 
 from dfs import acl, errors
 from dfs.client.rpc.masters import Masters
-from dfs.mount import protocol as k
+from dfs.mount.cache.freshness import Freshness
 from dfs.mount.filesystem import Filesystem
-from dfs.mount.freshness import Freshness
+from dfs.mount.fuse import protocol as k
 from dfs.mount.handover.records import Records, make_memory
 from dfs.mount.handover.state import HandoverState
 from dfs.net import messages as m
@@ -379,7 +379,7 @@ def test_a_commit_is_applied_once_wherever_the_daemon_dies(
 def test_an_append_is_applied_once_wherever_the_daemon_dies(
     cluster: MemoryCluster, monkeypatch: pytest.MonkeyPatch, count: int
 ) -> None:
-    monkeypatch.setattr("dfs.mount.appenders.EXTENTS_MIN", 2)
+    monkeypatch.setattr("dfs.mount.data.appenders.EXTENTS_MIN", 2)
     for step in itertools.count(1):
         first = begin(cluster)
         first.create("log")
@@ -491,7 +491,7 @@ def test_a_remotely_renamed_file_is_writable_after_a_crash(first: Server) -> Non
 def test_an_append_is_applied_once_across_a_crash_and_a_remote_rename(
     cluster: MemoryCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("dfs.mount.appenders.EXTENTS_MIN", 2)
+    monkeypatch.setattr("dfs.mount.data.appenders.EXTENTS_MIN", 2)
     for step in itertools.count(1):
         first = begin(cluster)
         first.create("log")
@@ -563,7 +563,7 @@ def test_a_replayed_single_write_is_not_mistaken_for_a_merged_one(
     def fail(*_: Any) -> Any:
         raise errors.ChunkNotFound("what lies between them cannot be read at this moment")
 
-    monkeypatch.setattr("dfs.mount.commit_plan.DENSE_COUNT_MIN", 2)
+    monkeypatch.setattr("dfs.mount.changes.commit_plan.DENSE_COUNT_MIN", 2)
     monkeypatch.setattr(Masters, "call_reporting_resends", called)
     first = begin(cluster)
     _, handle = first.create("f")
@@ -587,7 +587,7 @@ def test_a_replayed_single_write_is_not_mistaken_for_a_merged_one(
 def test_a_replayed_merged_write_keeps_later_remote_writes(
     cluster: MemoryCluster, monkeypatch: pytest.MonkeyPatch, is_stored: bool, dense_count: int
 ) -> None:
-    monkeypatch.setattr("dfs.mount.commit_plan.DENSE_COUNT_MIN", dense_count)
+    monkeypatch.setattr("dfs.mount.changes.commit_plan.DENSE_COUNT_MIN", dense_count)
     call, dying = Masters.call_reporting_resends, list[Server]()
 
     def called(masters: Masters, message: m.Message, *arguments: Any, **named: Any) -> tuple[m.Message, bool]:

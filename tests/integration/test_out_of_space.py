@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from dfs import errors
-from dfs.mount.error_numbers import error_number
+from dfs.mount.fuse.error_numbers import error_number
 from dfs.net import messages as m
 from dfs.net.parts import DiskReport
 from dfs.s3 import errors as s3_errors

@@ -17,12 +17,12 @@ from dfs.feature_level import LEVEL
 from dfs.master.raft_state import MasterState
 from dfs.master.state.cluster.lineage import SKIP_MIN
 from dfs.master.state.commands import FenceStrays, PutServer, RaiseLevel, SkipIdentifiers
-from dfs.mount import protocol as k
-from dfs.mount.appenders import EXTENT_SIZE_MAX, EXTENTS_MIN
+from dfs.mount.data.appenders import EXTENT_SIZE_MAX, EXTENTS_MIN
+from dfs.mount.data.page_cache import refresh_pages
 from dfs.mount.device import STORED
+from dfs.mount.fuse import protocol as k
 from dfs.mount.handover.records import make_memory
 from dfs.mount.handover.state import HandoverState
-from dfs.mount.page_cache import refresh_pages
 from dfs.testing.cluster import wait_until
 from tests.support.in_process.cluster import MemoryCluster
 from tests.support.in_process.machine import Machine

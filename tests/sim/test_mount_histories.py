@@ -15,7 +15,7 @@ import pytest
 
 from dfs import paths
 from dfs.errors import Conflict, NoQuorum
-from dfs.mount import protocol as k
+from dfs.mount.fuse import protocol as k
 from tests.integration.test_mount_requests import Machine
 from tests.integration.test_mount_successor import begin
 from tests.support.in_process.cluster import MemoryCluster

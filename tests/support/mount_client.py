@@ -8,8 +8,8 @@ from typing import Any
 from dfs.client import ClusterAccess, DfsClient
 from dfs.client.core import Core
 from dfs.client.rpc.interceptors import Ask, Interceptor, Mutate, Send
-from dfs.mount.client import MountClient
 from dfs.mount.handover.calls import CallJournal
+from dfs.mount.remote.client import MountClient
 
 
 class Tap(Interceptor):

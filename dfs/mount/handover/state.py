@@ -16,12 +16,12 @@ import msgspec
 
 from dfs.checksum import Buffer
 from dfs.ids import new_session_id
-from dfs.mount import protocol as k
 from dfs.mount.access_key import OwnerMap
-from dfs.mount.dirty_ranges import RUN_OVERHEAD, DirtyRanges
+from dfs.mount.changes.dirty_ranges import RUN_OVERHEAD, DirtyRanges
+from dfs.mount.changes.truncation import Layout
+from dfs.mount.fuse import protocol as k
 from dfs.mount.handover.calls import COMMIT, CallJournal
 from dfs.mount.handover.records import Record, Records, make_memory
-from dfs.mount.truncation import Layout
 from dfs.net.lock_ranges import Lock, LockKey
 from dfs.net.messages import Delegation
 from dfs.net.parts import FileLock, FileStatus, Kind, NewAttributes
@@ -74,7 +74,7 @@ class Orphan(msgspec.Struct, array_like=True):
 
 
 class NodeNote(msgspec.Struct, array_like=True):
-    """The persistent fields of `dfs.mount.nodes.Node`. `parent` is a node ID, or 0."""
+    """The persistent fields of `dfs.mount.cache.nodes.Node`. `parent` is a node ID, or 0."""
 
     parent: int
     name: str
@@ -104,7 +104,7 @@ class HandleNote(msgspec.Struct, array_like=True):
 
 
 class LockOwnerNote(msgspec.Struct, array_like=True):
-    """The fields of `dfs.mount.lock_owners.Owner`."""
+    """The fields of `dfs.mount.handlers.lock_owners.Owner`."""
 
     inode: int
     owner: int
@@ -112,7 +112,7 @@ class LockOwnerNote(msgspec.Struct, array_like=True):
 
 
 class DelegationNote(msgspec.Struct, array_like=True):
-    """A lock delegation, and the `locks` that are held under it (dfs.mount.delegations)."""
+    """A lock delegation, and the `locks` that are held under it (dfs.mount.remote.delegations)."""
 
     delegate: bytes
     delegation: Delegation
@@ -156,7 +156,7 @@ class FileState(msgspec.Struct, array_like=True):
 
 
 class RecoveredFile(NamedTuple):
-    """An open file as the previous daemon left it. See `dfs.mount.layers`."""
+    """An open file as the previous daemon left it. See `dfs.mount.data.layers`."""
 
     state: FileState
     frozen: DirtyRanges | None

@@ -29,7 +29,7 @@ from dfs.master.proposals import ReadIndexQueue
 from dfs.master.raft_state import MasterState
 from dfs.master.service import MasterService
 from dfs.master.state.views import ExtentsView
-from dfs.mount.content import Content
+from dfs.mount.data.content import Content
 from dfs.net.aio_server import DirectFuture, RequestContext
 from dfs.net.caller import Caller
 from dfs.net.messages import Locate, Message

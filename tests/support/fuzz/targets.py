@@ -32,7 +32,7 @@ from dfs.ids import ChunkHandle, ServerId, SessionId
 from dfs.master.admin.export import export_lines, load_export
 from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import PutServer, encode_command
-from dfs.mount.protocol import parse as parse_request
+from dfs.mount.fuse.protocol import parse as parse_request
 from dfs.net.auth import ClusterKey
 from dfs.net.frames import FrameParser, encode_frame
 from dfs.net.messages import CommitFile, Heartbeat, MakeDirectory, Rename, ReplicateRecords, Stat, Touch, decode, encode

@@ -6,8 +6,8 @@ import os
 from typing import Any
 
 from dfs import errors
-from dfs.mount import protocol as k
 from dfs.mount.filesystem import Filesystem
+from dfs.mount.fuse import protocol as k
 from dfs.mount.handover.state import HandoverState
 from tests.support.in_process.cluster import MemoryCluster
 from tests.support.mount_client import TappedMountClient

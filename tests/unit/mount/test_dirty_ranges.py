@@ -6,8 +6,8 @@ import random
 
 import pytest
 
-from dfs.mount.commit_plan import uncommitted
-from dfs.mount.dirty_ranges import DirtyRanges
+from dfs.mount.changes.commit_plan import uncommitted
+from dfs.mount.changes.dirty_ranges import DirtyRanges
 
 SEEDS = 300
 

@@ -11,11 +11,12 @@ from typing import Any
 import pytest
 
 from dfs.errors import ConnectionFailed, ProtocolError
-from dfs.mount import feed, protocol
-from dfs.mount.invalidation import Invalidator
-from dfs.mount.names import TRACKED_VALID_S
-from dfs.mount.nodes import Node, Nodes
-from dfs.mount.path_adapter import PathAdapter
+from dfs.mount import feed
+from dfs.mount.cache.nodes import Node, Nodes
+from dfs.mount.fuse import protocol
+from dfs.mount.fuse.invalidation import Invalidator
+from dfs.mount.handlers.names import TRACKED_VALID_S
+from dfs.mount.legacy.path_adapter import PathAdapter
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus, Kind
 from dfs.testing.cluster import wait_until
@@ -153,7 +154,9 @@ def tree(*directories: str) -> tuple[Nodes, list[Node]]:
 
 
 def test_a_change_is_followed_while_the_sweep_after_a_gap_is_blocked(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("dfs.mount.invalidation.WAITING_MAX", 1)  # as if the table were much larger than the queues
+    monkeypatch.setattr(
+        "dfs.mount.fuse.invalidation.WAITING_MAX", 1
+    )  # as if the table were much larger than the queues
     nodes, parents = tree("a", "b", "c")
     first, slow, last = (b"".join(protocol.invalidate_entry(parent.id, "name")) for parent in parents)
     notifications, is_answered = list[bytes](), threading.Event()

@@ -2,7 +2,7 @@
 
 import os
 
-from dfs.mount.fencing import SESSIONS_MAX, Sessions, session_of
+from dfs.mount.remote.fencing import SESSIONS_MAX, Sessions, session_of
 
 
 def test_a_session_whose_leader_is_outside_the_pid_namespace_matches_only_itself(monkeypatch):

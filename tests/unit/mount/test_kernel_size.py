@@ -2,7 +2,7 @@
 
 import pytest
 
-from dfs.mount.kernel_size import RACE_S, KernelSize
+from dfs.mount.cache.kernel_size import RACE_S, KernelSize
 
 
 @pytest.fixture

@@ -11,11 +11,11 @@ import pytest
 
 from dfs.client.calls.locks import LockHolder
 from dfs.errors import ConnectionFailed
-from dfs.mount import protocol as k
-from dfs.mount.delegations import DelegatingHolder
+from dfs.mount.cache.nodes import Nodes
+from dfs.mount.fuse import protocol as k
+from dfs.mount.handlers.locks import LockRequests
 from dfs.mount.handover.state import HandoverState
-from dfs.mount.locks import LockRequests
-from dfs.mount.nodes import Nodes
+from dfs.mount.remote.delegations import DelegatingHolder
 from dfs.net import messages as m
 from dfs.net.parts import LOCK_END, FileLock, FileStatus, Kind
 

@@ -9,9 +9,9 @@ import pytest
 from msgspec.structs import replace
 
 from dfs.errors import Conflict
+from dfs.mount.cache.nodes import YOUNG_S, Nodes
 from dfs.mount.handover.records import make_memory
 from dfs.mount.handover.state import HandoverState
-from dfs.mount.nodes import YOUNG_S, Nodes
 from dfs.net.parts import FileStatus, Kind
 from dfs.paths import at_inode
 
@@ -84,7 +84,7 @@ def test_a_file_is_young_for_an_hour_after_its_creation(monkeypatch: pytest.Monk
     nodes = Nodes(status(1, Kind.DIRECTORY, "/"))
     file = nodes.refer(nodes.root, "f", status(7))
     assert not file.is_young
-    monkeypatch.setattr("dfs.mount.nodes.time.monotonic", lambda: 1000.0 + YOUNG_S)
+    monkeypatch.setattr("dfs.mount.cache.nodes.time.monotonic", lambda: 1000.0 + YOUNG_S)
     file.created_s = 1000.0
     assert file.is_young
     file.created_s = 999.0

@@ -9,7 +9,7 @@ import pytest
 
 from dfs import errors
 from dfs.cli.mount import OPTIONS
-from dfs.mount.error_numbers import error_number
+from dfs.mount.fuse.error_numbers import error_number
 from dfs.mount.options import NAMES, MountOptions, parse_options
 
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from dfs.errors import ProtocolError, VersionMismatch
-from dfs.mount import protocol as k
+from dfs.mount.fuse import protocol as k
 from dfs.mount.server import THREADS_MAX
 
 RECORDED = Path(__file__).parents[2] / "data" / "mount_requests.txt"

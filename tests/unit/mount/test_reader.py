@@ -7,7 +7,7 @@ from unittest import mock
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dfs.mount import reader
+from dfs.mount.data import reader
 
 BLOCK = 4
 

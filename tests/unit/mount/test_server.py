@@ -21,7 +21,7 @@ from typing import Any
 import pytest
 
 from dfs.errors import NotEnoughServers, NotFound
-from dfs.mount import protocol as k
+from dfs.mount.fuse import protocol as k
 from dfs.mount.server import THREADS_MAX, Server, is_exiting
 from dfs.testing.cluster import wait_until
 

@@ -1,0 +1,1 @@
+"""The content of open files: reads, dirty data and commits."""

@@ -1,0 +1,86 @@
+"""The uncommitted O_APPEND data of one file. The masters choose its offset, so that mounts do not overlap.
+
+The kernel splits a large write into several requests, and does not mark the last one. A request that has the largest
+possible size therefore counts as *unfinished*, and commits wait for the rest, which keeps the write in one piece. The
+write ends with a shorter request, with any other request of its thread, or after `PART_WAIT_S`.
+"""
+
+from __future__ import annotations
+
+import mmap
+import threading
+import time
+from typing import Final
+
+from dfs.checksum import Buffer
+from dfs.mount.fuse.protocol import WRITE_SIZE_MAX
+
+APPENDED_SIZE_MAX: Final = 1024 * 1024  # bytes per commit, unless one write is larger
+WHOLE_SIZE_MAX: Final = 16 * 1024 * 1024  # a write of up to this size is not split between commits
+PART_WAIT_S: Final = 2.0  # for the next request of an unfinished write
+ANY_THREAD: Final = -1  # the author of a write that an earlier daemon has received
+
+
+class AppendBuffer:
+    """The caller of each method holds `lock`."""
+
+    def __init__(self, lock: threading.Lock) -> None:
+        self.data = bytearray()
+        self.sending_size = 0  # leading bytes whose call is in flight, or has an unknown outcome and must be replayed
+        self.record: tuple[bytes, int] | None = None  # appender identity and sequence of the record in flight
+        self._write_ended = threading.Condition(lock)
+        self._thread: int | None = None  # of the unfinished write
+        self._write_size = 0  # its bytes so far
+        self._until_s = 0.0  # when it ends without another request
+
+    def __len__(self) -> int:
+        return len(self.data)
+
+    def is_continued_by(self, thread: int) -> bool:
+        """Return whether a request of this thread must be committed together with the buffered data."""
+        return self._thread in (thread, ANY_THREAD) and self._write_size < WHOLE_SIZE_MAX
+
+    def has_room(self, size: int) -> bool:
+        return len(self.data) + size <= APPENDED_SIZE_MAX
+
+    def add(self, data: Buffer, thread: int) -> None:
+        """Add one request's data."""
+        self.data += data
+        self.expect_rest(len(data), thread)
+
+    def expect_rest(self, size: int, thread: int) -> None:
+        """Record that the last request had `size` bytes. An unaligned buffer fills the first page only partly."""
+        earlier = self._write_size if self.is_continued_by(thread) else 0
+        if size > WRITE_SIZE_MAX - mmap.PAGESIZE:
+            self._thread, self._write_size, self._until_s = thread, earlier + size, time.monotonic() + PART_WAIT_S
+        elif self._thread is not None:
+            self._end_write()
+
+    @property
+    def is_unfinished(self) -> bool:
+        return self._thread is not None
+
+    def end_write(self, thread: int) -> None:
+        """Record that a thread is no longer in the write that it may have begun."""
+        if self._thread == thread:
+            self._end_write()
+
+    def _end_write(self) -> None:
+        self._thread, self._write_size = None, 0
+        self._write_ended.notify_all()
+
+    def await_whole(self) -> None:
+        """Wait until the data ends with a complete write. The lock is released meanwhile."""
+        while self._thread is not None:
+            if (left_s := self._until_s - time.monotonic()) > 0:
+                self._write_ended.wait(left_s)
+            else:
+                self._end_write()
+
+    def drop_sent(self) -> None:
+        del self.data[: self.sending_size]
+        self.sending_size = 0
+
+    def clear(self) -> None:
+        self.data, self.sending_size, self.record = bytearray(), 0, None
+        self._end_write()

@@ -1,0 +1,584 @@
+"""The commits of one open file: what is frozen, sent, retried and replayed, and what the file continues from.
+
+A file is in one of these states:
+
+- *Clean*: only the base exists.
+- *Dirty*: a write, truncation or append is waiting. A commit starts at close or fsync, after `COMMIT_AFTER_S`, or when
+  a chunk or the memory limit is full.
+- *Committing*: the ranges are frozen, and programs write on into a new layer. On success the result becomes the base.
+- *Stale*: a restore of the masters has lost the base. This is final: the changes go to the trash, and all calls fail.
+- *Failed*: after an error the frozen ranges are merged back, and the file is dirty. If the outcome is unknown, they
+  stay frozen and the same calls are replayed. The next close or fsync retries, and reports the error.
+
+With close=async, the frozen ranges may belong to a pack (dfs.mount.data.packs). Every commit first takes the pack's result.
+
+At most one commit runs, under `Commit.lock`, and the frozen ranges do not change until it ends.
+"""
+
+from __future__ import annotations
+
+import math
+import threading
+import time
+from collections.abc import Callable
+from concurrent.futures import Executor
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Final
+
+from msgspec import structs
+
+from dfs import paths
+from dfs.client.open_file import DfsFile
+from dfs.errors import AccessDenied, DeadlineExceeded, DfsError, LimitExceeded, NotFound, QuotaExceeded, Retry
+from dfs.log import get_logger
+from dfs.mount.cache.nodes import Node, Nodes
+from dfs.mount.changes.changes import Changes
+from dfs.mount.changes.dirty_ranges import DirtyRanges
+from dfs.mount.changes.truncation import Layout
+from dfs.mount.data.appenders import Appenders
+from dfs.mount.data.layers import NOTHING_NEW, Layers
+from dfs.mount.data.memory import Memory
+from dfs.mount.data.packs import Member, Pack
+from dfs.mount.data.reader import Reader
+from dfs.mount.handover.state import FileState, HandoverState
+from dfs.mount.remote.client import MountClient
+from dfs.mount.remote.committer import Committed, WholeFile
+from dfs.mount.remote.fencing import Scope, changing
+from dfs.mount.remote.lost_versions import lost_error
+from dfs.mount.status import DIRTY_VERSION, GONE, NO_VERSION, version_of, with_mtime
+from dfs.net.parts import TIME_NOW, FileStatus, Kind, NewAttributes
+
+COMMIT_AFTER_S: Final = 5.0  # the age of the oldest dirty change at which a background commit starts
+BACKOFF_MAX: Final = 12  # times that age, while the cluster refuses the commit
+TOUCH_INTERVAL_S: Final = 1.0  # between mtime updates of a file that receives records
+PACKED_SIZE_MAX: Final = 256 * 1024  # a larger file gains little from sharing a chunk and a commit
+
+log = get_logger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class Services:
+    """What all open files of a mount share. `failed` holds the commits whose last attempt has failed."""
+
+    client: MountClient
+    nodes: Nodes
+    handover: HandoverState
+    memory: Memory
+    appenders: Appenders
+    background: Executor
+    chunk_size: int
+    on_stale: Callable[[Node], None]  # a restore has lost the version of the node's open file
+    failed: set[Commit] = field(default_factory=set)
+
+
+class Commit:
+    """Thread-safe, except where the caller holds a lock. The lock of the layers guards the fields."""
+
+    def __init__(
+        self,
+        services: Services,
+        node: Node,
+        layers: Layers,
+        reader: Reader,
+        *,
+        scope: Scope,
+        update: Callable[[FileStatus], object],
+    ) -> None:
+        """`update` takes in a status that may have the changes of other clients."""
+        self._update = update
+        self._services, self._client, self._calls = services, services.client, services.handover.calls
+        self._node, self._layers, self._reader, self.scope = node, layers, reader, scope
+        self._journal = layers.journal
+        self.lock = threading.RLock()
+        self.count = 0  # successful commits of all earlier changes
+        self.is_first = True  # no commit has started
+        self.losses: tuple[DfsError, ...] = ()  # discarded changes and uncertain appends; reported once per handle
+        self._backoff = 1
+        self._is_over_quota = False  # that is why the last attempt failed
+        self._member: Member | None = None  # of the pack that commits the frozen ranges
+        self.tried_size = 0  # this and the next two: see `Changes`
+        self.emptied: Layout | None = None
+        self.is_cut_refused = False
+        self.is_late = False  # the file was closed after a failed commit, and not written since
+        self._is_guarded = False  # a failed attempt depended on a lock
+        self.is_stale = False
+        self._tail_serial = 0  # of the tail that has received the last record
+
+    # --- state ----------------------------------------------------------------------------------------------
+
+    def state(self) -> FileState:
+        """Return the file's record for the handover state."""
+        layers = self._layers
+        mtime_us, rest_ns = divmod(layers.mtime_ns, 1000)
+        retry = layers.appended.record, self.tried_size, self.emptied, self.is_cut_refused
+        pack = None if self._member is None else (self._member.pack.key, self._member.position)
+        guards = self.is_late, self._is_guarded, self.scope.sessions.ids
+        return FileState(
+            layers.base, layers.new, mtime_us, False, b"", *retry, rest_ns, pack, *guards, self._tail_serial
+        )
+
+    def resume(self, state: FileState, packs: dict[int, Pack]) -> None:
+        """Continue the commit of the previous daemon. `packs` collects the packs of all recovered files by key."""
+        if state.pack is not None:
+            key, index = state.pack
+            self._member = packs.setdefault(key, Pack(self._client, self._calls, key)).join(index)
+        self.tried_size, self.emptied, self.is_cut_refused = state.tried_size, state.emptied, state.is_cut_refused
+        self.is_late, self._is_guarded = state.is_late, state.is_guarded
+        self._tail_serial = state.tail_serial
+
+    @property
+    def has_failed(self) -> bool:
+        return self in self._services.failed
+
+    @property
+    def is_in_flight(self) -> bool:
+        """Whether a commit is running, or has an unknown outcome. The caller holds the layers' lock."""
+        return self._layers.frozen is not None or bool(self._layers.appended.sending_size)
+
+    @property
+    def is_cut(self) -> bool:
+        """Whether a truncation of bytes that are or may be stored is waiting. The caller holds the layers' lock."""
+        dirty = self._layers.dirty
+        return dirty.kept < self._layers.base.size or dirty.min_size < self.tried_size or self.emptied is not None
+
+    @property
+    def yields(self) -> bool:
+        """Whether a version by another client supersedes the changes: they are late, and they are either the whole
+        content, or were made under a lock that the other client may hold by now. The caller holds the layers' lock."""
+        ranges = self._layers.frozen or self._layers.dirty
+        return self.is_late and (self._is_guarded or (not ranges.kept and ranges.written == ranges.size))
+
+    def is_due(self, now_s: float) -> bool:
+        """Return whether a background commit should start."""
+        since_s = self._layers.dirty_since_s
+        return bool(since_s) and now_s - since_s >= COMMIT_AFTER_S * self._backoff and self._layers.is_dirty
+
+    def _mark_failed(self, error: BaseException) -> None:
+        is_refused = isinstance(error, DfsError) and error.retry is Retry.NEVER
+        is_refused &= not isinstance(error, DeadlineExceeded)
+        self._backoff = min(2 * self._backoff, BACKOFF_MAX) if is_refused else 1
+        self._is_over_quota = isinstance(error, QuotaExceeded)
+        self._services.failed.add(self)
+        self._node.cached_version, self._layers.dirty_since_s = NO_VERSION, time.monotonic()
+
+    def _mark_succeeded(self) -> None:
+        self._backoff, self._is_over_quota, self.is_late, self._is_guarded = 1, False, False, False
+        self._services.failed.discard(self)
+
+    def discard(self) -> None:
+        """Drop all uncommitted changes, with their records and calls. The caller holds the layers' lock."""
+        self._calls.forget([self._journal.commit_key])
+        self._journal.close()
+        if (member := self._member) is not None:
+            self._member = None
+            member.pack.leave(member.position)
+        self.tried_size, self.emptied, self.is_cut_refused = 0, None, False
+        self._layers.clear()
+        self._mark_succeeded()
+
+    # --- starting a commit ----------------------------------------------------------------------------------
+
+    def run(self) -> None:
+        """Commit all earlier changes."""
+        with self.lock:
+            self.require_usable()
+            try:
+                self._run()
+            except GONE:
+                with suppress(DfsError):  # the next attempt checks again
+                    self.check_lost()
+                self.require_usable()
+                raise
+
+    def _run(self) -> None:
+        layers, self.is_first = self._layers, False
+        if self._is_over_quota:
+            self._check_room()
+        self._commit_frozen()
+        with layers.lock:
+            if layers.dirty.is_dirty:
+                self._freeze()
+        self._commit_frozen()
+        if layers.appended.sending_size:  # a replay
+            self._send_appended()
+        self._send_appended()
+        self._send_queued()
+        self._mark_succeeded()
+        self.count += 1
+
+    def _check_room(self) -> None:
+        """Fail without uploading the data again. The chunks of refused commits count against an access key's quota."""
+        layers = self._layers
+        with layers.lock:
+            sizes = layers.dirty.size if layers.has_ranges else 0, len(layers.appended)
+            base = layers.base if self.yields and layers.has_ranges else None
+        try:
+            self._client.committer.check_room(self._node.path, *sizes, unless_changed=base)
+        except QuotaExceeded as error:
+            with layers.lock:
+                self._mark_failed(error)
+            raise
+
+    def run_quietly(self, work: Callable[[], None] | None = None) -> bool:
+        """Commit, and return whether that succeeded. After a failure the file stays dirty."""
+        try:
+            with self.lock:
+                (work or self.run)()
+            return True
+        except DfsError as error:
+            log.warning("mount_commit_failed", path=self._node.shown_path, code=error.code, reason=error.message)
+        except Exception:  # the executor would swallow it
+            log.exception("mount_commit_crashed", path=self._node.shown_path)
+        return False
+
+    def start_chunk(self) -> None:
+        """Start committing a full chunk while the program writes on. Wait for the previous chunk first."""
+        with self.lock:
+            self._commit_frozen()
+            with self._layers.lock:
+                if self._layers.dirty.written < self._services.chunk_size:
+                    return  # another thread was faster
+                self._freeze()
+        self._services.background.submit(self.run_quietly, self._commit_frozen)
+
+    # --- a base that a restore has lost ---------------------------------------------------------------------
+
+    def require_usable(self) -> None:
+        if self.is_stale:
+            raise lost_error(self._node.shown_path)
+
+    def are_records_lost(self) -> bool:
+        """Return whether the tail with the last records is lost. Other clients' records can hide that in the size.
+
+        A base whose version is later than the tail was checked against it, and is lost whenever the tail is.
+        """
+        serial = self._tail_serial
+        return serial > self._layers.base.version and self._client.committer.is_tail_lost(serial)
+
+    def _is_lost(self) -> bool:
+        return self.are_records_lost() or self._client.committer.is_lost(self._node.path, self._layers.base)
+
+    def _require_kept(self) -> None:
+        if self._is_lost():
+            raise lost_error(self._node.shown_path)
+
+    def _require_records(self) -> None:
+        """Raise `Conflict` before a new commit if records are lost, which its condition on the version would miss."""
+        if not self._calls.pending and self.are_records_lost():
+            raise lost_error(self._node.shown_path)
+
+    def check_lost(self) -> None:
+        """Make the file stale if its base is lost. Its changes would otherwise mix with the restored content."""
+        node, layers = self._node, self._layers
+        if node.is_in_snapshot or not self._is_lost():
+            return
+        with self.lock:
+            with layers.lock:
+                was_stale, self.is_stale = self.is_stale, True
+            if was_stale:
+                return
+            try:
+                log.error("mount_version_lost", path=node.shown_path, saved_as=self._save_changes())
+            except (QuotaExceeded, LimitExceeded, AccessDenied, NotFound) as error:
+                log.error("mount_changes_discarded", path=node.shown_path, reason=error.message)
+            except BaseException:  # keep the changes; the next use of the file finds the loss again
+                self.is_stale = False
+                raise
+            with layers.lock:
+                self.discard()
+                self._reader.file = None
+            self._services.on_stale(node)
+
+    def _save_changes(self) -> str | None:
+        """Store the uncommitted data of a stale file in the trash, and return its path there."""
+        layers, ranges = self._layers, DirtyRanges(0)
+        with layers.lock:
+            for layer in (layers.frozen or DirtyRanges(0), layers.dirty):
+                for offset, run in layer.runs():
+                    ranges.write(offset, memoryview(run))
+            if layers.appended:
+                ranges.write(ranges.size, memoryview(bytes(layers.appended.data)))
+        if not ranges.written:
+            return None
+        directories = (one for one in self._node.lineage() if one.kind is Kind.DIRECTORY)
+        for directory in (*directories, self._services.nodes.root):
+            with suppress(*GONE), changing(None):  # the directory and the writer's locks may be lost too
+                path = paths.join(self._client.lookup(directory.path).path, self._node.name or "unnamed")
+                return self._client.committer.store_in_trash(
+                    path, "lost", layers.base, ranges, self._services.chunk_size
+                )
+        raise NotFound("the mounted directory no longer exists")
+
+    # --- ranges ---------------------------------------------------------------------------------------------
+
+    def _freeze(self) -> None:
+        """Hand the dirty ranges to the next commit, and start a new layer on top. The caller holds both locks."""
+        layers = self._layers
+        assert layers.frozen is None, "one commit at a time"
+        self._journal.begin_commit()
+        layers.frozen, layers.dirty = layers.dirty, DirtyRanges(layers.dirty.size)
+        layers.dirty_since_s = 0.0
+
+    def _commit_frozen(self) -> None:
+        """Commit the frozen ranges, if any. The caller holds `lock`."""
+        self.finish_pack()
+        if self._layers.frozen is not None:
+            with self._calls.recording(self._journal.commit_key), changing(self.scope):
+                self._send_frozen(self._layers.frozen)
+
+    def _send_frozen(self, frozen: DirtyRanges) -> None:
+        layers, asked_s = self._layers, time.monotonic()
+        retry = self.tried_size, self.emptied, self.is_cut_refused, self.yields
+        changes = Changes(layers.base, frozen, layers.new, layers.mtime_ns, *retry)
+        is_replay = bool(self._calls.pending)  # the recorded calls may predate some of the queued attributes
+        is_guarded = False
+        try:
+            is_guarded = bool(self._client.delegations.fence())
+            self._require_records()
+            done = self._client.committer.apply(self._node.path, changes, self._services.chunk_size)
+        except BaseException as error:
+            with layers.lock:
+                self._mark_failed(error)
+                self._is_guarded |= is_guarded
+                if self._calls.is_unanswered:  # the next commit replays the same calls
+                    self._journal.save_state()
+                else:
+                    self._thaw(frozen)
+            raise
+        self._end(frozen, done, changes.attributes, asked_s, is_replay=is_replay)
+
+    def _thaw(self, frozen: DirtyRanges) -> None:
+        """Merge the ranges of a failed commit with the later ones. The caller holds both locks."""
+        if not self.tried_size:
+            frozen.min_size = math.inf  # only a truncation after the first attempt matters
+        self.tried_size = max(self.tried_size, frozen.size)
+        self._journal.save_state()
+        frozen.add(self._layers.dirty)
+        self._layers.dirty, self._layers.frozen = frozen, None
+        self._journal.abort_commit(frozen)
+        if (own := self._calls.last_status) is not None and not self.is_cut:  # so that the retry recognizes it
+            self._set_base(own)
+            self._journal.save_state()
+
+    def _end(
+        self, frozen: DirtyRanges, done: Committed, new: NewAttributes, asked_s: float, *, is_replay: bool
+    ) -> None:
+        """Continue from the result of committing `frozen` and `new`. After a replay, `new` stays queued."""
+        layers, node = self._layers, self._node
+        with layers.lock:
+            file = self._file_after(frozen, done)
+            if done.is_alone:
+                layers.keep_ctime(done.status)
+            layers.frozen, self._member = None, None
+            self.tried_size, self.emptied, self.is_cut_refused = 0, None, False
+            self._mark_succeeded()
+            has_more = layers.dirty.is_dirty or layers.appended  # their commit would overwrite the mtime
+            left = NewAttributes(mtime_us=new.mtime_us, mtime_rest_ns=new.mtime_rest_ns) if has_more else NOTHING_NEW
+            layers.new = left if layers.new is new and not is_replay else layers.new
+            if layers.new != NOTHING_NEW:
+                layers.dirty_since_s = layers.dirty_since_s or time.monotonic()
+            before, after = version_of(layers.base), version_of(done.status) if done.is_alone else NO_VERSION
+            node.cached_version = after if node.cached_version == before else NO_VERSION
+            # The kernel tracks the size through its own writes.
+            node.kernel_version = after if node.kernel_version in (before, DIRTY_VERSION) else NO_VERSION
+            self._set_base(done.status, file)
+            self._journal.end_commit()
+        self._services.nodes.cache_change(node, done.status, asked_s)
+
+    def _file_after(self, frozen: DirtyRanges, done: Committed) -> DfsFile | None:
+        """Return the committed version with the extents that are still valid, if any. The caller holds both locks."""
+        reader, base = self._reader, self._layers.base
+        if reader.file is None or version_of(reader.file.status) != version_of(base) or reader.is_growing:
+            return None
+        is_overwrite = 0 < base.size == frozen.kept and not self.tried_size
+        if not is_overwrite or not done.is_alone or reader.newest_version > done.status.version:
+            return None
+        return self._client.reader_after(reader.file, self._node.path, frozen, done.status)
+
+    def _set_base(self, status: FileStatus, file: DfsFile | None = None) -> None:
+        """Continue from a version that this mount has committed. The caller holds both locks."""
+        self._node.committed_version = version_of(status)  # before any thread can see the file as clean
+        self._reader.file = file
+        self._layers.set_base(status)
+
+    # --- packs ----------------------------------------------------------------------------------------------
+
+    def join(self, pack: Pack, index: int) -> WholeFile | None:
+        """Freeze the content as file `index` of a pack, or return None if it needs its own commit.
+
+        The caller holds both locks.
+        """
+        if not self._is_packable():
+            return None
+        layers = self._layers
+        new, dirty_since_s = layers.new, layers.dirty_since_s
+        data = b"".join(run for _, run in layers.dirty.runs())
+        self._freeze()
+        self._member, self.is_first = pack.join(index, new), False
+        layers.dirty_since_s = dirty_since_s  # the pack may not commit it
+        self._journal.save_state()
+        attributes = with_mtime(new, layers.mtime_ns) if new.mtime_us is None else new
+        return WholeFile(self._node.path, layers.base, data, attributes)
+
+    def _is_packable(self) -> bool:
+        """Whether the file is small, fully written and needs no fencing token."""
+        dirty, nodes = self._layers.dirty, self._services.nodes
+        if dirty.kept or not 0 < dirty.written == dirty.size <= min(PACKED_SIZE_MAX, self._services.chunk_size):
+            return False
+        if self.is_in_flight or self.tried_size or self.has_failed:
+            return False
+        if not (self._client.adapter.has_inodes and nodes.is_regular):  # inodes imply `LEVEL_BATCHES`
+            return False
+        with changing(self.scope):  # a deleted file would fail the whole call, which has room for one fencing token
+            return self._node not in nodes.unlinked and not self._client.delegations.fence()
+
+    def finish_pack(self) -> None:
+        """Take the result of the file's pack, if any. The ranges stay frozen unless the pack has committed them."""
+        layers = self._layers
+        with self.lock:
+            if (member := self._member) is None:
+                return
+            assert layers.frozen is not None, "a pack commits frozen ranges"
+            try:
+                status = member.pack.status(member.position)
+            except BaseException as error:
+                with layers.lock:
+                    self._mark_failed(error)
+                raise
+            if status is None:
+                with layers.lock:
+                    self._member = None
+                    self._journal.save_state()
+            else:
+                done, new = Committed(status, is_alone=True), layers.new if member.new is None else member.new
+                self._end(layers.frozen, done, new, member.pack.asked_s, is_replay=member.new is None)
+            member.pack.leave(member.position)
+
+    # --- appends --------------------------------------------------------------------------------------------
+
+    def _send_appended(self) -> None:
+        """Commit the appended data exactly once. If the outcome cannot be determined, add it to `losses`."""
+        appended = self._layers.appended
+        with self._layers.lock:
+            if not appended.sending_size:
+                appended.await_whole()
+                if not appended:
+                    return
+                self._journal.begin_commit()
+                appended.sending_size = len(appended)
+            data = bytes(appended.data[: appended.sending_size])
+        with self._calls.recording(self._journal.commit_key), changing(self.scope):
+            self._append_once(data)
+
+    def _append_once(self, data: bytes) -> None:
+        layers, node, asked_s = self._layers, self._node, time.monotonic()
+        is_record = layers.appended.record is not None or self._services.appenders.is_log_append(layers.base, len(data))
+        try:
+            if is_record:
+                status = self._append_record(data)
+            else:
+                self._require_records()
+                status = self._client.committer.append_to(node.path, layers.base, data, layers.mtime_ns)
+        except DfsError as error:
+            with layers.lock:
+                self._append_failed(error)
+            raise
+        with layers.lock:
+            if is_record:
+                node.appended_ns = layers.mtime_ns
+            elif status.size == layers.base.size + len(data):
+                layers.keep_ctime(status)
+            layers.appended.drop_sent()
+            layers.dirty_since_s = time.monotonic() if layers.is_dirty else 0.0
+            node.kernel_version = NO_VERSION  # other clients may have appended too
+            self._set_base(status)
+            self._journal.end_commit(keeps_appends=True)
+        if is_record:
+            self._touch()
+        else:
+            self._services.nodes.cache_change(node, status, asked_s)
+
+    def _append_failed(self, error: DfsError) -> None:
+        layers = self._layers
+        self._mark_failed(error)
+        if self._calls.is_unanswered or layers.appended.record is not None:  # the next commit replays it
+            return
+        if error.may_have_happened:
+            layers.appended.drop_sent()
+            self._journal.end_commit(keeps_appends=True)
+            layers.account()
+            self.losses = (*self.losses, error)
+        else:
+            layers.appended.sending_size = 0
+            self._journal.abort_commit()
+
+    def _append_record(self, data: bytes) -> FileStatus:
+        """Append a record to the open tail, unless an earlier attempt has done so."""
+        layers, appenders = self._layers, self._services.appenders
+
+        def save(identity: bytes, sequence: int) -> None:
+            with layers.lock:
+                layers.appended.record = identity, sequence
+                self._journal.save_state()
+
+        base, path = layers.base, self._node.path
+        if layers.appended.record is not None:
+            self._require_kept()
+            offset, serial = appenders.append_again(base.inode, path, data, *layers.appended.record)
+        else:
+            try:
+                offset, serial = appenders.append(base.inode, path, data, save, self._require_kept)
+            except DfsError as error:
+                if not error.may_have_happened:
+                    layers.appended.record = None
+                raise
+        layers.appended.record, self._tail_serial = None, serial or self._tail_serial
+        if offset is None:
+            with suppress(DfsError):  # the record is stored, so this must not cause a retry
+                return self._client.lookup(path)
+        return structs.replace(layers.base, size=(layers.base.size if offset is None else offset) + len(data))
+
+    def _touch(self) -> None:
+        """Update the mtime of a file with an open tail, whose records the masters do not see. Rate-limited.
+
+        An explicit time would seal the tail, so the masters use their own clock.
+        """
+        node, now_s = self._node, time.monotonic()
+        if now_s - node.touched_s >= TOUCH_INTERVAL_S and self._layers.new.mtime_us is None:
+            node.touched_s = now_s
+            with suppress(DfsError), self._calls.unrecorded():  # the record is stored; sealing sets the mtime, too
+                new = NewAttributes(mtime_us=TIME_NOW)
+                self._client.set_attributes(node.path, new, follow_symlinks=False, inode=self._layers.base.inode)
+
+    # --- attributes -----------------------------------------------------------------------------------------
+
+    def _send_queued(self) -> None:
+        """Commit the attributes that no data has taken along."""
+        layers = self._layers
+        if (new := layers.new) == NOTHING_NEW:
+            return
+        try:
+            with self._calls.unrecorded(), changing(self.scope):
+                status = send_attributes(self._client, self._services.nodes, self._node, new)
+        except DfsError as error:
+            with layers.lock:
+                self._mark_failed(error)
+            raise
+        with layers.lock:
+            if version_of(status) == version_of(layers.base):
+                layers.keep_ctime(status)
+            layers.new = NOTHING_NEW if layers.new is new else layers.new
+            if not layers.is_dirty:
+                layers.mtime_ns, layers.dirty_since_s = 0, 0.0
+            self._journal.end_commit()
+        self._update(status)
+
+
+def send_attributes(client: MountClient, nodes: Nodes, node: Node, new: NewAttributes) -> FileStatus:
+    """Change the attributes of a node on the masters, and cache the result."""
+    asked_s = time.monotonic()
+    status = client.set_attributes(node.path, new, follow_symlinks=False, inode=node.inode)
+    node.acls = dict(status.xattrs)
+    nodes.cache_change(node, status, asked_s)
+    return status

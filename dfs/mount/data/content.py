@@ -1,0 +1,576 @@
+"""The content of an open file. All handles of an inode share one `Content`, so each reads what the others wrote.
+
+It joins the file's layers (dfs.mount.data.layers), its reader and its commits. Names do not appear here: a renamed or
+deleted file is read and committed like any other. The invariants:
+
+1. The base follows the versions of other clients, also under dirty data, unless a commit is in flight or a truncation
+   is waiting. It is read only while `dfs.mount.cache.freshness` allows that. Writes do not depend on it.
+2. Dirty ranges and appended data do not wait at the same time: a write of one kind first commits the other.
+3. Changes take effect in program order. A change that cannot be queued commits the queue first. A truncation that
+   removes stored bytes is committed immediately, unless it empties the file and the removed extents are known
+   (dfs.mount.changes.truncation).
+4. Each change is in the handover state before its request is answered.
+5. The base never passes from a version that a restore has lost to one of the restored state. The content becomes
+   *stale* instead: its handles fail, and later opens get a new `Content`.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from typing import Final
+
+from msgspec import structs
+
+from dfs import acl
+from dfs.client.open_file import DfsFile, inline_bytes
+from dfs.errors import Conflict, DfsError, DiskFull, LimitExceeded, NoAttribute
+from dfs.log import get_logger
+from dfs.mount.cache.freshness import NEVER, is_end_current
+from dfs.mount.cache.nodes import Node
+from dfs.mount.changes.dirty_ranges import DirtyRanges
+from dfs.mount.changes.truncation import Layout
+from dfs.mount.data.append_buffer import ANY_THREAD
+from dfs.mount.data.commit import Commit, Services, send_attributes
+from dfs.mount.data.layers import NOTHING_NEW, Layers
+from dfs.mount.data.packs import Pack
+from dfs.mount.data.reader import Reader
+from dfs.mount.handover.state import APPENDED, FileState, Orphan, RecoveredFile
+from dfs.mount.remote.client import status_of
+from dfs.mount.remote.committer import WholeFile
+from dfs.mount.remote.fencing import UNKNOWN, Scope, Sessions
+from dfs.mount.remote.lost_versions import is_distant
+from dfs.mount.status import GONE, NO_VERSION, GrowingStatus, Version, is_set_back, version_of
+from dfs.net.parts import SIZE_TOTAL_MAX, FileStatus, NewAttributes
+
+CAPABILITY: Final = "security.capability"
+ACCESS_XATTRS: Final = (acl.ACCESS, CAPABILITY)  # grant access, so they must not overtake queued changes
+
+log = get_logger(__name__)
+
+
+class Content:
+    """An open file. Thread-safe. It starts from `status`, requested at `asked_s`; `file` has that version."""
+
+    def __init__(
+        self, services: Services, node: Node, status: FileStatus, asked_s: float, file: DfsFile | None = None
+    ) -> None:
+        self.node = node
+        self._services, self._client, self._nodes = services, services.client, services.nodes
+        self.writers = Sessions()  # of the processes that have changed it or opened it for writing
+        self.scope = Scope(node.inode, self.writers)  # decides on which locks the commits depend
+        self._layers = Layers(status, services.memory, services.handover.file(node.id, self._state))
+        self._lock = self._layers.lock
+        self._reader = Reader(self._locate, services.memory, file)
+        self._commit = Commit(services, node, self._layers, self._reader, scope=self.scope, update=self.update)
+        self._asked_s = asked_s  # of the last reply whose version is the one that reads return
+        self._located_s = time.monotonic()
+        self.is_failure_reported = False  # a program got the error of a commit, and nothing was written since
+        # Maintained by `OpenFiles`
+        self.user_count = 0
+        self.is_writable = False  # it was opened for writing; a mapping can write after the close
+        self.is_created = False  # the last open has created it for writing
+        self.is_appended = False  # it was opened with O_APPEND
+        self.may_have_capability = True  # False once checked; an open for writing or a setxattr resets it
+
+    def _state(self) -> FileState:
+        return self._commit.state()
+
+    def resume(self, found: RecoveredFile, packs: dict[int, Pack]) -> None:
+        """Continue from the state of the previous daemon. Call this before any other method.
+
+        `packs` collects the packs of all recovered files by key.
+        """
+        state, layers = found.state, self._layers
+        self._commit.resume(state, packs)
+        self.resume_writers(state.writers)
+        layers.base, layers.new, layers.frozen, layers.dirty = state.status, state.new, found.frozen, found.dirty
+        layers.mtime_ns = state.mtime_us * 1000 + state.mtime_rest_ns
+        appended, last = layers.appended, found.records[-1]
+        appended.data, appended.record = bytearray(found.appended), state.record
+        appended.sending_size = found.replayed_size
+        if appended and last.kind == APPENDED:
+            appended.expect_rest(len(last.body), ANY_THREAD)
+        layers.dirty_since_s = time.monotonic() if layers.is_dirty else 0.0
+        if layers.has_ranges or appended:
+            layers.mtime_ns = layers.mtime_ns or time.time_ns()  # the time of a write is not always recorded
+        layers.journal.resume(found.records)
+        if state.is_deleted and not self.node.copy_inode:
+            self._nodes.set_orphan(self.node, Orphan(state.status, state.located))
+            layers.journal.replace(layers.dirty)  # its appends have become writes
+        layers.account()
+
+    def resume_writers(self, sessions: tuple[int, ...] | None) -> None:
+        """Add the writers that the previous daemon has recorded, if it did."""
+        self.writers.update(Sessions(*((UNKNOWN,) if sessions is None else sessions)))
+
+    def add_writer(self, session: int) -> None:
+        """Record that a process of this session changes the file, or has opened it for writing."""
+        if session not in self.writers.ids:
+            with self._lock:
+                self.writers.add(session)
+                self._layers.journal.refresh_state()
+
+    # --- status ---------------------------------------------------------------------------------------------
+
+    @property
+    def status(self) -> FileStatus:
+        """The committed version on which the changes are based."""
+        return self._layers.base
+
+    @property
+    def size(self) -> int:
+        """The size, including uncommitted changes."""
+        with self._lock:
+            return self._layers.size
+
+    @property
+    def is_new(self) -> bool:
+        """Whether this mount has created the file for writing, and no commit has started since."""
+        return self.is_created and self._commit.is_first
+
+    @property
+    def is_growing(self) -> bool:
+        """Whether the file looks like a log: some client appends to it, or it is empty."""
+        return self.is_appended or not self.size or self._reader.is_growing
+
+    @property
+    def is_dirty(self) -> bool:
+        """Whether there are uncommitted changes of the data or the attributes."""
+        with self._lock:
+            return self._layers.is_dirty
+
+    @property
+    def has_dirty_data(self) -> bool:
+        """Whether there are uncommitted changes other than a truncation to size 0."""
+        with self._lock:
+            return self._layers.is_dirty and (self._layers.size > 0 or self._layers.frozen is not None)
+
+    @property
+    def is_current(self) -> bool:
+        """Whether the committed version may be used without asking the masters."""
+        return self._nodes.freshness.is_content_current(self._asked_s, self.node)
+
+    def dirty_status(self) -> FileStatus | None:
+        """Return the status with the uncommitted changes applied, or None if the file is clean."""
+        with self._lock:
+            return self._layers.dirty_status() if self._layers.is_dirty else None
+
+    def shown_ctime_us(self, status: FileStatus) -> int:
+        """Return the ctime of a committed status, or the time of the change if this `Content` has committed it."""
+        return self._layers.shown_ctime_us(status)
+
+    def show_stored_ctime(self) -> None:
+        """Show the ctime that other clients see from now on."""
+        self._layers.show_stored_ctime()
+
+    def update(
+        self, status: FileStatus, asked_s: float = NEVER, before: FileStatus | None = None, *, is_own: bool = False
+    ) -> Version:
+        """Take in a status that was requested at `asked_s`. Return its version, or `NO_VERSION` if the file is dirty.
+
+        `before` is the base at the time of the request. An even older status means that the file was restored in place,
+        which happens before feature level 3. `is_own` marks the reply to a change by this mount. Raise `Conflict` if
+        the status is of another file.
+        """
+        if status.inode != self.status.inode:
+            raise Conflict(f"{status.path!r} has been replaced by another file")
+        is_older = version_of(status) < version_of(self.status) and asked_s >= self.node.changed_s
+        is_newer = version_of(status) > version_of(self.status)
+        if is_older or is_distant(self.status, status) or (is_newer and self._commit.are_records_lost()):
+            self.check_lost()
+        return self.take_in(status, asked_s, before, is_own=is_own)
+
+    def take_in(
+        self, status: FileStatus, asked_s: float = NEVER, before: FileStatus | None = None, *, is_own: bool = False
+    ) -> Version:
+        """Do what `update` does, for a status that no restore separates from the base. This makes no request."""
+        layers, version = self._layers, version_of(status)
+        with self._lock:
+            if self.is_stale:
+                return NO_VERSION
+            base, is_dirty = layers.base, layers.is_dirty
+            self._reader.newest_version = max(self._reader.newest_version, status.version)
+            is_later = status.ctime_us > base.ctime_us or (
+                is_set_back(status.ctime_us, base.ctime_us)
+                and (is_own or (asked_s >= self._asked_s and self._nodes.freshness.is_latest(asked_s, self.node)))
+            )
+            if version == version_of(base) and is_later:
+                layers.base = status  # only the attributes have changed
+                layers.journal.save_state()
+            elif status.link_count != base.link_count and (is_later or status.ctime_us == base.ctime_us):
+                layers.base = structs.replace(base, link_count=status.link_count)
+            is_restored = before is base and version < version_of(base) and not is_dirty
+            if is_restored or (version > version_of(base) and self._may_follow()):
+                self._follow(status)
+            if version <= version_of(layers.base):
+                self._asked_s = max(self._asked_s, asked_s)
+            return NO_VERSION if is_dirty else version
+
+    @property
+    def is_stale(self) -> bool:
+        """Whether a restore of the masters has lost the base."""
+        return self._commit.is_stale
+
+    def check_lost(self) -> None:
+        """Ask the masters whether the base is lost, and become stale if it is."""
+        if not self.is_stale:
+            self._commit.check_lost()
+
+    def require_usable(self) -> None:
+        """Raise `Conflict` if this content is stale."""
+        self._commit.require_usable()
+
+    def resume_stale(self) -> None:
+        """Become stale, for a handle that was so under the previous daemon."""
+        self._commit.is_stale = True
+
+    def _may_follow(self) -> bool:
+        """Return whether the uncommitted changes mean the same on any base. The caller holds the lock."""
+        return not (self._commit.is_cut or self._commit.yields or self._commit.is_in_flight)
+
+    def _follow(self, status: FileStatus) -> None:
+        """Continue from a version that another client has committed. The caller holds the lock."""
+        if self._layers.is_dirty:
+            self.node.kernel_version = NO_VERSION  # the kernel has the size of the old base with the changes
+        self._layers.set_base(status)
+        self._reader.file = None
+        self._layers.journal.refresh_state()
+
+    def refresh(self) -> FileStatus:
+        """Locate the current version for reading, and return its status."""
+        return self._locate(0, 0).status
+
+    def revalidate(self) -> Version:
+        """Make reads return the current version. Return it, or `NO_VERSION` if it could not become the base."""
+        asked_s, status = time.monotonic(), self._client.lookup(self.node.path)
+        if version_of(status) != version_of(self.status) or isinstance(status, GrowingStatus):
+            status = self.refresh()
+        else:
+            self.update(status, asked_s)
+            self._nodes.cache(self.node, status, asked_s)
+        return version_of(status) if version_of(status) == version_of(self.status) else NO_VERSION
+
+    # --- reading --------------------------------------------------------------------------------------------
+
+    @property
+    def is_located(self) -> bool:
+        """Whether a read can start without asking the masters."""
+        return self._reader.file is not None
+
+    def set_reader(self, file: DfsFile | None) -> None:
+        """Use a prefetched file if it has the base version, and no later one is known."""
+        with self._lock:
+            reader, base = self._reader, self._layers.base
+            is_wanted = reader.file is None and reader.newest_version <= base.version
+            if is_wanted and file is not None and version_of(file.status) == version_of(base):
+                reader.file = file
+
+    def inline_data(self, version: Version) -> memoryview | None:
+        """Return the whole content if it came with the status, has this version, and only one handle is open."""
+        with self._lock:
+            file, layers = self._reader.file, self._layers
+            if self.user_count != 1 or layers.is_dirty or file is None or version != version_of(layers.base):
+                return None
+            return inline_bytes(file)
+
+    def _locate(self, offset: int, size: int, *, retain: bool = False) -> DfsFile:
+        """Locate a range of the current version. Return its file, and keep it unless a later version is known."""
+        asked_s, before = time.monotonic(), self.status
+        self._located_s = asked_s
+        file = self._client.open_range(self.node.path, range(offset, offset + size), retain=retain)
+        self.update(file.status, asked_s, before)
+        self._nodes.cache(self.node, status_of(file), asked_s)
+        with self._lock:
+            self.require_usable()
+            self._reader.offer(file, self._layers.base)
+        return file
+
+    def _may_read(self, end: int, *, is_direct: bool) -> bool:
+        """Return whether a read up to `end` needs no request to the masters first. The caller holds the lock.
+
+        Reads into the page cache keep their version until the kernel learns of a new one, because it pads a file that
+        is shorter than it expects with zeros. `dfs.mount.data.page_cache` ends that.
+        """
+        if self._reader.file is None:
+            return self._layers.is_dirty and self.is_current
+        return not is_direct or (
+            self.is_current and (end <= self._layers.dirty.size or is_end_current(self._located_s))
+        )
+
+    def read(self, offset: int, size: int, *, is_direct: bool = False) -> memoryview:
+        """Return `size` bytes, or fewer at end of file. With `is_direct` the kernel has not checked the size."""
+        layers = self._layers
+        if offset + size > layers.dirty.size:  # appended data has no offset until it is committed
+            self._commit_appended()
+        with self._lock:
+            may_read = self._may_read(offset + size, is_direct=is_direct)
+        if not may_read:
+            with suppress(*GONE):  # reported below, if stored bytes are needed
+                self._locate(offset, size)
+        with self._lock:
+            self.require_usable()
+            size = max(0, min(size, layers.dirty.size - offset))
+            wanted = [(offset, size)] if size else []
+            buffers = self._services.memory.read_buffers  # they are not zeroed
+            view = memoryview(bytearray(size)) if layers.has_ranges else buffers.take(size)
+            if layers.dirty.is_dirty:
+                wanted = layers.dirty.copy_into(view, offset, wanted)
+            if layers.frozen is not None:
+                wanted = layers.frozen.copy_into(view, offset, wanted)
+            file = self._reader.file
+        if wanted:
+            self._reader.read(file or self._locate(offset, size), view, offset, wanted, is_direct=is_direct)
+        return view
+
+    def seek(self, offset: int, *, to_hole: bool) -> int:
+        """Return the first offset from `offset` on that is in a hole, or in data; at most the size of the file.
+
+        Dirty data is committed first. If that fails, the whole file counts as data.
+        """
+        if self.is_dirty and not self.commit_quietly():
+            return self.size if to_hole else offset
+        if (found := self._reader.seek(offset, to_hole=to_hole)) is None:
+            raise Conflict(f"{self.node.shown_path!r} changes too often to be searched for holes")
+        return found
+
+    # --- writing --------------------------------------------------------------------------------------------
+
+    def write(self, offset: int, data: memoryview) -> None:
+        """Buffer a write. If the memory is full, commit, and raise the commit's error."""
+        self._check_size(offset + len(data))
+        self._commit_appended()
+        self._make_room()
+        with self._lock:
+            self.require_usable()
+            if self._commit.is_late:
+                self._commit.is_late = False
+                self._layers.journal.save_state()
+            self._layers.write(offset, data)
+            self.is_failure_reported = False
+            is_full = self._layers.dirty.written >= self._services.chunk_size
+        if self._services.memory.is_full or (is_full and self.has_failed):
+            self.commit()
+        elif is_full:
+            self._commit.start_chunk()
+
+    def _check_size(self, size: int) -> None:
+        """Refuse a size now that the masters would refuse at the commit."""
+        if size * self.status.replication > SIZE_TOTAL_MAX and size > self.status.size:
+            raise LimitExceeded(f"{self.node.shown_path!r} would exceed {SIZE_TOTAL_MAX} bytes, including replicas")
+
+    def _make_room(self) -> None:
+        """Raise if the dirty data of the mount is at its limit, because commits fail."""
+        memory = self._services.memory
+        if memory.is_full and self.has_failed:
+            self.commit()
+        if memory.is_exhausted and self._services.failed:
+            log.error("mount_memory_exhausted", path=self.node.shown_path, failed_files=len(self._services.failed))
+            raise DiskFull("the mount's memory is full of data that cannot be committed")
+
+    def truncate(self, size: int, layout: Layout | None = None) -> None:
+        """Shorten the file, or extend it with zeros. The mtime changes even if the size does not.
+
+        `layout`: the current version, fetched for this call. It allows a truncation to size 0 to be delayed.
+        """
+        layers, commit = self._layers, self._commit
+        self._check_size(size)
+        self._commit_appended()
+        if layout is not None and is_distant(layers.base, layout.status):
+            self.check_lost()
+        with self._lock:
+            self.require_usable()
+            is_delayed = not size and layout is not None and self._start_from(layout)
+            first = layers.frozen or layers.dirty
+            is_retry = commit.emptied is None and size <= first.kept < layers.base.size
+            is_due = (size < layers.dirty.kept or is_retry) and not is_delayed
+            if is_due and commit.is_cut_refused:
+                commit.is_cut_refused = False
+                layers.journal.save_state()
+            self.is_failure_reported &= size == layers.dirty.size
+            layers.truncate(size)
+        if is_due:
+            self.commit_truncation()
+
+    def _start_from(self, layout: Layout) -> bool:
+        """Discard dirty data and continue from the version that is about to be emptied. Return False if a commit may be
+        in flight, or `layout` is outdated. The caller holds the lock."""
+        layers, status = self._layers, layout.status
+        if self._commit.is_in_flight or layers.appended or version_of(status) < version_of(layers.base):
+            return False
+        was_dirty = layers.dirty.is_dirty
+        if version_of(status) > version_of(layers.base) or status.ctime_us > layers.base.ctime_us:
+            layers.base = status
+        layers.dirty, self._reader.file = DirtyRanges(status.size), None
+        self._commit.emptied, self._commit.is_cut_refused = layout if status.size else None, False
+        self._commit.tried_size, self._commit.is_late = self._commit.tried_size if status.size else 0, False
+        layers.journal.refresh_state()
+        if was_dirty:
+            layers.journal.replace(layers.dirty)
+            layers.account()
+        return True
+
+    def commit_truncation(self) -> None:
+        """Commit a truncation. If that fails, a retry must not erase what other clients have written meanwhile."""
+        try:
+            self.commit()
+        except DfsError:
+            with self._lock:
+                self._commit.is_cut_refused = self._layers.has_ranges
+                self._layers.journal.save_state()
+            raise
+
+    def append(self, data: memoryview, request: int = 0, thread: int = 0) -> None:
+        """Buffer an O_APPEND request of a thread. After an error nothing of it is buffered."""
+        layers, appended = self._layers, self._layers.appended
+        self._check_size(self.size + len(data))
+        if not appended.is_continued_by(thread):
+            self._make_room()
+        while True:
+            with self._lock:
+                self.require_usable()
+                has_room = appended.has_room(len(data)) and not self._services.memory.is_full
+                if not layers.has_ranges and (has_room or not appended or appended.is_continued_by(thread)):
+                    layers.append(data, request, thread)
+                    self.is_failure_reported = False
+                    return
+                appended.expect_rest(0, thread)  # the kernel runs one append at a time
+            self.commit()
+
+    def end_append(self, thread: int) -> None:
+        """Record that a thread makes another request, so that no commit waits for more of its append."""
+        if self._layers.appended.is_unfinished:
+            with self._lock:
+                self._layers.appended.end_write(thread)
+
+    def set_attributes(self, new: NewAttributes) -> None:
+        """Change attributes, ordered after all earlier changes. `NOTHING_NEW` changes only the ctime."""
+        with self._lock:
+            self.require_usable()
+            if (self._layers.is_dirty or self._is_redundant(new)) and not new.xattrs and new != NOTHING_NEW:
+                self._layers.queue(new)
+                return
+        with self._commit.lock:
+            if any(name in ACCESS_XATTRS and value is not None for name, value in new.xattrs):
+                self.commit()
+            self.update(send_attributes(self._client, self._nodes, self.node, new), is_own=True)
+            self.may_have_capability |= any(name == CAPABILITY for name, _ in new.xattrs)
+
+    def _is_redundant(self, new: NewAttributes) -> bool:
+        """Whether `new` gives a new file the owner that it has, as SQLite does. Only the ctime waits for the commit."""
+        is_same_owner = new.uid in (None, self.status.uid) and new.gid in (None, self.status.gid)
+        return self.is_new and is_same_owner and new.mode is None and new.mtime_us is None
+
+    def drop_capability(self, xattrs: Callable[[Node], dict[str, bytes]]) -> None:
+        """Remove the file capabilities, if there are any. `xattrs` returns the extended attributes of a node."""
+        if self.may_have_capability:
+            with suppress(NoAttribute, *GONE):
+                if CAPABILITY in xattrs(self.node):
+                    self.set_attributes(NewAttributes(xattrs=((CAPABILITY, None),)))
+            self.may_have_capability = False
+
+    # --- committing -----------------------------------------------------------------------------------------
+
+    @property
+    def commit_key(self) -> int:
+        """The key under which the calls of the current commit are journaled."""
+        return self._layers.journal.commit_key
+
+    @property
+    def commit_count(self) -> int:
+        """The number of successful commits of all earlier changes."""
+        return self._commit.count
+
+    @property
+    def has_failed(self) -> bool:
+        """Whether the last commit has failed, or the next one will."""
+        return self._commit.has_failed or self.is_stale
+
+    @property
+    def losses(self) -> tuple[DfsError, ...]:
+        """The errors of discarded changes, and of appends whose outcome is unknown."""
+        return self._commit.losses
+
+    def is_due(self, now_s: float) -> bool:
+        """Return whether a background commit should start."""
+        return self._commit.is_due(now_s)
+
+    def commit(self) -> None:
+        """Commit all earlier changes. The caller must report an error to the program."""
+        try:
+            self._commit.run()
+        except BaseException:
+            self.is_failure_reported = True
+            raise
+
+    @property
+    def is_late(self) -> bool:
+        """Whether the uncommitted changes are those of a closed file whose commit has failed."""
+        return self._commit.is_late
+
+    def keep_for_retry(self) -> bool:
+        """Prepare a closed file for later commits. Return False if its only change is a truncation for which the
+        program got an error, which must not take effect at some later time."""
+        with self._lock:
+            self._commit.is_late = bool(self._layers.written) or not self._commit.is_cut_refused
+            self._layers.journal.save_state()
+            return self._commit.is_late
+
+    def await_commit(self) -> None:
+        """Wait until no other thread holds the commit lock."""
+        with self._commit.lock:
+            pass
+
+    def commit_quietly(self) -> bool:
+        """Commit, and return whether that succeeded. After a failure the file stays dirty."""
+        return self._commit.run_quietly()
+
+    def _commit_appended(self) -> None:
+        if self._layers.appended:
+            self.commit()
+
+    def commit_appends_quietly(self) -> None:
+        """Try to commit the appended data, so that it gets its offset."""
+        if self._layers.appended:
+            self.commit_quietly()
+
+    @contextmanager
+    def packing(self, pack: Pack, index: int) -> Iterator[WholeFile | None]:
+        """Freeze the content as file `index` of a pack, and block other commits until the block ends.
+
+        Yield None if the file needs its own commit. Never waits, so a thread can hold several files.
+        """
+        if not self._commit.lock.acquire(blocking=False):
+            yield None
+            return
+        try:
+            with self._lock:
+                file = None if self.user_count > 1 else self._commit.join(pack, index)
+            yield file
+        finally:
+            self._commit.lock.release()
+
+    def finish_pack(self) -> None:
+        """Take the result of the file's pack, if any."""
+        self._commit.finish_pack()
+
+    def discard(self, error: DfsError) -> None:
+        """Drop all uncommitted changes. Each open handle reports `error` once."""
+        with self._commit.lock, self._lock:
+            if not self._layers.is_dirty:
+                return
+            log.error("mount_changes_discarded", path=self.node.shown_path, reason=error.message)
+            self._commit.discard()
+            self._commit.losses = (*self._commit.losses, error)
+            self._reader.file = None
+            self.node.cached_version = self.node.kernel_version = NO_VERSION
+            self.node.pages_s = NEVER
+
+    def close(self) -> None:
+        """Release the memory after the last handle is closed. Changes that are still dirty are lost."""
+        with self._lock:
+            if self._layers.is_dirty:
+                log.error("mount_bytes_lost", path=self.node.shown_path, size=self._layers.written)
+            self._commit.discard()
+        self._reader.close()

@@ -1,0 +1,107 @@
+"""Unlocks that wait because the commit of their file has failed: a retry must not overwrite the next holder's data."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Mapping
+from typing import Final, NamedTuple
+
+from dfs.log import get_logger
+from dfs.mount.cache.nodes import Node, Nodes
+from dfs.mount.data.content import Content
+from dfs.mount.handover.state import HandoverState
+from dfs.net.parts import FileLock
+
+POLL_S: Final = 0.2  # between checks of the deferred unlocks
+
+log = get_logger(__name__)
+
+
+class _Deferred(NamedTuple):
+    """`content` is None if the file was not open after a restart. `slot` is that of the unlock's record."""
+
+    content: Content | None
+    commit_count: int
+    slot: int
+
+
+class DeferredUnlocks:
+    """Thread-safe. An unlock is sent once the data is committed or dropped, or the lock is lost. It survives a restart
+    of the daemon."""
+
+    def __init__(
+        self,
+        handover: HandoverState,
+        nodes: Nodes,
+        contents: Mapping[Node, Content],
+        unlock: Callable[[FileLock], None],
+        is_lost: Callable[[FileLock], bool],
+    ) -> None:
+        """`contents` holds the open files, including those of the previous daemon."""
+        self._handover, self._contents, self._unlock, self._is_lost = handover, contents, unlock, is_lost
+        self._lock = threading.Lock()
+        self._sending = threading.Lock()  # held while unlocks are sent
+        self._unlocks: dict[FileLock, _Deferred] = {}
+        self._thread: threading.Thread | None = None
+        self._is_closed = threading.Event()
+        for record, lock in handover.deferred_unlocks():
+            content = None if (node := nodes.get(record.key)) is None else contents.get(node)
+            if (older := self._unlocks.get(lock)) is not None:
+                handover.records.drop([older.slot])
+            self._unlocks[lock] = _Deferred(content, 0 if content is None else content.commit_count, record.slot)
+        if self._unlocks:
+            self._start_thread()
+
+    def close(self) -> None:
+        """Stop sending unlocks."""
+        self._is_closed.set()
+
+    def has(self, inode: int) -> bool:
+        return any(lock.inode == inode for lock in tuple(self._unlocks))
+
+    def add(self, lock: FileLock, content: Content) -> None:
+        """Keep a lock after a failed commit."""
+        if self._is_lost(lock):  # the unlock discards the data
+            self._unlock(lock)
+            return
+        log.warning("mount_unlock_deferred", inode=lock.inode)
+        with self._lock:
+            older = self._unlocks.get(lock)
+            slot = self._handover.save_deferred_unlock(content.node.id, lock, None if older is None else older.slot)
+            self._unlocks[lock] = _Deferred(content, content.commit_count, slot)
+            self._start_thread()
+
+    def release(self, inode: int) -> None:
+        """Send the unlocks of a file that no longer have to wait."""
+        if not self.has(inode):
+            return
+        with self._sending:
+            for lock, deferred in tuple(self._unlocks.items()):
+                if lock.inode == inode and (not self._is_pending(deferred) or self._is_lost(lock)):
+                    self._unlock(lock)
+                    with self._lock:
+                        self._handover.records.drop([self._unlocks.pop(lock).slot])
+
+    def _is_pending(self, deferred: _Deferred) -> bool:
+        content = deferred.content
+        if content is None or self._contents.get(content.node) is not content:
+            return False
+        return content.is_dirty and content.commit_count == deferred.commit_count
+
+    def _start_thread(self) -> None:
+        if self._thread is None:
+            thread = threading.Thread(target=self._poll, name="dfs-mount-unlocks", daemon=True)
+            thread.start()  # can fail, so `_thread` is set afterwards
+            self._thread = thread
+
+    def _poll(self) -> None:
+        while not self._is_closed.wait(POLL_S):
+            with self._lock:
+                if not (inodes := {lock.inode for lock in self._unlocks}):
+                    self._thread = None
+                    return
+            try:
+                for inode in inodes:
+                    self.release(inode)
+            except Exception:  # without this thread, the locks would be kept
+                log.exception("mount_lock_crashed")

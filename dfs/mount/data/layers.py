@@ -1,0 +1,170 @@
+"""The state of an open file: a committed version and the uncommitted changes on top of it. No cluster I/O.
+
+What a program reads consists of these layers, from the bottom:
+
+- `base`: a committed version, which is read from the cluster.
+- `frozen`: dirty ranges that a commit is storing, or None.
+- `dirty`: ranges written since then.
+- `appended`: O_APPEND data.
+
+`new` holds the mode, owner and mtime that are queued behind dirty data.
+"""
+
+from __future__ import annotations
+
+import stat
+import threading
+import time
+from typing import Final
+
+from msgspec import structs
+
+from dfs.mount.changes.dirty_ranges import DirtyRanges
+from dfs.mount.data.append_buffer import AppendBuffer
+from dfs.mount.data.memory import Memory
+from dfs.mount.handover.state import FileJournal
+from dfs.mount.status import with_mtime
+from dfs.net.parts import FileStatus, NewAttributes
+
+NOTHING_NEW: Final = NewAttributes()
+
+
+def _merged(old: NewAttributes, new: NewAttributes) -> NewAttributes:
+    """Return the effect of setting `new` after `old`."""
+    given = {name: value for name in ("mode", "uid", "gid", "mtime_us") if (value := getattr(new, name)) is not None}
+    if new.mtime_us is not None:
+        given["mtime_rest_ns"] = new.mtime_rest_ns
+    return structs.replace(old, **given) if given else old
+
+
+class Layers:
+    """`lock` guards all fields, and is never held during a call to the cluster. The caller of a method holds it."""
+
+    def __init__(self, status: FileStatus, memory: Memory, journal: FileJournal) -> None:
+        self.lock = threading.Lock()
+        self.journal = journal
+        self.base = status
+        self.frozen: DirtyRanges | None = None
+        self.dirty = DirtyRanges(status.size)
+        self.appended = AppendBuffer(self.lock)
+        self.new = NOTHING_NEW
+        self.mtime_ns = 0  # of the last uncommitted write
+        self.dirty_since_s = 0.0
+        self._changed_us = 0  # the time of the last change by a program
+        self._ctimes = 0, 0  # a ctime that a commit has stored, and the one that is shown instead
+        self._memory = memory
+        self._accounted = 0  # bytes counted in `_memory`
+
+    @property
+    def size(self) -> int:
+        return self.dirty.size + len(self.appended)
+
+    @property
+    def written(self) -> int:
+        """The number of uncommitted bytes."""
+        return self.dirty.written + len(self.appended) + (0 if self.frozen is None else self.frozen.written)
+
+    @property
+    def has_ranges(self) -> bool:
+        """Whether a write at an offset or a truncation is uncommitted."""
+        return self.dirty.is_dirty or self.frozen is not None
+
+    @property
+    def is_dirty(self) -> bool:
+        return self.has_ranges or self.new != NOTHING_NEW or bool(self.appended)
+
+    def dirty_status(self) -> FileStatus:
+        """Return the status with the uncommitted changes applied."""
+        size, new, base = self.size, self.new, self.base
+        mtime_ns = (self.mtime_ns or base.mtime_ns) if new.mtime_us is None else new.mtime_us * 1000
+        kept = min(self.dirty.kept, (self.frozen or self.dirty).kept, base.size - base.hole_size)
+        return structs.replace(
+            base,
+            size=size,
+            hole_size=max(0, size - kept - self.written),  # a lower bound: overwritten bytes count twice
+            mtime_us=mtime_ns // 1000,
+            mtime_rest_ns=mtime_ns % 1000 + new.mtime_rest_ns,
+            ctime_us=self._dirty_ctime_us(),
+            mode=base.mode if new.mode is None else stat.S_IFMT(base.mode) | new.mode,
+            uid=base.uid if new.uid is None else new.uid,
+            gid=base.gid if new.gid is None else new.gid,
+        )
+
+    # --- the change time ------------------------------------------------------------------------------------
+
+    def _dirty_ctime_us(self) -> int:
+        return max(self._changed_us or self.mtime_ns // 1000, self.shown_ctime_us(self.base))
+
+    def shown_ctime_us(self, status: FileStatus) -> int:
+        """Return the ctime that programs see for a committed status. Needs no lock."""
+        stored_us, shown_us = self._ctimes
+        return shown_us if status.ctime_us == stored_us else status.ctime_us
+
+    def keep_ctime(self, committed: FileStatus) -> None:
+        """Go on showing the time of the last change after its commit, which a program would take for another one."""
+        self._ctimes = committed.ctime_us, self._dirty_ctime_us()
+
+    def show_stored_ctime(self) -> None:
+        self._ctimes = 0, 0
+
+    # --- changes --------------------------------------------------------------------------------------------
+
+    def write(self, offset: int, data: memoryview) -> None:
+        self.dirty.write(offset, data)
+        self.journal.write(offset, data, self.dirty)
+        self._mark_written()
+
+    def truncate(self, size: int) -> None:
+        if size == self.dirty.size:
+            self.queue(with_mtime(NOTHING_NEW, time.time_ns()))
+        else:
+            keeps_base = size >= self.dirty.kept
+            self.dirty.truncate(size)
+            self.journal.truncate(size, keeps_base=keeps_base)
+            self._mark_written()
+
+    def append(self, data: memoryview, request: int, thread: int) -> None:
+        self.appended.add(data, thread)
+        self.journal.append(request, data)
+        self._mark_written()
+
+    def queue(self, new: NewAttributes) -> None:
+        """Queue attributes for the next commit."""
+        self.new, self._changed_us = _merged(self.new, new), time.time_ns() // 1000
+        self.journal.save_state()
+        self.dirty_since_s = self.dirty_since_s or time.monotonic()
+
+    def _mark_written(self) -> None:
+        """Update the times and the memory use after a change of the data."""
+        if self.is_dirty and not self.dirty_since_s:
+            self.dirty_since_s = time.monotonic()
+        self.mtime_ns = time.time_ns()
+        self._changed_us = self.mtime_ns // 1000
+        if self.new.mtime_us is not None:
+            self.new = with_mtime(self.new, None)
+            self.journal.save_state()
+        self.account()
+
+    def set_base(self, status: FileStatus) -> None:
+        """Continue from another version, with the dirty ranges on top. Nothing is frozen."""
+        self.base = status
+        if self.dirty.is_dirty:
+            self.dirty.rebase(status.size)
+        else:
+            self.dirty = DirtyRanges(status.size)
+        if not self.is_dirty:
+            self.mtime_ns = 0
+        self.account()
+
+    def clear(self) -> None:
+        """Drop all uncommitted changes."""
+        self.frozen, self.dirty, self.new = None, DirtyRanges(self.base.size), NOTHING_NEW
+        self.appended.clear()
+        self.mtime_ns, self.dirty_since_s = 0, 0.0
+        self.account()
+
+    def account(self) -> None:
+        """Update the mount's total of dirty data."""
+        used = self.dirty.memory_size + len(self.appended) + (0 if self.frozen is None else self.frozen.memory_size)
+        self._memory.add(used - self._accounted)
+        self._accounted = used

@@ -1,0 +1,100 @@
+"""Keeps the kernel's pages of open files in step with the cluster.
+
+`Node.cached_version` is the version that the pages have, with this mount's writes on top. `Node.pages_s` is the request
+time of the reply that last confirmed it, which `dfs.mount.cache.freshness` judges. An open or a lock confirms the pages or
+drops them. In between, a background task does so after each event that concerns the file.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from typing import Final
+
+from dfs.errors import DfsError
+from dfs.log import get_logger
+from dfs.mount.cache.freshness import NEVER, Freshness, may_keep_pages
+from dfs.mount.cache.nodes import Node
+from dfs.mount.data.content import Content
+from dfs.mount.fuse import protocol as k
+from dfs.mount.fuse.invalidation import Notification
+from dfs.mount.status import GONE, NO_VERSION
+
+FOLLOWERS: Final = 4  # threads that revalidate open files
+# An invalidation makes the kernel discard the reply to a running GETATTR, and a read then stops at the old size. A
+# program that has just opened or locked a file gets this much time to learn its size.
+QUIET_S: Final = 0.5
+READ_RACE_S: Final = 1.0  # a read into the page cache may still be running this long after its request
+
+log = get_logger(__name__)
+
+
+def refresh_pages(content: Content, notify: Callable[[Notification], None] | None) -> bool:
+    """Revalidate a file, drop its pages if they are stale, and return whether they are current now.
+
+    Dropping pages waits for running reads, so a request thread passes no `notify`.
+    """
+    node, asked_s = content.node, time.monotonic()
+    try:
+        version = content.revalidate()
+    except GONE:  # what is cached is all that is left, unless a restore has lost it
+        content.check_lost()
+        node.pages_s = asked_s
+        return True
+    if not may_keep_pages(node.cached_version, version, is_dirty=False):
+        if notify is None:
+            return False
+        notify(k.invalidate_inode(node.id, with_pages=True))
+        node.cached_version = version
+    node.pages_s = asked_s
+    return True
+
+
+def note_direct_write(node: Node) -> None:
+    """Suspect the pages of a file after a write that bypassed them, if a read may have raced with it.
+
+    Some kernels drop the written range only before they send the write, so a read can cache the old bytes again.
+    """
+    if time.monotonic() - node.paged_s < READ_RACE_S:
+        node.cached_version, node.pages_s = NO_VERSION, NEVER
+
+
+class PageFollower:
+    """Drops the pages of open files that other clients have changed. Thread-safe."""
+
+    def __init__(self, freshness: Freshness, notify: Callable[[Notification], None]) -> None:
+        self._freshness, self._notify = freshness, notify
+        self._threads = ThreadPoolExecutor(FOLLOWERS, "dfs-mount-pages")
+        self._running: set[Content] = set()
+
+    def follow(self, contents: Iterable[Content]) -> None:
+        """Start revalidating the files whose pages may be stale."""
+        for content in contents:
+            if self._is_due(content.node) and content not in self._running:
+                self._running.add(content)
+                self._threads.submit(self._refresh, content)
+
+    def drop(self, node: Node) -> None:
+        """Drop the pages of a file in the background, because that waits for running reads."""
+        with suppress(RuntimeError):  # after the unmount
+            self._threads.submit(self._notify, k.invalidate_inode(node.id, with_pages=True))
+
+    def _is_due(self, node: Node) -> bool:
+        is_stale = node.is_open and node.has_pages and not self._freshness.is_content_current(node.pages_s, node)
+        return is_stale and time.monotonic() - node.pages_s >= QUIET_S
+
+    def _refresh(self, content: Content) -> None:
+        try:
+            if self._is_due(content.node):
+                refresh_pages(content, self._notify)
+        except DfsError as error:  # it stays due
+            log.debug("mount_file_not_revalidated", path=content.node.shown_path, reason=error.message)
+        except Exception:  # the executor would swallow it
+            log.exception("mount_revalidation_crashed", path=content.node.shown_path)
+        finally:
+            self._running.discard(content)
+
+    def close(self) -> None:
+        self._threads.shutdown(wait=False, cancel_futures=True)

@@ -1,0 +1,108 @@
+"""Reads the committed bytes of an open file, and finds its holes."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from typing import Final, Protocol
+
+from dfs.client.open_file import DfsFile
+from dfs.errors import Conflict
+from dfs.mount.changes.dirty_ranges import Range
+from dfs.mount.data.memory import Block, Memory
+from dfs.mount.remote.client import skip_run, status_of
+from dfs.mount.remote.committer import CONFLICTS_MAX
+from dfs.mount.status import GrowingStatus, version_of
+from dfs.net.parts import FileStatus
+
+BLOCK_SIZE: Final = 512 * 1024  # readahead for small sequential reads that bypass the page cache
+HOLE_ALIGNMENT: Final = 4096  # holes are reported in whole blocks, as QEMU requires
+
+
+class Locate(Protocol):
+    """Opens the current version of the file, and locates a range of it."""
+
+    def __call__(self, offset: int, size: int, *, retain: bool = False) -> DfsFile: ...
+
+
+class Reader:
+    """`file` is the base version or a later one. It and `newest_version` are guarded by the lock of the layers."""
+
+    def __init__(self, locate: Locate, memory: Memory, file: DfsFile | None) -> None:
+        self._locate = locate
+        self._memory = memory
+        self._next_offset = 0  # where a sequential read continues
+        self.file = file
+        self.newest_version = 0  # the highest version that the masters have reported
+
+    @property
+    def is_growing(self) -> bool:
+        """Whether the file had an open tail when it was located."""
+        return (file := self.file) is not None and isinstance(status_of(file), GrowingStatus)
+
+    def offer(self, file: DfsFile, base: FileStatus) -> None:
+        """Use a file that was just located, unless a later version is known."""
+        known = base if self.file is None else self.file.status
+        if version_of(file.status) >= max(version_of(base), version_of(known)):
+            self.file = file
+
+    def read(self, file: DfsFile, view: memoryview, offset: int, wanted: list[Range], *, is_direct: bool) -> None:
+        """Read the `wanted` ranges into `view`, which starts at the file offset `offset`."""
+        is_sequential, self._next_offset = offset == self._next_offset, offset + len(view)
+        for start, length in wanted:
+            part = view[start - offset : start - offset + length]
+            reads_ahead = is_direct and is_sequential and length < BLOCK_SIZE
+            for attempt in range(1, CONFLICTS_MAX + 1):
+                try:
+                    got = self._read_ahead(file, start, part) if reads_ahead else file.readinto_at(start, part)
+                    break
+                except Conflict:  # the file had to locate an extent, and its version has been replaced
+                    if attempt == CONFLICTS_MAX:
+                        raise
+                    # A range that takes several replies must not lose every race against a busy writer.
+                    file = self._locate(start, BLOCK_SIZE if reads_ahead else length, retain=attempt > 1)
+            part[got:] = bytes(length - got)  # another client has truncated the file
+
+    def _read_ahead(self, file: DfsFile, start: int, part: memoryview) -> int:
+        """Read like `readinto_at`, through the readahead block. The version of a `DfsFile` is immutable."""
+        block = self._memory.block(self)
+        if block is None or block.file is not file or not 0 <= start - block.offset <= len(block.data) - len(part):
+            block = Block(file, start, file.read_at(start, BLOCK_SIZE))
+            self._memory.set_block(self, block)
+        found = memoryview(block.data)[start - block.offset :][: len(part)]
+        part[: len(found)] = found
+        return len(found)
+
+    def seek(self, offset: int, *, to_hole: bool) -> int | None:
+        """Return the first offset from `offset` on that is in a hole, or in data; at most the size of the file.
+
+        Return None if the file changes too often to be searched.
+        """
+        file = self.file or self._locate(offset, 1)
+        for _ in range(CONFLICTS_MAX):
+            with suppress(Conflict):  # its version has been replaced
+                holes, data = (partial(skip_run, file, of_holes=of_holes) for of_holes in (True, False))
+                return aligned_seek(holes, data, offset, file.size, to_hole=to_hole)
+            file = self._locate(offset, 1, retain=True)
+        return None
+
+    def close(self) -> None:
+        self._memory.set_block(self, None)
+
+
+def aligned_seek(
+    skip_holes: Callable[[int], int], skip_data: Callable[[int], int], offset: int, size: int, *, to_hole: bool
+) -> int:
+    """Find the next hole or data as a file system with blocks does: a block that has any data counts as data."""
+    block = offset - offset % HOLE_ALIGNMENT
+    while block < size:
+        data = skip_holes(block)
+        data_block = size if data >= size else data - data % HOLE_ALIGNMENT
+        if not to_hole:
+            return max(offset, data_block)
+        if data_block > block:
+            return max(offset, block)
+        end = skip_data(data)
+        block = end + -end % HOLE_ALIGNMENT
+    return size

@@ -1,0 +1,1 @@
+"""The kernel's side of a mount: the FUSE protocol, invalidations, error numbers and credentials."""

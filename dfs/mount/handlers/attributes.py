@@ -1,0 +1,160 @@
+"""Handlers for SETATTR and for extended attributes."""
+
+from __future__ import annotations
+
+import errno
+import os
+import stat
+import time
+from collections.abc import Mapping
+from typing import Final
+
+from dfs import acl, paths
+from dfs.errors import LimitExceeded, NoAttribute
+from dfs.mount.cache.freshness import NEVER
+from dfs.mount.cache.nodes import Node, Nodes
+from dfs.mount.data.content import Content
+from dfs.mount.device import STORED, UNSTORED
+from dfs.mount.fuse import protocol as k
+from dfs.mount.fuse.credentials import CAP_SYS_ADMIN, has_capability, may_keep_setgid, without_privileges
+from dfs.mount.handlers.names import PERMISSIONS, Handler, Names, os_error
+from dfs.mount.handlers.open_files import OpenFiles
+from dfs.mount.status import with_mtime
+from dfs.net.parts import SYSTEM_XATTRS, NewAttributes
+
+UNSTORED_MAX: Final = 5  # paths in a message
+_OWNED: Final = k.SET_MODE | k.SET_UID | k.SET_GID
+_ACLS: Final = (acl.ACCESS, acl.DEFAULT)
+_TRUSTED: Final = "trusted."  # namespace that is visible only with CAP_SYS_ADMIN
+_TIMES: Final = k.SET_MTIME | k.SET_MTIME_NOW
+
+
+class AttributeRequests:
+    """Thread-safe. Each handler returns the body of its reply, or raises."""
+
+    def __init__(self, nodes: Nodes, names: Names, files: OpenFiles, contents: Mapping[Node, Content]) -> None:
+        self._contents = contents
+        self._nodes = nodes
+        self._names = names
+        self._files = files
+        self.handlers: dict[type[k.Body], Handler] = {
+            k.SetAttributes: self._set,
+            k.GetXattr: self._get_xattr,
+            k.ListXattr: self._list_xattrs,
+            k.SetXattr: self._set_xattr,
+            k.RemoveXattr: self._remove_xattr,
+        }
+
+    def _set(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:
+        node, wanted = self._nodes[header.node], k.SetAttributes(*body)
+        if wanted.valid & k.SET_SIZE:
+            handle = wanted.handle if wanted.valid & k.SET_HANDLE else None
+            self._files.truncate(header, node, wanted.size, handle, is_killing=bool(wanted.valid & k.SET_KILL_SUIDGID))
+        if wanted.valid & (_OWNED | _TIMES | k.SET_ATIME):  # the access time is not stored, but it changes the ctime
+            self._files.set_attributes(node, self._new(header, node, wanted))
+        if not wanted.valid and header.uid in (0, self._names.owners.shown(self._names.current(node))[0]):
+            # chown(-1, -1). The kernel sends the same request before a write, so it cannot be refused, and it must
+            # keep the bits that the write keeps.
+            self._files.drop_privileges(header, node, unless_capable=True)
+        if wanted.valid & k.SET_ATIME:
+            node.atime_ns = time.time_ns() if wanted.valid & k.SET_ATIME_NOW else wanted.atime_ns
+        return (self._names.attributes_reply(node),)
+
+    def _new(self, header: k.Header, node: Node, wanted: k.SetAttributes) -> NewAttributes:
+        valid = wanted.valid
+        mode = wanted.mode & PERMISSIONS if valid & k.SET_MODE else None
+        if valid & (k.SET_UID | k.SET_GID) and mode is None:
+            content = self._contents.get(node)
+            status = self._names.current(node, is_fresh=content is None or not content.is_new)
+            if (cleared := without_privileges(header, status)) != status.mode:
+                mode = cleared & PERMISSIONS
+        mtime_ns = time.time_ns() if valid & k.SET_MTIME_NOW else wanted.mtime_ns
+        uid, gid = self._names.owners.stored(wanted.uid, wanted.gid)
+        new = NewAttributes(
+            mode=mode,
+            uid=uid if valid & k.SET_UID else None,
+            gid=gid if valid & k.SET_GID else None,
+        )
+        return with_mtime(new, self._files.stored_time_ns(mtime_ns)) if valid & _TIMES else new
+
+    # --- extended attributes --------------------------------------------------------------------------------
+
+    def _get_xattr(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:
+        name, size = body
+        if name == STORED:
+            try:
+                self._files.commit_all()
+            except PermissionError:  # EACCES would mean that the kernel has not let the caller ask
+                raise os_error(errno.EKEYREJECTED) from None
+            return _sized(b"yes", size)
+        if name == UNSTORED and header.uid in (0, os.getuid()):
+            return _sized(", ".join(map(repr, self._files.failed_paths()[:UNSTORED_MAX])).encode(), size)
+        if _is_hidden(name):
+            raise os_error(errno.EOPNOTSUPP)
+        node = self._names.with_attributes(header) if name in _ACLS else self._nodes[header.node]
+        value = (node.acls if name in _ACLS else self._names.xattrs(node)).get(name)
+        if value is None:
+            raise os_error(errno.ENODATA)
+        if name == acl.ACCESS:  # an uncommitted chmod has changed the mask
+            value = acl.with_mode(value, self._names.current(node).mode)
+        return _sized(value, size)
+
+    def _list_xattrs(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:
+        names = [name for name in self._names.xattrs(self._nodes[header.node]) if not _is_hidden(name)]
+        public = [name for name in names if not name.startswith(_TRUSTED)]
+        if public != names and not has_capability(header, CAP_SYS_ADMIN):
+            names = public
+        return _sized(b"".join(paths.encode_name(name) + b"\0" for name in names), body[0])
+
+    def _set_xattr(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:
+        name, value, flags = body
+        if _is_hidden(name):
+            raise os_error(errno.EOPNOTSUPP)
+        node = self._nodes[header.node]
+        new = (
+            self._new_acl(header, value)
+            if name == acl.ACCESS
+            else NewAttributes(xattrs=((name, value),), xattr_flags=flags)
+        )
+        try:
+            self._files.set_attributes(node, new)
+        except LimitExceeded:
+            raise os_error(errno.ENOSPC) from None  # as on a local disk; programs go on without the attribute
+        if new.xattrs:
+            node.no_xattrs_s = NEVER
+        return ()
+
+    def _new_acl(self, header: k.Header, value: bytes) -> NewAttributes:
+        """Return the change that sets an access ACL. Like chmod, it clears setgid unless the caller is in the group."""
+        node = self._names.with_attributes(header)
+        status = self._names.current(node)
+        mode = status.mode
+        if mode & stat.S_ISGID and not may_keep_setgid(header, status.gid):
+            mode &= ~stat.S_ISGID
+        is_dirty = (content := self._contents.get(node)) is not None and content.is_dirty
+        if is_dirty and acl.is_plain(value) and acl.ACCESS not in node.acls:  # equivalent to chmod, which can be queued
+            return NewAttributes(mode=acl.mode_of(value, mode) & PERMISSIONS)
+        return NewAttributes(mode=None if mode == status.mode else mode & PERMISSIONS, xattrs=((acl.ACCESS, value),))
+
+    def _remove_xattr(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:
+        name = body[0]
+        try:
+            self._files.set_attributes(self._nodes[header.node], NewAttributes(xattrs=((name, None),)))
+        except NoAttribute:
+            if name not in _ACLS:  # removing an absent ACL succeeds
+                raise os_error(errno.ENODATA) from None
+        return ()
+
+
+def _is_hidden(name: str) -> bool:
+    """Return whether an extended attribute is in the system namespace and not accessible through the mount."""
+    return name.startswith(SYSTEM_XATTRS) and name not in _ACLS
+
+
+def _sized(value: bytes, size: int) -> tuple[bytes, ...]:
+    """Return the reply for a buffer of `size` bytes: the value, or its length if `size` is 0."""
+    if not size:
+        return (k.written(len(value)),)
+    if len(value) > size:
+        raise os_error(errno.ERANGE)
+    return (value,)

@@ -1,0 +1,481 @@
+"""Handlers for the namespace (lookup, mkdir, symlink, link, unlink, rename, statfs), and the replies with attributes.
+
+The kernel caches dentries and attributes for `TRACKED_VALID_S` while the change feed can invalidate them, and otherwise
+for `VALID_S`. Two lookups in quick succession fetch the whole directory, because more usually follow.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import stat
+import time
+from collections.abc import Callable, Mapping
+from typing import Final
+
+from dfs import acl, errors, paths
+from dfs.inheritance import Inheritance
+from dfs.mount.access_key import OwnerMap
+from dfs.mount.cache.freshness import NEVER, is_superseded
+from dfs.mount.cache.nodes import NO_ACLS, Listing, Node, Nodes
+from dfs.mount.cache.stale_retries import StaleRetries
+from dfs.mount.data.content import Content
+from dfs.mount.fuse import protocol as k
+from dfs.mount.handlers import file_handles
+from dfs.mount.remote.client import MountClient
+from dfs.mount.status import DIRTY_VERSION, GrowingStatus, attributes_of, version_of
+from dfs.net.parts import FileStatus, Kind, NewAttributes
+
+VALID_S: Final = 0.7  # one second, together with the age of a cached listing
+TRACKED_VALID_S: Final = 60.0
+LOOKUPS_WITHIN_S: Final = 0.2  # two lookups within this time fetch the directory
+LOOKUPS_IN_ORDER: Final = 4  # this many lookups in ascending order fetch one page of a large directory
+VERIFIED_NAMES_MAX: Final = 4  # the most recent names of a hard-linked file that an open verifies
+RENAME_NOREPLACE: Final = 1
+RENAME_EXCHANGE: Final = 2
+RENAME_WHITEOUT: Final = 4
+PERMISSIONS: Final = 0o7777
+DEVICES: Final = (stat.S_IFCHR, stat.S_IFBLK)
+BLOCK_SIZE: Final = 4096  # the unit of statfs(2)
+
+Handler = Callable[[k.Header, k.Body], tuple[bytes | bytearray | memoryview, ...] | None]  # None: it replies later
+ABSENT: Final = (errors.NotFound, errors.NotADirectory)
+
+
+def os_error(number: int) -> OSError:
+    """Return the exception that makes a request fail with this errno."""
+    return OSError(number, os.strerror(number))
+
+
+class Names:
+    """Thread-safe. Each handler returns the body of its reply, or raises."""
+
+    def __init__(
+        self,
+        client: MountClient,
+        nodes: Nodes,
+        contents: Mapping[Node, Content],
+        expire: Callable[[Node, str], None],
+        retries: StaleRetries,
+        owners: OwnerMap | None,
+    ) -> None:
+        """`contents` holds the open files. `expire` invalidates a dentry after the current request."""
+        self._client, self._nodes, self._contents, self._expire = client, nodes, contents, expire
+        self._freshness = nodes.freshness
+        self.retries = retries
+        self._has_owner_map, self.owners = owners is not None, owners or OwnerMap()
+        self.handlers: dict[type[k.Body], Handler] = {
+            k.Lookup: self._lookup,
+            k.MakeDirectory: self._make_directory,
+            k.MakeSymlink: self._make_symlink,
+            k.ReadLink: self._read_link,
+            k.Link: self._link,
+            k.Unlink: self._unlink,
+            k.RemoveDirectory: self._remove_directory,
+            k.Rename: self._rename,
+            k.StatFs: self._statfs,
+        }
+
+    # --- attributes -----------------------------------------------------------------------------------------
+
+    def attributes(self, node: Node, status: FileStatus) -> k.Attributes:
+        """Return the attributes of a node for the kernel: `status` with the uncommitted changes applied."""
+        while True:
+            content = self._contents.get(node)
+            if content is not None and status.inode == node.inode and version_of(status) > version_of(content.status):
+                content.update(status)  # reads must not stop short of the size that the kernel is told
+            dirty = None if content is None else content.dirty_status()
+            version = (status.version, status.size) if dirty is None else DIRTY_VERSION
+            if dirty is not None or not is_superseded(version, node):
+                break
+            status = self.status(node)  # the given one predates a local commit
+        node.kernel_version, node.replied_s = version, time.monotonic()
+        node.inherited_gid = status.gid if status.mode & stat.S_ISGID and status.kind is Kind.DIRECTORY else None
+        node.acls = dict(status.xattrs) if status.xattrs else NO_ACLS
+        found = attributes_of(dirty or status, node.shown_inode(status.inode) if node.salt else status.inode)
+        node.kernel_size.replied(found.size, node.replied_s)
+        if self._has_owner_map:
+            uid, gid = self.owners.shown(dirty or status)
+            found = found._replace(uid=uid, gid=gid)
+        if dirty is not None:
+            found = found._replace(link_count=status.link_count)
+        elif isinstance(status, GrowingStatus) and (appended_ns := node.appended_ns) > found.mtime_ns:
+            ctime_ns = max(found.ctime_ns, appended_ns)  # the masters lag by up to `TOUCH_INTERVAL_S`
+            found = found._replace(atime_ns=appended_ns, mtime_ns=appended_ns, ctime_ns=ctime_ns)
+        elif content is not None and (ctime_us := content.shown_ctime_us(status)) != status.ctime_us:
+            found = found._replace(ctime_ns=ctime_us * 1000)
+        return found if node.atime_ns is None else found._replace(atime_ns=node.atime_ns)
+
+    def entry(self, parent: Node, name: str, status: FileStatus, asked_s: float) -> bytes:
+        """Return the reply for an entry whose status was requested at `asked_s`, and count the kernel's reference."""
+        adapter = self._client.adapter
+        is_unique = adapter.is_unique(parent, name, status.inode)
+        node = self._nodes.refer(parent, name, status, is_unique=is_unique, is_durable=adapter.has_inodes)
+        if status.link_count > 1 and not node.aliases:
+            node.validated = status.link_count, status.ctime_us
+        return self._referenced(parent, node, status, asked_s)
+
+    def _referenced(self, parent: Node, node: Node, status: FileStatus, asked_s: float) -> bytes:
+        """Return the reply that gives the kernel a reference, which the caller has counted."""
+        try:
+            reply = k.entry(node.id, self.attributes(node, status), self._valid_s(status, asked_s, parent, node))
+        except BaseException:
+            self._nodes.forget(node.id, 1)  # the kernel gets an error instead
+            raise
+        if not node.is_open:
+            self._note_attributes(node, asked_s)
+        return reply
+
+    def attributes_reply(self, node: Node) -> bytes:
+        """Return the reply to GETATTR or SETATTR."""
+        status, asked_s = self._committed_status(node, is_fresh=node.kernel_size.is_refreshing(time.monotonic()))
+        reply = k.attributes(self.attributes(node, status), self._valid_s(status, asked_s, node))
+        self._note_attributes(node, asked_s)
+        return reply
+
+    def _note_attributes(self, node: Node, asked_s: float) -> None:
+        if self._freshness.is_latest(asked_s, node):
+            node.attributes_s = max(node.attributes_s, asked_s)
+
+    def _has_attributes(self, node: Node) -> bool:
+        """Return whether the `acls` and `inherited_gid` of a node may be used."""
+        return self._freshness.is_undisturbed(node.attributes_s, node)
+
+    def _valid_s(self, status: FileStatus, asked_s: float, *nodes: Node) -> float:
+        """Return how long the kernel may cache a reply about the last of these nodes."""
+        if not nodes[-1].may_be_cached():
+            return 0.0
+        content = self._contents.get(nodes[-1])
+        if (content is not None and content.is_writable) or isinstance(status, GrowingStatus):
+            return VALID_S
+        return TRACKED_VALID_S if self._freshness.is_tracked(asked_s, *nodes) else VALID_S
+
+    def status(self, node: Node) -> FileStatus:
+        """Fetch the status of a node. Raise `Conflict` if it no longer exists, so that the kernel looks it up again."""
+        committed, asked_s = node.committed_version, time.monotonic()
+        status: FileStatus | None
+        try:
+            status = self._client.lookup(node.path)
+        except (errors.Conflict, *ABSENT):
+            status = self._rebound_root() if node.id == k.ROOT else None
+        if status is None or status.inode != node.inode:
+            self._nodes.drop_listings(node)
+            raise errors.Conflict(f"{node.name!r} no longer exists")
+        if node.id == k.ROOT and status.link_count:
+            node.name = status.path
+        if version_of(status) < committed == node.committed_version:
+            node.committed_version = version_of(status)  # restored in place, before feature level 3
+        self._nodes.cache(node, status, asked_s)
+        return status
+
+    def _rebound_root(self) -> FileStatus | None:
+        """Continue with the directory at the mounted path, if the root was released or renumbered by an upgrade."""
+        try:
+            status = self._client.lookup(self._nodes.root.name)
+        except ABSENT:
+            return None
+        if status.kind is not Kind.DIRECTORY:
+            return None
+        self._nodes.rebind_root(status)
+        return status
+
+    def _committed_status(self, node: Node, *, is_fresh: bool = False) -> tuple[FileStatus, float]:
+        """Return the committed status of a node and when it was requested. `is_fresh` bypasses the cache."""
+        content = self._contents.get(node)
+        if content is not None and self._has_attributes(node) and content.is_dirty:
+            return content.status, NEVER
+        cached = None if is_fresh else self._nodes.cached(node)
+        if cached is not None and not isinstance(cached[0], GrowingStatus):
+            if content is not None and content.is_dirty:
+                content.update(*cached)
+            return cached
+        asked_s = time.monotonic()
+        if content is None:
+            return self.status(node), asked_s
+        try:
+            status = self.status(node)
+        except errors.Conflict:  # what its reader has located can still be read
+            return content.status, asked_s
+        content.update(status, asked_s)  # otherwise reads would stop at the old size
+        return status, asked_s
+
+    def current(self, node: Node, *, is_fresh: bool = False) -> FileStatus:
+        """Return the status of a node, including uncommitted changes. `is_fresh` bypasses the cache."""
+        content = self._contents.get(node)
+        dirty = None if content is None else content.dirty_status()
+        return dirty or self._committed_status(node, is_fresh=is_fresh)[0]
+
+    def xattrs(self, node: Node) -> dict[str, bytes]:
+        """Return the extended attributes of a node."""
+        if self._freshness.is_current(node.no_xattrs_s):
+            return {}
+        asked_s = time.monotonic()
+        found = dict(self._client.xattrs(node.path))
+        if not found and self._freshness.is_latest(asked_s, node):
+            node.no_xattrs_s = asked_s
+        return found
+
+    def with_attributes(self, header: k.Header) -> Node:
+        """Return the node of a request, after making sure that its `acls` and `inherited_gid` are current."""
+        node = self._nodes[header.node]
+        if not self._has_attributes(node):
+            self.attributes_reply(node)
+        return node
+
+    def _statfs(self, header: k.Header, _body: k.Body) -> tuple[bytes, ...]:
+        space = self._client.space(self._nodes[header.node].path)
+        blocks = space.size // BLOCK_SIZE, space.free_size // BLOCK_SIZE
+        return (k.space(BLOCK_SIZE, *blocks, space.inodes, space.free_inodes),)
+
+    # --- lookups --------------------------------------------------------------------------------------------
+
+    def _lookup(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:
+        if body[0] in file_handles.DOT_NAMES:
+            return (self._lookup_handle(header.node, body[0]),)
+        parent, name = self._nodes[header.node], body[0]
+        while True:
+            known = parent.children.get(name)
+            is_refreshing = known is not None and known.kernel_size.is_refreshing(time.monotonic())
+            status, asked_s = self.find(parent, name, is_fresh=is_refreshing or self.retries.is_retry(header))
+            if parent.children.get(name) is known:
+                break  # otherwise a local change has overtaken the reply
+        if status is not None:
+            return (self.entry(parent, name, status, asked_s),)
+        self.retries.end(header)
+        return (k.entry(0, None, TRACKED_VALID_S if self._nodes.add_absent(parent, name, asked_s) else VALID_S),)
+
+    def _lookup_handle(self, node_id: int, name: str) -> bytes:
+        asked_s = time.monotonic()
+        status = file_handles.resolve(self._client, self._nodes, node_id, name)
+        node = self._nodes.refer_by_inode(status)
+        if name == "." and node.id != node_id:  # a second node would have its own page cache and dirty data
+            self._nodes.forget(node.id, 1)
+            raise errors.Conflict(f"inode {status.inode} has another file handle on this mount")
+        return self._referenced(node, node, status, asked_s)
+
+    def find(self, parent: Node, name: str, *, is_fresh: bool = False) -> tuple[FileStatus | None, float]:
+        """Return the status of an entry, or None, and when it was requested. `is_fresh` bypasses the cache."""
+        check_length(name)
+        listing = None if is_fresh or name == paths.SNAPSHOTS else self._listing(parent, name)
+        if listing is not None and listing.covers(name):
+            if name not in listing.entries:
+                return None, listing.asked_s
+            status = listing.entries.get(name)
+            if status is not None and self._freshness.is_listed_current(listing.asked_s, status.inode):
+                return status, listing.asked_s
+        asked_s = time.monotonic()
+        try:
+            return self._client.lookup(parent.entry_path(name)), asked_s
+        except ABSENT:
+            return None, asked_s
+
+    def _listing(self, directory: Node, name: str) -> Listing | None:
+        """Return the cached listing for a lookup. Fetch one if the recent lookups suggest that more will follow."""
+        listing = self._nodes.listing(directory)
+        now_s, previous_s = time.monotonic(), directory.lookup_s
+        directory.lookup_run = directory.lookup_run + 1 if name > directory.lookup_name else 0
+        directory.lookup_s, directory.lookup_name = now_s, name
+        if (listing is not None and listing.covers(name)) or now_s - previous_s >= LOOKUPS_WITHIN_S:
+            return listing
+        if directory.is_large and directory.lookup_run < LOOKUPS_IN_ORDER:
+            return None  # single lookups are cheaper
+        after, changes = _predecessor(name) if directory.is_large else "", directory.changes
+        try:
+            reply = self._client.list_page(directory.path, after)
+        except ABSENT:  # a deleted directory
+            return None
+        directory.is_large = reply.has_more or (directory.is_large and after != "")
+        listing = Listing(reply.entries, now_s, after, reply.entries[-1].path if reply.has_more else "")
+        self._nodes.cache_listing(directory, listing, changes)
+        return directory.listing
+
+    def _read_link(self, header: k.Header, _body: k.Body) -> tuple[bytes, ...]:
+        return (self.status(self._nodes[header.node]).link,)
+
+    # --- opening through a stale dentry ---------------------------------------------------------------------
+
+    def require_named(self, caller: k.Header, node: Node, status: FileStatus) -> None:
+        """Raise `Conflict` if open(2) or truncate(2) may have reached a file through a name that it no longer has.
+
+        The change feed is asynchronous, so close-to-open consistency needs this check against a fresh `status`. On
+        ESTALE the kernel resolves the path again and retries once. The retry always passes: the name referred to its
+        file during the system call, or the path is a link in /proc.
+        """
+        if self.retries.end(caller):
+            node.validated = status.path
+        elif not self.is_still_named(node, status):
+            raise self.retry(caller, node)
+
+    def retry(self, caller: k.Header, node: Node) -> errors.Conflict:
+        """Return the error that makes the kernel retry a system call, with fresh lookups."""
+        self.retries.begin(caller)
+        self._nodes.drop_listings(node)
+        return errors.Conflict(f"{node.name!r} was renamed, replaced or deleted by another client")
+
+    def is_still_named(self, node: Node, status: FileStatus) -> bool:
+        """Return whether the cached names of a file are still valid.
+
+        `node.validated` saves the work next time: it is a path that a retry has accepted, or the link count and ctime
+        of a hard-linked file whose names were verified.
+        """
+        if node.is_in_snapshot or not status.link_count:
+            return node.is_in_snapshot
+        if node.parent is None:  # it was reached by a file handle
+            return True
+        if status.link_count == 1 and not node.aliases:
+            return status.path in (node.validated, node.cached_path())
+        if node.validated == (status.link_count, status.ctime_us):
+            return True
+        is_valid = True
+        for parent, name in node.names()[-VERIFIED_NAMES_MAX:]:
+            found, _ = self.find(parent, name, is_fresh=True)
+            if found is None or found.inode != node.inode:
+                self._nodes.drop_name(parent, name, node)
+                self._expire(parent, name)
+                is_valid = False
+        node.validated = (status.link_count, status.ctime_us) if is_valid else ""
+        return is_valid
+
+    # --- creating -------------------------------------------------------------------------------------------
+
+    def new_attributes(self, header: k.Header, parent: Node, mode: int, umask: int) -> NewAttributes:
+        """Return the owner, mode and ACLs of a new entry. A default ACL of the directory overrides the umask."""
+        inheritance = Inheritance(parent.inherited_gid, parent.acls.get(acl.DEFAULT))
+        mode, group, xattrs = inheritance.apply(mode, header.gid, umask)
+        return NewAttributes(mode=mode, creator=(header.uid, group), xattrs=xattrs)
+
+    def created(self, parent: Node, name: str, status: FileStatus, asked_s: float) -> tuple[bytes, Node]:
+        """Return the reply and the node for an entry that this mount has created. An empty name means O_TMPFILE."""
+        if name:
+            self._nodes.entry_added(parent, name, status)
+            node = self._nodes.refer(parent, name, status, is_durable=self._client.adapter.has_inodes)
+        else:
+            node = self._nodes.add_unnamed(parent, status)
+        node.no_xattrs_s, node.attributes_s = NEVER if status.xattrs else asked_s, asked_s
+        self._nodes.cache(node, status, asked_s)
+        return k.entry(node.id, self.attributes(node, status), self._valid_s(status, asked_s, parent, node)), node
+
+    def _make_directory(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:
+        parent, (name, mode, umask) = self.with_attributes(header), body
+        check_new_name(name)
+        mode = stat.S_IFDIR | mode & PERMISSIONS
+        new, asked_s = self.new_attributes(header, parent, mode, umask), time.monotonic()
+        status = self._client.make_directory(parent.entry_path(name), attributes=new)
+        return (self.created(parent, name, status, asked_s)[0],)
+
+    def _make_symlink(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:
+        parent, (name, target) = self.with_attributes(header), body
+        check_new_name(name)
+        new, asked_s = self.new_attributes(header, parent, stat.S_IFLNK | 0o777, 0), time.monotonic()
+        status = self._client.create_entry(parent.entry_path(name), new, paths.encode_name(target))
+        return (self.created(parent, name, status, asked_s)[0],)
+
+    def _link(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:
+        parent, node, name = self._nodes[header.node], self._nodes[body[0]], body[1]
+        check_new_name(name)
+        if node.is_in_snapshot:
+            raise os_error(errno.EROFS if parent.is_in_snapshot else errno.EXDEV)
+        self._commit(node)  # the new name publishes the content, above all that of an O_TMPFILE
+        asked_s = time.monotonic()
+        try:
+            status = self._client.add_link(node.path, parent.entry_path(name))
+        except errors.Unsupported:
+            raise os_error(errno.EPERM) from None  # the errno of link(2) for a file system without hard links
+        self._nodes.entry_added(parent, name, status)
+        self._changed(node, status, asked_s)
+        return (self.entry(parent, name, status, asked_s),)
+
+    def _commit(self, node: Node | None) -> None:
+        content = None if node is None else self._contents.get(node)
+        if content is not None and content.has_dirty_data:
+            content.commit()
+
+    def _changed(self, node: Node, status: FileStatus, asked_s: float) -> None:
+        self._nodes.cache_change(node, status, asked_s)
+        if (content := self._contents.get(node)) is not None and status.inode == node.inode:
+            content.update(status, is_own=True)
+
+    # --- removing and renaming ------------------------------------------------------------------------------
+
+    def _unlink(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:
+        parent, name = self._nodes[header.node], body[0]
+        path, child = parent.entry_path(name), parent.children.get(name)
+        try:  # young files, such as object files and lock files, would fill the trash
+            reply = self._client.unlink(path, young_inode=child.inode if child is not None and child.is_young else 0)
+        except errors.Conflict:  # another client has replaced the young file
+            reply = self._client.unlink(path)
+        self._nodes.entry_removed(parent, name, reply.changed_us)
+        return ()
+
+    def _remove_directory(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:
+        parent, name = self._nodes[header.node], body[0]
+        self._client.remove_directory(parent.entry_path(name))
+        self._nodes.entry_removed(parent, name)
+        return ()
+
+    def _rename(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:
+        parent, name = self._nodes[header.node], body[0]
+        new_parent, new_name, flags = self._nodes[body[1]], body[2], body[3]
+        if flags & ~(RENAME_NOREPLACE | RENAME_WHITEOUT) and flags != RENAME_EXCHANGE:
+            raise os_error(errno.EINVAL)
+        check_new_name(new_name)
+        if flags == RENAME_EXCHANGE:
+            self._exchange((parent, name), (new_parent, new_name))
+            return ()
+        if new_name in new_parent.children:  # a crash of this machine must not lose both the old and the new content
+            self._commit(parent.children.get(name))
+        source, target = parent.entry_path(name), new_parent.entry_path(new_name)
+        overwrite, asked_s = not flags & RENAME_NOREPLACE, time.monotonic()
+        try:
+            if flags & RENAME_WHITEOUT:
+                status = self._rename_with_whiteout(header, source, target, overwrite=overwrite)
+            else:
+                status = self._client.rename(source, target, overwrite=overwrite)
+        except errors.AlreadyExists:
+            if overwrite:  # the kernel has checked that both are directories
+                raise os_error(errno.ENOTEMPTY) from None
+            raise
+        if (moved := self._nodes.entry_moved(parent, name, new_parent, new_name, status)) is None:
+            self._expire(new_parent, new_name)  # the kernel is about to move a stale dentry there
+        else:
+            self._changed(moved, status, asked_s)
+        if flags & RENAME_WHITEOUT:
+            parent.listing = None  # it lacks the whiteout
+        return ()
+
+    def _rename_with_whiteout(self, header: k.Header, source: str, target: str, *, overwrite: bool) -> FileStatus:
+        owner = self.new_attributes(header, self.with_attributes(header), stat.S_IFCHR, 0).creator
+        try:
+            return self._client.rename_with_whiteout(source, target, owner or (0, 0), overwrite=overwrite)
+        except errors.Unsupported:
+            raise os_error(errno.EINVAL) from None  # the errno of renameat2(2) for an unsupported flag
+
+    def _exchange(self, first: tuple[Node, str], second: tuple[Node, str]) -> None:
+        for parent, name in first, second:
+            self._commit(parent.children.get(name))
+        try:
+            status = self._client.swap(first[0].entry_path(first[1]), second[0].entry_path(second[1]))
+        except errors.Unsupported:
+            raise os_error(errno.EINVAL) from None  # the errno of renameat2(2) for an unsupported flag
+        self._nodes.entries_exchanged(first, second, status)
+        for parent, name in first, second:  # the reply does not confirm that both dentries were valid
+            self._expire(parent, name)
+
+
+def _predecessor(name: str) -> str:
+    """Return a string that sorts shortly before a name."""
+    last = ord(name[-1]) - 1
+    return name[:-1] + chr(0xD7FF if 0xD800 <= last <= 0xDFFF else last)
+
+
+def check_length(name: str) -> None:
+    """Raise ENAMETOOLONG for a name of more than 255 bytes."""
+    if len(name) * 4 > paths.NAME_SIZE_MAX and len(paths.encode_name(name)) > paths.NAME_SIZE_MAX:
+        raise os_error(errno.ENAMETOOLONG)
+
+
+def check_new_name(name: str) -> None:
+    """Raise ENAMETOOLONG, or EPERM for the reserved name `.snapshot`."""
+    check_length(name)
+    if name == paths.SNAPSHOTS:
+        raise os_error(errno.EPERM)

@@ -1,0 +1,852 @@
+"""Handlers for regular files: create, open, read, write, fsync, close, truncate, fallocate, lseek and copy."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+import stat
+import threading
+import time
+from collections.abc import Callable, Iterable
+from concurrent.futures import ThreadPoolExecutor, wait
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+from msgspec import structs
+
+from dfs import errors, paths
+from dfs.client.open_file import DfsFile
+from dfs.mount.cache.freshness import NEVER, may_keep_pages, may_open_at
+from dfs.mount.cache.kernel_size import RACE_S
+from dfs.mount.cache.nodes import Node, Nodes
+from dfs.mount.changes.truncation import Layout
+from dfs.mount.data.appenders import Appenders
+from dfs.mount.data.close_batches import CloseBatches
+from dfs.mount.data.commit import Services, send_attributes
+from dfs.mount.data.content import Content
+from dfs.mount.data.layers import NOTHING_NEW
+from dfs.mount.data.memory import Memory
+from dfs.mount.data.packs import Pack
+from dfs.mount.data.page_cache import PageFollower, note_direct_write
+from dfs.mount.data.prefetch import Prefetcher
+from dfs.mount.fuse import protocol as k
+from dfs.mount.fuse.credentials import CAP_FSETID, SET_IDS, has_capability, is_kernel_thread, without_privileges
+from dfs.mount.handlers.names import DEVICES, PERMISSIONS, TRACKED_VALID_S, Handler, Names, check_new_name, os_error
+from dfs.mount.handover.calls import COMMIT
+from dfs.mount.handover.records import Record
+from dfs.mount.handover.state import HandleNote, HandoverState, RecoveredFile
+from dfs.mount.remote.client import MountClient, status_of
+from dfs.mount.remote.fencing import Scope, session_of
+from dfs.mount.status import GONE, NO_VERSION, GrowingStatus, Version, version_of, with_mtime
+from dfs.net.parts import DEVICE_XATTR, FileStatus, NewAttributes
+
+COMMITTERS: Final = 4  # threads for background commits
+SHUTDOWN_S: Final = 20.0  # after an unmount, the time within which the commits of open files may start
+READS_MAX: Final = 5  # attempts to read the end of a file that keeps growing
+KEEP_SIZE: Final = 0x01  # flags of fallocate(2)
+PUNCH_HOLE: Final = 0x02
+ZERO_RANGE: Final = 0x10
+_ALLOCATE_MODES: Final = (0, KEEP_SIZE, PUNCH_HOLE | KEEP_SIZE, ZERO_RANGE, ZERO_RANGE | KEEP_SIZE)
+Notify = Callable[[list[bytes | bytearray | memoryview]], None]
+
+
+class _OpenFile:
+    """A file handle: one open file description, which several descriptors may share."""
+
+    __slots__ = (
+        "content",
+        "is_appending",
+        "is_direct",
+        "is_emptied",
+        "is_flush_deferred",
+        "is_writable",
+        "losses_reported",
+        "node",
+        "slot",
+        "version",
+    )
+
+    def __init__(self, content: Content, flags: int, slot: int, version: Version = NO_VERSION) -> None:
+        self.node = content.node
+        self.content = content
+        self.slot = slot  # of its record in the handover state
+        self.version = version  # of the page cache once the kernel has processed the reply to OPEN; then NO_VERSION
+        self.is_writable = flags & os.O_ACCMODE != os.O_RDONLY
+        self.is_appending = bool(flags & os.O_APPEND)
+        self.is_direct = bool(flags & os.O_DIRECT)  # it bypasses the page cache
+        self.is_emptied = bool(flags & os.O_TRUNC)  # until the first FLUSH
+        self.is_flush_deferred = False  # the last FLUSH left a truncation uncommitted
+        self.losses_reported = len(content.losses)
+
+    def commit(self, caller: k.Header) -> None:
+        """Commit all earlier writes. Raise the error of an append with an unknown outcome once per handle."""
+        self.content.end_append(caller.pid)
+        reported = self.losses_reported
+        try:
+            self.content.commit()
+        finally:  # the commit's own error counts as the report
+            self.losses_reported = len(self.content.losses)
+        if self.losses_reported > reported:
+            raise self.content.losses[-1].with_traceback(None)
+
+
+def has_descriptor(pid: int, name: str) -> bool:
+    """Return whether a process has a file of this name open. Return True if /proc does not tell."""
+    try:
+        for descriptor in Path(f"/proc/{pid}/fd").iterdir():
+            with contextlib.suppress(FileNotFoundError):  # closed meanwhile
+                if paths.from_local(descriptor.readlink().name) == name:
+                    return True
+    except OSError:
+        return True
+    return False
+
+
+class OpenFiles:
+    """Thread-safe. Each handler returns the body of its reply, or raises."""
+
+    def __init__(
+        self,
+        client: MountClient,
+        nodes: Nodes,
+        names: Names,
+        contents: dict[Node, Content],
+        *,
+        chunk_size: int,
+        memory: Memory,
+        notify: Notify,
+        handover: HandoverState,
+        is_async: bool,
+        has_direct_writes: bool,
+        has_close_to_open: bool,
+        is_append_only: bool = False,
+    ) -> None:
+        """`contents` is the table of open files, which only this class modifies. `notify` sends a notification to the
+        kernel. `is_async`: close does not wait for the commit. `has_direct_writes`: the kernel invalidates cached pages
+        on a direct write. `has_close_to_open`: every open asks the masters for the current version.
+        `is_append_only`: the access key may not change stored bytes."""
+        self._client = client
+        self.stored_time_ns = client.stored_time_ns
+        self._nodes = nodes
+        self._names = names
+        self._contents = contents
+        self._notify = notify
+        self._handover = handover
+        self._is_async = is_async
+        self._is_append_only = is_append_only
+        self._prefetcher = None if has_close_to_open else Prefetcher(client, nodes)
+        self._has_direct_writes = has_direct_writes
+        self._background = ThreadPoolExecutor(COMMITTERS, "dfs-mount-commit")
+        self._appenders = Appenders(client, chunk_size)
+        self._batches = CloseBatches(client, handover, chunk_size)
+        self._services = Services(
+            client, nodes, handover, memory, self._appenders, self._background, chunk_size, self._detach
+        )
+        self._pages = PageFollower(nodes.freshness, notify)
+        self._lock = threading.Lock()  # guards `_contents` and the user counts
+        self._files: dict[int, _OpenFile] = {}
+        self._retrying: set[Content] = set()  # closed files that are still dirty; each counts as one user
+        self._is_closed = False
+        self._queued: set[object] = set()  # the subjects of the background tasks that have not started
+        self.handlers: dict[type[k.Body], Handler] = {
+            k.Create: self._create,
+            k.CreateTemporary: self._create_temporary,
+            k.MakeNode: self._make_node,
+            k.Open: self._open,
+            k.GetAttributes: self._get_attributes,
+            k.Read: self._read,
+            k.Write: self._write,
+            k.Seek: self._seek,
+            k.Flush: self._flush,
+            k.Fsync: self._fsync,
+            k.FsyncDirectory: self._fsync_directory,
+            k.Release: self._release,
+            k.Allocate: self._allocate,
+            k.CopyRange: self._copy,
+        }
+
+    def restore(self, handles: Iterable[tuple[Node, Record, HandleNote]]) -> None:
+        """Continue with the handles and the dirty data of the previous daemon."""
+        recovered = self._handover.files()
+        packs: dict[int, Pack] = {}
+        for node, record, note in handles:
+            assert note.status is not None, "a directory handle"
+            if note.is_stale:
+                content = Content(self._services, node, note.status, NEVER)
+                content.resume_stale()
+            else:
+                content = self._contents.get(node) or self._resume(node, note.status, recovered, packs)
+            content.resume_writers(note.writers)
+            content.take_in(note.status)
+            content.user_count += 1
+            content.is_writable |= note.flags & os.O_ACCMODE != os.O_RDONLY
+            content.is_appended |= bool(note.flags & os.O_APPEND)
+            self._files[record.key] = _OpenFile(content, note.flags, record.slot)
+        closing = [  # files that were being truncated by path, or closed
+            self._resume(closed, found.state.status, recovered, packs)
+            for node_id, found in tuple(recovered.items())
+            if (closed := self._nodes.get(node_id)) is not None
+        ]
+        running = {content.commit_key for content in self._contents.values()} | packs.keys()
+        self._handover.calls.forget(key for key in self._handover.calls.keys - running if key & COMMIT)
+        for content in closing:
+            content.user_count = 1
+            self._nodes.hold(content.node)
+            self._background.submit(self._put_held, content)
+
+    def _resume(
+        self, node: Node, status: FileStatus, recovered: dict[int, RecoveredFile], packs: dict[int, Pack]
+    ) -> Content:
+        content = self._contents[node] = Content(self._services, node, status, NEVER)
+        node.is_open = True
+        if (found := recovered.pop(node.id, None)) is not None:
+            content.resume(found, packs)
+        return content
+
+    # --- opening --------------------------------------------------------------------------------------------
+
+    def _create(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:
+        parent, name, flags = self._names.with_attributes(header), body[0], body[1]
+        self._names.retries.end(header)
+        try:
+            entry, node, status = self._create_entry(header, parent, name, *body[2:])
+        except errors.AlreadyExists:
+            parent.listing = None  # another client has created the file since the lookup
+            if flags & os.O_EXCL:
+                raise
+            return self._open_existing(header, parent, name, flags)
+        return entry, self._open_created(header, node, flags, status)
+
+    def _open_existing(self, header: k.Header, parent: Node, name: str, flags: int) -> tuple[bytes, ...]:
+        """Open the file that CREATE has found, or let the kernel retry if it has to check permissions first."""
+        found, asked_s = self._names.find(parent, name, is_fresh=True)
+        if found is None or not stat.S_ISREG(found.mode) or header.uid not in (0, self._names.owners.shown(found)[0]):
+            raise self._names.retry(header, parent)
+        entry = self._names.entry(parent, name, found, asked_s)
+        node = self._nodes[k.node_of(entry)]
+        try:
+            return entry, self._new_handle(header, node, flags, is_checked=False)
+        except BaseException:
+            self._nodes.forget(node.id, 1)
+            raise
+
+    def _create_temporary(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:
+        parent, (flags, mode, umask) = self._names.with_attributes(header), body
+        new, asked_s = self._names.new_attributes(header, parent, mode, umask), time.monotonic()
+        status = self._client.create_unnamed(parent.path, new)
+        entry, node = self._names.created(parent, "", status, asked_s)
+        return entry, self._open_created(header, node, flags, status)
+
+    def _make_node(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:
+        parent, (name, mode, device, umask) = self._names.with_attributes(header), body
+        number = f"{os.major(device)}:{os.minor(device)}" if stat.S_IFMT(mode) in DEVICES and device else ""
+        return (self._create_entry(header, parent, name, mode, umask, number)[0],)
+
+    def _create_entry(
+        self, header: k.Header, parent: Node, name: str, mode: int, umask: int, device: str = ""
+    ) -> tuple[bytes, Node, FileStatus]:
+        """Create a file; return the entry reply, the node and the status."""
+        check_new_name(name)
+        new, asked_s = self._names.new_attributes(header, parent, mode, umask), time.monotonic()
+        if device:  # only stored: the mount is nodev
+            new = structs.replace(new, xattrs=(*new.xattrs, (DEVICE_XATTR, device.encode())))
+        status = self._client.create_entry(parent.entry_path(name), new)
+        return *self._names.created(parent, name, status, asked_s), status
+
+    def _open_created(self, header: k.Header, node: Node, flags: int, status: FileStatus) -> bytes:
+        node.created_s, node.cached_version = time.monotonic(), version_of(status)
+        return self._new_handle(header, node, flags & ~os.O_TRUNC, created=status, is_checked=False)
+
+    def _open(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:
+        node = self._nodes[header.node]
+        try:
+            return (self._new_handle(header, node, body[0], open_flags=body[1]),)
+        except GONE:  # the kernel looks the name up again, and creates the file for O_CREAT
+            raise self._names.retry(header, node) from None
+
+    def _new_handle(
+        self,
+        header: k.Header,
+        node: Node,
+        flags: int,
+        *,
+        created: FileStatus | None = None,
+        open_flags: int = 0,
+        is_checked: bool = True,
+    ) -> bytes:
+        """Open a file and return the reply. `is_checked`: verify the name, which came from the kernel's cache."""
+        is_write_only, is_read_only = flags & os.O_ACCMODE == os.O_WRONLY, flags & os.O_ACCMODE == os.O_RDONLY
+        if node.is_in_snapshot and not is_read_only:
+            raise os_error(errno.EROFS)  # otherwise only close would fail
+        known, layout, asked_s = created, None, time.monotonic()
+        if is_checked and is_read_only and not flags & os.O_TRUNC and (known := self._unchanged(header, node)):
+            is_checked = False
+        if flags & os.O_TRUNC and not is_read_only:  # with O_RDONLY no data follows, so the truncation is not delayed
+            layout = self._layout(node)
+            known = None if layout is None else layout.status
+        content, status, version = self._get(node, known, asked_s, is_read=not is_write_only)
+        try:
+            if is_checked:
+                if not (is_write_only or flags & os.O_TRUNC):
+                    self._require_size(header, node, version[1], asked_s)
+                self._names.require_named(header, node, status)
+            content.is_writable |= not is_read_only
+            if not is_read_only or flags & os.O_TRUNC:
+                content.add_writer(session_of(header.pid))
+            content.is_appended |= bool(flags & os.O_APPEND)
+            if node.kernel_version == NO_VERSION or version not in (NO_VERSION, node.kernel_version):
+                self._stop_caching(node)  # the kernel must fetch the size before it reads
+            content.may_have_capability = created is None
+            content.is_created = created is not None and not is_read_only
+            if open_flags & k.OPEN_KILL_SUIDGID:
+                self.drop_privileges(header, node)
+            if flags & os.O_TRUNC:
+                self._require_end(content, 0)
+                content.truncate(0, layout)
+                node.kernel_size.emptied()
+                if is_read_only:  # closing this handle commits nothing
+                    content.commit_truncation()
+        except BaseException:
+            self._put(content)
+            raise
+        # Through the page cache, the reader of a log would get zeros if the size grows while the last page is being
+        # read, and an appender would wait for that page.
+        is_log_reader = is_read_only and content.is_growing
+        is_direct = self._has_direct_writes and bool(is_write_only or flags & os.O_APPEND or is_log_reader)
+        flags |= os.O_DIRECT if is_direct else 0
+        is_cached = may_keep_pages(node.cached_version, version_of(status), is_dirty=version == NO_VERSION)
+        is_cached |= not node.has_pages and not is_write_only and self._begin_pages(content, version)
+        node.has_pages |= is_write_only and not is_direct
+        if not is_cached:
+            node.cached_version = NO_VERSION  # until the kernel has processed the reply and dropped its pages
+        node.pages_s = asked_s
+        handle = self._handover.new_handle()
+        note = HandleNote(node.id, flags, content.status, writers=content.writers.ids)
+        slot = self._handover.save_handle(handle, header.unique, note)
+        self._files[handle] = _OpenFile(content, flags, slot, NO_VERSION if is_cached else version)
+        return k.opened(handle, (k.OPEN_DIRECT_IO if is_direct else 0) | (k.OPEN_KEEP_CACHE if is_cached else 0))
+
+    def _require_size(self, header: k.Header, node: Node, size: int, asked_s: float) -> None:
+        """Make the kernel look a file up again and retry the open, if the size that it has cached may be too small."""
+        was_cached = node.may_be_cached()
+        if node.parent is None or node.kernel_size.admit(  # a file handle has no name to look up
+            size,
+            asked_s,
+            is_disturbed=not self._nodes.freshness.is_undisturbed(asked_s - RACE_S, node),
+            is_retry=self._names.retries.is_retry(header),
+            has_thread_id=header.pid != 0,
+        ):
+            return
+        if was_cached:
+            self._notify(k.invalidate_inode(node.id, with_pages=False))
+        if not is_kernel_thread(header):  # the NFS server does not retry
+            raise self._names.retry(header, node)
+
+    def _unchanged(self, header: k.Header, node: Node) -> FileStatus | None:
+        """With `nocto`, return a file's cached status if the page cache has that version, or a prefetched one."""
+        if self._prefetcher is None or self._names.retries.is_retry(header):
+            return None
+        cached = self._nodes.cached(node)
+        if cached is not None and time.monotonic() - cached[1] <= TRACKED_VALID_S:
+            status = cached[0]  # an empty file may have become a log, which the change feed does not report
+            if status.size and version_of(status) == node.cached_version and not isinstance(status, GrowingStatus):
+                return status
+        return self._prefetcher.status(node)
+
+    def _use_prefetched(self, content: Content, *, may_wait: bool) -> None:
+        if self._prefetcher is not None and not content.is_located:
+            content.set_reader(self._prefetcher.reader(content.node, may_wait=may_wait))
+
+    def _layout(self, node: Node) -> Layout | None:
+        """Return the extents of a file that is about to be emptied, or None if one request cannot provide them."""
+        asked_s, layout = time.monotonic(), self._client.layout(node.path)
+        if layout is not None:
+            self._nodes.cache(node, layout.status, asked_s)
+        return layout
+
+    def before_lock(self, handle: int, node: Node) -> None:
+        """Prepare for a lock, after which the program must see what other clients have written."""
+        self._confirm_pages(handle)
+        self._stop_caching(node)
+
+    def _stop_caching(self, node: Node) -> None:
+        """Make the kernel fetch the attributes of an open file on each use.
+
+        Invalidations cannot do that: one that arrives during a GETATTR makes the kernel discard the reply, and the read
+        then stops at the old size.
+        """
+        was_cached, node.is_uncached = node.may_be_cached(), True
+        if was_cached:
+            self._notify(k.invalidate_inode(node.id, with_pages=False))
+
+    def _begin_pages(self, content: Content, version: Version) -> bool:
+        """Start using the page cache for a file, and prefill it with inline data. Return whether it has `version`."""
+        node = content.node
+        with self._lock:  # a concurrent open could write, and the prefill would then overwrite that in the cache
+            is_first, node.has_pages = not node.has_pages, True
+            if not is_first or version == NO_VERSION or version != version_of(content.status):
+                return False
+            node.cached_version = version
+            self._use_prefetched(content, may_wait=False)
+            if (data := content.inline_data(version)) is not None:
+                with contextlib.suppress(OSError):  # the kernel is short of memory, and will send a READ
+                    self._notify(k.store(node.id, data))
+            return True
+
+    def _get(
+        self, node: Node, status: FileStatus | None = None, asked_s: float = NEVER, *, is_read: bool = False
+    ) -> tuple[Content, FileStatus, Version]:
+        """Add a user to the content of a file; `_put` removes it. A `status` that was valid at `asked_s` may save a
+        request. Also return the current status, and the version as `Content.update` returns it."""
+        is_located = is_read
+        while True:
+            content, reader = self._contents.get(node), None
+            if content is None and status is None:
+                asked_s, reader = time.monotonic(), self._open_reader(node) if is_located else None
+                status = self._names.status(node) if reader is None else reader.status
+            with self._lock:
+                if self._contents.get(node) is not content:  # opened or closed concurrently
+                    status = None
+                    continue
+                if content is None:
+                    assert status is not None, "fetched above"
+                    if not may_open_at(asked_s, version_of(status), node):
+                        status, is_located = None, False
+                        continue
+                    content = self._contents[node] = Content(self._services, node, status, asked_s, reader)
+                    content.user_count, node.is_open = 1, True
+                    return content, status, version_of(status)
+                content.user_count += 1
+            try:
+                asked_s, status = time.monotonic(), content.refresh() if is_read else self._names.status(node)
+                is_behind = version_of(status) > version_of(content.status)
+                if (is_read or content.is_late) and is_behind and content.is_dirty:
+                    # The dirty data pins an outdated base version, which would break close-to-open consistency.
+                    self._stop_caching(node)
+                    status = content.refresh() if content.commit_quietly() else status
+                version = content.update(status, asked_s)
+                if not content.is_stale:
+                    return content, status, version
+            except BaseException as error:
+                if not (content.is_stale and isinstance(error, errors.Conflict)):
+                    self._put(content)
+                    raise
+            self._put(content)
+            content.await_commit()  # the thread that has made it stale holds that lock until it is detached
+            status = None
+
+    def _detach(self, node: Node) -> None:
+        """Leave a stale content to its handles, so that the next open starts from the restored file."""
+        with self._lock:
+            content = self._contents.get(node)
+            if content is None or not content.is_stale:  # its last handle was closed meanwhile
+                return
+            for handle, file in tuple(self._files.items()):
+                if file.content is content:
+                    note = HandleNote(node.id, os.O_RDWR if file.is_writable else 0, content.status, is_stale=True)
+                    file.slot, file.version = self._handover.save_handle(handle, 0, note, file.slot), NO_VERSION
+            del self._contents[node]
+            node.is_open = node.is_uncached = False
+            node.cached_version = node.kernel_version = node.committed_version = NO_VERSION
+        self._pages.drop(node)
+
+    def _open_reader(self, node: Node) -> DfsFile:
+        asked_s, reader = time.monotonic(), self._client.open_range(node.path, range(0))
+        if reader.status.inode != node.inode:
+            raise errors.Conflict(f"the snapshot of {node.name!r} has been replaced")
+        self._nodes.cache(node, status_of(reader), asked_s)
+        return reader
+
+    # --- closing --------------------------------------------------------------------------------------------
+
+    def _put(self, content: Content) -> None:
+        """Remove a user from a content. The last one commits it. If that fails, `commit_due` retries for as long as the
+        file exists: an error of `close` may have reached nobody, as at the exit of a process."""
+        node, may_commit = content.node, not self._is_closed  # `close` has already tried
+        while True:
+            with self._lock:
+                if content.user_count > 1:
+                    content.user_count -= 1
+                    return
+                if not content.is_dirty or self._is_closed or not (may_commit or content.keep_for_retry()):
+                    content.user_count = 0
+                    if self._contents.get(node) is content:  # otherwise it is stale
+                        node.is_open = node.is_uncached = False
+                        del self._contents[node]
+                    break
+                if not may_commit:
+                    self._nodes.hold(node)
+                    self._retrying.add(content)
+                    return
+            may_commit = content.commit_quietly()  # other handles may be opened and closed meanwhile
+        content.close()
+        if self._prefetcher is not None:
+            self._prefetcher.discard(node)
+        self._client.adapter.release(node)
+
+    def _release(self, _header: k.Header, body: k.Body) -> tuple[bytes, ...]:
+        with self._lock:  # `_detach` must not record the handle again
+            file = self._files.pop(body[0], None)
+        if file is not None:
+            self._nodes.hold(file.node)  # a FORGET can overtake the commit, and a lookup must still find this node
+            try:
+                if self._is_async and file.content.is_dirty:
+                    self._batches.commit(file.content)
+                if file.is_flush_deferred and file.content.user_count > 1:  # the other descriptor was another handle's
+                    file.content.commit_quietly()
+                self._put(file.content)
+                self._handover.records.drop([file.slot])
+            finally:
+                self._nodes.forget(file.node.id, 1)
+        return ()
+
+    def _flush(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:
+        """Commit at close. `echo x > f` closes a descriptor before it writes, so its truncation waits for the data."""
+        file = self._file(body[0])
+        if not file.is_writable:  # a reader neither waits for other handles' writes nor gets their errors
+            return ()
+        is_first, file.is_emptied = file.is_emptied, False
+        is_only_emptied = is_first and not file.content.has_dirty_data
+        names = dict.fromkeys((file.node.name, *(name for _, name in file.node.aliases)))
+        file.is_flush_deferred = is_only_emptied and any(has_descriptor(header.pid, name) for name in names)
+        file.content.end_append(header.pid)
+        if not file.is_flush_deferred and (not self._is_async or file.content.has_failed):  # otherwise RELEASE commits
+            file.commit(header)
+        if file.content.user_count == 1:
+            file.content.show_stored_ctime()
+        return ()
+
+    def _fsync(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:
+        self._file(body[0]).commit(header)
+        return ()
+
+    def _fsync_directory(self, header: k.Header, _body: k.Body) -> tuple[bytes, ...]:
+        """With close=async, commit all files. Changes of the namespace are already durable."""
+        self._batches.flush()
+        for content in tuple(self._contents.values()) if self._is_async else ():
+            try:
+                if not self._drop_if_deleted(content):
+                    content.commit()
+            except errors.QuotaExceeded:
+                if self._nodes[header.node] in content.node.lineage():  # other directories do not concern the caller
+                    raise
+        return ()
+
+    def commit_all(self) -> None:
+        """Commit all dirty data; raise the first error."""
+        self._batches.flush()
+        for content in tuple(self._contents.values()):
+            if not self._drop_if_deleted(content):
+                content.commit()
+
+    def failed_paths(self) -> list[str]:
+        """Return the cluster paths of the files whose last commit has failed."""
+        return sorted(content.node.shown_path for content in tuple(self._contents.values()) if content.has_failed)
+
+    # --- locks ----------------------------------------------------------------------------------------------
+
+    def has_failed_commits(self, scope: Scope) -> bool:
+        """Return whether the file of a lock is dirty, or the last commit of a file that depends on it has failed."""
+        has_failed = any(commit.scope.overlaps(scope) for commit in tuple(self._services.failed))
+        return has_failed or any(content.is_dirty for content in self._contents_of(scope.inode or 0))
+
+    def commit_inode(self, inode: int) -> None:
+        """Try to commit a file."""
+        for content in self._contents_of(inode):
+            content.commit_quietly()
+
+    def _contents_of(self, inode: int) -> list[Content]:
+        return [content for node in self._nodes.with_inode(inode) if (content := self._contents.get(node)) is not None]
+
+    def discard_dirty(self, lost: list[Scope], error: errors.DfsError) -> None:
+        """Discard the dirty data of files with lost locks, and of the other files that depend on those locks unless
+        they were closed without an error."""
+        inodes = {scope.inode for scope in lost}
+        still_open = {file.content for file in tuple(self._files.values())}
+        for content in tuple(self._contents.values()):
+            is_reportable = content in still_open or content.is_failure_reported
+            if content.node.inode in inodes or (is_reportable and any(map(content.scope.overlaps, lost))):
+                content.discard(error)
+
+    # --- handles --------------------------------------------------------------------------------------------
+
+    def _file(self, handle: int) -> _OpenFile:
+        file = self._files.get(handle)
+        if file is None:
+            raise os_error(errno.EBADF)
+        if file.version != NO_VERSION:
+            self._confirm_pages(handle)
+        return file
+
+    def _confirm_pages(self, handle: int) -> None:
+        """Record that the kernel uses a handle, which proves that it has dropped the pages from before that open."""
+        file = self._files.get(handle)
+        if file is not None and file.version != NO_VERSION:
+            version, file.version = file.version, NO_VERSION
+            if version == version_of(file.content.status):
+                file.node.cached_version = version
+
+    def _refreshed(self, handle: int) -> _OpenFile:
+        """Return an open file, after fetching its current size unless it is dirty and its base is current."""
+        file, asked_s = self._file(handle), time.monotonic()
+        if not (file.content.is_dirty and file.content.is_current):
+            file.content.update(self._names.status(file.node), asked_s)
+        return file
+
+    # --- data -----------------------------------------------------------------------------------------------
+
+    def _get_attributes(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:
+        """Reply to GETATTR. On a read-only handle a read follows, so appended data is committed first: the kernel
+        blocks appends while it reads the last page."""
+        file = self._files.get(body[1]) if body[0] & k.GET_HANDLE else None
+        if file is not None and not file.is_writable and not file.is_direct:
+            file.content.end_append(header.pid)
+            file.content.commit_appends_quietly()
+        return (self._names.attributes_reply(self._nodes[header.node]),)
+
+    def _read(self, header: k.Header, body: k.Body) -> tuple[memoryview]:
+        handle, offset, size = body[:3]
+        file = self._file(handle)
+        file.content.end_append(header.pid)
+        if not file.is_writable:
+            self._use_prefetched(file.content, may_wait=True)
+        if file.is_direct:
+            return (file.content.read(offset, size, is_direct=True),)
+        file.node.paged_s = time.monotonic()
+        found, tries = file.content.read(offset, size), READS_MAX
+        # The kernel pads a short read with zeros, which a program would see if the size has grown meanwhile.
+        while len(found) < size and offset + len(found) < file.content.size and (tries := tries - 1):
+            found = file.content.read(offset, size)
+        return (found,)
+
+    def _write(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:
+        handle, offset, data, write_flags, flags = body  # the current `flags`, which F_SETFL can change
+        file, request = self._file(handle), header.unique & ~k.RESENT
+        if not write_flags & k.WRITE_FROM_CACHE:  # the descriptor may have been passed to another session
+            file.content.add_writer(session_of(header.pid))
+        if write_flags & k.WRITE_KILL_SUIDGID:
+            self.drop_privileges(header, file.node)
+        if file.is_direct and not write_flags & k.WRITE_FROM_CACHE:  # the kernel does this for buffered writes only
+            file.content.drop_capability(self._names.xattrs)
+        if not file.is_appending or not flags & os.O_APPEND or write_flags & k.WRITE_FROM_CACHE:
+            if request == header.unique:  # else the previous daemon has checked, and may have the data
+                self._require_end(file.content, offset)
+            file.content.end_append(header.pid)
+            file.content.write(offset, data)
+            if file.is_direct:
+                note_direct_write(file.node)
+        elif request == header.unique or request not in self._handover.appended:  # else the previous daemon has it
+            file.content.append(data, request, header.pid)
+        if flags & os.O_DSYNC:  # the kernel sends no FSYNC after a direct write
+            file.commit(header)
+        file.node.kernel_size.written(offset + len(data))
+        return (k.written(len(data)),)
+
+    def _require_end(self, content: Content, offset: int) -> None:
+        """Refuse a change at `offset` that the masters would deny. Its data would stay dirty, and hide the file's."""
+        if self._is_append_only and offset < content.size:
+            raise os_error(errno.EACCES)
+
+    def _seek(self, _header: k.Header, body: k.Body) -> tuple[bytes, ...]:
+        """Find the next data or hole, for SEEK_DATA or SEEK_HOLE. A file without holes needs no request."""
+        handle, offset, whence = body
+        file = self._file(handle)
+        status = self._names.current(file.node)
+        if file.content.dirty_status() is None and status.version != file.content.status.version:
+            file.content.update(status)
+        size, to_hole = max(status.size, file.content.size), whence == os.SEEK_HOLE
+        if offset >= size:
+            raise os_error(errno.ENXIO)
+        found = size if to_hole else offset
+        if status.hole_size:
+            found = file.content.seek(offset, to_hole=to_hole)
+        if found >= size and not to_hole:
+            raise os_error(errno.ENXIO)
+        return (k.position(min(found, size)),)
+
+    def truncate(self, caller: k.Header, node: Node, size: int, handle: int | None, *, is_killing: bool) -> None:
+        """Change the size of a file. Without a handle no close will follow, so the change is committed immediately.
+
+        `is_killing`: clear the set-id bits first.
+        """
+        if handle is not None:
+            self._file(handle).content.require_usable()
+            self._file(handle).content.add_writer(session_of(caller.pid))
+            if is_killing:
+                self.drop_privileges(caller, node)
+            layout = None if size else self._layout(self._file(handle).node)
+            content = (self._refreshed(handle) if layout is None else self._file(handle)).content
+            self._resize(content, size, layout)
+            return
+        content, status, _ = self._get(node)
+        try:
+            self._names.require_named(caller, node, status)
+            content.add_writer(session_of(caller.pid))
+            if is_killing:
+                self.drop_privileges(caller, node)
+            self._resize(content, size)
+            content.commit_truncation()
+        finally:
+            self._put(content)
+
+    def _resize(self, content: Content, size: int, layout: Layout | None = None) -> None:
+        self._require_end(content, size)
+        if not self._is_append_only or size != content.size:  # the masters would deny the new mtime alone
+            content.truncate(size, layout)
+
+    def _allocate(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:
+        """Handle fallocate(2). Chunks are immutable, so space cannot be reserved; zeroed ranges become holes."""
+        handle, offset, length, mode = body
+        if mode not in _ALLOCATE_MODES:
+            raise os_error(errno.EOPNOTSUPP)
+        file = self._refreshed(handle)
+        content = file.content
+        self.drop_privileges(header, file.node, unless_capable=True)
+        is_zeroed = mode & (PUNCH_HOLE | ZERO_RANGE) and offset < content.size
+        if is_zeroed:
+            content.commit()
+            if (zeroed := min(length, content.size - offset)) > 0:
+                asked_s = time.monotonic()
+                self._changed(
+                    content, self._client.committer.free_range(file.node.path, content.status, offset, zeroed), asked_s
+                )
+        if not mode & KEEP_SIZE and offset + length > content.size:
+            content.truncate(offset + length)
+            file.node.kernel_size.written(offset + length)
+        elif not is_zeroed and not mode & PUNCH_HOLE and not self._is_append_only:
+            content.set_attributes(with_mtime(NOTHING_NEW, time.time_ns()))
+        return ()
+
+    def _changed(self, content: Content, status: FileStatus, asked_s: float) -> None:
+        self._nodes.cache_change(content.node, status, asked_s)
+        content.update(status)
+
+    def _copy(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:
+        """Append a whole file to another one by sharing its chunks, as `cp` requests. For any other range, EOPNOTSUPP
+        makes the kernel copy the bytes."""
+        handle, offset, _, target_handle, target_offset, length, _ = body
+        for one in handle, target_handle:
+            self._file(one).commit(header)
+        source, target, asked_s = self._refreshed(handle), self._refreshed(target_handle), time.monotonic()
+        size, version = source.content.size, version_of(source.content.status)
+        if not self._handover.calls.pending and (  # otherwise the previous daemon may have changed the target
+            offset
+            or not 0 < size <= min(length, k.COPY_SIZE_MAX)
+            or target_offset != target.content.size
+            or source.node is target.node
+        ):
+            raise os_error(errno.EOPNOTSUPP)
+        self.drop_privileges(header, target.node, unless_capable=True)
+        try:
+            status = self._client.concat(target.node.path, [source.node.path], keep_sources=True)
+        except errors.DfsError as error:
+            if error.may_have_happened:  # it could still be applied, after the kernel's own copy
+                raise
+            raise os_error(errno.EOPNOTSUPP) from None  # for example, for a source in a snapshot
+        if status.size != target_offset + size and version_of(self._names.status(source.node)) == version:
+            # Concat is unconditional, and another client has moved the end of the target.
+            with contextlib.suppress(errors.Conflict):
+                self._client.committer.truncate_version(target.node.path, status, max(0, status.size - size))
+            raise os_error(errno.EOPNOTSUPP)
+        self._changed(target.content, status, asked_s)
+        if status.size <= target_offset:
+            raise os_error(errno.EOPNOTSUPP)
+        copied = min(status.size - target_offset, size)
+        target.node.kernel_size.written(target_offset + copied)
+        return (k.written(copied),)
+
+    # --- attributes -----------------------------------------------------------------------------------------
+
+    def set_attributes(self, node: Node, new: NewAttributes) -> None:
+        """Change the attributes of any node, in order with its other changes."""
+        if (content := self._contents.get(node)) is None:
+            send_attributes(self._client, self._nodes, node, new)
+        elif self._is_append_only:  # a queued change that the masters deny would fail the commit of the data
+            content.commit()
+            content.update(send_attributes(self._client, self._nodes, node, new), is_own=True)
+        else:
+            content.set_attributes(new)
+
+    def drop_privileges(self, caller: k.Header, node: Node, *, unless_capable: bool = False) -> None:
+        """Clear the set-id bits of a file before `caller` changes its data.
+
+        `unless_capable`: the kernel has not checked for CAP_FSETID, which preserves them.
+        """
+        content = self._contents.get(node)
+        status = self._names.status(node) if content is None else content.dirty_status() or content.status
+        if not status.mode & SET_IDS or (unless_capable and has_capability(caller, CAP_FSETID)):
+            return
+        if (mode := without_privileges(caller, status)) != status.mode:
+            with self._handover.calls.unrecorded():
+                self.set_attributes(node, NewAttributes(mode=mode & PERMISSIONS))
+            self._notify(k.invalidate_inode(node.id, with_pages=False))
+            if content is not None:
+                content.commit()  # the new data must never be stored under the old mode
+
+    # --- background work ------------------------------------------------------------------------------------
+
+    def commit_due(self) -> None:
+        """Start background commits of old dirty data, revalidate stale open files, and close idle appenders."""
+        now_s, contents = time.monotonic(), tuple(self._contents.values())
+        self._pages.follow(contents)
+        tasks: dict[object, Callable[[], object]] = {self._appenders: self._appenders.close_idle}
+        tasks |= {content: partial(self._commit_late, content) for content in contents if content.is_due(now_s)}
+        for content in tuple(self._retrying):
+            if not content.is_dirty:
+                self._retrying.remove(content)
+                self._background.submit(self._put_held, content)
+        for key, task in tasks.items():
+            if key not in self._queued:
+                self._queued.add(key)
+                self._background.submit(self._run, key, task)
+
+    def _commit_late(self, content: Content) -> None:
+        if not self._drop_if_deleted(content):
+            content.commit_quietly()
+
+    def _drop_if_deleted(self, content: Content) -> bool:
+        """Discard the data of a closed file that could not be committed, once the file has lost its last name."""
+        if content not in self._retrying or content.user_count > 1:
+            return False
+        try:
+            is_deleted = not self._names.status(content.node).link_count
+        except GONE:
+            try:
+                content.check_lost()  # the user has not deleted such a file, so its data is saved
+            except errors.DfsError:
+                return False
+            is_deleted = not content.is_stale
+        except errors.DfsError:
+            return False
+        if is_deleted := is_deleted and content.user_count == 1:
+            content.discard(errors.Conflict("the file was deleted before its changes could be committed"))
+        return is_deleted
+
+    def _put_held(self, content: Content) -> None:
+        self._put(content)
+        self._nodes.forget(content.node.id, 1)
+
+    def _run(self, key: object, task: Callable[[], object]) -> None:
+        self._queued.discard(key)
+        task()
+
+    def close(self) -> None:
+        """Commit all dirty data after the unmount. Each file is tried once, and none after `SHUTDOWN_S`."""
+        until_s = time.monotonic() + SHUTDOWN_S
+
+        def commit(content: Content) -> None:
+            if content.is_dirty and time.monotonic() < until_s:
+                content.commit_quietly()
+
+        wait([self._background.submit(commit, content) for content in tuple(self._contents.values())])
+        self._is_closed = True
+        for handle in tuple(self._files):
+            if (file := self._files.pop(handle, None)) is not None:
+                self._put(file.content)
+        while self._retrying:
+            self._put(self._retrying.pop())
+        self._pages.close()
+        self._background.shutdown(cancel_futures=True)
+        self._appenders.close_idle(0.0)

@@ -1,0 +1,1 @@
+"""Code that only serves clusters at older feature levels."""

@@ -1,0 +1,261 @@
+"""The cluster operations that a mount needs, and the interceptors through which its requests pass."""
+
+from __future__ import annotations
+
+import contextlib
+import io
+from collections.abc import Sequence
+from typing import Final, NamedTuple, Self, TypeVar
+
+from msgspec.structs import replace
+
+from dfs import errors
+from dfs.client import ClusterAccess
+from dfs.client.appender import Appender
+from dfs.client.calls.locks import LockHolder
+from dfs.client.core import Core
+from dfs.client.keys import Keys
+from dfs.client.namespace import NamespaceCalls
+from dfs.client.open_file import DfsFile, extent_at, sealed_size_of
+from dfs.client.quotas import Quotas
+from dfs.client.read.download import is_hole
+from dfs.client.rpc.interceptors import Interceptor
+from dfs.client.servers import room
+from dfs.client.write.upload import NO_CALL
+from dfs.clock import Deadline
+from dfs.feature_level import LEVEL_WHITEOUTS
+from dfs.mount.changes.commit_plan import changed_spans
+from dfs.mount.changes.dirty_ranges import DirtyRanges
+from dfs.mount.changes.truncation import Layout, layout_of
+from dfs.mount.handover.calls import CallJournal
+from dfs.mount.handover.state import Orphan
+from dfs.mount.legacy.path_adapter import PathAdapter
+from dfs.mount.remote.committer import Committer
+from dfs.mount.remote.delegation_calls import DelegationCalls, FencingObserver, FencingToken
+from dfs.mount.status import GONE, growing
+from dfs.net import messages as m
+from dfs.net.blocking import expect
+from dfs.net.parts import (
+    FileLock,
+    FileStatus,
+    NewAttributes,
+)
+
+OPEN_EXTENTS: Final = 64  # extents located with a file's status, unless the range being read has more
+INODES_MAX: Final = 20_000_000  # the capacity to report if the masters do not tell theirs
+T = TypeVar("T", bound=m.Message)
+
+
+def status_of(reader: DfsFile) -> FileStatus:
+    """Return the status of a file when it was opened; a `GrowingStatus` if it has records in an open tail."""
+    return growing(reader.status) if sealed_size_of(reader) < reader.size else reader.status
+
+
+def skip_run(reader: DfsFile, offset: int, *, of_holes: bool) -> int:
+    """Return where the holes, or the data, at `offset` end. Only the extents in between are located."""
+    while offset < sealed_size_of(reader):
+        located = extent_at(reader, offset)
+        if is_hole(located.extent) != of_holes:
+            return offset
+        offset = located.end
+    return offset if of_holes else max(offset, reader.size)
+
+
+class Space(NamedTuple):
+    """Capacity and free space, in bytes of file content and in inodes."""
+
+    size: int
+    free_size: int
+    inodes: int
+    free_inodes: int
+
+
+class _RecordedLocation:
+    """Answers `Locate` from the reply that is recorded for an orphan."""
+
+    def __init__(self, reply: m.LocateReply) -> None:
+        self._reply = reply
+
+    def call(self, message: m.Message, reply: type[T], _deadline: Deadline) -> T:
+        known = self._reply
+        if not isinstance(message, m.Locate) or 0 < len(known.extents) <= message.first_extent:
+            raise errors.Conflict(f"{known.status.path!r} was deleted")
+        passed, left = known.extents[: message.first_extent], known.extents[message.first_extent :]
+        offset = known.first_offset + sum(extent.length for extent in passed)
+        return expect(replace(known, first_offset=offset, extents=left), reply)
+
+    call_any = call
+
+
+class MountClient:
+    """Thread-safe. Records its mutations in `journal`. `interceptors` see the requests last, as the masters do."""
+
+    def __init__(
+        self,
+        access: ClusterAccess,
+        *,
+        timeout_s: float,
+        journal: CallJournal | None = None,
+        interceptors: Sequence[Interceptor] = (),
+    ) -> None:
+        self.access, self._journal = access, journal
+        self.adapter = PathAdapter(journal, timeout_s, self._rescue)
+        # A request passes through these from top to bottom. Exactly-once replay depends on their order.
+        in_order = (
+            # One request by inode can become several calls by path. Each needs a token and a record of its own.
+            self.adapter,
+            # The token is recorded with the call, so a replay is fenced by the lock under which it was first sent.
+            FencingToken(lambda: self.delegations.fence()),  # noqa: PLW0108 - it is assigned later
+            # A replayed call ends here if its reply is recorded. Otherwise the recorded message goes on in its place.
+            journal or Interceptor(),
+            # It sees the token that was really sent, and no recorded rejection that has already been handled.
+            FencingObserver(lambda token: self.delegations.on_fenced(token)),  # noqa: PLW0108
+            *interceptors,
+        )
+        core = self.core = Core(access, timeout_s=timeout_s, interceptors=in_order)
+        self.lock_holder = LockHolder(core.masters, core.calls, timeout_s)
+        self.delegations: DelegationCalls = DelegationCalls(
+            core.masters, core.calls, timeout_s, self.lock_holder, journal
+        )
+        self.keys = Keys(core.masters, core.calls, timeout_s, core.key)
+        self._quotas = Quotas(core.masters, core.calls, timeout_s)
+        names = NamespaceCalls(core)  # these calls are the same as in the library
+        self.make_directory, self.remove_directory = names.make_directory, names.remove_directory
+        self.stored_time_ns = names.stored_time_ns
+        self.rename, self.set_attributes = names.rename, names.set_attributes
+        self.committer = Committer(core, journal, self.adapter, self.lookup, self.set_attributes)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_error: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Flush open appenders, release all locks and close all connections."""
+        self.core.close(self.lock_holder)
+
+    def _rescue(self, orphan: Orphan, path: str) -> FileStatus:
+        """Store the committed content of an orphan as a new file."""
+        old = orphan.status
+        new = NewAttributes(old.mode & 0o7777, old.uid, old.gid, old.mtime_us)
+        commit = m.CommitFile(NO_CALL, path, (), (), 0, overwrite=True, attributes=self.core.new_attributes(new))
+        if not old.size:
+            return self.core.upload.store(io.BytesIO(), commit, 0)
+        if not orphan.located:
+            raise errors.Conflict(f"{old.path!r} was deleted by another client")
+        reply = expect(m.decode(m.LocateReply.type_code, orphan.located), m.LocateReply)
+        with self.core.download.located_by(_RecordedLocation(reply)).open(old.path) as file:
+            return self.core.upload.store(io.BufferedReader(file), commit, 0)
+
+    # --- reads ------------------------------------------------------------------------------------------------
+
+    def cluster_status(self) -> m.GetClusterStatusReply:
+        """Return the leader's view of chunk servers and space."""
+        return self.core.ask(m.GetClusterStatus(), m.GetClusterStatusReply)
+
+    def held_locks(self) -> tuple[FileLock, ...]:
+        """Return the locks that the masters hold for this client."""
+        return self.core.ask(m.ListLocks(self.lock_holder.id), m.ListLocksReply).locks
+
+    def require_attributes(self) -> None:
+        """Raise `Unsupported` if the cluster is at feature level 1, which stores no modes and owners."""
+        self.core.require_attributes()
+
+    def lookup(self, path: str) -> FileStatus:
+        """Return a status with the current cluster path, without following a final symbolic link."""
+        reply = self.core.ask(m.Stat(path, is_itself=True), m.StatReply)
+        return growing(self.core.download.status(path)) if reply.is_open else reply.status
+
+    def xattrs(self, path: str) -> tuple[tuple[str, bytes], ...]:
+        """Return all extended attributes, without following a final symbolic link."""
+        return self.core.ask(m.Stat(path, is_itself=True, with_xattrs=True), m.StatReply).status.xattrs
+
+    def list_page(self, path: str, after: str) -> m.ListDirectoryReply:
+        """Return one page of the entries of a directory that follow the name `after`."""
+        return self.core.ask(m.ListDirectory(path, after, m.LIST_LIMIT_MAX), m.ListDirectoryReply)
+
+    def layout(self, path: str) -> Layout | None:
+        """Return the extents of a file, or None if it has an open tail or more extents than fit in one reply."""
+        locate = m.Locate(path, takes_inline=True, knows_holes=True, offset=0, count=m.LOCATE_EXTENTS_MAX)
+        reply = self.core.ask(locate, m.LocateReply)
+        return None if reply.has_more or reply.tail else layout_of(reply.status, reply.extents)
+
+    def open_range(self, path: str, wanted: range, *, retain: bool = False) -> DfsFile:
+        """Open the current version of a file, and locate the byte range `wanted`.
+
+        Without `retain`, reading another range raises `Conflict` once the file has changed.
+        """
+        return self.core.download.open(path, wanted, OPEN_EXTENTS, retain=retain)
+
+    def reader_after(self, reader: DfsFile, path: str, changes: DirtyRanges, status: FileStatus) -> DfsFile:
+        """Return a reader of the version that committing `changes` made of the version of `reader`. No I/O."""
+        return self.core.download.successor(reader, path, status, changed_spans(changes))
+
+    def changes_since(self, feed: int, after: int, wait_ms: int, timeout_s: float) -> m.FollowChangesReply:
+        """Wait for changes by other clients after the sequence number `after` of a feed."""
+        message = m.FollowChanges(feed, after, self.core.calls.session_id, wait_ms)
+        reply = self.core.masters.call(message, m.FollowChangesReply, Deadline.after(timeout_s), is_patient=False)
+        return self.adapter.with_inodes(reply)
+
+    def space(self, path: str) -> Space:
+        """Return the space for files below a path: that of the cluster, limited by the quotas that apply."""
+        status = self.cluster_status()
+        replication = max(1, status.replication)
+        capacity, room_left = room(server for server in status.servers if server.state != "dead")
+        size, free_size = capacity // replication, room_left // replication
+        inodes = status.space.inode_limit or INODES_MAX
+        free_inodes = inodes - (status.space.inode_count or status.space.file_count + status.space.directory_count)
+        with contextlib.suppress(*GONE):  # no quota is known for a released file
+            for quota in self._quotas.effective(path):
+                if quota.stored_size:
+                    limit = quota.stored_size // replication
+                    size, free_size = min(size, limit), min(free_size, limit - quota.stored_size_used // replication)
+                if quota.names:
+                    inodes, free_inodes = min(inodes, quota.names), min(free_inodes, quota.names - quota.names_used)
+        return Space(size, max(0, free_size), inodes, max(0, free_inodes))
+
+    # --- the namespace ----------------------------------------------------------------------------------------
+
+    def create_entry(self, path: str, attributes: NewAttributes, link: bytes = b"") -> FileStatus:
+        """Create an empty file, a special file or a symbolic link to `link`; raise `AlreadyExists`."""
+        return self.core.change(
+            lambda call: m.CreateFile(call, path, attributes, True, False, link), m.StatReply
+        ).status
+
+    def create_unnamed(self, directory: str, attributes: NewAttributes) -> FileStatus:
+        """Create an empty file without a name, under the quotas of a directory."""
+        return self.core.change(lambda call: m.CreateTemporary(call, directory, attributes), m.StatReply).status
+
+    def add_link(self, source: str, target: str) -> FileStatus:
+        """Create a hard link."""
+        return self.core.change(lambda call: m.Link(call, source, target), m.StatReply).status
+
+    def rename_with_whiteout(self, source: str, target: str, owner: tuple[int, int], *, overwrite: bool) -> FileStatus:
+        """Rename an entry and leave a whiteout in its place, atomically; return the new status of `target`."""
+        if not self.core.has_feature_level(LEVEL_WHITEOUTS):  # older masters would ignore the field
+            raise errors.Unsupported(f"whiteouts require feature level {LEVEL_WHITEOUTS}")
+        return self.core.change(
+            lambda call: m.Rename(call, source, target, overwrite, whiteout=owner), m.StatReply
+        ).status
+
+    def swap(self, source: str, target: str) -> FileStatus:
+        """Exchange two entries atomically; return the new status of `target`."""
+        return self.core.change(lambda call: m.Exchange(call, source, target), m.StatReply).status
+
+    def concat(self, target: str, sources: Sequence[str], *, keep_sources: bool) -> FileStatus:
+        """Append files to the file `target` atomically, without transferring data."""
+        return self.core.change(lambda call: m.Concat(call, target, tuple(sources), keep_sources), m.StatReply).status
+
+    def unlink(self, path: str, young_inode: int = 0) -> m.DeleteReply:
+        """Remove a name. With `young_inode`, skip the trash, or raise `Conflict` if the name has another inode."""
+        is_young = bool(young_inode)
+        return self.core.change(
+            lambda call: m.Delete(call, path, skip_trash=is_young, inode=young_inode), m.DeleteReply
+        )
+
+    # --- appends ----------------------------------------------------------------------------------------------
+
+    def appender_to(self, path: str, inode: int, identity: bytes | None = None) -> Appender:
+        """Return an appender of records to an existing file. `identity` continues an earlier appender."""
+        return self.core.appender(path, create=False, identity=identity, inode=inode)

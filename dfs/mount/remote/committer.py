@@ -1,0 +1,459 @@
+"""Stores the changes of open files in chunks, and commits them on top of the concurrent changes of other clients."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import stat
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import Final, NamedTuple
+
+from msgspec.structs import replace
+
+from dfs import errors, paths
+from dfs.client.core import Core
+from dfs.client.packs import PACK_SIZE
+from dfs.client.parallel import Cancellation
+from dfs.client.write.sources import opened
+from dfs.client.write.upload import NO_CALL
+from dfs.clock import Deadline
+from dfs.feature_level import LEVEL_COMPACTION
+from dfs.log import get_logger
+from dfs.mount.changes.changes import Changes
+from dfs.mount.changes.commit_plan import Rules, Write, plan_safe_writes, plan_writes, rules_for, uncommitted
+from dfs.mount.changes.dirty_ranges import DirtyRanges, Part, Range
+from dfs.mount.changes.shared_chunks import store_parts
+from dfs.mount.changes.truncation import Erase, Extent, Layout, layout_of, resolve
+from dfs.mount.handover.calls import CallJournal
+from dfs.mount.legacy.path_adapter import PathAdapter
+from dfs.mount.remote.lost_versions import is_lost, is_number_lost, lost_error
+from dfs.mount.status import GONE, version_of, with_mtime
+from dfs.net import messages as m
+from dfs.net.parts import (
+    HOLE_NUMBER,
+    FileStatus,
+    NewAttributes,
+    NewChunk,
+    NewExtent,
+    PackedFile,
+)
+
+CONFLICTS_MAX: Final = 50  # retries of one commit; each conflict means that another client has made progress
+SAVED_NAME_MAX: Final = 48  # characters of a file's name in that of its superseded content, which must fit in 255 bytes
+
+log = get_logger(__name__)
+
+
+class Committed(NamedTuple):
+    """The result of a commit. `is_alone`: no other client has changed the file since the commit's base version."""
+
+    status: FileStatus
+    is_alone: bool
+
+
+class WholeFile(NamedTuple):
+    """The complete new content and the attributes of a file, to replace the version `base`."""
+
+    path: str
+    base: FileStatus
+    data: bytes
+    attributes: NewAttributes
+
+
+class _Target(NamedTuple):
+    """The file that a commit changes. `mtime_ns` is the time of the last write; 0 means the time of the commit."""
+
+    path: str
+    chunk_size: int = 0
+    mtime_ns: int = 0
+    rules: Rules = Rules(0, may_keep=False)
+    is_small: bool = False  # the commit replaces the whole content, which may be sent inline
+
+    def mtime_after(self, base: FileStatus) -> int:
+        """Return the mtime for a change of `base`. It must not hide a later write by another client."""
+        return 0 if self.mtime_ns < min(base.mtime_ns, base.ctime_us * 1000) else self.mtime_ns
+
+
+def _first_call(changes: DirtyRanges, rules: Rules) -> list[Part]:
+    """Return the parts at the start of a completely rewritten file that fit in one call."""
+    return next(plan_writes(changes.parts(0, changes.size), rules), Write([], [])).parts
+
+
+def _is_changed(now: FileStatus, before: FileStatus) -> bool:
+    """Return whether the content of a file has changed. Compaction changes only the version, and chmod the ctime."""
+    return now.version != before.version and now.ctime_us != before.ctime_us
+
+
+class Committer:
+    """Thread-safe. `lookup` and `set_attributes` are those of `MountClient`."""
+
+    def __init__(
+        self,
+        core: Core,
+        journal: CallJournal | None,
+        adapter: PathAdapter,
+        lookup: Callable[[str], FileStatus],
+        set_attributes: Callable[..., FileStatus],
+    ) -> None:
+        self._core, self._journal, self._adapter = core, journal, adapter
+        self._lookup, self._set_attributes = lookup, set_attributes
+
+    def apply(self, path: str, wanted: Changes, chunk_size: int) -> Committed:
+        """Store and commit the changes of a file.
+
+        Concurrent changes by other clients survive outside the written ranges. A complete replacement of the content is
+        atomic, unless it has more holes than one call can take. Raise `Conflict` if the file no longer exists.
+        """
+        base, changes, new, mtime_ns, tried_size, emptied, is_cut_refused, yields = wanted
+        rules = rules_for(changes, may_keep=self._adapter.has_inodes)  # which implies `LEVEL_KEPT_RANGES`
+        target = _Target(path, chunk_size, mtime_ns, rules)
+        try:
+            pending = self._pending()  # if any, the previous daemon has checked
+            if not pending and tried_size > changes.min_size:
+                now = self._refreshed(path, base)
+                base = now if now.size <= tried_size else base
+            is_cut = changes.kept < base.size
+            is_cut |= any(isinstance(call, m.Truncate) and call.size == changes.kept for call in pending)
+            done, committed = Committed(base, is_alone=True), list[Range]()
+            whole = with_mtime(new, mtime_ns) if new.mtime_us is None else new
+            is_forced = is_cut and emptied is None and not is_cut_refused
+            tries = CONFLICTS_MAX if is_forced else 1
+            try:
+                if not changes.kept:
+                    is_small = changes.size <= m.INLINE_FILE_SIZE_MAX and self._adapter.has_inodes
+                    done = self._rewrite(target._replace(is_small=is_small), base, changes, whole, tries)
+                    if done.status.size >= changes.size:
+                        return done
+                    committed.append((0, done.status.size))
+                elif is_cut:
+                    done = Committed(self._truncate(target, base, changes.kept, tries), is_alone=False)
+            except errors.Conflict:
+                if is_forced:
+                    raise
+                done = Committed(self._refreshed(path, base), is_alone=False)  # another client wrote first
+                if yields and self._save_in_trash(target, wanted, done.status):
+                    return done
+                if emptied is not None and not changes.kept:
+                    status, is_complete = self._truncate_late(target, emptied, changes, whole)
+                    done = Committed(status, is_alone=False)
+                    if is_complete:
+                        return done
+            done, replayed = self._replay_writes(target, done)
+            now = self._refreshed(path, base) if yields else done.status
+            if _is_changed(now, done.status) and self._save_in_trash(target, wanted, now):
+                return Committed(now, is_alone=False)
+            done = self._write_ranges(target, done, changes, committed + replayed)
+            if new != NewAttributes():
+                status = self._set_attributes(path, new, follow_symlinks=False, inode=base.inode)
+                done = Committed(status, done.is_alone and status.version == done.status.version)
+            return done
+        except errors.NotFound:
+            raise errors.Conflict(f"{base.path!r} no longer exists, so its changes cannot be committed") from None
+
+    def commit_files(self, files: Sequence[WholeFile], chunk_size: int) -> m.CommitFilesReply:
+        """Store non-empty files of one replication factor in shared chunks, and commit them with one call.
+
+        A very small file gets its own inline chunk, so that reading it needs no chunk server.
+        """
+        replication, name = files[0].base.replication, f"{files[0].base.path} and {len(files) - 1} more files"
+        inline_size_max = self._core.upload.inline_size_max(replication)
+        buffers: list[bytearray] = []  # one per chunk
+        shared: int | None = None  # the index of the buffer that is being filled
+        packed = []
+        for file in files:
+            number, size = len(buffers), len(file.data)
+            if size > inline_size_max:
+                if shared is None or len(buffers[shared]) + size > min(chunk_size, PACK_SIZE):
+                    shared = number
+                number = shared
+            if number == len(buffers):
+                buffers.append(bytearray())
+            extent = NewExtent(number, len(buffers[number]), size)
+            packed.append(PackedFile(file.path, (extent,), version=file.base.version, attributes=file.attributes))
+            buffers[number] += file.data
+        chunks = [self._core.upload.store_pack(memoryview(data), name, replication, Cancellation()) for data in buffers]
+        message = m.CommitFiles(NO_CALL, (), tuple(packed), replication, overwrite=True)
+        return self._core.upload.commit(message, tuple(chunks), m.CommitFilesReply)
+
+    def check_room(self, path: str, size: int, appended_size: int, *, unless_changed: FileStatus | None) -> None:
+        """Raise `QuotaExceeded` if a file cannot grow to `size` and then take an append. The commit checks again."""
+        now = self._lookup(path)
+        if unless_changed is not None and now.size and _is_changed(now, unless_changed):
+            return
+        self._core.upload.check_quota(path, ((size - now.size if size else 0) + appended_size) * now.replication)
+
+    def replay(self) -> m.Message | None:
+        """Return the reply to the last recorded call of the current operation, resending it if it has none."""
+        reply = None
+        for message in self._pending():
+            reply, _ = self._core.calls.send(message, Deadline.after(self._core.timeout_s))
+        return reply
+
+    def _rewrite(
+        self, target: _Target, base: FileStatus, changes: DirtyRanges, new: NewAttributes, tries: int
+    ) -> Committed:
+        """Replace the content of a file with as much of `changes` as fits in one call. `new` is set if all fits."""
+        parts = _first_call(changes, target.rules)
+        is_complete = sum(part.length for part in parts) == changes.size
+        return self._replace(target, base, parts, new if is_complete else NewAttributes(), tries)
+
+    def _save_in_trash(self, target: _Target, superseded: Changes, now: FileStatus) -> bool:
+        """Store changes as a deleted file next to theirs, because merging them would damage the later version `now`.
+
+        Return False if there is nothing to damage. Bytes that were not written become holes.
+        """
+        base, ranges, path = superseded.base, superseded.ranges, now.path
+        if not (ranges.written and now.size and now.link_count):
+            return False
+        try:
+            saved = self.store_in_trash(path, "superseded", base, ranges, target.chunk_size)
+        except errors.QuotaExceeded:  # keeping them would hide the later version on this mount
+            log.error("mount_changes_discarded", path=path, reason="a later version exists, and the quota is full")
+        else:
+            log.error("mount_changes_superseded", path=path, saved_as=saved)
+        return True
+
+    def store_in_trash(self, path: str, label: str, base: FileStatus, ranges: DirtyRanges, chunk_size: int) -> str:
+        """Store uncommitted changes of `base` as a deleted file, whose name extends `path`. Return its path."""
+        parts = (part._replace(is_zero=part.data is None) for part in ranges.parts(0, ranges.size))
+        name = f"{paths.basename(path)[:SAVED_NAME_MAX]}.{label}-{base.inode}-{base.version}"
+        rules = rules_for(ranges, may_keep=self._adapter.has_inodes)
+        saved = _Target(paths.join(paths.parent(path), name), chunk_size, rules=rules)
+        new = NewAttributes(mode=stat.S_IMODE(base.mode) & 0o700, creator=(base.uid, base.gid))
+        with contextlib.nullcontext() if self._journal is None else self._journal.unrecorded():
+            self._replace(saved, replace(base, version=0), parts, new, tries=1)
+            with contextlib.suppress(errors.DfsError):  # then the file stays visible
+                self._core.change(lambda call: m.Delete(call, saved.path), m.DeleteReply)
+        return saved.path
+
+    def _truncate_late(
+        self, target: _Target, emptied: Layout, changes: DirtyRanges, new: NewAttributes
+    ) -> tuple[FileStatus, bool]:
+        """Remove the bytes of `emptied` from a file that another client has changed since.
+
+        Return the new status, and whether `changes` and `new` were committed in the same step.
+        """
+        for _ in range(CONFLICTS_MAX):
+            try:
+                now = self._traced_layout(target.path, emptied)
+                plan = resolve(emptied, now)
+                if isinstance(plan, Erase):
+                    return self._erase(target, now.status, plan), False
+                parts = _first_call(changes, target.rules)
+                is_complete = sum(part.length for part in parts) == changes.size
+                if not is_complete:  # the appended data must move now; the ranges can follow in several calls
+                    parts, new = [Part(0, changes.size, is_zero=True)], NewAttributes()
+                appended = self._read_parts(target, now.status, plan.appended, changes.size)
+                return self._replace(target, now.status, itertools.chain(parts, appended), new, 1).status, is_complete
+            except errors.Conflict:
+                self._refreshed(target.path, emptied.status)
+        raise errors.Conflict(f"{emptied.status.path!r} changes too often to be truncated")
+
+    def _traced_layout(self, path: str, old: Layout) -> Layout:
+        """Return all extents of a file, without an open tail. Those that compaction has copied from the chunks of `old`
+        are reported as ranges of these chunks."""
+        now = layout_of(*self._core.download.extents(path, with_tail=False))
+        origins = tuple({extent.handle for extent in old.extents if extent.handle})
+        if not self._adapter.has_inodes and not self._core.has_feature_level(LEVEL_COMPACTION):
+            return now
+        return Layout(now.status, tuple(self._traced(now.extents, origins)))
+
+    def _traced(self, extents: tuple[Extent, ...], origins: tuple[bytes, ...]) -> Iterator[Extent]:
+        for start in range(0, len(extents), m.TRACED_EXTENTS_MAX):
+            asked = extents[start : start + m.TRACED_EXTENTS_MAX]
+            try:
+                yield from map(Extent._make, self._core.ask(m.TraceExtents(asked, origins), m.TracedExtents).extents)
+            except errors.LimitExceeded:
+                if len(asked) == 1:
+                    yield from asked
+                else:
+                    yield from self._traced(asked[: len(asked) // 2], origins)
+                    yield from self._traced(asked[len(asked) // 2 :], origins)
+
+    def _erase(self, target: _Target, status: FileStatus, plan: Erase) -> FileStatus:
+        """Apply `plan` to the version of `status`; raise `Conflict` if the file has another one."""
+        with contextlib.nullcontext() if self._journal is None else self._journal.unrecorded():
+            for offset, length in plan.holes:
+                status = self._punch_hole(target.path, status, offset, length)
+            return self._truncate(target, status, plan.size, tries=1) if plan.size < status.size else status
+
+    def _read_parts(self, target: _Target, status: FileStatus, source: Range, offset: int) -> Iterator[Part]:
+        """Yield a range of the version of `status`, one chunk at a time, as parts that start at `offset`."""
+        file, (start, length) = self._core.download.open(target.path), source
+        if file.version != status.version:
+            raise errors.Conflict(f"{status.path!r} changed while it was being truncated")
+        for done in range(0, length, target.chunk_size):
+            data = file.read_at(start + done, min(target.chunk_size, length - done))
+            yield Part(offset + done, len(data), memoryview(data))
+
+    def _replace(
+        self, target: _Target, base: FileStatus, parts: Iterable[Part], new: NewAttributes, tries: int
+    ) -> Committed:
+        """Replace the content of a file with contiguous parts, atomically."""
+        chunks, extents = self._store(target, parts, base)
+        message = m.CommitFile(NO_CALL, target.path, chunks, extents, base.replication, overwrite=True, attributes=new)
+
+        def commit(base: FileStatus) -> FileStatus:
+            return self._core.upload.commit(replace(message, version=base.version), chunks, m.StatReply).status
+
+        return self._commit(target.path, base, commit, tries)
+
+    def _write_ranges(
+        self, target: _Target, done: Committed, changes: DirtyRanges, committed: list[Range]
+    ) -> Committed:
+        """Write the parts of `changes` that are not among the ranges `committed`."""
+        for write in plan_writes(uncommitted(changes, committed), target.rules):
+            done = self._write_planned(target, done, write)
+        return done
+
+    def _replay_writes(self, target: _Target, done: Committed) -> tuple[Committed, list[Range]]:
+        """Finish the recorded writes of an earlier attempt, and return the ranges of those that succeeded.
+
+        Each call holds all changes within its range. A replay therefore does not depend on how the earlier attempt,
+        possibly by another release, divided the commit into calls.
+        """
+        replayed: list[Range] = []
+        for sent in self._pending():
+            if not isinstance(sent, m.WriteRange) or not any(sent is call for call in self._pending()):
+                continue  # the journal takes several records at once if the earlier ones failed at other paths
+            try:
+                status = self._resend(sent, target.path)
+            except (errors.Conflict, errors.LimitExceeded):  # a later call may have written the range instead
+                done = Committed(done.status, is_alone=False)
+            else:
+                done = Committed(status, done.is_alone and sent.version == done.status.version)
+                replayed.append((sent.offset, sum(extent.length for extent in sent.extents)))
+        return done, replayed
+
+    def _pending(self) -> list[m.Message]:
+        return [] if self._journal is None else self._journal.pending
+
+    def _resend(self, sent: m.WriteRange, path: str) -> FileStatus:
+        return self._core.change(lambda call: replace(sent, call=call, path=path), m.StatReply).status
+
+    def _write_planned(self, target: _Target, done: Committed, write: Write) -> Committed:
+        """Write with one call, unless its filled gaps or its zeros would overwrite the data of another client."""
+        zeros = next((part for part in write.parts if part.is_zero), None)
+        if zeros is None and not write.filled:
+            return self._write(target, done, write.parts)
+        if (zeros is None or done.status.size <= zeros.offset) and (done.is_alone or not write.filled):
+            try:
+                if (parts := self._fill(target.path, done.status, write)) is not None:
+                    return self._write(target, done, parts, tries=1)
+            except errors.Conflict:
+                done = Committed(self._refreshed(target.path, done.status), is_alone=False)
+        for safe in plan_safe_writes(write.parts, target.rules):
+            done = self._write(target, done, safe.parts)
+        return self._extend(target, done, write.parts[-1].end) if write.parts[-1].is_zero else done
+
+    def _fill(self, path: str, status: FileStatus, write: Write) -> list[Part] | None:
+        """Return the parts of a call, with its gaps filled from the version of `status`. Return None if those are
+        unreadable, which must not prevent the commit."""
+        if not write.filled:
+            return write.parts
+        file = self._core.download.open(path, range(write.filled[0][0], sum(write.filled[-1])), retain=False)
+        if file.version != status.version:
+            raise errors.Conflict(f"{status.path!r} was changed by another client")
+        try:
+            found = file.read_ranges(write.filled)
+        except errors.DfsError:
+            return None
+        gaps = {
+            offset: Part(offset, length, memoryview(data.ljust(length, b"\0")))  # another client may have truncated
+            for (offset, length), data in zip(write.filled, found, strict=True)
+        }
+        return [gaps.get(part.offset, part) for part in write.parts]
+
+    def _extend(self, target: _Target, done: Committed, size: int) -> Committed:
+        """Extend a file to at least `size` bytes."""
+        for _ in range(CONFLICTS_MAX):
+            if done.status.size >= size:
+                return done
+            try:
+                return Committed(self._truncate(target, done.status, size, tries=1), is_alone=False)
+            except errors.Conflict:
+                done = Committed(self._refreshed(target.path, done.status), is_alone=False)
+        raise errors.Conflict(f"{done.status.path!r} changes too often to be extended")
+
+    def _write(self, target: _Target, done: Committed, parts: list[Part], tries: int = CONFLICTS_MAX) -> Committed:
+        """Store contiguous parts and commit them with one call."""
+        content = target.path, parts[0].offset, *self._store(target, parts, done.status)
+
+        def commit(base: FileStatus) -> FileStatus:
+            message = m.WriteRange(NO_CALL, *content, base.version, mtime_ns=target.mtime_after(base))
+            return self._core.upload.commit(message, message.chunks, m.StatReply).status
+
+        status, is_alone = self._commit(target.path, done.status, commit, tries)
+        merged = self._core.merged(target.path, status)
+        return Committed(merged, is_alone and done.is_alone and merged is status)
+
+    def _truncate(self, target: _Target, base: FileStatus, size: int, tries: int = CONFLICTS_MAX) -> FileStatus:
+        def commit(base: FileStatus) -> FileStatus:
+            message = m.Truncate(NO_CALL, target.path, size, base.version, target.mtime_after(base))
+            return self._core.change(lambda call: replace(message, call=call), m.StatReply).status
+
+        return self._commit(target.path, base, commit, tries).status
+
+    def truncate_version(self, path: str, base: FileStatus, size: int) -> None:
+        """Truncate a file that still has the version of `base`; raise `Conflict` otherwise."""
+        self._truncate(_Target(path), base, size, tries=1)
+
+    def free_range(self, path: str, base: FileStatus, offset: int, length: int) -> FileStatus:
+        """Turn a range of a file into a hole."""
+        return self._commit(path, base, lambda now: self._punch_hole(path, now, offset, length)).status
+
+    def _punch_hole(self, path: str, base: FileStatus, offset: int, length: int) -> FileStatus:
+        hole = (NewExtent(HOLE_NUMBER, 0, length),)
+        return self._core.change(
+            lambda call: m.WriteRange(call, path, offset, (), hole, base.version), m.StatReply
+        ).status
+
+    def _commit(
+        self, path: str, base: FileStatus, commit: Callable[[FileStatus], FileStatus], tries: int = CONFLICTS_MAX
+    ) -> Committed:
+        """Call `commit` with the file's current version, and retry if another client changes the file first."""
+        for attempt in range(tries):
+            try:
+                return Committed(commit(base), is_alone=not attempt)
+            except errors.Conflict:  # possible with the current version too: a replayed call gets its recorded reply
+                base = self._refreshed(path, base)
+        raise errors.Conflict(f"{base.path!r} changes too often to be written")
+
+    def _refreshed(self, path: str, old: FileStatus) -> FileStatus:
+        """Return the current status of a file; raise `Conflict` if it no longer exists, or `old` is lost."""
+        now = self._lookup(path)
+        if now.inode != old.inode:
+            raise errors.Conflict(f"{now.path!r} has been replaced by another file")
+        if self._adapter.has_inodes and is_lost(self._core, old, now):
+            raise lost_error(now.path)
+        return now
+
+    def is_lost(self, path: str, seen: FileStatus) -> bool:
+        """Return whether a restore of the masters has lost a version of a file."""
+        if not self._adapter.has_inodes:
+            return False
+        try:
+            now = self._lookup(path)
+        except GONE:
+            return is_lost(self._core, seen, None)
+        return is_lost(self._core, seen, now)
+
+    def is_tail_lost(self, serial: int) -> bool:
+        """Return whether a restore of the masters has lost the tail with this serial number."""
+        return is_number_lost(self._core, serial)
+
+    def append_to(self, path: str, base: FileStatus, data: bytes, mtime_ns: int) -> FileStatus:
+        """Append bytes atomically, as new extents."""
+        mtime_ns = _Target(path, mtime_ns=mtime_ns).mtime_after(base)
+        commit = m.AppendExtents(NO_CALL, path, (), (), inode=base.inode, mtime_ns=mtime_ns, seen=version_of(base))
+        return self._core.merged(path, self._core.upload.store(opened(data), commit, 0))
+
+    def _store(
+        self, target: _Target, parts: Iterable[Part], base: FileStatus
+    ) -> tuple[tuple[NewChunk, ...], tuple[NewExtent, ...]]:
+        def store(data: memoryview) -> NewChunk:
+            if target.is_small:
+                return self._core.upload.store_small_file(data, base.path, base.replication)
+            return self._core.upload.store_pack(data, base.path, base.replication, Cancellation())
+
+        return store_parts(parts, target.rules, target.chunk_size, store)

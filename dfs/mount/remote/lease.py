@@ -1,0 +1,114 @@
+"""Reports the open files of a mount to the masters, which keep a deleted file for as long as it is reported.
+
+A second report, under an ID of the mount, names the files that the masters *retain* if the mount then falls silent.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Collection, Iterable
+from contextlib import suppress
+from typing import Final
+
+from dfs.client.calls.locks import END_TIMEOUT_S
+from dfs.clock import Deadline
+from dfs.errors import DfsError
+from dfs.log import get_logger
+from dfs.mount.cache.nodes import Node
+from dfs.mount.legacy.path_adapter import PathAdapter
+from dfs.net import messages as m
+
+RENEW_S: Final = m.KEEP_OPEN_EVERY_MS / 1000
+RETRY_S: Final = 1.0  # after a failed renewal
+CHECK_GAP_S: Final = 0.02  # between two checks for newly deleted open files
+REPORT_GAP_S: Final = 0.5  # between two reports of them, each of which is a Raft log entry
+
+log = get_logger(__name__)
+
+
+class OpenFileLease:
+    """Renews the lease in a thread of its own, so that slow commits cannot delay it."""
+
+    def __init__(
+        self, adapter: PathAdapter, holder: bytes, open_nodes: Callable[[], Iterable[Node]], unlinked: Collection[Node]
+    ) -> None:
+        """`holder` is the ID of the mount. `unlinked` holds the nodes that the mount has deleted."""
+        self._adapter, self._holder, self._open_nodes, self._unlinked = adapter, holder, open_nodes, unlinked
+        self._has_ended = threading.Event()
+        self._is_due = threading.Event()
+        self._reporting = threading.Lock()  # keeps the reports under `holder` in order
+        self._may_retain = False  # the masters may retain files for this mount
+        self._reported: set[int] = set()  # the inodes of the deleted open files at the last report
+
+    def start(self, *, is_renewed: bool) -> None:
+        """Start the background thread. Unless `is_renewed`, it renews the lease immediately."""
+        self._may_retain = not is_renewed
+        pause_s = RENEW_S if is_renewed else 0.0
+        threading.Thread(target=self._run, args=(pause_s,), name="dfs-mount-lease", daemon=True).start()
+
+    def close(self) -> None:
+        """Stop renewing."""
+        self._has_ended.set()
+        self._is_due.set()
+
+    def end(self) -> None:
+        """Stop renewing, and let the masters release the deleted files when the lease expires."""
+        self.close()
+        if self._reporting.acquire(timeout=END_TIMEOUT_S):
+            try:
+                with suppress(DfsError):
+                    self._report((), END_TIMEOUT_S)
+            finally:
+                self._reporting.release()
+
+    def note_deletion(self) -> None:
+        """Report soon if an open file has lost its name, because the machine may be suspended at any time."""
+        if self._unlinked:
+            self._is_due.set()
+
+    def renew(self) -> None:
+        """Report the open files once."""
+        self._adapter.keep_open(self._open_nodes())
+        self._retain()
+
+    def _deleted(self) -> set[int]:
+        return {node.inode for node in tuple(self._unlinked) if node.is_open}
+
+    def _retain(self) -> None:
+        """Report the files that this mount has deleted, and as many others as fit: another client may have."""
+        with self._reporting:
+            if not self._has_ended.is_set():
+                deleted = self._deleted()
+                others = {node.inode for node in self._open_nodes() if not node.is_in_snapshot} - deleted
+                self._report((*deleted, *others)[: m.OPEN_INODES_MAX], RENEW_S)
+                self._reported = deleted
+
+    def _report(self, inodes: tuple[int, ...], timeout_s: float) -> None:
+        if self._adapter.has_inodes and (inodes or self._may_retain):
+            self._may_retain = True
+            self._adapter.ask(m.KeepOpen(inodes, self._holder), m.Done, Deadline.after(timeout_s))
+            self._may_retain = bool(inodes)
+
+    def _run(self, pause_s: float) -> None:
+        due_s = time.monotonic() + pause_s
+        while True:
+            self._is_due.wait(due_s - time.monotonic())
+            self._is_due.clear()
+            if self._has_ended.is_set():
+                return
+            try:
+                if time.monotonic() >= due_s:
+                    self.renew()
+                    due_s = time.monotonic() + RENEW_S
+                elif self._deleted() <= self._reported:
+                    self._has_ended.wait(CHECK_GAP_S)
+                else:
+                    self._retain()
+                    self._has_ended.wait(REPORT_GAP_S)
+            except DfsError as error:
+                log.debug("mount_lease_not_renewed", reason=error.message)
+                due_s = time.monotonic() + RETRY_S
+            except Exception:  # deleted open files would be lost without this thread
+                log.exception("mount_lease_crashed")
+                due_s = time.monotonic() + RENEW_S
