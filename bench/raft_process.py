@@ -16,7 +16,7 @@ from typing import Any
 from dfs.errors import DfsError
 from dfs.feature_level import LEVEL_FIRST
 from dfs.log import configure
-from dfs.net.auth import ClusterKey
+from dfs.net.security.auth import ClusterKey
 from dfs.raft.log import RaftLog
 
 KEY = ClusterKey.from_secret(b"bench secret of thirty-two bytes!", "bench")

@@ -93,7 +93,7 @@ def _send_file(sock: ssl.SSLSocket, file: IO[bytes]) -> None:
 
 def _serve_bare(listener: socket.socket, next_port: int, stores: bool) -> None:
     """Serve one connection. "w" is followed by data for the chain and is acknowledged; "r" asks for data."""
-    from dfs.net.tls import server_identity  # noqa: PLC0415 - the base checkout may lack this module
+    from dfs.net.security.tls import server_identity  # noqa: PLC0415 - the base checkout may lack this module
 
     data = os.urandom(LARGE_SIZE)
     with (

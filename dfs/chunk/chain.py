@@ -27,9 +27,9 @@ from dfs.clock import NOW, Deadline
 from dfs.ids import ChunkHandle, ServerId, id_text
 from dfs.log import get_logger
 from dfs.net import messages as m
-from dfs.net.auth import ClusterKey
-from dfs.net.blocking import Channel, Received, expect
+from dfs.net.blocking.channel import Channel, Received, expect
 from dfs.net.parts import ReplicaReport
+from dfs.net.security.auth import ClusterKey
 
 WRITE_PIECE_SIZE_MAX = 4 * 1024 * 1024  # bytes of payload in one WriteData
 DOWNSTREAM_TIMEOUT_MAX_S = 60.0  # upper bound on the wait for downstream servers, regardless of the writer's timeout

@@ -27,10 +27,10 @@ from dfs.config import ChunkServerConfig, ClusterConfig
 from dfs.errors import ConfigError, DfsError
 from dfs.ids import ServerId
 from dfs.log import configure, get_logger
-from dfs.net.auth import ClusterKey
-from dfs.net.hello_formats import LEVEL_UNKNOWN
-from dfs.net.listener import CONNECTIONS_MAX, Listener, ServeLimits, serve_forever
-from dfs.net.local import LocalListener
+from dfs.net.blocking.listener import CONNECTIONS_MAX, Listener, ServeLimits, serve_forever
+from dfs.net.blocking.local import LocalListener
+from dfs.net.security.auth import ClusterKey
+from dfs.net.security.hello_formats import LEVEL_UNKNOWN
 from dfs.net.sockets import BIND_RETRY_S, MOVED_EVERY_S, LateAddresses
 from dfs.system.descriptor_limit import raise_descriptor_limit
 from dfs.system.restart import restart_in_place

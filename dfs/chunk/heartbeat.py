@@ -25,11 +25,11 @@ from dfs.clock import SYSTEM_CLOCK, Clock, Deadline, boot_s
 from dfs.feature_level import LEVEL, LEVEL_FIRST
 from dfs.ids import ChunkHandle
 from dfs.log import get_logger, unexpected
-from dfs.members import hinted_masters
 from dfs.net import messages as m
-from dfs.net.auth import ClusterKey
-from dfs.net.blocking import Channel
+from dfs.net.blocking.channel import Channel
+from dfs.net.members import hinted_masters
 from dfs.net.parts import DeleteReplica, ScrubStatus
+from dfs.net.security.auth import ClusterKey
 
 REPORT_TIMEOUT_S = 15.0  # per page; the leader may have to replicate thousands of corrections
 SEARCH_PAUSE_MAX_S = 0.25  # delay between leader searches; short, so that a new leader gets a heartbeat quickly

@@ -16,7 +16,7 @@ from dfs.clock import Deadline
 from dfs.errors import DeadlineExceeded, DfsError, DiskFailed, InvalidArgument, ProtocolError
 from dfs.ids import id_text
 from dfs.log import get_logger
-from dfs.net.blocking import Channel, Received
+from dfs.net.blocking.channel import Channel, Received
 from dfs.net.messages import ErrorReply, OpenReplica, OpenReplicaReply
 
 SOCKET_IDLE_S = 300.0  # idle timeout of a connection

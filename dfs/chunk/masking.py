@@ -18,7 +18,7 @@ from dfs.checksum import BLOCK_SIZE, CRC_SIZE, Buffer, covering, crc32c, edges_o
 from dfs.chunk.replicas import ReplicaReader, checksums_of, read_bytes, read_ranges
 from dfs.errors import StaleReplica, TokenInvalid
 from dfs.ids import id_text
-from dfs.net.key_tokens import Grant
+from dfs.net.security.key_tokens import Grant
 
 _ZEROS: Final = memoryview(bytes(BLOCK_SIZE))
 

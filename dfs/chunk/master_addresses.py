@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import Final
 
 from dfs.log import get_logger
-from dfs.members import valid_addresses
 from dfs.net.address_file import load_addresses, save_addresses
+from dfs.net.members import valid_addresses
 
 ADDRESS_FILE: Final = "masters.json"
 SAVE_EVERY_S: Final = 0.5

@@ -25,9 +25,9 @@ from dfs.clock import SYSTEM_CLOCK, Deadline
 from dfs.ids import ChunkHandle, id_text
 from dfs.log import get_logger
 from dfs.net import messages as m
-from dfs.net.auth import ClusterKey
-from dfs.net.blocking import Channel, expect
+from dfs.net.blocking.channel import Channel, expect
 from dfs.net.parts import COPY_PREEMPTED, CopyFailure, CopyReplica
+from dfs.net.security.auth import ClusterKey
 
 PIECE_SIZE = 1024 * 1024  # bytes per read request
 IN_FLIGHT_MAX = 4  # pipelined read requests per copy, so that the source never waits for the next one

@@ -39,10 +39,10 @@ from dfs.errors import DeadlineExceeded, DfsError, DiskFailed, Overloaded, Proto
 from dfs.ids import ID_SIZE, ChunkHandle
 from dfs.log import get_logger
 from dfs.net import messages as m
-from dfs.net.auth import ClusterKey
-from dfs.net.blocking import Channel, Received
-from dfs.net.key_tokens import Grant
+from dfs.net.blocking.channel import Channel, Received
 from dfs.net.parts import CRC_HIDDEN, ReplicaReport
+from dfs.net.security.auth import ClusterKey
+from dfs.net.security.key_tokens import Grant
 
 CONNECTION_IDLE_S = 300.0  # idle timeout of a connection
 REPLY_TIMEOUT_S = 30.0  # timeout for sending a small reply

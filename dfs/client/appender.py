@@ -33,7 +33,7 @@ from dfs.errors import DfsError
 from dfs.ids import ID_SIZE, ChunkHandle, id_text
 from dfs.log import get_logger
 from dfs.net import messages as m
-from dfs.net.blocking import expect
+from dfs.net.blocking.channel import expect
 from dfs.net.parts import LocatedTail, RecordGroup, ServerInfo
 
 APPEND_TIMEOUT_S = 8.0  # for a batch to become durable; longer than the timeouts between the servers of a chain

@@ -14,7 +14,7 @@ from dfs.clock import SYSTEM_CLOCK, Deadline
 from dfs.errors import ChunkCorrupt, ChunkNotFound, DfsError, DiskFailed, NotADirectory, NotFound, Overloaded
 from dfs.ids import ChunkHandle, ServerId
 from dfs.net import messages as m
-from dfs.net.blocking import expect
+from dfs.net.blocking.channel import expect
 from dfs.net.parts import ServerInfo, SurveyedChunk
 from dfs.net.probes import PROBE_PINGS, NodeAnswer, probe_failure
 

@@ -13,7 +13,7 @@ from typing import TypeVar
 from dfs.client.rpc.connections import ForkGuard
 from dfs.clock import Deadline
 from dfs.errors import Overloaded
-from dfs.net.blocking import Channel
+from dfs.net.blocking.channel import Channel
 
 ABANDON_WAIT_S = 5.0  # for the threads of an abandoned transfer, which exit as soon as they see the cancellation
 

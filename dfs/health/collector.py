@@ -22,11 +22,11 @@ from dfs.health.observation import (
     is_running,
     may_be_offline,
 )
-from dfs.members import with_members
+from dfs.net.blocking.stream import SocketStream
+from dfs.net.members import with_members
 from dfs.net.messages import GetClusterStatusReply, TransportStatus
 from dfs.net.parts import MasterStatus
 from dfs.net.probes import PROBE_TIMEOUT_S, NodeAnswer
-from dfs.net.stream import SocketStream
 
 NODE_TIMEOUT_S: Final = 3.0  # per node; all nodes are queried concurrently
 TRANSPORT_TIMEOUT_S: Final = 2.0  # for the replies of all nodes

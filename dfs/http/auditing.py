@@ -20,8 +20,8 @@ from dfs.errors import DfsError, Unsupported
 from dfs.http.messages import Request
 from dfs.log import get_logger
 from dfs.net import messages as m
-from dfs.net.auth import ClusterKey
-from dfs.net.forwarding import HttpOrigin, forwarded
+from dfs.net.security.auth import ClusterKey
+from dfs.net.security.forwarding import HttpOrigin, forwarded
 
 OLD_MASTER_S: Final = 60.0  # for which mutations are sent as they are, after a master has refused to unwrap one
 REPORT_EVERY_S: Final = 0.2

@@ -28,9 +28,9 @@ from dfs.master.state.content.extent_tree import extents_from
 from dfs.master.state.content.inline import is_inline
 from dfs.master.state.tree.nodes import File, Node
 from dfs.net import messages as m
-from dfs.net.auth import ClusterKey
-from dfs.net.blocking import expect
+from dfs.net.blocking.channel import expect
 from dfs.net.parts import ReplicaReport
+from dfs.net.security.auth import ClusterKey
 from dfs.paths import ROOT, SNAPSHOTS, join
 
 PATHS_MAX: Final = 1000  # listed per kind of problem; all are counted

@@ -26,8 +26,8 @@ from dfs.master.healing.pins import allocation_times
 from dfs.master.raft_state import MasterState
 from dfs.master.state.cluster.backups import Backups, Pin
 from dfs.net import messages as m
-from dfs.net.auth import ClusterKey, Rights, sign_token
-from dfs.net.blocking import Channel, expect
+from dfs.net.blocking.channel import Channel, expect
+from dfs.net.security.auth import ClusterKey, Rights, sign_token
 from dfs.net.sockets import is_own_address
 from dfs.raft.checkpoint import read_pieces
 

@@ -25,7 +25,7 @@ from dfs.local.ports import other_port_prefix
 from dfs.local.process import ProcessIdentity, spawn
 from dfs.local.progress import StartupWatch
 from dfs.log import FILE_SIZE_MAX, FILE_VARIABLE
-from dfs.net.auth import make_secret
+from dfs.net.security.auth import make_secret
 from dfs.net.sockets import AddressNotReady, listening_socket
 
 UP_WAIT_S = 60.0  # how long `up` waits for the cluster to become healthy

@@ -28,7 +28,7 @@ from dfs.config import ClusterConfig, decode_text, parse_config, split_address
 from dfs.errors import ConfigError, DfsError, Unsupported
 from dfs.local import install_plan as plans
 from dfs.local.install_plan import USER, Entry, Installation, Machine, Node, Put, Run, Service
-from dfs.net.secret_file import parse_secrets
+from dfs.net.security.secret_file import parse_secrets
 from dfs.net.sockets import is_own_address
 
 COMMAND_TIMEOUT_S: Final = 180.0  # `systemctl start` waits for network-online.target, for up to two minutes

@@ -12,10 +12,10 @@ from typing import Final
 
 from dfs.errors import Conflict, DfsError, LimitExceeded, NotFound
 from dfs.formatting import names_text
-from dfs.net.access_key import SECRET_NUMBER_MAX
-from dfs.net.keyring import DerivedKeys
 from dfs.net.messages import TransportStatus
-from dfs.net.secret_file import SECRETS_MAX, Secret, SecretState
+from dfs.net.security.access_key import SECRET_NUMBER_MAX
+from dfs.net.security.keyring import DerivedKeys
+from dfs.net.security.secret_file import SECRETS_MAX, Secret, SecretState
 
 NEW_SECRET_SIZE: Final = 32  # random bytes
 

@@ -16,8 +16,8 @@ from dfs.errors import DfsError
 from dfs.ids import ServerId
 from dfs.log import get_logger
 from dfs.master.connections import call_once
-from dfs.net.auth import ClusterKey
 from dfs.net.messages import Ping, Pong
+from dfs.net.security.auth import ClusterKey
 
 TOLERANCE_MS = 5_000  # smaller differences are ignored, because they may be message delay
 EAGER_COMPARISON_MAX = 100  # up to this many clocks are compared on every sample; more only every COMPARED_EVERY_S

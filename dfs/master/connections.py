@@ -6,9 +6,9 @@ import contextlib
 from collections.abc import AsyncIterator
 
 from dfs.clock import Deadline
-from dfs.net.aio_channel import AioChannel
-from dfs.net.auth import ClusterKey
+from dfs.net.aio.channel import AioChannel
 from dfs.net.messages import Message
+from dfs.net.security.auth import ClusterKey
 
 
 @contextlib.asynccontextmanager

@@ -26,10 +26,10 @@ from dfs.master.healing.probes import ProbeTask, probe
 from dfs.master.raft_state import MasterState
 from dfs.master.service import MasterService
 from dfs.master.tasks import OptionsTask, all_tasks, run_and_log_errors, run_periodically
-from dfs.members import differences
-from dfs.net.aio_server import CONNECTIONS_MAX, AioServer
-from dfs.net.auth import ClusterKey
-from dfs.net.hello_formats import LEVEL_UNKNOWN
+from dfs.net.aio.server import CONNECTIONS_MAX, AioServer
+from dfs.net.members import differences
+from dfs.net.security.auth import ClusterKey
+from dfs.net.security.hello_formats import LEVEL_UNKNOWN
 from dfs.net.sockets import BIND_RETRY_S, MOVED_EVERY_S, LateAddresses
 from dfs.raft.log import RaftLog
 from dfs.system.descriptor_limit import raise_descriptor_limit

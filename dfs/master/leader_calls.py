@@ -5,8 +5,8 @@ from __future__ import annotations
 from dfs.clock import Deadline
 from dfs.master.connections import call_once
 from dfs.master.leadership import Leadership
-from dfs.net.auth import ClusterKey
 from dfs.net.messages import Message
+from dfs.net.security.auth import ClusterKey
 
 
 async def call_leader(leadership: Leadership, key: ClusterKey, request: Message, deadline: Deadline) -> Message:

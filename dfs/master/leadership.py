@@ -11,7 +11,7 @@ from dfs.errors import DfsError, InternalError, InvalidArgument, NoQuorum, NotLe
 from dfs.log import get_logger
 from dfs.master.cluster_clock import ClusterClock
 from dfs.master.state.commands import encode_command
-from dfs.members import MASTERS_HINT_KEY, with_members
+from dfs.net.members import MASTERS_HINT_KEY, with_members
 from dfs.net.messages import ErrorReply, MasterMember, MemberList, Message
 from dfs.raft.replicated_log import LogStatus, ReplicatedLog, Waiter
 

@@ -25,9 +25,9 @@ from dfs.master.meter import MasterMeter
 from dfs.master.raft_state import MasterState
 from dfs.master.state.clients.keys import is_crowded
 from dfs.master.state.commands import AsKey, as_caller
-from dfs.net.aio_server import DirectFuture, FastPath, internal_error
-from dfs.net.caller import NODE, Caller
+from dfs.net.aio.server import DirectFuture, FastPath, internal_error
 from dfs.net.messages import ErrorReply, Message, Mutation, Touch
+from dfs.net.security.caller import NODE, Caller
 from dfs.paths import INODE_MARK, split, split_inode
 from dfs.raft.log import PENDING_SIZE_MAX
 
@@ -243,7 +243,7 @@ class ReadIndexQueue:
         return waiting
 
     def fast_path(self, kind: type[Message], read: Read, is_eligible: Callable[[Any], bool]) -> FastPath:
-        """Return a fast-path handler (see dfs.net.aio_server) that is equivalent to `wait` for messages of `kind`.
+        """Return a fast-path handler (see dfs.net.aio.server) that is equivalent to `wait` for messages of `kind`.
 
         The handler declines messages for which `is_eligible` is false, such as those that allow stale reads. It also
         declines all messages of access keys, which must pass through dfs.master.access.control.

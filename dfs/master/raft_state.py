@@ -114,8 +114,8 @@ from dfs.master.state.tree.nodes import Directory, File, Node
 from dfs.master.state.tree.tails import TailRecord, TailTable
 from dfs.master.state.views import ChunkView, Extent, ExtentsView, RegisteredServer
 from dfs.net import messages as m
-from dfs.net.caller import Caller
 from dfs.net.parts import FileStatus, ListedDirectory, QuotaStatus, SnapshotStatus, SpaceStatus, TrashEntry
+from dfs.net.security.caller import Caller
 from dfs.paths import SNAPSHOTS_MARK, shown
 
 MessageT = TypeVar("MessageT", bound=m.Message)

@@ -68,9 +68,9 @@ from dfs.master.state.tree.key_trash import EarlyExpiry
 from dfs.master.state.views import RegisteredServer
 from dfs.master.tasks import BackgroundTask
 from dfs.net import messages as m
-from dfs.net.aio_server import DirectFuture, RequestContext
-from dfs.net.auth import ClusterKey
+from dfs.net.aio.server import DirectFuture, RequestContext
 from dfs.net.parts import FileStatus, MasterStatus, ServerStatus
+from dfs.net.security.auth import ClusterKey
 from dfs.raft.replicated_log import ReplicatedLog
 
 Handler: TypeAlias = Callable[[Any, RequestContext], Awaitable[m.Message]]

@@ -11,7 +11,7 @@ from typing import Final
 import msgspec
 
 from dfs.log import get_logger
-from dfs.members import valid_addresses
+from dfs.net.members import valid_addresses
 
 FILE_SIZE_MAX: Final = 16 * 1024  # bytes
 

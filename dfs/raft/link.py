@@ -35,12 +35,12 @@ from typing import TYPE_CHECKING, cast
 from dfs.config import NAME
 from dfs.errors import AuthenticationFailed, ConfigError, DfsError, FrameTooLarge, ProtocolError, VersionMismatch
 from dfs.log import get_logger
-from dfs.net.session import TLS_FIRST_BYTE
+from dfs.net.security.handshake import TLS_FIRST_BYTE
 from dfs.net.sockets import tls_handshake_error
 from dfs.raft.wire import SINGLE_MESSAGE_HEADER, decode_body, join_bodies
 
 if TYPE_CHECKING:
-    from dfs.net.tls import TlsSession
+    from dfs.net.security.tls import TlsSession
     from dfs.raft.transport import RaftTransport
 
 MAGIC = b"DFSr"
@@ -393,7 +393,7 @@ class Link(asyncio.Protocol):
             self._send(self._session.start())
 
     def _start_tls(self) -> None:
-        from dfs.net.tls import TlsSession, server_identity  # noqa: PLC0415 - loads `ssl`
+        from dfs.net.security.tls import TlsSession, server_identity  # noqa: PLC0415 - loads `ssl`
 
         self._tls = TlsSession(server_identity() if self._wanted is None else None)
 

@@ -19,7 +19,7 @@ from dfs.clock import boot_s
 from dfs.errors import DfsError, LimitExceeded, NoQuorum, NotLeader, OutcomeUnknown, Overloaded
 from dfs.feature_level import LEVEL
 from dfs.log import get_logger
-from dfs.net.auth import ClusterKey
+from dfs.net.security.auth import ClusterKey
 from dfs.raft.batching import BATCH_WAIT_S, BatchDelay
 from dfs.raft.change_plan import MemberChange
 from dfs.raft.configuration import Configuration

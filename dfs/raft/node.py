@@ -20,7 +20,7 @@ from dfs import errors
 from dfs.errors import DfsError, NoQuorum, Overloaded
 from dfs.feature_level import LEVEL_FIRST
 from dfs.log import get_logger
-from dfs.net.auth import ClusterKey
+from dfs.net.security.auth import ClusterKey
 from dfs.raft.checkpoint import CheckpointDirectory
 from dfs.raft.checksums import load_exclusion, save_exclusion
 from dfs.raft.configuration import FIRST_CHANGE, Configuration

@@ -16,9 +16,9 @@ from dfs.clock import random_fraction
 from dfs.errors import AuthenticationFailed, ProtocolError
 from dfs.feature_level import LEVEL
 from dfs.log import get_logger
-from dfs.net.auth import ClusterKey
-from dfs.net.port import REVIEW_S
 from dfs.net.resolver import NAMES
+from dfs.net.security.auth import ClusterKey
+from dfs.net.security.port import REVIEW_S
 from dfs.net.sockets import NAME_WAIT_S, bind_error, name_error, resolve_listen_address, split_bind_address
 from dfs.raft.journal import Journal
 from dfs.raft.link import Link, LinkSession, TlsRequired, pack_name

@@ -22,8 +22,8 @@ from dfs.master.admin.state_summary import summarize_directory
 from dfs.master.raft_state import MasterState
 from dfs.master.state.cluster.lineage import summarize
 from dfs.net import messages as m
-from dfs.net.auth import ClusterKey
-from dfs.net.blocking import Channel, expect
+from dfs.net.blocking.channel import Channel, expect
+from dfs.net.security.auth import ClusterKey
 from dfs.net.sockets import is_own_address
 from dfs.raft.checksums import load_exclusion
 from dfs.recovery.copies import CopyKind, MetadataCopy

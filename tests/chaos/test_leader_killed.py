@@ -20,9 +20,9 @@ from dfs.client.rpc.masters import Masters
 from dfs.clock import Deadline
 from dfs.errors import DfsError
 from dfs.ids import new_session_id
-from dfs.net.auth import ClusterKey
 from dfs.net.messages import Delete, DeleteReply, Message, Mutation, Rename, Stat, StatReply
 from dfs.net.parts import CallId
+from dfs.net.security.auth import ClusterKey
 from dfs.testing.cluster import ClusterUnderTest
 from tests.support.chaos.phases import ANSWERED, CHANGE, RECEIVED, Phases
 from tests.support.credentials import CREDENTIALS, client_with, key_access

@@ -15,13 +15,13 @@ import pytest
 from dfs.clock import Deadline
 from dfs.local.ports import free_ports
 from dfs.net import metrics_port, sockets
-from dfs.net.aio_channel import AioChannel
-from dfs.net.aio_server import AioServer, RequestContext
-from dfs.net.auth import ClusterKey
+from dfs.net.aio.channel import AioChannel
+from dfs.net.aio.server import AioServer, RequestContext
+from dfs.net.blocking.stream import SocketStream
 from dfs.net.messages import Done, Message, Ping
 from dfs.net.resolver import NAMES, ResolvedAddress, ResolvedAddresses, look_up
+from dfs.net.security.auth import ClusterKey
 from dfs.net.sockets import LateAddresses, loopback_address_of
-from dfs.net.stream import SocketStream
 from tests.support.waiting import wait_until
 
 KEY = ClusterKey.from_secret(b"s" * 32, "demo")

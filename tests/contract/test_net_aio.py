@@ -14,14 +14,15 @@ import pytest
 from dfs.clock import Deadline
 from dfs.config import split_address
 from dfs.errors import Conflict, ConnectionFailed, DeadlineExceeded, InternalError, Overloaded, ProtocolError
-from dfs.net import aio_channel, aio_server
-from dfs.net.aio_channel import WRITE_BUFFER_MAX, AioChannel, FrameConnection
-from dfs.net.aio_server import AioLimits, AioServer, DirectFuture, FastPath, RequestContext, _ServerConnection
-from dfs.net.auth import ClusterKey
-from dfs.net.caller import Caller
+from dfs.net.aio import channel as aio_channel
+from dfs.net.aio import server as aio_server
+from dfs.net.aio.channel import WRITE_BUFFER_MAX, AioChannel, FrameConnection
+from dfs.net.aio.server import AioLimits, AioServer, DirectFuture, FastPath, RequestContext, _ServerConnection
 from dfs.net.frames import FrameParser, encode_frame
 from dfs.net.messages import Done, ErrorReply, ListTrash, Message, Ping, Stat, decode, encode
-from dfs.net.session import NONCE_SIZE, Handshake, Role
+from dfs.net.security.auth import ClusterKey
+from dfs.net.security.caller import Caller
+from dfs.net.security.handshake import NONCE_SIZE, Handshake, Role
 from dfs.net.sockets import endpoint_text
 from tests.support.waiting import until
 

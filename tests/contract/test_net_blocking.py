@@ -29,15 +29,15 @@ from dfs.errors import (
     NotFound,
     ProtocolError,
 )
-from dfs.net import stream as stream_module
-from dfs.net.auth import ClusterKey
-from dfs.net.blocking import Channel, accept_stream, expect
+from dfs.net.blocking import stream as stream_module
+from dfs.net.blocking.channel import Channel, accept_stream, expect
+from dfs.net.blocking.listener import Listener, ServeLimits, serve_forever
+from dfs.net.blocking.stream import READ_AHEAD_SIZE, SocketStream
 from dfs.net.frames import encode_frame
-from dfs.net.listener import Listener, ServeLimits, serve_forever
 from dfs.net.messages import Done, ErrorReply, Ping, Pong, ReadChunkReply, Stat, WriteData, encode
 from dfs.net.resolver import ResolvedAddress
+from dfs.net.security.auth import ClusterKey
 from dfs.net.sockets import resolve_address
-from dfs.net.stream import READ_AHEAD_SIZE, SocketStream
 
 KEY = ClusterKey.from_secret(b"s" * 32, "demo")
 TIMEOUT_S = 20.0

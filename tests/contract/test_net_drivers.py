@@ -32,10 +32,10 @@ from dfs.errors import (
     ProtocolError,
     Unsupported,
 )
-from dfs.net.aio_channel import AioChannel
-from dfs.net.aio_server import AioLimits, AioServer, RequestContext
-from dfs.net.auth import ClusterKey
-from dfs.net.blocking import Channel, first_readable
+from dfs.net.aio.channel import AioChannel
+from dfs.net.aio.server import AioLimits, AioServer, RequestContext
+from dfs.net.blocking.channel import Channel, first_readable
+from dfs.net.blocking.listener import Listener, ServeLimits, serve_forever
 from dfs.net.frames import (
     HEADER_SIZE_MAX,
     MAGIC,
@@ -45,9 +45,9 @@ from dfs.net.frames import (
     decode_prefix,
     encode_frame,
 )
-from dfs.net.listener import Listener, ServeLimits, serve_forever
 from dfs.net.messages import Done, ErrorReply, Message, Ping, Pong, Stat, decode, encode
-from dfs.net.session import ANSWER_SIZE, HELLO_SIZE, NONCE_SIZE, OLD_HELLO_SIZE, PROOF_SIZE, Handshake, Role
+from dfs.net.security.auth import ClusterKey
+from dfs.net.security.handshake import ANSWER_SIZE, HELLO_SIZE, NONCE_SIZE, OLD_HELLO_SIZE, PROOF_SIZE, Handshake, Role
 from dfs.net.sockets import endpoint_text
 from dfs.testing.cluster import wait_until
 
@@ -469,7 +469,7 @@ def test_idle_unauthenticated_connections_do_not_lock_out_clients(server: Server
 def test_connection_limit_rejects_only_new_connections(
     server: Server, connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("dfs.net.port.IDLE_MIN_S", 3600.0)
+    monkeypatch.setattr("dfs.net.security.port.IDLE_MIN_S", 3600.0)
     clients = [connect(server.address, KEY, long_deadline()) for _ in range(CONNECTIONS_MAX)]
     for client in clients:
         client.call(Ping(), long_deadline())
@@ -482,7 +482,7 @@ def test_connection_limit_rejects_only_new_connections(
 
 
 def test_idle_connection_is_evicted_at_the_limit(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("dfs.net.port.IDLE_MIN_S", 0.0)
+    monkeypatch.setattr("dfs.net.security.port.IDLE_MIN_S", 0.0)
     with contextlib.ExitStack() as stack:
         busy, *idle = [
             stack.enter_context(Channel.connect(server.address, KEY, long_deadline())) for _ in range(CONNECTIONS_MAX)

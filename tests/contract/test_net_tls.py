@@ -23,20 +23,21 @@ from dfs.config import split_address
 from dfs.errors import AuthenticationFailed, ConnectionFailed, DeadlineExceeded, DfsError, Overloaded, ProtocolError
 from dfs.feature_level import LEVEL_TLS
 from dfs.ids import new_server_id
-from dfs.net import local, port, tls, tls_socket
-from dfs.net.aio_channel import AioChannel
-from dfs.net.aio_server import AioServer, RequestContext
-from dfs.net.auth import ClusterKey
-from dfs.net.blocking import Channel, accept_stream, first_readable
-from dfs.net.caller import NODE, Caller, KeyGate
+from dfs.net.aio.channel import AioChannel
+from dfs.net.aio.server import AioServer, RequestContext
+from dfs.net.blocking import local, tls_socket
+from dfs.net.blocking.channel import Channel, accept_stream, first_readable
+from dfs.net.blocking.listener import Listener, ServeLimits, serve_forever
+from dfs.net.blocking.local import LocalChannel, LocalListener
+from dfs.net.blocking.stream import SocketStream
 from dfs.net.frames import encode_frame
-from dfs.net.hello_formats import HelloKind
-from dfs.net.listener import Listener, ServeLimits, serve_forever
-from dfs.net.local import LocalChannel, LocalListener
 from dfs.net.messages import GetTransportStatus, Message, Ping, Pong, TransportStatus, encode
-from dfs.net.secret_file import Secret, SecretState, format_secrets
-from dfs.net.session import OLD_HELLO_MAGIC, OLD_HELLO_SIZE
-from dfs.net.stream import SocketStream
+from dfs.net.security import port, tls
+from dfs.net.security.auth import ClusterKey
+from dfs.net.security.caller import NODE, Caller, KeyGate
+from dfs.net.security.handshake import OLD_HELLO_MAGIC, OLD_HELLO_SIZE
+from dfs.net.security.hello_formats import HelloKind
+from dfs.net.security.secret_file import Secret, SecretState, format_secrets
 from dfs.testing.cluster import wait_until
 from tests.support.recording_relay import RecordingRelay
 
@@ -238,8 +239,8 @@ def test_plaintext_client_does_not_import_ssl() -> None:
 import sys
 from dfs.client import DfsClient
 from dfs.clock import Deadline
-from dfs.net.auth import ClusterKey
-from dfs.net.blocking import Channel
+from dfs.net.security.auth import ClusterKey
+from dfs.net.blocking.channel import Channel
 for encrypt in False, True:
     Channel.connect(sys.argv[1], ClusterKey.from_secret(b"s" * 32, "demo", encrypt=encrypt), Deadline.after(20)).close()
     print("ssl" in sys.modules, "cryptography" in sys.modules)

@@ -17,7 +17,7 @@ import pytest
 from dfs.errors import DfsError, InvalidArgument, NoQuorum, NotLeader, OutcomeUnknown, StorageCorrupt
 from dfs.feature_level import LEVEL_FIRST
 from dfs.local.ports import free_ports
-from dfs.net.auth import ClusterKey
+from dfs.net.security.auth import ClusterKey
 from dfs.raft.log import RaftLog
 from dfs.raft.replicated_log import ReplicatedLog
 from tests.support.doubles.memory_log import MemoryGroup

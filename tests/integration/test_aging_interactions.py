@@ -18,7 +18,7 @@ from dfs.master.compaction.compactor import Compactor
 from dfs.master.legacy.released_readers import HOLD_MS, RENEW_MS
 from dfs.master.state.commands import ChangeReplicas, KeepNewerCopies, RaiseLevel, RecordRollback, ReplicaChange
 from dfs.net import messages as m
-from dfs.net.blocking import Channel
+from dfs.net.blocking.channel import Channel
 from dfs.testing.cluster import wait_until
 from tests.integration.test_compaction import after_copy
 from tests.support.in_process.backups import BackupCluster

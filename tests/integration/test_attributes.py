@@ -13,7 +13,7 @@ from dfs.checksum import crc32c
 from dfs.client import DfsClient
 from dfs.clock import Deadline
 from dfs.errors import AlreadyExists, Conflict, InvalidArgument, LinkLoop, NoAttribute, NotFound, Unsupported
-from dfs.net.blocking import Channel
+from dfs.net.blocking.channel import Channel
 from dfs.net.messages import Locate
 from dfs.net.parts import NewAttributes
 from tests.support.in_process.cluster import MemoryCluster

@@ -23,8 +23,8 @@ from dfs.client import DfsClient
 from dfs.client.settings import Settings
 from dfs.errors import ConfigError, DfsError
 from dfs.net import sockets
-from dfs.net.auth import ClusterKey
 from dfs.net.parts import NewAttributes
+from dfs.net.security.auth import ClusterKey
 from dfs.testing.cluster import ClusterUnderTest
 
 pytestmark = pytest.mark.timeout(240)

@@ -27,10 +27,8 @@ from dfs.errors import (
     OutcomeUnknown,
     Overloaded,
 )
-from dfs.net.auth import ClusterKey
-from dfs.net.blocking import Channel
-from dfs.net.caller import KeyGate
-from dfs.net.listener import Listener, ServeLimits, serve_forever
+from dfs.net.blocking.channel import Channel
+from dfs.net.blocking.listener import Listener, ServeLimits, serve_forever
 from dfs.net.messages import (
     Done,
     ErrorReply,
@@ -44,6 +42,8 @@ from dfs.net.messages import (
     StatReply,
 )
 from dfs.net.parts import CallId, MasterStatus
+from dfs.net.security.auth import ClusterKey
+from dfs.net.security.caller import KeyGate
 from tests.support.credentials import both_credentials
 
 KEY = ClusterKey.from_secret(b"s" * 32, "test")

@@ -28,8 +28,8 @@ from dfs.errors import (
     NotFound,
 )
 from dfs.ids import ChunkHandle
-from dfs.net import blocking
-from dfs.net.blocking import Channel
+from dfs.net.blocking import channel as blocking
+from dfs.net.blocking.channel import Channel
 from dfs.net.messages import Locate, LocateReply, Message, encode
 from dfs.net.parts import FileStatus
 from dfs.testing.cluster import wait_until

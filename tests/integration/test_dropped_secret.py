@@ -14,7 +14,14 @@ import pytest
 
 from dfs.client import DfsClient
 from dfs.http.messages import Request
-from dfs.net.secret_file import Secret, SecretState, format_secrets, read_secrets, replace_secrets, write_private_file
+from dfs.net.security.secret_file import (
+    Secret,
+    SecretState,
+    format_secrets,
+    read_secrets,
+    replace_secrets,
+    write_private_file,
+)
 from dfs.s3 import accounts
 from dfs.s3.errors import S3Error
 from dfs.testing.cluster import ClusterUnderTest

@@ -19,8 +19,8 @@ from dfs.client.rpc.connections import ReadRules
 from dfs.clock import Deadline
 from dfs.config import load_config
 from dfs.errors import AuthenticationFailed
-from dfs.net.auth import ClusterKey, make_secret
-from dfs.net.blocking import Channel
+from dfs.net.blocking.channel import Channel
+from dfs.net.security.auth import ClusterKey, make_secret
 from dfs.testing.cluster import ClusterUnderTest, wait_until
 from tests.support.recording_relay import RecordingRelay
 

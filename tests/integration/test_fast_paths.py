@@ -39,12 +39,12 @@ from dfs.errors import (
 )
 from dfs.ids import new_chunk_handle
 from dfs.net import messages as m
-from dfs.net.auth import Rights
-from dfs.net.blocking import Channel, Received
+from dfs.net.blocking.channel import Channel, Received
+from dfs.net.blocking.listener import Listener, ServeLimits, serve_forever
 from dfs.net.frames import encode_frame
-from dfs.net.key_tokens import Grant
-from dfs.net.listener import Listener, ServeLimits, serve_forever
 from dfs.net.parts import LocatedExtent
+from dfs.net.security.auth import Rights
+from dfs.net.security.key_tokens import Grant
 from dfs.testing.replicas import flip, path_of, put
 from tests.support.in_process.chunk_server import KEY, LoopbackChunkServer, info, loopback_servers, soon, token
 

@@ -15,10 +15,10 @@ import pytest
 from dfs.clock import Deadline
 from dfs.config import split_address
 from dfs.errors import AuthenticationFailed, DfsError, Unsupported
-from dfs.net.auth import ClusterKey
-from dfs.net.blocking import Channel
-from dfs.net.local import LocalChannel
+from dfs.net.blocking.channel import Channel
+from dfs.net.blocking.local import LocalChannel
 from dfs.net.messages import Message, Ping
+from dfs.net.security.auth import ClusterKey
 from dfs.testing.cluster import ClusterUnderTest
 
 pytestmark = pytest.mark.timeout(240)

@@ -18,7 +18,7 @@ from dfs.clock import Deadline
 from dfs.errors import ChunkCorrupt, DfsError, StaleReplica, TokenInvalid
 from dfs.master.access import grants as key_grants
 from dfs.net import messages as m
-from dfs.net.blocking import Channel
+from dfs.net.blocking.channel import Channel
 from dfs.net.parts import CRC_HIDDEN, LocatedExtent, NewChunk, NewExtent, PackedFile
 from tests.support.in_process.cluster import MemoryChunkServer, MemoryCluster
 from tests.support.waiting import wait_for_error

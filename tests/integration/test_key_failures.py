@@ -28,10 +28,10 @@ from dfs.master.access import grants as key_grants
 from dfs.master.files import file_versions
 from dfs.mount.fuse.error_numbers import error_number
 from dfs.net import messages as m
-from dfs.net import port
-from dfs.net.blocking import Channel
-from dfs.net.caller import NODE
+from dfs.net.blocking.channel import Channel
 from dfs.net.parts import NewExtent, PackedFile
+from dfs.net.security import port
+from dfs.net.security.caller import NODE
 from tests.support.in_process.cluster import MemoryCluster
 from tests.support.waiting import wait_for_error
 

@@ -14,7 +14,7 @@ from dfs.clock import Deadline
 from dfs.config import parse_config
 from dfs.local.cluster import LocalCluster
 from dfs.local.new_cluster import cluster_ini
-from dfs.net.auth import make_secret
+from dfs.net.security.auth import make_secret
 from dfs.testing.cluster import wait_until
 from tests.support.chaos.namespaces import Namespaces, is_permitted
 

@@ -33,11 +33,11 @@ from dfs.errors import (
     TokenInvalid,
 )
 from dfs.ids import ChunkHandle, ServerId, id_text, new_server_id
-from dfs.net.auth import ClusterKey, Rights
-from dfs.net.blocking import Channel, Received, expect
-from dfs.net.listener import ServeLimits, serve_forever
-from dfs.net.local import LocalChannel, LocalListener
+from dfs.net.blocking.channel import Channel, Received, expect
+from dfs.net.blocking.listener import ServeLimits, serve_forever
+from dfs.net.blocking.local import LocalChannel, LocalListener
 from dfs.net.messages import ErrorReply, OpenReplica, OpenReplicaReply, Ping, Pong, ReadRanges, ReadRangesReply
+from dfs.net.security.auth import ClusterKey, Rights
 from dfs.testing.cluster import wait_until
 from dfs.testing.replicas import flip, path_of, put
 from tests.support.credentials import both_credentials

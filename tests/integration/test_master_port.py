@@ -10,9 +10,8 @@ from dfs.clock import Deadline
 from dfs.errors import AuthenticationFailed, NotFound, NotLeader, ProtocolError
 from dfs.feature_level import LEVEL
 from dfs.master.state.commands import RaiseLevel
-from dfs.net.aio_channel import AioChannel
-from dfs.net.aio_server import AioServer
-from dfs.net.auth import ClusterKey
+from dfs.net.aio.channel import AioChannel
+from dfs.net.aio.server import AioServer
 from dfs.net.messages import (
     Done,
     GetMasterStatus,
@@ -24,6 +23,7 @@ from dfs.net.messages import (
     Stat,
     StatReply,
 )
+from dfs.net.security.auth import ClusterKey
 from tests.support.in_process.masters import MasterTrio
 
 

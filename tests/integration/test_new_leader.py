@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from dfs.net.auth import make_secret
+from dfs.net.security.auth import make_secret
 from dfs.testing.cluster import WAIT_S, ClusterUnderTest, wait_until
 
 pytestmark = pytest.mark.timeout(120)

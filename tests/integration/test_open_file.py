@@ -23,8 +23,8 @@ from dfs.client.read.local_replicas import LocalReplica
 from dfs.client.read.requests import Asked
 from dfs.clock import Deadline
 from dfs.errors import ChunkNotFound, ConnectionFailed, DeadlineExceeded, InvalidArgument, IsADirectory
-from dfs.net import blocking
-from dfs.net.blocking import Channel
+from dfs.net.blocking import channel as blocking
+from dfs.net.blocking.channel import Channel
 from dfs.net.messages import Locate, Message, encode
 from tests.support.credentials import both_credentials
 from tests.support.in_process.cluster import MemoryCluster

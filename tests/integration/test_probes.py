@@ -13,10 +13,10 @@ from dfs.chunk.service import ChunkService
 from dfs.client import ClusterAccess, DfsClient
 from dfs.local.ports import free_ports
 from dfs.master.healing.probes import probe
-from dfs.net.auth import ClusterKey
 from dfs.net.messages import Message, Ping, Pong, encode
 from dfs.net.probes import CONNECTION, LARGE_PACKETS
-from dfs.net.secret_file import write_private_file
+from dfs.net.security.auth import ClusterKey
+from dfs.net.security.secret_file import write_private_file
 from dfs.testing.cluster import wait_until
 from tests.support.in_process.chunk_server import KEY, loopback_servers
 

@@ -27,7 +27,7 @@ from dfs.errors import (
     OutcomeUnknown,
     Overloaded,
 )
-from dfs.net.auth import ClusterKey
+from dfs.net.security.auth import ClusterKey
 from dfs.raft import engine
 from dfs.raft import log as raft_log
 from dfs.raft.log import COMMAND_SIZE_MAX

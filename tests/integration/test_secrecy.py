@@ -16,8 +16,8 @@ import pytest
 
 from dfs.clock import Deadline
 from dfs.errors import AuthenticationFailed
-from dfs.net.auth import ClusterKey
-from dfs.net.blocking import Channel
+from dfs.net.blocking.channel import Channel
+from dfs.net.security.auth import ClusterKey
 from dfs.testing.cluster import ClusterUnderTest
 
 pytestmark = pytest.mark.timeout(240)

@@ -15,7 +15,7 @@ import pytest
 from dfs.client import ClusterAccess, DfsClient
 from dfs.errors import AccessDenied, ConfigError
 from dfs.http.messages import Request
-from dfs.net.secret_file import make_secret
+from dfs.net.security.secret_file import make_secret
 from dfs.testing.clock import FakeClock
 from dfs.testing.cluster import ClusterUnderTest, wait_until
 from dfs.web.dashboard import Dashboard

@@ -21,7 +21,7 @@ from dfs.errors import ConnectionFailed, DfsError
 from dfs.master.files import inline
 from dfs.master.files.inline import InlineChunks, InlineTask
 from dfs.master.tasks import ReportsTask
-from dfs.net.aio_channel import AioChannel
+from dfs.net.aio.channel import AioChannel
 from dfs.net.parts import ReplicaReport
 from tests.support.crash_points.world import CrashWorld
 

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from typing import Self
 
 from dfs.config import split_address
-from dfs.net.tls import ServerIdentity, TlsSession
+from dfs.net.security.tls import ServerIdentity, TlsSession
 
 JOIN_S = 20.0
 

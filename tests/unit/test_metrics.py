@@ -27,7 +27,6 @@ from dfs.ids import ChunkHandle, new_server_id
 from dfs.log import get_logger, unexpected
 from dfs.master.metrics import MasterMetrics, compaction_families, healing_families
 from dfs.metrics import BOUNDS_S, LABELS_MAX, OTHER, CountersByLabel, Histogram, HistogramsByLabel
-from dfs.net.auth import ClusterKey
 from dfs.net.messages import CompactionStatus, Heartbeat, SpaceUsage, Stat
 from dfs.net.metrics_port import (
     CONNECTIONS_MAX,
@@ -37,6 +36,7 @@ from dfs.net.metrics_port import (
     open_metrics_port,
 )
 from dfs.net.parts import DiskReport, HealingStatus, ScrubStatus
+from dfs.net.security.auth import ClusterKey
 from dfs.s3.metrics import Counters
 from dfs.testing.cluster import wait_until
 from tests.support.doubles.memory_store import MemoryStore

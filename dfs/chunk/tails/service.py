@@ -45,10 +45,10 @@ from dfs.clock import Deadline
 from dfs.ids import ID_SIZE, ChunkHandle, ServerId, id_text
 from dfs.log import get_logger
 from dfs.net import messages as m
-from dfs.net.auth import ClusterKey
-from dfs.net.blocking import Channel, Received, expect
+from dfs.net.blocking.channel import Channel, Received, expect
+from dfs.net.blocking.stream import BufferPool
 from dfs.net.parts import HeldTail, RecordGroup
-from dfs.net.stream import BufferPool
+from dfs.net.security.auth import ClusterKey
 
 TAILS_MAX = 1024  # open tails per server
 PAYLOAD_TIMEOUT_S = 30.0  # timeout for receiving the records after the message header

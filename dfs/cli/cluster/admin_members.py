@@ -14,7 +14,7 @@ from dfs.cli.group import Command, json_option, pass_cli
 from dfs.cli.quantities import Seconds
 from dfs.client.admin import CHANGE_WAIT_S
 from dfs.config import ClusterConfig
-from dfs.members import differences
+from dfs.net.members import differences
 
 if TYPE_CHECKING:
     from dfs.net.messages import MemberList

@@ -39,7 +39,7 @@ def admin_recover(cli: Cli, paths: tuple[Path, ...], name: str | None, as_json: 
     fails. It exits with 3 if it finds no copy.
     """
     from dfs.local import backup_restore
-    from dfs.net.auth import ClusterKey
+    from dfs.net.security.auth import ClusterKey
     from dfs.recovery.copies import newest_copies
     from dfs.recovery.plan import RecoveryPlan, plan_recovery
     from dfs.recovery.search import take_inventory

@@ -22,8 +22,8 @@ from dfs.config import ClusterConfig, MasterConfig, host_of
 from dfs.errors import ConfigError, Conflict, DfsError, InvalidArgument
 from dfs.formatting import shell_quote
 from dfs.health.documents import backup_file_json
-from dfs.net.auth import ClusterKey
 from dfs.net.messages import BackupFile, NewerCopy, StateSummary
+from dfs.net.security.auth import ClusterKey
 
 if TYPE_CHECKING:
     from dfs.local.backup_restore import Search

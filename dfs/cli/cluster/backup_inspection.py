@@ -17,8 +17,8 @@ from dfs.errors import DfsError
 from dfs.health.documents import backup_file_json
 from dfs.local import backup_restore
 from dfs.local.backup_rehearsal import BackupRehearsal, rehearse_backup
-from dfs.net.auth import ClusterKey
 from dfs.net.messages import KeptBackup
+from dfs.net.security.auth import ClusterKey
 
 LEADER_TIMEOUT_S: Final = 3.0  # without a leader, the list lacks only its last column
 _CHUNKS_TEXT: Final = {

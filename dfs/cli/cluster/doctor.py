@@ -24,8 +24,8 @@ from dfs.health.diagnosis import diagnose
 from dfs.health.findings import Finding, ok, problem
 from dfs.local.cluster import LocalCluster, local_log_reasons
 from dfs.local.machine import inspect_machine, is_writable_by_others
-from dfs.net.auth import ClusterKey
 from dfs.net.messages import KeyRights
+from dfs.net.security.auth import ClusterKey
 
 _COLOUR: Final = {Level.OK: "good", Level.WARN: "doubtful", Level.FAIL: "bad"}
 

@@ -21,7 +21,7 @@ from dfs.formatting import shell_quote
 from dfs.local import install
 from dfs.local.install_plan import plan_installation, select_nodes, unit_name
 from dfs.local.new_cluster import SECRET_NAME, cluster_ini, parse_hosts
-from dfs.net.secret_file import make_secret
+from dfs.net.security.secret_file import make_secret
 from dfs.net.sockets import loopback_address_of
 
 DATA_DIRS: Final = "The data directories of each chunk server, one per disk (default: one in /var/lib/dfs)."

@@ -26,9 +26,9 @@ from dfs.client.keys import parse_rights
 from dfs.clock import SYSTEM_CLOCK
 from dfs.errors import DfsError, InvalidArgument, NotFound
 from dfs.formatting import rough_duration, shell_quote
-from dfs.net.access_key import KEY_ID_SIZE
 from dfs.net.messages import KeyRecord, KeyRights, KeyState
 from dfs.net.parts import TIME_MS_MAX
+from dfs.net.security.access_key import KEY_ID_SIZE
 
 AHEAD_SHOWN_MS: Final = 5_000  # a smaller difference between the clocks may be message delay
 _DURATION: Final = re.compile(r"(\d{1,12}) ?(s|min|h|d|w|y)")

@@ -18,10 +18,10 @@ from dfs.feature_level import LEVEL_TLS
 from dfs.formatting import names_text
 from dfs.health.collector import node_addresses
 from dfs.local.rotation import Rotation
-from dfs.members import with_members
-from dfs.net.access_key import SECRET_NUMBER_MAX
+from dfs.net.members import with_members
 from dfs.net.messages import TransportStatus
-from dfs.net.secret_file import Secret, SecretState, read_secrets, replace_secrets
+from dfs.net.security.access_key import SECRET_NUMBER_MAX
+from dfs.net.security.secret_file import Secret, SecretState, read_secrets, replace_secrets
 
 NODES_TIMEOUT_S: Final = 10.0  # for the replies of all nodes
 

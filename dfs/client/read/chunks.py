@@ -29,7 +29,7 @@ from dfs.clock import Deadline, random_fraction
 from dfs.errors import DfsError, Retry
 from dfs.ids import id_text
 from dfs.log import get_logger
-from dfs.net.blocking import Channel, expect, first_readable
+from dfs.net.blocking.channel import Channel, expect, first_readable
 from dfs.net.messages import ReadChunk, ReadRanges, ReadRangesReply, VerifyReplica, VerifyReplicaReply
 from dfs.net.parts import LocatedExtent, ServerInfo
 from dfs.net.sockets import OWN_ADDRESS_AGE_S, is_own_address

@@ -27,9 +27,9 @@ from dfs.client.rpc.connections import ChannelPool
 from dfs.clock import Deadline
 from dfs.errors import DfsError
 from dfs.net import messages as m
+from dfs.net.blocking.stream import BufferPool
 from dfs.net.frames import PAYLOAD_SIZE_MAX
 from dfs.net.parts import FileStatus, LocatedExtent
-from dfs.net.stream import BufferPool
 
 STREAM_PIECE_SIZE = 4 * 1024 * 1024  # bytes of one piece that `read` yields
 STREAM_WINDOW = 4  # pieces read ahead, which limits a stream's readahead to 16 MiB

@@ -27,13 +27,13 @@ from dfs.clock import NOW, Deadline
 from dfs.errors import ChunkCorrupt, DfsError
 from dfs.ids import ChunkHandle, ServerId, id_text
 from dfs.log import get_logger
-from dfs.net.auth import ClusterKey
-from dfs.net.blocking import expect
-from dfs.net.local import LocalChannel
+from dfs.net.blocking.channel import expect
+from dfs.net.blocking.local import LocalChannel
+from dfs.net.blocking.stream import BufferPool
 from dfs.net.messages import STORE_SIZE_MAX, OpenReplica, OpenReplicaReply
 from dfs.net.parts import LocatedExtent, ServerInfo
+from dfs.net.security.auth import ClusterKey
 from dfs.net.sockets import is_own_address
-from dfs.net.stream import BufferPool
 
 HELD_MAX: Final = 64  # cached descriptors per client; each 64 MiB replica also needs 4 KiB of checksums
 IDLE_S: Final = 30.0  # a descriptor that is unused for this long is closed

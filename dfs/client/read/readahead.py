@@ -22,7 +22,7 @@ from dfs.client.read.extent_table import ExtentTable
 from dfs.client.read.requests import Asked, BlockReading, IntoMemory, check_blocks, corrupt
 from dfs.clock import Deadline
 from dfs.errors import DeadlineExceeded, DfsError
-from dfs.net.blocking import expect
+from dfs.net.blocking.channel import expect
 from dfs.net.messages import ReadChunkReply
 
 ANSWER_SIZE_MIN: Final = 1024 * 1024  # initial request size in bytes; many readers need only the start of a file

@@ -28,7 +28,7 @@ from dfs.clock import NOW, Deadline
 from dfs.errors import ChunkCorrupt, Conflict, DfsError, ProtocolError, StaleReplica
 from dfs.ids import id_text
 from dfs.net import messages as m
-from dfs.net.blocking import Channel, expect
+from dfs.net.blocking.channel import Channel, expect
 from dfs.net.parts import CRC_HIDDEN, LocatedExtent, ServerInfo
 
 PIECE_SIZE = 1024 * 1024  # bytes received and verified at a time; the measured optimum, and a bound on memory

@@ -29,11 +29,11 @@ from dfs.errors import (
     ProtocolError,
     TokenInvalid,
 )
-from dfs.net.access_key import AccessKey
-from dfs.net.auth import ClusterKey
-from dfs.net.blocking import Channel
-from dfs.net.key_file import KeyFile
+from dfs.net.blocking.channel import Channel
 from dfs.net.messages import ErrorReply, Message
+from dfs.net.security.access_key import AccessKey
+from dfs.net.security.auth import ClusterKey
+from dfs.net.security.key_file import KeyFile
 
 CONNECT_TIMEOUT_S = 2.0  # for a chunk server; short, because other replicas exist
 IDLE_PER_ADDRESS_MAX = 8  # idle connections to one server

@@ -16,7 +16,7 @@ from dfs.config import ClusterConfig, decode_text, load_config, parse_config
 from dfs.errors import ConfigError
 from dfs.formatting import shell_quote
 from dfs.log import get_logger
-from dfs.net.secret_file import Secret, parse_secrets
+from dfs.net.security.secret_file import Secret, parse_secrets
 
 log = get_logger(__name__)
 

@@ -15,8 +15,8 @@ from pathlib import Path
 
 from dfs.client.plan import MASTERS_MAX
 from dfs.client.settings import settings_path
-from dfs.members import valid_addresses
 from dfs.net.address_file import load_addresses, save_addresses
+from dfs.net.members import valid_addresses
 from dfs.net.messages import MemberList
 
 

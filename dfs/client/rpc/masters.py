@@ -42,9 +42,9 @@ from dfs.errors import (
 from dfs.feature_level import LEVEL_ATTRIBUTES
 from dfs.ids import SessionId, new_session_id
 from dfs.log import get_logger
-from dfs.members import hinted_masters
 from dfs.net import messages as m
-from dfs.net.blocking import Channel, expect
+from dfs.net.blocking.channel import Channel, expect
+from dfs.net.members import hinted_masters
 from dfs.net.parts import CallId
 
 ATTEMPT_TIMEOUT_S = 2.0  # for the first attempt; doubles each time the same master times out

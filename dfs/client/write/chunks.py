@@ -28,7 +28,7 @@ from dfs.errors import ChainBroken, ConnectionFailed, DeadlineExceeded, DfsError
 from dfs.ids import ChunkHandle, ServerId, id_text
 from dfs.log import get_logger
 from dfs.net import messages as m
-from dfs.net.blocking import Channel, expect
+from dfs.net.blocking.channel import Channel, expect
 from dfs.net.parts import NewChunk, ServerInfo
 
 WRITE_STALL_S = 15.0  # fail after this long without progress; longer than the timeouts within a chain

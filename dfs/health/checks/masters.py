@@ -12,7 +12,7 @@ from dfs.health.checks.state import RECOVER_HINT
 from dfs.health.codes import Code
 from dfs.health.findings import Finding, ok, problem
 from dfs.health.observation import Observation
-from dfs.members import differences
+from dfs.net.members import differences
 from dfs.net.parts import MasterStatus
 
 LAG_MAX: Final = 10_000  # log entries by which a follower may lag

@@ -23,9 +23,9 @@ from dfs.errors import AccessDenied, AuthenticationFailed, NoQuorum, NotLeader, 
 from dfs.log import get_logger
 from dfs.master.state.tree.tails import named_paths
 from dfs.net import messages as m
-from dfs.net.access_key import KEY_ID_SIZE
-from dfs.net.caller import NODE, Caller
-from dfs.net.forwarding import HttpOrigin
+from dfs.net.security.access_key import KEY_ID_SIZE
+from dfs.net.security.caller import NODE, Caller
+from dfs.net.security.forwarding import HttpOrigin
 from dfs.paths import INODE_MARK
 
 FILE_NAME: Final = "audit.jsonl"

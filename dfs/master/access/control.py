@@ -37,12 +37,12 @@ from dfs.master.state.access.effects import with_denials
 from dfs.master.state.clients.keys import is_crowded
 from dfs.master.state.handlers import calendar
 from dfs.net import messages as m
-from dfs.net.aio_server import CONNECTIONS_MAX, DirectFuture, RequestContext
-from dfs.net.auth import ClusterKey
-from dfs.net.caller import Caller, KeyGate
-from dfs.net.forwarding import HttpOrigin, is_authentic
+from dfs.net.aio.server import CONNECTIONS_MAX, DirectFuture, RequestContext
 from dfs.net.parts import CallId
-from dfs.net.port import check_key_connections
+from dfs.net.security.auth import ClusterKey
+from dfs.net.security.caller import Caller, KeyGate
+from dfs.net.security.forwarding import HttpOrigin, is_authentic
+from dfs.net.security.port import check_key_connections
 from dfs.raft.log import PENDING_COMMANDS_MAX
 
 KEY_CONNECTIONS_MAX: Final = CONNECTIONS_MAX // 4  # per key and master

@@ -16,9 +16,10 @@ from dfs.clock import Clock
 from dfs.errors import InvalidArgument, LimitExceeded
 from dfs.ids import ChunkHandle
 from dfs.net import messages as m
-from dfs.net.auth import ClusterKey
-from dfs.net.caller import Caller
-from dfs.net.key_tokens import (
+from dfs.net.parts import CRC_HIDDEN, LocatedChunk, LocatedExtent, LocatedTail, NewChunk
+from dfs.net.security.auth import ClusterKey
+from dfs.net.security.caller import Caller
+from dfs.net.security.key_tokens import (
     KEY_TOKEN_LIFETIME_S,
     Operation,
     Ranges,
@@ -29,7 +30,6 @@ from dfs.net.key_tokens import (
     sign_receipt,
     write_scope,
 )
-from dfs.net.parts import CRC_HIDDEN, LocatedChunk, LocatedExtent, LocatedTail, NewChunk
 
 MessageT = TypeVar("MessageT", bound=m.Message)
 

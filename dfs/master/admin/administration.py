@@ -25,7 +25,7 @@ from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import BALANCE_ASKED, BALANCE_STOPPED, SetBalance, SetServerMode
 from dfs.master.state.views import RegisteredServer
 from dfs.net import messages as m
-from dfs.net.aio_server import RequestContext
+from dfs.net.aio.server import RequestContext
 from dfs.net.parts import CheckpointStatus, PlannedMove
 from dfs.raft.replicated_log import ReplicatedLog
 

@@ -22,9 +22,9 @@ from dfs.master.state.content.extents import HOLE
 from dfs.master.state.tree.file_walk import FoundFile
 from dfs.master.state.tree.tails import TailRecord
 from dfs.net import messages as m
-from dfs.net.aio_server import RequestContext
-from dfs.net.auth import ClusterKey, Rights, sign_token
+from dfs.net.aio.server import RequestContext
 from dfs.net.parts import HealingRules, ServerLoad, SurveyedChunk, SurveyedExtent, SurveyedFile
+from dfs.net.security.auth import ClusterKey, Rights, sign_token
 
 
 def disk_space(config: ClusterConfig, name: str) -> tuple[int, int]:

@@ -28,9 +28,9 @@ from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import FenceStrays
 from dfs.master.state.views import RegisteredServer
 from dfs.net import messages as m
-from dfs.net.aio_server import RequestContext
-from dfs.net.auth import ClusterKey, Rights, sign_token
-from dfs.net.blocking import expect
+from dfs.net.aio.server import RequestContext
+from dfs.net.blocking.channel import expect
+from dfs.net.security.auth import ClusterKey, Rights, sign_token
 
 CALL_TIMEOUT_S: Final = 5.0  # for a chunk server to answer a question
 DELETE_TIMEOUT_S: Final = 20.0  # for it to delete one page of strays; also the lifetime of the tokens

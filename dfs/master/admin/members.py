@@ -15,8 +15,8 @@ from dfs.master.connections import call_once
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
 from dfs.net import messages as m
-from dfs.net.aio_server import RequestContext
-from dfs.net.auth import ClusterKey
+from dfs.net.aio.server import RequestContext
+from dfs.net.security.auth import ClusterKey
 from dfs.raft.change_plan import MemberChange
 from dfs.raft.replicated_log import ReplicatedLog
 

@@ -11,7 +11,7 @@ from dfs.master.leadership import Leadership
 from dfs.master.meter import MasterMeter
 from dfs.master.raft_state import MasterState
 from dfs.net import messages as m
-from dfs.net.aio_server import RequestContext
+from dfs.net.aio.server import RequestContext
 
 # Periodic messages would hide an idle cluster, and long polls would dominate the mean latency.
 _PERIODIC: Final = (m.Heartbeat, m.ChunkReport, m.TailReport, m.Ping, m.GetMasterStatus, m.GetClusterStatus)

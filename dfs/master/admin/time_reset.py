@@ -14,8 +14,8 @@ from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import SetCalendar
 from dfs.master.state.handlers.calendar import plan_reset
 from dfs.net import messages as m
-from dfs.net.aio_server import RequestContext
-from dfs.net.auth import ClusterKey
+from dfs.net.aio.server import RequestContext
+from dfs.net.security.auth import ClusterKey
 
 NAMES_SHOWN_MAX = 10
 

@@ -23,7 +23,7 @@ from dfs.master.legacy.released_readers import HOLD_MS
 from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import BeginLife, RaiseLevel
 from dfs.master.state.views import RegisteredServer
-from dfs.net.aio_server import RequestContext
+from dfs.net.aio.server import RequestContext
 from dfs.net.messages import FinishUpgrade, FinishUpgradeReply, Message
 from dfs.raft.replicated_log import ReplicatedLog
 

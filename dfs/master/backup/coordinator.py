@@ -30,8 +30,8 @@ from dfs.master.raft_state import MasterState
 from dfs.master.state.cluster.backups import Pin
 from dfs.master.state.commands import DiscardBackups, DropBackup, FinishBackup, PinExport, StageBackup, UnpinExports
 from dfs.net import messages as m
-from dfs.net.aio_server import RequestContext
-from dfs.net.auth import ClusterKey
+from dfs.net.aio.server import RequestContext
+from dfs.net.security.auth import ClusterKey
 from dfs.raft.checkpoint import WRITE_TIMEOUT_S, verify_checkpoint
 from dfs.raft.replicated_log import ReplicatedLog
 

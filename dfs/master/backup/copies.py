@@ -20,8 +20,8 @@ from dfs.log import get_logger
 from dfs.master.backup.schedule import Server
 from dfs.master.connections import connected
 from dfs.net import messages as m
-from dfs.net.aio_channel import AioChannel
-from dfs.net.auth import ClusterKey, Rights, sign_token
+from dfs.net.aio.channel import AioChannel
+from dfs.net.security.auth import ClusterKey, Rights, sign_token
 
 CALL_TIMEOUT_S: Final = 15.0
 DISK_RATE_MIN: Final = 5 * 1024 * 1024  # bytes per second; extends the timeout of calls that process a whole backup

@@ -29,9 +29,9 @@ from dfs.master.raft_state import MasterState
 from dfs.master.state.cluster.backups import merge_copies, merge_examined
 from dfs.master.state.commands import AcceptNewerCopies, KeepNewerCopies
 from dfs.net import messages as m
-from dfs.net.aio_server import RequestContext
-from dfs.net.auth import ClusterKey
-from dfs.net.blocking import expect
+from dfs.net.aio.server import RequestContext
+from dfs.net.blocking.channel import expect
+from dfs.net.security.auth import ClusterKey
 
 REQUEST_FILE: Final = Path("raft", "newer-copies.json")
 ASK_TIMEOUT_S: Final = 2.0

@@ -21,7 +21,7 @@ from dfs.master.leader_calls import call_leader
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
 from dfs.net import messages as m
-from dfs.net.auth import ClusterKey
+from dfs.net.security.auth import ClusterKey
 from dfs.raft.journal import disk_error, sync_directory
 
 REQUEST_FILE: Final = Path("raft", "export.json")

@@ -24,10 +24,10 @@ from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
 from dfs.master.state.tree.nodes import File
 from dfs.net import messages as m
-from dfs.net.aio_server import RequestContext
-from dfs.net.caller import NODE, Caller
+from dfs.net.aio.server import RequestContext
 from dfs.net.messages import CompactionStatus, SpaceUsage
 from dfs.net.parts import SpaceStatus
+from dfs.net.security.caller import NODE, Caller
 
 WORKER: Final = "dfs.client.workers.compaction"
 SURVEY_DUTY: Final = 0.05  # largest share of one CPU that background surveys use

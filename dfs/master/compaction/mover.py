@@ -18,10 +18,10 @@ from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
 from dfs.master.state.handlers.relocation import ChunkRange, RelocatedExtents, RelocateExtents, SurveyedHolder
 from dfs.master.state.views import ChunkView, RegisteredServer
-from dfs.net.auth import ClusterKey, Rights, sign_token
 from dfs.net.copy_orders import CopyOrder, CopyResult
 from dfs.net.messages import ErrorReply
 from dfs.net.parts import LocatedChunk, NewChunk, NewExtent
+from dfs.net.security.auth import ClusterKey, Rights, sign_token
 
 COPY_TIMEOUT_S: Final = 240.0  # shorter than the time after which an uncommitted chunk is abandoned
 REPLICAS_MIN: Final = 2  # of a new chunk, if the old one has that many on servers that are live or may return

@@ -28,7 +28,7 @@ from dfs.master.state.tree.tails import TailRecord
 from dfs.master.state.views import Extent, RegisteredServer
 from dfs.net import messages as m
 from dfs.net import parts
-from dfs.net.auth import TOKEN_CACHE_SIZE, ClusterKey, Rights, sign_token
+from dfs.net.security.auth import TOKEN_CACHE_SIZE, ClusterKey, Rights, sign_token
 
 LOCATE_MANY_EXTENTS_MAX = 4_000  # per LocateManyReply; takes the master about 20 ms
 INLINE_REPLY_SIZE_MAX = 512 * 1024  # a reply ends after this many bytes of inline chunks; the next page has the rest

@@ -30,10 +30,10 @@ from dfs.master.state.commands import InlineMove, MoveInline, ReplicaChange
 from dfs.master.state.content.inline import MEMORY_MAX
 from dfs.master.state.views import RegisteredServer
 from dfs.net import messages as m
-from dfs.net.aio_channel import AioChannel
-from dfs.net.auth import ClusterKey, Rights, joint_handle, sign_token
+from dfs.net.aio.channel import AioChannel
 from dfs.net.messages import STORE_MANY_SIZE_MAX
 from dfs.net.parts import NewChunk, ReplicaReport
+from dfs.net.security.auth import ClusterKey, Rights, joint_handle, sign_token
 
 KEPT_MAX: Final = MEMORY_MAX // 2  # the newest chunks stay inline up to this many bytes of memory
 MOVE_BATCH: Final = 1000  # chunks per move; each move is recorded by one command

@@ -34,9 +34,9 @@ from dfs.master.raft_state import MasterState
 from dfs.master.state.clients.keys import KEY_SHARE
 from dfs.master.state.handlers.lock_commands import checked, live_blocker, to_file_lock
 from dfs.net import messages as m
-from dfs.net.aio_server import RequestContext
-from dfs.net.caller import Caller
+from dfs.net.aio.server import RequestContext
 from dfs.net.lock_ranges import Lock, LockKey, first_conflict
+from dfs.net.security.caller import Caller
 
 PRESENT_S: Final = 2.0  # a waiter that is silent for longer, or does not use its turn within this time, delays nobody
 FORGET_S: Final = 60.0  # a silent waiter keeps its place for this long

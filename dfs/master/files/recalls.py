@@ -22,7 +22,7 @@ from dfs.master.state.commands import ExpireLocks, RevokeDelegations
 from dfs.master.state.handlers.delegations import require_delegate
 from dfs.master.state.handlers.lock_commands import live_delegation, require_undelegated
 from dfs.net import messages as m
-from dfs.net.aio_server import RequestContext
+from dfs.net.aio.server import RequestContext
 from dfs.net.lock_ranges import LockKey
 
 WAIT_MAX_S: Final = 1.0  # how long the leader holds a request; clients treat a longer silence as a failure

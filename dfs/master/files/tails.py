@@ -31,9 +31,9 @@ from dfs.master.state.access.key_attributes import is_privileged
 from dfs.master.state.commands import BeginTail, ChangeReplicas, CommitTail, ForgetAppenders, ReplicaChange, as_caller
 from dfs.master.state.tree.tails import TailRecord, named_paths
 from dfs.net import messages as m
-from dfs.net.auth import ClusterKey, Rights, sign_token
-from dfs.net.caller import NODE, Caller
 from dfs.net.parts import FileStatus, HeldTail, Kind
+from dfs.net.security.auth import ClusterKey, Rights, sign_token
+from dfs.net.security.caller import NODE, Caller
 from dfs.paths import is_below, join, shown
 
 CREATE_TIMEOUT_S = 5.0  # for the whole chain to create the tail

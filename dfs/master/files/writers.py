@@ -22,7 +22,7 @@ from dfs.master.raft_state import MasterState
 from dfs.master.state.clients.sessions import WRITERS_MAX
 from dfs.master.state.commands import BeginLife, GiveUpWrites
 from dfs.net import messages as m
-from dfs.net.aio_server import RequestContext
+from dfs.net.aio.server import RequestContext
 
 CLOCK_LATE_MAX_MS = 10_000  # maximum lag of the state clock while uncommitted chunks are waiting to expire
 PAUSE_DETECTION_RUNS = 3  # missed runs after which the master assumes that it may have missed keepalives too

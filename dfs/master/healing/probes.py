@@ -16,8 +16,8 @@ from dfs.log import get_logger
 from dfs.master.connections import connected
 from dfs.master.healing.servers import ClusterView, Liveness, ServerView
 from dfs.master.raft_state import MasterState
-from dfs.net.auth import ClusterKey
 from dfs.net.probes import PROBE_PINGS, PROBE_TIMEOUT_S, probe_failure
+from dfs.net.security.auth import ClusterKey
 
 PROBES_MAX: Final = 32  # per run, so that the handshakes do not stall the event loop
 

@@ -40,8 +40,8 @@ from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import ChangeReplicas, ForgetGarbage, PutServer, ReplicaChange
 from dfs.net import messages as m
-from dfs.net.auth import ClusterKey, Rights, sign_token
 from dfs.net.parts import CopyReplica, DeleteReplica, ReplicaReport
+from dfs.net.security.auth import ClusterKey, Rights, sign_token
 
 SLICE_S = 0.005  # work between two yields to the event loop; short enough not to delay requests noticeably
 SLICE_STEPS = 512  # handle lookups between two clock checks: about 0.5 ms

@@ -20,7 +20,7 @@ from dfs.master.raft_state import MasterState
 from dfs.master.state.cluster.history import EPOCH_ID_MAX
 from dfs.master.state.commands import AddMark, ClearRollback, RecordRollback
 from dfs.net import messages as m
-from dfs.net.aio_server import RequestContext
+from dfs.net.aio.server import RequestContext
 
 BARRIER_TIMEOUT_S = 2.0  # less than a chunk server waits for the reply to a heartbeat
 EPOCH_MIN_S = 60.0  # between two epochs that one leader begins because a server stopped responding

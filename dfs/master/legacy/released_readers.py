@@ -17,7 +17,7 @@ from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import HoldFile
 from dfs.net import messages as m
-from dfs.net.auth import ClusterKey
+from dfs.net.security.auth import ClusterKey
 
 HOLD_MS: Final = 7 * 86_400_000  # the minimum time for which a file is held after a `Locate`
 RENEW_MS: Final = 86_400_000  # a hold is committed for this much longer, so that most requests need no log entry

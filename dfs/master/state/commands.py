@@ -22,8 +22,8 @@ from dfs.feature_level import LEVEL
 from dfs.ids import ChunkHandle, ServerId
 from dfs.master.state.cluster.backups import Pin
 from dfs.net import messages as m
-from dfs.net.caller import Caller
 from dfs.net.parts import AppenderState, Part
+from dfs.net.security.caller import Caller
 
 ORPHAN_GRACE_MS = 24 * 60 * 60 * 1000  # the default until a leader proposes its configured value
 

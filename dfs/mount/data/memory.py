@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 
 from dfs.client.open_file import DfsFile
 from dfs.mount.fuse.protocol import WRITE_SIZE_MAX
-from dfs.net.stream import BufferPool
+from dfs.net.blocking.stream import BufferPool
 
 READ_BUFFERS: Final = 8  # reusable reply buffers; the kernel keeps two readahead requests in flight per file
 BLOCKS_MAX: Final = 32  # readahead blocks of all files

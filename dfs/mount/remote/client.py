@@ -34,7 +34,7 @@ from dfs.mount.remote.committer import Committer
 from dfs.mount.remote.delegation_calls import DelegationCalls, FencingObserver, FencingToken
 from dfs.mount.status import GONE, growing
 from dfs.net import messages as m
-from dfs.net.blocking import expect
+from dfs.net.blocking.channel import expect
 from dfs.net.parts import (
     FileLock,
     FileStatus,

@@ -20,7 +20,7 @@ class ForwardedMutation(Mutation, frozen=True, array_like=True):
 
     `code` and `header` are the type and the encoding of that mutation, and `call` repeats its call ID. The master
     serves it with the rights of the connection. It records `client` and `request_id` only if `proof` is right, which
-    needs the cluster secret (dfs.net.forwarding).
+    needs the cluster secret (dfs.net.security.forwarding).
     """
 
     code: int

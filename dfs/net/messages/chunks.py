@@ -121,7 +121,7 @@ class StoreMany(Message, frozen=True, array_like=True):
     """Store several chunks of at most one block (64 KiB) each. The payload is their concatenated data.
 
     Masters use this to move small chunks that they hold in their own state (inline chunks) to chunk servers. `token`
-    covers all the chunks (`dfs.net.auth.joint_handle`). Reply: StoreManyReply.
+    covers all the chunks (`dfs.net.security.auth.joint_handle`). Reply: StoreManyReply.
     """
 
     chunks: tuple[ReplicaReport, ...]

@@ -1,7 +1,7 @@
 """Requests to the leader that create, rotate, revoke and look up access keys (feature level 3).
 
 The masters store no secret of a key. It is derived from the cluster secret and the key's ID and generation
-(dfs.net.access_key).
+(dfs.net.security.access_key).
 """
 
 from __future__ import annotations

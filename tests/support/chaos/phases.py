@@ -24,7 +24,7 @@ from unittest import mock
 from dfs.errors import DfsError
 from dfs.master.raft_state import MasterState
 from dfs.master.service import MasterService
-from dfs.net.aio_server import _ServerConnection
+from dfs.net.aio.server import _ServerConnection
 from dfs.net.messages import (
     ChunkReport,
     GetClusterStatus,

@@ -30,9 +30,9 @@ from dfs.master.raft_state import MasterState
 from dfs.master.service import MasterService
 from dfs.master.state.views import ExtentsView
 from dfs.mount.data.content import Content
-from dfs.net.aio_server import DirectFuture, RequestContext
-from dfs.net.caller import Caller
+from dfs.net.aio.server import DirectFuture, RequestContext
 from dfs.net.messages import Locate, Message
+from dfs.net.security.caller import Caller
 from dfs.raft import journal
 from tests.support.chaos.wrapping import run_dfs, words_before, wrapped
 

@@ -27,7 +27,7 @@ from dfs.master.files.tails import TailTask
 from dfs.master.files.writers import WritersTask
 from dfs.master.raft_state import MasterState
 from dfs.master.tasks import BackgroundTask, all_tasks
-from dfs.net.blocking import Channel
+from dfs.net.blocking.channel import Channel
 from dfs.net.messages import Message
 from dfs.net.parts import Kind, ScrubStatus
 from tests.support.in_process.cluster import MemoryChunkServer, MemoryCluster

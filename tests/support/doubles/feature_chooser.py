@@ -14,7 +14,7 @@ from dfs.master.state.handlers.relocation import ChunkRange, RelocatedExtents, R
 from dfs.master.state.handlers.schedule_commands import RunSchedule
 from dfs.net import messages as m
 from dfs.net import parts
-from dfs.net.caller import NODE, Caller
+from dfs.net.security.caller import NODE, Caller
 from dfs.paths import join
 from tests.support.doubles.naive_state import NaiveFile
 from tests.support.doubles.state_commands import NAMES, SERVERS, Chooser

@@ -39,9 +39,9 @@ from dfs.clock import Deadline
 from dfs.ids import ChunkHandle
 from dfs.local.process import ProcessIdentity
 from dfs.master.raft_state import MasterState
-from dfs.net.auth import ClusterKey
 from dfs.net.metrics_port import BadRequestError, read_request_head
-from dfs.net.session import ANSWER_SIZE, Handshake, Role
+from dfs.net.security.auth import ClusterKey
+from dfs.net.security.handshake import ANSWER_SIZE, Handshake, Role
 from dfs.raft.checkpoint import CheckpointHead, open_checkpoint, write_checkpoint
 from dfs.system.syscalls import memfd_create
 

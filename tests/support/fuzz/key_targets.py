@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from dfs.net.caller import Caller
-from dfs.net.key_file import KeyFile
-from dfs.net.key_tokens import Operation, check_key_token, read_scope, sign_key_token
+from dfs.net.security.caller import Caller
+from dfs.net.security.key_file import KeyFile
+from dfs.net.security.key_tokens import Operation, check_key_token, read_scope, sign_key_token
 from tests.support.fuzz.file_targets import HANDLE, KEY, Target
 
 _FILE = KeyFile(KEY.derive_access_key(b"k" * 16, 1), ("m1:7401", "[::1]:7402"), "/a b", "alice", 4 * 10**12).to_text()

@@ -33,11 +33,11 @@ from dfs.master.admin.export import export_lines, load_export
 from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import PutServer, encode_command
 from dfs.mount.fuse.protocol import parse as parse_request
-from dfs.net.auth import ClusterKey
 from dfs.net.frames import FrameParser, encode_frame
 from dfs.net.messages import CommitFile, Heartbeat, MakeDirectory, Rename, ReplicateRecords, Stat, Touch, decode, encode
 from dfs.net.parts import AppenderState, CallId, NewChunk, NewExtent, RecordGroup
-from dfs.net.session import Handshake, Role
+from dfs.net.security.auth import ClusterKey
+from dfs.net.security.handshake import Handshake, Role
 from dfs.raft.records import Kind, Replay, encode_head, encode_record, parse_head
 from dfs.raft.wire import Ping, RequestVote, decode_body, encode_raft, join_bodies
 from dfs.system.syscalls import memfd_create

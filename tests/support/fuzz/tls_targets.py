@@ -6,11 +6,11 @@ import contextlib
 from pathlib import Path
 
 from dfs.errors import AuthenticationFailed, DfsError
-from dfs.net.auth import ClusterKey
-from dfs.net.hello_formats import HelloKind
-from dfs.net.secret_file import Secret, SecretState, format_secrets, parse_secrets
-from dfs.net.session import Handshake, admission
-from dfs.net.tls import TlsFailed, TlsSession, server_identity
+from dfs.net.security.auth import ClusterKey
+from dfs.net.security.handshake import Handshake, admission
+from dfs.net.security.hello_formats import HelloKind
+from dfs.net.security.secret_file import Secret, SecretState, format_secrets, parse_secrets
+from dfs.net.security.tls import TlsFailed, TlsSession, server_identity
 from dfs.raft.link import LinkSession
 from tests.support.fuzz.file_targets import Target
 

@@ -17,12 +17,12 @@ from dfs.clock import Deadline
 from dfs.errors import DfsError
 from dfs.ids import ChunkHandle, new_chunk_handle
 from dfs.local.ports import free_ports
-from dfs.net.auth import ClusterKey, Rights, sign_token
-from dfs.net.blocking import Channel, expect
-from dfs.net.listener import Listener, ServeLimits, serve_forever
-from dfs.net.local import LocalListener
+from dfs.net.blocking.channel import Channel, expect
+from dfs.net.blocking.listener import Listener, ServeLimits, serve_forever
+from dfs.net.blocking.local import LocalListener
 from dfs.net.messages import ErrorReply, ReadChunk, ReadChunkReply
 from dfs.net.parts import ServerInfo
+from dfs.net.security.auth import ClusterKey, Rights, sign_token
 
 KEY = ClusterKey.from_secret(b"0" * 64, "test")
 LIMITS = ServeLimits(drain_s=0.0)

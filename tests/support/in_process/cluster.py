@@ -29,13 +29,13 @@ from dfs.ids import ChunkHandle, new_server_id
 from dfs.local.ports import free_ports
 from dfs.master.raft_state import MasterState
 from dfs.master.service import MasterService
-from dfs.net.aio_server import AioServer
-from dfs.net.auth import ClusterKey, make_secret
-from dfs.net.blocking import Channel
-from dfs.net.listener import Listener, ServeLimits, serve_forever
-from dfs.net.local import LocalListener
+from dfs.net.aio.server import AioServer
+from dfs.net.blocking.channel import Channel
+from dfs.net.blocking.listener import Listener, ServeLimits, serve_forever
+from dfs.net.blocking.local import LocalListener
 from dfs.net.messages import ChunkReport, Heartbeat, Message, RegisterServer
 from dfs.net.parts import DiskReport, ReplicaReport
+from dfs.net.security.auth import ClusterKey, make_secret
 from tests.support.doubles.memory_log import MemoryGroup
 from tests.support.doubles.memory_store import MemoryStore
 

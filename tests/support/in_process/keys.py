@@ -11,9 +11,9 @@ from dfs.clock import Deadline
 from dfs.errors import DfsError
 from dfs.ids import ChunkHandle, SessionId
 from dfs.net import messages as m
-from dfs.net.aio_server import RequestContext
-from dfs.net.caller import NODE, Caller
+from dfs.net.aio.server import RequestContext
 from dfs.net.parts import CallId, NewChunk, NewExtent
+from dfs.net.security.caller import NODE, Caller
 from tests.support.in_process.masters import FakeChunkServer, MasterTrio
 
 ALL = sum(m.KeyRights)

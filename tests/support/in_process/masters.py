@@ -16,9 +16,7 @@ from dfs.errors import DfsError
 from dfs.ids import ChunkHandle, ServerId, new_session_id
 from dfs.master.raft_state import MasterState
 from dfs.master.service import MasterService
-from dfs.net.aio_server import RequestContext
-from dfs.net.auth import ClusterKey
-from dfs.net.caller import NODE
+from dfs.net.aio.server import RequestContext
 from dfs.net.messages import (
     Allocate,
     AllocateReply,
@@ -33,6 +31,8 @@ from dfs.net.messages import (
     StatReply,
 )
 from dfs.net.parts import CallId, CopyFailure, CopyReplica, DiskReport, NewChunk, NewExtent, ReplicaReport
+from dfs.net.security.auth import ClusterKey
+from dfs.net.security.caller import NODE
 from dfs.testing.clock import FakeClock
 from tests.support.doubles.memory_log import MemoryGroup, MemoryLog
 

@@ -36,8 +36,6 @@ from dfs.master.healing.servers import ClusterView
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import PutServer
-from dfs.net.auth import ClusterKey
-from dfs.net.caller import NODE
 from dfs.net.messages import (
     Allocate,
     AllocateReply,
@@ -51,6 +49,8 @@ from dfs.net.messages import (
     TailReport,
 )
 from dfs.net.parts import AllocatedChunk, LocatedTail, RecordGroup, ServerInfo
+from dfs.net.security.auth import ClusterKey
+from dfs.net.security.caller import NODE
 
 PATH = "/log"
 SERVERS = 5

@@ -13,7 +13,7 @@ from typing import Any
 from dfs.errors import DfsError, NotLeader, OutcomeUnknown
 from dfs.feature_level import LEVEL_FIRST
 from dfs.local.ports import free_ports
-from dfs.net.auth import ClusterKey
+from dfs.net.security.auth import ClusterKey
 from dfs.raft.log import RaftLog
 from tests.support.waiting import until
 

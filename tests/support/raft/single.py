@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from dfs.errors import DfsError
-from dfs.net.auth import ClusterKey
+from dfs.net.security.auth import ClusterKey
 from dfs.raft.checkpoint import CheckpointDirectory
 from dfs.raft.engine import Engine
 from dfs.raft.identity import Identity

@@ -23,7 +23,7 @@ from typing import Any
 from dfs.errors import DfsError
 from dfs.master.raft_state import MasterState
 from dfs.master.state.checkpoint import checkpoint
-from dfs.net.auth import ClusterKey
+from dfs.net.security.auth import ClusterKey
 from dfs.raft import checkpoint as raft_checkpoint
 from dfs.raft import (
     checksums,

@@ -21,12 +21,12 @@ from dfs.clock import SYSTEM_CLOCK
 from dfs.errors import ConnectionFailed, DfsError, Overloaded, ProtocolError, TokenExpired, TokenInvalid
 from dfs.ids import ChunkHandle, new_chunk_handle
 from dfs.net import messages as m
-from dfs.net.auth import ClusterKey, Rights, sign_token
-from dfs.net.blocking import Channel, expect
-from dfs.net.caller import NODE, Caller
-from dfs.net.key_tokens import GENERATION_REVOKED, Grant, Operation, sign_key_token, write_scope
+from dfs.net.blocking.channel import Channel, expect
 from dfs.net.messages.base import _TYPES
 from dfs.net.parts import RecordGroup
+from dfs.net.security.auth import ClusterKey, Rights, sign_token
+from dfs.net.security.caller import NODE, Caller
+from dfs.net.security.key_tokens import GENERATION_REVOKED, Grant, Operation, sign_key_token, write_scope
 from dfs.testing.cluster import WAIT_S, wait_until
 from tests.support.in_process.chunk_server import (
     KEY,
@@ -207,7 +207,7 @@ def test_key_at_its_connection_limit_blocks_nobody_else(
 ) -> None:
     monkeypatch.setattr(admission, "KEY_CONNECTIONS_MAX", 2)
     monkeypatch.setattr(admission, "ALL_KEYS_CONNECTIONS_MAX", 3)
-    monkeypatch.setattr("dfs.net.port.IDLE_MIN_S", 3600.0)
+    monkeypatch.setattr("dfs.net.security.port.IDLE_MIN_S", 3600.0)
     with connect(server, ALICE), connect(server, ALICE):
         with pytest.raises(Overloaded, match="this access key has 2 connections in use"):
             connect(server, ALICE)

@@ -34,9 +34,8 @@ from dfs.errors import (
     TokenInvalid,
 )
 from dfs.ids import ChunkHandle, new_chunk_handle
-from dfs.net.auth import Rights
-from dfs.net.blocking import Channel, expect
-from dfs.net.listener import Listener
+from dfs.net.blocking.channel import Channel, expect
+from dfs.net.blocking.listener import Listener
 from dfs.net.messages import (
     ErrorReply,
     FinishChunk,
@@ -49,6 +48,7 @@ from dfs.net.messages import (
     WriteChunkReply,
     WriteData,
 )
+from dfs.net.security.auth import Rights
 from dfs.testing.cluster import WAIT_S, wait_until
 from tests.support.in_process.chunk_server import (
     KEY,

@@ -8,9 +8,9 @@ from dfs.chunk.admission import Admission
 from dfs.chunk.heartbeat import REPLY_AGE_MAX_S, ClusterFacts
 from dfs.errors import TokenExpired
 from dfs.ids import ChunkHandle
-from dfs.net.auth import ClusterKey, Rights, sign_token
-from dfs.net.caller import NODE
 from dfs.net.messages import HeartbeatReply, VerifyReplica
+from dfs.net.security.auth import ClusterKey, Rights, sign_token
+from dfs.net.security.caller import NODE
 from dfs.testing.clock import FakeClock
 
 KEY = ClusterKey.from_secret(b"0" * 64, "test")

@@ -23,11 +23,11 @@ from dfs.config import ChunkServerConfig, ClusterConfig, MasterConfig
 from dfs.errors import ConfigError, ConnectionFailed
 from dfs.ids import ServerId
 from dfs.local.ports import free_ports
-from dfs.net.auth import ClusterKey, make_secret
-from dfs.net.blocking import Channel
-from dfs.net.listener import Listener
-from dfs.net.local import LocalChannel
+from dfs.net.blocking.channel import Channel
+from dfs.net.blocking.listener import Listener
+from dfs.net.blocking.local import LocalChannel
 from dfs.net.messages import Ping, Pong
+from dfs.net.security.auth import ClusterKey, make_secret
 from dfs.net.sockets import LateAddresses
 
 

@@ -18,10 +18,10 @@ from dfs.chunk.store import FileStore
 from dfs.clock import Deadline
 from dfs.errors import ConnectionFailed, DiskFailed
 from dfs.ids import new_chunk_handle
-from dfs.net.auth import ClusterKey, Rights, sign_token
-from dfs.net.blocking import Channel
-from dfs.net.listener import Listener, ServeLimits, serve_forever
+from dfs.net.blocking.channel import Channel
+from dfs.net.blocking.listener import Listener, ServeLimits, serve_forever
 from dfs.net.messages import ReadChunk
+from dfs.net.security.auth import ClusterKey, Rights, sign_token
 from dfs.testing.replicas import DATA, content, path_of, put
 
 KEY = ClusterKey.from_secret(b"0" * 64, "test")

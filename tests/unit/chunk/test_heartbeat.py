@@ -30,9 +30,8 @@ from dfs.errors import DfsError, InvalidArgument, NoQuorum, NotLeader, OutcomeUn
 from dfs.feature_level import LEVEL
 from dfs.ids import ChunkHandle, ServerId, new_chunk_handle
 from dfs.log import unexpected
-from dfs.net.auth import ClusterKey
-from dfs.net.blocking import Channel
-from dfs.net.listener import Listener, ServeLimits, serve_forever
+from dfs.net.blocking.channel import Channel
+from dfs.net.blocking.listener import Listener, ServeLimits, serve_forever
 from dfs.net.messages import (
     ChunkReport,
     ChunkReportReply,
@@ -44,6 +43,7 @@ from dfs.net.messages import (
     RegisterServerReply,
 )
 from dfs.net.parts import CopyReplica, DeleteReplica, ScrubStatus
+from dfs.net.security.auth import ClusterKey
 from dfs.testing.cluster import wait_until
 from dfs.testing.replicas import DATA, put
 from tests.support.doubles.memory_store import MemoryStore

@@ -31,7 +31,8 @@ from dfs.errors import (
     TailClosed,
 )
 from dfs.ids import ChunkHandle, ServerId, id_text, new_chunk_handle
-from dfs.net.blocking import Channel, Received
+from dfs.net.blocking.channel import Channel, Received
+from dfs.net.blocking.stream import SMALL_SIZE, BufferPool
 from dfs.net.messages import (
     AppendRecords,
     AppendRecordsReply,
@@ -43,7 +44,6 @@ from dfs.net.messages import (
     ReplicateRecordsReply,
 )
 from dfs.net.parts import RecordGroup
-from dfs.net.stream import SMALL_SIZE, BufferPool
 from tests.support.doubles.memory_store import MemoryStore
 
 HANDLE = ChunkHandle(bytes(range(16)))

@@ -17,8 +17,8 @@ from dfs.chunk.replicator import Replicator
 from dfs.chunk.store import FileStore
 from dfs.errors import ChunkCorrupt
 from dfs.ids import ChunkHandle, new_chunk_handle
-from dfs.net.auth import Rights
 from dfs.net.parts import CopyReplica
+from dfs.net.security.auth import Rights
 from dfs.testing.replicas import content, flip, path_of, put, quarantined, small_volumes, stored_in
 from tests.support.in_process.chunk_server import KEY, LoopbackChunkServer, loopback_servers, token
 from tests.support.in_process.cluster import MemoryCluster

@@ -10,7 +10,7 @@ from click.testing import CliRunner, Result
 
 from dfs.cli.group import cli
 from dfs.config import load_config
-from dfs.net.secret_file import read_secrets
+from dfs.net.security.secret_file import read_secrets
 
 
 def init(directory: Path, masters: str = "a,b,c", servers: str = "a,b,c,d", *more: str) -> Result:

@@ -27,8 +27,8 @@ from dfs.config import DEFAULT_CONFIG, load_config, split_address
 from dfs.errors import AuthenticationFailed, ConfigError, ConnectionFailed
 from dfs.local.cluster import LocalCluster
 from dfs.local.ports import free_ports
-from dfs.net.auth import make_secret
 from dfs.net.parts import MasterStatus
+from dfs.net.security.auth import make_secret
 from dfs.net.sockets import listening_socket
 from dfs.testing.memory_client import MemoryClient
 

@@ -17,10 +17,10 @@ from dfs.client.write.allocation import Allocator, ChunkReserve
 from dfs.clock import Deadline
 from dfs.errors import LimitExceeded, NoQuorum, NotEnoughServers
 from dfs.ids import ChunkHandle, ServerId
-from dfs.net.auth import ClusterKey
-from dfs.net.blocking import Channel, Received
+from dfs.net.blocking.channel import Channel, Received
 from dfs.net.messages import Allocate, AllocateReply, ErrorReply, Message, Ping
 from dfs.net.parts import AllocatedChunk, ServerInfo
+from dfs.net.security.auth import ClusterKey
 from dfs.testing.clock import FakeClock
 
 KEY = ClusterKey.from_secret(b"s" * 32, "demo")

@@ -22,11 +22,11 @@ from dfs.client.write.allocation import ChunkReserve
 from dfs.clock import Deadline
 from dfs.errors import ConnectionFailed, DfsError, InvalidArgument, NoQuorum
 from dfs.ids import new_chunk_handle, new_server_id
-from dfs.net.auth import ClusterKey
-from dfs.net.blocking import Channel
+from dfs.net.blocking.channel import Channel
+from dfs.net.blocking.stream import SocketStream
 from dfs.net.messages import MakeDirectory, Stat, StatReply, Touch
 from dfs.net.parts import LocatedExtent, ServerInfo
-from dfs.net.stream import SocketStream
+from dfs.net.security.auth import ClusterKey
 
 CLOSED_PORT = "127.0.0.1:1"  # refuses connections
 SERVER = ServerInfo(new_server_id(), "c1", CLOSED_PORT, "", is_alive=True)

@@ -19,9 +19,9 @@ from dfs.client.read.local_replicas import LocalReplica, LocalReplicas, SharedFd
 from dfs.client.rpc.connections import ChannelPool
 from dfs.errors import ChunkCorrupt
 from dfs.ids import ChunkHandle, ServerId
-from dfs.net.auth import ClusterKey
 from dfs.net.messages import STORE_SIZE_MAX, LocateReply, OpenReplica, OpenReplicaReply
 from dfs.net.parts import FileStatus, Kind, LocatedExtent, ServerInfo
+from dfs.net.security.auth import ClusterKey
 from dfs.testing.cluster import wait_until
 from tests.support.forks import is_refused_in_a_child
 

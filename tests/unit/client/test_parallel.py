@@ -17,8 +17,8 @@ import pytest
 from dfs.client.parallel import Cancellation, CancelledTransfer, Meter, in_order
 from dfs.clock import Deadline
 from dfs.errors import Overloaded
-from dfs.net.blocking import Channel
-from dfs.net.stream import SocketStream
+from dfs.net.blocking.channel import Channel
+from dfs.net.blocking.stream import SocketStream
 
 
 def test_results_come_in_the_order_of_the_items() -> None:

@@ -19,11 +19,11 @@ import pytest
 import dfs.master.state.commands as _commands  # registers the log-only commands
 from dfs.ids import ChunkHandle
 from dfs.net import messages, parts
-from dfs.net.auth import ClusterKey, Rights, sign_token
 from dfs.net.frames import PREFIX_SIZE, decode_prefix, encode_frame
 from dfs.net.messages import Message, Stat, base, decode, encode
 from dfs.net.parts import Part
-from dfs.net.session import NONCE_SIZE, Handshake, Role
+from dfs.net.security.auth import ClusterKey, Rights, sign_token
+from dfs.net.security.handshake import NONCE_SIZE, Handshake, Role
 
 ROOT = Path(__file__).parents[3]
 GOLDEN = ROOT / "tests" / "data" / "golden_frames.txt"

@@ -15,8 +15,8 @@ from dfs.http.auditing import DenialReporter, ForwardHttpOrigin, on_behalf_of
 from dfs.http.messages import Request
 from dfs.master.access import audit
 from dfs.net import messages as m
-from dfs.net.auth import ClusterKey
-from dfs.net.forwarding import HttpOrigin, forwarded
+from dfs.net.security.auth import ClusterKey
+from dfs.net.security.forwarding import HttpOrigin, forwarded
 from tests.support.in_process.keys import World
 
 ORIGIN = HttpOrigin("192.0.2.1", "r1")

@@ -36,10 +36,10 @@ from dfs.master.raft_state import MasterState
 from dfs.master.state.cluster.backups import EXPORT_PINS_MAX, Pin
 from dfs.master.state.commands import BeginLife, FinishBackup, PinExport, RecordRollback, StageBackup
 from dfs.net import messages as m
-from dfs.net.aio_channel import AioChannel
-from dfs.net.auth import Rights, sign_token
-from dfs.net.blocking import Channel
+from dfs.net.aio.channel import AioChannel
+from dfs.net.blocking.channel import Channel
 from dfs.net.parts import NewChunk, NewExtent
+from dfs.net.security.auth import Rights, sign_token
 from dfs.raft.offline import read_data_dir
 from tests.support.doubles.memory_log import MemoryLog
 from tests.support.in_process.backups import BackupCluster

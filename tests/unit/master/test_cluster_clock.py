@@ -11,7 +11,6 @@ from dfs.feature_level import LEVEL_FIRST
 from dfs.master import cluster_clock
 from dfs.master.cluster_clock import ALONE_AFTER_S, MEMORY_S, TOLERANCE_MS, ClusterClock, bounds_of
 from dfs.master.tasks import GarbageTask, OptionsTask, TrashTask, all_tasks
-from dfs.net.auth import Rights, check_token
 from dfs.net.messages import (
     Delete,
     GetClusterStatus,
@@ -27,6 +26,7 @@ from dfs.net.messages import (
     RegisterServer,
 )
 from dfs.net.parts import DiskReport
+from dfs.net.security.auth import Rights, check_token
 from dfs.testing.clock import FakeClock
 from tests.support.in_process.healing import run
 from tests.support.in_process.masters import FakeChunkServer, MasterTrio

@@ -16,8 +16,8 @@ from dfs.master.state.commands import BeginTail, as_caller
 from dfs.master.state.queries import confinement
 from dfs.master.state.tree import restore
 from dfs.net import messages as m
-from dfs.net.caller import NODE
 from dfs.net.parts import LOCK_END, FileLock, NewAttributes, PackedFile
+from dfs.net.security.caller import NODE
 from dfs.paths import at_inode
 from tests.support.in_process.keys import EXTENTS, User, World, content
 

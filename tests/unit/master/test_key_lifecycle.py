@@ -23,8 +23,8 @@ from dfs.master.state.access import authorization
 from dfs.master.state.clients import keys, locks, sessions
 from dfs.master.state.commands import BeginTail, CommitTail, RaiseLevel, RecordRollback, as_caller
 from dfs.net import messages as m
-from dfs.net.caller import Caller
 from dfs.net.parts import AppenderState, CallId, FileLock
+from dfs.net.security.caller import Caller
 from dfs.paths import at_inode
 from tests.support.in_process.keys import ALL, User, World, content
 

@@ -14,9 +14,9 @@ from dfs.ids import ChunkHandle
 from dfs.master.state.access.rights import NODE_ONLY, RULES
 from dfs.master.state.queries import request_paths
 from dfs.net import messages as m
-from dfs.net.key_tokens import sign_receipt
 from dfs.net.messages import base
 from dfs.net.parts import LOCK_END, CallId, FileLock, NewAttributes, PackedFile
+from dfs.net.security.key_tokens import sign_receipt
 from dfs.paths import at_inode
 from tests.support.in_process.keys import EXTENTS, User, World, content
 from tests.unit.docs.test_wire_protocol import sample

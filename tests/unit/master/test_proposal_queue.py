@@ -27,10 +27,10 @@ from dfs.master.leadership import PROPOSE_TIMEOUT_S, Leadership
 from dfs.master.meter import MasterMeter
 from dfs.master.proposals import ProposalQueue
 from dfs.master.raft_state import MasterState
-from dfs.net.aio_server import DirectFuture
-from dfs.net.caller import NODE
+from dfs.net.aio.server import DirectFuture
 from dfs.net.messages import Done, ErrorReply, Message, Mutation, Touch
 from dfs.net.parts import CallId
+from dfs.net.security.caller import NODE
 from dfs.raft.replicated_log import Waiter
 
 WAIT_S = 30.0

@@ -14,9 +14,9 @@ from dfs.errors import DeadlineExceeded, DfsError, InvalidArgument, NotFound, No
 from dfs.master.leadership import BARRIER_TIMEOUT_S, Leadership
 from dfs.master.meter import MasterMeter
 from dfs.master.proposals import ReadIndexQueue
-from dfs.net.aio_server import DirectFuture
-from dfs.net.caller import NODE
+from dfs.net.aio.server import DirectFuture
 from dfs.net.messages import Done, ErrorReply, Message, Stat, encode
+from dfs.net.security.caller import NODE
 from dfs.raft.replicated_log import Waiter
 
 WAIT_S = 30.0

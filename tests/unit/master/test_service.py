@@ -28,8 +28,6 @@ from dfs.errors import (
 from dfs.feature_level import LEVEL
 from dfs.ids import ChunkHandle, ServerId, new_session_id
 from dfs.master.state.commands import RaiseLevel
-from dfs.net.auth import Rights, check_token
-from dfs.net.caller import NODE
 from dfs.net.messages import (
     LIST_LIMIT_MAX,
     Allocate,
@@ -68,6 +66,8 @@ from dfs.net.messages import (
     encode,
 )
 from dfs.net.parts import CallId, NewChunk, NewExtent
+from dfs.net.security.auth import Rights, check_token
+from dfs.net.security.caller import NODE
 from tests.support.in_process.masters import MIB, FakeChunkServer, MasterTrio
 
 

@@ -20,8 +20,8 @@ from dfs.master.raft_state import MasterState
 from dfs.master.state.cluster.backups import LOST_MAX, KeptCopies
 from dfs.master.state.commands import RecordRollback, SetServerMode
 from dfs.net import messages as m
-from dfs.net.caller import NODE
 from dfs.net.parts import CallId, Kind, NewChunk, NewExtent
+from dfs.net.security.caller import NODE
 from tests.support.in_process.backups import BackupCluster
 from tests.support.in_process.commands import Dfs
 

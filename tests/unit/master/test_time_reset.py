@@ -23,9 +23,9 @@ from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import RaiseLevel, SetCalendar
 from dfs.master.tasks import OptionsTask, TrashTask
 from dfs.net import messages as m
-from dfs.net.aio_server import RequestContext
-from dfs.net.caller import NODE
+from dfs.net.aio.server import RequestContext
 from dfs.net.parts import NewChunk, NewExtent
+from dfs.net.security.caller import NODE
 from tests.support.in_process.backups import BackupCluster
 from tests.support.in_process.healing import QUICK, run
 from tests.support.in_process.keys import World

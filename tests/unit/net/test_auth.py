@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from dfs.errors import AlreadyExists, ConfigError, TokenExpired, TokenInvalid
 from dfs.ids import ChunkHandle
-from dfs.net.auth import (
+from dfs.net.security.auth import (
     TOKEN_SIZE,
     ClusterKey,
     Rights,
@@ -20,7 +20,7 @@ from dfs.net.auth import (
     secret_mode_for,
     sign_token,
 )
-from dfs.net.secret_file import SECRET_SIZE_MAX
+from dfs.net.security.secret_file import SECRET_SIZE_MAX
 
 KEY = ClusterKey.from_secret(b"s" * 32, "demo")
 HANDLE = ChunkHandle(bytes(range(16)))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dfs.net.stream import SMALL_SIZE, BufferPool
+from dfs.net.blocking.stream import SMALL_SIZE, BufferPool
 
 SIZE = 4 * SMALL_SIZE
 LARGE = SMALL_SIZE + 1

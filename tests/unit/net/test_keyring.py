@@ -11,11 +11,11 @@ import pytest
 from dfs.errors import ConfigError, Conflict, ConnectionFailed, DfsError, LimitExceeded, NotFound, TokenExpired
 from dfs.ids import ChunkHandle
 from dfs.local.rotation import Rotation
-from dfs.net.auth import ClusterKey, Rights, check_token, make_secret, sign_token
-from dfs.net.key_tokens import check_receipt, sign_receipt
-from dfs.net.keyring import KeySet
 from dfs.net.messages import TransportStatus
-from dfs.net.secret_file import (
+from dfs.net.security.auth import ClusterKey, Rights, check_token, make_secret, sign_token
+from dfs.net.security.key_tokens import check_receipt, sign_receipt
+from dfs.net.security.keyring import KeySet
+from dfs.net.security.secret_file import (
     SECRETS_MAX,
     Secret,
     SecretState,

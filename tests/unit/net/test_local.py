@@ -12,9 +12,9 @@ from pathlib import Path
 import pytest
 
 from dfs.errors import ProtocolError, Unsupported
-from dfs.net.blocking import expect
+from dfs.net.blocking.channel import expect
+from dfs.net.blocking.local import LocalChannel, LocalStream
 from dfs.net.frames import encode_frame
-from dfs.net.local import LocalChannel, LocalStream
 from dfs.net.messages import OpenReplicaReply
 from dfs.net.messages.base import RETIRED
 from dfs.testing.cluster import WAIT_S, wait_until

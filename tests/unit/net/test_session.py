@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dfs.errors import AuthenticationFailed, ConnectionFailed, DfsError, ProtocolError, Retry, VersionMismatch
-from dfs.net.session import (
+from dfs.net.security.handshake import (
     ANSWER_SIZE,
     HELLO_SIZE,
     NONCE_SIZE,

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from dfs.errors import DfsError
-from dfs.net.auth import ClusterKey
+from dfs.net.security.auth import ClusterKey
 from dfs.raft.engine import BACKLOG_HIGH, EngineStopped
 from dfs.raft.log import RaftLog
 from dfs.raft.wire import AppendReply

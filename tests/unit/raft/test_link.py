@@ -14,8 +14,8 @@ from hypothesis import strategies as st
 
 from dfs.errors import AuthenticationFailed, ConfigError, DfsError, FrameTooLarge, ProtocolError, VersionMismatch
 from dfs.local.ports import free_ports
-from dfs.net.auth import ClusterKey
 from dfs.net.resolver import ResolvedAddress, Resolver
+from dfs.net.security.auth import ClusterKey
 from dfs.raft import transport as raft_transport
 from dfs.raft.link import FRAME_SIZE_MAX, INTRODUCES, LinkSession, pack_name
 from dfs.raft.wire import (

@@ -25,8 +25,8 @@ from dfs.master.state.queries.request_paths import followed, takes_inode_paths
 from dfs.master.state.queries.symlinks import follow
 from dfs.master.state.tree.tails import OPEN_TAILS_MAX
 from dfs.net import messages as m
-from dfs.net.caller import Caller
 from dfs.net.lock_ranges import SNAPSHOT_INODES, inode_for_key
+from dfs.net.security.caller import Caller
 from dfs.paths import INODE_MARK, is_below, shown, split, split_inode
 
 MessageT = TypeVar("MessageT", bound=m.Message)

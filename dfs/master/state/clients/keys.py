@@ -13,8 +13,8 @@ from typing import Final
 from msgspec.structs import replace
 
 from dfs.errors import LimitExceeded, NotFound
-from dfs.net.access_key import GENERATION_MAX
 from dfs.net.messages import KEYS_PAGE_MAX, KeyRecord, KeyState
+from dfs.net.security.access_key import GENERATION_MAX
 
 KEYS_MAX: Final = 10_000  # including revoked keys
 KEY_SHARE: Final = 10  # one key may use a tenth of each of the cluster's limits

@@ -17,8 +17,8 @@ from dfs.master.state.parts import TIME_MAX_MS, StateParts
 from dfs.master.state.tree.attributes import creator_of
 from dfs.master.state.tree.nodes import File
 from dfs.net import messages as m
-from dfs.net.access_key import GENERATION_MAX, KEY_ID_SIZE, SECRET_NUMBER_MAX
 from dfs.net.parts import NewAttributes
+from dfs.net.security.access_key import GENERATION_MAX, KEY_ID_SIZE, SECRET_NUMBER_MAX
 from dfs.paths import shown
 
 _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._@-]{0,63}")

@@ -37,7 +37,7 @@ from dfs.master.state.tree.nodes import File
 from dfs.master.state.tree.tails import named_paths
 from dfs.net import messages as m
 from dfs.net import parts
-from dfs.net.caller import NODE, Caller
+from dfs.net.security.caller import NODE, Caller
 from tests.differential.differences import seeds
 from tests.support.doubles.state_chooser import StateChooser
 from tests.support.doubles.state_commands import KEEP_MS, with_present, without_sessions

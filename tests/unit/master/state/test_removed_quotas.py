@@ -7,8 +7,8 @@ import pytest
 from dfs.master.state.commands import as_caller
 from dfs.master.state.tree import quotas
 from dfs.net import messages as m
-from dfs.net.caller import Caller
 from dfs.net.parts import CallId
+from dfs.net.security.caller import Caller
 from tests.support.in_process.single_master import SESSION, Master
 
 KEY = Caller(b"k" * 16, 1)

@@ -33,8 +33,8 @@ from dfs.master.state.handlers.relocation import ChunkRange, RelocateExtents, Su
 from dfs.master.state.handlers.schedule_commands import RunSchedule
 from dfs.net import messages as m
 from dfs.net import parts
-from dfs.net.caller import NODE, Caller
 from dfs.net.parts import AppenderState, CallId
+from dfs.net.security.caller import NODE, Caller
 from tests.support.doubles.naive_snapshots import NaiveWholeState
 from tests.support.doubles.state_chooser import StateChooser
 from tests.support.doubles.state_commands import KEEP_MS, SERVERS, SESSIONS, Chooser, with_present, without_sessions

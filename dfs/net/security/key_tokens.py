@@ -1,6 +1,6 @@
 """Chunk tokens of format 2 and receipts, which masters issue to access keys.
 
-Unlike a node's token (dfs.net.auth), a key's token names the key and limits what it can reach: byte ranges of a chunk
+Unlike a node's token (dfs.net.security.auth), a key's token names the key and limits what it can reach: byte ranges of a chunk
 for a read, and the allocated servers for a write. The layout is in docs/internals/wire-protocol.md.
 """
 
@@ -15,9 +15,9 @@ from typing import Final, NamedTuple
 
 from dfs.errors import TokenExpired, TokenInvalid
 from dfs.ids import ID_SIZE, ChunkHandle, id_text
-from dfs.net.access_key import KEY_ID_SIZE
-from dfs.net.auth import TOKEN_MAC_SIZE, ClusterKey, bad_signature
-from dfs.net.caller import Caller
+from dfs.net.security.access_key import KEY_ID_SIZE
+from dfs.net.security.auth import TOKEN_MAC_SIZE, ClusterKey, bad_signature
+from dfs.net.security.caller import Caller
 
 KEY_TOKEN_PREFIX: Final = b"\x02"  # the format byte
 KEY_TOKEN_LIFETIME_S: Final = 300.0  # bounds how long a chunk server without heartbeat replies serves a revoked key

@@ -27,7 +27,7 @@ from typing import Final
 
 from dfs.errors import AlreadyExists, ConfigError
 from dfs.formatting import shell_quote
-from dfs.net.access_key import SECRET_NUMBER_MAX
+from dfs.net.security.access_key import SECRET_NUMBER_MAX
 
 SECRET_SIZE_MIN: Final = 32  # bytes; a shorter secret could be brute-forced offline from a recorded handshake
 SECRET_SIZE_MAX: Final = 4096  # bytes; a larger file is not a secret file

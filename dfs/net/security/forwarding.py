@@ -12,7 +12,7 @@ from typing import NamedTuple
 import msgspec
 
 from dfs.net import messages as m
-from dfs.net.auth import ClusterKey
+from dfs.net.security.auth import ClusterKey
 
 
 class HttpOrigin(NamedTuple):

@@ -17,12 +17,12 @@ from typing import TYPE_CHECKING, Final, cast
 from dfs.clock import Deadline
 from dfs.config import split_address
 from dfs.errors import ConnectionFailed, DeadlineExceeded, DfsError, LimitExceeded, Overloaded, ProtocolError
-from dfs.net.auth import ClusterKey
 from dfs.net.frames import FrameHead, FrameParser, encode_frame
-from dfs.net.hello_formats import HelloKind
 from dfs.net.messages import ErrorReply, Message, decode, encode
 from dfs.net.resolver import NAMES
-from dfs.net.session import HANDSHAKE_TIMEOUT_S, TLS_FIRST_BYTE, Handshake, Role
+from dfs.net.security.auth import ClusterKey
+from dfs.net.security.handshake import HANDSHAKE_TIMEOUT_S, TLS_FIRST_BYTE, Handshake, Role
+from dfs.net.security.hello_formats import HelloKind
 from dfs.net.sockets import (
     address_text,
     connect_error,
@@ -36,7 +36,7 @@ from dfs.net.sockets import (
 )
 
 if TYPE_CHECKING:
-    from dfs.net.tls import TlsSession
+    from dfs.net.security.tls import TlsSession
 
 CALLS_MAX: Final = 1024  # outstanding calls per channel
 WRITE_BUFFER_HIGH: Final = 1024 * 1024  # unsent bytes above which no new request is started (backpressure)
@@ -223,7 +223,7 @@ class FrameConnection(asyncio.Protocol):
         return self._key.acceptor(endpoints, is_encrypted=self._tls is not None)
 
     def _start_tls(self, data: bytes) -> None:
-        from dfs.net.tls import TlsSession, server_identity  # noqa: PLC0415 - loads `ssl`
+        from dfs.net.security.tls import TlsSession, server_identity  # noqa: PLC0415 - loads `ssl`
 
         self._tls = TlsSession(server_identity() if self._role is Role.ACCEPTOR else None)
         self._tls_received(self._tls, data)

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from typing import Final
 
 from dfs.feature_level import LEVEL_TLS
-from dfs.net.session import Handshake
+from dfs.net.security.handshake import Handshake
 
 FALLBACK_S: Final = 60.0  # how long to try an older kind first at an address that required it
 LEVEL_UNKNOWN: Final = 0

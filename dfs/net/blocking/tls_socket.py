@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 from dfs.checksum import Buffer
-from dfs.net.tls import RECORD_SIZE, RETIRE_SIZE, TlsSession
+from dfs.net.security.tls import RECORD_SIZE, RETIRE_SIZE, TlsSession
 
 PIECE_SIZE: Final = 16 * RECORD_SIZE  # bytes encrypted or received at a time; bounds each connection's TLS buffers
 

@@ -37,8 +37,8 @@ from collections.abc import Callable
 from typing import Final, NamedTuple
 
 from dfs.errors import AuthenticationFailed, ConnectionFailed, DfsError, ProtocolError, VersionMismatch, from_code
-from dfs.net.caller import NODE, Caller
 from dfs.net.frames import VERSION
+from dfs.net.security.caller import NODE, Caller
 
 HELLO_MAGIC: Final = b"DFSk"
 OLD_HELLO_MAGIC: Final = b"DFSh"

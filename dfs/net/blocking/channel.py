@@ -17,15 +17,15 @@ from typing import Final, NamedTuple, Self, TypeVar
 from dfs.checksum import Buffer
 from dfs.clock import NOW, Deadline
 from dfs.errors import ConnectionFailed, DfsError, InternalError, ProtocolError
-from dfs.net.auth import ClusterKey
-from dfs.net.caller import NODE, Caller
+from dfs.net.blocking.stream import MSG_MORE, SocketStream
 from dfs.net.frames import PREFIX_SIZE, FrameHead, decode_prefix, encode_frame, whole_frame
-from dfs.net.hello_formats import HelloKind
 from dfs.net.messages import ErrorReply, Message, decode, encode, is_known, unknown
 from dfs.net.messages.transport import GetTransportStatus
-from dfs.net.port import BUSY, EVICTED, Eviction, Peer, Port
-from dfs.net.session import Handshake, admission
-from dfs.net.stream import MSG_MORE, SocketStream
+from dfs.net.security.auth import ClusterKey
+from dfs.net.security.caller import NODE, Caller
+from dfs.net.security.handshake import Handshake, admission
+from dfs.net.security.hello_formats import HelloKind
+from dfs.net.security.port import BUSY, EVICTED, Eviction, Peer, Port
 
 SKIP_PIECE_SIZE = 64 * 1024  # bytes discarded per read
 CLOSE_REASON_TIMEOUT_S = 1.0  # for sending the reason why a connection is closed

@@ -15,20 +15,20 @@ from dataclasses import dataclass
 from dfs.clock import Deadline
 from dfs.errors import ConnectionFailed, DfsError, InternalError, ProtocolError
 from dfs.log import get_logger
-from dfs.net.auth import ClusterKey, RefusalLog
-from dfs.net.blocking import CLOSE_REASON_TIMEOUT_S, Channel, accept_stream
-from dfs.net.caller import KeyGate
-from dfs.net.port import REVIEW_S, Port
-from dfs.net.session import HANDSHAKE_TIMEOUT_S
+from dfs.net.blocking.channel import CLOSE_REASON_TIMEOUT_S, Channel, accept_stream
+from dfs.net.blocking.stream import SocketStream
+from dfs.net.security.auth import ClusterKey, RefusalLog
+from dfs.net.security.caller import KeyGate
+from dfs.net.security.handshake import HANDSHAKE_TIMEOUT_S
+from dfs.net.security.port import REVIEW_S, Port
 from dfs.net.sockets import address_text, listening_socket, peer_text
-from dfs.net.stream import SocketStream
 
 CONNECTIONS_MAX = 1024  # connections, and therefore threads, per port
 HANDSHAKES_MAX = 64  # concurrent unauthenticated connections
 STOP_POLL_S = 0.2  # the accept timeout, which bounds the delay of a stop
 ACCEPT_PAUSE_S = 0.1  # the pause after a failed accept (such as EMFILE), to avoid a busy loop
 
-log = get_logger("dfs.net.listener")
+log = get_logger("dfs.net.blocking.listener")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

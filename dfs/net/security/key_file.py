@@ -23,8 +23,8 @@ from dfs.clock import SYSTEM_CLOCK
 from dfs.config import MASTERS_MAX, NAME, decode_text, split_address
 from dfs.errors import AlreadyExists, ConfigError, DfsError
 from dfs.formatting import shell_quote
-from dfs.net.access_key import GENERATION_MAX, KEY_ID_SIZE, KEY_SECRET_SIZE, SECRET_NUMBER_MAX, AccessKey
-from dfs.net.secret_file import secret_mode_for, write_private_file
+from dfs.net.security.access_key import GENERATION_MAX, KEY_ID_SIZE, KEY_SECRET_SIZE, SECRET_NUMBER_MAX, AccessKey
+from dfs.net.security.secret_file import secret_mode_for, write_private_file
 
 FORMAT: Final = 1
 FILE_SIZE_MAX: Final = 64 * 1024  # bytes; a larger file is not a key file

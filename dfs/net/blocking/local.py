@@ -20,11 +20,11 @@ from typing import Final
 from dfs.clock import Deadline
 from dfs.errors import ConfigError, ConnectionFailed, ProtocolError
 from dfs.ids import ServerId, id_text
-from dfs.net.auth import ClusterKey
-from dfs.net.blocking import Channel, dialled_stream
-from dfs.net.listener import STOP_POLL_S, Listener
+from dfs.net.blocking.channel import Channel, dialled_stream
+from dfs.net.blocking.listener import STOP_POLL_S, Listener
+from dfs.net.blocking.stream import SocketStream
+from dfs.net.security.auth import ClusterKey
 from dfs.net.sockets import BACKLOG, connect_error
-from dfs.net.stream import SocketStream
 
 _DESCRIPTOR = struct.Struct("@i")
 _ROOM: Final = socket.CMSG_LEN(_DESCRIPTOR.size)  # ancillary space for one descriptor; the kernel closes any others

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from dfs.errors import ConfigError
 from dfs.log import get_logger
-from dfs.net.secret_file import Secret, SecretState, read_secrets
+from dfs.net.security.secret_file import Secret, SecretState, read_secrets
 
 FINGERPRINT_SIZE = 8  # bytes
 

@@ -24,7 +24,7 @@ from dfs.clock import Deadline
 from dfs.config import split_address
 from dfs.errors import ConnectionFailed, DeadlineExceeded, DfsError, DiskFailed
 from dfs.net.resolver import NAMES
-from dfs.net.session import TLS_FIRST_BYTE
+from dfs.net.security.handshake import TLS_FIRST_BYTE
 from dfs.net.sockets import (
     connect_error,
     connect_timeout_s,
@@ -37,7 +37,7 @@ from dfs.net.sockets import (
 )
 
 if TYPE_CHECKING:
-    from dfs.net.tls_socket import TlsSocket
+    from dfs.net.blocking.tls_socket import TlsSocket
 
 KERNEL_WAIT_MAX_S: Final = 1.0  # the longest single wait in the kernel before the deadline is checked again
 KERNEL_WAIT_MIN_S: Final = 0.001  # a socket timeout of 0 would mean no timeout
@@ -133,8 +133,8 @@ class SocketStream:
 
     def start_tls(self, deadline: Deadline, *, is_server: bool) -> str:
         """Run the TLS handshake and encrypt all further data. Return the name of the server's certificate."""
-        from dfs.net.tls import TlsFailed, TlsSession, server_identity  # noqa: PLC0415 - loads `ssl`
-        from dfs.net.tls_socket import TlsSocket  # noqa: PLC0415 - as above
+        from dfs.net.blocking.tls_socket import TlsSocket  # noqa: PLC0415 - as above
+        from dfs.net.security.tls import TlsFailed, TlsSession, server_identity  # noqa: PLC0415 - loads `ssl`
 
         session = TlsSession(server_identity() if is_server else None)
         try:

@@ -19,14 +19,14 @@ import msgspec
 from dfs.clock import Deadline
 from dfs.errors import ConnectionFailed, DeadlineExceeded, DfsError, FrameTooLarge, Overloaded, ProtocolError
 from dfs.log import get_logger
-from dfs.net.aio_channel import STALL_TIMEOUT_S, FrameConnection
-from dfs.net.auth import ClusterKey, RefusalLog
-from dfs.net.caller import Caller, KeyGate
+from dfs.net.aio.channel import STALL_TIMEOUT_S, FrameConnection
 from dfs.net.frames import PREFIX_SIZE, TYPE_CODE, FrameHead, encode_frame, whole_frame
 from dfs.net.messages import ErrorReply, Message, decode, encode, is_known, unknown
 from dfs.net.messages.transport import GetTransportStatus
-from dfs.net.port import BUSY, EVICTED, REVIEW_S, Eviction, Peer, Port
-from dfs.net.session import HANDSHAKE_TIMEOUT_S, Role, admission
+from dfs.net.security.auth import ClusterKey, RefusalLog
+from dfs.net.security.caller import Caller, KeyGate
+from dfs.net.security.handshake import HANDSHAKE_TIMEOUT_S, Role, admission
+from dfs.net.security.port import BUSY, EVICTED, REVIEW_S, Eviction, Peer, Port
 from dfs.net.sockets import BACKLOG, address_text, listening_socket
 
 CONNECTIONS_MAX: Final = 4096  # per port

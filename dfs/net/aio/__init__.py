@@ -1,0 +1,1 @@
+"""The asyncio transport, which multiplexes calls over one connection."""

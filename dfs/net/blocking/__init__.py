@@ -1,0 +1,1 @@
+"""The blocking transport, which uses one thread per connection."""

@@ -1,0 +1,1 @@
+"""Authentication and encryption: secrets, access keys, tokens, the handshake and TLS."""
