@@ -16,9 +16,9 @@ from collections.abc import Callable
 from pathlib import Path
 
 from dfs.checksum import block_checksums, combine_blocks, crc32c
-from dfs.chunk.disk import CHUNK_DIRECTORY_COUNT
-from dfs.chunk.layout import encode_footer
-from dfs.chunk.store import FileStore
+from dfs.chunk.storage.disk import CHUNK_DIRECTORY_COUNT
+from dfs.chunk.storage.layout import encode_footer
+from dfs.chunk.storage.store import FileStore
 from dfs.client import DfsClient
 from dfs.clock import Deadline
 from dfs.ids import ChunkHandle, ServerId, id_text, new_chunk_handle

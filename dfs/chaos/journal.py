@@ -23,7 +23,7 @@ from pathlib import Path
 import msgspec
 import platformdirs
 
-from dfs.chunk.identity import sync_directory
+from dfs.chunk.storage.identity import sync_directory
 from dfs.client import ClusterAccess, DfsClient
 from dfs.clock import Deadline
 from dfs.config import load_config

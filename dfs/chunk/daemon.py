@@ -12,16 +12,16 @@ from collections.abc import Callable, Iterator
 from types import FrameType
 from typing import Final
 
-from dfs.chunk.disk import CachedSpaceProbe
-from dfs.chunk.disk_watch import DiskMonitor
 from dfs.chunk.drain import DiskDrain
 from dfs.chunk.heartbeat import ClusterFacts, DeletionOrders, Heartbeats, LeaderConnection, ServerRegistration
-from dfs.chunk.marks import MarkFiles
 from dfs.chunk.master_addresses import MasterAddresses
-from dfs.chunk.replicator import COPY_WORKERS, Replicator
-from dfs.chunk.scrubber import PositionFiles, Scrubber
-from dfs.chunk.service import ChunkService
-from dfs.chunk.store import FileStore
+from dfs.chunk.replication.replicator import COPY_WORKERS, Replicator
+from dfs.chunk.serving.service import ChunkService
+from dfs.chunk.storage.disk import CachedSpaceProbe
+from dfs.chunk.storage.disk_watch import DiskMonitor
+from dfs.chunk.storage.marks import MarkFiles
+from dfs.chunk.storage.scrubber import PositionFiles, Scrubber
+from dfs.chunk.storage.store import FileStore
 from dfs.chunk.tails.service import TailReports
 from dfs.config import ChunkServerConfig, ClusterConfig
 from dfs.errors import ConfigError, DfsError

@@ -21,16 +21,16 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from dfs.chunk import backups
-from dfs.chunk.descriptors import opened_fd
-from dfs.chunk.disk import Disk, DrainProgress
-from dfs.chunk.identity import TAIL_DIRECTORY, sync_directory
-from dfs.chunk.quarantine import replica_handle
-from dfs.chunk.replicas import Replica
-from dfs.chunk.store import FileStore
+from dfs.chunk.storage import backups
+from dfs.chunk.storage.descriptors import opened_fd
+from dfs.chunk.storage.disk import Disk, DrainProgress
+from dfs.chunk.storage.identity import TAIL_DIRECTORY, sync_directory
+from dfs.chunk.storage.quarantine import replica_handle
+from dfs.chunk.storage.replicas import Replica
+from dfs.chunk.storage.store import FileStore
+from dfs.chunk.storage.volumes.records import read_skipping_bad_pages
 from dfs.chunk.tails.service import TailService, tail_files, tail_handle
 from dfs.chunk.token_bucket import TokenBucket
-from dfs.chunk.volumes.records import read_skipping_bad_pages
 from dfs.errors import Conflict, DfsError, DiskFailed, DiskFull, NotFound
 from dfs.formatting import count_text, shell_quote
 from dfs.ids import ChunkHandle

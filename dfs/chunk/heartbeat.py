@@ -17,10 +17,10 @@ from functools import partial
 from typing import TypeVar
 
 from dfs import errors
-from dfs.chunk.marks import MarkFiles
 from dfs.chunk.master_addresses import MasterAddresses
-from dfs.chunk.replicas import ChunkStore
-from dfs.chunk.replicator import Replicator
+from dfs.chunk.replication.replicator import Replicator
+from dfs.chunk.storage.marks import MarkFiles
+from dfs.chunk.storage.replicas import ChunkStore
 from dfs.clock import SYSTEM_CLOCK, Clock, Deadline, boot_s
 from dfs.feature_level import LEVEL, LEVEL_FIRST
 from dfs.ids import ChunkHandle

@@ -17,7 +17,7 @@ from dfs.net.metrics_port import Family, counter, gauge, histogram
 
 if TYPE_CHECKING:
     from dfs.chunk.heartbeat import LeaderConnection
-    from dfs.chunk.service import ChunkService
+    from dfs.chunk.serving.service import ChunkService
     from dfs.net.messages import Heartbeat
 
 DISK_STATES: Final = ("ok", "full", "failed", "draining", "drained")

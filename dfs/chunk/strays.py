@@ -10,7 +10,7 @@ from bisect import bisect_right
 from concurrent.futures import ThreadPoolExecutor
 from typing import Final
 
-from dfs.chunk.replicas import ChunkStore
+from dfs.chunk.storage.replicas import ChunkStore
 from dfs.chunk.tails.service import TailService
 from dfs.errors import DfsError, InvalidArgument
 from dfs.ids import ChunkHandle

@@ -15,8 +15,8 @@ from pathlib import Path
 from typing import Final
 
 from dfs.checksum import crc32c
-from dfs.chunk.backups import backup_path, backups_in, is_intact
-from dfs.chunk.identity import IDENTITY_FILE
+from dfs.chunk.storage.backups import backup_path, backups_in, is_intact
+from dfs.chunk.storage.identity import IDENTITY_FILE
 from dfs.clock import SYSTEM_CLOCK, Deadline
 from dfs.config import ChunkServerConfig, ClusterConfig
 from dfs.errors import Conflict, DfsError, DiskFailed, NotFound, StorageCorrupt, VersionMismatch

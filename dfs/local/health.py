@@ -10,7 +10,7 @@ import contextlib
 import time
 from collections.abc import Callable, Collection
 
-from dfs.chunk.backups import backups_in
+from dfs.chunk.storage.backups import backups_in
 from dfs.client import ClusterAccess, DfsClient
 from dfs.clock import Deadline
 from dfs.config import ClusterConfig

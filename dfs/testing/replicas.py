@@ -10,11 +10,11 @@ from pathlib import Path
 from typing import Final
 
 from dfs.checksum import block_checksums, crc32c
-from dfs.chunk.layout import data_length, file_size
-from dfs.chunk.replicas import ChunkStore, Replica, Space
-from dfs.chunk.store import FileStore
-from dfs.chunk.volumes.records import HEADER_SIZE, RecordHeader, RecordKind, VolumeName, read_volume
-from dfs.chunk.volumes.volumes import VOLUME_CHUNK_MAX
+from dfs.chunk.storage.layout import data_length, file_size
+from dfs.chunk.storage.replicas import ChunkStore, Replica, Space
+from dfs.chunk.storage.store import FileStore
+from dfs.chunk.storage.volumes.records import HEADER_SIZE, RecordHeader, RecordKind, VolumeName, read_volume
+from dfs.chunk.storage.volumes.volumes import VOLUME_CHUNK_MAX
 from dfs.ids import ChunkHandle, id_text, new_chunk_handle
 
 DATA: Final = bytes(range(256)) * 700  # two full blocks and a partial one

@@ -1,4 +1,4 @@
-"""Contract tests for dfs.chunk.replicas.ChunkStore. Every test runs against FileStore and MemoryStore."""
+"""Contract tests for dfs.chunk.storage.replicas.ChunkStore. Every test runs against FileStore and MemoryStore."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 
 from dfs.checksum import BLOCK_SIZE, block_checksums, crc32c
-from dfs.chunk.replicas import ChunkStore, Space, checksums_of
-from dfs.chunk.store import FileStore
-from dfs.chunk.volumes.volumes import VOLUME_CHUNK_MAX
+from dfs.chunk.storage.replicas import ChunkStore, Space, checksums_of
+from dfs.chunk.storage.store import FileStore
+from dfs.chunk.storage.volumes.volumes import VOLUME_CHUNK_MAX
 from dfs.errors import ChunkCorrupt, ChunkExists, ChunkNotFound, DiskFull, InvalidArgument
 from dfs.ids import ServerId, new_chunk_handle
 from dfs.testing.replicas import content, put

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from dfs.chunk.backups import backup_path, backups_in
+from dfs.chunk.storage.backups import backup_path, backups_in
 from dfs.client import DfsClient
 from dfs.errors import DfsError
 from dfs.net.messages import BackupFile

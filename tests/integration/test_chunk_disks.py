@@ -14,8 +14,8 @@ from pathlib import Path
 import pytest
 
 from dfs.checksum import first_bad_block
-from dfs.chunk.identity import IDENTITY_FILE, MOVED_FILE
-from dfs.chunk.layout import data_length, decode_footer
+from dfs.chunk.storage.identity import IDENTITY_FILE, MOVED_FILE
+from dfs.chunk.storage.layout import data_length, decode_footer
 from dfs.client import DfsClient
 from dfs.errors import DfsError
 from dfs.ids import ChunkHandle

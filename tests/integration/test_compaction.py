@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 from click.testing import CliRunner
 
-from dfs.chunk.replicas import Space
+from dfs.chunk.storage.replicas import Space
 from dfs.cli.context import Cli
 from dfs.cli.group import cli
 from dfs.client import DfsClient

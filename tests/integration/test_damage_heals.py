@@ -12,8 +12,8 @@ from collections.abc import Iterator
 
 import pytest
 
+from dfs.chunk.storage.volumes.volumes import VOLUME_CHUNK_MAX
 from dfs.chunk.tails.service import TAIL_DIRECTORY
-from dfs.chunk.volumes.volumes import VOLUME_CHUNK_MAX
 from dfs.client import DfsClient
 from dfs.ids import id_text
 from dfs.testing.cluster import ClusterUnderTest, wait_until

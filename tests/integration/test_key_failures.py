@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from dfs.checksum import BLOCK_SIZE
-from dfs.chunk import admission
+from dfs.chunk.serving import admission
 from dfs.cli.exit_codes import EXIT_REFUSED, exit_code_of
 from dfs.client import ClusterAccess, DfsClient
 from dfs.client.parallel import Cancellation

@@ -7,7 +7,7 @@ import os
 
 import pytest
 
-from dfs.chunk.marks import MARK_FILE
+from dfs.chunk.storage.marks import MARK_FILE
 from dfs.testing.cluster import ClusterUnderTest, wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(180)]

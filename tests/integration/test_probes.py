@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from dfs.chunk.service import ChunkService
+from dfs.chunk.serving.service import ChunkService
 from dfs.client import ClusterAccess, DfsClient
 from dfs.local.ports import free_ports
 from dfs.master.healing.probes import probe

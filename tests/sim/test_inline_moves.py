@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from dfs.chunk.volumes.volumes import VolumeSet
+from dfs.chunk.storage.volumes.volumes import VolumeSet
 from dfs.client import DfsClient
 from dfs.errors import ConnectionFailed, DfsError
 from dfs.master.files import inline

@@ -20,7 +20,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from dfs import __version__
 from dfs.chunk.heartbeat import Acknowledged, LeaderConnection
 from dfs.chunk.metrics import ChunkMetrics
-from dfs.chunk.service import ChunkService
+from dfs.chunk.serving.service import ChunkService
 from dfs.config import parse_config
 from dfs.errors import ConfigError, NotFound
 from dfs.ids import ChunkHandle, new_server_id

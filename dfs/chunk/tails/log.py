@@ -26,11 +26,11 @@ from typing import TypeVar
 import msgspec
 
 from dfs.checksum import BLOCK_SIZE, Buffer, combine, crc32c
-from dfs.chunk.descriptors import opened_fd
-from dfs.chunk.identity import TAIL_SUFFIX, sync_directory
-from dfs.chunk.layout import CHUNK_SIZE_MAX, FOOTER_SIZE_MAX
+from dfs.chunk.storage.descriptors import opened_fd
+from dfs.chunk.storage.identity import TAIL_SUFFIX, sync_directory
+from dfs.chunk.storage.layout import CHUNK_SIZE_MAX, FOOTER_SIZE_MAX
+from dfs.chunk.storage.writeback import rewrite_pages, start_writeback
 from dfs.chunk.tails.order import Sequencer
-from dfs.chunk.writeback import rewrite_pages, start_writeback
 from dfs.errors import ChunkCorrupt, DfsError, TailClosed, VersionMismatch
 from dfs.ids import ID_SIZE, ChunkHandle, id_text
 from dfs.net.parts import AppenderState, RecordGroup

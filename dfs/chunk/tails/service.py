@@ -19,14 +19,14 @@ import msgspec
 
 from dfs import errors
 from dfs.checksum import BLOCK_SIZE, Buffer, block_checksums, combine_blocks, crc32c
-from dfs.chunk.chain import PeerConnections
-from dfs.chunk.descriptors import path_exists
-from dfs.chunk.disk import Disk
 from dfs.chunk.heartbeat import LeaderConnection
-from dfs.chunk.identity import COPY_SUFFIX, TAIL_DIRECTORY, TAIL_SUFFIX, sync_directory
-from dfs.chunk.layout import CHUNK_SIZE_MAX, Footer
 from dfs.chunk.master_addresses import MasterAddresses
-from dfs.chunk.replicas import ChunkStore, Replica, checksums_of
+from dfs.chunk.replication.chain import PeerConnections
+from dfs.chunk.storage.descriptors import path_exists
+from dfs.chunk.storage.disk import Disk
+from dfs.chunk.storage.identity import COPY_SUFFIX, TAIL_DIRECTORY, TAIL_SUFFIX, sync_directory
+from dfs.chunk.storage.layout import CHUNK_SIZE_MAX, Footer
+from dfs.chunk.storage.replicas import ChunkStore, Replica, checksums_of
 from dfs.chunk.streams import APPENDS_SIZE_MAX, ByteBudget
 from dfs.chunk.tails.log import (
     SEAL_SUFFIX,

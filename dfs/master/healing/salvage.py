@@ -1,7 +1,7 @@
 """The task that rebuilds chunks of which only damaged replicas can be read.
 
 Ordinary repair starts from an intact replica. If a chunk has none, the leader orders a chunk server to rebuild it block
-by block from the damaged replicas (dfs.chunk.salvage). The leader prefers a server that holds one of them.
+by block from the damaged replicas (dfs.chunk.replication.salvage). The leader prefers a server that holds one of them.
 """
 
 from __future__ import annotations

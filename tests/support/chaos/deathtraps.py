@@ -15,14 +15,14 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from dfs.chunk.chain import ChunkTransfer
-from dfs.chunk.replicator import Replicator
-from dfs.chunk.service import ChunkService
-from dfs.chunk.store import FileReplicaWriter
+from dfs.chunk.replication.chain import ChunkTransfer
+from dfs.chunk.replication.replicator import Replicator
+from dfs.chunk.serving.service import ChunkService
+from dfs.chunk.storage.store import FileReplicaWriter
+from dfs.chunk.storage.volumes.volumes import VolumeSet
 from dfs.chunk.tails.log import TailFile
 from dfs.chunk.tails.open_tail import OpenTail
 from dfs.chunk.tails.service import TailService
-from dfs.chunk.volumes.volumes import VolumeSet
 from dfs.master.compaction.compactor import Compactor
 from dfs.master.compaction.mover import Mover
 from tests.support.chaos.wrapping import run_dfs, words_before, wrapped

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from dfs.chunk.heartbeat import ClusterFacts, DeletionOrders, Heartbeats, LeaderConnection, ServerRegistration
-from dfs.chunk.replicator import Replicator
+from dfs.chunk.replication.replicator import Replicator
 from dfs.chunk.tails.service import TailReports
 from dfs.client import DfsClient, core
 from dfs.client.rpc.connections import ChannelPool

@@ -12,8 +12,8 @@ from pathlib import Path
 from types import TracebackType
 
 from dfs.checksum import Buffer, EdgeChecksumCache, first_bad_block
-from dfs.chunk.layout import Footer
-from dfs.chunk.replicas import BlockSequence, Pace, Replica, ReplicaChanges, ReplicaWriter, Space
+from dfs.chunk.storage.layout import Footer
+from dfs.chunk.storage.replicas import BlockSequence, Pace, Replica, ReplicaChanges, ReplicaWriter, Space
 from dfs.clock import SYSTEM_CLOCK, Clock
 from dfs.errors import ChunkCorrupt, ChunkExists, ChunkNotFound, DiskFull
 from dfs.ids import ChunkHandle, ServerId, id_text
@@ -42,7 +42,7 @@ class MemoryReader:
 
 
 class MemoryStore:
-    """An implementation of dfs.chunk.replicas.ChunkStore with `capacity` bytes."""
+    """An implementation of dfs.chunk.storage.replicas.ChunkStore with `capacity` bytes."""
 
     def __init__(self, server_id: ServerId, capacity: int, clock: Clock = SYSTEM_CLOCK) -> None:
         self.server_id = server_id

@@ -21,11 +21,10 @@ from dfs.chaos.report import About, assemble
 from dfs.chaos.report import load as load_report
 from dfs.chaos.verdict import RunLog, check_run
 from dfs.checksum import block_checksums, crc32c
-from dfs.chunk.identity import DIRECTORY_FORMAT, IDENTITY_FILE, claim
-from dfs.chunk.layout import encode_footer
-from dfs.chunk.scrubber import POSITION_FILE, PositionFiles, ScrubPosition
-from dfs.chunk.tails.log import Seal, encode_frame, read_seal, write_seal
-from dfs.chunk.volumes.records import (
+from dfs.chunk.storage.identity import DIRECTORY_FORMAT, IDENTITY_FILE, claim
+from dfs.chunk.storage.layout import encode_footer
+from dfs.chunk.storage.scrubber import POSITION_FILE, PositionFiles, ScrubPosition
+from dfs.chunk.storage.volumes.records import (
     HEADER_SIZE,
     RecordHeader,
     RecordKind,
@@ -35,6 +34,7 @@ from dfs.chunk.volumes.records import (
     encode_index,
     scan_volume,
 )
+from dfs.chunk.tails.log import Seal, encode_frame, read_seal, write_seal
 from dfs.clock import Deadline
 from dfs.ids import ChunkHandle
 from dfs.local.process import ProcessIdentity

@@ -15,7 +15,7 @@ from pathlib import Path
 import msgspec
 
 from dfs.checksum import block_checksums, block_count, crc32c
-from dfs.chunk.layout import decode_footer, encode_footer
+from dfs.chunk.storage.layout import decode_footer, encode_footer
 from dfs.chunk.tails.log import (
     JOURNAL_START,
     Round,

@@ -9,8 +9,8 @@ import shutil
 from pathlib import Path
 from typing import Any
 
-from dfs.chunk.backups import backups_in
-from dfs.chunk.replicas import read_bytes
+from dfs.chunk.storage.backups import backups_in
+from dfs.chunk.storage.replicas import read_bytes
 from dfs.clock import SYSTEM_CLOCK, Deadline
 from dfs.config import ChunkServerConfig, ClusterConfig
 from dfs.feature_level import LEVEL

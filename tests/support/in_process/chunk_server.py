@@ -8,10 +8,10 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
-from dfs.chunk.disk import measure_space
-from dfs.chunk.replicas import Space
-from dfs.chunk.service import ChunkService
-from dfs.chunk.store import FileStore
+from dfs.chunk.serving.service import ChunkService
+from dfs.chunk.storage.disk import measure_space
+from dfs.chunk.storage.replicas import Space
+from dfs.chunk.storage.store import FileStore
 from dfs.client.write.chunks import WriteTarget
 from dfs.clock import Deadline
 from dfs.errors import DfsError

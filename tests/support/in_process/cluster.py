@@ -17,11 +17,11 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, TypeVar
 
-from dfs.chunk.disk import Disk
-from dfs.chunk.identity import DataDirectory
-from dfs.chunk.replicas import ChunkStore, Space
-from dfs.chunk.service import ChunkService
-from dfs.chunk.store import FileStore
+from dfs.chunk.serving.service import ChunkService
+from dfs.chunk.storage.disk import Disk
+from dfs.chunk.storage.identity import DataDirectory
+from dfs.chunk.storage.replicas import ChunkStore, Space
+from dfs.chunk.storage.store import FileStore
 from dfs.client import ClusterAccess, DfsClient, ReadRules
 from dfs.clock import SYSTEM_CLOCK, Clock, Deadline
 from dfs.config import ClusterConfig, MasterConfig

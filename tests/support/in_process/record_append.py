@@ -23,8 +23,8 @@ from typing import Any, TypeVar, cast
 
 from dfs.chaos.records import Acknowledged, check_exactly_once, make_record
 from dfs.checksum import Buffer, crc32c
-from dfs.chunk.chain import PeerConnections
-from dfs.chunk.store import FileStore
+from dfs.chunk.replication.chain import PeerConnections
+from dfs.chunk.storage.store import FileStore
 from dfs.chunk.tails import log as tail_log
 from dfs.chunk.tails.service import TailService
 from dfs.clock import SYSTEM_CLOCK, Deadline

@@ -12,8 +12,8 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
-from dfs.chunk.identity import TAIL_SUFFIX
-from dfs.chunk.marks import MARK_FILE
+from dfs.chunk.storage.identity import TAIL_SUFFIX
+from dfs.chunk.storage.marks import MARK_FILE
 from dfs.client import ClusterAccess, DfsClient
 from dfs.config import load_config
 from dfs.errors import DfsError

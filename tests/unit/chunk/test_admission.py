@@ -12,9 +12,9 @@ import msgspec
 import pytest
 
 from dfs.checksum import block_checksums, crc32c
-from dfs.chunk import admission
-from dfs.chunk.admission import RULES, Admission, handle_of
 from dfs.chunk.heartbeat import ClusterFacts
+from dfs.chunk.serving import admission
+from dfs.chunk.serving.admission import RULES, Admission, handle_of
 from dfs.chunk.streams import APPENDS_SIZE_MAX, RANGES_MEMORY_MAX, READS_MAX, STREAMS_MAX
 from dfs.chunk.tails import service as tails
 from dfs.clock import SYSTEM_CLOCK
@@ -220,7 +220,7 @@ def test_key_at_its_connection_limit_blocks_nobody_else(
 
 def test_stalled_writes_of_a_few_keys_block_nobody_else(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(admission, "STREAMS_MAX", 8)
-    monkeypatch.setattr("dfs.chunk.service.STREAMS_MAX", 8)
+    monkeypatch.setattr("dfs.chunk.serving.service.STREAMS_MAX", 8)
     monkeypatch.setattr("dfs.chunk.streams.STREAM_WAIT_S", 0.01)
     carol, dave, erin = (Caller(letter * 16, 1) for letter in (b"c", b"d", b"e"))
     with loopback_servers(tmp_path, "c1") as (server,):

@@ -12,11 +12,11 @@ from pathlib import Path
 import pytest
 
 from dfs.checksum import BLOCK_SIZE, block_checksums, crc32c
-from dfs.chunk import chain as chain_module
 from dfs.chunk import streams as streams_module
-from dfs.chunk.chain import WRITE_PIECE_SIZE_MAX, PeerConnections
-from dfs.chunk.replicas import Replica
-from dfs.chunk.store import FileReplicaWriter
+from dfs.chunk.replication import chain as chain_module
+from dfs.chunk.replication.chain import WRITE_PIECE_SIZE_MAX, PeerConnections
+from dfs.chunk.storage.replicas import Replica
+from dfs.chunk.storage.store import FileReplicaWriter
 from dfs.clock import Deadline
 from dfs.errors import (
     ChainBroken,

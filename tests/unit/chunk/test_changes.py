@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dfs.chunk.replicas import Replica, ReplicaChanges
+from dfs.chunk.storage.replicas import Replica, ReplicaChanges
 from dfs.ids import ChunkHandle
 
 

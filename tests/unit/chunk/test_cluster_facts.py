@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from dfs.chunk.admission import Admission
 from dfs.chunk.heartbeat import REPLY_AGE_MAX_S, ClusterFacts
+from dfs.chunk.serving.admission import Admission
 from dfs.errors import TokenExpired
 from dfs.ids import ChunkHandle
 from dfs.net.messages import HeartbeatReply, VerifyReplica

@@ -10,11 +10,11 @@ from typing import Any
 
 import pytest
 
-from dfs.chunk.disk import Ballast
-from dfs.chunk.replicas import Space
-from dfs.chunk.store import FileStore
-from dfs.chunk.volumes import compaction
-from dfs.chunk.volumes.records import HEADER_SIZE
+from dfs.chunk.storage.disk import Ballast
+from dfs.chunk.storage.replicas import Space
+from dfs.chunk.storage.store import FileStore
+from dfs.chunk.storage.volumes import compaction
+from dfs.chunk.storage.volumes.records import HEADER_SIZE
 from dfs.errors import DiskFull
 from dfs.ids import ChunkHandle
 from dfs.testing.replicas import content, flip, put, record_size, small_volumes, volumes_of

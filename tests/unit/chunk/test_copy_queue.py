@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dfs.chunk.replicator import (
+from dfs.chunk.replication.replicator import (
     COPY_WORKERS,
     FAILURE_TEXT_MAX,
     LARGE_MAX,

@@ -12,12 +12,13 @@ from pathlib import Path
 
 import pytest
 
-from dfs.chunk import daemon, disk_watch
+from dfs.chunk import daemon
 from dfs.chunk.daemon import run, serve
-from dfs.chunk.disk import Disk
-from dfs.chunk.disk_watch import DiskMonitor
-from dfs.chunk.identity import IDENTITY_FILE
-from dfs.chunk.store import FileStore
+from dfs.chunk.storage import disk_watch
+from dfs.chunk.storage.disk import Disk
+from dfs.chunk.storage.disk_watch import DiskMonitor
+from dfs.chunk.storage.identity import IDENTITY_FILE
+from dfs.chunk.storage.store import FileStore
 from dfs.clock import Deadline
 from dfs.config import ChunkServerConfig, ClusterConfig, MasterConfig
 from dfs.errors import ConfigError, ConnectionFailed

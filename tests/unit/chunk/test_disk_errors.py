@@ -12,9 +12,9 @@ from typing import Any
 
 import pytest
 
-from dfs.chunk.replicas import Space
-from dfs.chunk.service import ChunkService
-from dfs.chunk.store import FileStore
+from dfs.chunk.serving.service import ChunkService
+from dfs.chunk.storage.replicas import Space
+from dfs.chunk.storage.store import FileStore
 from dfs.clock import Deadline
 from dfs.errors import ConnectionFailed, DiskFailed
 from dfs.ids import new_chunk_handle

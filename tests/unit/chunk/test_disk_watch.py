@@ -11,10 +11,10 @@ from pathlib import Path
 
 import pytest
 
-from dfs.chunk import disk_watch as disk_watch_module
-from dfs.chunk.disk_watch import PROBE_EVERY_S, PROBES_KEPT, RESCAN_EVERY, UPTIME_MIN_S, DiskMonitor
-from dfs.chunk.identity import IDENTITY_FILE, MOVED_FILE
-from dfs.chunk.store import FileStore
+from dfs.chunk.storage import disk_watch as disk_watch_module
+from dfs.chunk.storage.disk_watch import PROBE_EVERY_S, PROBES_KEPT, RESCAN_EVERY, UPTIME_MIN_S, DiskMonitor
+from dfs.chunk.storage.identity import IDENTITY_FILE, MOVED_FILE
+from dfs.chunk.storage.store import FileStore
 from dfs.testing.clock import FakeClock
 from dfs.testing.replicas import put
 
@@ -187,7 +187,7 @@ def test_quarantines_are_rescanned_periodically(
     store: FileStore, watch: DiskMonitor, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cleaned: list[Path] = []
-    monkeypatch.setattr("dfs.chunk.disk.Disk.scan_quarantine", lambda disk: cleaned.append(disk.path))
+    monkeypatch.setattr("dfs.chunk.storage.disk.Disk.scan_quarantine", lambda disk: cleaned.append(disk.path))
     for _ in range(RESCAN_EVERY + 1):
         watch.run_once()
     assert len(cleaned) == 2 * 2

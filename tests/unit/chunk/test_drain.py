@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 
 from dfs.checksum import crc32c
-from dfs.chunk.backups import backup_path
-from dfs.chunk.store import FileStore
+from dfs.chunk.storage.backups import backup_path
+from dfs.chunk.storage.store import FileStore
 from dfs.chunk.tails.log import TailFile
 from dfs.errors import Conflict, NotFound, TailClosed
 from dfs.net import messages as m

@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from dfs.chunk.disk import Disk
-from dfs.chunk.replicas import Replica, Space
-from dfs.chunk.store import FileStore
-from dfs.chunk.volumes.volumes import VolumeSet
+from dfs.chunk.storage.disk import Disk
+from dfs.chunk.storage.replicas import Replica, Space
+from dfs.chunk.storage.store import FileStore
+from dfs.chunk.storage.volumes.volumes import VolumeSet
 from dfs.errors import ChunkExists, DiskFull
 from dfs.ids import new_chunk_handle
 from dfs.testing.replicas import content, flip, path_of, put, quarantined, stored_in

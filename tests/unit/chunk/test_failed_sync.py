@@ -16,11 +16,11 @@ from typing import Any, cast
 import pytest
 
 from dfs.checksum import crc32c
-from dfs.chunk.chain import PeerConnections
-from dfs.chunk.store import FileStore
+from dfs.chunk.replication.chain import PeerConnections
+from dfs.chunk.storage.store import FileStore
+from dfs.chunk.storage.volumes.volumes import VOLUME_CHUNK_MAX, VOLUME_SIZE
 from dfs.chunk.tails.log import TailLog
 from dfs.chunk.tails.service import TailService
-from dfs.chunk.volumes.volumes import VOLUME_CHUNK_MAX, VOLUME_SIZE
 from dfs.errors import DiskFailed, TailClosed
 from dfs.ids import ChunkHandle
 from dfs.net.messages import AppendRecords, CreateTail, FenceTail, FenceTailReply, PublishTail

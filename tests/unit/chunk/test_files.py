@@ -12,10 +12,10 @@ from pathlib import Path
 import pytest
 
 from dfs.checksum import BLOCK_SIZE, block_checksums
-from dfs.chunk.identity import NEW_DISK_FILE
-from dfs.chunk.layout import file_size
-from dfs.chunk.replicas import Space
-from dfs.chunk.store import FileStore
+from dfs.chunk.storage.identity import NEW_DISK_FILE
+from dfs.chunk.storage.layout import file_size
+from dfs.chunk.storage.replicas import Space
+from dfs.chunk.storage.store import FileStore
 from dfs.errors import ChunkCorrupt, ChunkNotFound, ConfigError, DiskFailed, DiskFull, Overloaded
 from dfs.ids import id_text, new_chunk_handle
 from dfs.testing.replicas import DATA, content, flip, path_of, put, quarantined

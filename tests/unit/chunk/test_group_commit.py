@@ -7,7 +7,7 @@ from functools import partial
 
 import pytest
 
-from dfs.chunk.group_commit import GroupCommit
+from dfs.chunk.storage.group_commit import GroupCommit
 from dfs.errors import DiskFull, InternalError
 from dfs.testing.cluster import wait_until
 

@@ -24,7 +24,7 @@ from dfs.chunk.heartbeat import (
     LeaderConnection,
     ServerRegistration,
 )
-from dfs.chunk.replicator import Replicator
+from dfs.chunk.replication.replicator import Replicator
 from dfs.clock import SYSTEM_CLOCK, Clock, Deadline
 from dfs.errors import DfsError, InvalidArgument, NoQuorum, NotLeader, OutcomeUnknown
 from dfs.feature_level import LEVEL

@@ -13,9 +13,9 @@ from pathlib import Path
 
 import pytest
 
-from dfs.chunk import identity
-from dfs.chunk.identity import ADOPT_FILE, IDENTITY_FILE, LOCK_FILE, MOVED_FILE, DataDirectory
-from dfs.chunk.store import FileStore
+from dfs.chunk.storage import identity
+from dfs.chunk.storage.identity import ADOPT_FILE, IDENTITY_FILE, LOCK_FILE, MOVED_FILE, DataDirectory
+from dfs.chunk.storage.store import FileStore
 from dfs.errors import ConfigError, DiskFailed
 from dfs.ids import ServerId
 from dfs.testing.replicas import content, put, quarantined

@@ -8,7 +8,7 @@ import struct
 import pytest
 
 from dfs.checksum import BLOCK_SIZE, block_checksums, combine_blocks, crc32c
-from dfs.chunk.layout import (
+from dfs.chunk.storage.layout import (
     CHUNK_SIZE_MAX,
     FOOTER_SIZE_MAX,
     TRAILER_SIZE,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from dfs.chunk.marks import MARK_FILE, MarkFiles
+from dfs.chunk.storage.marks import MARK_FILE, MarkFiles
 from dfs.net.messages import HistoryMark
 
 

@@ -9,10 +9,10 @@ import msgspec
 import pytest
 
 from dfs.checksum import crc32c
-from dfs.chunk import layout
+from dfs.chunk.storage import layout
+from dfs.chunk.storage.volumes import records
+from dfs.chunk.storage.volumes.records import RecordHeader, RecordKind, VolumeName, encode_header
 from dfs.chunk.tails.log import JOURNAL_START, TAIL_SUFFIX, Seal, TailLog, encode_frame, read_seal
-from dfs.chunk.volumes import records
-from dfs.chunk.volumes.records import RecordHeader, RecordKind, VolumeName, encode_header
 from dfs.errors import VersionMismatch
 from dfs.ids import ChunkHandle
 from dfs.testing.replicas import put, small_volumes, volumes_of

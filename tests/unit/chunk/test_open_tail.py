@@ -11,10 +11,10 @@ from typing import cast
 import pytest
 
 from dfs.checksum import Buffer, crc32c
-from dfs.chunk.chain import PeerConnections
-from dfs.chunk.disk import Disk
-from dfs.chunk.identity import DataDirectory
-from dfs.chunk.replicas import Space
+from dfs.chunk.replication.chain import PeerConnections
+from dfs.chunk.storage.disk import Disk
+from dfs.chunk.storage.identity import DataDirectory
+from dfs.chunk.storage.replicas import Space
 from dfs.chunk.tails.log import JOURNAL_START, TAIL_SUFFIX, TailFile, TailLog, TailStart
 from dfs.chunk.tails.open_tail import Forward, OpenTail, PendingAck
 from dfs.chunk.tails.service import TAIL_DIRECTORY, TAIL_PAYLOAD_MAX, TailService, receive_records

@@ -17,8 +17,8 @@ from unittest import mock
 
 import pytest
 
-from dfs.chunk import identity
-from dfs.chunk.store import FileStore
+from dfs.chunk.storage import identity
+from dfs.chunk.storage.store import FileStore
 from dfs.ids import ID_SIZE, ChunkHandle
 from dfs.testing.replicas import content, put, roomy
 from tests.support.in_process.draining import DrainingServer

@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 
 from dfs.checksum import BLOCK_SIZE
-from dfs.chunk.store import FileStore
-from dfs.chunk.volumes.records import HEADER_SIZE
+from dfs.chunk.storage.store import FileStore
+from dfs.chunk.storage.volumes.records import HEADER_SIZE
 from dfs.errors import ChunkNotFound
 from dfs.ids import new_chunk_handle
 from dfs.testing.replicas import (
@@ -113,7 +113,7 @@ def test_damage_to_the_last_record_of_a_volume_is_not_discarded_as_a_torn_write(
     flip(volumes_of(tmp_path)[0], record_size(5) + offset)
     if not has_space:
         with monkeypatch.context() as patch:
-            patch.setattr("dfs.chunk.disk.Disk.quarantine", lambda *_: False)
+            patch.setattr("dfs.chunk.storage.disk.Disk.quarantine", lambda *_: False)
             with small_volumes(tmp_path, volume_size=10**6) as store:
                 put(store, b"later")
                 store.compactor.run_once()

@@ -11,12 +11,12 @@ from pathlib import Path
 
 import pytest
 
-from dfs.chunk import identity as identity_module
-from dfs.chunk.descriptors import DescriptorCache, OpenFile
-from dfs.chunk.replicas import Replica
-from dfs.chunk.store import FileStore
+from dfs.chunk.storage import identity as identity_module
+from dfs.chunk.storage.descriptors import DescriptorCache, OpenFile
+from dfs.chunk.storage.replicas import Replica
+from dfs.chunk.storage.store import FileStore
+from dfs.chunk.storage.volumes.volumes import VOLUME_CHUNK_MAX
 from dfs.chunk.streams import Streams
-from dfs.chunk.volumes.volumes import VOLUME_CHUNK_MAX
 from dfs.errors import ChunkExists
 from dfs.ids import id_text, new_chunk_handle
 from dfs.testing.replicas import DATA, flip, path_of, put, quarantined

@@ -11,13 +11,13 @@ from typing import Any, cast
 import pytest
 
 from dfs.checksum import crc32c
-from dfs.chunk.chain import PeerConnections
-from dfs.chunk.disk import UNREADABLE_MAX, UNREADABLE_S
-from dfs.chunk.identity import COPY_SUFFIX
-from dfs.chunk.store import FileStore
+from dfs.chunk.replication.chain import PeerConnections
+from dfs.chunk.storage.disk import UNREADABLE_MAX, UNREADABLE_S
+from dfs.chunk.storage.identity import COPY_SUFFIX
+from dfs.chunk.storage.store import FileStore
+from dfs.chunk.storage.volumes.records import BAD_PAGES_MAX, HEADER_SIZE
+from dfs.chunk.storage.writeback import PAGE_SIZE
 from dfs.chunk.tails.service import TailService
-from dfs.chunk.volumes.records import BAD_PAGES_MAX, HEADER_SIZE
-from dfs.chunk.writeback import PAGE_SIZE
 from dfs.errors import ChunkCorrupt, DfsError, DiskFailed
 from dfs.ids import ChunkHandle, new_chunk_handle
 from dfs.net.messages import AppendRecords, CreateTail, FenceTail, PublishTail, ReadTail

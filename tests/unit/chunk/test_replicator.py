@@ -14,7 +14,7 @@ from contextlib import ExitStack
 import pytest
 
 from dfs.checksum import BLOCK_SIZE, crc32c
-from dfs.chunk.replicator import IN_FLIGHT_MAX, PIECE_SIZE, CopyJob, Replicator
+from dfs.chunk.replication.replicator import IN_FLIGHT_MAX, PIECE_SIZE, CopyJob, Replicator
 from dfs.clock import Deadline
 from dfs.errors import DiskFailed, DiskFull
 from dfs.ids import ChunkHandle, ServerId, new_chunk_handle

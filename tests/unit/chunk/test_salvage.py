@@ -13,8 +13,8 @@ from pathlib import Path
 import pytest
 
 from dfs.checksum import BLOCK_SIZE, crc32c
-from dfs.chunk.replicator import Replicator
-from dfs.chunk.store import FileStore
+from dfs.chunk.replication.replicator import Replicator
+from dfs.chunk.storage.store import FileStore
 from dfs.errors import ChunkCorrupt
 from dfs.ids import ChunkHandle, new_chunk_handle
 from dfs.net.parts import CopyReplica

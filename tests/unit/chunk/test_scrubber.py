@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from dfs.checksum import BLOCK_SIZE
-from dfs.chunk.scrubber import BUSY_STREAMS, BUSY_WAIT_MAX_S, FILE_COST, POSITION_FILE, PositionFiles, Scrubber
-from dfs.chunk.store import FileStore
+from dfs.chunk.storage.scrubber import BUSY_STREAMS, BUSY_WAIT_MAX_S, FILE_COST, POSITION_FILE, PositionFiles, Scrubber
+from dfs.chunk.storage.store import FileStore
 from dfs.ids import ChunkHandle, ServerId
 from dfs.testing.clock import FakeClock
 from dfs.testing.replicas import DATA, content, flip, path_of, put, quarantined
@@ -121,7 +121,9 @@ def test_intact_replicas_are_kept_and_counted(store: FileStore, disk: Path) -> N
 def test_scrub_bypasses_the_page_cache(store: FileStore, disk: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     put(store)
     dropped: list[tuple[int, int]] = []
-    monkeypatch.setattr("dfs.chunk.scrubber.drop_pages", lambda _fd, offset, size: dropped.append((offset, size)))
+    monkeypatch.setattr(
+        "dfs.chunk.storage.scrubber.drop_pages", lambda _fd, offset, size: dropped.append((offset, size))
+    )
     assert lap_of(store, disk) == 0
     assert dropped == [(0, len(DATA)), (0, len(DATA))], "pages are dropped before and after the read"
     store.verify(store.handles()[0])

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from dfs.checksum import block_checksums, crc32c
-from dfs.chunk.volumes.volumes import VolumeSet
+from dfs.chunk.storage.volumes.volumes import VolumeSet
 from dfs.clock import NOW
 from dfs.errors import ChunkCorrupt, ChunkExists, DfsError, DiskFull, InvalidArgument, TokenInvalid
 from dfs.ids import ChunkHandle, new_chunk_handle

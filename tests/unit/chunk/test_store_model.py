@@ -17,8 +17,8 @@ from pathlib import Path
 import pytest
 
 from dfs.checksum import block_checksums, crc32c
-from dfs.chunk.replicas import Space
-from dfs.chunk.store import FileStore
+from dfs.chunk.storage.replicas import Space
+from dfs.chunk.storage.store import FileStore
 from dfs.errors import ChunkNotFound, DfsError
 from dfs.ids import ChunkHandle, new_chunk_handle
 

@@ -16,10 +16,10 @@ import msgspec
 import pytest
 
 from dfs.checksum import BLOCK_SIZE, crc32c
-from dfs.chunk.chain import PeerConnections
-from dfs.chunk.disk import measure_space
-from dfs.chunk.replicas import Space, SpaceProbe
-from dfs.chunk.store import FileStore
+from dfs.chunk.replication.chain import PeerConnections
+from dfs.chunk.storage.disk import measure_space
+from dfs.chunk.storage.replicas import Space, SpaceProbe
+from dfs.chunk.storage.store import FileStore
 from dfs.chunk.tails.log import JOURNAL_START, Round
 from dfs.chunk.tails.service import TailService
 from dfs.errors import ChunkCorrupt, ChunkNotFound, DiskFull, Overloaded, StaleReplica, TailClosed

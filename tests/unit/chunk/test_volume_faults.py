@@ -11,10 +11,10 @@ from pathlib import Path
 import pytest
 
 from dfs.checksum import block_checksums, crc32c
-from dfs.chunk.disk import BALLAST_NAME, BALLAST_SIZE, STEP_SIZE
-from dfs.chunk.quarantine import Quarantine
-from dfs.chunk.store import FileStore
-from dfs.chunk.volumes.records import HEADER_SIZE
+from dfs.chunk.storage.disk import BALLAST_NAME, BALLAST_SIZE, STEP_SIZE
+from dfs.chunk.storage.quarantine import Quarantine
+from dfs.chunk.storage.store import FileStore
+from dfs.chunk.storage.volumes.records import HEADER_SIZE
 from dfs.errors import ChunkNotFound, DfsError, DiskFull
 from dfs.ids import ChunkHandle, new_chunk_handle
 from dfs.testing.replicas import SMALL_VOLUME, content, flip, put, record_size, small_volumes, volumes_of
@@ -222,7 +222,7 @@ def test_disk_with_unreadable_volumes_at_startup_is_not_used(tmp_path: Path, mon
         raise OSError(errno.EMFILE, "too many open files")
 
     with monkeypatch.context() as patch:
-        patch.setattr("dfs.chunk.volumes.volumes.read_volume", too_many)
+        patch.setattr("dfs.chunk.storage.volumes.volumes.read_volume", too_many)
         with pytest.raises(DfsError, match="too many open files"), opened(tmp_path / "a"):
             pass
     with opened(tmp_path / "a") as store:

@@ -15,13 +15,13 @@ from pathlib import Path
 import pytest
 
 from dfs.checksum import block_checksums, crc32c
-from dfs.chunk.disk import Disk
-from dfs.chunk.identity import MOVED_FILE, DataDirectory
-from dfs.chunk.layout import encode_footer
-from dfs.chunk.replicas import Replica
-from dfs.chunk.store import FileStore
-from dfs.chunk.volumes.records import HEADER_SIZE
-from dfs.chunk.volumes.volumes import VolumeSet
+from dfs.chunk.storage.disk import Disk
+from dfs.chunk.storage.identity import MOVED_FILE, DataDirectory
+from dfs.chunk.storage.layout import encode_footer
+from dfs.chunk.storage.replicas import Replica
+from dfs.chunk.storage.store import FileStore
+from dfs.chunk.storage.volumes.records import HEADER_SIZE
+from dfs.chunk.storage.volumes.volumes import VolumeSet
 from dfs.clock import SYSTEM_CLOCK
 from dfs.errors import ChunkNotFound, DfsError, DiskFailed, DiskFull
 from dfs.ids import ChunkHandle, new_chunk_handle

@@ -8,7 +8,7 @@ from pathlib import Path
 import click
 import pytest
 
-from dfs.chunk.backups import backup_path
+from dfs.chunk.storage.backups import backup_path
 from dfs.cli.cluster.backup_inspection import list_backups, verify_backups
 from dfs.cli.context import Cli
 from dfs.ids import ChunkHandle

@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 from dfs import errors
-from dfs.chunk.backups import backup_path
+from dfs.chunk.storage.backups import backup_path
 from dfs.master.backup.newer_copies import request_keep
 from dfs.master.backup.retention import surplus
 from dfs.net import messages as m

@@ -18,10 +18,10 @@ import pytest
 
 from dfs import errors
 from dfs.checksum import crc32c
-from dfs.chunk.backups import BackupStore, backup_path
-from dfs.chunk.disk import Disk
-from dfs.chunk.identity import DataDirectory
-from dfs.chunk.replicas import Space
+from dfs.chunk.storage.backups import BackupStore, backup_path
+from dfs.chunk.storage.disk import Disk
+from dfs.chunk.storage.identity import DataDirectory
+from dfs.chunk.storage.replicas import Space
 from dfs.clock import SYSTEM_CLOCK, Deadline
 from dfs.config import ChunkServerConfig
 from dfs.health.checks.backups import diagnose_backup

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 from pathlib import Path
 
-from dfs.chunk.store import FileStore
+from dfs.chunk.storage.store import FileStore
 from dfs.testing.replicas import put, stored_in
 
 

@@ -13,10 +13,10 @@ import threading
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 
-from dfs.chunk.descriptors import opened_fd, path_exists
-from dfs.chunk.layout import decode_footer, file_size
-from dfs.chunk.volumes.records import HEADER_SIZE, RecordHeader, RecordKind, record_corruption
-from dfs.chunk.volumes.volumes import Volume, VolumeSet
+from dfs.chunk.storage.descriptors import opened_fd, path_exists
+from dfs.chunk.storage.layout import decode_footer, file_size
+from dfs.chunk.storage.volumes.records import HEADER_SIZE, RecordHeader, RecordKind, record_corruption
+from dfs.chunk.storage.volumes.volumes import Volume, VolumeSet
 from dfs.errors import ChunkCorrupt, DfsError, InternalError
 from dfs.ids import ChunkHandle
 from dfs.log import get_logger

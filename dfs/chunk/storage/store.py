@@ -21,11 +21,11 @@ from itertools import chain
 from pathlib import Path
 
 from dfs.checksum import BLOCK_SIZE, Buffer, first_bad_block
-from dfs.chunk.descriptors import FD_CACHE_MAX, DescriptorCache, OpenReplica, opened_fd
-from dfs.chunk.disk import CHUNK_DIRECTORY_COUNT, Disk, measure_space, read_open_footer
-from dfs.chunk.identity import claim, sync_directory
-from dfs.chunk.layout import Footer, encode_footer, file_size
-from dfs.chunk.replicas import (
+from dfs.chunk.storage.descriptors import FD_CACHE_MAX, DescriptorCache, OpenReplica, opened_fd
+from dfs.chunk.storage.disk import CHUNK_DIRECTORY_COUNT, Disk, measure_space, read_open_footer
+from dfs.chunk.storage.identity import claim, sync_directory
+from dfs.chunk.storage.layout import Footer, encode_footer, file_size
+from dfs.chunk.storage.replicas import (
     BlockSequence,
     Pace,
     Replica,
@@ -36,10 +36,10 @@ from dfs.chunk.replicas import (
     checksums_of,
     read_bytes,
 )
-from dfs.chunk.scrubber import find_corruption
-from dfs.chunk.volumes.compaction import Compactor
-from dfs.chunk.volumes.volumes import VOLUME_CHUNK_MAX, VOLUME_SIZE, OpenRecord, VolumeSet
-from dfs.chunk.writeback import start_writeback
+from dfs.chunk.storage.scrubber import find_corruption
+from dfs.chunk.storage.volumes.compaction import Compactor
+from dfs.chunk.storage.volumes.volumes import VOLUME_CHUNK_MAX, VOLUME_SIZE, OpenRecord, VolumeSet
+from dfs.chunk.storage.writeback import start_writeback
 from dfs.clock import SYSTEM_CLOCK, Clock
 from dfs.errors import ChunkCorrupt, ChunkExists, ChunkNotFound, DfsError, DiskFailed, DiskFull
 from dfs.ids import ChunkHandle, id_text
@@ -58,7 +58,7 @@ log = get_logger(__name__)
 
 
 class FileStore:
-    """The disk-backed implementation of dfs.chunk.replicas.ChunkStore."""
+    """The disk-backed implementation of dfs.chunk.storage.replicas.ChunkStore."""
 
     def __init__(
         self,
@@ -671,7 +671,7 @@ class FileStore:
 
 
 class FileReplicaWriter:
-    """Writes one replica to a disk (implements dfs.chunk.replicas.ReplicaWriter).
+    """Writes one replica to a disk (implements dfs.chunk.storage.replicas.ReplicaWriter).
 
     The data is buffered in memory while it is small enough for a volume (a file shared by small replicas), and spills
     to a file of its own beyond that.

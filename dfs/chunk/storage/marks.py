@@ -13,7 +13,7 @@ from pathlib import Path
 
 import msgspec
 
-from dfs.chunk.descriptors import opened_fd
+from dfs.chunk.storage.descriptors import opened_fd
 from dfs.log import get_logger
 from dfs.net.messages import HistoryMark
 from dfs.system.file_handle import write_at

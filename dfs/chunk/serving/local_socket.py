@@ -9,8 +9,8 @@ from __future__ import annotations
 
 import os
 
-from dfs.chunk.admission import Admission
-from dfs.chunk.replicas import ChunkStore
+from dfs.chunk.serving.admission import Admission
+from dfs.chunk.storage.replicas import ChunkStore
 from dfs.chunk.streams import ChunkMeter, Slots
 from dfs.clock import Deadline
 from dfs.errors import DeadlineExceeded, DfsError, DiskFailed, InvalidArgument, ProtocolError

@@ -22,7 +22,7 @@ from pathlib import Path
 
 import msgspec
 
-from dfs.chunk.descriptors import opened_fd, path_exists
+from dfs.chunk.storage.descriptors import opened_fd, path_exists
 from dfs.config import folder_reason
 from dfs.errors import ConfigError, DiskFailed
 from dfs.formatting import shell_quote

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Generic, TypeVar
 
 from dfs.checksum import EdgeChecksumCache
-from dfs.chunk.layout import Footer
+from dfs.chunk.storage.layout import Footer
 
 FD_CACHE_MAX = 256  # open replicas; each 64 MiB replica holds 4 KiB of checksums in memory
 
@@ -49,7 +49,7 @@ class OpenFile:
 class OpenReplica(OpenFile):
     """An open replica that has a file to itself, unlike small replicas, which share files.
 
-    Implements dfs.chunk.replicas.ReplicaReader.
+    Implements dfs.chunk.storage.replicas.ReplicaReader.
     """
 
     __slots__ = ("_cache", "data", "edges", "footer", "is_shared", "start")

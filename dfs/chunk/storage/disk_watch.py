@@ -12,9 +12,9 @@ import threading
 from collections import deque
 from collections.abc import Callable, Sequence
 
-from dfs.chunk.descriptors import path_exists
-from dfs.chunk.disk import Disk
-from dfs.chunk.identity import IDENTITY_FILE
+from dfs.chunk.storage.descriptors import path_exists
+from dfs.chunk.storage.disk import Disk
+from dfs.chunk.storage.identity import IDENTITY_FILE
 from dfs.clock import SYSTEM_CLOCK, Clock
 from dfs.errors import ConfigError
 from dfs.log import get_logger

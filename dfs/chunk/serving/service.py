@@ -13,15 +13,15 @@ from typing import Final
 
 from dfs import __version__
 from dfs.checksum import BLOCK_SIZE, EDGES_SIZE, covering
-from dfs.chunk.admission import Admission, handle_of
-from dfs.chunk.backups import BACKUP_MESSAGES, BackupStore
-from dfs.chunk.chain import STALL_MAX_S, ChunkTransfer, PeerConnections, Upstream, check_chain
-from dfs.chunk.disk import Disk
 from dfs.chunk.drain import DiskDrain
 from dfs.chunk.heartbeat import ClusterFacts
-from dfs.chunk.local_socket import LocalSocketService
-from dfs.chunk.masking import MaskedReplica
-from dfs.chunk.replicas import ChunkStore, ReplicaReader, checksums_of, ranges_size, read_bytes, read_ranges
+from dfs.chunk.replication.chain import STALL_MAX_S, ChunkTransfer, PeerConnections, Upstream, check_chain
+from dfs.chunk.serving.admission import Admission, handle_of
+from dfs.chunk.serving.local_socket import LocalSocketService
+from dfs.chunk.serving.masking import MaskedReplica
+from dfs.chunk.storage.backups import BACKUP_MESSAGES, BackupStore
+from dfs.chunk.storage.disk import Disk
+from dfs.chunk.storage.replicas import ChunkStore, ReplicaReader, checksums_of, ranges_size, read_bytes, read_ranges
 from dfs.chunk.strays import StoredChunks
 from dfs.chunk.streams import (
     BUFFER_SIZE,

@@ -15,7 +15,7 @@ from collections.abc import Iterator, Sequence
 from typing import Final
 
 from dfs.checksum import BLOCK_SIZE, CRC_SIZE, Buffer, covering, crc32c, edges_of
-from dfs.chunk.replicas import ReplicaReader, checksums_of, read_bytes, read_ranges
+from dfs.chunk.storage.replicas import ReplicaReader, checksums_of, read_bytes, read_ranges
 from dfs.errors import StaleReplica, TokenInvalid
 from dfs.ids import id_text
 from dfs.net.security.key_tokens import Grant

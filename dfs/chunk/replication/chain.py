@@ -22,7 +22,7 @@ import msgspec
 
 from dfs import errors
 from dfs.checksum import CRC_SIZE, Buffer, block_count
-from dfs.chunk.replicas import ChunkStore, ReplicaWriter
+from dfs.chunk.storage.replicas import ChunkStore, ReplicaWriter
 from dfs.clock import NOW, Deadline
 from dfs.ids import ChunkHandle, ServerId, id_text
 from dfs.log import get_logger

@@ -18,9 +18,9 @@ from pathlib import Path
 from typing import Final
 
 from dfs.checksum import crc32c
-from dfs.chunk.descriptors import opened_fd
-from dfs.chunk.disk import Disk
-from dfs.chunk.identity import sync_directory
+from dfs.chunk.storage.descriptors import opened_fd
+from dfs.chunk.storage.disk import Disk
+from dfs.chunk.storage.identity import sync_directory
 from dfs.errors import ChunkCorrupt, Conflict, DfsError, DiskFailed, DiskFull, InvalidArgument, NotFound
 from dfs.ids import ServerId
 from dfs.log import get_logger
@@ -71,7 +71,7 @@ def has_intact_copy(data_dir: Path, path: Path) -> bool:
 
 
 class BackupStore:
-    """Answers the backup requests of one chunk server, after dfs.chunk.admission has authorized them. Thread-safe."""
+    """Answers the backup requests of one chunk server, after dfs.chunk.serving.admission has authorized them. Thread-safe."""
 
     def __init__(self, server_id: ServerId, disks: Sequence[Disk], holds: Callable[[ReplicaReport], bool]) -> None:
         """`holds` returns whether the server has a replica, as `FindChunks` describes it."""

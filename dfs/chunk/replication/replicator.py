@@ -3,7 +3,7 @@
 The destination verifies every block, and checks the whole chunk against the length and CRC in the order. A source that
 sent corrupt data is asked to verify its replica, and then reports the corruption to the leader. This follows GFS (SOSP
 2003) section 4.3, except that sealed chunks are immutable, so a copy needs no lease or version number. If no source has
-an intact replica, the chunk is rebuilt block by block (dfs.chunk.salvage).
+an intact replica, the chunk is rebuilt block by block (dfs.chunk.replication.salvage).
 """
 
 from __future__ import annotations
@@ -17,9 +17,9 @@ from itertools import islice
 
 from dfs import errors
 from dfs.checksum import CRC_SIZE, block_count
-from dfs.chunk.chain import PeerConnections
-from dfs.chunk.replicas import ChunkStore, ReplicaWriter
-from dfs.chunk.salvage import file_sources, good_blocks
+from dfs.chunk.replication.chain import PeerConnections
+from dfs.chunk.replication.salvage import file_sources, good_blocks
+from dfs.chunk.storage.replicas import ChunkStore, ReplicaWriter
 from dfs.chunk.token_bucket import TokenBucket
 from dfs.clock import SYSTEM_CLOCK, Deadline
 from dfs.ids import ChunkHandle, id_text

@@ -19,13 +19,13 @@ from pathlib import Path
 from typing import NamedTuple
 
 from dfs.checksum import BLOCK_SIZE, Buffer, EdgeChecksumCache
-from dfs.chunk.descriptors import DescriptorCache, OpenFile, opened_fd, path_exists
-from dfs.chunk.disk import BALLAST_SIZE, Ballast, Disk
-from dfs.chunk.group_commit import GroupCommit
-from dfs.chunk.identity import sync_directory
-from dfs.chunk.layout import Footer, decode_footer, file_size
-from dfs.chunk.replicas import Replica
-from dfs.chunk.volumes.records import (
+from dfs.chunk.storage.descriptors import DescriptorCache, OpenFile, opened_fd, path_exists
+from dfs.chunk.storage.disk import BALLAST_SIZE, Ballast, Disk
+from dfs.chunk.storage.group_commit import GroupCommit
+from dfs.chunk.storage.identity import sync_directory
+from dfs.chunk.storage.layout import Footer, decode_footer, file_size
+from dfs.chunk.storage.replicas import Replica
+from dfs.chunk.storage.volumes.records import (
     HEADER_SIZE,
     SALT_SIZE,
     RecordHeader,
@@ -38,7 +38,7 @@ from dfs.chunk.volumes.records import (
     read_skipping_bad_pages,
     read_volume,
 )
-from dfs.chunk.writeback import rewrite_pages
+from dfs.chunk.storage.writeback import rewrite_pages
 from dfs.errors import ChunkNotFound, DiskFailed, DiskFull
 from dfs.ids import ChunkHandle, id_text
 from dfs.log import get_logger
@@ -101,7 +101,7 @@ class RecordLocation(NamedTuple):
 
 
 class OpenRecord:
-    """An open small replica within a shared volume file (implements dfs.chunk.replicas.ReplicaReader)."""
+    """An open small replica within a shared volume file (implements dfs.chunk.storage.replicas.ReplicaReader)."""
 
     __slots__ = ("_file", "_files", "data", "edges", "fd", "footer", "is_shared", "start")
 
@@ -510,7 +510,7 @@ class VolumeSet:
             _write_all(fd, [data], 0)
             self._sync(fd)
 
-    # --- compaction (dfs.chunk.volumes.compaction decides when) -----------------------------------------------------
+    # --- compaction (dfs.chunk.storage.volumes.compaction decides when) -----------------------------------------------------
 
     def compaction_candidate(self) -> Volume | None:
         """Return the volume file that should be compacted next, or None if none qualifies. May raise `OSError`."""

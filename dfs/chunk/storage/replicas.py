@@ -23,7 +23,7 @@ from dfs.checksum import (
     covering,
     edges_of,
 )
-from dfs.chunk.layout import CHUNK_SIZE_MAX, Footer
+from dfs.chunk.storage.layout import CHUNK_SIZE_MAX, Footer
 from dfs.errors import ChunkCorrupt, DiskFailed, InvalidArgument, LimitExceeded
 from dfs.ids import ChunkHandle, ServerId, id_text
 from dfs.net.messages import RANGES_MAX, RANGES_SIZE_MAX

@@ -10,8 +10,8 @@ import contextlib
 from dataclasses import dataclass
 from typing import Any, Final
 
-from dfs.chunk.backups import BACKUP_MESSAGES
 from dfs.chunk.heartbeat import ClusterFacts
+from dfs.chunk.storage.backups import BACKUP_MESSAGES
 from dfs.chunk.streams import APPENDS_SIZE_MAX, RANGES_MEMORY_MAX, READS_MAX, STREAMS_MAX, KeyShares
 from dfs.errors import InvalidArgument, ProtocolError, TokenExpired, TokenInvalid
 from dfs.ids import ID_SIZE, ChunkHandle, id_text

@@ -16,9 +16,9 @@ from pathlib import Path
 import msgspec
 
 from dfs.checksum import BLOCK_SIZE, combine_blocks, first_bad_block
-from dfs.chunk.replicas import ChunkStore, Pace, ReplicaReader, checksums_of
+from dfs.chunk.storage.replicas import ChunkStore, Pace, ReplicaReader, checksums_of
+from dfs.chunk.storage.writeback import drop_pages
 from dfs.chunk.token_bucket import TokenBucket
-from dfs.chunk.writeback import drop_pages
 from dfs.clock import SYSTEM_CLOCK, Clock
 from dfs.errors import ChunkNotFound, DfsError
 from dfs.ids import ChunkHandle, id_text

@@ -1,7 +1,7 @@
 """A data directory: its subdirectories, its health and the classification of I/O errors.
 
 `chunks/xx/<32 hex>` holds sealed replicas, where xx is the first two digits of the handle. `tmp/` holds replicas being
-written and is emptied at startup. `quarantine/` holds damaged replicas (dfs.chunk.quarantine). `ballast` reserves
+written and is emptied at startup. `quarantine/` holds damaged replicas (dfs.chunk.storage.quarantine). `ballast` reserves
 space for deletions and compaction on a full disk. The empty file `draining` marks a disk that takes no new data.
 """
 
@@ -17,11 +17,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, TypeVar
 
-from dfs.chunk.descriptors import opened_fd
-from dfs.chunk.identity import DRAINING_FILE, DataDirectory, check_returned, sync_directory
-from dfs.chunk.layout import CHUNK_SIZE_MAX, TRAILER_SIZE, Footer, data_length, decode_footer, file_size
-from dfs.chunk.quarantine import Quarantine
-from dfs.chunk.replicas import Replica, Space, SpaceProbe
+from dfs.chunk.storage.descriptors import opened_fd
+from dfs.chunk.storage.identity import DRAINING_FILE, DataDirectory, check_returned, sync_directory
+from dfs.chunk.storage.layout import CHUNK_SIZE_MAX, TRAILER_SIZE, Footer, data_length, decode_footer, file_size
+from dfs.chunk.storage.quarantine import Quarantine
+from dfs.chunk.storage.replicas import Replica, Space, SpaceProbe
 from dfs.clock import SYSTEM_CLOCK, Clock
 from dfs.errors import ChunkCorrupt, DfsError, DiskFailed, DiskFull, Overloaded
 from dfs.formatting import count_text, size_text

@@ -1,7 +1,7 @@
 """The on-disk format and recovery scan of volumes, the append-only files that pack small replicas.
 
 A volume is a sequence of replica records and tombstones; a full volume also has an index file. A record is a header
-followed, for a replica, by the content of a plain replica file (dfs.chunk.layout). The header contains its own offset
+followed, for a replica, by the content of a plain replica file (dfs.chunk.storage.layout). The header contains its own offset
 and its CRC is seeded with the volume's salt, so user data cannot be mistaken for a record. See
 docs/internals/chunk-format.md.
 """
@@ -19,9 +19,9 @@ from pathlib import Path
 from typing import NamedTuple
 
 from dfs.checksum import Buffer, combine_blocks, crc32c, first_bad_block
-from dfs.chunk.descriptors import opened_fd
-from dfs.chunk.layout import CHUNK_SIZE_MAX, MAGIC, TRAILER_SIZE, decode_footer, file_size, trailer_fields
-from dfs.chunk.writeback import PAGE_SIZE
+from dfs.chunk.storage.descriptors import opened_fd
+from dfs.chunk.storage.layout import CHUNK_SIZE_MAX, MAGIC, TRAILER_SIZE, decode_footer, file_size, trailer_fields
+from dfs.chunk.storage.writeback import PAGE_SIZE
 from dfs.errors import ChunkCorrupt, VersionMismatch
 from dfs.ids import ChunkHandle
 from dfs.log import get_logger

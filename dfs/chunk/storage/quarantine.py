@@ -15,7 +15,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
-from dfs.chunk.identity import sync_directory
+from dfs.chunk.storage.identity import sync_directory
 from dfs.ids import ID_SIZE, ChunkHandle
 
 

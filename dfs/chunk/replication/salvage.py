@@ -13,10 +13,10 @@ from pathlib import Path
 
 from dfs import errors
 from dfs.checksum import BLOCK_SIZE, block_checksums
-from dfs.chunk.descriptors import opened_fd
-from dfs.chunk.disk import read_open_footer
-from dfs.chunk.layout import Footer
-from dfs.chunk.replicas import checksums_of
+from dfs.chunk.storage.descriptors import opened_fd
+from dfs.chunk.storage.disk import read_open_footer
+from dfs.chunk.storage.layout import Footer
+from dfs.chunk.storage.replicas import checksums_of
 from dfs.ids import id_text
 from dfs.net.parts import CopyReplica
 

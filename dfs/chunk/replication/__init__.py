@@ -1,0 +1,1 @@
+"""Transfers between chunk servers: chain writes, re-replication and salvage."""

@@ -1,0 +1,1 @@
+"""The disks of a chunk server and the replicas on them."""
