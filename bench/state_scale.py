@@ -48,7 +48,8 @@ from dfs.net.messages import (
     SetReplication,
 )
 from dfs.net.parts import CallId, NewChunk, NewExtent, ReplicaReport
-from dfs.raft.checkpoint import (
+from dfs.raft.checksum_child import ChecksumChild
+from dfs.raft.storage.checkpoint import (
     CheckpointDirectory,
     CheckpointHead,
     CheckpointWriter,
@@ -56,7 +57,6 @@ from dfs.raft.checkpoint import (
     read_pieces,
     verify_checkpoint,
 )
-from dfs.raft.checksum_child import ChecksumChild
 from tests.support.in_process.masters import FakeChunkServer, MasterTrio
 
 START_MS = 1_750_000_000_000

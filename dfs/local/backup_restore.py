@@ -29,7 +29,7 @@ from dfs.net import messages as m
 from dfs.net.blocking.channel import Channel, expect
 from dfs.net.security.auth import ClusterKey, Rights, sign_token
 from dfs.net.sockets import is_own_address
-from dfs.raft.checkpoint import read_pieces
+from dfs.raft.storage.checkpoint import read_pieces
 
 CONNECT_TIMEOUT_S: Final = 5.0
 CALL_TIMEOUT_S: Final = 60.0

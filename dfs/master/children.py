@@ -22,7 +22,7 @@ from typing import Final
 
 from dfs.errors import NotLeader
 from dfs.master.leadership import Leadership
-from dfs.raft.forks import fork_child
+from dfs.raft.storage.forks import fork_child
 from dfs.system.child_frames import DATA, FINISHED, HEAD, ChildFailed, content_of, cut_short, send_failure, send_frame
 
 __all__ = ["Child", "ChildFailed", "fork_state", "start_worker"]

@@ -21,7 +21,7 @@ from dfs.log import unexpected
 from dfs.net.messages import BackupStatus, CompactionStatus, GetClusterStatusReply
 from dfs.net.metrics_port import Family, counter, gauge, histogram
 from dfs.net.parts import HealingStatus
-from dfs.raft.journal import CHECKPOINTS, SYNCS
+from dfs.raft.storage.journal import CHECKPOINTS, SYNCS
 
 if TYPE_CHECKING:
     from dfs.master.service import MasterService

@@ -7,8 +7,8 @@ import os
 import signal
 from collections.abc import Callable, Iterable
 
-from dfs.raft.forks import fork_child, while_child_of
-from dfs.raft.origin import digest_of
+from dfs.raft.storage.forks import fork_child, while_child_of
+from dfs.raft.storage.origin import digest_of
 
 _RESULT_SIZE_MAX = 512  # bytes; a write of this size to a pipe is atomic
 

@@ -18,9 +18,9 @@ from dfs.log import get_logger
 from dfs.raft import checksum_plan
 from dfs.raft.checksum_child import ChecksumChild
 from dfs.raft.engine import Engine
-from dfs.raft.journal import replace_file
-from dfs.raft.records import RECOVER
 from dfs.raft.replicated_log import CHECKSUM, ChecksumStatus, ComparableState
+from dfs.raft.storage.journal import replace_file
+from dfs.raft.storage.records import RECOVER
 from dfs.raft.transport import RaftTransport
 from dfs.raft.wire import StateChecksum
 

@@ -13,7 +13,7 @@ from typing import Final
 import msgspec
 
 from dfs.errors import StorageCorrupt
-from dfs.raft.records import Entry
+from dfs.raft.storage.records import Entry
 
 CONFIGURATION: Final = b"\x04"  # first byte of a log entry; pysyncobj reserves 0 to 3
 FIRST_CHANGE: Final = 2  # version 1 records cluster.ini; a log with a later one never falls back to the file
@@ -23,7 +23,7 @@ EPOCH_SHIFT: Final = 20  # a disk generation is (version that admitted the maste
 class Member(msgspec.Struct, frozen=True, array_like=True):
     """One master. A master that is not a voter is a learner: it receives the log, but is in no quorum.
 
-    `disk` and `generation` identify its data directory (dfs.raft.identity). A learner receives entries only once its
+    `disk` and `generation` identify its data directory (dfs.raft.storage.identity). A learner receives entries only once its
     `disk` is recorded, and only on that disk.
     """
 

@@ -7,10 +7,10 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from dfs.log import get_logger
-from dfs.raft import checkpoint
-from dfs.raft.checkpoint import CheckpointDirectory, CheckpointHead, CheckpointPiece
 from dfs.raft.configuration import CONFIGURATION
-from dfs.raft.journal import Journal
+from dfs.raft.storage import checkpoint
+from dfs.raft.storage.checkpoint import CheckpointDirectory, CheckpointHead, CheckpointPiece
+from dfs.raft.storage.journal import Journal
 
 if TYPE_CHECKING:
     from dfs.raft.engine import Engine

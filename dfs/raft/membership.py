@@ -27,8 +27,8 @@ import msgspec
 from dfs.errors import StorageCorrupt
 from dfs.log import get_logger
 from dfs.raft.configuration import EPOCH_SHIFT, Configuration
-from dfs.raft.journal import replace_file, sync_directory
-from dfs.raft.records import RECOVER, RECOVERY_ADVICE
+from dfs.raft.storage.journal import replace_file, sync_directory
+from dfs.raft.storage.records import RECOVER, RECOVERY_ADVICE
 
 MARKER = "member"
 QUERY_INTERVAL_S = 0.1

@@ -27,13 +27,13 @@ from dfs.log import get_logger
 from dfs.raft import wire as w
 from dfs.raft.checksums import StateChecksums
 from dfs.raft.engine import Engine, EngineStopped
-from dfs.raft.identity import Identity
-from dfs.raft.journal import INLINE_SYNC_S, disk_error
 from dfs.raft.membership import Membership, PeerStatus
 from dfs.raft.origin_guard import OriginGuard
 from dfs.raft.peers import Peers
-from dfs.raft.records import RECOVER
 from dfs.raft.replicated_log import out_of_memory
+from dfs.raft.storage.identity import Identity
+from dfs.raft.storage.journal import INLINE_SYNC_S, disk_error
+from dfs.raft.storage.records import RECOVER
 from dfs.raft.transport import RaftTransport
 
 # These are handled even before this master has joined.

@@ -21,20 +21,20 @@ from dfs.errors import DfsError, NoQuorum, Overloaded
 from dfs.feature_level import LEVEL_FIRST
 from dfs.log import get_logger
 from dfs.net.security.auth import ClusterKey
-from dfs.raft.checkpoint import CheckpointDirectory
 from dfs.raft.checksums import load_exclusion, save_exclusion
 from dfs.raft.configuration import FIRST_CHANGE, Configuration
 from dfs.raft.engine import LEADER, ROLES, Engine, EngineStopped
-from dfs.raft.identity import FILE as IDENTITY_FILE
-from dfs.raft.identity import Identity
-from dfs.raft.journal import Journal, disk_error, make_directory, sync_files
 from dfs.raft.membership import Membership
 from dfs.raft.message_filter import FilterOwner, MessageFilter
-from dfs.raft.offline import read_configuration
-from dfs.raft.records import RECOVER, handle_of, is_copy
 from dfs.raft.replicated_log import CheckpointFile, StateMachine, out_of_memory
 from dfs.raft.rounds import Round
-from dfs.raft.superseded import keep_superseded
+from dfs.raft.storage.checkpoint import CheckpointDirectory
+from dfs.raft.storage.identity import FILE as IDENTITY_FILE
+from dfs.raft.storage.identity import Identity
+from dfs.raft.storage.journal import Journal, disk_error, make_directory, sync_files
+from dfs.raft.storage.offline import read_configuration
+from dfs.raft.storage.records import RECOVER, handle_of, is_copy
+from dfs.raft.storage.superseded import keep_superseded
 from dfs.raft.transport import RaftTransport
 from dfs.raft.wire import JoinQuery, PreVote, TakeOver
 

@@ -1,4 +1,4 @@
-"""Applies the rules of dfs.raft.origin to this master's connections, and keeps its recorded origin up to date."""
+"""Applies the rules of dfs.raft.storage.origin to this master's connections, and keeps its recorded origin up to date."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ from msgspec.structs import replace
 from dfs.log import get_logger
 from dfs.raft.engine import Engine
 from dfs.raft.membership import Membership
-from dfs.raft.origin import conflict, exclusion_text, load_origin, merged, save_origin
 from dfs.raft.peers import Peers
 from dfs.raft.replicated_log import TimedState
+from dfs.raft.storage.origin import conflict, exclusion_text, load_origin, merged, save_origin
 from dfs.raft.transport import LOG_REPEAT_S, RaftTransport
 from dfs.raft.wire import Life, Origin, OriginUpdate
 

@@ -11,8 +11,8 @@ from collections.abc import Callable
 from dfs.raft.change_plan import foreign_state_text
 from dfs.raft.configuration import Configuration
 from dfs.raft.engine import Engine
-from dfs.raft.identity import Identity, Known
 from dfs.raft.membership import Membership
+from dfs.raft.storage.identity import Identity, Known
 from dfs.raft.transport import RaftTransport
 from dfs.raft.wire import Life, Refusal, Refused
 

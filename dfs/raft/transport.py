@@ -20,8 +20,8 @@ from dfs.net.resolver import NAMES
 from dfs.net.security.auth import ClusterKey
 from dfs.net.security.port import REVIEW_S
 from dfs.net.sockets import NAME_WAIT_S, bind_error, name_error, resolve_listen_address, split_bind_address
-from dfs.raft.journal import Journal
 from dfs.raft.link import Link, LinkSession, TlsRequired, pack_name
+from dfs.raft.storage.journal import Journal
 from dfs.raft.wire import READ_INDEX_MESSAGES, Life, Ping, RaftMessage, Refusal, encode_greeting, encode_raft
 
 if TYPE_CHECKING:

@@ -31,7 +31,7 @@ class Append(RaftMessage, frozen=True, tag=1):
     """AppendEntries: the (command, index, term) entries that follow `previous_index`, or none for a heartbeat.
 
     `serial` numbers the leader's messages to this follower, and replies echo it. `sum` is the leader's running log
-    checksum from `sum_start` to `previous_index` (see dfs.raft.records); a `sum_start` of 0 means no checksum.
+    checksum from `sum_start` to `previous_index` (see dfs.raft.storage.records); a `sum_start` of 0 means no checksum.
     """
 
     serial: int
@@ -164,7 +164,7 @@ class AgeReply(RaftMessage, frozen=True, tag=16):
 
 
 class Origin(msgspec.Struct, frozen=True):
-    """The restored or imported state that a cluster began with (dfs.raft.origin).
+    """The restored or imported state that a cluster began with (dfs.raft.storage.origin).
 
     `digest` depends only on that state, `time_ms` is its clock, and `index` its log index. `source` is a text such as
     "backup ID". `disks` holds the ID of the data directory that each master was restored into, as far as is known; it

@@ -24,7 +24,7 @@ from dfs.feature_level import LEVEL
 from dfs.local.cluster import LocalCluster
 from dfs.master.admin.data_directory import install
 from dfs.master.raft_state import MasterState
-from dfs.raft.offline import read_data_dir
+from dfs.raft.storage.offline import read_data_dir
 from dfs.testing.cluster import wait_until
 from tests.compat.clusters import give_free_ports, release, running
 from tests.compat.commands import ROOT, Commands

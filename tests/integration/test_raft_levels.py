@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from dfs.feature_level import LEVEL
-from dfs.raft.records import FORMAT_FIRST, FORMAT_NEWEST, parse_head
+from dfs.raft.storage.records import FORMAT_FIRST, FORMAT_NEWEST, parse_head
 from tests.support.raft.group import CommandList, RaftGroup, run_group
 from tests.support.waiting import until
 

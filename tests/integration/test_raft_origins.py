@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from dfs.raft import transport
-from dfs.raft.offline import read_origin
-from dfs.raft.origin import FILE
+from dfs.raft.storage.offline import read_origin
+from dfs.raft.storage.origin import FILE
 from tests.support.raft.restored import StateGroup, run_states, state_with
 from tests.support.waiting import until
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from dfs.master.raft_state import MasterState
-from dfs.raft.checkpoint import open_checkpoint, write_checkpoint
+from dfs.raft.storage.checkpoint import open_checkpoint, write_checkpoint
 from dfs.testing.cluster import ClusterUnderTest, wait_until
 
 pytestmark = pytest.mark.timeout(240)

@@ -200,7 +200,7 @@ class _Installation:
 
     def check_folders(self, running_error: type[DfsError]) -> None:
         """Check that the masters are stopped. The two commands have different exit codes for one that is running."""
-        from dfs.raft.offline import require_stopped
+        from dfs.raft.storage.offline import require_stopped
 
         for master in self.masters:
             self.config.check_folders(master.data_dir)

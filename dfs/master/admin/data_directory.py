@@ -16,12 +16,12 @@ from pathlib import Path
 from dfs.errors import AlreadyExists, DfsError, NotFound, StorageCorrupt
 from dfs.master.access.audit import FILE_NAME as AUDIT_FILE
 from dfs.master.raft_state import MasterState
-from dfs.raft.checkpoint import CheckpointDirectory, CheckpointHead, read_pieces, write_checkpoint
-from dfs.raft.journal import Journal, disk_error, sync_directory
 from dfs.raft.membership import write_marker
-from dfs.raft.offline import LogEnd, read_data_dir, require_stopped
-from dfs.raft.origin import Origin, digest_of, save_origin
-from dfs.raft.records import Entry
+from dfs.raft.storage.checkpoint import CheckpointDirectory, CheckpointHead, read_pieces, write_checkpoint
+from dfs.raft.storage.journal import Journal, disk_error, sync_directory
+from dfs.raft.storage.offline import LogEnd, read_data_dir, require_stopped
+from dfs.raft.storage.origin import Origin, digest_of, save_origin
+from dfs.raft.storage.records import Entry
 
 NOTHING = b"\x01"  # a log entry without commands
 FIRST_INDEX = 1000  # not 1, so that the log of an empty master, which starts there, cannot match this log
@@ -95,7 +95,7 @@ def replace_state(state: MasterState, data_dir: Path, name: str, source: str = "
 def install(state: MasterState, data_dir: Path, name: str, source: str = "") -> int:
     """Write the state as a master's checkpoint, journal and membership marker; return the checkpoint size in bytes.
 
-    `source`, such as "backup ID" or "export NAME", is recorded in the origin of the state (dfs.raft.origin).
+    `source`, such as "backup ID" or "export NAME", is recorded in the origin of the state (dfs.raft.storage.origin).
     """
     check_empty(data_dir, name)
     draft = data_dir / DRAFT

@@ -10,7 +10,7 @@ from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
 from dfs.master.state.cluster.lineage import summarize
 from dfs.net import messages as m
-from dfs.raft.offline import read_data_dir, read_origin
+from dfs.raft.storage.offline import read_data_dir, read_origin
 
 CURRENT_WITHIN_S = 10.0  # a follower that is at most this stale has applied all but the latest changes
 

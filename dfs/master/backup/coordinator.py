@@ -32,8 +32,8 @@ from dfs.master.state.commands import DiscardBackups, DropBackup, FinishBackup, 
 from dfs.net import messages as m
 from dfs.net.aio.server import RequestContext
 from dfs.net.security.auth import ClusterKey
-from dfs.raft.checkpoint import WRITE_TIMEOUT_S, verify_checkpoint
 from dfs.raft.replicated_log import ReplicatedLog
+from dfs.raft.storage.checkpoint import WRITE_TIMEOUT_S, verify_checkpoint
 
 OVERDUE_MARGIN_S: Final = 300.0  # a backup is overdue this long after two intervals
 SERVERS_TRIED_MAX: Final = 32  # per backup

@@ -22,7 +22,7 @@ from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
 from dfs.net import messages as m
 from dfs.net.security.auth import ClusterKey
-from dfs.raft.journal import disk_error, sync_directory
+from dfs.raft.storage.journal import disk_error, sync_directory
 
 REQUEST_FILE: Final = Path("raft", "export.json")
 RETRY_S: Final = 0.2

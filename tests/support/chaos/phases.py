@@ -35,10 +35,10 @@ from dfs.net.messages import (
     RegisterServer,
     TailReport,
 )
-from dfs.raft import journal as raft_journal
-from dfs.raft.journal import Journal
 from dfs.raft.log import RaftLog
 from dfs.raft.message_filter import MessageFilter
+from dfs.raft.storage import journal as raft_journal
+from dfs.raft.storage.journal import Journal
 from dfs.raft.wire import AppendReply
 from tests.support.chaos.wrapping import run_dfs, words_before, wrapped
 

@@ -33,7 +33,7 @@ from dfs.mount.data.content import Content
 from dfs.net.aio.server import DirectFuture, RequestContext
 from dfs.net.messages import Locate, Message
 from dfs.net.security.caller import Caller
-from dfs.raft import journal
+from dfs.raft.storage import journal
 from tests.support.chaos.wrapping import run_dfs, words_before, wrapped
 
 SMALL_PAGES = "small_pages"

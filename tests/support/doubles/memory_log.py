@@ -17,8 +17,8 @@ from typing import Any
 from dfs.errors import DfsError, DiskFailed, InvalidArgument, NoQuorum, NotLeader, OutcomeUnknown
 from dfs.feature_level import LEVEL
 from dfs.raft.change_plan import MemberChange
-from dfs.raft.checkpoint import CheckpointDirectory, CheckpointHead, write_checkpoint
 from dfs.raft.replicated_log import CheckpointFile, ChecksumStatus, LogStatus, StateMachine, Waiter
+from dfs.raft.storage.checkpoint import CheckpointDirectory, CheckpointHead, write_checkpoint
 
 
 class MemoryGroup:

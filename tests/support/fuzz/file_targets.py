@@ -42,7 +42,7 @@ from dfs.master.raft_state import MasterState
 from dfs.net.metrics_port import BadRequestError, read_request_head
 from dfs.net.security.auth import ClusterKey
 from dfs.net.security.handshake import ANSWER_SIZE, Handshake, Role
-from dfs.raft.checkpoint import CheckpointHead, open_checkpoint, write_checkpoint
+from dfs.raft.storage.checkpoint import CheckpointHead, open_checkpoint, write_checkpoint
 from dfs.system.syscalls import memfd_create
 
 HANDLE = ChunkHandle(bytes(range(16)))

@@ -38,7 +38,7 @@ from dfs.net.messages import CommitFile, Heartbeat, MakeDirectory, Rename, Repli
 from dfs.net.parts import AppenderState, CallId, NewChunk, NewExtent, RecordGroup
 from dfs.net.security.auth import ClusterKey
 from dfs.net.security.handshake import Handshake, Role
-from dfs.raft.records import Kind, Replay, encode_head, encode_record, parse_head
+from dfs.raft.storage.records import Kind, Replay, encode_head, encode_record, parse_head
 from dfs.raft.wire import Ping, RequestVote, decode_body, encode_raft, join_bodies
 from dfs.system.syscalls import memfd_create
 from tests.support.fuzz.file_targets import FILE_TARGETS, Target

@@ -14,16 +14,12 @@ from typing import Any
 
 from dfs.errors import NotLeader
 from dfs.master.raft_state import MasterState
-from dfs.raft import change_plan, checkpoint, library_storage, membership, records
+from dfs.raft import change_plan, library_storage, membership
 from dfs.raft import engine as raft_engine
-from dfs.raft import journal as raft_journal
 from dfs.raft import node as raft_node
 from dfs.raft.change_plan import PeerReport
-from dfs.raft.checkpoint import CheckpointDirectory, CheckpointHead
 from dfs.raft.configuration import ConfigurationHistory
 from dfs.raft.engine import Engine
-from dfs.raft.identity import Identity
-from dfs.raft.journal import Journal
 from dfs.raft.library_storage import LibraryCheckpoints
 from dfs.raft.log import RaftLog
 from dfs.raft.membership import Membership
@@ -31,8 +27,13 @@ from dfs.raft.message_filter import MessageFilter
 from dfs.raft.node import RaftNode
 from dfs.raft.peers import Peers
 from dfs.raft.reconfiguration import Reconfiguration
-from dfs.raft.records import Kind
 from dfs.raft.rounds import Round
+from dfs.raft.storage import checkpoint, records
+from dfs.raft.storage import journal as raft_journal
+from dfs.raft.storage.checkpoint import CheckpointDirectory, CheckpointHead
+from dfs.raft.storage.identity import Identity
+from dfs.raft.storage.journal import Journal
+from dfs.raft.storage.records import Kind
 from dfs.raft.transport import RaftTransport
 from dfs.raft.wire import Append, AppendPiece, AppendReply, Vote
 from tests.support.doubles.virtual_disk import VirtualOs

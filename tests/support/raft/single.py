@@ -12,12 +12,12 @@ from typing import Any
 
 from dfs.errors import DfsError
 from dfs.net.security.auth import ClusterKey
-from dfs.raft.checkpoint import CheckpointDirectory
 from dfs.raft.engine import Engine
-from dfs.raft.identity import Identity
-from dfs.raft.journal import SPARE_THREAD, Journal
 from dfs.raft.membership import Membership, write_marker
 from dfs.raft.message_filter import MessageFilter
+from dfs.raft.storage.checkpoint import CheckpointDirectory
+from dfs.raft.storage.identity import Identity
+from dfs.raft.storage.journal import SPARE_THREAD, Journal
 from dfs.raft.transport import RaftTransport
 from dfs.raft.wire import Append, AppendReply, RaftMessage, Vote, decode_body, encode_raft, join_bodies
 from tests.support.raft.group import CommandList

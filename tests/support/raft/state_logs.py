@@ -13,7 +13,7 @@ from dfs.master.state import commands
 from dfs.net import messages as m
 from dfs.net import parts
 from dfs.net.security.caller import NODE
-from dfs.raft.origin import digest_of
+from dfs.raft.storage.origin import digest_of
 from tests.support.doubles.state_chooser import StateChooser
 from tests.support.doubles.state_commands import KEEP_MS, SERVERS, with_present
 

@@ -24,24 +24,14 @@ from dfs.errors import DfsError
 from dfs.master.raft_state import MasterState
 from dfs.master.state.checkpoint import checkpoint
 from dfs.net.security.auth import ClusterKey
-from dfs.raft import checkpoint as raft_checkpoint
-from dfs.raft import (
-    checksums,
-    engine,
-    identity,
-    link,
-    membership,
-    message_filter,
-    node,
-    reconfiguration,
-    records,
-    transport,
-)
-from dfs.raft import journal as raft_journal
+from dfs.raft import checksums, engine, link, membership, message_filter, node, reconfiguration, transport
 from dfs.raft import log as raft_log
-from dfs.raft.checkpoint import CheckpointHead, CheckpointWriter, write_checkpoint
-from dfs.raft.journal import Journal
 from dfs.raft.log import RaftLog
+from dfs.raft.storage import checkpoint as raft_checkpoint
+from dfs.raft.storage import identity, records
+from dfs.raft.storage import journal as raft_journal
+from dfs.raft.storage.checkpoint import CheckpointHead, CheckpointWriter, write_checkpoint
+from dfs.raft.storage.journal import Journal
 from dfs.raft.wire import AgeQuery, AgeReply, Ping, RaftMessage
 from tests.support.doubles.virtual_disk import Files, VirtualDisk, VirtualOs
 from tests.support.doubles.virtual_loop import Machine, MachineDied, VirtualLoop, current_machine

@@ -41,7 +41,7 @@ from dfs.net.messages import (
     WriteCheckpointReply,
 )
 from dfs.net.parts import NewAttributes
-from dfs.raft.checkpoint import read_pieces
+from dfs.raft.storage.checkpoint import read_pieces
 from tests.support.in_process.masters import FakeChunkServer, MasterTrio
 
 

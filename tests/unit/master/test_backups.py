@@ -40,7 +40,7 @@ from dfs.net.aio.channel import AioChannel
 from dfs.net.blocking.channel import Channel
 from dfs.net.parts import NewChunk, NewExtent
 from dfs.net.security.auth import Rights, sign_token
-from dfs.raft.offline import read_data_dir
+from dfs.raft.storage.offline import read_data_dir
 from tests.support.doubles.memory_log import MemoryLog
 from tests.support.in_process.backups import BackupCluster
 from tests.support.in_process.single_master import SERVERS, Master

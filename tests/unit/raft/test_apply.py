@@ -10,10 +10,10 @@ import pytest
 
 from dfs.errors import DfsError, NotFound, StorageCorrupt, VersionMismatch
 from dfs.feature_level import LEVEL
-from dfs.raft.journal import Journal
-from dfs.raft.offline import LogEnd, read_data_dir
-from dfs.raft.records import FORMAT_FIRST, FORMAT_NEWEST, parse_head
 from dfs.raft.replicated_log import encode_commands
+from dfs.raft.storage.journal import Journal
+from dfs.raft.storage.offline import LogEnd, read_data_dir
+from dfs.raft.storage.records import FORMAT_FIRST, FORMAT_NEWEST, parse_head
 from tests.support.raft.group import CommandList
 from tests.support.raft.single import SingleNode as Node
 from tests.support.raft.single import append, entries, journal_directory

@@ -9,9 +9,9 @@ import pytest
 
 from dfs.errors import Conflict, LimitExceeded, NotFound
 from dfs.raft.change_plan import HandOver, MemberChange, PeerReport, Wait, next_step
-from dfs.raft.checkpoint import CheckpointHead, read_frames, verify_checkpoint, write_checkpoint
 from dfs.raft.configuration import Configuration, Member
-from dfs.raft.identity import FILE, Identity
+from dfs.raft.storage.checkpoint import CheckpointHead, read_frames, verify_checkpoint, write_checkpoint
+from dfs.raft.storage.identity import FILE, Identity
 from dfs.raft.wire import Life, decode_body, encode_greeting, join_bodies
 
 ADD = MemberChange("add", "m4", "m4:1", "m4:2")

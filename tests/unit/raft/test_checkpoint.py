@@ -15,7 +15,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from dfs.errors import StorageCorrupt
-from dfs.raft.checkpoint import (
+from dfs.raft.storage.checkpoint import (
     PIECE_SIZE,
     CheckpointDirectory,
     CheckpointHead,

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from dfs.raft.forks import fork_child
+from dfs.raft.storage.forks import fork_child
 
 SCORE = Path("/proc/self/oom_score_adj")
 

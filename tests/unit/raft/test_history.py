@@ -11,8 +11,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from dfs.errors import StorageCorrupt
-from dfs.raft.journal import Journal
-from dfs.raft.records import LogChecksums, parse_record
+from dfs.raft.storage.journal import Journal
+from dfs.raft.storage.records import LogChecksums, parse_record
 from dfs.raft.wire import Append, AppendReply
 from tests.support.raft.single import SingleNode as Node
 from tests.support.raft.single import append, entries, entry, journal_directory

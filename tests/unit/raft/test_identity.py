@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from dfs.errors import ConfigError, StorageCorrupt
-from dfs.raft.identity import FILE, Identity
+from dfs.raft.storage.identity import FILE, Identity
 from dfs.raft.wire import Life, Refusal
 
 MASTERS = ("m1", "m2", "m3")

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from dfs.errors import DfsError, InternalError
-from dfs.raft import journal as raft_journal
-from dfs.raft.journal import SPARE_THREAD, Journal
+from dfs.raft.storage import journal as raft_journal
+from dfs.raft.storage.journal import SPARE_THREAD, Journal
 from tests.support.raft.single import journal_directory
 
 SEGMENT = 16 * 1024

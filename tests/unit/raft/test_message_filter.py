@@ -14,12 +14,12 @@ import pytest
 
 from dfs.errors import ConfigError, StorageCorrupt
 from dfs.raft import engine
-from dfs.raft.checkpoint import (
+from dfs.raft.engine import CANDIDATE, FOLLOWER, LEADER, EngineStopped, check_library
+from dfs.raft.storage.checkpoint import (
     CheckpointHead,
     CheckpointSender,
     write_checkpoint,
 )
-from dfs.raft.engine import CANDIDATE, FOLLOWER, LEADER, EngineStopped, check_library
 from dfs.raft.wire import (
     Append,
     AppendPiece,

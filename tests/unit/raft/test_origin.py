@@ -9,8 +9,8 @@ import pytest
 from dfs.errors import StorageCorrupt
 from dfs.master.admin.data_directory import install
 from dfs.master.raft_state import MasterState
-from dfs.raft.offline import read_origin
-from dfs.raft.origin import FILE, Origin, conflict
+from dfs.raft.storage.offline import read_origin
+from dfs.raft.storage.origin import FILE, Origin, conflict
 from dfs.raft.wire import Life, decode_body, encode_greeting, join_bodies
 from tests.support.raft.restored import DAY_MS, state_with
 

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from dfs.raft import journal as raft_journal
-from dfs.raft.journal import Journal, sync_files
-from dfs.raft.records import SEGMENT_INFO_FILE, handle_of, is_copy
+from dfs.raft.storage import journal as raft_journal
+from dfs.raft.storage.journal import Journal, sync_files
+from dfs.raft.storage.records import SEGMENT_INFO_FILE, handle_of, is_copy
 from tests.support.raft.single import journal_directory
 
 

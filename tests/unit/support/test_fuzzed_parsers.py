@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from dfs.raft.records import Kind, encode_head, encode_record
+from dfs.raft.storage.records import Kind, encode_head, encode_record
 from tests.support.fuzz.mutator import damaged
 from tests.support.fuzz.targets import TARGETS, check
 

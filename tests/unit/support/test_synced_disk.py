@@ -8,9 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from dfs.raft import checkpoint, membership
-from dfs.raft import journal as raft_journal
-from dfs.raft.journal import Journal
+from dfs.raft import membership
+from dfs.raft.storage import checkpoint
+from dfs.raft.storage import journal as raft_journal
+from dfs.raft.storage.journal import Journal
 from tests.support.doubles.synced_disk import SyncedDisk, install, lose_power
 
 

@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 
-from dfs.raft import journal as raft_journal
-from dfs.raft import records
-from dfs.raft.journal import Journal
+from dfs.raft.storage import journal as raft_journal
+from dfs.raft.storage import records
+from dfs.raft.storage.journal import Journal
 from tests.support.doubles.virtual_disk import SECTOR_SIZE, VirtualDisk, VirtualOs, VirtualPath
 from tests.support.doubles.virtual_loop import Machine, MachineDied, VirtualLoop, current_machine
 from tests.support.doubles.virtual_net import VirtualNet

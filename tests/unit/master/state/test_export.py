@@ -22,8 +22,8 @@ from dfs.master.state.commands import PutServer
 from dfs.net import messages as m
 from dfs.net import parts
 from dfs.net.parts import ReplicaReport
-from dfs.raft.checkpoint import read_pieces, verify_checkpoint
-from dfs.raft.journal import Journal
+from dfs.raft.storage.checkpoint import read_pieces, verify_checkpoint
+from dfs.raft.storage.journal import Journal
 
 
 @pytest.fixture(scope="module")

@@ -16,12 +16,12 @@ from itertools import zip_longest
 from pathlib import Path
 
 from dfs.errors import ConfigError, DfsError, NotFound, StorageCorrupt
-from dfs.raft.checkpoint import open_checkpoint, read_pieces, verify_checkpoint
 from dfs.raft.configuration import Configuration, ConfigurationHistory
-from dfs.raft.journal import disk_error
-from dfs.raft.origin import Origin, load_origin
-from dfs.raft.records import SEGMENT_GLOB, Replay, parse_head
 from dfs.raft.replicated_log import StateMachine, apply_entry
+from dfs.raft.storage.checkpoint import open_checkpoint, read_pieces, verify_checkpoint
+from dfs.raft.storage.journal import disk_error
+from dfs.raft.storage.origin import Origin, load_origin
+from dfs.raft.storage.records import SEGMENT_GLOB, Replay, parse_head
 
 
 @dataclass(frozen=True, order=True, slots=True)

@@ -30,8 +30,8 @@ import msgspec
 from dfs.errors import DfsError, DiskFailed, DiskFull, InternalError, StorageCorrupt
 from dfs.log import get_logger
 from dfs.metrics import Histogram
-from dfs.raft import records
-from dfs.raft.records import (
+from dfs.raft.storage import records
+from dfs.raft.storage.records import (
     FORMAT_FIRST,
     FORMAT_NEWEST,
     HAS_SEGMENT_INFO,
@@ -586,7 +586,7 @@ class Journal:
     def _save_segment_info(self, number: int, spare: Path) -> None:
         """Record a new segment file's handle (name_to_handle_at) in segments.json, before it is renamed into place.
 
-        This lets the master detect that it was started from a copy of its journal (see dfs.raft.records).
+        This lets the master detect that it was started from a copy of its journal (see dfs.raft.storage.records).
         """
         (start, value), last = self._written_sum, self._written_last
         info = records.SegmentNote(

@@ -18,8 +18,8 @@ import msgspec
 
 from dfs.errors import ConfigError, StorageCorrupt
 from dfs.raft.configuration import EPOCH_SHIFT, FIRST_CHANGE, Member
-from dfs.raft.journal import replace_file
-from dfs.raft.records import RECOVER
+from dfs.raft.storage.journal import replace_file
+from dfs.raft.storage.records import RECOVER
 from dfs.raft.wire import Life, Refusal
 
 FILE = "identity.json"

@@ -8,9 +8,9 @@ from itertools import count
 from pathlib import Path
 from typing import Final
 
-from dfs.raft import origin
-from dfs.raft.journal import make_directory, sync_directory, sync_files
-from dfs.raft.records import SEGMENT_GLOB
+from dfs.raft.storage import origin
+from dfs.raft.storage.journal import make_directory, sync_directory, sync_files
+from dfs.raft.storage.records import SEGMENT_GLOB
 
 PREFIX: Final = "raft.superseded."
 _DRAFT: Final = "superseded.tmp"

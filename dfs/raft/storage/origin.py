@@ -17,8 +17,8 @@ import msgspec
 
 from dfs.errors import StorageCorrupt
 from dfs.feature_level import LEVEL_STATE_CHECKSUMS
-from dfs.raft.journal import replace_file, sync_directory
-from dfs.raft.records import RECOVER, RECOVERY_ADVICE
+from dfs.raft.storage.journal import replace_file, sync_directory
+from dfs.raft.storage.records import RECOVER, RECOVERY_ADVICE
 from dfs.raft.wire import Life, Origin
 
 __all__ = ["FILE", "Origin", "conflict", "digest_of", "exclusion_text", "load_origin", "merged", "save_origin"]

@@ -1,0 +1,1 @@
+"""A master's data directory: the journal, checkpoints, and its record of the cluster's identity."""
