@@ -18,8 +18,8 @@ from dfs.client import DfsClient, DfsFile
 from dfs.errors import ConfigError, DfsError, NotFound
 from dfs.http.auditing import ForwardingClient
 from dfs.net.messages import KeyRecord, KeyRights
-from dfs.s3.errors import S3Error
-from dfs.s3.signature import Signature
+from dfs.s3.protocol.errors import S3Error
+from dfs.s3.protocol.signature import Signature
 
 ACCOUNTS_MAX: Final = 256  # cached per worker; each has connections to the cluster
 RECORD_AGE_MAX_S: Final = 1.0  # a request that needs no master still notices a revocation within this time

@@ -10,9 +10,9 @@ from dfs.client.objects import ObjectTree
 from dfs.errors import NotFound
 from dfs.net.parts import FileStatus
 from dfs.s3.accounts import Account
-from dfs.s3.documents import element, fields
-from dfs.s3.payload import Payload
-from dfs.s3.request import S3Request
+from dfs.s3.protocol.documents import element, fields
+from dfs.s3.protocol.payload import Payload
+from dfs.s3.protocol.request import S3Request
 
 
 @dataclass(frozen=True, slots=True)

@@ -15,15 +15,15 @@ from dfs.http.messages import BodyIncomplete, Request, Response, ShareFull
 from dfs.log import get_logger
 from dfs.s3.accounts import Accounts, KeyRefused
 from dfs.s3.context import Context, Settings
-from dfs.s3.documents import error_document
-from dfs.s3.errors import S3Error, from_dfs
 from dfs.s3.metrics import Counters
 from dfs.s3.operations import select_operation
-from dfs.s3.payload import Payload
-from dfs.s3.request import adopt_query_headers, parse_request
+from dfs.s3.protocol.documents import error_document
+from dfs.s3.protocol.errors import S3Error, from_dfs
+from dfs.s3.protocol.payload import Payload
+from dfs.s3.protocol.request import adopt_query_headers, parse_request
+from dfs.s3.protocol.signature import parse_signature
+from dfs.s3.protocol.virtual_hosts import VirtualHosts
 from dfs.s3.request_log import Trace
-from dfs.s3.signature import parse_signature
-from dfs.s3.virtual_hosts import VirtualHosts
 
 _DENIALS: Final = ("AccessDenied", "InvalidAccessKeyId", "RequestTimeTooSkewed", "SignatureDoesNotMatch")
 _STORING: Final = ("PutObject", "UploadPart")  # without a length, they would store an empty body

@@ -12,11 +12,12 @@ from dataclasses import dataclass
 from typing import Final, Literal
 
 from dfs.http.messages import Response
-from dfs.s3 import buckets, checksums, configurations, deletes, listings, multipart, reads, writes
 from dfs.s3.context import Context
-from dfs.s3.errors import S3Error, not_implemented
-from dfs.s3.request import SUBRESOURCES, S3Request, check_bucket, check_key, check_version_id
-from dfs.s3.virtual_hosts import check_path
+from dfs.s3.handlers import buckets, configurations, deletes, listings, multipart, reads, writes
+from dfs.s3.protocol import checksums
+from dfs.s3.protocol.errors import S3Error, not_implemented
+from dfs.s3.protocol.request import SUBRESOURCES, S3Request, check_bucket, check_key, check_version_id
+from dfs.s3.protocol.virtual_hosts import check_path
 
 Target = Literal["service", "bucket", "object"]
 COPY_SOURCE: Final = "x-amz-copy-source"

@@ -14,10 +14,10 @@ from dfs.log import get_logger
 from dfs.metrics import OTHER
 from dfs.net.messages import DeniedRequest, KeyRecord
 from dfs.s3.accounts import parse_key_id
-from dfs.s3.errors import S3Error
 from dfs.s3.operations import select_operation
-from dfs.s3.payload import Payload
-from dfs.s3.request import S3Request
+from dfs.s3.protocol.errors import S3Error
+from dfs.s3.protocol.payload import Payload
+from dfs.s3.protocol.request import S3Request
 
 log = get_logger(__name__)
 

@@ -18,7 +18,8 @@ from dfs.client import ClusterAccess, DfsClient
 from dfs.config import load_config
 from dfs.master.state.content.extent_tree import PAGE_MAX
 from dfs.net.messages import FileRange
-from dfs.s3 import metadata, uploads
+from dfs.s3 import uploads
+from dfs.s3.protocol import metadata
 from tests.compat.commands import Commands
 
 OBJECT: Final = b"stored through S3\n"

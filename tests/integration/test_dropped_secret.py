@@ -23,7 +23,7 @@ from dfs.net.security.secret_file import (
     write_private_file,
 )
 from dfs.s3 import accounts
-from dfs.s3.errors import S3Error
+from dfs.s3.protocol.errors import S3Error
 from dfs.testing.cluster import ClusterUnderTest
 from dfs.web import files
 from dfs.web.dashboard import Dashboard

@@ -11,7 +11,7 @@ from dfs import errors
 from dfs.mount.fuse.error_numbers import error_number
 from dfs.net import messages as m
 from dfs.net.parts import DiskReport
-from dfs.s3 import errors as s3_errors
+from dfs.s3.protocol import errors as s3_errors
 from dfs.testing.cluster import wait_until
 from dfs.web import errors as web_errors
 from tests.support.in_process.cluster import MemoryCluster

@@ -14,7 +14,7 @@ import pytest
 from botocore.exceptions import ClientError
 
 from dfs.s3 import uploads
-from dfs.s3.metadata import Metadata
+from dfs.s3.protocol.metadata import Metadata
 from dfs.testing.cluster import ClusterUnderTest
 from dfs.upload_names import upload_name
 from tests.support.s3 import error_code, new_credentials, running_gateway

@@ -15,8 +15,8 @@ from dfs.feature_level import LEVEL_EARLY_TIMES
 from dfs.fsspec import DfsFileSystem
 from dfs.fsspec.clients import close_clients
 from dfs.net.parts import TIME_MS_MIN
-from dfs.s3.conditions import http_date, is_modified
-from dfs.s3.documents import timestamp
+from dfs.s3.protocol.conditions import http_date, is_modified
+from dfs.s3.protocol.documents import timestamp
 from dfs.sync.large_files import upload_large
 from dfs.sync.local_tree import time_ms
 from dfs.sync.plan import Entry, Type

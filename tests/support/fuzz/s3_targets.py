@@ -8,14 +8,14 @@ import msgspec
 
 from dfs.http.messages import Request
 from dfs.net.parts import FileStatus, Kind
-from dfs.s3 import conditions, metadata
-from dfs.s3.chunked import decode_chunks
-from dfs.s3.documents import parse_document
-from dfs.s3.errors import S3Error
 from dfs.s3.operations import select_operation
-from dfs.s3.payload import Payload
-from dfs.s3.request import adopt_query_headers, parse_copy_source, parse_request
-from dfs.s3.signature import ChunkSigner, parse_signature
+from dfs.s3.protocol import conditions, metadata
+from dfs.s3.protocol.chunked import decode_chunks
+from dfs.s3.protocol.documents import parse_document
+from dfs.s3.protocol.errors import S3Error
+from dfs.s3.protocol.payload import Payload
+from dfs.s3.protocol.request import adopt_query_headers, parse_copy_source, parse_request
+from dfs.s3.protocol.signature import ChunkSigner, parse_signature
 from tests.support.fuzz.file_targets import Target
 
 NOW_S = 1_700_000_000

@@ -7,7 +7,7 @@ import pytest
 from dfs.client.objects import ObjectTree
 from dfs.errors import NotEnoughServers
 from dfs.net import messages as m
-from dfs.s3.metadata import etag_of, metadata_of
+from dfs.s3.protocol.metadata import etag_of, metadata_of
 from tests.support.in_process.cluster import MemoryCluster
 
 

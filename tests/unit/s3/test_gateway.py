@@ -10,7 +10,7 @@ from dfs.http.messages import Request
 from dfs.paths import shown
 from dfs.s3.context import Settings
 from dfs.s3.gateway import Gateway
-from dfs.s3.multipart import without_upload_paths
+from dfs.s3.handlers.multipart import without_upload_paths
 
 
 @pytest.mark.parametrize(("waited_s", "code"), [(0, b"AccessDenied"), (45, b"InvalidAccessKeyId")])

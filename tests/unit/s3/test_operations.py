@@ -6,9 +6,9 @@ import pytest
 from botocore.loaders import Loader
 
 from dfs.http.messages import Request
-from dfs.s3.errors import S3Error
 from dfs.s3.operations import OPERATIONS, select_operation
-from dfs.s3.request import parse_request
+from dfs.s3.protocol.errors import S3Error
+from dfs.s3.protocol.request import parse_request
 
 
 def selected(method, target, headers=None):

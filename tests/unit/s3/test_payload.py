@@ -9,11 +9,11 @@ import zlib
 
 import pytest
 
-from dfs.s3 import checksums
-from dfs.s3.documents import escaped, parse_document
-from dfs.s3.errors import S3Error
-from dfs.s3.payload import Payload
-from dfs.s3.signature import ChunkSigner
+from dfs.s3.protocol import checksums
+from dfs.s3.protocol.documents import escaped, parse_document
+from dfs.s3.protocol.errors import S3Error
+from dfs.s3.protocol.payload import Payload
+from dfs.s3.protocol.signature import ChunkSigner
 
 KEY, CONTEXT, SEED = b"signing key", "20240101T000000Z\n20240101/us-east-1/s3/aws4_request", "0" * 64
 CHUNKS = (b"first chunk\r\n", b"0\r\n\r\n", b"x")

@@ -3,9 +3,9 @@
 import pytest
 
 from dfs.http.messages import Request
-from dfs.s3.errors import S3Error
-from dfs.s3.request import parse_request
-from dfs.s3.signature import parse_signature
+from dfs.s3.protocol.errors import S3Error
+from dfs.s3.protocol.request import parse_request
+from dfs.s3.protocol.signature import parse_signature
 
 NOW_S = 1_700_000_000
 

@@ -3,10 +3,10 @@
 import pytest
 
 from dfs.http.messages import Request
-from dfs.s3.errors import S3Error
 from dfs.s3.operations import select_operation
-from dfs.s3.request import parse_request
-from dfs.s3.virtual_hosts import bucket_in_host
+from dfs.s3.protocol.errors import S3Error
+from dfs.s3.protocol.request import parse_request
+from dfs.s3.protocol.virtual_hosts import bucket_in_host
 
 BUCKETS = {"s3", "photos", "backup", "my.photos", "backup.old", "storage", "storage.example", "node1"}
 

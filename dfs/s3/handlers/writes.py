@@ -18,15 +18,15 @@ from dfs.feature_level import LEVEL_EFFECTS
 from dfs.http.messages import Response
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus
-from dfs.s3 import checksums
-from dfs.s3.buckets import require_bucket
-from dfs.s3.conditions import check_write, is_modified, precondition_failed
 from dfs.s3.context import Context
-from dfs.s3.documents import document, fields, timestamp
-from dfs.s3.errors import S3Error
-from dfs.s3.metadata import Metadata, etag_of, headers_to_store, metadata_of
-from dfs.s3.reads import PIECE_SIZE, no_such_key
-from dfs.s3.request import parse_copy_source
+from dfs.s3.handlers.buckets import require_bucket
+from dfs.s3.handlers.reads import PIECE_SIZE, no_such_key
+from dfs.s3.protocol import checksums
+from dfs.s3.protocol.conditions import check_write, is_modified, precondition_failed
+from dfs.s3.protocol.documents import document, fields, timestamp
+from dfs.s3.protocol.errors import S3Error
+from dfs.s3.protocol.metadata import Metadata, etag_of, headers_to_store, metadata_of
+from dfs.s3.protocol.request import parse_copy_source
 
 T = TypeVar("T")
 BODY_SIZE_MAX: Final = 64 * 1024**3  # bytes of one PutObject or UploadPart; S3 allows 5 GiB

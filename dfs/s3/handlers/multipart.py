@@ -19,17 +19,10 @@ from dfs.errors import AlreadyExists, Conflict, DfsError, NotFound
 from dfs.http.messages import Response
 from dfs.net.messages import ErrorReply
 from dfs.net.parts import FileStatus
-from dfs.s3 import checksums
-from dfs.s3.buckets import require_bucket, visible_root
-from dfs.s3.conditions import copied_range
 from dfs.s3.context import Context
-from dfs.s3.documents import DOCUMENT_SIZE_MAX, document, element, fields, malformed, parse_document, timestamp
-from dfs.s3.errors import S3Error
-from dfs.s3.listings import key_encoder
-from dfs.s3.metadata import Metadata, etag_of, headers_to_store, metadata_of, part_runs, pseudo_md5
-from dfs.s3.request import parse_number
-from dfs.s3.uploads import Upload, first_uploads, new_upload_id, remove_upload, started_ms, upload_of
-from dfs.s3.writes import (
+from dfs.s3.handlers.buckets import require_bucket, visible_root
+from dfs.s3.handlers.listings import key_encoder
+from dfs.s3.handlers.writes import (
     ATTEMPTS_MAX,
     Source,
     check_put,
@@ -39,6 +32,13 @@ from dfs.s3.writes import (
     with_source,
     write_condition,
 )
+from dfs.s3.protocol import checksums
+from dfs.s3.protocol.conditions import copied_range
+from dfs.s3.protocol.documents import DOCUMENT_SIZE_MAX, document, element, fields, malformed, parse_document, timestamp
+from dfs.s3.protocol.errors import S3Error
+from dfs.s3.protocol.metadata import Metadata, etag_of, headers_to_store, metadata_of, part_runs, pseudo_md5
+from dfs.s3.protocol.request import parse_number
+from dfs.s3.uploads import Upload, first_uploads, new_upload_id, remove_upload, started_ms, upload_of
 from dfs.upload_names import UPLOAD_ID, UPLOADS, is_part_name, owner_of, part_name, upload_name
 
 PARTS_MAX: Final = 10_000

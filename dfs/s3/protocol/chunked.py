@@ -7,8 +7,8 @@ import re
 from collections.abc import Iterator
 from typing import Final
 
-from dfs.s3.errors import S3Error
-from dfs.s3.signature import ChunkSigner
+from dfs.s3.protocol.errors import S3Error
+from dfs.s3.protocol.signature import ChunkSigner
 
 LINE_SIZE_MAX: Final = 512  # bytes of a chunk header or a trailer
 TRAILER_LINES_MAX: Final = 8

@@ -11,8 +11,8 @@ from urllib.parse import unquote
 from dfs import paths
 from dfs.errors import InvalidName
 from dfs.http.messages import Request
-from dfs.s3 import checksums
-from dfs.s3.errors import S3Error, not_implemented
+from dfs.s3.protocol import checksums
+from dfs.s3.protocol.errors import S3Error, not_implemented
 from dfs.upload_names import UPLOADS
 
 # The query parameters that select an operation or a feature, in S3 and in MinIO's extensions.

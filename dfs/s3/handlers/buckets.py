@@ -11,9 +11,9 @@ from dfs.errors import AlreadyExists, LinkLoop, NotADirectory, NotFound
 from dfs.http.messages import Response
 from dfs.net.parts import Kind
 from dfs.s3.context import Context
-from dfs.s3.documents import DOCUMENT_SIZE_MAX, document, element, fields, parse_document, timestamp
-from dfs.s3.errors import S3Error, not_implemented
-from dfs.s3.request import check_new_bucket
+from dfs.s3.protocol.documents import DOCUMENT_SIZE_MAX, document, element, fields, parse_document, timestamp
+from dfs.s3.protocol.errors import S3Error, not_implemented
+from dfs.s3.protocol.request import check_new_bucket
 from dfs.upload_names import UPLOADS
 
 REGION: Final = "us-east-1"  # the region that the gateway reports; it accepts signatures for any

@@ -11,11 +11,11 @@ from typing import Final
 from xml.etree.ElementTree import Element
 
 from dfs.http.messages import Response
-from dfs.s3.buckets import require_bucket
 from dfs.s3.context import Context
-from dfs.s3.documents import DOCUMENT_SIZE_MAX, document, element, fields, parse_document
-from dfs.s3.errors import S3Error, not_implemented
-from dfs.s3.reads import no_such_key
+from dfs.s3.handlers.buckets import require_bucket
+from dfs.s3.handlers.reads import no_such_key
+from dfs.s3.protocol.documents import DOCUMENT_SIZE_MAX, document, element, fields, parse_document
+from dfs.s3.protocol.errors import S3Error, not_implemented
 
 _ABSENT: Final = {  # subresource: the error code for a bucket without this configuration
     "cors": "NoSuchCORSConfiguration",

@@ -11,7 +11,7 @@ from xml.etree.ElementTree import Element, TreeBuilder
 from xml.parsers import expat
 
 from dfs.http.messages import Response
-from dfs.s3.errors import S3Error
+from dfs.s3.protocol.errors import S3Error
 
 DOCUMENT_SIZE_MAX: Final = 4 * 1024 * 1024  # bytes of a request; 10,000 parts with checksums take 2 MiB
 ELEMENTS_MAX: Final = 100_000

@@ -17,8 +17,8 @@ from dfs import paths
 from dfs.client import DfsClient
 from dfs.errors import LinkLoop, NotADirectory, NotFound
 from dfs.net.parts import Kind
-from dfs.s3.errors import S3Error
-from dfs.s3.request import S3Request, is_dns_compatible
+from dfs.s3.protocol.errors import S3Error
+from dfs.s3.protocol.request import S3Request, is_dns_compatible
 
 CACHE_S: Final = 5  # how long the gateway remembers whether a bucket with the name of a host exists
 CACHE_SIZE: Final = 256

@@ -11,13 +11,13 @@ from dfs.errors import NotFound
 from dfs.http.messages import Response
 from dfs.net.parts import FileStatus
 from dfs.s3.accounts import Account
-from dfs.s3.buckets import require_bucket
-from dfs.s3.conditions import http_date, is_modified, part_range, requested_range
 from dfs.s3.context import Context
-from dfs.s3.documents import document, element, fields
-from dfs.s3.errors import S3Error
-from dfs.s3.metadata import STANDARD_HEADERS, Metadata, etag_of, is_valid_header, metadata_of, stored_headers
-from dfs.s3.request import S3Request, parse_number
+from dfs.s3.handlers.buckets import require_bucket
+from dfs.s3.protocol.conditions import http_date, is_modified, part_range, requested_range
+from dfs.s3.protocol.documents import document, element, fields
+from dfs.s3.protocol.errors import S3Error
+from dfs.s3.protocol.metadata import STANDARD_HEADERS, Metadata, etag_of, is_valid_header, metadata_of, stored_headers
+from dfs.s3.protocol.request import S3Request, parse_number
 
 PIECE_SIZE: Final = 2 * 1024 * 1024  # bytes read at a time; a download holds two pieces
 REOPEN_SIZE: Final = 512 * 1024  # from this many bytes on, `Account.reopen` saves more than its lookup costs

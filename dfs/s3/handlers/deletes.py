@@ -7,13 +7,13 @@ from xml.etree.ElementTree import Element
 
 from dfs.errors import AuthenticationFailed, Conflict, ConnectionFailed, DeadlineExceeded, DfsError, NoQuorum, NotFound
 from dfs.http.messages import Response
-from dfs.s3.buckets import require_bucket
-from dfs.s3.conditions import matches, precondition_failed
 from dfs.s3.context import Context
-from dfs.s3.documents import DOCUMENT_SIZE_MAX, document, element, fields, malformed, parse_document
-from dfs.s3.errors import S3Error, from_dfs, not_implemented
-from dfs.s3.metadata import etag_of, metadata_of
-from dfs.s3.request import check_key, check_version_id, normalized_key
+from dfs.s3.handlers.buckets import require_bucket
+from dfs.s3.protocol.conditions import matches, precondition_failed
+from dfs.s3.protocol.documents import DOCUMENT_SIZE_MAX, document, element, fields, malformed, parse_document
+from dfs.s3.protocol.errors import S3Error, from_dfs, not_implemented
+from dfs.s3.protocol.metadata import etag_of, metadata_of
+from dfs.s3.protocol.request import check_key, check_version_id, normalized_key
 
 KEYS_MAX: Final = 1000  # per request
 # These fail the whole request before it deletes anything, because every further lookup would fail the same way.

@@ -10,7 +10,7 @@ from typing import Any, Final, Protocol
 
 import anycrc
 
-from dfs.s3.errors import S3Error, not_implemented
+from dfs.s3.protocol.errors import S3Error, not_implemented
 
 HEADER: Final = "x-amz-checksum-"
 _CRCS: Final = {"crc32": ("CRC32-ISO-HDLC", 4), "crc32c": ("CRC32-ISCSI", 4), "crc64nvme": ("CRC64-NVME", 8)}

@@ -16,8 +16,8 @@ from typing import Annotated, Final
 import msgspec
 
 from dfs.net.parts import CONTENT_XATTRS, FileStatus, Kind, NewAttributes
-from dfs.s3 import checksums
-from dfs.s3.errors import S3Error
+from dfs.s3.protocol import checksums
+from dfs.s3.protocol.errors import S3Error
 
 XATTR: Final = CONTENT_XATTRS + "s3"
 USER_PREFIX: Final = "x-amz-meta-"

@@ -8,11 +8,11 @@ import re
 from collections.abc import Iterator, Mapping
 from typing import Final
 
-from dfs.s3 import checksums
-from dfs.s3.chunked import decode_chunks
-from dfs.s3.errors import S3Error, not_implemented
-from dfs.s3.request import parse_number
-from dfs.s3.signature import UNSIGNED_PAYLOAD, ChunkSigner
+from dfs.s3.protocol import checksums
+from dfs.s3.protocol.chunked import decode_chunks
+from dfs.s3.protocol.errors import S3Error, not_implemented
+from dfs.s3.protocol.request import parse_number
+from dfs.s3.protocol.signature import UNSIGNED_PAYLOAD, ChunkSigner
 
 SIGNED_CHUNKS: Final = ("STREAMING-AWS4-HMAC-SHA256-PAYLOAD", "STREAMING-AWS4-HMAC-SHA256-PAYLOAD-TRAILER")
 UNSIGNED_CHUNKS: Final = "STREAMING-UNSIGNED-PAYLOAD-TRAILER"

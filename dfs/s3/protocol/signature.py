@@ -17,9 +17,9 @@ from time import gmtime, strftime
 from typing import Final
 from urllib.parse import quote, unquote_to_bytes
 
-from dfs.s3.conditions import parse_date
-from dfs.s3.errors import S3Error, not_implemented
-from dfs.s3.request import SUBRESOURCES, S3Request
+from dfs.s3.protocol.conditions import parse_date
+from dfs.s3.protocol.errors import S3Error, not_implemented
+from dfs.s3.protocol.request import SUBRESOURCES, S3Request
 
 ALGORITHM: Final = "AWS4-HMAC-SHA256"
 UNSIGNED_PAYLOAD: Final = "UNSIGNED-PAYLOAD"

@@ -1,0 +1,1 @@
+"""S3's requests, signatures, checksums, documents and errors."""
