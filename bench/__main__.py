@@ -12,13 +12,14 @@ from typing import Final
 import msgspec
 from rich.console import Console
 
-from bench import page, pair, table
+from bench import pair
 from bench.demo import Failure
 from bench.groups import GROUPS, Plan, measure
-from bench.network import Network, network_namespaces
-from bench.rounds import FULL, PAGE, QUICK, TINY
-from bench.signals import exit_on_signals
-from bench.state_scale import memory_per_file
+from bench.harness.network import Network, network_namespaces
+from bench.harness.rounds import FULL, PAGE, QUICK, TINY
+from bench.harness.signals import exit_on_signals
+from bench.report import page, table
+from bench.scale.state_scale import memory_per_file
 from dfs.errors import DfsError
 
 PRESETS: Final = {"full": FULL, "page": PAGE, "quick": QUICK, "tiny": TINY}

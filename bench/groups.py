@@ -13,19 +13,19 @@ from typing import Final
 
 import msgspec
 
-from bench.append import appends
-from bench.bulk import fsynced, unsynced
-from bench.calls import calls
 from bench.demo import directory_with_space
-from bench.everyday import everyday
-from bench.figures import Calibration, Figure, Key, Option, Report
-from bench.machine import commit, describe, spread
-from bench.mount import mounted
-from bench.network import Network
-from bench.programs import programs
-from bench.rounds import SETTINGS, Group, Site, Sizes, run_group
-from bench.signals import signals_blocked
-from bench.trees import trees
+from bench.harness.figures import Calibration, Figure, Key, Option, Report
+from bench.harness.machine import commit, describe, spread
+from bench.harness.network import Network
+from bench.harness.rounds import SETTINGS, Group, Site, Sizes, run_group
+from bench.harness.signals import signals_blocked
+from bench.workloads.append import appends
+from bench.workloads.bulk import fsynced, unsynced
+from bench.workloads.calls import calls
+from bench.workloads.everyday import everyday
+from bench.workloads.mount import mounted
+from bench.workloads.programs import programs
+from bench.workloads.trees import trees
 from dfs.config import GIB, MIB
 from dfs.testing.cluster import ClusterUnderTest
 

@@ -21,10 +21,10 @@ import msgspec
 from rich.console import Console
 from rich.table import Table
 
-from bench.figures import Figure, Report, quartiles
 from bench.groups import Plan, measure
-from bench.signals import exit_on_signals, signals_blocked
-from bench.table import machine_line, noise_lines, number
+from bench.harness.figures import Figure, Report, quartiles
+from bench.harness.signals import exit_on_signals, signals_blocked
+from bench.report.table import machine_line, noise_lines, number
 from dfs.errors import DfsError
 
 ROOT: Final = Path(__file__).resolve().parent.parent

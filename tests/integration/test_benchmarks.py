@@ -12,16 +12,16 @@ from pathlib import Path
 
 import pytest
 
-from bench import page
-from bench.aims import AIMS, MOUNTED
-from bench.clients import ONCE, Limit, Step, run_clients
-from bench.everyday import runnable_jobs
-from bench.figures import Report
 from bench.groups import cluster_in
-from bench.mount import is_mountable
-from bench.network import is_permitted, network_namespaces
-from bench.rounds import TINY
-from bench.targets import Endpoint, clients_of
+from bench.harness.aims import AIMS, MOUNTED
+from bench.harness.clients import ONCE, Limit, Step, run_clients
+from bench.harness.figures import Report
+from bench.harness.network import is_permitted, network_namespaces
+from bench.harness.rounds import TINY
+from bench.harness.targets import Endpoint, clients_of
+from bench.report import page
+from bench.workloads.everyday import runnable_jobs
+from bench.workloads.mount import is_mountable
 from dfs.config import MIB
 from dfs.errors import DfsError
 

@@ -8,13 +8,13 @@ from pathlib import Path
 
 import pytest
 
-from bench import everyday
-from bench.aims import RELAXED_OPTIONS
-from bench.figures import Cost
 from bench.groups import cluster_in
-from bench.mount import dfs_mount, is_mountable
-from bench.network import Network
-from bench.rounds import TINY, Site
+from bench.harness.aims import RELAXED_OPTIONS
+from bench.harness.figures import Cost
+from bench.harness.network import Network
+from bench.harness.rounds import TINY, Site
+from bench.workloads import everyday
+from bench.workloads.mount import dfs_mount, is_mountable
 from dfs.master.raft_state import MUTATIONS
 
 SIZES = replace(TINY, sources=50, overwrites=50, commits=30)

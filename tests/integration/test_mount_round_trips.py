@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from bench.costs import PERIODIC
+from bench.harness.costs import PERIODIC
 from dfs import errors
 from dfs.client.rpc.masters import Masters
 from dfs.mount.fuse import protocol as k

@@ -36,7 +36,7 @@ runpy.run_path(program, run_name="__main__")
 
 
 class Process:
-    """One Raft node in a child process (bench/raft_process.py), optionally with a `mirror` of its fsynced data."""
+    """One Raft node in a child process (bench/scale/raft_process.py), optionally with a `mirror` of its fsynced data."""
 
     def __init__(self, name: str, peers: str, directory: Path, mirror: Path | None = None) -> None:
         self.name = name

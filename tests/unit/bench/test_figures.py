@@ -10,10 +10,10 @@ import pytest
 from rich.console import Console
 
 from bench import pair
-from bench.aims import AIMS, Aim, evaluate, outcomes
-from bench.figures import SCHEMA, Calibration, Figure, Key, Machine, Option, Report, quartiles
-from bench.machine import Ticks, file_system, verdict
-from bench.table import HEADINGS, noise_lines, rows, show, summary
+from bench.harness.aims import AIMS, Aim, evaluate, outcomes
+from bench.harness.figures import SCHEMA, Calibration, Figure, Key, Machine, Option, Report, quartiles
+from bench.harness.machine import Ticks, file_system, verdict
+from bench.report.table import HEADINGS, noise_lines, rows, show, summary
 
 MACHINE = Machine(2, "a processor", 8 << 30, "6.1.0", "ext4", "3.11.2")
 QUIET = Calibration("calls", 0.010, 0.001, 0.05, 0.0, 0.3)

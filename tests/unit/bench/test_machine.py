@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from bench.machine import _GET_FLAGS, _TOP_DIRECTORY, spread
+from bench.harness.machine import _GET_FLAGS, _TOP_DIRECTORY, spread
 
 
 def flags(directory: Path) -> int:

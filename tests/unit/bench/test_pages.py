@@ -8,11 +8,12 @@ from xml.etree import ElementTree as ET
 
 import pytest
 
-from bench import everyday, page
-from bench.aims import RELAXED
-from bench.figures import Figure, Key, Machine, Report
-from bench.network import Network
-from bench.rounds import PAGE
+from bench.harness.aims import RELAXED
+from bench.harness.figures import Figure, Key, Machine, Report
+from bench.harness.network import Network
+from bench.harness.rounds import PAGE
+from bench.report import page
+from bench.workloads import everyday
 
 MACHINE = Machine(2, "a processor", 8 << 30, "6.1.0", "ext4", "3.11.2")
 OWN = Figure("everyday", Key(everyday.UNTAR, "dfs"), "files", (2_001.0, 3_004.0, 400.0))

@@ -10,10 +10,10 @@ from typing import cast
 
 import pytest
 
-from bench import rounds
-from bench.figures import Calibration, Key
-from bench.network import Network
-from bench.rounds import TINY, Measure, Site, run_group
+from bench.harness import rounds
+from bench.harness.figures import Calibration, Key
+from bench.harness.network import Network
+from bench.harness.rounds import TINY, Measure, Site, run_group
 from dfs.testing.cluster import ClusterUnderTest
 
 

@@ -1,4 +1,4 @@
-"""Work per item does not grow with the number of files. Measured in calls; bench/linear.py measures time."""
+"""Work per item does not grow with the number of files. Measured in calls; bench/scale/linear.py measures time."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
-import bench.linear
-from bench.linear import WORKS, Filled
+import bench.scale.linear
+from bench.scale.linear import WORKS, Filled
 from dfs.ids import ChunkHandle
 from dfs.master.healing import monitor
 from dfs.master.state.tree.attributes import FILE_MODE, plain
@@ -43,8 +43,8 @@ class Calls:
 @pytest.fixture(scope="module", autouse=True)
 def small_directories() -> Iterable[None]:
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(bench.linear, "PER_DIRECTORY", 100)
-        patch.setattr(bench.linear, "PUT_FILES", 1_000)
+        patch.setattr(bench.scale.linear, "PER_DIRECTORY", 100)
+        patch.setattr(bench.scale.linear, "PUT_FILES", 1_000)
         yield
 
 

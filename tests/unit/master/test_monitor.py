@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from bench.linear import CRC, SIZE, Filled
+from bench.scale.linear import CRC, SIZE, Filled
 from dfs.ids import ChunkHandle
 from dfs.master.healing import monitor
 from dfs.master.healing.survey import Work

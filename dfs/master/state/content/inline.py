@@ -15,7 +15,7 @@ CONTENT_SIZE_MAX: Final = (
     64 * 1024
 )  # bytes per chunk; the limit advertised to clients is lower (dfs.master.files.inline)
 MEMORY_MAX: Final = 64 * 1024 * 1024  # bytes for all inline chunks on each master; further data goes to chunk servers
-OVERHEAD: Final = 256  # average bytes of memory per chunk in addition to its data (bench/state_scale.py)
+OVERHEAD: Final = 256  # average bytes of memory per chunk in addition to its data (bench/scale/state_scale.py)
 
 
 class InlineTable:

@@ -20,13 +20,13 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from bench.aims import COLOCATED, DFS, MOUNTED, PEER, RELAXED, RELAXED_OPTIONS
-from bench.costs import read_counters
 from bench.demo import Failure, write_random
-from bench.figures import Cost, Key
-from bench.mount import dfs_mount, is_mountable
-from bench.rounds import Measure, Site, Sizes
-from bench.targets import DirectoryTarget, sync_file
+from bench.harness.aims import COLOCATED, DFS, MOUNTED, PEER, RELAXED, RELAXED_OPTIONS
+from bench.harness.costs import read_counters
+from bench.harness.figures import Cost, Key
+from bench.harness.rounds import Measure, Site, Sizes
+from bench.harness.targets import DirectoryTarget, sync_file
+from bench.workloads.mount import dfs_mount, is_mountable
 from dfs.config import MIB
 from dfs.testing.cluster import ClusterUnderTest
 

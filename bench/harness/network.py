@@ -17,7 +17,7 @@ from typing import Final
 
 import msgspec
 
-from bench.signals import signals_blocked
+from bench.harness.signals import signals_blocked
 from tests.support.chaos.namespaces import Namespaces, is_permitted
 
 __all__ = ["Network", "enter", "is_permitted", "network_namespaces"]

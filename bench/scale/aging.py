@@ -1,6 +1,6 @@
 """Age a cluster with databases, a disk image, a log and small files, and report what that costs.
 
-Usage: python bench/aging.py [--scale N] [--seconds S] [--directory DIR]. It needs root, FUSE, fio and PostgreSQL. The
+Usage: python bench/scale/aging.py [--scale N] [--seconds S] [--directory DIR]. It needs root, FUSE, fio and PostgreSQL. The
 exit code is 1 if a workload fails or a target is missed. docs/internals/compaction.md describes the method.
 """
 
@@ -30,8 +30,8 @@ from typing import Final
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
-from bench.costs import scrape
 from bench.demo import PRODUCTION
+from bench.harness.costs import scrape
 from dfs.client import DfsClient
 from dfs.config import MIB
 from dfs.testing.cluster import ClusterUnderTest, wait_until

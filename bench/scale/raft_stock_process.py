@@ -1,7 +1,7 @@
-"""Run one stock pysyncobj node as a process, as the baseline for bench/raft.py.
+"""Run one stock pysyncobj node as a process, as the baseline for bench/scale/raft.py.
 
 The library runs in its fastest configuration, with its own threads, sockets and journal, one message per command and no
-fsync. Input lines: `load K SECONDS SIZE`, `status`. Output lines are JSON, as in bench/raft_process.py.
+fsync. Input lines: `load K SECONDS SIZE`, `status`. Output lines are JSON, as in bench/scale/raft_process.py.
 """
 
 from __future__ import annotations

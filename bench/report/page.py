@@ -1,6 +1,6 @@
 """Renders the performance page and its chart from a benchmark report.
 
-`make performance` measures and renders. `python -m bench.page REPORT.json PAGE.md` renders a saved report again, and
+`make performance` measures and renders. `python -m bench.report.page REPORT.json PAGE.md` renders a saved report again, and
 the same report always gives the same bytes. The chart requires matplotlib (extra `bench`).
 """
 
@@ -15,13 +15,13 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from bench import everyday, trees
-from bench.aims import COLOCATED, DFS, PEER, RELAXED, RELAXED_OPTIONS
-from bench.figures import Figure, Key, Report
 from bench.groups import CHUNK_SERVERS, MASTERS
-from bench.network import Network
-from bench.rounds import Sizes
-from bench.table import machine_line
+from bench.harness.aims import COLOCATED, DFS, PEER, RELAXED, RELAXED_OPTIONS
+from bench.harness.figures import Figure, Key, Report
+from bench.harness.network import Network
+from bench.harness.rounds import Sizes
+from bench.report.table import machine_line
+from bench.workloads import everyday, trees
 from dfs.config import MIB
 
 GROUPS: Final = ("bulk", "tree", "calls", "everyday")  # the groups that contain the page's workloads
@@ -200,9 +200,9 @@ def _scale_section(report: Report) -> list[str]:
         ),
         (
             "| Command | Measures |\n| --- | --- |\n"
-            "| `python bench/state_scale.py` | A master's memory per file, checkpoint time and restart time |\n"
-            "| `python -m bench.linear` | A master's CPU time per item with 10,000 and 1,000,000 files |\n"
-            "| `python -m bench.chunk_server_scale` | A chunk server's memory per replica and start-up time |"
+            "| `python bench/scale/state_scale.py` | A master's memory per file, checkpoint time and restart time |\n"
+            "| `python -m bench.scale.linear` | A master's CPU time per item with 10,000 and 1,000,000 files |\n"
+            "| `python -m bench.scale.chunk_server_scale` | A chunk server's memory per replica and start-up time |"
         ),
     ]
 
@@ -235,7 +235,7 @@ def _method_section(report: Report) -> list[str]:
         "This page is generated. To reproduce it, run as root on an idle machine:",
         '```sh\nmake performance ARGS="--against /mnt/other --peer NAME --peer-note TEXT"\n```',
         _paragraph(
-            "`python -m bench.page build/bench.json docs/reference/performance.md` renders the saved results again "
+            "`python -m bench.report.page build/bench.json docs/reference/performance.md` renders the saved results again "
             "without measuring. `make bench` runs many more workloads and prints them in the terminal."
         ),
     ]
@@ -311,7 +311,9 @@ def _paragraph(text: str, indent: str = "") -> str:
 
 
 def main(arguments: Sequence[str]) -> None:
-    parser = argparse.ArgumentParser(prog="python -m bench.page", description="Render the page from saved results.")
+    parser = argparse.ArgumentParser(
+        prog="python -m bench.report.page", description="Render the page from saved results."
+    )
     parser.add_argument("report", type=Path, help="the JSON file of a run with --page")
     parser.add_argument("page", type=Path, help="the Markdown file to write")
     given = parser.parse_args(arguments)

@@ -8,11 +8,11 @@ from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from pathlib import Path
 
-from bench.aims import COLOCATED, DFS
 from bench.demo import PRODUCTION
-from bench.figures import Calibration, Cost, Figure, Key
-from bench.machine import Watch, settle, verdict
-from bench.network import Network
+from bench.harness.aims import COLOCATED, DFS
+from bench.harness.figures import Calibration, Cost, Figure, Key
+from bench.harness.machine import Watch, settle, verdict
+from bench.harness.network import Network
 from dfs.config import GIB
 from dfs.testing.cluster import ClusterUnderTest
 

@@ -17,13 +17,13 @@ from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 
-from bench.aims import PEER
-from bench.clients import ONCE, Job, Step, rate, run_clients
 from bench.demo import write_random
-from bench.figures import Key
-from bench.raw_socket import serving
-from bench.rounds import Measure, Site
-from bench.targets import Endpoint, Target, clients_of, copy, sync_file
+from bench.harness.aims import PEER
+from bench.harness.clients import ONCE, Job, Step, rate, run_clients
+from bench.harness.figures import Key
+from bench.harness.rounds import Measure, Site
+from bench.harness.targets import Endpoint, Target, clients_of, copy, sync_file
+from bench.workloads.raw_socket import serving
 from dfs.config import MIB
 
 COPIES = 3
@@ -69,7 +69,7 @@ class _Bulk:
         self._mebibytes = site.sizes.large / MIB
         self._directory = site.directory
         self._numbers = itertools.count()
-        self._copies = site.directory / "none-yet"  # replaced for each measurement; see `bench.machine.spread`
+        self._copies = site.directory / "none-yet"  # replaced for each measurement; see `bench.harness.machine.spread`
         self._network = site.network
         self._targets = clients_of(site.cluster.access, site.network)
         keepers = self._targets[:1]  # all dfs clients read the same stored file

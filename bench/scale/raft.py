@@ -4,7 +4,7 @@ The report shows command throughput and latency by concurrency, linearizable rea
 rate, the same load on stock pysyncobj (which never fsyncs), the ratios to both, and the failover time from a SIGKILL of
 the leader to the next acknowledged command.
 
-    python bench/raft.py [--parts load,reads,idle,stock,kills] [--seconds 3] [--kills 20] [--folder /tmp]
+    python bench/scale/raft.py [--parts load,reads,idle,stock,kills] [--seconds 3] [--kills 20] [--folder /tmp]
 """
 
 from __future__ import annotations

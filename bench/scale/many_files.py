@@ -1,6 +1,6 @@
 """Store many small files in a real cluster of three masters and three chunk servers, restart it, and verify a sample.
 
-Run `python -m bench.many_files FILES`. The files have distinct content, and are stored with `put_many`, 1,000 per
+Run `python -m bench.scale.many_files FILES`. The files have distinct content, and are stored with `put_many`, 1,000 per
 directory. A second process changes one file every 50 ms; a stall is the latency of its slowest change. The restart
 follows a checkpoint on every master, and lasts until the cluster is healthy and has answered a read.
 """
@@ -22,7 +22,7 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Final
 
-from bench.signals import exit_on_signals
+from bench.harness.signals import exit_on_signals
 from dfs.client import ClusterAccess, DfsClient
 from dfs.client.packs import HeldItem
 from dfs.config import MIB
@@ -156,7 +156,7 @@ def measure(folder: Path, count: int) -> dict[str, float]:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(prog="python -m bench.many_files", description=__doc__)
+    parser = argparse.ArgumentParser(prog="python -m bench.scale.many_files", description=__doc__)
     parser.add_argument("files", type=int, help="number of files")
     parser.add_argument("--directory", type=Path, help="where to create the cluster (default: a temporary directory)")
     given = parser.parse_args()

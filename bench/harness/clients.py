@@ -12,8 +12,8 @@ from multiprocessing.process import BaseProcess
 from multiprocessing.synchronize import Barrier
 from threading import BrokenBarrierError
 
-from bench.network import enter
-from bench.signals import signals_blocked, unblock_signals
+from bench.harness.network import enter
+from bench.harness.signals import signals_blocked, unblock_signals
 from dfs.errors import DfsError
 
 START_WAIT_S = 120.0

@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 from prometheus_client.parser import text_string_to_metric_families
 from prometheus_client.samples import Sample
 
-from bench.figures import Cost
+from bench.harness.figures import Cost
 from dfs.net import messages as m
 from dfs.net.metrics_port import PAGE_AGE_MAX_S
 from dfs.testing.cluster import ClusterUnderTest

@@ -13,12 +13,12 @@ from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from bench.aims import PEER
-from bench.clients import ONCE, Limit, Step, rate, run_clients
 from bench.demo import write_random
-from bench.figures import Key
-from bench.rounds import Measure, Site
-from bench.targets import Endpoint, Target, clients_of
+from bench.harness.aims import PEER
+from bench.harness.clients import ONCE, Limit, Step, rate, run_clients
+from bench.harness.figures import Key
+from bench.harness.rounds import Measure, Site
+from bench.harness.targets import Endpoint, Target, clients_of
 
 KIB = 1024
 LARGE_SHARE = 4  # the file for random reads is this many times smaller than the large file

@@ -3,7 +3,7 @@
 One real master service runs on an in-memory log and a simulated clock. The chunk servers are simulated, and exchange
 message objects with it directly, so the figures exclude the network, encoding and Raft. Only the time spent in the
 master is counted, as CPU time, so other load on the machine hardly matters.
-Usage: python bench/many_servers.py [servers] [chunks per server]
+Usage: python bench/scale/many_servers.py [servers] [chunks per server]
 """
 
 from __future__ import annotations

@@ -15,13 +15,13 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
-from bench.aims import COLOCATED, DFS, MOUNTED, PEER
-from bench.calls import LARGE_SHARE, CallBenchmarks, Work, names, random_reads, small_files
-from bench.clients import Step
 from bench.demo import write_random
-from bench.rounds import Measure, Site
-from bench.signals import signals_blocked
-from bench.targets import Endpoint, Target
+from bench.harness.aims import COLOCATED, DFS, MOUNTED, PEER
+from bench.harness.clients import Step
+from bench.harness.rounds import Measure, Site
+from bench.harness.signals import signals_blocked
+from bench.harness.targets import Endpoint, Target
+from bench.workloads.calls import LARGE_SHARE, CallBenchmarks, Work, names, random_reads, small_files
 from dfs.mount.device import DEVICE
 from dfs.testing.cluster import wait_until
 

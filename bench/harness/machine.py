@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Final
 
 import dfs
-from bench.figures import Calibration, Machine
+from bench.harness.figures import Calibration, Machine
 
 CHECKOUT = Path(dfs.__file__).resolve().parent.parent  # the code under test
 ARITHMETIC = 400_000  # additions

@@ -15,11 +15,11 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from bench.aims import PEER
-from bench.clients import ONCE, Step, rate, run_clients
-from bench.figures import Key
-from bench.rounds import Measure, Site
-from bench.targets import Endpoint, clients_of
+from bench.harness.aims import PEER
+from bench.harness.clients import ONCE, Step, rate, run_clients
+from bench.harness.figures import Key
+from bench.harness.rounds import Measure, Site
+from bench.harness.targets import Endpoint, clients_of
 from dfs.cli.group import cli
 from dfs.cli.registry import COMMANDS
 from dfs.errors import DfsError, NotFound
@@ -65,7 +65,7 @@ class _Trees:
         self._clients = clients_of(site.cluster.access, site.network)
         self._directory = site.directory
         self._numbers = itertools.count()
-        self._copies = site.directory / "none-yet"  # replaced for each measurement; see `bench.machine.spread`
+        self._copies = site.directory / "none-yet"  # replaced for each measurement; see `bench.harness.machine.spread`
         self._peer = site.peer
 
     def measures(self) -> Iterator[Measure]:

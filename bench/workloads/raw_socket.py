@@ -10,8 +10,8 @@ from contextlib import contextmanager
 from multiprocessing.connection import Connection
 from pathlib import Path
 
-from bench.network import Network, enter
-from bench.signals import signals_blocked, unblock_signals
+from bench.harness.network import Network, enter
+from bench.harness.signals import signals_blocked, unblock_signals
 from dfs.checksum import BLOCK_SIZE, crc32c
 from dfs.config import MIB
 from dfs.errors import DfsError

@@ -11,8 +11,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Protocol
 
-from bench.aims import COLOCATED, DFS
-from bench.network import Network
+from bench.harness.aims import COLOCATED, DFS
+from bench.harness.network import Network
 from dfs.client import ClusterAccess, DfsClient
 from dfs.config import MIB
 from dfs.testing.cluster import wait_until

@@ -15,13 +15,13 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from bench.clients import ONCE, Step, rate, run_clients
 from bench.demo import write_random
-from bench.figures import Key
-from bench.raw_socket import serving
-from bench.rounds import Measure, Site
-from bench.targets import DfsTarget, Endpoint, Target, clients_of
-from bench.trees import write_tree
+from bench.harness.clients import ONCE, Step, rate, run_clients
+from bench.harness.figures import Key
+from bench.harness.rounds import Measure, Site
+from bench.harness.targets import DfsTarget, Endpoint, Target, clients_of
+from bench.workloads.raw_socket import serving
+from bench.workloads.trees import write_tree
 from dfs.config import MIB
 
 PUT_DIRECTORY = "put(dir) of 4 KiB files"

@@ -1,4 +1,4 @@
-"""Measure the cost of TLS: `python -m bench.tls [--base CHECKOUT] [--rounds N]`.
+"""Measure the cost of TLS: `python -m bench.workloads.tls [--base CHECKOUT] [--rounds N]`.
 
 Each side is a process with its own cluster on loopback. The sides take many short turns, which cancels out drift in the
 machine's speed. Small calls with TLS are compared with plaintext. Large transfers are compared with `ssl.SSLSocket`
@@ -167,7 +167,7 @@ def started_side(side: str, checkout: Path) -> Iterator[Measure]:
     with tempfile.TemporaryDirectory() as code:
         Path(code, "dfs").symlink_to(checkout.resolve() / "dfs")
         environ = {**os.environ, "PYTHONPATH": f"{code}{os.pathsep}{ROOT}"}
-        command = [sys.executable, "-P", "-m", "bench.tls", "--side", side]
+        command = [sys.executable, "-P", "-m", "bench.workloads.tls", "--side", side]
         with subprocess.Popen(
             command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=environ, text=True
         ) as process:
@@ -211,7 +211,7 @@ def report(workload: str, sides: dict[str, Measure], rounds: int) -> None:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(prog="python -m bench.tls", description=__doc__)
+    parser = argparse.ArgumentParser(prog="python -m bench.workloads.tls", description=__doc__)
     parser.add_argument("--base", type=Path, help="another checkout to compare plaintext with")
     parser.add_argument("--rounds", type=int, default=9)
     parser.add_argument("--side", help=argparse.SUPPRESS)

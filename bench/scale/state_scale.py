@@ -2,7 +2,7 @@
 
 The state is at the current feature level. Event loop stalls are measured in thread CPU time, so that other load does
 not distort them. Long operations are measured in wall time, so use an otherwise idle machine.
-Usage: python bench/state_scale.py [files] [files per directory]
+Usage: python bench/scale/state_scale.py [files] [files per directory]
 """
 
 from __future__ import annotations

@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-from bench.figures import Figure, Key, Report
+from bench.harness.figures import Figure, Key, Report
 
 DFS: Final = "dfs"  # a remote client
 COLOCATED: Final = "dfs, same machine"  # a client on the chunk servers' host, which uses short-circuit reads

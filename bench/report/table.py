@@ -9,8 +9,8 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
-from bench.aims import AIMS, COLOCATED, DFS, PEER, Outcome, evaluate, outcomes, ratio
-from bench.figures import Figure, Key, Machine, Report
+from bench.harness.aims import AIMS, COLOCATED, DFS, PEER, Outcome, evaluate, outcomes, ratio
+from bench.harness.figures import Figure, Key, Machine, Report
 from dfs.config import GIB
 
 HEADINGS: Final = ("workload", "clients", "subject", "median", "quartiles", "dfs is", "aim", "")

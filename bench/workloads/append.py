@@ -13,11 +13,11 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
 
-from bench.aims import PEER
-from bench.clients import ONCE, Step, rate, run_clients
-from bench.figures import Key
-from bench.rounds import Measure, Site
-from bench.targets import TIMEOUT_S, Endpoint, clients_of
+from bench.harness.aims import PEER
+from bench.harness.clients import ONCE, Step, rate, run_clients
+from bench.harness.figures import Key
+from bench.harness.rounds import Measure, Site
+from bench.harness.targets import TIMEOUT_S, Endpoint, clients_of
 from dfs.client import DfsClient
 from dfs.config import MIB
 
