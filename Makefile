@@ -41,7 +41,7 @@ flaky: $(VENV)/.dev ## run the test modules changed since BASE=main, or ARGS, N=
 		$(if $(SEED),--seed $(SEED)) -- $(ARGS)
 
 sim: $(VENV)/.run ## simulate masters under faults: N=1000 seeds, or SEED=17 to replay and trace one
-	@$(BIN)/python -m tests.support.raft $(if $(SEED),--seed $(SEED),--count $(or $(N),200)) $(ARGS)
+	@$(BIN)/python -m tests.support.sim.raft $(if $(SEED),--seed $(SEED),--count $(or $(N),200)) $(ARGS)
 
 chaos: $(VENV)/.run ## inject faults into real clusters for MINUTES=4, starting at SEED=1, and check the results
 	@$(BIN)/python -m tests.support.chaos.run --seed $(or $(SEED),1) --minutes $(or $(MINUTES),4) $(ARGS)
@@ -59,7 +59,7 @@ fuzz: $(VENV)/.run ## run coverage-guided fuzzing on every parser for SECONDS=60
 report: $(VENV)/.run ## regenerate docs/reference/reliability.md: chaos for MINUTES=10, N=1000 simulated seeds
 	@mkdir -p build && rm -f build/verdicts.jsonl
 	@$(BIN)/python -m tests.support.chaos.run --seed $(or $(SEED),1) --minutes $(or $(MINUTES),10) --json build/verdicts.jsonl || true
-	@$(BIN)/python -m tests.support.raft --count $(or $(N),1000) | tee build/simulated.txt || true
+	@$(BIN)/python -m tests.support.sim.raft --count $(or $(N),1000) | tee build/simulated.txt || true
 	@$(BIN)/python -m tests.support.chaos.report build/verdicts.jsonl --simulated build/simulated.txt \
 		--commit "$$(git rev-parse --short HEAD) of $$(git log -1 --format=%cs)" > docs/reference/reliability.md
 	@echo 'wrote docs/reference/reliability.md'

@@ -13,7 +13,7 @@ import pytest
 
 from dfs.master.raft_state import MasterState
 from tests.compat.commands import ROOT
-from tests.support.raft.state_logs import StateLog, checksum_of, random_log
+from tests.support.sim.raft.state_logs import StateLog, checksum_of, random_log
 
 PREVIOUS = "b8476f0b"
 PROGRAM = ROOT / "tests" / "compat" / "programs" / "replay_log.py"

@@ -12,8 +12,8 @@ from tests.differential.differences import seeds
 from tests.differential.s3_calls import Generator
 from tests.differential.s3_comparison import Comparison
 from tests.differential.s3_endpoint import Endpoint
-from tests.support import minio
-from tests.support.s3 import new_credentials, running_gateway
+from tests.support.frontends import minio
+from tests.support.frontends.s3 import new_credentials, running_gateway
 
 STEPS = 60
 

@@ -13,7 +13,7 @@ from dfs.client import DfsWriter
 from dfs.fsspec.clients import close_clients
 from dfs.testing.cluster import ClusterUnderTest
 
-JOBS = (  # functions of tests/support/data_programs.py
+JOBS = (  # functions of tests/support/frontends/data_programs.py
     "pandas_parquet",
     "pandas_csv",
     "pandas_csv_gz",
@@ -31,7 +31,7 @@ JOBS = (  # functions of tests/support/data_programs.py
 
 @pytest.fixture(scope="module")
 def programs() -> Iterator[ModuleType]:
-    from tests.support import data_programs
+    from tests.support.frontends import data_programs
 
     yield data_programs
     data_programs.other_process().shutdown()

@@ -12,8 +12,8 @@ import pytest
 from botocore.credentials import Credentials
 
 from dfs.testing.cluster import ClusterUnderTest, wait_until
-from tests.support.s3 import new_credentials, running_gateway
-from tests.support.web import Visitor, running_dashboard
+from tests.support.frontends.s3 import new_credentials, running_gateway
+from tests.support.frontends.web import Visitor, running_dashboard
 
 WAIT_S = 30
 PROXY = "--trusted-proxy", "127.0.0.1"

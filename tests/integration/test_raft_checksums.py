@@ -14,7 +14,7 @@ from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import AddMark, RaiseLevel, encode_command
 from dfs.raft import checksum_plan, engine
 from dfs.raft.storage.offline import read_data_dir
-from tests.support.raft.restored import StateGroup, run_states
+from tests.support.sim.raft.restored import StateGroup, run_states
 from tests.support.waiting import until
 
 

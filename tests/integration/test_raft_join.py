@@ -12,7 +12,7 @@ import pytest
 from dfs.errors import DfsError, NoQuorum, StorageCorrupt
 from dfs.raft import engine
 from dfs.raft.storage.journal import Journal
-from tests.support.raft.group import RaftGroup, run_group
+from tests.support.sim.raft.group import RaftGroup, run_group
 from tests.support.waiting import until
 
 

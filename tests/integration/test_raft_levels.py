@@ -6,7 +6,7 @@ from pathlib import Path
 
 from dfs.feature_level import LEVEL
 from dfs.raft.storage.records import FORMAT_FIRST, FORMAT_NEWEST, parse_head
-from tests.support.raft.group import CommandList, RaftGroup, run_group
+from tests.support.sim.raft.group import CommandList, RaftGroup, run_group
 from tests.support.waiting import until
 
 

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from dfs.errors import ConfigError
-from tests.support.raft.group import RaftGroup, run_group
+from tests.support.sim.raft.group import RaftGroup, run_group
 from tests.support.waiting import until
 
 

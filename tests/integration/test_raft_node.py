@@ -32,7 +32,7 @@ from dfs.raft import engine
 from dfs.raft import log as raft_log
 from dfs.raft.log import COMMAND_SIZE_MAX
 from dfs.raft.wire import ReadRound
-from tests.support.raft.group import CommandList, RaftGroup, run_group
+from tests.support.sim.raft.group import CommandList, RaftGroup, run_group
 from tests.support.waiting import until
 
 OTHER_KEY = ClusterKey.from_secret(b"another secret with enough bytes", "test")

@@ -9,7 +9,7 @@ import pytest
 from dfs.raft import transport
 from dfs.raft.storage.offline import read_origin
 from dfs.raft.storage.origin import FILE
-from tests.support.raft.restored import StateGroup, run_states, state_with
+from tests.support.sim.raft.restored import StateGroup, run_states, state_with
 from tests.support.waiting import until
 
 MONDAY, TUESDAY = ("export monday", state_with("/a")), ("export tuesday", state_with("/a", "/b"))

@@ -9,7 +9,7 @@ import pytest
 from dfs.errors import OutcomeUnknown
 from dfs.raft.engine import BACKLOG_HIGH
 from dfs.raft.storage.journal import Journal
-from tests.support.raft.group import RaftGroup, run_group
+from tests.support.sim.raft.group import RaftGroup, run_group
 from tests.support.waiting import until
 
 

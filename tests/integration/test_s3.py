@@ -23,7 +23,7 @@ from dfs.s3.accounts import Account
 from dfs.s3.uploads import expire_uploads
 from dfs.testing.cluster import ClusterUnderTest, wait_until
 from dfs.upload_names import upload_name
-from tests.support.s3 import error_code, new_credentials, running_gateway
+from tests.support.frontends.s3 import error_code, new_credentials, running_gateway
 
 MIB = 1024 * 1024
 DATA = random.Random(0).randbytes(12 * MIB)

@@ -17,7 +17,7 @@ from dfs.s3 import uploads
 from dfs.s3.protocol.metadata import Metadata
 from dfs.testing.cluster import ClusterUnderTest
 from dfs.upload_names import upload_name
-from tests.support.s3 import error_code, new_credentials, running_gateway
+from tests.support.frontends.s3 import error_code, new_credentials, running_gateway
 
 pytestmark = pytest.mark.long
 MIB = 1024 * 1024

@@ -24,7 +24,7 @@ from dfs.web.files import PAGE_SIZE
 from dfs.web.links import LINK_LIFETIME_S, LoginLinks
 from dfs.web.origins import public_origin
 from dfs.web.sessions import SESSION_LIFETIME_S, SESSIONS_PER_KEY_MAX, Sessions
-from tests.support.web import Visitor, new_code, running_dashboard
+from tests.support.frontends.web import Visitor, new_code, running_dashboard
 
 DATA = random.Random(0).randbytes(5 * 1024 * 1024 + 7)
 READS = ("session", "cluster", "history", "space", "stat", "list", "file", "trash")

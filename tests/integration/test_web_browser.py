@@ -11,7 +11,7 @@ from selenium.common import NoSuchElementException, StaleElementReferenceExcepti
 
 from dfs.testing.cluster import ClusterUnderTest, wait_until
 from dfs.web.files import PAGE_SIZE
-from tests.support.web import chromium, new_code, running_dashboard
+from tests.support.frontends.web import chromium, new_code, running_dashboard
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]  # the first test also starts the browser
 

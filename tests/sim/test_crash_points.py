@@ -2,7 +2,7 @@
 
 Both before and after garbage collection, every acknowledged byte must be readable, no intermediate state may be
 visible, and usage counters must be exact. No unreferenced chunk may remain afterwards. To cover a new operation, add a
-line to tests/support/crash_points/operations.py.
+line to tests/support/sim/crash_points/operations.py.
 
 By default, the client dies before each step and loses each reply, and the other faults are injected at every third
 step. (Dying after a step leaves the same state as dying before the next.) `CRASH_POINTS=all` injects every fault at
@@ -21,8 +21,8 @@ from dfs.chunk.heartbeat import DeletionOrders
 from dfs.errors import DfsError
 from dfs.master.state.clients.sessions import SessionTable
 from dfs.master.state.tree.tails import TailTable
-from tests.support.crash_points.operations import OPERATIONS
-from tests.support.crash_points.world import CrashPoints, CrashWorld, Fault
+from tests.support.sim.crash_points.operations import OPERATIONS
+from tests.support.sim.crash_points.world import CrashPoints, CrashWorld, Fault
 
 pytestmark = pytest.mark.timeout(240)
 IS_WHOLE = os.environ.get("CRASH_POINTS") == "all"

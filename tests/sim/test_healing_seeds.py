@@ -11,7 +11,7 @@ from typing import TypeAlias
 import pytest
 
 from dfs.master.healing.reports import Reports
-from tests.support.in_process.healing_world import run_seed
+from tests.support.sim.healing_world import run_seed
 
 Mutation: TypeAlias = Callable[[pytest.MonkeyPatch], None]
 SEEDS = 8

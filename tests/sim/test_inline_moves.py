@@ -23,7 +23,7 @@ from dfs.master.files.inline import InlineChunks, InlineTask
 from dfs.master.tasks import ReportsTask
 from dfs.net.aio.channel import AioChannel
 from dfs.net.parts import ReplicaReport
-from tests.support.crash_points.world import CrashWorld
+from tests.support.sim.crash_points.world import CrashWorld
 
 pytestmark = pytest.mark.timeout(240)
 FILES = {"a": b"one" * 100, "b": b"two", "c": b"three" * 700}

@@ -1,8 +1,8 @@
-"""Tests that the simulation detects the removal of each safety mechanism (tests/support/raft/mutations.py).
+"""Tests that the simulation detects the removal of each safety mechanism (tests/support/sim/raft/mutations.py).
 
 `KILLERS` maps each mutation to a seed that detects it. A change to the masters' timing or to the plans can invalidate a
 seed. The test then searches from seed 0, which is slow, so update the table with the output of
-`python -m tests.support.raft --mutation all --count 2000`, with `--members` for the membership rules.
+`python -m tests.support.sim.raft --mutation all --count 2000`, with `--members` for the membership rules.
 """
 
 from __future__ import annotations
@@ -13,10 +13,10 @@ from functools import cache
 
 import pytest
 
-from tests.support.raft import __main__ as simulate
-from tests.support.raft.mutations import MUTATIONS, run_mutated
-from tests.support.raft.plan import MEMBERS_FIRST
-from tests.support.raft.simulation import run
+from tests.support.sim.raft import __main__ as simulate
+from tests.support.sim.raft.mutations import MUTATIONS, run_mutated
+from tests.support.sim.raft.plan import MEMBERS_FIRST
+from tests.support.sim.raft.simulation import run
 
 SEARCHED = 2000  # every mutation must be detected within this many seeds
 KILLERS = {

@@ -1,6 +1,6 @@
 """Tests that simulated masters keep Raft's invariants and every acknowledged change under seeded faults.
 
-The real Raft code and state machine run on virtual machines, disks and networks (see tests/support/raft/world.py).
+The real Raft code and state machine run on virtual machines, disks and networks (see tests/support/sim/raft/world.py).
 test_raft_mutations.py checks that the simulation can detect violations.
 """
 
@@ -11,8 +11,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.support.raft.plan import MEMBERS_FIRST, Plan
-from tests.support.raft.simulation import run
+from tests.support.sim.raft.plan import MEMBERS_FIRST, Plan
+from tests.support.sim.raft.simulation import run
 
 SEEDS = range(10)  # test_raft_mutations.py runs 20 others, and `make sim` any number
 REPLAYED = 6

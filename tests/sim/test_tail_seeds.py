@@ -18,7 +18,7 @@ from dfs.chunk.tails.open_tail import OpenTail
 from dfs.errors import DfsError
 from dfs.master.state.tree import tails as memory
 from dfs.net.messages import ReplicateRecords
-from tests.support.in_process.record_append import run_seed as run
+from tests.support.sim.record_append import run_seed as run
 
 Mutation: TypeAlias = Callable[[pytest.MonkeyPatch], None]
 SEEDS = 20

@@ -86,7 +86,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.support.chaos.report", description=__doc__)
     parser.add_argument("reports", type=Path, help="the file written by tests.support.chaos.run --json")
     parser.add_argument("--commit", default="unknown")
-    parser.add_argument("--simulated", type=Path, help="the output of tests.support.raft")
+    parser.add_argument("--simulated", type=Path, help="the output of tests.support.sim.raft")
     given = parser.parse_args(arguments)
     decoder = msgspec.json.Decoder(Report)
     reports: list[Report] = [decoder.decode(line) for line in given.reports.read_bytes().splitlines()]

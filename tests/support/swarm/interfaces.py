@@ -31,7 +31,7 @@ from dfs.cli import exit_codes
 from dfs.cli.group import cli
 from dfs.client import DfsClient
 from tests.differential.mount_worker import FLOCK
-from tests.support.s3 import REGION, Gateway
+from tests.support.frontends.s3 import REGION, Gateway
 from tests.support.swarm.configuration import ROOT, TIMEOUT_S, MountSetup
 from tests.support.swarm.history import Error
 

@@ -37,7 +37,7 @@ from dfs.testing.cluster import ClusterUnderTest, wait_until
 from tests.support.chaos import faults
 from tests.support.chaos.mounts import Mount
 from tests.support.chaos.run import UnrestrictedRun
-from tests.support.s3 import running_gateway
+from tests.support.frontends.s3 import running_gateway
 from tests.support.swarm import checks, history
 from tests.support.swarm import configuration as c
 from tests.support.swarm.checks import DAEMONS, Violation

@@ -24,7 +24,7 @@ from dfs.client import DfsClient
 from dfs.errors import AuthenticationFailed
 from dfs.fsspec import DfsFileSystem
 from dfs.net.security.key_file import KeyFile
-from tests.support.s3 import Gateway
+from tests.support.frontends.s3 import Gateway
 from tests.support.swarm import steps
 from tests.support.swarm.actor import Actor, Skip
 from tests.support.swarm.comparison import compare_directory, sync_mounts

@@ -10,8 +10,8 @@ import ssl
 import pytest
 
 from dfs.http.protocol import PIPELINE_MAX
-from tests.support.certificate import write_certificate
-from tests.support.http_server import LARGE_SIZE, WAIT_S, ask, serving
+from tests.support.frontends.certificate import write_certificate
+from tests.support.frontends.http_server import LARGE_SIZE, WAIT_S, ask, serving
 
 H2C = b"Connection: Upgrade, HTTP2-Settings\r\nUpgrade: h2c\r\nHTTP2-Settings: AAMAAABk\r\n"
 WEBSOCKET = b"Connection: upgrade\r\nUpgrade: websocket\r\n"

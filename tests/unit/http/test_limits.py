@@ -11,8 +11,8 @@ import pytest
 from dfs.http import server
 from dfs.http.server import SHUTDOWN_S
 from dfs.testing.cluster import wait_until
-from tests.support.certificate import write_certificate
-from tests.support.http_server import LARGE_SIZE, WAIT_S, ask, is_closed, serving
+from tests.support.frontends.certificate import write_certificate
+from tests.support.frontends.http_server import LARGE_SIZE, WAIT_S, ask, is_closed, serving
 
 
 @pytest.mark.parametrize("size", [0, 1, 70_000, 5_000_000])

@@ -16,7 +16,7 @@ from dfs.master.files.tails import TailTask
 from dfs.master.state.commands import ChangeReplicas, ReplicaChange
 from dfs.net.messages import Delete, TailReport
 from dfs.net.parts import CallId
-from tests.support.in_process.record_append import DEADLINE, PATH, TIME_MS, SimServer, TailWorld
+from tests.support.sim.record_append import DEADLINE, PATH, TIME_MS, SimServer, TailWorld
 
 
 class Scene:

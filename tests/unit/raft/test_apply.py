@@ -14,9 +14,9 @@ from dfs.raft.replicated_log import encode_commands
 from dfs.raft.storage.journal import Journal
 from dfs.raft.storage.offline import LogEnd, read_data_dir
 from dfs.raft.storage.records import FORMAT_FIRST, FORMAT_NEWEST, parse_head
-from tests.support.raft.group import CommandList
-from tests.support.raft.single import SingleNode as Node
-from tests.support.raft.single import append, entries, journal_directory
+from tests.support.sim.raft.group import CommandList
+from tests.support.sim.raft.single import SingleNode as Node
+from tests.support.sim.raft.single import append, entries, journal_directory
 
 
 @pytest.fixture

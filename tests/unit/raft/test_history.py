@@ -14,8 +14,8 @@ from dfs.errors import StorageCorrupt
 from dfs.raft.storage.journal import Journal
 from dfs.raft.storage.records import LogChecksums, parse_record
 from dfs.raft.wire import Append, AppendReply
-from tests.support.raft.single import SingleNode as Node
-from tests.support.raft.single import append, entries, entry, journal_directory
+from tests.support.sim.raft.single import SingleNode as Node
+from tests.support.sim.raft.single import append, entries, entry, journal_directory
 
 
 @pytest.fixture

@@ -24,9 +24,9 @@ from dfs.raft.wire import (
     TakeOver,
     Vote,
 )
-from tests.support.raft.group import CommandList
-from tests.support.raft.single import SingleNode as Node
-from tests.support.raft.single import append, entries, journal_directory
+from tests.support.sim.raft.group import CommandList
+from tests.support.sim.raft.single import SingleNode as Node
+from tests.support.sim.raft.single import append, entries, journal_directory
 
 
 @pytest.fixture

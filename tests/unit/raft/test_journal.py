@@ -19,7 +19,7 @@ from dfs.errors import DfsError, DiskFull, StorageCorrupt
 from dfs.raft.storage import journal as raft_journal
 from dfs.raft.storage.journal import SLICE_ENTRIES_MAX, SLICE_SIZE_MAX, Journal
 from dfs.raft.storage.records import MAGIC, Entry, Kind, encode_record, parse_head, parse_record
-from tests.support.raft.single import journal_directory
+from tests.support.sim.raft.single import journal_directory
 
 SEGMENT = 16 * 1024
 

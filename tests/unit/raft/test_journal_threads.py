@@ -11,7 +11,7 @@ import pytest
 from dfs.errors import DfsError, InternalError
 from dfs.raft.storage import journal as raft_journal
 from dfs.raft.storage.journal import SPARE_THREAD, Journal
-from tests.support.raft.single import journal_directory
+from tests.support.sim.raft.single import journal_directory
 
 SEGMENT = 16 * 1024
 WAIT_S = 20.0

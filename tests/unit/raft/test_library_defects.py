@@ -17,8 +17,8 @@ from dfs.net.security.auth import ClusterKey
 from dfs.raft.engine import BACKLOG_HIGH, EngineStopped
 from dfs.raft.log import RaftLog
 from dfs.raft.wire import AppendReply
-from tests.support.raft.group import CommandList
-from tests.support.raft.single import SingleNode, append, entry, journal_directory
+from tests.support.sim.raft.group import CommandList
+from tests.support.sim.raft.single import SingleNode, append, entry, journal_directory
 
 FLOOD = 70_000  # commands; the library's 64 KiB notification pipe overflows at 65,536
 

@@ -33,8 +33,8 @@ from dfs.raft.wire import (
     TakeOver,
     Vote,
 )
-from tests.support.raft.single import ELECTION_TIMEOUT_S, NOTHING, append, entries, entry, journal_directory
-from tests.support.raft.single import SingleNode as Node
+from tests.support.sim.raft.single import ELECTION_TIMEOUT_S, NOTHING, append, entries, entry, journal_directory
+from tests.support.sim.raft.single import SingleNode as Node
 
 
 @pytest.fixture

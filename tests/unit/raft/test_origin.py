@@ -12,7 +12,7 @@ from dfs.master.raft_state import MasterState
 from dfs.raft.storage.offline import read_origin
 from dfs.raft.storage.origin import FILE, Origin, conflict
 from dfs.raft.wire import Life, decode_body, encode_greeting, join_bodies
-from tests.support.raft.restored import DAY_MS, state_with
+from tests.support.sim.raft.restored import DAY_MS, state_with
 
 
 def life(

@@ -6,7 +6,7 @@ import pytest
 
 from dfs.errors import Conflict
 from dfs.raft.change_plan import MemberChange
-from tests.support.raft.group import RaftGroup, run_group
+from tests.support.sim.raft.group import RaftGroup, run_group
 from tests.support.waiting import until
 
 

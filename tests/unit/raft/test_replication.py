@@ -10,7 +10,7 @@ from pysyncobj.config import SERIALIZER_STATE
 from dfs.raft import library_storage
 from dfs.raft.storage.journal import INLINE_SYNC_S
 from dfs.raft.wire import Append, ReadRound, Vote
-from tests.support.raft.single import SingleNode, append, entries, journal_directory
+from tests.support.sim.raft.single import SingleNode, append, entries, journal_directory
 
 
 @pytest.fixture

@@ -11,7 +11,7 @@ import pytest
 from dfs.raft.storage import journal as raft_journal
 from dfs.raft.storage.journal import Journal, sync_files
 from dfs.raft.storage.records import SEGMENT_INFO_FILE, handle_of, is_copy
-from tests.support.raft.single import journal_directory
+from tests.support.sim.raft.single import journal_directory
 
 
 @pytest.fixture

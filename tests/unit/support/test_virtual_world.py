@@ -16,7 +16,7 @@ from dfs.raft.storage.journal import Journal
 from tests.support.doubles.virtual_disk import SECTOR_SIZE, VirtualDisk, VirtualOs, VirtualPath
 from tests.support.doubles.virtual_loop import Machine, MachineDied, VirtualLoop, current_machine
 from tests.support.doubles.virtual_net import VirtualNet
-from tests.support.raft.world import RAFT_PORT, _InstantThread, _NetLoop
+from tests.support.sim.raft.world import RAFT_PORT, _InstantThread, _NetLoop
 
 # --- the loop
 

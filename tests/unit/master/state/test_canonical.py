@@ -18,8 +18,8 @@ from dfs.master.state.tree import nodes
 from dfs.net import messages as m
 from dfs.net.parts import CallId
 from tests.differential.differences import seeds
-from tests.support.raft.restored import make_directory, state_with
-from tests.support.raft.state_logs import checksum_of, random_log
+from tests.support.sim.raft.restored import make_directory, state_with
+from tests.support.sim.raft.state_logs import checksum_of, random_log
 
 DIRECTORIES = ("/", "/a", "/a/b", "/c")
 

@@ -39,9 +39,9 @@ from dfs.net import messages as m
 from dfs.net import parts
 from dfs.net.security.caller import NODE, Caller
 from tests.differential.differences import seeds
-from tests.support.doubles.state_chooser import StateChooser
-from tests.support.doubles.state_commands import KEEP_MS, with_present, without_sessions
-from tests.support.doubles.state_commands import SERVERS as MODEL_SERVERS
+from tests.support.models.state_chooser import StateChooser
+from tests.support.models.state_commands import KEEP_MS, with_present, without_sessions
+from tests.support.models.state_commands import SERVERS as MODEL_SERVERS
 
 SERVERS = tuple(ServerId(bytes([number]) * 16) for number in (1, 2, 3))
 SESSION = SessionId(b"s" * 16)

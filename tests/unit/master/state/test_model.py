@@ -24,10 +24,10 @@ from dfs.master.state.tree import sharing
 from dfs.net import messages as m
 from dfs.net import parts
 from dfs.paths import join
-from tests.support.doubles.naive_attributes import DIRECTORY, PRESENT
-from tests.support.doubles.naive_snapshots import NaiveWholeState
-from tests.support.doubles.naive_state import NaiveFile
-from tests.support.doubles.state_commands import (
+from tests.support.models.naive_attributes import DIRECTORY, PRESENT
+from tests.support.models.naive_snapshots import NaiveWholeState
+from tests.support.models.naive_state import NaiveFile
+from tests.support.models.state_commands import (
     KEEP_MS,
     SERVERS,
     SESSIONS,

@@ -35,9 +35,9 @@ from dfs.net import messages as m
 from dfs.net import parts
 from dfs.net.parts import AppenderState, CallId
 from dfs.net.security.caller import NODE, Caller
-from tests.support.doubles.naive_snapshots import NaiveWholeState
-from tests.support.doubles.state_chooser import StateChooser
-from tests.support.doubles.state_commands import KEEP_MS, SERVERS, SESSIONS, Chooser, with_present, without_sessions
+from tests.support.models.naive_snapshots import NaiveWholeState
+from tests.support.models.state_chooser import StateChooser
+from tests.support.models.state_commands import KEEP_MS, SERVERS, SESSIONS, Chooser, with_present, without_sessions
 
 FILES = {level: Path(__file__).parents[3] / "data" / f"log_level_{level}.msgpack" for level in (1, 2, 3)}
 LOGS, STEPS = 8, 100

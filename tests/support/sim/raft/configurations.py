@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 
 from dfs.raft.configuration import CONFIGURATION, Configuration, Member, decode_configuration
-from tests.support.raft.world import Incarnation, RaftWorld
+from tests.support.sim.raft.world import Incarnation, RaftWorld
 
 
 class ConfigurationModel:

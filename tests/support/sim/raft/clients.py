@@ -13,8 +13,8 @@ from dfs.errors import DfsError, NotFound, NotLeader
 from dfs.master.state.commands import encode_command
 from dfs.net.messages import Delete, ErrorReply, MakeDirectory, Message, Mutation, RemoveDirectory, Touch
 from dfs.net.parts import CallId
-from tests.support.raft.invariants import InvariantViolation
-from tests.support.raft.world import Incarnation, MasterHost, RaftWorld
+from tests.support.sim.raft.invariants import InvariantViolation
+from tests.support.sim.raft.world import Incarnation, MasterHost, RaftWorld
 
 Request = Callable[[Incarnation], Awaitable[Any]]
 _NO_MACHINE = Context()  # for messages in transit, which belong to no machine

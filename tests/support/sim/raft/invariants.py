@@ -11,8 +11,8 @@ from collections.abc import Callable, Iterable
 
 from dfs.raft.configuration import Configuration
 from dfs.raft.engine import LEADER
-from tests.support.raft.configurations import ConfigurationModel
-from tests.support.raft.world import Incarnation, RaftWorld
+from tests.support.sim.raft.configurations import ConfigurationModel
+from tests.support.sim.raft.world import Incarnation, RaftWorld
 
 AGE_EVERY = 16  # steps between checks of the staleness bound
 CLOCK_RATE_MIN = 0.94  # lower bound on the rate of a machine's clock, relative to true time

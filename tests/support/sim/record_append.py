@@ -1,6 +1,6 @@
 """Randomized record append simulation: real tails, seals and state, with lost messages and crashes but no sockets.
 
-A failing seed replays exactly: `python -m tests.support.in_process.record_append 17 18`.
+A failing seed replays exactly: `python -m tests.support.sim.record_append 17 18`.
 
 Everything runs in one thread. A call can fail in three ways: the request is lost, the reply is lost after the request
 took effect, or the receiver crashes in the middle of a write.

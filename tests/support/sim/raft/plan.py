@@ -11,8 +11,8 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 
 from dfs.raft.engine import BACKLOG_HIGH
-from tests.support.raft.mistakes import MISTAKES
-from tests.support.raft.world import RaftLimits
+from tests.support.sim.raft.mistakes import MISTAKES
+from tests.support.sim.raft.world import RaftLimits
 
 MISTAKE_SHARE = 0.25  # share of seeds with operator errors; most Raft bugs are found without them
 MEMBERS_FIRST = 1_000_000  # seeds from this one on change the membership

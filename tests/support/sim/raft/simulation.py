@@ -1,6 +1,6 @@
 """One deterministic run of simulated masters under faults, generated from a seed and checked after every step.
 
-`run(seed)` returns an `Outcome`; the same seed gives the same digest. Trace one with `python -m tests.support.raft`.
+`run(seed)` returns an `Outcome`; the same seed gives the same digest. Trace one with `python -m tests.support.sim.raft`.
 """
 
 from __future__ import annotations
@@ -19,12 +19,12 @@ from dataclasses import dataclass, field
 from dfs.chaos.linearizability import check, split
 from dfs.errors import DfsError, DiskFailed, DiskFull
 from tests.support.doubles.virtual_loop import Machine
-from tests.support.raft.availability import check_availability
-from tests.support.raft.clients import MODEL, Client, History
-from tests.support.raft.invariants import InvariantChecker, InvariantViolation
-from tests.support.raft.mistakes import MISTAKES, OperatorErrors
-from tests.support.raft.plan import Plan
-from tests.support.raft.world import Incarnation, MasterHost, RaftWorld
+from tests.support.sim.raft.availability import check_availability
+from tests.support.sim.raft.clients import MODEL, Client, History
+from tests.support.sim.raft.invariants import InvariantChecker, InvariantViolation
+from tests.support.sim.raft.mistakes import MISTAKES, OperatorErrors
+from tests.support.sim.raft.plan import Plan
+from tests.support.sim.raft.world import Incarnation, MasterHost, RaftWorld
 
 NO_MACHINE = Context()  # for callbacks that belong to no machine
 RUNS_PER_COLLECTION = 16  # runs between garbage collections
@@ -48,7 +48,7 @@ class Outcome:
 
 def run(seed: int, *, trace_line: Callable[[str], None] | None = None, plan: Plan | None = None) -> Outcome:
     """Simulate one seed, passing each line of the trace to `trace_line`."""
-    from tests.support.raft.members import MembershipSimulation  # it extends this module
+    from tests.support.sim.raft.members import MembershipSimulation  # it extends this module
 
     plan = plan or Plan.of(seed)
     kind = MembershipSimulation if plan.changes_members else RaftSimulation

@@ -15,7 +15,7 @@ from dfs.ids import ChunkHandle, ServerId
 from dfs.net import messages as m
 from dfs.net import parts
 from dfs.paths import ROOT, join, parent, split
-from tests.support.doubles.naive_attributes import (
+from tests.support.models.naive_attributes import (
     DIRECTORY,
     FILE,
     AttributeModel,

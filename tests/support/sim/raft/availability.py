@@ -9,8 +9,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-from tests.support.raft.invariants import InvariantViolation
-from tests.support.raft.world import Incarnation, RaftWorld
+from tests.support.sim.raft.invariants import InvariantViolation
+from tests.support.sim.raft.world import Incarnation, RaftWorld
 
 CALM_DELAY_S = 0.0002  # mean network delay; too short to trigger an election
 CALM_AFTER_S = 1.0  # virtual; lets earlier, slower messages drain from the connections

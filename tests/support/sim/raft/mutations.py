@@ -1,6 +1,6 @@
 """Mutations that each disable one safety mechanism, to show that the simulation detects its absence.
 
-tests/sim/test_raft_mutations.py lists a detecting seed for each, and `python -m tests.support.raft --mutation NAME`
+tests/sim/test_raft_mutations.py lists a detecting seed for each, and `python -m tests.support.sim.raft --mutation NAME`
 searches for one. docs/internals/raft-simulation.md maps the mutations to the defects that they reintroduce.
 """
 
@@ -38,8 +38,8 @@ from dfs.raft.transport import RaftTransport
 from dfs.raft.wire import Append, AppendPiece, AppendReply, Vote
 from tests.support.doubles.virtual_disk import VirtualOs
 from tests.support.doubles.virtual_loop import Machine
-from tests.support.raft import world
-from tests.support.raft.simulation import Outcome, run
+from tests.support.sim.raft import world
+from tests.support.sim.raft.simulation import Outcome, run
 
 Change = tuple[Any, str, Any]  # owner, attribute name, replacement
 MUTATIONS: dict[str, Mutation] = {}

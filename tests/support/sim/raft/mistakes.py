@@ -14,7 +14,7 @@ from collections.abc import Callable
 
 from dfs.errors import ConfigError, DfsError, StorageCorrupt
 from tests.support.doubles.virtual_disk import Files, VirtualDisk
-from tests.support.raft.world import MasterHost, RaftWorld
+from tests.support.sim.raft.world import MasterHost, RaftWorld
 
 MISTAKES = ("copy", "put_back", "wipe", "old_machine", "short_file")
 

@@ -16,8 +16,8 @@ from dfs.net import messages as m
 from dfs.net import parts
 from dfs.net.security.caller import NODE, Caller
 from dfs.paths import join
-from tests.support.doubles.naive_state import NaiveFile
-from tests.support.doubles.state_commands import NAMES, SERVERS, Chooser
+from tests.support.models.naive_state import NaiveFile
+from tests.support.models.state_commands import NAMES, SERVERS, Chooser
 
 Make = Callable[[parts.CallId], m.Message] | m.Message
 HOUR_MS = 3_600_000

@@ -13,7 +13,7 @@ from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import encode_command
 from dfs.net import messages as m
 from dfs.net.parts import CallId
-from tests.support.raft.group import RaftGroup
+from tests.support.sim.raft.group import RaftGroup
 from tests.support.waiting import until
 
 DAY_MS = 86_400_000

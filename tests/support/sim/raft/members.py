@@ -9,12 +9,12 @@ from collections.abc import Callable
 from dfs.raft.change_plan import MemberChange
 from dfs.raft.configuration import FIRST_CHANGE, Configuration
 from tests.support.doubles.virtual_disk import Files, VirtualDisk
-from tests.support.raft.availability import CALM_AFTER_S, CALM_DELAY_S, isolate, stable_leader
-from tests.support.raft.clients import Client
-from tests.support.raft.invariants import InvariantViolation
-from tests.support.raft.plan import Plan
-from tests.support.raft.simulation import NO_MACHINE, SETTLE_S, RaftSimulation
-from tests.support.raft.world import Incarnation, MasterHost
+from tests.support.sim.raft.availability import CALM_AFTER_S, CALM_DELAY_S, isolate, stable_leader
+from tests.support.sim.raft.clients import Client
+from tests.support.sim.raft.invariants import InvariantViolation
+from tests.support.sim.raft.plan import Plan
+from tests.support.sim.raft.simulation import NO_MACHINE, SETTLE_S, RaftSimulation
+from tests.support.sim.raft.world import Incarnation, MasterHost
 
 NAMES = tuple(f"m{number}" for number in range(7))  # m0 sorts first, so the older masters are the ones that dial it
 VOTERS_MAX = 5

@@ -14,7 +14,7 @@ from dfs import errors
 from dfs.master.state.tree import sharing
 from dfs.net import messages as m
 from dfs.paths import ROOT, is_below, join, parent, split, split_snapshot
-from tests.support.doubles.naive_state import HOLE, Extents, NaiveFile, NaiveState, Tree
+from tests.support.models.naive_state import HOLE, Extents, NaiveFile, NaiveState, Tree
 
 T = TypeVar("T")
 

@@ -1,4 +1,4 @@
-"""The multi-step client operations that `tests.support.crash_points.world` interrupts."""
+"""The multi-step client operations that `tests.support.sim.crash_points.world` interrupts."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from dfs.client.packs import PackEvents, PackItem
 from dfs.errors import DfsError
 from dfs.feature_level import LEVEL
 from dfs.net.parts import NewAttributes
-from tests.support.crash_points.world import CHUNK_SIZE, RECORD_SIZE, Operation, Scope
+from tests.support.sim.crash_points.world import CHUNK_SIZE, RECORD_SIZE, Operation, Scope
 
 SMALL, LARGE = b"small" * 100, bytes(range(256)) * 600  # one message; three chunks
 

@@ -1,6 +1,6 @@
 """Randomized healing simulation: file churn, server outages, disk loss, leader changes and delayed orders.
 
-A failing seed replays exactly: `python -m tests.support.in_process.healing_world 17 18`.
+A failing seed replays exactly: `python -m tests.support.sim.healing_world 17 18`.
 
 The masters are real and the chunk servers are fakes with known contents, against which the chunk map is checked.
 """

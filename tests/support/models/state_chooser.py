@@ -23,10 +23,10 @@ from dfs.master.state.handlers.schedule_commands import RunSchedule
 from dfs.net import messages as m
 from dfs.net import parts
 from dfs.paths import at_inode, join
-from tests.support.doubles.feature_chooser import HOUR_MS, FeatureChooser
-from tests.support.doubles.naive_attributes import PRESENT, NaiveDirectory
-from tests.support.doubles.naive_state import NaiveFile
-from tests.support.doubles.state_commands import (
+from tests.support.models.feature_chooser import HOUR_MS, FeatureChooser
+from tests.support.models.naive_attributes import PRESENT, NaiveDirectory
+from tests.support.models.naive_state import NaiveFile
+from tests.support.models.state_commands import (
     NAMES,
     SERVERS,
     Chooser,

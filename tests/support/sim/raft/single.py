@@ -20,7 +20,7 @@ from dfs.raft.storage.identity import Identity
 from dfs.raft.storage.journal import SPARE_THREAD, Journal
 from dfs.raft.transport import RaftTransport
 from dfs.raft.wire import Append, AppendReply, RaftMessage, Vote, decode_body, encode_raft, join_bodies
-from tests.support.raft.group import CommandList
+from tests.support.sim.raft.group import CommandList
 
 NOTHING = b"\x01"
 HEARTBEAT_S = 0.1

@@ -1,4 +1,4 @@
-"""Run the Raft simulation: `python -m tests.support.raft --seed 17` or `--count 2000 [--first 0]`.
+"""Run the Raft simulation: `python -m tests.support.sim.raft --seed 17` or `--count 2000 [--first 0]`.
 
 `--members` selects the seeds with membership changes.
 `--mutation NAME` (or `all`) disables a safety mechanism and runs seeds until one detects it.
@@ -14,15 +14,15 @@ import sys
 import time
 from concurrent.futures import ProcessPoolExecutor
 
-from tests.support.raft.mutations import MUTATIONS, run_mutated
-from tests.support.raft.plan import MEMBERS_FIRST
-from tests.support.raft.simulation import Outcome, run
+from tests.support.sim.raft.mutations import MUTATIONS, run_mutated
+from tests.support.sim.raft.plan import MEMBERS_FIRST
+from tests.support.sim.raft.simulation import Outcome, run
 
 SEEDS_PER_TASK = 8  # seeds passed to a worker process at a time
 
 
 def main(arguments: list[str] | None = None) -> int:
-    parser = argparse.ArgumentParser(prog="tests.support.raft", description="simulate masters under faults")
+    parser = argparse.ArgumentParser(prog="tests.support.sim.raft", description="simulate masters under faults")
     parser.add_argument("--seed", type=int, help="trace one seed, and run it again to check that it is reproducible")
     parser.add_argument("--count", type=int, default=100, help="number of seeds to run")
     parser.add_argument("--first", type=int, default=0, help="first seed")

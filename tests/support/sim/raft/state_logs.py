@@ -14,8 +14,8 @@ from dfs.net import messages as m
 from dfs.net import parts
 from dfs.net.security.caller import NODE
 from dfs.raft.storage.origin import digest_of
-from tests.support.doubles.state_chooser import StateChooser
-from tests.support.doubles.state_commands import KEEP_MS, SERVERS, with_present
+from tests.support.models.state_chooser import StateChooser
+from tests.support.models.state_commands import KEEP_MS, SERVERS, with_present
 
 HOLDERS = [bytes([number]) * 16 for number in range(1, 5)]
 

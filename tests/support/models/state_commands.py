@@ -31,9 +31,9 @@ from dfs.master.state.commands import (
 from dfs.net import messages as m
 from dfs.net import parts
 from dfs.paths import join
-from tests.support.doubles.naive_attributes import PRESENT, NaiveAttributes
-from tests.support.doubles.naive_snapshots import NaiveWholeState
-from tests.support.doubles.naive_state import NaiveFile
+from tests.support.models.naive_attributes import PRESENT, NaiveAttributes
+from tests.support.models.naive_snapshots import NaiveWholeState
+from tests.support.models.naive_state import NaiveFile
 
 SERVERS = [ServerId(bytes([number]) * 16) for number in (9, 3, 7, 1)]
 STRANGER = ServerId(b"?" * 16)

@@ -1,0 +1,1 @@
+"""The S3 gateway, the dashboard and the programs that tests run against them."""

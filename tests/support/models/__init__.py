@@ -1,0 +1,1 @@
+"""Reference models, and generators of random commands and operations."""

@@ -1,0 +1,1 @@
+"""Simulations with virtual time, disks and networks."""
