@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from dfs.cli import output
-from dfs.cli.cluster.admin_servers import Duration
+from dfs.cli.admin.servers import Duration
 from dfs.cli.context import Cli
 from dfs.cli.exit_codes import LocalError
 from dfs.cli.group import Command, F, SubcommandGroup, json_option, pass_cli

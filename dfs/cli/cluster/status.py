@@ -8,7 +8,7 @@ from typing import Final
 import click
 
 from dfs.cli import exit_codes, output
-from dfs.cli.cluster.admin_servers import done_text
+from dfs.cli.admin.servers import done_text
 from dfs.cli.cluster.compaction import compaction_lines
 from dfs.cli.context import Cli
 from dfs.cli.group import command, json_option, pass_cli

@@ -9,7 +9,7 @@ import click
 import pytest
 
 from dfs.chunk.storage.backups import backup_path
-from dfs.cli.cluster.backup_inspection import list_backups, verify_backups
+from dfs.cli.admin.backup_inspection import list_backups, verify_backups
 from dfs.cli.context import Cli
 from dfs.ids import ChunkHandle
 from dfs.local.backup_rehearsal import Rehearsal, rehearse

@@ -42,7 +42,7 @@ def test_drain_is_planned_cancelled_and_awaited_across_a_leader_change(
         assert b"stays in service" in dfs(*command, "--cancel")
         assert disks.run().state == "ok"
         steps = iter([lambda: cluster.lead("m2"), disks.run])
-        monkeypatch.setattr("dfs.cli.cluster.admin_disks.sleep", lambda _: next(steps)())
+        monkeypatch.setattr("dfs.cli.admin.disks.sleep", lambda _: next(steps)())
         result = json.loads(dfs(*command, "--wait", "--json"))
         assert (result["state"], result["left_count"]) == ("drained", 0)
         assert b"safe to remove" in dfs(*command)

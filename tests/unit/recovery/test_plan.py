@@ -5,8 +5,8 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from dfs.cli.cluster.admin_recover import _advice_lines
-from dfs.cli.cluster.admin_restore import newer_lines
+from dfs.cli.admin.recover import _advice_lines
+from dfs.cli.admin.restore import newer_lines
 from dfs.config import MasterConfig
 from dfs.master.state.cluster.lineage import NEVER_MS
 from dfs.net.messages import BackupFile, NewerCopy, StateSummary

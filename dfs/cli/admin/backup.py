@@ -47,11 +47,11 @@ def admin_backup(
     if force and delete_id is None:
         raise click.UsageError("--force needs --delete")
     if is_list:
-        from dfs.cli.cluster.backup_inspection import list_backups
+        from dfs.cli.admin.backup_inspection import list_backups
 
         list_backups(cli, as_json=as_json)
     elif is_verify:
-        from dfs.cli.cluster.backup_inspection import verify_backups
+        from dfs.cli.admin.backup_inspection import verify_backups
 
         verify_backups(cli, backup_id, is_all=is_all, as_json=as_json)
     elif delete_id is not None:

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 
 from dfs.cli import output
-from dfs.cli.cluster.admin_recover import command_lines, command_writer, masters_config, state_text
+from dfs.cli.admin.recover import command_lines, command_writer, masters_config, state_text
 from dfs.cli.context import Cli
 from dfs.cli.exit_codes import EXIT_FAILED, LocalError
 from dfs.cli.files.move import confirm
@@ -153,7 +153,7 @@ def admin_import(cli: Cli, /, file: Path, is_verify: bool, **options: Any) -> No
 
 
 def _verify_export(config: ClusterConfig, file: Path) -> None:
-    from dfs.cli.cluster.rehearsal_report import rehearsal_lines
+    from dfs.cli.admin.rehearsal_report import rehearsal_lines
     from dfs.local.backup_rehearsal import rehearse
     from dfs.recovery.search import read_export_file
 

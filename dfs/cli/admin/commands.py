@@ -12,17 +12,17 @@ import click
 from msgspec.structs import asdict
 
 from dfs.cli import output
-from dfs.cli.cluster.admin_backup import admin_backup
-from dfs.cli.cluster.admin_disks import DISK_COMMANDS
-from dfs.cli.cluster.admin_export import admin_export
-from dfs.cli.cluster.admin_members import MEMBER_COMMANDS, ini_lines
-from dfs.cli.cluster.admin_recover import admin_recover
-from dfs.cli.cluster.admin_report import admin_report
-from dfs.cli.cluster.admin_restore import admin_import, admin_restore
-from dfs.cli.cluster.admin_rollback import admin_accept_rollback
-from dfs.cli.cluster.admin_servers import SERVER_COMMANDS
-from dfs.cli.cluster.admin_time import admin_reset_time
-from dfs.cli.cluster.admin_verify import verify_masters
+from dfs.cli.admin.backup import admin_backup
+from dfs.cli.admin.disks import DISK_COMMANDS
+from dfs.cli.admin.export import admin_export
+from dfs.cli.admin.members import MEMBER_COMMANDS, ini_lines
+from dfs.cli.admin.recover import admin_recover
+from dfs.cli.admin.report import admin_report
+from dfs.cli.admin.restore import admin_import, admin_restore
+from dfs.cli.admin.rollback import admin_accept_rollback
+from dfs.cli.admin.servers import SERVER_COMMANDS
+from dfs.cli.admin.time_reset import admin_reset_time
+from dfs.cli.admin.verify import verify_masters
 from dfs.cli.cluster.encryption import plaintext_connection_lines
 from dfs.cli.context import Cli
 from dfs.cli.exit_codes import EXIT_FAILED, exit_code_of

@@ -10,7 +10,7 @@ from typing import Any, Final
 import click
 
 from dfs.cli import exit_codes, output
-from dfs.cli.cluster.rehearsal_report import rehearsal_json, rehearsal_lines
+from dfs.cli.admin.rehearsal_report import rehearsal_json, rehearsal_lines
 from dfs.cli.context import Cli
 from dfs.client.filesystem import DfsClient
 from dfs.errors import DfsError

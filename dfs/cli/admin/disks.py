@@ -11,7 +11,7 @@ import click
 from msgspec.structs import asdict
 
 from dfs.cli import output
-from dfs.cli.cluster.admin_servers import POLL_INTERVAL_S
+from dfs.cli.admin.servers import POLL_INTERVAL_S
 from dfs.cli.context import Cli
 from dfs.cli.exit_codes import EXIT_FAILED, EXIT_REFUSED, LocalError
 from dfs.cli.group import Command, json_option, pass_cli
