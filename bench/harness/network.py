@@ -1,8 +1,9 @@
 """Simulates remote clients with network namespaces.
 
-Short-circuit reads use a socket that exists only in the chunk server's network namespace (see dfs/net/blocking/local.py), so a
-client in another namespace receives all data over TCP. Servers and clients are connected by veth pairs and a bridge.
-This includes the kernel's packet processing, but not the latency and bandwidth limit of a physical network.
+Short-circuit reads use a socket that exists only in the chunk server's network namespace (see
+dfs/net/blocking/local.py), so a client in another namespace receives all data over TCP. Servers and clients are
+connected by veth pairs and a bridge. This includes the kernel's packet processing, but not the latency and bandwidth
+limit of a physical network.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Renders the performance page and its chart from a benchmark report.
 
-`make performance` measures and renders. `python -m bench.report.page REPORT.json PAGE.md` renders a saved report again, and
-the same report always gives the same bytes. The chart requires matplotlib (extra `bench`).
+`make performance` measures and renders. `python -m bench.report.page REPORT.json PAGE.md` renders a saved report again,
+and the same report always gives the same bytes. The chart requires matplotlib (extra `bench`).
 """
 
 from __future__ import annotations
@@ -235,7 +235,8 @@ def _method_section(report: Report) -> list[str]:
         "This page is generated. To reproduce it, run as root on an idle machine:",
         '```sh\nmake performance ARGS="--against /mnt/other --peer NAME --peer-note TEXT"\n```',
         _paragraph(
-            "`python -m bench.report.page build/bench.json docs/reference/performance.md` renders the saved results again "
+            "`python -m bench.report.page build/bench.json docs/reference/performance.md` "
+            "renders the saved results again "
             "without measuring. `make bench` runs many more workloads and prints them in the terminal."
         ),
     ]

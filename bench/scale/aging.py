@@ -1,7 +1,7 @@
 """Age a cluster with databases, a disk image, a log and small files, and report what that costs.
 
-Usage: python bench/scale/aging.py [--scale N] [--seconds S] [--directory DIR]. It needs root, FUSE, fio and PostgreSQL. The
-exit code is 1 if a workload fails or a target is missed. docs/internals/compaction.md describes the method.
+Usage: python bench/scale/aging.py [--scale N] [--seconds S] [--directory DIR]. It needs root, FUSE, fio and PostgreSQL.
+The exit code is 1 if a workload fails or a target is missed. docs/internals/compaction.md describes the method.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
+sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
 from bench.demo import PRODUCTION
 from bench.harness.costs import scrape

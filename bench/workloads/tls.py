@@ -32,7 +32,7 @@ from dfs.config import MIB
 from dfs.net.sockets import tune
 from dfs.testing.cluster import ClusterUnderTest
 
-ROOT: Final = Path(__file__).resolve().parent.parent
+ROOT: Final = Path(__file__).resolve().parents[2]
 LARGE_SIZE: Final = 64 * MIB  # one chunk
 REPLICAS: Final = 3
 CALLS: Final = {"stat": 40, "read 4 KiB": 20, "touch": 15, "put 32 KiB": 5}  # per turn

@@ -15,8 +15,8 @@ from dfs.cli.group import command, pass_cli
 from dfs.client import ClusterAccess, DfsClient
 from dfs.client.rpc.cluster_search import KEY_FILE_VARIABLE, TIMEOUT_S
 from dfs.errors import ConfigError
+from dfs.net.key_file import FILE_SIZE_MAX, KeyFile
 from dfs.net.messages import KeyRights
-from dfs.net.security.key_file import FILE_SIZE_MAX, KeyFile
 
 
 @command("login")

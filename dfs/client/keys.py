@@ -15,9 +15,9 @@ from dfs.clock import SYSTEM_CLOCK, Deadline
 from dfs.errors import InvalidArgument, Unsupported
 from dfs.feature_level import LEVEL_KEYS
 from dfs.net import messages as m
+from dfs.net.key_file import KeyFile
 from dfs.net.security.access_key import KEY_ID_SIZE
 from dfs.net.security.auth import ClusterKey
-from dfs.net.security.key_file import KeyFile
 
 NEW_CLUSTER_POLL_S: Final = 0.1  # polling interval while a new cluster raises its feature level
 

@@ -93,7 +93,7 @@ async def fork_state(leadership: Leadership | None, produce: Callable[[], Iterab
 
 @contextlib.asynccontextmanager
 async def start_worker(leadership: Leadership, module: str, *, source: Child | None = None) -> AsyncIterator[Child]:
-    """Run a module that calls `dfs.client.workers.entry.run_worker`. The worker can read the frames of the fork `source`."""
+    """Run a module that calls `dfs.client.workers.entry.run_worker`. It can read the frames of the fork `source`."""
     ours, theirs = socket.socketpair()
     with ours, theirs:
         descriptors = [theirs.fileno()] if source is None else [theirs.fileno(), source.connection.fileno()]

@@ -23,8 +23,8 @@ EPOCH_SHIFT: Final = 20  # a disk generation is (version that admitted the maste
 class Member(msgspec.Struct, frozen=True, array_like=True):
     """One master. A master that is not a voter is a learner: it receives the log, but is in no quorum.
 
-    `disk` and `generation` identify its data directory (dfs.raft.storage.identity). A learner receives entries only once its
-    `disk` is recorded, and only on that disk.
+    `disk` and `generation` identify its data directory (dfs.raft.storage.identity). A learner receives entries only
+    once its `disk` is recorded, and only on that disk.
     """
 
     name: str

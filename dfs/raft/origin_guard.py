@@ -1,4 +1,4 @@
-"""Applies the rules of dfs.raft.storage.origin to this master's connections, and keeps its recorded origin up to date."""
+"""Applies the rules of dfs.raft.storage.origin to this master's connections, and updates its recorded origin."""
 
 from __future__ import annotations
 

@@ -28,7 +28,7 @@ CLASSES = {  # by import path; includes the classes that public methods accept o
     "dfs.client.chunk_reads": "ReadCounts",
     "dfs.client.keys": "Keys",
     "dfs.client.objects": "FileRange KeyPage ObjectTree",
-    "dfs.net.security.key_file": "KeyFile",
+    "dfs.net.key_file": "KeyFile",
     "dfs.net.messages": "FileRange KeyRecord ScheduleStatus",
     "dfs.testing.clock": "FakeClock",
     "dfs.testing.cluster": "ClusterUnderTest",

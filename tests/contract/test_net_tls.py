@@ -49,7 +49,12 @@ PONG = Pong("n1", "a recognizable role", "1")
 
 @pytest.fixture(autouse=True)
 def _frequent_reviews(monkeypatch: pytest.MonkeyPatch) -> None:
-    for name in ("aio_server.REVIEW_S", "listener.REVIEW_S", "listener.STOP_POLL_S", "local.STOP_POLL_S"):
+    for name in (
+        "aio.server.REVIEW_S",
+        "blocking.listener.REVIEW_S",
+        "blocking.listener.STOP_POLL_S",
+        "blocking.local.STOP_POLL_S",
+    ):
         monkeypatch.setattr(f"dfs.net.{name}", 0.01)
 
 

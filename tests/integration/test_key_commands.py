@@ -16,7 +16,7 @@ from dfs.errors import AccessDenied, AuthenticationFailed, ConfigError, Connecti
 from dfs.master.access.audit import AuditLog
 from dfs.master.state.queries import confinement
 from dfs.net.blocking.channel import Channel
-from dfs.net.security.key_file import KeyFile
+from dfs.net.key_file import KeyFile
 from dfs.testing.cluster import ClusterUnderTest
 from tests.support.in_process.cluster import MemoryCluster
 from tests.support.in_process.commands import Dfs, cluster_at_level

@@ -18,7 +18,7 @@ import pytest
 
 from dfs.client import DfsClient, DfsFile
 from dfs.mount.device import mounts
-from dfs.net.security.key_file import KeyFile
+from dfs.net.key_file import KeyFile
 from dfs.testing.cluster import ClusterUnderTest, wait_until
 from tests.support.in_process.folders import GUARD_S, TIMEOUT_S, cut, require_permission, why_not
 

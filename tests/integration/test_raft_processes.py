@@ -20,7 +20,7 @@ from dfs.local.ports import free_ports
 from tests.support.doubles.synced_disk import lose_power
 
 ROOT = Path(__file__).resolve().parents[2]
-PROGRAM = ROOT / "bench" / "raft_process.py"
+PROGRAM = ROOT / "bench" / "scale" / "raft_process.py"
 WAIT_S = 60.0
 MIRRORED = """
 import runpy, sys
@@ -36,7 +36,7 @@ runpy.run_path(program, run_name="__main__")
 
 
 class Process:
-    """One Raft node in a child process (bench/scale/raft_process.py), optionally with a `mirror` of its fsynced data."""
+    """One Raft node in a child process (bench/scale/raft_process.py), with an optional `mirror` of its synced data."""
 
     def __init__(self, name: str, peers: str, directory: Path, mirror: Path | None = None) -> None:
         self.name = name

@@ -31,7 +31,7 @@ from dfs.errors import ConnectionFailed, DfsError
 from dfs.fsspec import DfsFileSystem
 from dfs.fsspec.clients import close_clients
 from dfs.net.blocking.channel import Channel
-from dfs.net.security.key_file import KeyFile
+from dfs.net.key_file import KeyFile
 from tests.support.credentials import key_access
 from tests.support.in_process.cluster import MemoryChunkServer, MemoryCluster
 

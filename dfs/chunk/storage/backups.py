@@ -71,7 +71,7 @@ def has_intact_copy(data_dir: Path, path: Path) -> bool:
 
 
 class BackupStore:
-    """Answers the backup requests of one chunk server, after dfs.chunk.serving.admission has authorized them. Thread-safe."""
+    """Answers the backup requests of one chunk server, after `Admission` has authorized them. Thread-safe."""
 
     def __init__(self, server_id: ServerId, disks: Sequence[Disk], holds: Callable[[ReplicaReport], bool]) -> None:
         """`holds` returns whether the server has a replica, as `FindChunks` describes it."""

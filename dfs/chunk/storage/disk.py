@@ -1,8 +1,9 @@
 """A data directory: its subdirectories, its health and the classification of I/O errors.
 
 `chunks/xx/<32 hex>` holds sealed replicas, where xx is the first two digits of the handle. `tmp/` holds replicas being
-written and is emptied at startup. `quarantine/` holds damaged replicas (dfs.chunk.storage.quarantine). `ballast` reserves
-space for deletions and compaction on a full disk. The empty file `draining` marks a disk that takes no new data.
+written and is emptied at startup. `quarantine/` holds damaged replicas (dfs.chunk.storage.quarantine). `ballast`
+reserves space for deletions and compaction on a full disk. The empty file `draining` marks a disk that takes no new
+data.
 """
 
 from __future__ import annotations

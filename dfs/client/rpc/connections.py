@@ -30,10 +30,10 @@ from dfs.errors import (
     TokenInvalid,
 )
 from dfs.net.blocking.channel import Channel
+from dfs.net.key_file import KeyFile
 from dfs.net.messages import ErrorReply, Message
 from dfs.net.security.access_key import AccessKey
 from dfs.net.security.auth import ClusterKey
-from dfs.net.security.key_file import KeyFile
 
 CONNECT_TIMEOUT_S = 2.0  # for a chunk server; short, because other replicas exist
 IDLE_PER_ADDRESS_MAX = 8  # idle connections to one server

@@ -1,7 +1,8 @@
 """Recalls a lock delegation when another client needs the file's locks, and revokes it if the mount does not respond.
 
 Recalls are soft state of the leader. A client that waits for one keeps retrying, so a new leader recalls again. The
-timeout affects only availability: a revoked mount is fenced by the replicated state (dfs.master.state.handlers.delegations).
+timeout affects only availability: a revoked mount is fenced by the replicated state
+(dfs.master.state.handlers.delegations).
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Detect that the masters went back in time, and suspend all deletions until an administrator has decided.
 
-The leader hands the latest mark of the state's history (dfs.master.state.cluster.history) to the chunk servers, and checks the
-mark that each of them presents. A mark is sent only after it is committed, so every later leader has it, unless the
-masters' disks were rolled back.
+The leader hands the latest mark of the state's history (dfs.master.state.cluster.history) to the chunk servers, and
+checks the mark that each of them presents. A mark is sent only after it is committed, so every later leader has it,
+unless the masters' disks were rolled back.
 """
 
 from __future__ import annotations

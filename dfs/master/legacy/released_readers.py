@@ -1,4 +1,4 @@
-"""Keep background compaction away from the files that clients of earlier releases locate (dfs.master.state.legacy.holds)."""
+"""Keep background compaction away from the files that clients of earlier releases locate (see `HoldTable`)."""
 
 from __future__ import annotations
 

@@ -174,7 +174,7 @@ class FenceStrays(m.Message, frozen=True, array_like=True):
 
 @m.message(0x0842)
 class HoldFile(m.Message, frozen=True, array_like=True):
-    """Exempt a version of a file from background compaction until `until_ms` (dfs.master.state.legacy.holds). Reply: Done."""
+    """Exempt a version of a file from background compaction until `until_ms` (see `legacy.holds`). Reply: Done."""
 
     inode: int
     version: int
@@ -319,9 +319,9 @@ class BeginTail(m.Message, frozen=True, array_like=True):
 
 @m.message(0x08F1)
 class ReopenTail(m.Message, frozen=True, array_like=True):
-    """Create the file `path`, with a fenced tail of a lost state as its open tail (dfs.master.files.lost_tails). Reply: Done.
+    """Create the file `path`, with a fenced tail of a lost state as its open tail. Reply: Done.
 
-    `servers` have at least `length` bytes of it.
+    `servers` have at least `length` bytes of it. See dfs.master.files.lost_tails.
     """
 
     path: str

@@ -10,7 +10,8 @@ A file is in one of these states:
 - *Failed*: after an error the frozen ranges are merged back, and the file is dirty. If the outcome is unknown, they
   stay frozen and the same calls are replayed. The next close or fsync retries, and reports the error.
 
-With close=async, the frozen ranges may belong to a pack (dfs.mount.data.packs). Every commit first takes the pack's result.
+With close=async, the frozen ranges may belong to a pack (dfs.mount.data.packs). Every commit first takes the pack's
+result.
 
 At most one commit runs, under `Commit.lock`, and the frozen ranges do not change until it ends.
 """

@@ -1,8 +1,8 @@
 """Keeps the kernel's pages of open files in step with the cluster.
 
 `Node.cached_version` is the version that the pages have, with this mount's writes on top. `Node.pages_s` is the request
-time of the reply that last confirmed it, which `dfs.mount.cache.freshness` judges. An open or a lock confirms the pages or
-drops them. In between, a background task does so after each event that concerns the file.
+time of the reply that last confirmed it, which `dfs.mount.cache.freshness` judges. An open or a lock confirms the pages
+or drops them. In between, a background task does so after each event that concerns the file.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
 """Handlers for cluster-wide `flock` and `fcntl` locks.
 
 The next holder of a lock sees what was written under it: the daemon commits a file before it releases a lock, and
-revalidates the file after it acquires one. If that commit fails, the unlock is deferred (dfs.mount.data.deferred_unlocks).
-One thread polls for all blocked requests. It also invalidates the page cache, which blocks on running reads and
-therefore must not happen in a request thread.
+revalidates the file after it acquires one. If that commit fails, the unlock is deferred
+(dfs.mount.data.deferred_unlocks). One thread polls for all blocked requests. It also invalidates the page cache, which
+blocks on running reads and therefore must not happen in a request thread.
 """
 
 from __future__ import annotations

@@ -9,9 +9,9 @@ A file that is locked repeatedly without contention is delegated. A delegation i
 - *Lost*: the masters have revoked it. New locks on the file fail until its processes have released the lost ones. A
   revocation makes the delegate's ID invalid, so the mount returns its other delegations.
 
-While a lock is held under a delegation, the mutations that depend on it (dfs.mount.remote.fencing) carry the delegate's ID
-as a fencing token. After a revocation the masters reject those mutations. The mount keeps sending the token until the
-lost locks are released, and then discards the dirty data that may have been written under them.
+While a lock is held under a delegation, the mutations that depend on it (dfs.mount.remote.fencing) carry the delegate's
+ID as a fencing token. After a revocation the masters reject those mutations. The mount keeps sending the token until
+the lost locks are released, and then discards the dirty data that may have been written under them.
 """
 
 from __future__ import annotations

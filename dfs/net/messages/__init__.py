@@ -9,17 +9,14 @@ from dfs.net.messages.base import *
 from dfs.net.messages.batches import *
 from dfs.net.messages.changes import *
 from dfs.net.messages.chunks import *
-from dfs.net.messages.cluster_time import *
 from dfs.net.messages.compaction import *
 from dfs.net.messages.delegations import *
 from dfs.net.messages.disks import *
 from dfs.net.messages.keys import *
-from dfs.net.messages.lost_versions import *
 from dfs.net.messages.members import *
 from dfs.net.messages.names import *
 from dfs.net.messages.objects import *
 from dfs.net.messages.open_files import *
-from dfs.net.messages.put_checks import *
 from dfs.net.messages.recovery import *
 from dfs.net.messages.relocations import *
 from dfs.net.messages.repair import *

@@ -113,3 +113,18 @@ class DeleteMany(Mutation, frozen=True, array_like=True):
     root_depth: int
     skip_trash: bool = False
     hidden: str = ""
+
+
+@message(0x0B20)
+class CheckPut(Message, frozen=True, array_like=True):
+    """Fail as a CommitFile of `size` bytes with these fields would fail now, but change nothing. Reply: Done.
+
+    Needs feature level 4.
+    """
+
+    path: str
+    root_depth: int
+    size: int
+    replication: int = 0  # 0 = the cluster default
+    overwrite: bool = False
+    version: int = 0

@@ -1,4 +1,4 @@
-"""The request with which `dfs admin recover`, `restore` and `import` compare a running master's state with others."""
+"""Requests for recovery: compare copies of the masters' state, detect lost versions, and reset the cluster time."""
 
 from __future__ import annotations
 
@@ -42,3 +42,37 @@ class SummarizeState(Message, frozen=True, array_like=True):
 @message(0x0AA1)
 class SummarizeStateReply(Message, frozen=True, array_like=True):
     summary: StateSummary
+
+
+@message(0x0AC0)
+class CheckVersion(Message, frozen=True, array_like=True):
+    """Ask about a version that the masters have reported earlier. Needs feature level 4. Reply: VersionCheck."""
+
+    version: int
+
+
+@message(0x0AC1)
+class VersionCheck(Message, frozen=True, array_like=True):
+    """`is_lost`: a restore, an import or a rollback has discarded the state that issued the version."""
+
+    is_lost: bool
+
+
+@message(0x0A80)
+class ResetTime(Message, frozen=True, array_like=True):
+    """Set the cluster time back to the time of the clocks, if they all agree. With `is_plan`, change nothing.
+
+    Needs feature level 4.
+    """
+
+    is_plan: bool = False
+
+
+@message(0x0A81)
+class ResetTimeReply(Message, frozen=True, array_like=True):
+    """The effect of a reset."""
+
+    time_ms: int  # the time on which the clocks agree
+    ahead_ms: int = 0  # how far the cluster time was ahead of it; 0 if there was nothing to reset
+    keys: tuple[str, ...] = ()  # the access keys that had expired only by the cluster time
+    schedule_count: int = 0  # the snapshot schedules whose next snapshot is due earlier

@@ -1,7 +1,7 @@
 """Chunk tokens of format 2 and receipts, which masters issue to access keys.
 
-Unlike a node's token (dfs.net.security.auth), a key's token names the key and limits what it can reach: byte ranges of a chunk
-for a read, and the allocated servers for a write. The layout is in docs/internals/wire-protocol.md.
+Unlike a node's token (dfs.net.security.auth), a key's token names the key and limits what it can reach: byte ranges of
+a chunk for a read, and the allocated servers for a write. The layout is in docs/internals/wire-protocol.md.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """TLS 1.3 as a state machine without I/O, shared by the blocking transport, the asyncio transport and Raft.
 
 TLS provides only encryption and integrity. Each daemon has a self-signed certificate that exists only in its memory,
-and no side validates it. The handshake that follows (dfs.net.security.handshake) authenticates both sides and the certificate.
+and no side validates it. The handshake that follows (dfs.net.security.handshake) authenticates both sides and the
+certificate.
 
 Importing this module loads `ssl`, which would slow down every command. Import it only when a connection needs TLS.
 """

@@ -18,7 +18,7 @@ def checkpoint(entries: list[bytes]) -> list[bytes]:
 
 
 def checksums(entries: list[bytes]) -> list[str]:
-    from dfs.raft.origin import digest_of
+    from dfs.raft.storage.origin import digest_of
 
     state, found = MasterState(), []
     for entry in entries:

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from dfs.net.key_file import KeyFile
 from dfs.net.security.caller import Caller
-from dfs.net.security.key_file import KeyFile
 from dfs.net.security.key_tokens import Operation, check_key_token, read_scope, sign_key_token
 from tests.support.fuzz.file_targets import HANDLE, KEY, Target
 

@@ -23,7 +23,7 @@ from botocore.credentials import Credentials
 from dfs.client import DfsClient
 from dfs.errors import AuthenticationFailed
 from dfs.fsspec import DfsFileSystem
-from dfs.net.security.key_file import KeyFile
+from dfs.net.key_file import KeyFile
 from tests.support.frontends.s3 import Gateway
 from tests.support.swarm import steps
 from tests.support.swarm.actor import Actor, Skip

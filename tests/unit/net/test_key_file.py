@@ -15,8 +15,8 @@ from dfs.client.rpc.cluster_search import find_key_file
 from dfs.client.settings import Settings
 from dfs.config import DEFAULT_CONFIG
 from dfs.errors import AlreadyExists, ConfigError
+from dfs.net.key_file import KeyFile
 from dfs.net.security.auth import ClusterKey
-from dfs.net.security.key_file import KeyFile
 
 CLUSTER = ClusterKey.from_secret(b"0" * 64, "test")
 KEY = CLUSTER.derive_access_key(b"\x01" * 16, 3)

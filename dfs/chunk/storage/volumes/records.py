@@ -1,8 +1,8 @@
 """The on-disk format and recovery scan of volumes, the append-only files that pack small replicas.
 
 A volume is a sequence of replica records and tombstones; a full volume also has an index file. A record is a header
-followed, for a replica, by the content of a plain replica file (dfs.chunk.storage.layout). The header contains its own offset
-and its CRC is seeded with the volume's salt, so user data cannot be mistaken for a record. See
+followed, for a replica, by the content of a plain replica file (dfs.chunk.storage.layout). The header contains its own
+offset and its CRC is seeded with the volume's salt, so user data cannot be mistaken for a record. See
 docs/internals/chunk-format.md.
 """
 

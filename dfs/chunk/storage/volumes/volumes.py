@@ -510,7 +510,7 @@ class VolumeSet:
             _write_all(fd, [data], 0)
             self._sync(fd)
 
-    # --- compaction (dfs.chunk.storage.volumes.compaction decides when) -----------------------------------------------------
+    # --- compaction (dfs.chunk.storage.volumes.compaction decides when) ---------------------------------------------
 
     def compaction_candidate(self) -> Volume | None:
         """Return the volume file that should be compacted next, or None if none qualifies. May raise `OSError`."""

@@ -1,4 +1,4 @@
-"""The page table: the stored pages of all long extent lists (dfs.master.state.content.extent_tree), with reference counts.
+"""The page table: the stored pages of all long extent lists (see `extent_tree`), with reference counts.
 
 A file references only its root page. Each page references its chunks or child pages once, however many files share it,
 with the highest replication factor among its own users. When that factor changes, or the last user goes away, the page

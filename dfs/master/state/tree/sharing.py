@@ -6,8 +6,8 @@ with the old one, and a node is cloned only when it is about to change. A node h
 entry table, once, however many tables contain it. At lower levels the new table gets a clone of every node.
 
 Only `Namespace.locate`, for the nodes on a path, and `Sharing.unshare_subtree` unshare nodes, and only nodes reached
-through them may be modified. Checkpoints preserve which tables and nodes are shared (dfs.master.state.checkpoint.shared_runs). No
-result depends on which blocks are shared. See docs/guide/snapshots.md.
+through them may be modified. Checkpoints preserve which tables and nodes are shared
+(dfs.master.state.checkpoint.shared_runs). No result depends on which blocks are shared. See docs/guide/snapshots.md.
 """
 
 from __future__ import annotations

@@ -60,7 +60,7 @@ def test_every_template_matches_a_message_in_the_source() -> None:
     """Rewording a message without updating its template would change the text stored at level 1."""
     table = Path(level1_errors.__file__)
     messages = set()
-    for source in {*table.parent.glob("*.py"), Path(paths.__file__)} - {table}:
+    for source in {*table.parents[1].rglob("*.py"), Path(paths.__file__)} - {table}:
         for node in ast.walk(ast.parse(source.read_text(encoding="utf-8"))):
             if isinstance(node, ast.JoinedStr | ast.Constant):
                 pieces = node.values if isinstance(node, ast.JoinedStr) else [node]
