@@ -38,6 +38,7 @@ from dfs.master.backup.coordinator import BackupCoordinator
 from dfs.master.cluster_clock import ClocksTask, ClusterClock
 from dfs.master.compaction.compactor import Compactor
 from dfs.master.compaction.mover import Mover
+from dfs.master.component import BackgroundTask
 from dfs.master.files.chunk_locator import ChunkLocator, server_info
 from dfs.master.files.inline import InlineChunks, InlineTask
 from dfs.master.files.lock_queues import LockQueues
@@ -66,7 +67,6 @@ from dfs.master.state.handlers.put_checks import check_put
 from dfs.master.state.tree.attributes import without_attributes, without_nanoseconds
 from dfs.master.state.tree.key_trash import EarlyExpiry
 from dfs.master.state.views import RegisteredServer
-from dfs.master.tasks import BackgroundTask
 from dfs.net import messages as m
 from dfs.net.aio.server import DirectFuture, RequestContext
 from dfs.net.parts import FileStatus, MasterStatus, ServerStatus

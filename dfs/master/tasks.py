@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Sequence
 from functools import cache
-from typing import Protocol
 
 from dfs.clock import Clock
 from dfs.config import ClusterConfig
@@ -13,6 +12,7 @@ from dfs.errors import DfsError, NoQuorum, NotLeader, OutcomeUnknown
 from dfs.feature_level import LEVEL_LOCK_RETENTION
 from dfs.log import get_logger
 from dfs.master.cluster_clock import ClocksTask
+from dfs.master.component import BackgroundTask
 from dfs.master.healing.garbage import Pressure, plan_garbage, shortened_grace_ms, shortfall
 from dfs.master.healing.reports import Reports
 from dfs.master.healing.servers import ClusterView, Liveness, Transition, room_of
@@ -31,17 +31,6 @@ CLOCK_LATE_MAX_MS = 3_600_000  # maximum lag of the state clock while no command
 PAUSE_DETECTION_RUNS = 3  # missed liveness runs after which the master assumes that it was itself paused
 
 log = get_logger(__name__)
-
-
-class BackgroundTask(Protocol):
-    """A background task that runs every `interval_s` seconds. Each call of `run_once` does bounded work."""
-
-    name: str
-
-    @property
-    def interval_s(self) -> float: ...
-
-    async def run_once(self) -> None: ...
 
 
 class LivenessTask:
