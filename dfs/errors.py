@@ -391,3 +391,30 @@ def from_code(code: str, message: str, details: dict[str, str]) -> DfsError:
 def is_out_of_space(error: BaseException) -> bool:
     """Return whether a write failed because disks are full, and not because servers are unavailable."""
     return isinstance(error, DiskFull) or (isinstance(error, DfsError) and SERVERS_FULL in error.details)
+
+
+# --- commands and transfers; the library does not raise these, and they are never sent ----------
+
+
+class LocalError(Exception):
+    """A failure that a command or a transfer detects on the client, such as an operation that it refuses."""
+
+
+class LocalNotFound(LocalError):
+    """The local directory that is the source of a transfer does not exist."""
+
+
+class TargetExists(LocalError):
+    """The target of a copy exists, and overwriting was not requested."""
+
+    def __init__(self, target: str) -> None:
+        super().__init__(f"{target} exists; add -f to replace it")
+        self.target = target
+
+
+class NameCollision(LocalError):
+    """Two sources of one command have the same target."""
+
+    def __init__(self, first: str | None, second: str, target: str) -> None:
+        advice = "choose a different target for the second"
+        super().__init__(f"{first!r} and {second!r} cannot both become {target!r}; {advice}")
