@@ -69,7 +69,7 @@ from dfs.master.state.checkpoint.canonical import canonical_dump
 from dfs.master.state.checkpoint.checkpoint import Loader
 from dfs.master.state.clients.keys import KeyTable
 from dfs.master.state.clients.sessions import WriterTable
-from dfs.master.state.cluster import history, lineage
+from dfs.master.state.cluster import history
 from dfs.master.state.cluster.backups import Backups, KeptCopies
 from dfs.master.state.content import extent_tree, extents
 from dfs.master.state.content.chunkmap import ChunkMap
@@ -82,6 +82,8 @@ from dfs.master.state.handlers import (
     calendar,
     content_commands,
     delegations,
+    history_commands,
+    hold_commands,
     key_commands,
     link_commands,
     lock_commands,
@@ -95,10 +97,9 @@ from dfs.master.state.handlers import (
     tree_steps,
 )
 from dfs.master.state.invariants import check_invariants
-from dfs.master.state.legacy import holds
 from dfs.master.state.legacy.level1_errors import stored_text
 from dfs.master.state.parts import NODES_MAX, TIME_MAX_MS, StateParts
-from dfs.master.state.queries import object_listing
+from dfs.master.state.queries import lineage, object_listing
 from dfs.master.state.queries.confinement import Subtree, places_of
 from dfs.master.state.queries.directory_walk import directories_page
 from dfs.master.state.queries.request_paths import followed
@@ -177,14 +178,14 @@ _HANDLERS: dict[type[m.Message], Callable[[StateParts, Any], m.Message]] = {
     commands.BeginLife: server_commands.begin_incarnation,
     commands.GiveUpWrites: server_commands.abandon_writes,
     commands.FenceStrays: server_commands.fence_strays,
-    commands.AddMark: history.add_mark,
-    commands.RecordRollback: history.record_rollback,
-    commands.ClearRollback: history.clear_rollback,
-    commands.SkipIdentifiers: lineage.skip_identifiers,
+    commands.AddMark: history_commands.add_mark,
+    commands.RecordRollback: history_commands.record_rollback,
+    commands.ClearRollback: history_commands.clear_rollback,
+    commands.SkipIdentifiers: history_commands.skip_identifiers,
     commands.SetCalendar: calendar.set_calendar,
     commands.MoveInline: server_commands.move_inline,
     relocation.RelocateExtents: relocation.relocate_extents,
-    commands.HoldFile: holds.hold_file,
+    commands.HoldFile: hold_commands.hold_file,
     m.CommitTogether: atomic_commits.commit_together,
     m.CommitFiles: batch_commands.commit_files,
     m.CreateKey: key_commands.create_key,
@@ -447,7 +448,7 @@ class MasterState:
         return reply
 
     def _record_success(self, command: m.Message) -> None:
-        lineage.record_change(self._parts, command)
+        history_commands.record_change(self._parts, command)
         if self.on_change is not None:
             self.on_change(command)
 
@@ -574,7 +575,7 @@ class MasterState:
 
         The next command sets the creation time. Unknown chunks older than that are kept, not deleted as orphans.
         """
-        lineage.begin_restored(self._parts)
+        history_commands.begin_restored(self._parts)
         self._parts.born_ms = self._parts.writers.life = 0
         self._parts.writers.is_imported = self.level >= LEVEL_IMPORTS
         self._parts.keys.disable_all(self.calendar_ms)

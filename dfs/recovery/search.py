@@ -20,7 +20,7 @@ from dfs.master.admin.data_directory import RAFT_DIRECTORY, is_set_aside
 from dfs.master.admin.export import read_export
 from dfs.master.admin.state_summary import summarize_directory
 from dfs.master.raft_state import MasterState
-from dfs.master.state.cluster.lineage import summarize
+from dfs.master.state.queries.lineage import summarize
 from dfs.net import messages as m
 from dfs.net.blocking.channel import Channel, expect
 from dfs.net.security.auth import ClusterKey

@@ -43,7 +43,7 @@ def admin_export(cli: Cli, file: str, force: bool, data_dir: Path | None) -> Non
     from dfs.master.admin.export import export_lines
     from dfs.master.backup.offline_exports import request_pin
     from dfs.master.raft_state import MasterState
-    from dfs.master.state.cluster.lineage import summarize
+    from dfs.master.state.queries.lineage import summarize
     from dfs.raft.storage.checkpoint import read_pieces, verify_checkpoint
     from dfs.raft.storage.offline import read_data_dir
 

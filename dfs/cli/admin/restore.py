@@ -124,7 +124,7 @@ def admin_import(cli: Cli, /, file: Path, is_verify: bool, **options: Any) -> No
     """
     from dfs.local import backup_restore
     from dfs.master.backup.offline_exports import request_pin
-    from dfs.master.state.cluster.lineage import summarize
+    from dfs.master.state.queries.lineage import summarize
     from dfs.recovery.search import read_export_file
 
     job = _Installation(cli, masters_config(cli), **options)
@@ -221,7 +221,7 @@ class _Installation:
         """Write `state` for each master after all checks have passed; return the newer copies, which are kept."""
         from dfs.master.admin.data_directory import needs_restore, replace_state
         from dfs.master.backup.newer_copies import request_keep
-        from dfs.master.state.cluster.lineage import summarize
+        from dfs.master.state.queries.lineage import summarize
         from dfs.recovery.inventory import Inventory
         from dfs.recovery.search import take_inventory
 
@@ -248,7 +248,7 @@ class _Installation:
         return newer
 
     def _refuse_running(self, found: Inventory, state: MasterState, source: str) -> None:
-        from dfs.master.state.cluster.lineage import summarize
+        from dfs.master.state.queries.lineage import summarize
 
         if ahead := found.running_ahead_of(summarize(state.parts)):
             each = "; ".join(

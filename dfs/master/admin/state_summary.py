@@ -8,7 +8,7 @@ from pathlib import Path
 from dfs.master.children import fork_state
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
-from dfs.master.state.cluster.lineage import summarize
+from dfs.master.state.queries.lineage import summarize
 from dfs.net import messages as m
 from dfs.raft.storage.offline import read_data_dir, read_origin
 

@@ -22,7 +22,7 @@ from dfs.master.state.content import extent_tree, extents
 from dfs.master.state.content.extents import HOLE, Packable
 from dfs.master.state.file_extents import EXTENTS_TOTAL_MAX, extents_in
 from dfs.master.state.handlers.relocation import WORK_MAX, ChunkRange, SurveyedHolder
-from dfs.master.state.legacy.holds import is_held
+from dfs.master.state.queries.files import is_held
 from dfs.master.state.tree.namespace import files_below
 from dfs.master.state.tree.nodes import File, Node
 

@@ -12,8 +12,8 @@ from dfs.master.admin.export import export_lines, load_export
 from dfs.master.backup.newer_copies import ABSENT_WAIT_MS, REQUEST_FILE, request_keep
 from dfs.master.raft_state import MasterState
 from dfs.master.state.cluster.backups import NEWER_COPIES_MAX, KeptCopies
-from dfs.master.state.cluster.lineage import summarize
 from dfs.master.state.commands import AcceptNewerCopies, KeepNewerCopies
+from dfs.master.state.queries.lineage import summarize
 from dfs.net import messages as m
 from tests.support.in_process.backups import BackupCluster
 from tests.support.in_process.commands import Dfs

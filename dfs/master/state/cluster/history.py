@@ -8,18 +8,9 @@ whole epoch, however many commands they have applied since (docs/internals/heali
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import TYPE_CHECKING
 
-from dfs.errors import InvalidArgument
-from dfs.feature_level import LEVEL_ID_SKIPS
 from dfs.master.state.checkpoint.rows import HistoryRow
-from dfs.master.state.clients.sessions import WRITER_ID_MAX
-from dfs.master.state.cluster.lineage import end_incarnation
-from dfs.master.state.commands import AddMark, ClearRollback, RecordRollback
 from dfs.net import messages as m
-
-if TYPE_CHECKING:
-    from dfs.master.state.parts import StateParts
 
 EPOCHS_MAX = 10_000  # a mark that is older than all remaining epochs proves nothing
 EPOCH_ID_MAX = (1 << 53) - 1  # exact in JSON
@@ -72,30 +63,3 @@ class History:
     def check_invariants(self) -> None:
         assert len(self._epochs) <= EPOCHS_MAX, f"the history has {len(self._epochs)} epochs"
         assert all(mark.count > 0 for mark in self._epochs.values()), "an epoch has no mark"
-
-
-def add_mark(parts: StateParts, command: AddMark) -> m.Done:
-    if not 0 < command.epoch <= EPOCH_ID_MAX:
-        raise InvalidArgument(f"epoch ID {command.epoch} is out of range")
-    parts.history.add(command.epoch, max(parts.clock_ms, parts.born_ms + 1))
-    return m.Done()
-
-
-def record_rollback(parts: StateParts, command: RecordRollback) -> m.Done:
-    if not 0 < command.life <= WRITER_ID_MAX:
-        raise InvalidArgument(f"incarnation ID {command.life} is out of range")
-    if parts.history.rollback is None:
-        parts.history.rollback = m.RollbackStatus(command.server, command.lost_ms, max(1, parts.clock_ms))
-        if parts.level >= LEVEL_ID_SKIPS:  # clients may have changed the state since it went back
-            end_incarnation(parts, min(parts.lineage.changed_ms, parts.history.time_before(command.lost_ms)))
-        parts.born_ms, parts.writers.life, parts.writers.is_imported = parts.clock_ms, command.life, True
-        parts.keys.disable_all(parts.calendar_ms)
-    return m.Done()
-
-
-def clear_rollback(parts: StateParts, _command: ClearRollback) -> m.Done:
-    history = parts.history
-    if history.rollback is not None:
-        history.floor_ms = max(history.floor_ms, parts.clock_ms, history.rollback.lost_ms)
-        history.rollback = None
-    return m.Done()

@@ -24,7 +24,6 @@ from dfs.errors import (
 from dfs.feature_level import LEVEL_ATTRIBUTES, LEVEL_HOLES, LEVEL_ID_SKIPS, LEVEL_KEPT_RANGES, LEVEL_OBJECTS
 from dfs.ids import ID_SIZE, ChunkHandle, ServerId, allocated_ms, id_text
 from dfs.master.state import file_extents
-from dfs.master.state.cluster import lineage
 from dfs.master.state.content import extent_tree
 from dfs.master.state.content import extents as packing
 from dfs.master.state.content.chunkmap import CHUNK_LENGTH_MAX
@@ -43,6 +42,7 @@ from dfs.master.state.handlers.tree_commands import (
 from dfs.master.state.implicit_directories import mark_implicit, require_root
 from dfs.master.state.legacy.level1_errors import stored_text
 from dfs.master.state.parts import TIME_MAX_MS, StateParts
+from dfs.master.state.queries import lineage
 from dfs.master.state.tree.attributes import Attributes, changed, new_file, with_replication, without_content_xattrs
 from dfs.master.state.tree.detached import is_detached
 from dfs.master.state.tree.namespace import ResolvedPath, files_below

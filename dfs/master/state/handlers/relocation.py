@@ -21,8 +21,8 @@ from dfs.master.state import file_extents
 from dfs.master.state.content.extent_tree import Piece
 from dfs.master.state.content.extents import HOLE, Packable
 from dfs.master.state.handlers.content_commands import add_unreferenced, check_content
-from dfs.master.state.legacy.holds import is_held
 from dfs.master.state.parts import StateParts
+from dfs.master.state.queries.files import is_held
 from dfs.master.state.tree.detached import components, is_detached
 from dfs.master.state.tree.nodes import File, node_below
 from dfs.net import messages as m

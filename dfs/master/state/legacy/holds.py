@@ -7,15 +7,9 @@ reports that it has closed a file, so a hold ends at a fixed time (docs/internal
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from dfs.master.state.checkpoint.rows import HoldRow
-from dfs.master.state.commands import HoldFile
-from dfs.master.state.tree.nodes import File
-from dfs.net import messages as m
-
-if TYPE_CHECKING:
-    from dfs.master.state.parts import StateParts
 
 HOLDS_MAX: Final = 100_000  # a further hold applies to all existing files
 EXPIRED_PER_COMMAND: Final = 100
@@ -52,26 +46,3 @@ class HoldTable:
 
     def check_invariants(self) -> None:
         assert len(self._holds.keys() - {ALL_FILES}) <= HOLDS_MAX, f"{len(self._holds)} files are held"
-
-
-def is_held(parts: StateParts, file: File) -> bool:
-    """Whether a file has a held version, or extends one by record appends. Any other change invalidates its readers."""
-    if not parts.holds:
-        return False
-    history = parts.tails.histories.get(file.inode)
-    oldest = history.versions[0] if history is not None and file.version in history.versions else file.version
-    return parts.holds.until_ms(file.inode, oldest) > parts.clock_ms
-
-
-def hold_all(parts: StateParts, until_ms: int) -> None:
-    """Hold the current version of every file."""
-    parts.holds.add(HoldRow(ALL_FILES, parts.namespace.next_id - 1, until_ms))
-
-
-def hold_file(parts: StateParts, command: HoldFile) -> m.Done:
-    parts.holds.expire(parts.clock_ms)
-    if len(parts.holds) < HOLDS_MAX:
-        parts.holds.add(HoldRow(command.inode, command.version, command.until_ms))
-    else:
-        hold_all(parts, command.until_ms)
-    return m.Done()

@@ -13,8 +13,8 @@ from dfs.master.compaction.survey import Survey
 from dfs.master.state.commands import BeginTail, CommitTail, ForgetGarbage, HoldFile
 from dfs.master.state.content import extents
 from dfs.master.state.file_extents import extents_in
+from dfs.master.state.handlers import hold_commands
 from dfs.master.state.handlers.relocation import RelocateExtents
-from dfs.master.state.legacy import holds
 from dfs.net import messages as m
 from dfs.net.parts import HOLE_NUMBER, NewChunk, NewExtent, PackedFile
 from tests.support.in_process.single_master import SERVERS, Master
@@ -233,7 +233,7 @@ def test_hold_covers_record_appends_and_shared_chunks_but_not_a_changed_file(mon
     assert (world.stat("/log").size, world.plan()) == (106, [])
     world.write("/log", 0, 1)
     assert world.plan()
-    monkeypatch.setattr(holds, "HOLDS_MAX", 1)
+    monkeypatch.setattr(hold_commands, "HOLDS_MAX", 1)
     world.apply(HoldFile(999, 1, 6000))
     assert not world.plan(), "a full table holds every file"
     world.now_ms = 6000

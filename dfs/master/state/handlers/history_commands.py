@@ -1,0 +1,106 @@
+"""The commands that record the history and the lineage of the replicated state."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from dfs.errors import InvalidArgument
+from dfs.feature_level import LEVEL_ID_SKIPS
+from dfs.master.state.clients.sessions import WRITER_ID_MAX
+from dfs.master.state.cluster.history import EPOCH_ID_MAX
+from dfs.master.state.cluster.lineage import FLOOR_MAX, GAPS_MAX, SKIP_MAX, SKIP_MIN, SKIPPED_MAX
+from dfs.master.state.commands import (
+    AddMark,
+    BeginTail,
+    ClearRollback,
+    RecordRollback,
+    ReopenTail,
+    SkipIdentifiers,
+)
+from dfs.master.state.parts import StateParts
+from dfs.master.state.queries.lineage import gaps_of
+from dfs.master.state.tree.namespace import FIRST_ID
+from dfs.net import messages as m
+
+# Idle clients send these, and they leave nothing that is worth recovering.
+_NOT_CHANGES: Final = frozenset({m.LockFile, m.UnlockFile, m.KeepLocks, m.AcquireDelegation, m.ReturnDelegation})
+
+
+def add_mark(parts: StateParts, command: AddMark) -> m.Done:
+    if not 0 < command.epoch <= EPOCH_ID_MAX:
+        raise InvalidArgument(f"epoch ID {command.epoch} is out of range")
+    parts.history.add(command.epoch, max(parts.clock_ms, parts.born_ms + 1))
+    return m.Done()
+
+
+def record_rollback(parts: StateParts, command: RecordRollback) -> m.Done:
+    if not 0 < command.life <= WRITER_ID_MAX:
+        raise InvalidArgument(f"incarnation ID {command.life} is out of range")
+    if parts.history.rollback is None:
+        parts.history.rollback = m.RollbackStatus(command.server, command.lost_ms, max(1, parts.clock_ms))
+        if parts.level >= LEVEL_ID_SKIPS:  # clients may have changed the state since it went back
+            end_incarnation(parts, min(parts.lineage.changed_ms, parts.history.time_before(command.lost_ms)))
+        parts.born_ms, parts.writers.life, parts.writers.is_imported = parts.clock_ms, command.life, True
+        parts.keys.disable_all(parts.calendar_ms)
+    return m.Done()
+
+
+def clear_rollback(parts: StateParts, _command: ClearRollback) -> m.Done:
+    history = parts.history
+    if history.rollback is not None:
+        history.floor_ms = max(history.floor_ms, parts.clock_ms, history.rollback.lost_ms)
+        history.rollback = None
+    return m.Done()
+
+
+def skip_identifiers(parts: StateParts, command: SkipIdentifiers) -> m.Done:
+    if not (0 <= command.floor <= FLOOR_MAX and SKIP_MIN <= command.step <= SKIP_MAX):
+        raise InvalidArgument(f"cannot skip identifiers to {command.floor} or by {command.step}")
+    highest, start = _highest_counter(parts), parts.namespace.next_id
+    _continue_at(parts, command.floor if command.floor > highest else highest + command.step)
+    lineage, end = parts.lineage, parts.namespace.next_id
+    lineage.skipped = (*lineage.skipped, (start, end))[-SKIPPED_MAX:]
+    used = (branch for branch in lineage.branches if branch[0] < lineage.change_count)
+    lineage.branches = (*used, (lineage.change_count, end))[-SKIPPED_MAX:]
+    return m.Done()
+
+
+def is_change(command: m.Message) -> bool:
+    """Return whether a command is a change by a user, as opposed to a lock or the masters' own maintenance."""
+    if isinstance(command, m.Mutation):
+        return type(command) not in _NOT_CHANGES
+    return isinstance(command, BeginTail | ReopenTail)  # sealing is not: a copy with the open tail gets its records
+
+
+def record_change(parts: StateParts, command: m.Message) -> None:
+    """Count a command that has succeeded."""
+    if parts.level >= LEVEL_ID_SKIPS and is_change(command):
+        parts.lineage.change_count += 1
+        parts.lineage.changed_ms = parts.clock_ms
+
+
+def begin_restored(parts: StateParts) -> None:
+    """Prepare a copy of the state for a restore or an import. The result depends only on the copy."""
+    if parts.level >= LEVEL_ID_SKIPS:
+        parts.lineage.changed_ms = parts.lineage.changed_ms or parts.clock_ms
+        end_incarnation(parts, parts.lineage.changed_ms)
+    elif parts.namespace.next_id != FIRST_ID:  # older masters cannot apply `SkipIdentifiers`
+        _continue_at(parts, _highest_counter(parts) + SKIP_MAX)
+
+
+def end_incarnation(parts: StateParts, base_ms: int) -> None:
+    """Record that the state lacks the changes after `base_ms`. Call this before `born_ms` is replaced."""
+    parts.locks.forget_all()
+    gaps = gaps_of(parts, 0) if parts.born_ms else parts.lineage.gaps
+    parts.lineage.gaps = ((gaps[0][0], gaps[1][1]), *gaps[2:]) if len(gaps) > GAPS_MAX else gaps
+    parts.lineage.base_ms = base_ms
+
+
+def _highest_counter(parts: StateParts) -> int:
+    return max(parts.namespace.next_id, parts.trash.next_id, parts.unlinked.next_id)
+
+
+def _continue_at(parts: StateParts, number: int) -> None:
+    if parts.namespace.next_id == parts.lineage.first_id:
+        parts.lineage.first_id = number
+    parts.namespace.next_id = parts.trash.next_id = parts.unlinked.next_id = number

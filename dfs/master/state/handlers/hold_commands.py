@@ -1,0 +1,25 @@
+"""The commands that exempt files from background compaction (dfs.master.state.legacy.holds)."""
+
+from __future__ import annotations
+
+from dfs.master.state.checkpoint.rows import HoldRow
+from dfs.master.state.commands import (
+    HoldFile,
+)
+from dfs.master.state.legacy.holds import ALL_FILES, HOLDS_MAX
+from dfs.master.state.parts import StateParts
+from dfs.net import messages as m
+
+
+def hold_all(parts: StateParts, until_ms: int) -> None:
+    """Hold the current version of every file."""
+    parts.holds.add(HoldRow(ALL_FILES, parts.namespace.next_id - 1, until_ms))
+
+
+def hold_file(parts: StateParts, command: HoldFile) -> m.Done:
+    parts.holds.expire(parts.clock_ms)
+    if len(parts.holds) < HOLDS_MAX:
+        parts.holds.add(HoldRow(command.inode, command.version, command.until_ms))
+    else:
+        hold_all(parts, command.until_ms)
+    return m.Done()
