@@ -1,4 +1,4 @@
-"""Renders the performance page and its chart from a benchmark report.
+"""Renders the performance page and its chart from a benchmark report, and keeps the page's hand-written sections.
 
 `make performance` measures and renders. `python -m bench.report.page REPORT.json PAGE.md` renders a saved report again,
 and the same report always gives the same bytes. The chart requires matplotlib (extra `bench`).
@@ -26,6 +26,7 @@ from dfs.config import MIB
 
 GROUPS: Final = ("bulk", "tree", "calls", "everyday")  # the groups that contain the page's workloads
 WIDTH: Final = 120
+HAND_WRITTEN: Final = "<!-- The sections below are written by hand. `make performance` keeps them. -->"
 
 
 class Row(NamedTuple):
@@ -106,13 +107,21 @@ def results(report: Report, rows: Sequence[Row], subject: str = "") -> list[Resu
 
 
 def write(report: Report, path: Path) -> None:
-    """Write the page and, if a peer was measured, the chart as an SVG file with the same stem."""
+    """Write the page and, if a peer was measured, the chart as an SVG file with the same stem.
+
+    An existing page keeps its text from the line `HAND_WRITTEN` on.
+    """
     chart = path.with_suffix(".svg")
-    text = page(report, chart.name)
+    text = page(report, chart.name) + _hand_written_sections(path)
     if compared := [result for result in results(report, mount_rows(report.options)) if result.ratios]:
         relaxed = results(report, [result.row for result in compared], RELAXED)
         draw(compared, relaxed, _peer_name(report), chart)
     path.write_text(text, encoding="utf-8")
+
+
+def _hand_written_sections(path: Path) -> str:
+    _, marker, sections = (path.read_text(encoding="utf-8") if path.exists() else "").partition(HAND_WRITTEN)
+    return f"\n{marker}{sections}" if marker else ""
 
 
 def page(report: Report, chart: str) -> str:
@@ -120,13 +129,13 @@ def page(report: Report, chart: str) -> str:
     blocks = [
         "# Performance",
         _paragraph(
-            f"All results come from one machine that runs the whole cluster and its clients: "
+            "The mount and the client library are measured on one machine that runs the whole cluster and its clients: "
             f"{machine_line(report.machine)}. Each cell shows the median of {report.options['rounds']} rounds, with "
             "the minimum and maximum in parentheses. Higher is better, and a ratio above 1 means that dfs is faster."
         ),
         *_mount_section(report, chart),
         *_library_section(report),
-        *_scale_section(report),
+        *_memory_section(report),
         *_method_section(report),
     ]
     return "\n\n".join(blocks) + "\n"
@@ -187,22 +196,15 @@ def _library_section(report: Report) -> list[str]:
     ]
 
 
-def _scale_section(report: Report) -> list[str]:
+def _memory_section(report: Report) -> list[str]:
     if not report.memory_per_file:
         return []
     return [
-        "## Scale",
+        "## Memory per file",
         _paragraph(
             f"Each master holds the whole namespace in memory and uses **{report.memory_per_file:,.0f} bytes per "
             f"file**, measured as resident memory with {report.options['master_files']:,} files of one chunk and three "
-            "replicas each. Plan for twice that, because a second copy can exist while a checkpoint is written or "
-            "received."
-        ),
-        (
-            "| Command | Measures |\n| --- | --- |\n"
-            "| `python bench/scale/state_scale.py` | A master's memory per file, checkpoint time and restart time |\n"
-            "| `python -m bench.scale.linear` | A master's CPU time per item with 10,000 and 1,000,000 files |\n"
-            "| `python -m bench.scale.chunk_server_scale` | A chunk server's memory per replica and start-up time |"
+            "replicas each."
         ),
     ]
 
@@ -232,12 +234,11 @@ def _method_section(report: Report) -> list[str]:
     return [
         "## Method",
         "\n".join(_paragraph(f"- {item}", indent="  ") for item in items),
-        "This page is generated. To reproduce it, run as root on an idle machine:",
+        "The sections above are generated. To reproduce them, run as root on an idle machine:",
         '```sh\nmake performance ARGS="--against /mnt/other --peer NAME --peer-note TEXT"\n```',
         _paragraph(
-            "`python -m bench.report.page build/bench.json docs/reference/performance.md` "
-            "renders the saved results again "
-            "without measuring. `make bench` runs many more workloads and prints them in the terminal."
+            "`python -m bench.report.page build/bench.json docs/reference/performance.md` renders the saved results "
+            "again without measuring. `make bench` runs many more workloads and prints them in the terminal."
         ),
     ]
 

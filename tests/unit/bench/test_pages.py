@@ -1,4 +1,4 @@
-"""The performance page and its chart are computed from a saved report alone."""
+"""The generated part of the performance page and its chart are computed from a saved report alone."""
 
 from __future__ import annotations
 
@@ -61,6 +61,16 @@ def test_chart_is_linked_and_reproducible(tmp_path: Path) -> None:
     text = "".join(ET.fromstring(chart).itertext())
     assert "OtherFS 1.0" in text
     assert "close=async,nocto" in text
+
+
+def test_regeneration_keeps_the_hand_written_sections_of_the_real_page(tmp_path: Path) -> None:
+    published = (Path(__file__).parents[3] / "docs/reference/performance.md").read_text(encoding="utf-8")
+    hand_written = published[published.index(page.HAND_WRITTEN) :]
+    path = tmp_path / "page.md"
+    path.write_text(published, encoding="utf-8")
+    for _ in range(2):
+        page.write(report(OWN), path)
+        assert path.read_text(encoding="utf-8") == f"{page.page(report(OWN), 'page.svg')}\n{hand_written}"
 
 
 def test_invalid_report_leaves_the_page_unchanged(tmp_path: Path) -> None:
