@@ -30,12 +30,14 @@ from dfs.master.access.feeds import KeyFeeds
 from dfs.master.access.grants import KeyGrants
 from dfs.master.access.limits import KeyLimits
 from dfs.master.access.replies import redacted
+from dfs.master.component import Component
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MUTATIONS, MasterState
 from dfs.master.state.access.authorization import check_request, is_known, valid_key
 from dfs.master.state.access.effects import with_denials
 from dfs.master.state.clients.keys import is_crowded
 from dfs.master.state.handlers import calendar
+from dfs.master.state.tree.key_trash import EarlyExpiry
 from dfs.net import messages as m
 from dfs.net.aio.server import CONNECTIONS_MAX, DirectFuture, RequestContext
 from dfs.net.parts import CallId
@@ -96,6 +98,24 @@ class AccessControl:
         ] = {}  # audited calls in progress, with resolved paths once applied
         self.gate = KeyGate(self._admit_connection, self._record_refusal)
         self.feeds = KeyFeeds(state, leadership, clock)
+
+    def component(self) -> Component:
+        return Component(
+            handlers={m.ReportDenials: self.record_denials},
+            routines={"keys": self.sweep_forever},
+            on_applied=self.record_change,
+            on_inode_change=self._record_inodes,
+            on_early_expiry=self._record_early_expiry,
+            on_leadership=self._limits.reset,
+        )
+
+    def _record_inodes(self, session: bytes, changes: list[tuple[int, str, int]]) -> None:
+        if self.feeds:
+            self.feeds.record_inodes(session, changes)
+
+    def _record_early_expiry(self, expired: EarlyExpiry) -> None:
+        if self._leadership.is_leader:
+            self._limits.record_early_expiry(expired)
 
     def valid_key(self, caller: Caller) -> m.KeyRecord:
         """Return the record of a key; raise `AuthenticationFailed` if it is not valid now."""

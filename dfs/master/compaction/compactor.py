@@ -20,6 +20,7 @@ from dfs.master.children import Child, fork_state, start_worker
 from dfs.master.compaction.mover import Mover, Unreadable
 from dfs.master.compaction.plan import Job, Options, Planner
 from dfs.master.compaction.survey import Survey
+from dfs.master.component import Component
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
 from dfs.master.state.tree.nodes import File
@@ -94,6 +95,13 @@ class Compactor:
         self._left_size = self._copied_size = self._chunk_count = 0
         self._error = ""
 
+    def component(self) -> Component:
+        return Component(
+            handlers={m.Compact: self.compact, m.SurveySpace: self.survey_space},
+            tasks=[self],
+            on_applied=self.record_change,
+        )
+
     # --- status
 
     def status(self, space: SpaceStatus) -> CompactionStatus:
@@ -126,6 +134,8 @@ class Compactor:
     # --- requests
 
     async def survey_space(self, _message: m.SurveySpace, context: RequestContext) -> m.Message:
+        if not context.caller.is_node:  # a key does not see the result, so it must not cause the work
+            return m.Done()
         await self._require(context)
         if (
             self._survey_duration_s < QUICK_SURVEY_S

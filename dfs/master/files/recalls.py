@@ -17,6 +17,7 @@ from dfs.clock import Clock, Deadline
 from dfs.errors import DfsError
 from dfs.ids import id_text
 from dfs.log import get_logger
+from dfs.master.component import Component, Handler, Interceptor
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import ExpireLocks, RevokeDelegations
@@ -51,6 +52,20 @@ class Recalls:
         self._state, self._leadership, self._clock = state, leadership, clock
         self._recalls: dict[LockKey, _Recall] = {}
         self._changed = asyncio.Event()  # replaced each time it is set
+
+    def component(self) -> Component:
+        return Component(
+            handlers={m.FollowRecalls: self.follow},
+            interceptors=[Interceptor((m.LockFile, m.GetLock), self.is_needed, self._serve_after_recall)],
+            on_applied=self.record_change,
+            on_leadership=self.reset,
+        )
+
+    async def _serve_after_recall(
+        self, message: m.LockFile | m.GetLock, context: RequestContext, serve: Handler
+    ) -> m.Message:
+        await self.recall(message, context)
+        return await serve(message, context)
 
     def reset(self) -> None:
         """Forget all recalls after a change of leadership."""

@@ -14,6 +14,7 @@ from typing import Final, TypeAlias
 
 from dfs.clock import Clock, Deadline
 from dfs.ids import SessionId
+from dfs.master.component import Component
 from dfs.master.leadership import Leadership
 from dfs.master.state.commands import BeginTail, CommitTail, ReopenTail, SetCalendar
 from dfs.master.state.handlers.schedule_commands import RunSchedule
@@ -80,6 +81,9 @@ class RecentChanges:
         self._kept: deque[tuple[bytes, Sequence[Change]]] = deque(maxlen=changes_max)  # newest last
         self._asked_s = -SUBSCRIPTION_TIMEOUT_S
         self._waiting: dict[asyncio.Event, SessionId] = {}
+
+    def component(self) -> Component:
+        return Component(on_applied=self.record, on_inode_change=self.record_inodes)
 
     @property
     def is_idle(self) -> bool:

@@ -11,6 +11,7 @@ from itertools import accumulate
 from typing import Final
 
 from dfs.errors import LimitExceeded
+from dfs.master.component import Component
 from dfs.master.state.handlers.relocation import ChunkRange, RelocateExtents
 from dfs.net import messages as m
 
@@ -26,6 +27,9 @@ class RecentRelocations:
         self._chunks: dict[bytes, tuple[tuple[ChunkRange, ...], list[int]]] = {}  # sources, and where each ends
         self._count = 0
         self._steps_left = 0
+
+    def component(self) -> Component:
+        return Component(reads={m.TraceExtents: self.trace}, on_applied=self.record)
 
     def record(self, command: m.Message | None) -> None:
         """Take in a command that has been applied."""

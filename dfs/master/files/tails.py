@@ -21,6 +21,7 @@ from dfs.feature_level import LEVEL_ATTRIBUTES, LEVEL_INODES
 from dfs.formatting import shell_quote
 from dfs.ids import ChunkHandle, ServerId, allocated_ms, id_text
 from dfs.log import get_logger
+from dfs.master.component import Component
 from dfs.master.connections import call_once
 from dfs.master.files.chunk_locator import ChunkLocator, ServerTable
 from dfs.master.files.sealing import plan_seal
@@ -86,6 +87,17 @@ class TailCoordinator:
         self._missed_seals: dict[tuple[ChunkHandle, ServerId], float] = {}  # tails that missed the seal -> next attempt
         self._fenced: dict[ServerId, set[ChunkHandle]] = {}  # the reported tails of a lost state that are fenced
         self._lost: dict[ServerId, tuple[float, set[ChunkHandle]]] = {}  # when it last reported which lost tails
+
+    def component(self) -> Component:
+        return Component(
+            handlers={
+                m.OpenTail: lambda message, context: self.open(message, context.deadline, context.caller),
+                m.CloseTail: lambda message, context: self.close(message, context.deadline, context.caller),
+                m.EndTail: lambda message, context: self.end(message, context.deadline, asked_by=context.peer),
+                m.TailReport: lambda message, context: self.report(message, context.deadline),
+            },
+            tasks=[TailTask(self, self._state, self._leadership)],
+        )
 
     # --- requests -------------------------------------------------------------------------------------
 
