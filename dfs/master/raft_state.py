@@ -49,7 +49,6 @@ from dfs.feature_level import (
     LEVEL_KEPT_COPIES,
     LEVEL_KEY_LIMITS,
     LEVEL_KEYS,
-    LEVEL_LOCK_RETENTION,
     LEVEL_LOCKS,
     LEVEL_OBJECTS,
     LEVEL_REMOVED_QUOTAS,
@@ -125,13 +124,6 @@ TRASH_KEEP_MS = 3 * 24 * 60 * 60 * 1000
 REPLICATION = 3
 
 
-def _pin_inodes(parts: StateParts, command: commands.PinInodes) -> m.Done:
-    reply = link_commands.pin_inodes(parts, command)
-    if command.holder and parts.level >= LEVEL_LOCK_RETENTION:
-        parts.unlinked.retained.put(command.holder, parts.unlinked.clock_ms, command.inodes)
-    return reply
-
-
 _HANDLERS: dict[type[m.Message], Callable[[StateParts, Any], m.Message]] = {
     m.MakeDirectory: tree_commands.make_directory,
     m.RemoveDirectory: tree_commands.remove_directory,
@@ -204,7 +196,7 @@ _HANDLERS: dict[type[m.Message], Callable[[StateParts, Any], m.Message]] = {
     m.Link: link_commands.link,
     m.Exchange: link_commands.exchange,
     m.CreateTemporary: link_commands.create_temporary,
-    commands.PinInodes: _pin_inodes,
+    commands.PinInodes: link_commands.pin_inodes,
 }
 MUTATIONS: frozenset[type[m.Message]] = frozenset(kind for kind in _HANDLERS if issubclass(kind, m.Mutation))
 SINCE: dict[type[m.Message], int] = {  # minimum feature level of each command that needs more than level 1

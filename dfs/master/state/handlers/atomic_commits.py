@@ -7,16 +7,21 @@ All paths, versions and the combined quota use are validated before any change. 
 from __future__ import annotations
 
 from dfs.errors import InvalidArgument, NotADirectory
+from dfs.feature_level import LEVEL_TRANSACTIONS
 from dfs.master.state.handlers.content_commands import (
     attributes_at,
     check_content,
     check_replication,
     commit_many,
     costly_files,
+    needs_to_commit_many,
     require_extents,
     resolve_file,
 )
 from dfs.master.state.handlers.tree_commands import modification_us
+from dfs.master.state.operations.declarations import Change, mutation
+from dfs.master.state.operations.lookups import follow
+from dfs.master.state.operations.rights import Rights
 from dfs.master.state.parts import StateParts
 from dfs.master.state.tree.nodes import stored_size_of
 from dfs.master.state.tree.quotas import Growth, growths
@@ -24,6 +29,16 @@ from dfs.net import messages as m
 from dfs.paths import join, shown
 
 
+@mutation(
+    m.CommitTogether,
+    since=LEVEL_TRANSACTIONS,
+    paths={"files": follow()},
+    rights=Rights(needs_to_commit_many),
+    seals=True,
+    changes={"files": Change.CONTENT},
+    shares=(),
+    is_user_change=True,
+)
 def commit_together(parts: StateParts, command: m.CommitTogether) -> m.CommitManyReply:
     """Create or replace all files, or raise the error of the first invalid one and change nothing."""
     replication = command.replication or parts.replication

@@ -6,13 +6,19 @@ Each handler validates first and then modifies the state, so a handler that rais
 from __future__ import annotations
 
 import stat
+from collections.abc import Sequence
 from typing import Final
 
+from dfs import acl
 from dfs.errors import AlreadyExists, InvalidArgument, IsADirectory
-from dfs.feature_level import LEVEL_EMPTIED_DIRECTORIES
+from dfs.feature_level import LEVEL_ATTRIBUTES, LEVEL_EMPTIED_DIRECTORIES
 from dfs.master.state.content import extents
 from dfs.master.state.handlers.tree_commands import existing, modification_us, require_expected, rest_ns, stat_reply
 from dfs.master.state.implicit_directories import without_implicit
+from dfs.master.state.operations import effects
+from dfs.master.state.operations.declarations import Change, mutation
+from dfs.master.state.operations.lookups import follow
+from dfs.master.state.operations.rights import APPEND, on_path, write_or_append
 from dfs.master.state.parts import StateParts
 from dfs.master.state.tree.attributes import (
     FILE_MODE,
@@ -25,12 +31,33 @@ from dfs.master.state.tree.attributes import (
 from dfs.master.state.tree.namespace import ResolvedPath
 from dfs.master.state.tree.nodes import Directory, File
 from dfs.net import messages as m
-from dfs.net.parts import NewAttributes
+from dfs.net.parts import TIME_NOW, NewAttributes
 from dfs.paths import shown
 
 _TYPES: Final = (stat.S_IFREG, stat.S_IFLNK, stat.S_IFIFO, stat.S_IFSOCK, stat.S_IFCHR, stat.S_IFBLK)
 
 
+def _sets_explicit_time(command: m.SetAttributes) -> bool:
+    """Sealing a tail later would overwrite such an mtime."""
+    return command.attributes.mtime_us not in (None, TIME_NOW)
+
+
+def _path_if_access_changes(command: m.SetAttributes) -> Sequence[str]:
+    new = command.attributes
+    sets_acl = any(name in (acl.ACCESS, acl.DEFAULT) for name, _ in new.xattrs)
+    return [command.path] if sets_acl or (new.mode, new.uid, new.gid) != (None, None, None) else []
+
+
+@mutation(
+    m.SetAttributes,
+    since=LEVEL_ATTRIBUTES,
+    paths={"path": follow(unless="is_itself", on_deleted=True, is_shallow=True)},
+    rights=write_or_append(effects.sets_only_time),
+    seals=_sets_explicit_time,
+    changes={"path": Change.ENTRY, _path_if_access_changes: Change.CONTENT},
+    shares=(),
+    is_user_change=True,
+)
 def set_attributes(parts: StateParts, command: m.SetAttributes) -> m.StatReply:
     resolved, node = existing(parts, command.path)
     require_expected(command.path, node, command.inode, command.version)
@@ -46,6 +73,16 @@ def set_attributes(parts: StateParts, command: m.SetAttributes) -> m.StatReply:
     return _reply(parts, resolved)
 
 
+@mutation(
+    m.CreateFile,
+    since=LEVEL_ATTRIBUTES,
+    paths={"path": follow(unless="is_exclusive")},
+    rights=on_path(APPEND),
+    seals=False,
+    changes={"path": Change.ENTRY},
+    shares=(),
+    is_user_change=True,
+)
 def create_file(parts: StateParts, command: m.CreateFile) -> m.StatReply:
     resolved = parts.namespace.locate(command.path, parents=command.parents)
     new = command.attributes or NewAttributes()

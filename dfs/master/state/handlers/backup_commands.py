@@ -8,7 +8,7 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from dfs.errors import Conflict
-from dfs.feature_level import LEVEL_KEPT_COPIES
+from dfs.feature_level import LEVEL_BACKUPS, LEVEL_KEPT_COPIES
 from dfs.ids import ChunkHandle, ServerId
 from dfs.master.state.cluster.backups import EXPORT_PINS_MAX, Pin, merge_copies, merge_examined
 from dfs.master.state.commands import (
@@ -21,10 +21,12 @@ from dfs.master.state.commands import (
     StageBackup,
     UnpinExports,
 )
+from dfs.master.state.operations.declarations import leader_command
 from dfs.master.state.parts import StateParts
 from dfs.net import messages as m
 
 
+@leader_command(StageBackup, since=LEVEL_BACKUPS, changes={}, shares=(), is_user_change=False)
 def stage_backup(parts: StateParts, command: StageBackup) -> m.Done:
     table, backup = parts.backups, command.backup
     if backup.incarnation != parts.writers.life:
@@ -38,6 +40,7 @@ def stage_backup(parts: StateParts, command: StageBackup) -> m.Done:
     return m.Done()
 
 
+@leader_command(FinishBackup, since=LEVEL_BACKUPS, changes={}, shares=(), is_user_change=False)
 def finish_backup(parts: StateParts, command: FinishBackup) -> m.Done:
     table, backup = parts.backups, command.backup
     if backup != table.staged:
@@ -49,6 +52,7 @@ def finish_backup(parts: StateParts, command: FinishBackup) -> m.Done:
     return m.Done()
 
 
+@leader_command(DropBackup, since=LEVEL_BACKUPS, changes={}, shares=(), is_user_change=False)
 def drop_backup(parts: StateParts, _command: DropBackup) -> m.Done:
     table = parts.backups
     parts.backups = replace(table, newest=None, pin=None, staged=None, retired=table.staged or table.newest)
@@ -56,6 +60,7 @@ def drop_backup(parts: StateParts, _command: DropBackup) -> m.Done:
     return m.Done()
 
 
+@leader_command(PinExport, since=LEVEL_BACKUPS, changes={}, shares=(), is_user_change=False)
 def pin_export(parts: StateParts, command: PinExport) -> m.Done:
     pins = parts.backups.export_pins
     pins = (*pins, command.pin) if len(pins) < EXPORT_PINS_MAX else (*pins[:-1], pins[-1].union(command.pin))
@@ -63,12 +68,14 @@ def pin_export(parts: StateParts, command: PinExport) -> m.Done:
     return m.Done()
 
 
+@leader_command(UnpinExports, since=LEVEL_BACKUPS, changes={}, shares=(), is_user_change=False)
 def unpin_exports(parts: StateParts, command: UnpinExports) -> m.Done:
     pins = tuple(pin for pin in parts.backups.export_pins if pin.until_ms > command.until_ms)
     parts.backups = replace(parts.backups, export_pins=pins)
     return m.Done()
 
 
+@leader_command(DiscardBackups, since=LEVEL_KEPT_COPIES, changes={}, shares=(), is_user_change=False)
 def discard_backups(parts: StateParts, command: DiscardBackups) -> m.Done:
     for backup in command.backups:
         if backup in (parts.backups.newest, parts.backups.staged):
@@ -112,6 +119,7 @@ def record_empty_seal(parts: StateParts, handle: ChunkHandle) -> None:
         parts.kept_copies = parts.kept_copies.losing([handle])
 
 
+@leader_command(KeepNewerCopies, since=LEVEL_KEPT_COPIES, changes={}, shares=(), is_user_change=False)
 def keep_newer_copies(parts: StateParts, command: KeepNewerCopies) -> m.Done:
     kept = parts.kept_copies
     added = (copy for copy in command.copies if copy.time_ms > kept.accepted_ms)
@@ -120,6 +128,7 @@ def keep_newer_copies(parts: StateParts, command: KeepNewerCopies) -> m.Done:
     return m.Done()
 
 
+@leader_command(AcceptNewerCopies, since=LEVEL_KEPT_COPIES, changes={}, shares=(), is_user_change=False)
 def accept_newer_copies(parts: StateParts, command: AcceptNewerCopies) -> m.Done:
     kept = parts.kept_copies
     newer = tuple(copy for copy in kept.newer if copy.time_ms > command.time_ms)

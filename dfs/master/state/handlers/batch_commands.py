@@ -3,13 +3,27 @@
 from __future__ import annotations
 
 from dfs.errors import LimitExceeded
-from dfs.master.state.handlers.content_commands import commit_many
+from dfs.feature_level import LEVEL_BATCHES
+from dfs.master.state.handlers.content_commands import commit_many, needs_to_commit_many
+from dfs.master.state.operations.declarations import Change, mutation
+from dfs.master.state.operations.lookups import follow
+from dfs.master.state.operations.rights import Rights
 from dfs.master.state.parts import StateParts
 from dfs.master.state.queries.statuses import status_of
 from dfs.net import messages as m
 from dfs.net.parts import FileFailure
 
 
+@mutation(
+    m.CommitFiles,
+    since=LEVEL_BATCHES,
+    paths={"files": follow()},
+    rights=Rights(needs_to_commit_many),
+    seals=True,
+    changes={"files": Change.CONTENT},
+    shares=(),
+    is_user_change=True,
+)
 def commit_files(parts: StateParts, command: m.CommitFiles) -> m.CommitFilesReply:
     if len(command.files) > m.COMMIT_FILES_MAX:
         raise LimitExceeded(f"request has {len(command.files)} files, the limit is {m.COMMIT_FILES_MAX}; split it")

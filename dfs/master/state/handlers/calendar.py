@@ -9,11 +9,14 @@ leaders add the offset to their wall clock (docs/internals/time-reset.md).
 from __future__ import annotations
 
 from dfs.errors import InvalidArgument
+from dfs.feature_level import LEVEL_CLOCK_RESET
 from dfs.formatting import rough_duration
 from dfs.master.state.cluster.schedules import Schedule
 from dfs.master.state.commands import SetCalendar
+from dfs.master.state.operations.declarations import Change, leader_command
 from dfs.master.state.parts import StateParts
 from dfs.net import messages as m
+from dfs.paths import ROOT
 
 TOLERANCE_MS = 5_000  # a calendar time that is no further ahead is not reset
 
@@ -27,6 +30,9 @@ def plan_reset(parts: StateParts, time_ms: int) -> m.ResetTimeReply:
     return m.ResetTimeReply(time_ms, ahead_ms, tuple(keys), len(_postponed(parts, time_ms)))
 
 
+@leader_command(
+    SetCalendar, since=LEVEL_CLOCK_RESET, changes={(lambda _: [ROOT]): Change.UNKNOWN}, shares=(), is_user_change=False
+)
 def set_calendar(parts: StateParts, command: SetCalendar) -> m.ResetTimeReply:
     """Set the calendar time back. Repeating the command changes nothing."""
     time_ms = command.time_ms

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from copy import copy
+from functools import partial
 from typing import NamedTuple
 
 from dfs.errors import (
@@ -21,7 +22,14 @@ from dfs.errors import (
     NotFound,
     Overloaded,
 )
-from dfs.feature_level import LEVEL_ATTRIBUTES, LEVEL_HOLES, LEVEL_ID_SKIPS, LEVEL_KEPT_RANGES, LEVEL_OBJECTS
+from dfs.feature_level import (
+    LEVEL_ATTRIBUTES,
+    LEVEL_FIRST,
+    LEVEL_HOLES,
+    LEVEL_ID_SKIPS,
+    LEVEL_KEPT_RANGES,
+    LEVEL_OBJECTS,
+)
 from dfs.ids import ID_SIZE, ChunkHandle, ServerId, allocated_ms, id_text
 from dfs.master.state import file_extents
 from dfs.master.state.content import extent_tree
@@ -41,6 +49,10 @@ from dfs.master.state.handlers.tree_commands import (
 )
 from dfs.master.state.implicit_directories import mark_implicit, require_root
 from dfs.master.state.legacy.level1_errors import stored_text
+from dfs.master.state.operations import effects
+from dfs.master.state.operations.declarations import Change, Since, mutation
+from dfs.master.state.operations.lookups import follow
+from dfs.master.state.operations.rights import APPEND, READ, WRITE, Need, Rights, need_to_put, on_path, write_or_append
 from dfs.master.state.parts import TIME_MAX_MS, StateParts
 from dfs.master.state.queries import lineage
 from dfs.master.state.tree.attributes import Attributes, changed, new_file, with_replication, without_content_xattrs
@@ -80,6 +92,16 @@ class Content(NamedTuple):
         return sum(length for _, _, length in self.extents)
 
 
+@mutation(
+    m.CommitFile,
+    since=Since(LEVEL_FIRST, refuses={"version": LEVEL_ATTRIBUTES, "root_depth": LEVEL_OBJECTS}),
+    paths={"path": follow(on_deleted=True)},
+    rights=Rights(lambda it: [need_to_put(it.path, it.overwrite or it.version > 0, effects.commits_without_loss)]),
+    seals=True,
+    changes={"path": Change.CONTENT},
+    shares=(),
+    is_user_change=True,
+)
 def commit_file(parts: StateParts, command: m.CommitFile) -> m.StatReply:
     """Create or replace a file. Replaced content is released immediately; only `Delete` uses the trash."""
     replication = command.replication or parts.replication
@@ -111,6 +133,23 @@ def put_file(parts: StateParts, resolved: ResolvedPath, file: File, *, is_object
     return stat_reply(resolved)
 
 
+def needs_to_commit_many(request: m.CommitMany | m.CommitTogether) -> Sequence[Need]:
+    return [
+        need_to_put(file.path, request.overwrite or file.version > 0, partial(effects.commits_one_without_loss, index))
+        for index, file in enumerate(request.files)
+    ] or [Need(APPEND)]
+
+
+@mutation(
+    m.CommitMany,
+    since=LEVEL_FIRST,
+    paths={"files": follow()},
+    rights=Rights(needs_to_commit_many),
+    seals=True,
+    changes={"files": Change.CONTENT},
+    shares=(),
+    is_user_change=True,
+)
 def commit_many(parts: StateParts, command: m.CommitMany | m.CommitTogether) -> m.CommitManyReply:
     """Create or replace many files that share chunks. Replaced content is released immediately."""
     if len(command.files) > m.PACKED_FILES_MAX:
@@ -305,6 +344,16 @@ def _check_time(command: m.AppendExtents | m.Truncate | m.WriteRange) -> None:
         raise InvalidArgument(f"modification time {command.mtime_ns} ns is not between 1970 and the year 9999")
 
 
+@mutation(
+    m.AppendExtents,
+    since=Since(LEVEL_FIRST, refuses={"inode": LEVEL_ATTRIBUTES}, drops={"seen": LEVEL_ID_SKIPS}),
+    paths={"path": follow(on_deleted=True)},
+    rights=on_path(APPEND),
+    seals=True,
+    changes={"path": Change.CONTENT},
+    shares=(),
+    is_user_change=True,
+)
 def append_extents(parts: StateParts, command: m.AppendExtents) -> m.StatReply:
     """Append extents to a file. An empty append leaves an existing file unchanged."""
     _check_time(command)
@@ -346,6 +395,16 @@ def append_extents(parts: StateParts, command: m.AppendExtents) -> m.StatReply:
     return stat_reply(resolved)
 
 
+@mutation(
+    m.SetReplication,
+    since=LEVEL_FIRST,
+    paths={"path": follow()},
+    rights=on_path(WRITE),
+    seals=True,
+    changes={},
+    shares=(),
+    is_user_change=True,
+)
 def set_replication(parts: StateParts, command: m.SetReplication) -> m.SetReplicationReply:
     """Set the replication factor of all files at or below a path. O(extents), which `check_subtree` bounds."""
     check_replication(command.replication)
@@ -516,6 +575,16 @@ def add_unreferenced(parts: StateParts, chunks: Sequence[NewChunk]) -> None:
         parts.chunks.add(chunk.handle, chunk.length, chunk.crc, chunk.servers, content=chunk.content)
 
 
+@mutation(
+    m.Truncate,
+    since=LEVEL_FIRST,
+    paths={"path": follow(on_deleted=True)},
+    rights=write_or_append(effects.extends),
+    seals=True,
+    changes={"path": Change.CONTENT},
+    shares=(),
+    is_user_change=True,
+)
 def truncate(parts: StateParts, command: m.Truncate) -> m.StatReply:
     """Shorten a file, or extend it with a hole. Truncated content is released immediately."""
     resolved, file = _existing_file(parts, command.path)
@@ -546,6 +615,16 @@ def _extend_with_hole(parts: StateParts, command: m.Truncate, resolved: Resolved
     return stat_reply(resolved)
 
 
+@mutation(
+    m.WriteRange,
+    since=LEVEL_FIRST,
+    paths={"path": follow(on_deleted=True)},
+    rights=write_or_append(effects.writes_past_end),
+    seals=True,
+    changes={"path": Change.CONTENT},
+    shares=(),
+    is_user_change=True,
+)
 def write_range(parts: StateParts, command: m.WriteRange) -> m.StatReply:
     """Overwrite a byte range with new extents. O(log extents + new extents) for a paged list."""
     resolved, file = _existing_file(parts, command.path)
@@ -599,6 +678,21 @@ def _written_pieces(parts: StateParts, command: m.WriteRange, file: File) -> tup
     return pieces, content.size
 
 
+def _needs_to_concat(request: m.Concat) -> Sequence[Need]:
+    rights = READ if request.keep_sources else READ | WRITE
+    return [*(Need(rights, source) for source in request.sources), Need(APPEND, request.target)]
+
+
+@mutation(
+    m.Concat,
+    since=LEVEL_FIRST,
+    paths={"target": follow(on_deleted=True), "sources": follow(on_deleted="keep_sources")},
+    rights=Rights(_needs_to_concat),
+    seals=True,
+    changes={"target": Change.CONTENT, "sources": Change.ENTRY},
+    shares=["sources"],
+    is_user_change=True,
+)
 def concat(parts: StateParts, command: m.Concat) -> m.StatReply:
     """Append the sources' extents to the target. Removed sources bypass the trash, because no data is lost."""
     resolved, file = _existing_file(parts, command.target)

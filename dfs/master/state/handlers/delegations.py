@@ -8,11 +8,14 @@ locks. A delegate's ID is a valid fencing token until the table forgets or fence
 from __future__ import annotations
 
 from dfs.errors import Fenced, FileLocked, InvalidArgument
-from dfs.feature_level import LEVEL_LOCK_RETENTION
+from dfs.feature_level import LEVEL_DELEGATIONS, LEVEL_LOCK_RETENTION
 from dfs.ids import ID_SIZE
 from dfs.master.state.clients.locks import DELEGATED
 from dfs.master.state.commands import RevokeDelegations
 from dfs.master.state.handlers.lock_commands import checked
+from dfs.master.state.operations import identities
+from dfs.master.state.operations.declarations import leader_command, mutation
+from dfs.master.state.operations.rights import ANY, APPEND, READ, on_root
 from dfs.master.state.parts import StateParts
 from dfs.net import messages as m
 from dfs.net.lock_ranges import Lock, LockKey, first_conflict, with_lock
@@ -32,7 +35,18 @@ def require_delegate(parts: StateParts, delegate: bytes) -> None:
         raise Fenced("this mount did not respond in time and lost its lock delegations, so the request was rejected")
 
 
+@mutation(
+    m.AcquireDelegation,
+    since=LEVEL_DELEGATIONS,
+    paths={},
+    rights=on_root(READ | APPEND, confine=identities.own_new_delegation),
+    seals=False,
+    changes={},
+    shares=(),
+    is_user_change=False,
+)
 def acquire(parts: StateParts, command: m.AcquireDelegation) -> m.Done:
+    """A delegate grants shared and exclusive locks, so a key needs the rights for both."""
     key, entry = _entry(parts, command.delegate, command.delegation)
     if not command.is_new:
         require_delegate(parts, command.delegate)
@@ -44,6 +58,16 @@ def acquire(parts: StateParts, command: m.AcquireDelegation) -> m.Done:
     return m.Done()
 
 
+@mutation(
+    m.ReturnDelegation,
+    since=LEVEL_DELEGATIONS,
+    paths={},
+    rights=on_root(ANY, confine=identities.own_returned_delegation),
+    seals=False,
+    changes={},
+    shares=(),
+    is_user_change=False,
+)
 def give_back(parts: StateParts, command: m.ReturnDelegation) -> m.Done:
     key, entry = _entry(parts, command.delegate, command.delegation)
     locks = _returned_locks(parts, command, key)
@@ -65,6 +89,7 @@ def give_back(parts: StateParts, command: m.ReturnDelegation) -> m.Done:
     return m.Done()
 
 
+@leader_command(RevokeDelegations, since=LEVEL_DELEGATIONS, changes={}, shares=(), is_user_change=False)
 def revoke(parts: StateParts, command: RevokeDelegations) -> m.Done:
     key = LockKey(command.delegation.inode, command.delegation.is_flock)
     found = parts.locks.delegation(key)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from dfs.errors import InvalidArgument
-from dfs.feature_level import LEVEL_ID_SKIPS
+from dfs.feature_level import LEVEL_HISTORY, LEVEL_ID_SKIPS
 from dfs.master.state.clients.sessions import WRITER_ID_MAX
 from dfs.master.state.cluster.history import EPOCH_ID_MAX
 from dfs.master.state.cluster.lineage import FLOOR_MAX, GAPS_MAX, SKIP_MAX, SKIP_MIN, SKIPPED_MAX
@@ -17,6 +17,7 @@ from dfs.master.state.commands import (
     ReopenTail,
     SkipIdentifiers,
 )
+from dfs.master.state.operations.declarations import leader_command
 from dfs.master.state.parts import StateParts
 from dfs.master.state.queries.lineage import gaps_of
 from dfs.master.state.tree.namespace import FIRST_ID
@@ -26,6 +27,7 @@ from dfs.net import messages as m
 _NOT_CHANGES: Final = frozenset({m.LockFile, m.UnlockFile, m.KeepLocks, m.AcquireDelegation, m.ReturnDelegation})
 
 
+@leader_command(AddMark, since=LEVEL_HISTORY, changes={}, shares=(), is_user_change=False)
 def add_mark(parts: StateParts, command: AddMark) -> m.Done:
     if not 0 < command.epoch <= EPOCH_ID_MAX:
         raise InvalidArgument(f"epoch ID {command.epoch} is out of range")
@@ -33,6 +35,7 @@ def add_mark(parts: StateParts, command: AddMark) -> m.Done:
     return m.Done()
 
 
+@leader_command(RecordRollback, since=LEVEL_HISTORY, changes={}, shares=(), is_user_change=False)
 def record_rollback(parts: StateParts, command: RecordRollback) -> m.Done:
     if not 0 < command.life <= WRITER_ID_MAX:
         raise InvalidArgument(f"incarnation ID {command.life} is out of range")
@@ -45,6 +48,7 @@ def record_rollback(parts: StateParts, command: RecordRollback) -> m.Done:
     return m.Done()
 
 
+@leader_command(ClearRollback, since=LEVEL_HISTORY, changes={}, shares=(), is_user_change=False)
 def clear_rollback(parts: StateParts, _command: ClearRollback) -> m.Done:
     history = parts.history
     if history.rollback is not None:
@@ -53,6 +57,7 @@ def clear_rollback(parts: StateParts, _command: ClearRollback) -> m.Done:
     return m.Done()
 
 
+@leader_command(SkipIdentifiers, since=LEVEL_ID_SKIPS, changes={}, shares=(), is_user_change=False)
 def skip_identifiers(parts: StateParts, command: SkipIdentifiers) -> m.Done:
     if not (0 <= command.floor <= FLOOR_MAX and SKIP_MIN <= command.step <= SKIP_MAX):
         raise InvalidArgument(f"cannot skip identifiers to {command.floor} or by {command.step}")

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from dfs.feature_level import LEVEL_COMPACTION
 from dfs.master.state.checkpoint.rows import HoldRow
 from dfs.master.state.commands import (
     HoldFile,
 )
 from dfs.master.state.legacy.holds import ALL_FILES, HOLDS_MAX
+from dfs.master.state.operations.declarations import leader_command
 from dfs.master.state.parts import StateParts
 from dfs.net import messages as m
 
@@ -16,6 +18,7 @@ def hold_all(parts: StateParts, until_ms: int) -> None:
     parts.holds.add(HoldRow(ALL_FILES, parts.namespace.next_id - 1, until_ms))
 
 
+@leader_command(HoldFile, since=LEVEL_COMPACTION, changes={}, shares=(), is_user_change=False)
 def hold_file(parts: StateParts, command: HoldFile) -> m.Done:
     parts.holds.expire(parts.clock_ms)
     if len(parts.holds) < HOLDS_MAX:

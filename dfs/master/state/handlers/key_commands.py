@@ -11,8 +11,12 @@ from typing import Final
 from msgspec.structs import replace
 
 from dfs.errors import AlreadyExists, InvalidArgument, LimitExceeded, NotADirectory, NotFound
+from dfs.feature_level import LEVEL_KEYS
 from dfs.master.state.clients.keys import FIRST_GENERATION
 from dfs.master.state.handlers.tree_commands import make_directory
+from dfs.master.state.operations.declarations import Change, mutation
+from dfs.master.state.operations.lookups import follow
+from dfs.master.state.operations.rights import NODE_ONLY
 from dfs.master.state.parts import TIME_MAX_MS, StateParts
 from dfs.master.state.tree.attributes import creator_of
 from dfs.master.state.tree.nodes import File
@@ -25,6 +29,16 @@ _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._@-]{0,63}")
 _ALL_RIGHTS: Final = sum(m.KeyRights)
 
 
+@mutation(
+    m.CreateKey,
+    since=LEVEL_KEYS,
+    paths={"path": follow()},
+    rights=NODE_ONLY,
+    seals=False,
+    changes={"path": Change.ENTRY},
+    shares=(),
+    is_user_change=True,
+)
 def create_key(parts: StateParts, command: m.CreateKey) -> m.KeyReply:
     """Add a key, and create its directory if it is missing."""
     if not _NAME.fullmatch(command.name):
@@ -64,6 +78,16 @@ def create_key(parts: StateParts, command: m.CreateKey) -> m.KeyReply:
     return _store(parts, key)
 
 
+@mutation(
+    m.RotateKey,
+    since=LEVEL_KEYS,
+    paths={},
+    rights=NODE_ONLY,
+    seals=True,  # existing logs take a `name` that starts with a slash for a path
+    changes={},
+    shares=(),
+    is_user_change=True,
+)
 def rotate_key(parts: StateParts, command: m.RotateKey) -> m.KeyReply:
     """Move a key to a new generation.
 
@@ -82,6 +106,16 @@ def rotate_key(parts: StateParts, command: m.RotateKey) -> m.KeyReply:
     return _store(parts, replace(key, state=m.KeyState.ACTIVE, changed_ms=parts.calendar_ms))
 
 
+@mutation(
+    m.RevokeKey,
+    since=LEVEL_KEYS,
+    paths={},
+    rights=NODE_ONLY,
+    seals=True,  # existing logs take a `name` that starts with a slash for a path
+    changes={},
+    shares=(),
+    is_user_change=True,
+)
 def revoke_key(parts: StateParts, command: m.RevokeKey) -> m.KeyReply:
     key = parts.keys.named(command.name)
     if command.key_id not in (b"", key.key_id):

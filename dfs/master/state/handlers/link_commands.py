@@ -5,7 +5,10 @@ Each handler validates first and then modifies the state, so a handler that rais
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from dfs import errors
+from dfs.feature_level import LEVEL_INODES, LEVEL_LOCK_RETENTION
 from dfs.master.state.commands import PinInodes
 from dfs.master.state.content import extents
 from dfs.master.state.handlers.tree_commands import (
@@ -17,6 +20,10 @@ from dfs.master.state.handlers.tree_commands import (
     rest_ns,
     stat_reply,
 )
+from dfs.master.state.operations import effects
+from dfs.master.state.operations.declarations import Change, leader_command, mutation
+from dfs.master.state.operations.lookups import follow, no_follow
+from dfs.master.state.operations.rights import APPEND, READ, WRITE, Need, Rights, need_to_put, needs_to_move, on_path
 from dfs.master.state.parts import StateParts
 from dfs.master.state.queries.statuses import status_of
 from dfs.master.state.tree.attributes import new_file
@@ -30,6 +37,21 @@ from dfs.paths import is_below, join, shown
 _ASIDE = "/\0exchange"  # a path that nothing has, for swapping the keys of the snapshot and quota tables
 
 
+def _needs_to_link(request: m.Link) -> Sequence[Need]:
+    source = Need(READ | WRITE, request.source, lesser=READ | APPEND, when=effects.links_without_exposing)
+    return source, need_to_put(request.target, request.overwrite, effects.creates)
+
+
+@mutation(
+    m.Link,
+    since=LEVEL_INODES,
+    paths={"source": follow(unless="is_itself", on_deleted=True), "target": no_follow()},
+    rights=Rights(_needs_to_link),
+    seals=True,
+    changes={"source": Change.ENTRY, "target": Change.ENTRY},
+    shares=(),
+    is_user_change=True,
+)
 def link(parts: StateParts, command: m.Link) -> m.StatReply:
     """Add a name to a file. A file from `CreateTemporary` gets its first name this way."""
     parts.require_index()
@@ -64,6 +86,16 @@ def link(parts: StateParts, command: m.Link) -> m.StatReply:
     return stat_reply(target)
 
 
+@mutation(
+    m.Exchange,
+    since=LEVEL_INODES,
+    paths={"source": no_follow(), "target": no_follow()},
+    rights=Rights(needs_to_move),
+    seals=True,
+    changes={"source": Change.TREE, "target": Change.TREE},
+    shares=(),
+    is_user_change=True,
+)
 def exchange(parts: StateParts, command: m.Exchange) -> m.StatReply:
     """Swap two entries atomically, as renameat2(2) does with RENAME_EXCHANGE."""
     (first, one), (second, other) = existing(parts, command.source), existing(parts, command.target)
@@ -94,6 +126,16 @@ def _place(parts: StateParts, resolved: ResolvedPath, node: Node) -> None:
     parts.namespace.changed(resolved)
 
 
+@mutation(
+    m.CreateTemporary,
+    since=LEVEL_INODES,
+    paths={"path": follow(is_shallow=True)},
+    rights=on_path(APPEND),
+    seals=False,
+    changes={},
+    shares=(),
+    is_user_change=True,
+)
 def create_temporary(parts: StateParts, command: m.CreateTemporary) -> m.StatReply:
     """Create an empty file without a name, as open(2) does with O_TMPFILE."""
     parts.require_index()
@@ -109,6 +151,7 @@ def create_temporary(parts: StateParts, command: m.CreateTemporary) -> m.StatRep
     return m.StatReply(status_of(parts.namespace.keep_unlinked(join(resolved.path, "#"), file), file))
 
 
+@leader_command(PinInodes, since=LEVEL_INODES, changes={}, shares=(), is_user_change=False)
 def pin_inodes(parts: StateParts, command: PinInodes) -> m.Done:
     """Renew the lease that all mounts share, and keep those of the given open files that have no name left."""
     parts.require_index()
@@ -116,6 +159,8 @@ def pin_inodes(parts: StateParts, command: PinInodes) -> m.Done:
     for inode in command.inodes:
         if (path := parts.namespace.unlinked_name(inode)) is not None:
             _pin(parts, path)
+    if command.holder and parts.level >= LEVEL_LOCK_RETENTION:
+        parts.unlinked.retained.put(command.holder, parts.unlinked.clock_ms, command.inodes)
     return m.Done()
 
 

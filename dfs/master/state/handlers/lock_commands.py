@@ -6,9 +6,12 @@ Each handler validates first and then modifies the state, so a handler that rais
 from __future__ import annotations
 
 from dfs.errors import InvalidArgument, Overloaded
-from dfs.feature_level import LEVEL_LOCK_QUEUES, LEVEL_LOCK_RETENTION
+from dfs.feature_level import LEVEL_LOCK_QUEUES, LEVEL_LOCK_RETENTION, LEVEL_LOCKS
 from dfs.ids import ID_SIZE
 from dfs.master.state.commands import ExpireLocks
+from dfs.master.state.operations import identities
+from dfs.master.state.operations.declarations import leader_command, mutation
+from dfs.master.state.operations.rights import ANY, Rights, needs_to_lock, on_root
 from dfs.master.state.parts import StateParts
 from dfs.net import messages as m
 from dfs.net.lock_ranges import Lock, LockKey
@@ -17,6 +20,16 @@ from dfs.net.parts import LOCK_END, FileLock
 OWNER_MAX = (1 << 64) - 1
 
 
+@mutation(
+    m.LockFile,
+    since=LEVEL_LOCKS,
+    paths={},
+    rights=Rights(needs_to_lock, confine=identities.own_new_lock),
+    seals=False,
+    changes={},
+    shares=(),
+    is_user_change=False,
+)
 def lock_file(parts: StateParts, command: m.LockFile) -> m.LockReply:
     """Acquire a lock, or return the conflicting one.
 
@@ -51,6 +64,16 @@ def _is_evictable(parts: StateParts, lock: Lock) -> bool:
     return parts.level >= LEVEL_LOCK_RETENTION and parts.locks.is_expired(lock.holder)
 
 
+@mutation(
+    m.UnlockFile,
+    since=LEVEL_LOCKS,
+    paths={},
+    rights=on_root(ANY, confine=identities.own_lock),
+    seals=False,
+    changes={},
+    shares=(),
+    is_user_change=False,
+)
 def unlock_file(parts: StateParts, command: m.UnlockFile) -> m.Done:
     key, given = checked(parts, command.holder, command.lock)
     if (delegation := parts.locks.delegation(key)) is not None and delegation.holder == command.holder:
@@ -62,6 +85,16 @@ def unlock_file(parts: StateParts, command: m.UnlockFile) -> m.Done:
     return m.Done()
 
 
+@mutation(
+    m.KeepLocks,
+    since=LEVEL_LOCKS,
+    paths={},
+    rights=on_root(ANY, confine=identities.own_holder),
+    seals=False,
+    changes={},
+    shares=(),
+    is_user_change=False,
+)
 def keep_locks(parts: StateParts, command: m.KeepLocks) -> m.Done:
     if command.is_last:
         parts.locks.forget(command.holder)
@@ -74,6 +107,7 @@ def keep_locks(parts: StateParts, command: m.KeepLocks) -> m.Done:
     return m.Done()
 
 
+@leader_command(ExpireLocks, since=LEVEL_LOCKS, changes={}, shares=(), is_user_change=False)
 def expire_locks(parts: StateParts, command: ExpireLocks) -> m.Done:
     if command.passed_ms < 0:
         raise InvalidArgument(f"elapsed time must not be negative, got {command.passed_ms} ms")

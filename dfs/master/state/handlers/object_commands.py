@@ -5,8 +5,11 @@ Each handler validates first and then modifies the state. `delete_many` applies 
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from functools import partial
+
 from dfs import errors
-from dfs.feature_level import LEVEL_EMPTIED_DIRECTORIES
+from dfs.feature_level import LEVEL_EMPTIED_DIRECTORIES, LEVEL_OBJECTS
 from dfs.master.state import file_extents
 from dfs.master.state.content import extent_tree, extents
 from dfs.master.state.content.extent_tree import Piece
@@ -27,6 +30,10 @@ from dfs.master.state.handlers.tree_commands import (
     rest_ns,
 )
 from dfs.master.state.implicit_directories import Pruner, is_key, mark_implicit, require_root, with_implicit
+from dfs.master.state.operations import effects
+from dfs.master.state.operations.declarations import Change, mutation
+from dfs.master.state.operations.lookups import LITERAL, LITERAL_OR_EMPTY
+from dfs.master.state.operations.rights import READ, WRITE, Need, Rights, need_to_put, need_unless_upload
 from dfs.master.state.parts import SUBTREE_MAX, StateParts
 from dfs.master.state.tree.attributes import changed
 from dfs.master.state.tree.file_walk import entries_in
@@ -41,6 +48,34 @@ from dfs.paths import is_below, join, parent, shown, split
 COMPOSE_EXTENTS_MAX = 100_000  # extents that one command copies, not counting shared pages; takes about 0.3 s
 
 
+def _needs_to_compose(request: m.ComposeFile) -> Sequence[Need]:
+    needs = [need_to_put(request.path, request.overwrite or request.version > 0, effects.creates_or_replaces_own_part)]
+    needs += [need_unless_upload(READ, source.path, effects.is_own_part) for source in request.ranges]
+    if request.removed:
+        needs.append(need_unless_upload(WRITE, request.removed, effects.completes_own_upload, is_entry=True))
+    return needs
+
+
+def _pruned_after_compose(command: m.ComposeFile) -> Sequence[str]:
+    return _prunable(command.removed, command.root_depth)
+
+
+def _prunable(path: str, root_depth: int) -> list[str]:
+    """Return the directories that deleting `path` may prune: its ancestors below the root of its tree."""
+    names = path.split("/")
+    return ["/".join(names[:end]) for end in range(root_depth + 2, len(names))]
+
+
+@mutation(
+    m.ComposeFile,
+    since=LEVEL_OBJECTS,
+    paths={"path": LITERAL, "ranges": LITERAL, "removed": LITERAL_OR_EMPTY},
+    rights=Rights(_needs_to_compose),
+    seals=True,
+    changes={"path": Change.CONTENT, _pruned_after_compose: Change.ENTRY, "removed": Change.TREE},
+    shares=["ranges"],
+    is_user_change=True,
+)
 def compose_file(parts: StateParts, command: m.ComposeFile) -> m.StatReply:
     replication = command.replication or parts.replication
     check_replication(replication)
@@ -101,6 +136,16 @@ def _removed_directory(parts: StateParts, command: m.ComposeFile) -> ResolvedPat
     return resolved
 
 
+@mutation(
+    m.PutDirectory,
+    since=LEVEL_OBJECTS,
+    paths={"path": LITERAL},
+    rights=Rights(lambda it: [need_to_put(it.path, it.overwrite, effects.creates)]),
+    seals=False,
+    changes={"path": Change.ENTRY},
+    shares=(),
+    is_user_change=True,
+)
 def put_directory(parts: StateParts, command: m.PutDirectory) -> m.StatReply:
     require_root(parts, command.path, command.root_depth)
     resolved = parts.namespace.locate(command.path, parents=True)
@@ -125,6 +170,32 @@ def _only_adds_key(parts: StateParts, directory: Directory, command: m.PutDirect
     return parts.level >= LEVEL_EMPTIED_DIRECTORIES and is_content_only and not is_key(directory)
 
 
+def _needs_to_delete_many(request: m.DeleteMany) -> Sequence[Need]:
+    return [
+        need_unless_upload(WRITE, entry.path, partial(effects.deletes_uploads_directory, index), is_entry=True)
+        for index, entry in enumerate(request.entries)
+    ] or [Need(WRITE)]
+
+
+def _deleted_or_pruned(command: m.DeleteMany) -> Sequence[str]:
+    depth = command.root_depth
+    return list({path: None for entry in command.entries for path in (*_prunable(entry.path, depth), entry.path)})
+
+
+def _deleted_root(command: m.DeleteMany) -> Sequence[str]:
+    return [entry.path for entry in command.entries if entry.path.count("/") == command.root_depth]
+
+
+@mutation(
+    m.DeleteMany,
+    since=LEVEL_OBJECTS,
+    paths={"entries": LITERAL},
+    rights=Rights(_needs_to_delete_many),
+    seals=True,
+    changes={_deleted_or_pruned: Change.ENTRY, _deleted_root: Change.TREE},
+    shares=(),
+    is_user_change=True,
+)
 def delete_many(parts: StateParts, command: m.DeleteMany) -> m.CommitManyReply:
     if len(command.entries) > m.DELETE_ENTRIES_MAX:
         raise errors.LimitExceeded(f"request has {len(command.entries)} entries, the limit is {m.DELETE_ENTRIES_MAX}")

@@ -16,11 +16,13 @@ from typing import Final
 
 from dfs import paths
 from dfs.errors import Conflict, DfsError, InvalidArgument, Overloaded
+from dfs.feature_level import LEVEL_COMPACTION
 from dfs.ids import ChunkHandle, id_text
 from dfs.master.state import file_extents
 from dfs.master.state.content.extent_tree import Piece
 from dfs.master.state.content.extents import HOLE, Packable
 from dfs.master.state.handlers.content_commands import add_unreferenced, check_content
+from dfs.master.state.operations.declarations import leader_command
 from dfs.master.state.parts import StateParts
 from dfs.master.state.queries.files import is_held
 from dfs.master.state.tree.detached import components, is_detached
@@ -112,6 +114,7 @@ class Relocation:
             yield handle, offset, end - offset
 
 
+@leader_command(RelocateExtents, since=LEVEL_COMPACTION, changes={}, shares=(), is_user_change=False)
 def relocate_extents(parts: StateParts, command: RelocateExtents) -> RelocatedExtents:
     """Repoint whatever still uses the copied bytes. If nothing does, a new chunk stays uncommitted."""
     parts.require_index()

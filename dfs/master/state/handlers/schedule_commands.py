@@ -9,16 +9,20 @@ one is taken, so neither an outage nor a failing schedule removes any.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from itertools import count
 
 from dfs.errors import InvalidArgument, LimitExceeded, TailOpen
+from dfs.feature_level import LEVEL_SCHEDULES
 from dfs.master.state.cluster.schedules import SCHEDULES_MAX, Schedule
 from dfs.master.state.handlers.snapshot_commands import add_snapshot, check_new_snapshot, drop_snapshot, live_directory
+from dfs.master.state.operations.declarations import Change, leader_command, mutation
+from dfs.master.state.operations.lookups import follow
+from dfs.master.state.operations.rights import NODE_ONLY
 from dfs.master.state.parts import StateParts
 from dfs.master.state.tree.detached import is_detached
 from dfs.net import messages as m
-from dfs.paths import is_below, shown
+from dfs.paths import SNAPSHOTS, is_below, join, shown
 
 
 @m.message(0x0850)
@@ -33,6 +37,16 @@ class RunSchedule(m.Message, frozen=True, array_like=True):
     path: str
 
 
+@mutation(
+    m.SetSchedule,
+    since=LEVEL_SCHEDULES,
+    paths={"path": follow()},
+    rights=NODE_ONLY,
+    seals=False,
+    changes={},
+    shares=(),
+    is_user_change=True,
+)
 def set_schedule(parts: StateParts, command: m.SetSchedule) -> m.ListSchedulesReply:
     parts.require_index()  # the index build may still change inode numbers
     inode, table = live_directory(parts, command.path).inode, parts.schedules
@@ -55,6 +69,13 @@ def set_schedule(parts: StateParts, command: m.SetSchedule) -> m.ListSchedulesRe
     return m.ListSchedulesReply(tuple(_status(command.path, schedule) for schedule in table.of(inode)))
 
 
+def _snapshots_path(command: RunSchedule) -> Sequence[str]:
+    return [join(command.path, SNAPSHOTS)] if command.path else []
+
+
+@leader_command(
+    RunSchedule, since=LEVEL_SCHEDULES, changes={_snapshots_path: Change.ENTRY}, shares=(), is_user_change=False
+)
 def run_schedule(parts: StateParts, command: RunSchedule) -> m.SnapshotReply | m.Done:
     schedule = parts.schedules.get(command.inode, command.period)
     if schedule is None or parts.calendar_ms < schedule.due_ms:

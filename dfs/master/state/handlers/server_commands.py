@@ -8,7 +8,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from dfs.errors import Conflict, InvalidArgument, NotFound
-from dfs.feature_level import LEVEL_COMPACTION
+from dfs.feature_level import LEVEL_COMPACTION, LEVEL_DISKS, LEVEL_FIRST, LEVEL_INLINE, LEVEL_WRITERS
 from dfs.ids import ServerId, id_text
 from dfs.master.state import commands
 from dfs.master.state.clients.sessions import ALL_WRITERS, WRITER_ID_MAX, WRITERS_MAX
@@ -16,11 +16,13 @@ from dfs.master.state.cluster.backups import Pin
 from dfs.master.state.handlers.backup_commands import pin_export, record_collection, record_losses
 from dfs.master.state.handlers.content_commands import check_replication
 from dfs.master.state.handlers.hold_commands import hold_all
+from dfs.master.state.operations.declarations import leader_command
 from dfs.master.state.parts import TIME_MAX_MS, StateParts
 from dfs.master.state.views import RegisteredServer
 from dfs.net.messages import Done, EmptyTrashReply
 
 
+@leader_command(commands.SetServerMode, since=LEVEL_FIRST, changes={}, shares=(), is_user_change=False)
 def set_server_mode(parts: StateParts, command: commands.SetServerMode) -> Done:
     server = _known(parts, command.server_id)
     if not 0 <= command.maintenance_until_ms <= TIME_MAX_MS:
@@ -31,6 +33,7 @@ def set_server_mode(parts: StateParts, command: commands.SetServerMode) -> Done:
     return Done()
 
 
+@leader_command(commands.ForgetServer, since=LEVEL_FIRST, changes={}, shares=(), is_user_change=False)
 def forget_server(parts: StateParts, command: commands.ForgetServer) -> Done:
     """Remove a server that nothing refers to. The leader unregisters its replicas first, in bounded batches."""
     server_id = _known(parts, command.server_id).server_id
@@ -50,6 +53,7 @@ def forget_server(parts: StateParts, command: commands.ForgetServer) -> Done:
     return Done()
 
 
+@leader_command(commands.TrimReplicas, since=LEVEL_FIRST, changes={}, shares=(), is_user_change=False)
 def trim_replicas(parts: StateParts, command: commands.TrimReplicas) -> Done:
     """Unregister surplus replicas. Each chunk is rechecked here, so none falls below its replication factor."""
     for handle in command.handles:
@@ -59,6 +63,7 @@ def trim_replicas(parts: StateParts, command: commands.TrimReplicas) -> Done:
     return Done()
 
 
+@leader_command(commands.SetBalance, since=LEVEL_FIRST, changes={}, shares=(), is_user_change=False)
 def set_balance(parts: StateParts, command: commands.SetBalance) -> Done:
     if command.mode not in commands.BALANCE_MODES:
         raise InvalidArgument(f"unknown balance mode {command.mode}")
@@ -75,11 +80,13 @@ def _known(parts: StateParts, server_id: ServerId) -> RegisteredServer:
     return server
 
 
+@leader_command(commands.PutServer, since=LEVEL_FIRST, changes={}, shares=(), is_user_change=False)
 def put_server(parts: StateParts, command: commands.PutServer) -> Done:
     parts.servers.put(RegisteredServer(command.server_id, command.name, command.address, command.rack))
     return Done()
 
 
+@leader_command(commands.ChangeReplicas, since=LEVEL_FIRST, changes={}, shares=(), is_user_change=False)
 def change_replicas(parts: StateParts, command: commands.ChangeReplicas) -> Done:
     """Register and unregister replicas.
 
@@ -98,6 +105,7 @@ def change_replicas(parts: StateParts, command: commands.ChangeReplicas) -> Done
     return Done()
 
 
+@leader_command(commands.MoveInline, since=LEVEL_INLINE, changes={}, shares=(), is_user_change=False)
 def move_inline(parts: StateParts, command: commands.MoveInline) -> Done:
     """Drop the inline data of each chunk that has a registered replica on all servers that the command lists."""
     for move in command.moves:
@@ -105,6 +113,7 @@ def move_inline(parts: StateParts, command: commands.MoveInline) -> Done:
     return Done()
 
 
+@leader_command(commands.ExpireTrash, since=LEVEL_FIRST, changes={}, shares=(), is_user_change=False)
 def expire_trash(parts: StateParts, command: commands.ExpireTrash) -> EmptyTrashReply:
     """Release expired trash entries in O(entries). Their subtrees are freed in bounded steps after each command."""
     due: list[int] = []
@@ -118,6 +127,7 @@ def expire_trash(parts: StateParts, command: commands.ExpireTrash) -> EmptyTrash
     return EmptyTrashReply(len(due), size, oldest_ms is not None and oldest_ms + parts.trash_keep_ms <= parts.clock_ms)
 
 
+@leader_command(commands.ForgetGarbage, since=LEVEL_FIRST, changes={}, shares=(), is_user_change=False)
 def forget_garbage(parts: StateParts, command: commands.ForgetGarbage) -> Done:
     record_collection(parts, command.handles)
     record_losses(parts, command.server_id, command.handles)
@@ -126,6 +136,7 @@ def forget_garbage(parts: StateParts, command: commands.ForgetGarbage) -> Done:
     return Done()
 
 
+@leader_command(commands.BeginLife, since=LEVEL_WRITERS, changes={}, shares=(), is_user_change=False)
 def begin_incarnation(parts: StateParts, command: commands.BeginLife) -> Done:
     if not 0 < command.life <= WRITER_ID_MAX:
         raise InvalidArgument(f"incarnation ID {command.life} is out of range")
@@ -133,6 +144,7 @@ def begin_incarnation(parts: StateParts, command: commands.BeginLife) -> Done:
     return Done()
 
 
+@leader_command(commands.GiveUpWrites, since=LEVEL_WRITERS, changes={}, shares=(), is_user_change=False)
 def abandon_writes(parts: StateParts, command: commands.GiveUpWrites) -> Done:
     """Mark the uncommitted chunks of abandoned uploads as impossible to commit.
 
@@ -148,11 +160,13 @@ def abandon_writes(parts: StateParts, command: commands.GiveUpWrites) -> Done:
     return Done()
 
 
+@leader_command(commands.FenceStrays, since=LEVEL_DISKS, changes={}, shares=(), is_user_change=False)
 def fence_strays(parts: StateParts, _command: commands.FenceStrays) -> Done:
     parts.horizon_ms = max(parts.horizon_ms, min(parts.born_ms, parts.clock_ms))
     return Done()
 
 
+@leader_command(commands.ExpireSessions, since=LEVEL_FIRST, changes={}, shares=(), is_user_change=False)
 def expire_sessions(parts: StateParts, command: commands.ExpireSessions) -> Done:
     if command.idle_ms < 1:
         raise InvalidArgument(f"session idle timeout must be positive, got {command.idle_ms} ms")
@@ -160,6 +174,7 @@ def expire_sessions(parts: StateParts, command: commands.ExpireSessions) -> Done
     return Done()
 
 
+@leader_command(commands.SetOptions, since=LEVEL_FIRST, changes={}, shares=(), is_user_change=False)
 def set_options(parts: StateParts, command: commands.SetOptions) -> Done:
     check_replication(command.replication)
     if not 0 <= command.trash_keep_ms <= TIME_MAX_MS:
@@ -172,6 +187,7 @@ def set_options(parts: StateParts, command: commands.SetOptions) -> Done:
     return Done()
 
 
+@leader_command(commands.RaiseLevel, since=LEVEL_FIRST, changes={}, shares=(), is_user_change=False)
 def raise_level(parts: StateParts, command: commands.RaiseLevel) -> Done:
     starts_compaction = parts.level < LEVEL_COMPACTION <= command.level
     parts.raise_level(command.level)

@@ -4,9 +4,13 @@ Each handler validates first and then modifies the state, so a handler that rais
 
 Creating and removing a snapshot is O(depth) for a directory of any size, because subtrees are shared, not copied. The
 first later change to a live path copies the nodes on that path. For restore, see `dfs.master.state.tree.restore`.
+
+Snapshots are the protection against a stolen access key, so only the cluster secret can change them.
 """
 
 from __future__ import annotations
+
+from collections.abc import Sequence
 
 from msgspec.structs import replace
 
@@ -19,8 +23,11 @@ from dfs.errors import (
     NotADirectory,
     Overloaded,
 )
-from dfs.feature_level import LEVEL_INODES, LEVEL_NAMES
+from dfs.feature_level import LEVEL_FIRST, LEVEL_INODES, LEVEL_NAMES
 from dfs.master.state.handlers.tree_commands import stat_reply
+from dfs.master.state.operations.declarations import Change, mutation
+from dfs.master.state.operations.lookups import follow
+from dfs.master.state.operations.rights import NODE_ONLY
 from dfs.master.state.parts import NODES_MAX, StateParts
 from dfs.master.state.queries.statuses import status_of
 from dfs.master.state.tree import sharing
@@ -36,6 +43,20 @@ from dfs.net.parts import SIZE_TOTAL_MAX
 from dfs.paths import SNAPSHOTS, check_name, join, shown, split
 
 
+def _snapshot_path(command: m.CreateSnapshot | m.RemoveSnapshot) -> Sequence[str]:
+    return [join(join(command.path, SNAPSHOTS), command.name)]
+
+
+@mutation(
+    m.CreateSnapshot,
+    since=LEVEL_FIRST,
+    paths={"path": follow()},
+    rights=NODE_ONLY,
+    seals=True,
+    changes={_snapshot_path: Change.ENTRY},
+    shares=(),
+    is_user_change=True,
+)
 def create_snapshot(parts: StateParts, command: m.CreateSnapshot) -> m.SnapshotReply:
     directory = live_directory(parts, command.path)
     check_new_snapshot(parts, command.path, command.name, directory)
@@ -43,6 +64,16 @@ def create_snapshot(parts: StateParts, command: m.CreateSnapshot) -> m.SnapshotR
     return m.SnapshotReply(parts.snapshots.status(command.path, command.name))
 
 
+@mutation(
+    m.RemoveSnapshot,
+    since=LEVEL_FIRST,
+    paths={"path": follow()},
+    rights=NODE_ONLY,
+    seals=False,
+    changes={_snapshot_path: Change.ENTRY},
+    shares=(),
+    is_user_change=True,
+)
 def remove_snapshot(parts: StateParts, command: m.RemoveSnapshot) -> m.SnapshotReply:
     directory = live_directory(parts, command.path)
     parts.snapshots.get(command.path, command.name)
@@ -51,6 +82,16 @@ def remove_snapshot(parts: StateParts, command: m.RemoveSnapshot) -> m.SnapshotR
     return reply
 
 
+@mutation(
+    m.RestoreSnapshot,
+    since=LEVEL_FIRST,
+    paths={"path": follow()},
+    rights=NODE_ONLY,
+    seals=True,
+    changes={"path": Change.UNKNOWN},
+    shares=["path"],
+    is_user_change=True,
+)
 def restore_snapshot(parts: StateParts, command: m.RestoreSnapshot) -> m.StatReply:
     """Restore a directory, or a path inside it, from a snapshot. Quotas stay if their directory still exists."""
     if parts.level >= LEVEL_INODES:
@@ -197,6 +238,16 @@ def _exchange(parts: StateParts, resolved: ResolvedPath, directory: Directory, s
     parts.release(before)
 
 
+@mutation(
+    m.SetQuota,
+    since=LEVEL_FIRST,
+    paths={"path": follow()},
+    rights=NODE_ONLY,
+    seals=False,
+    changes={},
+    shares=(),
+    is_user_change=True,
+)
 def set_quota(parts: StateParts, command: m.SetQuota) -> m.QuotaReply:
     parts.namespace.check_changeable(command.path)
     node = parts.namespace.find(command.path)

@@ -8,7 +8,7 @@ from __future__ import annotations
 from copy import copy
 
 from dfs.errors import ChunkExists, Conflict, InvalidArgument, IsADirectory, LimitExceeded
-from dfs.feature_level import LEVEL_ID_SKIPS, LEVEL_INODES
+from dfs.feature_level import LEVEL_DISKS, LEVEL_FIRST, LEVEL_ID_SKIPS, LEVEL_INODES
 from dfs.ids import ID_SIZE, allocated_ms, id_text
 from dfs.master.state import file_extents
 from dfs.master.state.commands import BeginTail, CommitTail, ForgetAppenders, ReopenTail
@@ -16,6 +16,7 @@ from dfs.master.state.content import extents
 from dfs.master.state.content.chunkmap import CHUNK_LENGTH_MAX
 from dfs.master.state.handlers.backup_commands import record_empty_seal
 from dfs.master.state.handlers.tree_commands import require_content
+from dfs.master.state.operations.declarations import Change, leader_command
 from dfs.master.state.parts import StateParts
 from dfs.master.state.tree.attributes import new_file
 from dfs.master.state.tree.nodes import Directory, File
@@ -29,11 +30,13 @@ TOUCH_LAG_MS = 15_000  # how far a writer's own mtime update may precede the lea
 REOPENED_MODE = 0o600  # the owner and mode of the original file are unknown
 
 
+@leader_command(BeginTail, since=LEVEL_FIRST, changes={"path": Change.CONTENT}, shares=(), is_user_change=True)
 def begin_tail(parts: StateParts, command: BeginTail) -> Done:
     """Open a record-append chunk. All limits and quotas are checked here, because committing it later must not fail."""
     return _open_tail(parts, command, is_lost=False)
 
 
+@leader_command(ReopenTail, since=LEVEL_DISKS, changes={"path": Change.UNKNOWN}, shares=(), is_user_change=True)
 def reopen_tail(parts: StateParts, command: ReopenTail) -> Done:
     """Give a tail of a lost state a new file, and create the directories above it."""
     begin = BeginTail(command.path, 0, 0, command.handle, command.servers, command.length, reserves=True)
@@ -98,8 +101,12 @@ def _check_handle(parts: StateParts, command: BeginTail, *, is_lost: bool) -> No
             raise InvalidArgument(f"tail chunk {text} is on server {id_text(server_id)[:64]}, which is not registered")
 
 
+@leader_command(CommitTail, since=LEVEL_FIRST, changes={"path": Change.ENTRY}, shares=(), is_user_change=False)
 def commit_tail(parts: StateParts, command: CommitTail) -> Done:
-    """Add a sealed record-append chunk to its file. Only the first attempt succeeds; later ones get `Conflict`."""
+    """Add a sealed record-append chunk to its file. Only the first attempt succeeds; later ones get `Conflict`.
+
+    `BeginTail` stands for the user's change: a copy of the state that has the open tail also gets its records.
+    """
     tail = parts.tails.of_handle(command.handle) if parts.level >= LEVEL_INODES else parts.tails.at(command.path)
     if tail is None or tail.handle != command.handle:
         raise Conflict(f"tail chunk {id_text(command.handle)[:64]} of {shown(command.path)} is not open")
@@ -157,6 +164,7 @@ def _check_sealed(parts: StateParts, command: CommitTail, tail: TailRecord) -> N
             raise InvalidArgument(f"tail chunk {text} is on server {id_text(server_id)}, which is not registered")
 
 
+@leader_command(ForgetAppenders, since=LEVEL_FIRST, changes={}, shares=(), is_user_change=False)
 def forget_appenders(parts: StateParts, command: ForgetAppenders) -> Done:
     if command.idle_ms < 1:
         raise InvalidArgument(f"appender idle timeout must be positive, got {command.idle_ms} ms")

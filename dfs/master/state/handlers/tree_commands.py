@@ -5,20 +5,42 @@ Each handler validates first and then modifies the state, so a handler that rais
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from dfs import errors
 from dfs.feature_level import (
+    LEVEL_ATTRIBUTES,
     LEVEL_EARLY_TIMES,
     LEVEL_EMPTIED_DIRECTORIES,
     LEVEL_EMPTY_TARGETS,
+    LEVEL_FIRST,
     LEVEL_INODES,
     LEVEL_NAMES,
+    LEVEL_WHITEOUTS,
 )
 from dfs.master.state.content import extents
 from dfs.master.state.file_extents import has_version
 from dfs.master.state.implicit_directories import mark_implicit
+from dfs.master.state.operations import effects, identities
+from dfs.master.state.operations.declarations import Change, Since, mutation
+from dfs.master.state.operations.lookups import LITERAL, follow, no_follow
+from dfs.master.state.operations.rights import (
+    APPEND,
+    LIST,
+    NODE_ONLY,
+    READ,
+    WRITE,
+    Need,
+    Rights,
+    need_to_put,
+    need_unless_upload,
+    needs_to_move,
+    on_path,
+    write_or_append,
+)
 from dfs.master.state.parts import SUBTREE_EXTENTS_MAX, SUBTREE_MAX, TIME_MAX_MS, StateParts
+from dfs.master.state.queries import symlinks
 from dfs.master.state.queries.statuses import status_of
-from dfs.master.state.queries.symlinks import follow
 from dfs.master.state.tree.attributes import DIRECTORY_MODE, WHITEOUT_MODE, copied, new_entry, new_file
 from dfs.master.state.tree.detached import is_detached
 from dfs.master.state.tree.namespace import ResolvedPath, files_below
@@ -32,6 +54,16 @@ from dfs.paths import ROOT, SNAPSHOTS, join, shown
 EMPTY_TRASH_MAX = 1_000  # entries released per EmptyTrash command
 
 
+@mutation(
+    m.MakeDirectory,
+    since=LEVEL_FIRST,
+    paths={"path": no_follow(is_shallow=True)},
+    rights=on_path(APPEND),
+    seals=False,
+    changes={"path": Change.ENTRY},
+    shares=(),
+    is_user_change=True,
+)
 def make_directory(parts: StateParts, command: m.MakeDirectory) -> m.StatReply:
     resolved = parts.namespace.locate(command.path, parents=command.parents)
     if isinstance(resolved.node, Directory) and command.parents:
@@ -46,6 +78,16 @@ def make_directory(parts: StateParts, command: m.MakeDirectory) -> m.StatReply:
     return stat_reply(resolved)
 
 
+@mutation(
+    m.RemoveDirectory,
+    since=LEVEL_FIRST,
+    paths={"path": no_follow()},
+    rights=on_path(WRITE, is_entry=True),
+    seals=False,
+    changes={"path": Change.ENTRY},
+    shares=(),
+    is_user_change=True,
+)
 def remove_directory(parts: StateParts, command: m.RemoveDirectory) -> m.Done:
     resolved, node = existing(parts, command.path)
     if resolved.is_root:
@@ -60,6 +102,16 @@ def remove_directory(parts: StateParts, command: m.RemoveDirectory) -> m.Done:
     return m.Done()
 
 
+@mutation(
+    m.Delete,
+    since=Since(LEVEL_FIRST, refuses={"inode": LEVEL_ATTRIBUTES, "version": LEVEL_ATTRIBUTES}),
+    paths={"path": no_follow()},
+    rights=Rights(lambda it: [need_unless_upload(WRITE, it.path, effects.aborts_own_upload, is_entry=True)]),
+    seals=True,
+    changes={"path": Change.TREE},
+    shares=(),
+    is_user_change=True,
+)
 def delete(parts: StateParts, command: m.Delete) -> m.DeleteReply:
     """Move a subtree to the trash in O(depth), or discard it if the trash is skipped or disabled.
 
@@ -84,6 +136,24 @@ def delete(parts: StateParts, command: m.Delete) -> m.DeleteReply:
     return m.DeleteReply(kind, file_count, node.size, parts.calendar_ms + parts.trash_keep_ms, trash_id, parts.now_us)
 
 
+@mutation(
+    m.Rename,
+    since=Since(
+        LEVEL_FIRST,
+        refuses={
+            "inode": LEVEL_ATTRIBUTES,
+            "version": LEVEL_ATTRIBUTES,
+            "target_version": LEVEL_ATTRIBUTES,
+            "whiteout": LEVEL_WHITEOUTS,
+        },
+    ),
+    paths={"source": no_follow(), "target": no_follow()},
+    rights=Rights(needs_to_move, confine=identities.own_whiteout),
+    seals=True,
+    changes={"source": Change.TREE, "target": Change.TREE},
+    shares=(),
+    is_user_change=True,
+)
 def rename(parts: StateParts, command: m.Rename) -> m.StatReply:
     resolved, node = existing(parts, command.source)
     require_expected(command.source, node, command.inode, command.version)
@@ -157,6 +227,21 @@ def check_movable(parts: StateParts, source: str, target: str, node: Node, *, is
             check_names(join(target + path, SNAPSHOTS), content)
 
 
+def _needs_to_copy(request: m.Copy) -> Sequence[Need]:
+    source = Need(READ | LIST if request.recursive else READ, request.source)
+    return source, need_to_put(request.target, request.overwrite, effects.creates)
+
+
+@mutation(
+    m.Copy,
+    since=LEVEL_FIRST,
+    paths={"source": follow(unless="recursive", on_deleted=True), "target": follow()},
+    rights=Rights(_needs_to_copy),
+    seals=True,
+    changes={"target": Change.COPY},
+    shares=["source"],
+    is_user_change=True,
+)
 def copy(parts: StateParts, command: m.Copy) -> m.StatReply:
     """Copy a file or subtree by sharing its chunks. O(extents), which `check_subtree` bounds."""
     node = parts.find(command.source)
@@ -188,6 +273,16 @@ def copy(parts: StateParts, command: m.Copy) -> m.StatReply:
     return stat_reply(target)
 
 
+@mutation(
+    m.Touch,
+    since=LEVEL_FIRST,
+    paths={"path": follow(on_deleted=True)},
+    rights=write_or_append(effects.touches_no_content),
+    seals=False,
+    changes={"path": Change.ENTRY},
+    shares=(),
+    is_user_change=True,
+)
 def touch(parts: StateParts, command: m.Touch) -> m.StatReply:
     mtime_us = modification_us(parts, command.mtime_ms)
     resolved = parts.namespace.locate(command.path)
@@ -205,9 +300,19 @@ def touch(parts: StateParts, command: m.Touch) -> m.StatReply:
     return stat_reply(resolved)
 
 
+@mutation(
+    m.Undelete,
+    since=LEVEL_FIRST,
+    paths={"path": LITERAL},
+    rights=on_path(WRITE, is_entry=True),
+    seals=False,
+    changes={"path": Change.UNKNOWN},
+    shares=(),
+    is_user_change=True,
+)
 def undelete(parts: StateParts, command: m.Undelete) -> m.StatReply:
     """Restore a trash entry. Its path is tried both as given and resolved, since an ancestor may now be a symlink."""
-    paths = command.path, follow(parts, command.path, is_followed=False)
+    paths = command.path, symlinks.follow(parts, command.path, is_followed=False)
     trash_id = command.trash_id or max(parts.trash.newest(path) or 0 for path in paths) or None
     entry = None if trash_id is None else parts.trash.get(trash_id)
     if trash_id is None or entry is None:
@@ -218,7 +323,7 @@ def undelete(parts: StateParts, command: m.Undelete) -> m.StatReply:
         raise errors.InvalidArgument(
             f"trash entry {trash_id} was deleted from {shown(entry.path)}, not {shown(command.path)}"
         )
-    path = follow(parts, entry.path, is_followed=False)
+    path = symlinks.follow(parts, entry.path, is_followed=False)
     if parts.restore is not None:
         parts.restore.check(path)
     resolved = parts.namespace.locate(path, parents=True)
@@ -238,6 +343,16 @@ def undelete(parts: StateParts, command: m.Undelete) -> m.StatReply:
     return stat_reply(resolved)
 
 
+@mutation(
+    m.EmptyTrash,
+    since=LEVEL_FIRST,
+    paths={},
+    rights=NODE_ONLY,
+    seals=False,
+    changes={},
+    shares=(),
+    is_user_change=True,
+)
 def empty_trash(parts: StateParts, command: m.EmptyTrash) -> m.EmptyTrashReply:
     """Release trash entries in O(entries). Their subtrees are freed afterwards, in bounded steps."""
     if command.trash_id and parts.trash.get(command.trash_id) is None:

@@ -11,10 +11,14 @@ from collections.abc import Callable
 from typing import Final
 
 from dfs.errors import AlreadyExists, DfsError, InvalidArgument, NotADirectory
+from dfs.feature_level import LEVEL_TREE_STEPS
 from dfs.inheritance import Inheritance
 from dfs.master.state.content import extents
 from dfs.master.state.handlers import content_commands
 from dfs.master.state.handlers.tree_commands import require_expected
+from dfs.master.state.operations.declarations import Change, mutation
+from dfs.master.state.operations.lookups import follow, no_follow
+from dfs.master.state.operations.rights import APPEND, LIST, READ, WRITE, Need, Rights, on_path
 from dfs.master.state.parts import StateParts
 from dfs.master.state.tree.attributes import copied
 from dfs.master.state.tree.file_walk import entries_after
@@ -28,6 +32,16 @@ STEP_MAX = 2_000  # entries per command, which then takes about 0.1 s
 _EXTENTS_PER_ENTRY: Final = 16  # this many extents take as long as one entry
 
 
+@mutation(
+    m.CopyStep,
+    since=LEVEL_TREE_STEPS,
+    paths={"source": follow(), "target": no_follow()},
+    rights=Rights(lambda it: [Need(READ | LIST, it.source), Need(APPEND, it.target)]),
+    seals=True,
+    changes={"target": Change.COPY_STEP},
+    shares=(),
+    is_user_change=True,
+)
 def copy_step(parts: StateParts, command: m.CopyStep) -> m.TreeStepReply:
     source = _directory(parts, command.source, command.inode)
     if is_below(command.target, command.source):
@@ -60,6 +74,16 @@ def _copy_entry(parts: StateParts, path: str, node: Node, parent: Inheritance) -
     parts.namespace.link(target, made, parts.now_us)
 
 
+@mutation(
+    m.SetReplicationStep,
+    since=LEVEL_TREE_STEPS,
+    paths={"path": follow()},
+    rights=on_path(WRITE),
+    seals=True,
+    changes={},
+    shares=(),
+    is_user_change=True,
+)
 def set_replication_step(parts: StateParts, command: m.SetReplicationStep) -> m.TreeStepReply:
     content_commands.check_replication(command.replication)
     parts.namespace.check_changeable(command.path)

@@ -1,0 +1,1 @@
+"""How operations are declared, and the properties that a declaration can give them."""

@@ -1,0 +1,212 @@
+"""The decorators that declare an operation on its handler, and the tables that they fill.
+
+An operation is a type of request to a master, or of command in the Raft log. Code that treats operations differently
+reads their declarations here, and keeps no list of message types. No property has a default.
+
+Most properties of a command affect how its log entries replay. Once released, they can change only with a new feature
+level.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any, Final, TypeAlias, TypeVar
+
+from dfs.master.state.operations.lookups import Lookup
+from dfs.master.state.operations.rights import NODE_ONLY, Rights
+from dfs.master.state.parts import StateParts
+from dfs.net import messages as m
+
+Handler: TypeAlias = Callable[[StateParts, Any], m.Message]
+HandlerT = TypeVar("HandlerT", bound=Handler)
+FunctionT = TypeVar("FunctionT", bound=Callable[..., Any])
+Selector: TypeAlias = str | Callable[[Any], Sequence[str]]  # a path field, or a function that returns a command's paths
+
+# With these fields, an access key could act as another client or user.
+_IDENTITY_FIELDS: Final = frozenset({"holder", "delegate", "key_id", "creator", "whiteout"})
+
+
+class Change(enum.Enum):
+    """What a command does at a path. The change feed reports each kind."""
+
+    ENTRY = enum.auto()  # creates or removes one entry, or changes its times or extended attributes
+    CONTENT = enum.auto()  # changes a file's content, mode or owner; if a key does, the file loses setuid and setgid
+    TREE = enum.auto()  # may move or remove a directory with its contents
+    COPY = enum.auto()  # creates a copy of `source`; a key's copy gets the attributes that the key may set
+    COPY_STEP = enum.auto()  # the same, for the entries of `source` that follow `after`
+    UNKNOWN = enum.auto()  # may change anything at or below the path; the change feed reports a gap
+
+
+@dataclass(frozen=True, slots=True)
+class Since:
+    """The feature level of a command, and those of the fields that were added later.
+
+    An older master stops at a field that it does not know. Below the level of a field, the leader therefore `refuses` a
+    command that sets it or, if the command is still correct without the field, `drops` it.
+    """
+
+    level: int
+    refuses: Mapping[str, int] = field(default_factory=dict)
+    drops: Mapping[str, int] = field(default_factory=dict)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Operation:
+    """The properties of every operation; see `request`."""
+
+    paths: Mapping[str, Lookup]
+    rights: Rights | None
+    is_audited: bool
+    is_counted: bool
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Command(Operation):
+    """The properties of an operation that goes through the log; see `mutation`."""
+
+    handler: Handler
+    since: Since
+    seals: bool | Callable[[Any], bool]
+    changes: Mapping[Selector, Change]
+    shares: Sequence[Selector]
+    is_user_change: bool
+
+    def changed(self, command: m.Message, change: Change) -> list[str]:
+        """Return the paths at which a command makes one kind of change."""
+        return [path for one, kind in self.changes.items() if kind is change for path in select(command, one)]
+
+    def shared(self, command: m.Message) -> list[str]:
+        """Return the paths whose content a command gives to other files."""
+        return [path for one in self.shares for path in select(command, one)]
+
+
+OPERATIONS: Final[dict[type[m.Message], Operation]] = {}
+COMMANDS: Final[dict[type[m.Message], Command]] = {}  # complete once dfs.master.state.handlers.table is imported
+
+
+def mutation(
+    kind: type[m.Mutation],
+    *,
+    since: int | Since,
+    paths: Mapping[str, Lookup],
+    rights: Rights | None,
+    seals: bool | Callable[[Any], bool],
+    changes: Mapping[Selector, Change],
+    shares: Sequence[Selector],
+    is_user_change: bool,
+) -> Callable[[HandlerT], HandlerT]:
+    """Declare the handler of a client's request that changes the replicated state.
+
+    - `since`: the feature level that the command needs.
+    - `paths`: each field that holds paths, and how they are resolved before the handler sees them.
+    - `rights`: what an access key needs, or `NODE_ONLY`.
+    - `seals`: whether the tails at and below its paths are sealed first. They must be if the command reads, moves or
+      replaces the content of existing files, or changes what a tail reserves.
+    - `changes`: what it does at which paths. Locks, quotas, keys and replication factors need no entry.
+    - `shares`: the paths whose content other files get without a copy of the data. Compaction keeps it shared.
+    - `is_user_change`: whether the command is audited, and counts as a change when a recovery compares copies of the
+      state. It is false for what idle clients send.
+    """
+
+    def register(handler: HandlerT) -> HandlerT:
+        command = Command(
+            paths=paths,
+            rights=rights,
+            is_audited=is_user_change,
+            is_counted=True,
+            handler=handler,
+            since=since if isinstance(since, Since) else Since(since),
+            seals=seals,
+            changes=changes,
+            shares=shares,
+            is_user_change=is_user_change,
+        )
+        _declare(kind, command)
+        return handler
+
+    return register
+
+
+def leader_command(
+    kind: type[m.Message],
+    *,
+    since: int,
+    changes: Mapping[Selector, Change],
+    shares: Sequence[Selector],
+    is_user_change: bool,
+) -> Callable[[HandlerT], HandlerT]:
+    """Declare the handler of a command that the leader generates; see `mutation`. Its paths are already resolved."""
+
+    def register(handler: HandlerT) -> HandlerT:
+        command = Command(
+            paths={},
+            rights=NODE_ONLY,
+            is_audited=False,
+            is_counted=False,
+            handler=handler,
+            since=Since(since),
+            seals=False,
+            changes=changes,
+            shares=shares,
+            is_user_change=is_user_change,
+        )
+        _declare(kind, command)
+        return handler
+
+    return register
+
+
+def request(
+    kind: type[m.Message], *, paths: Mapping[str, Lookup], rights: Rights | None, is_audited: bool, is_counted: bool
+) -> Callable[[FunctionT], FunctionT]:
+    """Declare the handler of a request that is not itself logged. For `paths` and `rights`, see `mutation`.
+
+    - `is_audited`: whether the audit log records each such request. It always records denials.
+    - `is_counted`: whether it counts in the dashboard's request rate and latency. Periodic messages would hide an idle
+      cluster, and long polls would dominate the mean.
+    """
+    _declare(kind, Operation(paths=paths, rights=rights, is_audited=is_audited, is_counted=is_counted))
+    return lambda handler: handler
+
+
+def read(
+    kind: type[m.Message], *, paths: Mapping[str, Lookup], rights: Rights | None, is_counted: bool
+) -> Callable[[FunctionT], FunctionT]:
+    """Declare the handler of a request that only reads the state, and is therefore not audited; see `request`."""
+    return request(kind, paths=paths, rights=rights, is_audited=False, is_counted=is_counted)
+
+
+def select(command: m.Message, selector: Selector) -> Sequence[str]:
+    """Return the paths that a selector stands for. A field holds a path, "" for none, or a tuple of paths or files."""
+    if not isinstance(selector, str):
+        return selector(command)
+    value = getattr(command, selector)
+    if isinstance(value, str):
+        return (value,) if value else ()
+    return [item if isinstance(item, str) else item.path for item in value]
+
+
+def _declare(kind: type[m.Message], operation: Operation) -> None:
+    name, fields = kind.__name__, set(kind.__struct_fields__)
+    if kind in OPERATIONS:
+        raise TypeError(f"{name} is declared twice")
+    if unknown := _named_fields(operation) - fields:
+        raise TypeError(f"the declaration of {name} names fields that it does not have: {sorted(unknown)}")
+    if operation.rights is not None and operation.rights.confine is None and (found := fields & _IDENTITY_FIELDS):
+        raise TypeError(f"the rights of {name} must confine the fields {sorted(found)} to those of the access key")
+    OPERATIONS[kind] = operation
+    if isinstance(operation, Command):
+        COMMANDS[kind] = operation
+
+
+def _named_fields(operation: Operation) -> set[str]:
+    names: list[object] = [*operation.paths]
+    for lookup in operation.paths.values():
+        names += [lookup.unless, lookup.on_deleted, lookup.is_shallow]
+    if operation.rights is not None:
+        names.append(operation.rights.node_only_flag)
+    if isinstance(operation, Command):
+        names += [*operation.since.refuses, *operation.since.drops, *operation.changes, *operation.shares]
+    return {name for name in names if isinstance(name, str)}

@@ -1,0 +1,61 @@
+"""What the leader does to a command before it proposes it, so that every master in the cluster understands it."""
+
+from __future__ import annotations
+
+from typing import TypeVar
+
+from msgspec.structs import replace
+
+from dfs import errors
+from dfs.feature_level import LEVEL, LEVEL_ATTRIBUTES, LEVEL_DELEGATIONS, LEVEL_FIRST, LEVEL_INODES
+from dfs.master.state.operations.declarations import COMMANDS, Change
+from dfs.master.state.tree.attributes import check_new, without_attributes, without_nanoseconds
+from dfs.net import messages as m
+
+MutationT = TypeVar("MutationT", bound=m.Mutation)
+
+
+def require_level(level: int, command: m.Message) -> None:
+    """Validate a command before the leader proposes it.
+
+    Raise `Unsupported` if it needs a higher feature level than the cluster has. Raise `InvalidArgument` for a
+    malformed ACL, which `apply` itself has to accept for compatibility with existing logs.
+    """
+    if level < LEVEL and needed_level(command) > level:
+        raise errors.Unsupported(
+            f"{type(command).__name__} requires all nodes to run the new release; finish the upgrade with "
+            "`dfs admin finish-upgrade`"
+        )
+    check_new(command)
+
+
+def needed_level(command: m.Message) -> int:
+    """Return the lowest feature level at which the leader may propose a command."""
+    since = COMMANDS[type(command)].since
+    levels = [level for name, level in since.refuses.items() if getattr(command, name) != _default(command, name)]
+    if isinstance(command, m.Mutation) and command.call.fence:
+        levels.append(LEVEL_DELEGATIONS)
+    return max([since.level, *levels])
+
+
+def in_logged_form(mutation: MutationT, level: int, replication: int) -> MutationT:
+    """Return a client's mutation without the optional fields that the feature level lacks.
+
+    Files get the leader's default `replication` here, because the state machine must not read the local configuration.
+    """
+    declared = COMMANDS[type(mutation)]
+    if getattr(mutation, "replication", None) == 0 and Change.CONTENT in declared.changes.values():
+        mutation = replace(mutation, replication=replication)
+    if level < LEVEL_ATTRIBUTES and declared.since.level == LEVEL_FIRST:
+        mutation = without_attributes(mutation)
+    if level < LEVEL_INODES:
+        mutation = without_nanoseconds(mutation)
+    for name, needed in declared.since.drops.items():
+        if level < needed:
+            mutation = replace(mutation, **{name: _default(mutation, name)})
+    return mutation
+
+
+def _default(command: m.Message, name: str) -> object:
+    fields = command.__struct_fields__
+    return command.__struct_defaults__[fields.index(name) - len(fields)]

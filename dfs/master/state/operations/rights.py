@@ -1,0 +1,98 @@
+"""What an access key needs for a request: the `rights` property of a declaration.
+
+dfs.master.state.access.authorization enforces it. docs/admin/security.md lists the rules for users.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Any, Final, NamedTuple, TypeAlias
+
+from dfs.errors import AccessDenied
+from dfs.master.state.parts import StateParts
+from dfs.net import messages as m
+from dfs.upload_names import UPLOADS
+
+ANY: Final = 0  # every key has at least one right
+READ, LIST, APPEND, WRITE = (right.value for right in m.KeyRights)
+
+
+class Attempt(NamedTuple):
+    """A key's resolved request, and a path on which the key has only the lesser rights of a `Need`."""
+
+    parts: StateParts
+    key: m.KeyRecord
+    request: Any
+    path: str
+
+
+Effect: TypeAlias = Callable[[Attempt], bool]  # see dfs.master.state.operations.effects
+Confine: TypeAlias = Callable[[StateParts, m.KeyRecord, Any], Any]  # see dfs.master.state.operations.identities
+
+
+class Need(NamedTuple):
+    """The rights that a request needs on a path. None is the key's directory.
+
+    `is_entry` means that the request adds, removes or replaces the entry, which must not be the key's directory itself.
+    `lesser` are the rights that suffice instead `when` the request has a harmless effect.
+    """
+
+    rights: int
+    path: str | None = None
+    is_entry: bool = False
+    lesser: int | None = None
+    when: Effect | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Rights:
+    """The conditions under which an access key may make a type of request."""
+
+    needs: Callable[[Any], Sequence[Need]]  # must cover every path of the request
+    confine: Confine | None = None  # replaces or checks the lock holders, inodes, owners and key IDs in the request
+    node_only_flag: str | None = None  # a flag that needs the cluster secret, because its effect is cluster-wide
+    needs_directory: bool = True  # the request is denied if the key's directory does not exist
+
+
+NODE_ONLY: Final = None  # the request needs the cluster secret
+EVERY_KEY: Final = Rights(lambda _: (Need(ANY),), needs_directory=False)
+
+
+def on_root(rights: int, *, confine: Confine | None = None) -> Rights:
+    """Require rights on the key's directory, for a request that names no path."""
+    return Rights(lambda _: (Need(rights),), confine)
+
+
+def on_path(
+    rights: int, *, is_entry: bool = False, confine: Confine | None = None, node_only_flag: str | None = None
+) -> Rights:
+    """Require rights on the `path` of the request."""
+    return Rights(lambda request: (Need(rights, request.path, is_entry),), confine, node_only_flag)
+
+
+def write_or_append(when: Effect) -> Rights:
+    """Require the write right on the `path` of the request, or the append right `when` the request only adds."""
+    return Rights(lambda request: (Need(WRITE, request.path, lesser=APPEND, when=when),))
+
+
+def need_to_put(path: str, is_replacing: bool, when: Effect) -> Need:
+    """Return the need to create an entry. Replacing one needs the write right, except `when` nothing is lost."""
+    return Need(WRITE, path, lesser=APPEND, when=when) if is_replacing else Need(APPEND, path)
+
+
+def need_unless_upload(rights: int, path: str, when: Effect, *, is_entry: bool = False) -> Need:
+    """Return a need for which the append right suffices `when` the path is in one of the key's multipart uploads."""
+    return Need(rights, path, is_entry, APPEND if UPLOADS in path else None, when)
+
+
+def needs_to_move(request: m.Rename | m.Exchange) -> Sequence[Need]:
+    return Need(WRITE, request.source, is_entry=True), Need(WRITE, request.target, is_entry=True)
+
+
+def needs_to_lock(request: m.LockFile | m.GetLock) -> Sequence[Need]:
+    return (Need(APPEND if request.lock.is_exclusive else READ),)
+
+
+def needs_secret(key: m.KeyRecord, what: str) -> AccessDenied:
+    return AccessDenied(f"{what} requires the cluster secret; access key {key.name!r} cannot do this")
