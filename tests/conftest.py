@@ -58,8 +58,7 @@ LONG = (
     "tests/integration/test_masters_replaced.py",
     "tests/integration/test_members.py",
     "tests/integration/test_memory_use.py",
-    "tests/integration/test_mount.py::test_nothing_hangs_",
-    "tests/integration/test_mount_",
+    "tests/integration/mount/",
     "tests/integration/test_offline_export.py",
     "tests/integration/test_posix_transfers.py",
     "tests/integration/test_raft_",
@@ -78,8 +77,11 @@ LONG = (
     "tests/unit/raft/test_stock.py",
     "tests/unit/support/test_fuzzed_parsers.py",
 )
-# Exceptions, so that `make test` also kills real masters.
-QUICK = ("tests/chaos/test_leader_killed.py::test_leader_killed_in_every_phase_of_put",)
+# Exceptions, so that `make test` also kills real masters and uses real mounts.
+QUICK = (
+    "tests/chaos/test_leader_killed.py::test_leader_killed_in_every_phase_of_put",
+    "tests/integration/mount/test_end_to_end.py",
+)
 LONG_TIMEOUT_S = 400  # the least for a long test; the timeout detects a hang, and must not fail a slow machine
 # Slow modules that would otherwise start near the end and keep one worker busy while the others are idle.
 FIRST = (

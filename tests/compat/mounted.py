@@ -25,7 +25,7 @@ from dfs.mount.handover.state import HandoverState
 from dfs.mount.options import MountOptions
 from dfs.mount.supervisor import TRIAL, Held
 from tests.compat.commands import ROOT
-from tests.support.mount_client import TappedMountClient
+from tests.support.mount.client import TappedMountClient
 
 HEADER = k.Header(0, 0, 0, k.ROOT, 0, 0, 0)
 RENAME = k.Rename("made-in-a-folder", k.ROOT, "moved-in-a-folder", 0)  # applied, but not answered

@@ -12,7 +12,6 @@ import json
 import os
 import re
 import shlex
-import subprocess
 import sys
 import tempfile
 from collections.abc import Iterator
@@ -26,13 +25,13 @@ from tests.compat.clusters import give_free_ports, running, wait_settled
 from tests.compat.command_line import Shape, command_options, lost_keys, refused_options, shape
 from tests.compat.commands import ROOT, Commands, summary
 from tests.compat.library import breaking_changes, library_surface
+from tests.compat.released_programs import check_program_works
 
 DATA = ROOT / "tests" / "data" / "compat"
 SURFACES = sorted(DATA.glob("surface-v*.json"))
 CALLS = sorted(DATA.glob("calls-v*.txt"))
 CLUSTERS = sorted(DATA.glob("cluster-v*.ini"))
 PROGRAMS = sorted((ROOT / "tests" / "compat" / "programs").glob("library_v*.py"))
-PROGRAM_WAIT_S = 100
 
 
 def recorded(what: str) -> list[dict[str, Any]]:
@@ -71,19 +70,6 @@ def check_up_restarts_stopped_nodes(dfs: Commands, daemons: LocalCluster) -> Non
     daemons.stop("c4")
     dfs.do("up", "--wait", "40")
     assert set(daemons.pids()) == set(daemons.names)
-
-
-def check_program_works(dfs: Commands, cluster_ini: Path, program: Path) -> None:
-    """Run a program written for an earlier release with the library that `dfs` uses."""
-    done = subprocess.run(
-        [sys.executable, "-P", program, cluster_ini, f"/{program.stem}"],
-        env=dfs.environment,
-        capture_output=True,
-        text=True,
-        timeout=PROGRAM_WAIT_S,
-        check=False,
-    )
-    assert done.returncode == 0, done.stdout + done.stderr
 
 
 def run_calls(dfs: Commands, cluster_ini: Path, place: Path) -> tuple[dict[str, Shape], list[str]]:

@@ -28,7 +28,7 @@ from dfs.raft.storage.offline import read_data_dir
 from dfs.testing.cluster import wait_until
 from tests.compat.clusters import give_free_ports, release, running
 from tests.compat.commands import ROOT, Commands
-from tests.compat.test_public_surface import check_program_works
+from tests.compat.released_programs import check_program_works
 from tests.support.chaos.namespaces import Namespaces, is_permitted
 
 pytestmark = pytest.mark.timeout(300)

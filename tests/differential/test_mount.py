@@ -18,7 +18,7 @@ from dfs.testing.cluster import ClusterUnderTest, wait_until
 from tests.differential.differences import intended, seeds
 from tests.differential.mount_runner import MOUNTS, WAIT_S, Runner
 from tests.differential.mount_steps import ALICE, CHUNK_SIZE, PROGRAMS, STAFF, Case, generate
-from tests.support.in_process.folders import cut, require_permission, why_not
+from tests.support.mount.fuse_mounts import cut, require_permission, why_not
 
 TMPFS = Path("/dev/shm")
 SETUPS = [("sync",), ("async",), ("low-memory",), ("sync", "low-memory"), ("async", "sync")]

@@ -20,9 +20,9 @@ from dfs.master.state.commands import ChangeReplicas, KeepNewerCopies, RaiseLeve
 from dfs.net import messages as m
 from dfs.net.blocking.channel import Channel
 from dfs.testing.cluster import wait_until
-from tests.integration.test_compaction import after_copy
 from tests.support.in_process.backups import BackupCluster
 from tests.support.in_process.cluster import CAPACITY
+from tests.support.in_process.compaction import after_copy
 
 GRACE_S = 600
 OLD_LOCATE = m.Locate("/f", takes_inline=True, knows_holes=True)  # as the format 2 client sends it

@@ -15,7 +15,7 @@ from dfs.net.parts import CONTENT_XATTRS
 from dfs.sync.large_files import time_ms, upload_large
 from dfs.sync.plan import Entry, Type
 from tests.support.in_process.cluster import MemoryCluster
-from tests.support.in_process.folders import Folders
+from tests.support.mount.fuse_mounts import Folders
 
 MIB = 1024 * 1024
 DIGEST, NOTE = (CONTENT_XATTRS + "digest", b"1"), ("user.note", b"2")

@@ -7,7 +7,7 @@ import json
 import os
 import signal
 import subprocess
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 from random import Random
@@ -23,9 +23,9 @@ from dfs.client import DfsClient
 from dfs.client.objects import FileRange
 from dfs.errors import DfsError, IsADirectory, NotADirectory, NotFound, ReadOnly
 from dfs.master.compaction.compactor import Compactor
-from dfs.master.compaction.mover import Mover
 from dfs.net import messages as m
 from tests.support.in_process.cluster import MemoryCluster
+from tests.support.in_process.compaction import after_copy
 from tests.support.waiting import wait_for_error
 
 KIB = 1024
@@ -69,18 +69,6 @@ def overwritten(client: DfsClient, path: str = "/d/f") -> bytearray:
         data[offset : offset + 8 * KIB] = block = rng.randbytes(8 * KIB)
         client.write_at(path, offset, block)
     return data
-
-
-def after_copy(monkeypatch: pytest.MonkeyPatch, action: Callable[[], object]) -> None:
-    """Run `action` once, between the worker's copy and the leader's commit."""
-    commit = Mover._commit
-
-    async def late(*arguments: Any) -> Any:
-        monkeypatch.setattr(Mover, "_commit", commit)
-        await asyncio.to_thread(action)
-        return await commit(*arguments)
-
-    monkeypatch.setattr(Mover, "_commit", late)
 
 
 def command(client: DfsClient, monkeypatch: pytest.MonkeyPatch, *arguments: str) -> str:

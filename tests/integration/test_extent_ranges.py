@@ -19,8 +19,8 @@ from dfs.master.state.handlers.relocation import ChunkRange, RelocateExtents, Su
 from dfs.mount.fuse import protocol as k
 from dfs.net import messages as m
 from dfs.net.parts import NewExtent
-from tests.integration.test_mount_requests import Machine
 from tests.support.in_process.cluster import MemoryCluster
+from tests.support.mount.machine import Machine
 
 BLOCK = 4096
 

@@ -20,6 +20,7 @@ from dfs.master.state.commands import ReplicaChange
 from dfs.master.state.content import inline as table
 from dfs.net import messages as m
 from dfs.net.parts import DiskReport
+from tests.support.in_process.chunk_counts import held, stored_count
 from tests.support.in_process.cluster import MemoryCluster
 
 SMALL, LARGE = b"small" * 100, bytes(range(256)) * 40
@@ -44,15 +45,6 @@ def put(client: DfsClient, path: str, data: bytes) -> None:
 
 def read(client: DfsClient, path: str) -> bytes:
     return b"".join(client.read(path))
-
-
-def stored_count(cluster: MemoryCluster) -> int:
-    return sum(len(list(server.store.handles())) for server in cluster.chunk_servers)
-
-
-def held(cluster: MemoryCluster) -> int:
-    """Return the number of inline chunks in the leader's state."""
-    return len(cluster.master(cluster.group.leader or "").state.inline)
 
 
 def test_a_small_file_needs_no_chunk_server(cluster: MemoryCluster, client: DfsClient) -> None:

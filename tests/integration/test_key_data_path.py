@@ -11,7 +11,7 @@ import pytest
 from msgspec.structs import replace
 
 from dfs.checksum import BLOCK_SIZE, block_checksums, crc32c
-from dfs.client import ClusterAccess, DfsClient
+from dfs.client import DfsClient
 from dfs.client.parallel import Cancellation
 from dfs.client.write.upload import NO_CALL
 from dfs.clock import Deadline
@@ -20,6 +20,7 @@ from dfs.master.access import grants as key_grants
 from dfs.net import messages as m
 from dfs.net.blocking.channel import Channel
 from dfs.net.parts import CRC_HIDDEN, LocatedExtent, NewChunk, NewExtent, PackedFile
+from tests.support.credentials import client_with_key
 from tests.support.in_process.cluster import MemoryChunkServer, MemoryCluster
 from tests.support.waiting import wait_for_error
 
@@ -37,11 +38,6 @@ def admin(cluster: MemoryCluster) -> Iterator[DfsClient]:
     with cluster.client() as client:
         client.make_directory("/outside")
         yield client
-
-
-def client_with_key(admin: DfsClient, name: str, rights: str = "read,list,write") -> DfsClient:
-    found = admin.keys.key_file(admin.keys.create(name, f"/{name}", rights))
-    return DfsClient(ClusterAccess(found.key.cluster, found.masters, key=found.key, root=found.root), timeout_s=5)
 
 
 @pytest.fixture

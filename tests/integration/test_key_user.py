@@ -20,7 +20,7 @@ from dfs.client import DfsClient, DfsFile
 from dfs.mount.device import mounts
 from dfs.net.key_file import KeyFile
 from dfs.testing.cluster import ClusterUnderTest, wait_until
-from tests.support.in_process.folders import GUARD_S, TIMEOUT_S, cut, require_permission, why_not
+from tests.support.mount.fuse_mounts import GUARD_S, TIMEOUT_S, cut, require_permission, why_not
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
 ALL_RIGHTS = "read,list,append,write"

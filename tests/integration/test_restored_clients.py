@@ -25,7 +25,7 @@ from dfs.mount.handover.records import make_memory
 from dfs.mount.handover.state import HandoverState
 from dfs.testing.cluster import wait_until
 from tests.support.in_process.cluster import MemoryCluster
-from tests.support.in_process.machine import Machine
+from tests.support.mount.machine import MANUAL_FEED, Machine
 
 OLD = b"at the copy\n"
 APPEND = os.O_WRONLY | os.O_APPEND
@@ -47,7 +47,7 @@ def client(cluster: MemoryCluster) -> Iterator[DfsClient]:
 @pytest.fixture
 def mount(cluster: MemoryCluster, client: DfsClient) -> Iterator[Machine]:
     """It has no change feed, so it learns of a restore only through the calls of a test."""
-    machine = Machine(cluster, features=k.WANTED & ~k.Feature.HAS_EXPIRE_ONLY)
+    machine = Machine(cluster, features=MANUAL_FEED)
     yield machine
     machine.end()
 

@@ -20,7 +20,7 @@ import pytest
 from dfs.testing.cluster import ClusterUnderTest, wait_until
 from tests.support.frontends.certificate import write_certificate
 from tests.support.frontends.s3 import new_credentials, running_gateway
-from tests.support.in_process.folders import cut, require_permission, why_not
+from tests.support.mount.fuse_mounts import cut, require_permission, why_not
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
 

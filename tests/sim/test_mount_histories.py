@@ -16,9 +16,9 @@ import pytest
 from dfs import paths
 from dfs.errors import Conflict, NoQuorum
 from dfs.mount.fuse import protocol as k
-from tests.integration.test_mount_requests import Machine
-from tests.integration.test_mount_successor import begin
 from tests.support.in_process.cluster import MemoryCluster
+from tests.support.mount.daemon import begin
+from tests.support.mount.machine import Machine
 
 STEPS = 100
 CHANGES = (

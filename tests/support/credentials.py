@@ -65,3 +65,8 @@ def side_by_side(
     """Run `work(credential, client)` concurrently for both credentials, and raise the first error."""
     with both_clients(cluster, timeout_s) as clients, ThreadPoolExecutor(len(clients)) as executor:
         list(executor.map(work, clients, clients.values()))
+
+
+def client_with_key(admin: DfsClient, name: str, rights: str = "read,list,write") -> DfsClient:
+    found = admin.keys.key_file(admin.keys.create(name, f"/{name}", rights))
+    return DfsClient(ClusterAccess(found.key.cluster, found.masters, key=found.key, root=found.root), timeout_s=5)

@@ -35,7 +35,7 @@ from tests.support.in_process.chunk_server import (
     refusal,
     soon,
 )
-from tests.unit.docs.test_wire_protocol import sample
+from tests.support.sample_messages import sample
 
 ALICE, BOB = Caller(b"a" * 16, 1), Caller(b"b" * 16, 1)
 HERE = "c1:1"

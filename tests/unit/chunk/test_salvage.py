@@ -20,10 +20,10 @@ from dfs.ids import ChunkHandle, new_chunk_handle
 from dfs.net.parts import CopyReplica
 from dfs.net.security.auth import Rights
 from dfs.testing.replicas import content, flip, path_of, put, quarantined, small_volumes, stored_in
+from tests.support.doubles.power_cut_disk import Disk, KilledError
 from tests.support.in_process.chunk_server import KEY, LoopbackChunkServer, loopback_servers, token
 from tests.support.in_process.cluster import MemoryCluster
 from tests.support.waiting import wait_for_error
-from tests.unit.chunk.test_power_cuts import Disk, KilledError
 
 SMALL, LARGE = (random.Random(count).randbytes(count * BLOCK_SIZE + 5) for count in (3, 6))
 BOTH = pytest.mark.parametrize("data", [SMALL, LARGE], ids=["in a volume", "own file"])

@@ -17,7 +17,7 @@ from dfs.client import local_files
 from dfs.client.local_files import NewFile, SourceFile, StreamChunk, open_source, write_new
 from dfs.client.read import download
 from dfs.errors import AlreadyExists, Conflict, IsADirectory, LocalFileError, NotFound
-from tests.unit.client.test_local_targets import without_unnamed_files
+from tests.support.doubles.local_file_system import without_unnamed_files
 
 
 @pytest.fixture(autouse=True)

@@ -13,18 +13,7 @@ from dfs.client import local_files
 from dfs.client.local_files import NewFile, is_special, write_new
 from dfs.client.write import sources
 from dfs.errors import AlreadyExists, IsADirectory, LocalFileError, NotFound
-
-
-def without_unnamed_files(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Make O_TMPFILE fail, as on NFS."""
-    real = os.open
-
-    def refuse(path: str, flags: int, *rest: int, **more: int) -> int:
-        if flags & os.O_TMPFILE == os.O_TMPFILE:
-            raise OSError(95, "Operation not supported")
-        return real(path, flags, *rest, **more)
-
-    monkeypatch.setattr(os, "open", refuse)
+from tests.support.doubles.local_file_system import without_unnamed_files
 
 
 @pytest.fixture(params=["unnamed", "named"])

@@ -6,7 +6,6 @@ changed on the wire.
 
 from __future__ import annotations
 
-import enum
 import itertools
 import re
 from pathlib import Path
@@ -24,6 +23,7 @@ from dfs.net.messages import Message, Stat, base, decode, encode
 from dfs.net.parts import Part
 from dfs.net.security.auth import ClusterKey, Rights, sign_token
 from dfs.net.security.handshake import NONCE_SIZE, Handshake, Role
+from tests.support.sample_messages import sample
 
 ROOT = Path(__file__).parents[3]
 GOLDEN = ROOT / "tests" / "data" / "golden_frames.txt"
@@ -53,38 +53,6 @@ SHIPPED = (messages.__name__, parts.__name__, _commands.__name__)
 
 
 # --- golden bytes -------------------------------------------------------------------------------------
-
-
-class Sampler:
-    """Builds a sample message of any type. Scalars get distinct values, so that swapped fields are detected."""
-
-    def __init__(self) -> None:
-        self._count = 0
-
-    def struct(self, cls: type[msgspec.Struct]) -> Any:
-        return cls(**{field.name: self.value(field.type, field.name) for field in msgspec.structs.fields(cls)})
-
-    def value(self, kind: Any, name: str) -> Any:
-        self._count += 1
-        if get_origin(kind) is UnionType:  # X | None
-            return self.value(get_args(kind)[0], name)
-        if isinstance(kind, NewType):
-            return bytes([self._count]) * 16
-        if get_origin(kind) is tuple:
-            return tuple(self.value(item, name) for item in get_args(kind) if item is not ...)
-        if get_origin(kind) is dict:
-            return {f"key{self._count}": f"value{self._count}"}
-        if issubclass(kind, enum.Enum):
-            return next(iter(kind))
-        if issubclass(kind, msgspec.Struct):
-            return self.struct(kind)
-        scalars = {int: self._count, str: f"{name}{self._count}", bytes: b"%d" % self._count, float: self._count + 0.5}
-        return scalars.get(kind, True)
-
-
-def sample(cls: type[Message]) -> Message:
-    made: Message = Sampler().struct(cls)
-    return made
 
 
 def framed(value: Message) -> bytes:

@@ -19,7 +19,7 @@ from dfs.net.parts import LOCK_END, CallId, FileLock, NewAttributes, PackedFile
 from dfs.net.security.key_tokens import sign_receipt
 from dfs.paths import at_inode
 from tests.support.in_process.keys import EXTENTS, User, World, content
-from tests.unit.docs.test_wire_protocol import sample
+from tests.support.sample_messages import sample
 
 FLAGS = {"r": m.KeyRights.READ, "l": m.KeyRights.LIST, "a": m.KeyRights.APPEND, "w": m.KeyRights.WRITE}
 RIGHTS = ["r", "l", "a", "aw", "rl", "ra", "raw", "la", "law", "rla", "rlaw"]  # write always comes with append

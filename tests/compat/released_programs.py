@@ -1,0 +1,24 @@
+"""Runs the programs in tests/compat/programs, which were written for earlier releases."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from pathlib import Path
+
+from tests.compat.commands import Commands
+
+PROGRAM_WAIT_S = 100
+
+
+def check_program_works(dfs: Commands, cluster_ini: Path, program: Path) -> None:
+    """Run a program written for an earlier release with the library that `dfs` uses."""
+    done = subprocess.run(
+        [sys.executable, "-P", program, cluster_ini, f"/{program.stem}"],
+        env=dfs.environment,
+        capture_output=True,
+        text=True,
+        timeout=PROGRAM_WAIT_S,
+        check=False,
+    )
+    assert done.returncode == 0, done.stdout + done.stderr

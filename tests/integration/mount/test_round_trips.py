@@ -1,0 +1,198 @@
+"""The requests that common operations on a mount send to the masters."""
+
+from __future__ import annotations
+
+import os
+import random
+from collections import Counter
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+from dfs import errors
+from dfs.client.rpc.masters import Masters
+from dfs.mount.fuse import protocol as k
+from dfs.net import messages as m
+from dfs.net.parts import KEPT_EXTENTS_MAX, KEPT_NUMBER, NewExtent
+from dfs.testing.cluster import wait_until
+from tests.support.in_process.cluster import MemoryCluster
+from tests.support.mount.machine import Machine
+from tests.support.mount.requests import setattr_
+
+GAP = 70_000  # too large for ranges to be merged
+VALIDITY_SIZE = 16  # bytes of a GETATTR reply that precede the attributes
+
+
+@pytest.fixture
+def here(cluster: MemoryCluster, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[Machine]:
+    monkeypatch.setattr("dfs.mount.feed.TIMEOUT_S", 30.0)  # a gap in the change feed would cause more requests
+    machine = Machine(cluster, **getattr(request, "param", {}))
+    yield machine
+    machine.end()
+
+
+@pytest.mark.parametrize(("count", "commands"), [(1, 1), (2, 1), (64, 1), (65, 2), (130, 3)])
+def test_one_command_commits_up_to_64_ranges(here: Machine, calls: Counter[str], count: int, commands: int) -> None:
+    name, rng = f"ranges-{count}", random.Random(count)
+    here.client.put(rng.randbytes(GAP + 100), f"/{name}")
+    here.client.truncate(f"/{name}", count * GAP + 100)
+    expected = bytearray(here.client.read_file(f"/{name}")[1])
+    handle = here.open(here.look(name))
+    for _ in range(2):  # the second time, the kept ranges consist of earlier writes
+        calls.clear()
+        shift = rng.randrange(100)
+        for offset in range(shift, count * GAP, GAP):
+            expected[offset : offset + 7] = data = rng.randbytes(7)
+            here.write(handle, data, offset)
+        here.ask(k.Fsync(handle))
+        assert calls == {"WriteRange": commands}
+    here.close(handle)
+    assert here.client.read_file(f"/{name}")[1] == expected
+
+
+def test_unlink_updates_the_cached_times_of_the_directory(here: Machine, calls: Counter[str]) -> None:
+    """Linux 6 requests the attributes of the directory before each unlink, to check the permissions."""
+    wait_until(lambda: here.filesystem._nodes.freshness.is_tracked(1e18), 30, "the change feed has started")
+    here.put("unlinked", b"data")
+    before = here.ask(k.GetAttributes(0, 0))
+    calls.clear()
+    here.ask(k.Unlink("unlinked"))
+    cached = here.ask(k.GetAttributes(0, 0))
+    assert calls == {"Delete": 1}
+    here.filesystem._nodes.changed_remotely(here.filesystem._nodes.root.inode)
+    stored = here.ask(k.GetAttributes(0, 0))
+    assert calls == {"Delete": 1, "Stat": 1}
+    assert before[VALIDITY_SIZE:] != cached[VALIDITY_SIZE:] == stored[VALIDITY_SIZE:]
+
+
+def test_kept_ranges_preserve_a_concurrent_write_and_truncation(cluster: MemoryCluster, here: Machine) -> None:
+    handle = here.open(here.put("concurrent", b"." * 12))
+    here.write(handle, b"a", 1)
+    here.write(handle, b"b", 10)
+    with cluster.client() as other:
+        other.write_at("/concurrent", 3, b"X")
+        other.truncate("/concurrent", 6)
+    here.close(handle)
+    assert here.client.read_file("/concurrent")[1] == b".a.X..\0\0\0\0b"
+
+
+def test_the_masters_refuse_invalid_kept_ranges(here: Machine) -> None:
+    here.put("invalid", b"data")
+
+    def write(*extents: NewExtent) -> None:
+        here.client._change(lambda call: m.WriteRange(call, "/invalid", 0, (), extents), m.StatReply)
+
+    with pytest.raises(errors.LimitExceeded):
+        write(*[NewExtent(KEPT_NUMBER, 0, 1)] * (KEPT_EXTENTS_MAX + 1))
+    for extent in NewExtent(KEPT_NUMBER, 0, -1), NewExtent(KEPT_NUMBER, 0, 0), NewExtent(KEPT_NUMBER, 1, 1):
+        with pytest.raises(errors.InvalidArgument):
+            write(extent)
+    assert here.client.read_file("/invalid")[1] == b"data"
+
+
+def test_a_commit_uses_chunk_servers_when_the_masters_refuse_inline_data(
+    here: Machine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    call = Masters.call_reporting_resends
+
+    def refusing(masters: Masters, message: m.Message, *arguments: Any, **options: Any) -> tuple[m.Message, bool]:
+        if any(chunk.content for chunk in getattr(message, "chunks", ())):
+            return m.ErrorReply.of(errors.LimitExceeded("no room for inline chunks", inline="full")), False
+        return call(masters, message, *arguments, **options)
+
+    monkeypatch.setattr(Masters, "call_reporting_resends", refusing)
+    monkeypatch.setattr(type(here.client._upload._reserve), "inline_size_max", lambda *_: 4096)
+    handle = here.open(here.put("refused", b"small"))
+    here.write(handle, b"S")
+    here.close(handle)
+    assert here.client.read_file("/refused")[1] == b"Small"
+
+
+@pytest.mark.parametrize(("uid", "sent"), [(0, {}), (7, {"SetAttributes": 1})])
+def test_only_a_redundant_chown_of_a_new_file_waits_for_its_data(
+    here: Machine, calls: Counter[str], uid: int, sent: dict[str, int]
+) -> None:
+    node, handle = here.create(f"journal-{uid}")
+    calls.clear()
+    here.ask(setattr_(k.SET_UID, uid=uid), node)
+    assert calls == sent
+    here.write(handle, b"data")
+    here.close(handle)
+    assert calls == {**sent, "CommitFile": 1}
+
+
+def test_a_lock_holder_reads_remote_changes_although_another_process_writes_during_the_revalidation(
+    cluster: MemoryCluster, here: Machine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node = here.put("two-counters", b"00")
+    handle, lookup = here.open(node), here.client.lookup
+    assert here.ask(k.Read(handle, 0, 2)) == b"00"
+    with cluster.client() as other:
+        other.write_at("/two-counters", 1, b"1")
+
+    def racing(path: str) -> Any:
+        here.write(handle, b"x")
+        return lookup(path)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(here.client, "lookup", racing)
+        here.filesystem._contents[here.filesystem._nodes[node]].revalidate()
+    assert here.ask(k.Read(handle, 0, 2)) == b"x1"
+    here.close(handle)
+
+
+def test_a_slow_locate_does_not_replace_the_reader_of_a_later_version(
+    cluster: MemoryCluster, here: Machine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node = here.put("slow-locate", b"00")
+    handle, open_range = here.open(node), here.client.open_range
+    content = here.filesystem._contents[here.filesystem._nodes[node]]
+    here.write(handle, b"x")
+
+    def slow(*arguments: Any, **options: Any) -> Any:
+        old = open_range(*arguments, **options)
+        monkeypatch.setattr(here.client, "open_range", open_range)
+        with cluster.client() as other:
+            other.write_at("/slow-locate", 1, b"1")
+        content.revalidate()
+        return old
+
+    monkeypatch.setattr(here.client, "open_range", slow)
+    content.refresh()
+    assert here.ask(k.Read(handle, 0, 2)) == b"x1"
+    here.close(handle)
+
+
+def read(machine: Machine, node: int) -> bytes:
+    handle = machine.open(node, os.O_RDONLY)
+    try:
+        return machine.ask(k.Read(handle, 0, 100))
+    finally:
+        machine.close(handle)
+
+
+@pytest.mark.parametrize(("here", "sent"), [({}, {"Locate": 1}), ({"has_close_to_open": False}, {})], indirect=["here"])
+def test_only_nocto_opens_from_the_cache(
+    cluster: MemoryCluster, here: Machine, calls: Counter[str], sent: dict[str, int]
+) -> None:
+    name = f"cached-{len(sent)}"
+    wait_until(lambda: here.filesystem._nodes.freshness.is_tracked(1e18), 30, "the change feed has started")
+    node = here.put(name, b"old")
+    assert read(here, node) == b"old"
+    calls.clear()
+    here.close(here.open(node, os.O_RDONLY))
+    assert calls == sent
+
+    handle = here.open(node)
+    here.write(handle, b"own")
+    here.close(handle)
+    assert read(here, node) == b"own"
+
+    with cluster.client() as other:
+        other.write_at(f"/{name}", 0, b"remote")
+    wait_until(lambda: here.filesystem._nodes.cached(here.filesystem._nodes[node]) is None, 30, "the feed reports it")
+    calls.clear()
+    here.close(here.open(node, os.O_RDONLY))
+    assert calls == {"Locate": 1}
+    assert read(here, node) == b"remote"
