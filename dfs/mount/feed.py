@@ -52,6 +52,11 @@ class ChangeFeed:
         self._repeats: deque[tuple[float, int, Notification]] = deque()  # with the time at which each is due
         self._has_ended = threading.Event()
 
+    def subscribe(self) -> None:
+        """Poll for the first time. The reply is a gap, so what a mount has cached before it must be fetched again."""
+        with suppress(DfsError):  # the background thread tries again
+            self.poll()
+
     def start(self) -> None:
         """Start the background thread. Requires a kernel with `Feature.HAS_EXPIRE_ONLY`."""
         self._is_started = True

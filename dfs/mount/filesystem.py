@@ -119,6 +119,8 @@ class Filesystem:
         self._lease = OpenFileLease(client.adapter, handover.lease_id(), self._open_nodes, self._nodes.unlinked)
         self._lease.start(is_renewed=inherited is None)
         if k.Feature.HAS_EXPIRE_ONLY in features:
+            if inherited is None:  # a successor does not wait for the cluster
+                self._feed.subscribe()
             self._feed.start()
         self._evictor = Evictor(self._nodes, notify, cached_inodes)
         attributes = AttributeRequests(self._nodes, names, self._files, self._contents)

@@ -38,6 +38,19 @@ def test_direct_writes_and_the_change_feed_follow_the_init_flags(
     assert len(started) == (0 if missing == k.Feature.HAS_EXPIRE_ONLY else 2)
 
 
+def test_a_new_mount_has_no_gap_in_the_change_feed_after_its_first_request(
+    cluster: MemoryCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(ChangeFeed, "start", lambda _feed: None)  # the thread is late
+    machine = Machine(cluster)
+    try:
+        node = machine.filesystem._nodes[machine.put("early", b"")]
+        machine.filesystem._feed.poll()
+        assert machine.filesystem._nodes.cached(node) is not None
+    finally:
+        machine.end()
+
+
 def test_handover_state_without_features_implies_those_of_a_kernel_that_can_resend(cluster: MemoryCluster) -> None:
     with cluster.client() as client:
         note = msgspec.msgpack.decode(msgspec.msgpack.encode([client.stat("/"), 1 << 20]), type=FolderNote)
