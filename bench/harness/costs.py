@@ -12,14 +12,11 @@ from prometheus_client.parser import text_string_to_metric_families
 from prometheus_client.samples import Sample
 
 from bench.harness.figures import Cost
-from dfs.net import messages as m
 from dfs.net.metrics_port import PAGE_AGE_MAX_S
 from dfs.testing.cluster import ClusterUnderTest
+from tests.support.periodic_calls import PERIODIC
 
 TIMEOUT_S: Final = 30.0
-# Sent on a timer, or when a reply is late: their number depends on the duration of a workload, not on its operations.
-_PERIODIC: Final = (m.FollowChanges, m.FollowRecalls, m.GetMasterStatus, m.Heartbeat, m.KeepLocks, m.KeepOpen, m.Ping)
-PERIODIC: Final = frozenset(kind.__name__ for kind in _PERIODIC)
 
 
 class Counters(NamedTuple):

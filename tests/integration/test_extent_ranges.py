@@ -20,6 +20,7 @@ from dfs.mount.fuse import protocol as k
 from dfs.net import messages as m
 from dfs.net.parts import NewExtent
 from tests.support.in_process.cluster import MemoryCluster
+from tests.support.mount.counting import CountedMachine
 from tests.support.mount.machine import Machine
 
 BLOCK = 4096
@@ -102,7 +103,8 @@ def replies_of(cluster, monkeypatch):
 
 @pytest.mark.parametrize("count", [1_000, 100_000])
 def test_small_reads_and_writes_cost_the_same_at_any_extent_count(cluster, client, monkeypatch, count):
-    content, sizes, machine = fragmented(client, count), replies_of(cluster, monkeypatch), Machine(cluster)
+    content, sizes = fragmented(client, count), replies_of(cluster, monkeypatch)
+    machine = CountedMachine(cluster, monkeypatch)
     try:
         handle, far = machine.open(machine.look("f")), count - 100
         assert machine.ask(k.Read(handle, far * BLOCK, BLOCK)) == content(far, far + 1)

@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Iterator
-from typing import Any
 
 import pytest
 
-from bench.harness.costs import PERIODIC
 from dfs.client import DfsClient
-from dfs.net import messages as m
 from tests.support.in_process.cluster import MemoryCluster
+from tests.support.mount.counting import FEED_TIMEOUT_S, CountedMachine
 from tests.support.mount.fuse_mounts import Folders, mounted_folders
 from tests.support.mount.machine import CHUNK, Machine
+
+
+@pytest.fixture(autouse=True)
+def patient_feed(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep a slow machine from causing a gap in the change feed of a mount in this process."""
+    monkeypatch.setattr("dfs.mount.feed.TIMEOUT_S", FEED_TIMEOUT_S)
 
 
 @pytest.fixture(scope="module")
@@ -37,6 +40,14 @@ def there(cluster: MemoryCluster) -> Iterator[Machine]:
 
 
 @pytest.fixture
+def counted(cluster: MemoryCluster, monkeypatch: pytest.MonkeyPatch) -> Iterator[CountedMachine]:
+    """A mount for a test that counts requests, or that depends on what is cached."""
+    machine = CountedMachine(cluster, monkeypatch)
+    yield machine
+    machine.end()
+
+
+@pytest.fixture
 def other(cluster: MemoryCluster) -> Iterator[DfsClient]:
     with cluster.client() as client:
         yield client
@@ -46,23 +57,3 @@ def other(cluster: MemoryCluster) -> Iterator[DfsClient]:
 def folders(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Folders]:
     with mounted_folders(tmp_path_factory.mktemp("mount").resolve()) as found:
         yield found
-
-
-@pytest.fixture
-def calls(here: Machine, monkeypatch: pytest.MonkeyPatch) -> Counter[str]:
-    """The requests of the mount by message type, without those that recur on a timer or are made in advance."""
-    found, tap = Counter[str](), here.client.tap
-    ask, change = tap.ask, tap.change
-
-    def asking(message: m.Message, *arguments: Any, **options: Any) -> Any:
-        if type(message).__name__ not in (*PERIODIC, "Allocate"):
-            found[type(message).__name__] += 1
-        return ask(message, *arguments, **options)
-
-    def changing(build: Any, *arguments: Any) -> Any:
-        found[type(build(None)).__name__] += 1
-        return change(build, *arguments)
-
-    monkeypatch.setattr(tap, "ask", asking)
-    monkeypatch.setattr(tap, "change", changing)
-    return found

@@ -11,6 +11,7 @@ import pytest
 from dfs.mount.fuse import protocol as k
 from dfs.net import messages as m
 from tests.support.in_process.cluster import MemoryCluster
+from tests.support.mount.counting import CountedMachine
 from tests.support.mount.machine import Machine
 
 
@@ -36,15 +37,15 @@ def test_a_delayed_truncation_removes_bytes_that_compaction_has_moved(
         assert other.read_file(path)[1] == (b"minetheirs" if "append" in steps else b"mine\0\0\0\0\0\0theirs")
 
 
-def test_seek_locates_only_the_extents_that_it_passes(here: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
-    client, count, block = here.client, 4096, 4096
+def test_seek_locates_only_the_extents_that_it_passes(counted: CountedMachine, monkeypatch: pytest.MonkeyPatch) -> None:
+    client, count, block = counted.client, 4096, 4096
     client.put(b"x" * block, "/unit")
     client.truncate("/unit", 10 * block)
     client.put(b"", "/striped")
     while client.stat("/striped").size < count * 10 * block:
         client.concat("/striped", ["/unit"], keep_sources=True)
         client.copy("/striped", "/unit", overwrite=True)
-    handle, located, ask = here.open(here.look("striped")), [], client.tap.ask
+    handle, located, ask = counted.open(counted.look("striped")), [], client.tap.ask
 
     def counting(*arguments: Any, **options: Any) -> Any:
         reply = ask(*arguments, **options)
@@ -53,7 +54,7 @@ def test_seek_locates_only_the_extents_that_it_passes(here: Machine, monkeypatch
 
     def seek(offset: int, whence: int) -> int:
         """Seek in blocks, to which holes are aligned."""
-        return int.from_bytes(here.ask(k.Seek(handle, offset * block, whence)), "little") // block
+        return int.from_bytes(counted.ask(k.Seek(handle, offset * block, whence)), "little") // block
 
     monkeypatch.setattr(client.tap, "ask", counting)
     assert [seek(20_000, os.SEEK_DATA), seek(20_000, os.SEEK_HOLE)] == [20_000, 20_001]
@@ -61,4 +62,4 @@ def test_seek_locates_only_the_extents_that_it_passes(here: Machine, monkeypatch
     with pytest.raises(OSError, match=os.strerror(errno.ENXIO)):
         seek(count * 10 - 5, os.SEEK_DATA)
     assert 0 < len(located) < 200
-    here.close(handle)
+    counted.close(handle)

@@ -361,15 +361,15 @@ def test_holes_are_reported_in_whole_blocks(here):
     ]
 
 
-def test_only_sequential_direct_reads_read_ahead(here, monkeypatch):
+def test_only_sequential_direct_reads_read_ahead(counted, monkeypatch):
     data, fetched, fill = os.urandom(2 << 20), [], DfsFile._fill
-    here.client.put(data, "/database")
-    handle = here.open(here.look("database"), os.O_RDONLY | os.O_DIRECT)
+    counted.client.put(data, "/database")
+    handle = counted.open(counted.look("database"), os.O_RDONLY | os.O_DIRECT)
     monkeypatch.setattr(DfsFile, "_fill", lambda file, wanted: fetched.append(len(wanted[0][1])) or fill(file, wanted))
     for pages, sizes in ((300, 7, 150), [4096] * 3), (range(151, 200), [512 * 1024]):
         fetched.clear()
         for page in pages:
-            assert here.ask(k.Read(handle, page * 4096, 4096)) == data[page * 4096 :][:4096]
+            assert counted.ask(k.Read(handle, page * 4096, 4096)) == data[page * 4096 :][:4096]
         assert fetched == sizes
 
 

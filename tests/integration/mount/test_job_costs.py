@@ -16,9 +16,11 @@ from bench.harness.rounds import TINY, Site
 from bench.workloads import everyday
 from bench.workloads.mount import dfs_mount, is_mountable
 from dfs.master.raft_state import MUTATIONS
+from tests.support.mount.counting import lift_time_limits_of_daemons
 
 SIZES = replace(TINY, sources=50, overwrites=50, commits=30)
-ROUNDS_MAX = 3  # a stall of one second invalidates the mount's caches, so the best round counts
+# A new leader would cause a gap in the change feed.
+SETTINGS = {"fsync": "no", "election_timeout_min": "5 s", "election_timeout_max": "6 s"}
 # Mutations, each of which takes at most one Raft entry, and other master calls per operation, rounded down. The index
 # of the Raft log is not pinned, because background commands advance it with time.
 DEFAULT = {
@@ -59,13 +61,11 @@ def excessive_costs(inputs, work, cluster, limits):
 @pytest.mark.long
 @pytest.mark.timeout(600)
 @pytest.mark.skipif(not is_mountable(), reason="requires root and /dev/fuse")
-def test_everyday_jobs_stay_within_their_round_trips(tmp_path: Path) -> None:
+def test_everyday_jobs_stay_within_their_round_trips(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    lift_time_limits_of_daemons(tmp_path, monkeypatch)
     inputs = everyday.prepare(tmp_path / "inputs", SIZES)
-    with cluster_in(tmp_path, Network(), fsync="no") as cluster:
+    with cluster_in(tmp_path, Network(), **SETTINGS) as cluster:
         site = Site(cluster, tmp_path, None, SIZES, Network())
         for name, options, limits in ("default", "defaults", DEFAULT), ("relaxed", RELAXED_OPTIONS, RELAXED):
             with dfs_mount(site, tmp_path / name, options):
-                for round_ in range(ROUNDS_MAX):
-                    if not (excess := excessive_costs(inputs, tmp_path / name / str(round_), cluster, limits)):
-                        break
-                assert not excess, name
+                assert not excessive_costs(inputs, tmp_path / name / "work", cluster, limits), name

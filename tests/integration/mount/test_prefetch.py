@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import os
 import random
-import time
-from collections import Counter
 from collections.abc import Iterator
 from typing import Any
 
@@ -15,26 +13,23 @@ from dfs import errors
 from dfs.mount.data import prefetch
 from dfs.mount.fuse import protocol as k
 from dfs.net.parts import NewAttributes
-from dfs.testing.cluster import wait_until
 from tests.support.in_process.cluster import MemoryCluster
+from tests.support.mount.counting import CountedMachine
 from tests.support.mount.machine import CHUNK, Machine
 
 FILES = {f"f{number:02}": random.Random(number).randbytes(5000 + number) for number in range(12)}
 
 
 @pytest.fixture
-def here(cluster: MemoryCluster, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[Machine]:
+def here(
+    cluster: MemoryCluster, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
+) -> Iterator[CountedMachine]:
     """A mount of a new directory whose files share a chunk."""
-    monkeypatch.setattr(prefetch, "AGE_MAX_S", 3600.0)
-    monkeypatch.setattr("dfs.mount.feed.TIMEOUT_S", 30.0)  # a slow machine must not cause a gap
     path = f"/{os.urandom(8).hex()}"
     with cluster.client() as other:
         other.make_directory(path)
         other.put_many({f"{path}/{name}": data for name, data in FILES.items()})
-    machine = Machine(cluster, path=path, has_close_to_open=getattr(request, "param", False))
-    wait_until(
-        lambda: machine.filesystem._nodes.freshness.is_tracked(time.monotonic()), 30, "the change feed has started"
-    )
+    machine = CountedMachine(cluster, monkeypatch, path=path, has_close_to_open=getattr(request, "param", False))
     yield machine
     machine.end()
 
@@ -64,30 +59,28 @@ def start_window(machine: Machine) -> dict[str, int]:
     [(False, {"Locate": 1, "ListDirectory": 1, "LocateFiles": 1}), (True, {"Locate": len(FILES)})],
     indirect=["here"],
 )
-def test_only_nocto_prefetches(here: Machine, calls: Counter[str], sent: dict[str, int]) -> None:
+def test_only_nocto_prefetches(here: CountedMachine, sent: dict[str, int]) -> None:
     nodes = {name: here.look(name) for name in FILES}
-    calls.clear()
+    here.calls.clear()
     assert {name: read(here, node) for name, node in nodes.items()} == FILES
-    assert calls == sent
+    assert here.calls == sent
 
 
-def test_files_that_share_a_chunk_are_read_together_and_prefill_the_page_cache(here: Machine) -> None:
+def test_files_that_share_a_chunk_are_read_together_and_prefill_the_page_cache(here: CountedMachine) -> None:
     nodes = start_window(here)
     here.close(here.open(nodes["f05"], os.O_RDONLY))
     assert b"".join(k.store(nodes["f05"], FILES["f05"])) in here.notifications
 
 
-def test_the_next_window_starts_where_a_reply_was_cut(
-    here: Machine, calls: Counter[str], monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_the_next_window_starts_where_a_reply_was_cut(here: CountedMachine, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("dfs.master.files.chunk_locator.LOCATE_MANY_EXTENTS_MAX", 4)
     nodes = {name: here.look(name) for name in FILES}
-    calls.clear()
+    here.calls.clear()
     assert {name: read(here, node) for name, node in nodes.items()} == FILES
-    assert calls == {"Locate": 1, "ListDirectory": 3, "LocateFiles": 3}
+    assert here.calls == {"Locate": 1, "ListDirectory": 3, "LocateFiles": 3}
 
 
-def test_files_of_any_layout_are_read_correctly(cluster: MemoryCluster, here: Machine) -> None:
+def test_files_of_any_layout_are_read_correctly(cluster: MemoryCluster, here: CountedMachine) -> None:
     expected = FILES | {"f03": b"", "f04": b"x", "f05": os.urandom(2 * CHUNK + 1), "f06": FILES["f06"] + bytes(9000)}
     for name in "f03", "f04", "f05":
         here.client.put(expected[name], path_of(here, name), overwrite=True)
@@ -98,7 +91,7 @@ def test_files_of_any_layout_are_read_correctly(cluster: MemoryCluster, here: Ma
         assert {name: read(here, here.look(name)) for name in FILES} == expected
 
 
-def test_a_local_change_invalidates_a_prefetched_file(here: Machine) -> None:
+def test_a_local_change_invalidates_a_prefetched_file(here: CountedMachine) -> None:
     nodes = start_window(here)
     here.ask(k.SetAttributes(k.SET_MODE, 0, 0, 0, 0, 0o600, 0, 0), nodes["f02"])
     here.filesystem.forget(k.Forget(((nodes["f02"], 1),)))
@@ -110,15 +103,15 @@ def test_a_local_change_invalidates_a_prefetched_file(here: Machine) -> None:
     assert read(here, nodes["f03"]) == b"own"
 
 
-def test_the_change_feed_invalidates_a_prefetched_file(cluster: MemoryCluster, here: Machine) -> None:
-    nodes, began_s = start_window(here), time.monotonic()
+def test_the_change_feed_invalidates_a_prefetched_file(cluster: MemoryCluster, here: CountedMachine) -> None:
+    nodes = start_window(here)
     with cluster.client() as other:
         other.put(b"remote", path_of(here, "f02"), overwrite=True, attributes=NewAttributes(mode=0o644))
-    wait_until(lambda: here.filesystem._nodes[nodes["f02"]].remote_change_s > began_s, 30, "the feed reports it")
+    here.poll_feed()
     assert read(here, nodes["f02"]) == b"remote"
 
 
-def test_a_lock_revalidates_a_prefetched_file_without_the_change_feed(here: Machine) -> None:
+def test_a_lock_revalidates_a_prefetched_file_without_the_change_feed(here: CountedMachine) -> None:
     node = start_window(here)["f02"]
     handle = here.open(node, os.O_RDONLY)
     here.client.put(b"new", path_of(here, "f02"), overwrite=True)  # the feed omits the mount's own session
@@ -127,7 +120,7 @@ def test_a_lock_revalidates_a_prefetched_file_without_the_change_feed(here: Mach
     here.close(handle)
 
 
-def test_a_failed_shared_read_is_tried_once(here: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_failed_shared_read_is_tried_once(here: CountedMachine, monkeypatch: pytest.MonkeyPatch) -> None:
     tries = []
 
     def failing(*arguments: Any) -> memoryview:
@@ -139,10 +132,10 @@ def test_a_failed_shared_read_is_tried_once(here: Machine, monkeypatch: pytest.M
     assert len(tries) == 1
 
 
-def test_random_access_backs_off(here: Machine, calls: Counter[str], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_random_access_backs_off(here: CountedMachine, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(prefetch, "SKIPPED_MAX", 0)
     nodes = {name: here.look(name) for name in FILES}
-    calls.clear()
+    here.calls.clear()
     for number in 9, 11, 6, 8, 3, 5, 0, 2:
         read(here, nodes[f"f{number:02}"])
-    assert calls == {"Locate": 8, "ListDirectory": 1}
+    assert here.calls == {"Locate": 8, "ListDirectory": 1}

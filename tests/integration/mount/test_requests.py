@@ -29,6 +29,7 @@ from dfs.mount.handlers.open_files import SHUTDOWN_S, has_descriptor
 from dfs.net.parts import LOCK_END
 from dfs.testing.cluster import wait_until
 from tests.support.in_process.cluster import MemoryCluster
+from tests.support.mount.counting import CountedMachine
 from tests.support.mount.machine import HEADER, MANUAL_FEED, Machine
 from tests.support.mount.requests import names
 
@@ -257,10 +258,10 @@ def test_rewinddir_returns_all_current_entries(here: Machine, monkeypatch: pytes
     assert listed() == list("abcdef")
 
 
-def test_lookups_in_sorted_order_are_batched(here: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_lookups_in_sorted_order_are_batched(counted: CountedMachine, monkeypatch: pytest.MonkeyPatch) -> None:
     wanted = [f"name-{number:03d}" for number in range(100)]
-    here.client.put_many({f"/{name}": b"x" for name in wanted})
-    list_page, asked = here.client.list_page, []
+    counted.client.put_many({f"/{name}": b"x" for name in wanted})
+    list_page, asked = counted.client.list_page, []
 
     def short(path: str, after: str) -> Any:
         """Return at most 20 entries per page."""
@@ -268,38 +269,34 @@ def test_lookups_in_sorted_order_are_batched(here: Machine, monkeypatch: pytest.
         reply = list_page(path, after)
         return structs.replace(reply, entries=reply.entries[:20], has_more=len(reply.entries) > 20)
 
-    monkeypatch.setattr(here.client, "list_page", short)
-    monkeypatch.setattr(Freshness, "is_current", lambda _nodes, asked_s: asked_s > 0)
-    monkeypatch.setattr(dfs.mount.handlers.names, "LOOKUPS_WITHIN_S", 60.0)
-    look = here.client.lookup
-    monkeypatch.setattr(here.client, "lookup", lambda path: asked.append(path) or look(path))
-    assert all(here.look(name) for name in wanted)
-    assert not here.look("name-050.missing")
+    monkeypatch.setattr(counted.client, "list_page", short)
+    look = counted.client.lookup
+    monkeypatch.setattr(counted.client, "lookup", lambda path: asked.append(path) or look(path))
+    assert all(counted.look(name) for name in wanted)
+    assert not counted.look("name-050.missing")
     assert len(asked) < 20
 
 
-def test_creating_a_file_needs_no_read_request(here: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
-    directory_node = int.from_bytes(here.ask(k.MakeDirectory("made", 0o755, 0))[:8], "little")
-    monkeypatch.setattr(Freshness, "is_current", lambda _nodes, asked_s: asked_s > 0)
-    monkeypatch.setattr(dfs.mount.handlers.names, "LOOKUPS_WITHIN_S", 60.0)
-    here.ask(k.GetAttributes(0, 0), directory_node)
-    here.ask(k.Lookup("one"), directory_node)
-    here.ask(k.Lookup("two"), directory_node)  # fetches the directory whole
-    monkeypatch.setattr(here.client, "lookup", None)  # any call now fails
-    monkeypatch.setattr(here.client, "list_page", None)
-    monkeypatch.setattr(here.client, "xattrs", None)
+def test_creating_a_file_needs_no_read_request(counted: CountedMachine, monkeypatch: pytest.MonkeyPatch) -> None:
+    directory_node = int.from_bytes(counted.ask(k.MakeDirectory("made", 0o755, 0))[:8], "little")
+    counted.ask(k.GetAttributes(0, 0), directory_node)
+    counted.ask(k.Lookup("one"), directory_node)
+    counted.ask(k.Lookup("two"), directory_node)  # fetches the directory whole
+    monkeypatch.setattr(counted.client, "lookup", None)  # any call now fails
+    monkeypatch.setattr(counted.client, "list_page", None)
+    monkeypatch.setattr(counted.client, "xattrs", None)
     for name in ("one", "two"):
-        assert here.ask(k.Lookup(name), directory_node)[:8] == bytes(8)
-        made = here.ask(k.Create(name, os.O_RDWR | os.O_EXCL, 0o100644, 0), directory_node)
+        assert counted.ask(k.Lookup(name), directory_node)[:8] == bytes(8)
+        made = counted.ask(k.Create(name, os.O_RDWR | os.O_EXCL, 0o100644, 0), directory_node)
         node, handle = (int.from_bytes(part, "little") for part in (made[:8], made[-16:-8]))
         with pytest.raises(OSError, match="No data"):
-            here.ask(k.GetXattr("security.capability", 0), node)
-        here.write(handle, b"x")
-        here.close(handle)
-    told = here.ask(k.GetAttributes(0, 0), directory_node)
+            counted.ask(k.GetXattr("security.capability", 0), node)
+        counted.write(handle, b"x")
+        counted.close(handle)
+    told = counted.ask(k.GetAttributes(0, 0), directory_node)
     monkeypatch.undo()
     seconds, rest_ns = struct.unpack_from("<Q", told, 48)[0], struct.unpack_from("<I", told, 68)[0]
-    assert here.client.lookup("/made").mtime_us == seconds * 10**6 + rest_ns // 1000
+    assert counted.client.lookup("/made").mtime_us == seconds * 10**6 + rest_ns // 1000
 
 
 def test_closing_the_last_descriptor_commits_a_truncation(here: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -519,28 +516,19 @@ def test_an_oversized_xattr_gives_enospc(here: Machine) -> None:
         here.ask(k.SetXattr("user.novel", bytes(60_000), 0), node)
 
 
-def test_small_files_need_few_requests(here: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
-    calls: list[str] = []
-
-    def counted(owner: Any, name: str) -> None:
-        call = getattr(owner, name)
-        monkeypatch.setattr(owner, name, lambda *arguments: (calls.append(name), call(*arguments))[1])
-
-    counted(here.client.core, "ask")
-    counted(here.client.tap, "change")
-    node = int.from_bytes(here.ask(k.MakeDirectory("frugal", 0o755, 0))[:8], "little")
+def test_small_files_need_few_requests(counted: CountedMachine) -> None:
+    node = int.from_bytes(counted.ask(k.MakeDirectory("frugal", 0o755, 0))[:8], "little")
     for number in range(50):
-        here.ask(k.Lookup(f"f{number}"), node)
-        made = here.ask(k.Create(f"f{number}", os.O_WRONLY, 0o100644, 0), node)
+        counted.ask(k.Lookup(f"f{number}"), node)
+        made = counted.ask(k.Create(f"f{number}", os.O_WRONLY, 0o100644, 0), node)
         handle = int.from_bytes(made[-16:-8], "little")
-        here.write(handle, b"little")
-        here.close(handle)
-    assert calls.count("change") == 1 + 2 * 50
-    assert calls.count("ask") < 50
-    del calls[:]
+        counted.write(handle, b"little")
+        counted.close(handle)
+    assert counted.calls == {"MakeDirectory": 1, "CreateFile": 50, "CommitFile": 50, "Stat": 2, "ListDirectory": 1}
+    counted.calls.clear()
     for number in range(50):
-        here.ask(k.Lookup(f"f{number}"), node)
-    assert len(calls) < 10
+        counted.ask(k.Lookup(f"f{number}"), node)
+    assert counted.calls == {}
 
 
 def test_a_deleted_open_file_has_link_count_zero(here: Machine) -> None:

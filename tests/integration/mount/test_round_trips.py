@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import random
-from collections import Counter
 from collections.abc import Iterator
 from typing import Any
 
@@ -15,8 +14,8 @@ from dfs.client.rpc.masters import Masters
 from dfs.mount.fuse import protocol as k
 from dfs.net import messages as m
 from dfs.net.parts import KEPT_EXTENTS_MAX, KEPT_NUMBER, NewExtent
-from dfs.testing.cluster import wait_until
 from tests.support.in_process.cluster import MemoryCluster
+from tests.support.mount.counting import CountedMachine
 from tests.support.mount.machine import Machine
 from tests.support.mount.requests import setattr_
 
@@ -25,48 +24,48 @@ VALIDITY_SIZE = 16  # bytes of a GETATTR reply that precede the attributes
 
 
 @pytest.fixture
-def here(cluster: MemoryCluster, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[Machine]:
-    monkeypatch.setattr("dfs.mount.feed.TIMEOUT_S", 30.0)  # a gap in the change feed would cause more requests
-    machine = Machine(cluster, **getattr(request, "param", {}))
+def here(
+    cluster: MemoryCluster, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
+) -> Iterator[CountedMachine]:
+    machine = CountedMachine(cluster, monkeypatch, **getattr(request, "param", {}))
     yield machine
     machine.end()
 
 
 @pytest.mark.parametrize(("count", "commands"), [(1, 1), (2, 1), (64, 1), (65, 2), (130, 3)])
-def test_one_command_commits_up_to_64_ranges(here: Machine, calls: Counter[str], count: int, commands: int) -> None:
+def test_one_command_commits_up_to_64_ranges(here: CountedMachine, count: int, commands: int) -> None:
     name, rng = f"ranges-{count}", random.Random(count)
     here.client.put(rng.randbytes(GAP + 100), f"/{name}")
     here.client.truncate(f"/{name}", count * GAP + 100)
     expected = bytearray(here.client.read_file(f"/{name}")[1])
     handle = here.open(here.look(name))
     for _ in range(2):  # the second time, the kept ranges consist of earlier writes
-        calls.clear()
+        here.calls.clear()
         shift = rng.randrange(100)
         for offset in range(shift, count * GAP, GAP):
             expected[offset : offset + 7] = data = rng.randbytes(7)
             here.write(handle, data, offset)
         here.ask(k.Fsync(handle))
-        assert calls == {"WriteRange": commands}
+        assert here.calls == {"WriteRange": commands}
     here.close(handle)
     assert here.client.read_file(f"/{name}")[1] == expected
 
 
-def test_unlink_updates_the_cached_times_of_the_directory(here: Machine, calls: Counter[str]) -> None:
+def test_unlink_updates_the_cached_times_of_the_directory(here: CountedMachine) -> None:
     """Linux 6 requests the attributes of the directory before each unlink, to check the permissions."""
-    wait_until(lambda: here.filesystem._nodes.freshness.is_tracked(1e18), 30, "the change feed has started")
     here.put("unlinked", b"data")
     before = here.ask(k.GetAttributes(0, 0))
-    calls.clear()
+    here.calls.clear()
     here.ask(k.Unlink("unlinked"))
     cached = here.ask(k.GetAttributes(0, 0))
-    assert calls == {"Delete": 1}
+    assert here.calls == {"Delete": 1}
     here.filesystem._nodes.changed_remotely(here.filesystem._nodes.root.inode)
     stored = here.ask(k.GetAttributes(0, 0))
-    assert calls == {"Delete": 1, "Stat": 1}
+    assert here.calls == {"Delete": 1, "Stat": 1}
     assert before[VALIDITY_SIZE:] != cached[VALIDITY_SIZE:] == stored[VALIDITY_SIZE:]
 
 
-def test_kept_ranges_preserve_a_concurrent_write_and_truncation(cluster: MemoryCluster, here: Machine) -> None:
+def test_kept_ranges_preserve_a_concurrent_write_and_truncation(cluster: MemoryCluster, here: CountedMachine) -> None:
     handle = here.open(here.put("concurrent", b"." * 12))
     here.write(handle, b"a", 1)
     here.write(handle, b"b", 10)
@@ -77,7 +76,7 @@ def test_kept_ranges_preserve_a_concurrent_write_and_truncation(cluster: MemoryC
     assert here.client.read_file("/concurrent")[1] == b".a.X..\0\0\0\0b"
 
 
-def test_the_masters_refuse_invalid_kept_ranges(here: Machine) -> None:
+def test_the_masters_refuse_invalid_kept_ranges(here: CountedMachine) -> None:
     here.put("invalid", b"data")
 
     def write(*extents: NewExtent) -> None:
@@ -92,7 +91,7 @@ def test_the_masters_refuse_invalid_kept_ranges(here: Machine) -> None:
 
 
 def test_a_commit_uses_chunk_servers_when_the_masters_refuse_inline_data(
-    here: Machine, monkeypatch: pytest.MonkeyPatch
+    here: CountedMachine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     call = Masters.call_reporting_resends
 
@@ -111,19 +110,19 @@ def test_a_commit_uses_chunk_servers_when_the_masters_refuse_inline_data(
 
 @pytest.mark.parametrize(("uid", "sent"), [(0, {}), (7, {"SetAttributes": 1})])
 def test_only_a_redundant_chown_of_a_new_file_waits_for_its_data(
-    here: Machine, calls: Counter[str], uid: int, sent: dict[str, int]
+    here: CountedMachine, uid: int, sent: dict[str, int]
 ) -> None:
     node, handle = here.create(f"journal-{uid}")
-    calls.clear()
+    here.calls.clear()
     here.ask(setattr_(k.SET_UID, uid=uid), node)
-    assert calls == sent
+    assert here.calls == sent
     here.write(handle, b"data")
     here.close(handle)
-    assert calls == {**sent, "CommitFile": 1}
+    assert here.calls == {**sent, "CommitFile": 1}
 
 
 def test_a_lock_holder_reads_remote_changes_although_another_process_writes_during_the_revalidation(
-    cluster: MemoryCluster, here: Machine, monkeypatch: pytest.MonkeyPatch
+    cluster: MemoryCluster, here: CountedMachine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     node = here.put("two-counters", b"00")
     handle, lookup = here.open(node), here.client.lookup
@@ -143,7 +142,7 @@ def test_a_lock_holder_reads_remote_changes_although_another_process_writes_duri
 
 
 def test_a_slow_locate_does_not_replace_the_reader_of_a_later_version(
-    cluster: MemoryCluster, here: Machine, monkeypatch: pytest.MonkeyPatch
+    cluster: MemoryCluster, here: CountedMachine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     node = here.put("slow-locate", b"00")
     handle, open_range = here.open(node), here.client.open_range
@@ -173,16 +172,13 @@ def read(machine: Machine, node: int) -> bytes:
 
 
 @pytest.mark.parametrize(("here", "sent"), [({}, {"Locate": 1}), ({"has_close_to_open": False}, {})], indirect=["here"])
-def test_only_nocto_opens_from_the_cache(
-    cluster: MemoryCluster, here: Machine, calls: Counter[str], sent: dict[str, int]
-) -> None:
+def test_only_nocto_opens_from_the_cache(cluster: MemoryCluster, here: CountedMachine, sent: dict[str, int]) -> None:
     name = f"cached-{len(sent)}"
-    wait_until(lambda: here.filesystem._nodes.freshness.is_tracked(1e18), 30, "the change feed has started")
     node = here.put(name, b"old")
     assert read(here, node) == b"old"
-    calls.clear()
+    here.calls.clear()
     here.close(here.open(node, os.O_RDONLY))
-    assert calls == sent
+    assert here.calls == sent
 
     handle = here.open(node)
     here.write(handle, b"own")
@@ -191,8 +187,8 @@ def test_only_nocto_opens_from_the_cache(
 
     with cluster.client() as other:
         other.write_at(f"/{name}", 0, b"remote")
-    wait_until(lambda: here.filesystem._nodes.cached(here.filesystem._nodes[node]) is None, 30, "the feed reports it")
-    calls.clear()
+    here.poll_feed()
+    here.calls.clear()
     here.close(here.open(node, os.O_RDONLY))
-    assert calls == {"Locate": 1}
+    assert here.calls == {"Locate": 1}
     assert read(here, node) == b"remote"

@@ -122,10 +122,15 @@ def environment(
     wanted += [("dfs.clock", "SystemClock", "jump", str(directory / CLOCKS_AHEAD))] if has_clock_jump else []
     wanted += [("dfs.net", "Channel", "delay", delays)] if delays[0] else []
     patches = [(module, name, *rest) for packages, name, *rest in wanted for module in modules_defining(packages, name)]
-    (directory / "sitecustomize.py").write_text(f"from {__name__} import install\n\ninstall({patches!r})\n", "utf-8")
+    write_sitecustomize(directory, patches)
     environ = {name: value for name, value in os.environ.items() if not name.startswith("DFS_")}
     environ.pop("PYTHONDONTWRITEBYTECODE", None)  # each process would compile dfs again
     return environ | {"PYTHONPATH": str(directory), "DFS_SETTINGS": str(directory / "metadata.json")}
+
+
+def write_sitecustomize(directory: Path, patches: list[tuple[str, str, str, Any]]) -> None:
+    """Write the module that calls `install` in each process with `directory` on its `PYTHONPATH`."""
+    (directory / "sitecustomize.py").write_text(f"from {__name__} import install\n\ninstall({patches!r})\n", "utf-8")
 
 
 def install(patches: list[tuple[str, str, str, Any]]) -> None:
