@@ -33,7 +33,7 @@ DEFAULT = {
     everyday.OVERWRITE: (1, 0),
     everyday.SQLITE: (5, 1),
 }
-# The size of a pack depends on timing, so test_mount_packs.py pins the commits that close=async saves.
+# The size of a pack depends on timing, so mount/test_packs.py pins the commits that close=async saves.
 RELAXED = {everyday.UNTAR: (2, 0), everyday.READ_TREE: (0, 0), everyday.READ_AGAIN: (0, 0)}
 
 

@@ -1,7 +1,7 @@
 """The mount avoids common problems of distributed FUSE file systems.
 
 The others have their tests where they belong: programs that hang, old contents, lost lines and dead servers in
-test_mount.py; corrupt files in test_mount_programs.py; slow small files in test_mount_requests.py.
+test_end_to_end.py; corrupt files in test_programs.py; slow small files in test_requests.py.
 """
 
 from __future__ import annotations
