@@ -23,13 +23,13 @@ from pathlib import Path
 import msgspec
 import platformdirs
 
-from dfs.chunk.storage.identity import sync_directory
 from dfs.client import ClusterAccess, DfsClient
 from dfs.clock import Deadline
 from dfs.config import load_config
 from dfs.errors import ConfigError, Conflict, DfsError, NotFound, Overloaded
 from dfs.local.cluster import LocalCluster
 from dfs.local.process import ProcessIdentity
+from dfs.system.files import sync_directory
 
 SUFFIX = ".undo"
 FILE_SIZE_MAX = 16 << 20  # bytes; a run writes a few hundred per fault

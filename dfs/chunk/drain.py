@@ -22,9 +22,8 @@ from typing import Final
 from msgspec.structs import replace
 
 from dfs.chunk.storage import backups
-from dfs.chunk.storage.descriptors import opened_fd
 from dfs.chunk.storage.disk import Disk, DrainProgress
-from dfs.chunk.storage.identity import TAIL_DIRECTORY, sync_directory
+from dfs.chunk.storage.identity import TAIL_DIRECTORY
 from dfs.chunk.storage.quarantine import replica_handle
 from dfs.chunk.storage.replicas import Replica
 from dfs.chunk.storage.store import FileStore
@@ -37,6 +36,7 @@ from dfs.ids import ChunkHandle
 from dfs.log import get_logger
 from dfs.net import messages as m
 from dfs.system.file_handle import write_at
+from dfs.system.files import opened_fd, sync_directory
 
 PERIOD_S: Final = 1.0  # between two passes over a draining disk
 BATCH_SIZE: Final = 8 * 1024 * 1024  # bytes of replicas per move; small replicas share its fsyncs

@@ -6,10 +6,8 @@ later one wins.
 
 from __future__ import annotations
 
-import contextlib
 import json
 import os
-import secrets
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -21,6 +19,7 @@ from dfs import paths
 from dfs.config import REPLICATION_MAX, decode_text
 from dfs.errors import ConfigError, DfsError
 from dfs.formatting import shell_quote
+from dfs.system.files import Sync, publish_file
 
 if TYPE_CHECKING:
     from dfs.client.rpc.connections import ReadRules
@@ -112,7 +111,7 @@ class Settings:
         return ReadRules(local=self.local_reads, hedged=self.hedged_reads, rack=self.rack or "")
 
     def save(self, path: Path) -> None:
-        """Replace the file atomically and durably with mode 0600, creating missing directories."""
+        """Replace the file atomically with mode 0600, creating missing directories."""
         self.check()
         values = {key: getattr(self, key) for key in KEYS} | self.unknown
         # A byte of a local path that is not UTF-8 becomes \udcXX, which JSON reads back unchanged.
@@ -120,7 +119,7 @@ class Settings:
         try:
             target = Path(os.path.realpath(path))  # preserve a symbolic link
             target.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-            _replace_file(target, data)
+            publish_file(target, data, Sync.CONTENT)
         except OSError as error:
             why = error.strerror or error
             raise ConfigError(
@@ -176,21 +175,6 @@ _RULES: Final[dict[str, tuple[Callable[[object], bool], str]]] = {
     "output": (lambda value: value is None or value in OUTPUTS, f"one of {', '.join(OUTPUTS)}"),
 }
 KEYS: Final = tuple(_RULES)
-
-
-def _replace_file(target: Path, data: bytes) -> None:
-    temporary = target.with_name(f".{target.name}.{secrets.token_hex(6)}.tmp")
-    descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
-    try:
-        with os.fdopen(descriptor, "wb") as file:
-            file.write(data)
-            file.flush()
-            os.fsync(file.fileno())
-        temporary.replace(target)
-    except BaseException:
-        with contextlib.suppress(OSError):
-            temporary.unlink()
-        raise
 
 
 def _repair_advice(path: Path) -> str:

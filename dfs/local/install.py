@@ -15,9 +15,9 @@ import stat
 import subprocess
 import sys
 import sysconfig
-import tempfile
 import time
 from collections.abc import Iterable, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -30,6 +30,7 @@ from dfs.local import install_plan as plans
 from dfs.local.install_plan import USER, Entry, Installation, Machine, Node, Put, Run, Service
 from dfs.net.security.secret_file import parse_secrets
 from dfs.net.sockets import is_own_address
+from dfs.system.files import Sync, publish_file
 
 COMMAND_TIMEOUT_S: Final = 180.0  # `systemctl start` waits for network-online.target, for up to two minutes
 LISTEN_WAIT_S: Final = 30.0
@@ -228,28 +229,14 @@ def _make_directory(path: Path, entry: Entry) -> None:
     _set_rights(path, entry)
 
 
-def _set_rights(path: Path, entry: Entry) -> None:
-    shutil.chown(path, entry.owner, entry.group)
-    path.chmod(entry.mode)
+def _set_rights(file: Path | int, entry: Entry) -> None:
+    shutil.chown(file, entry.owner, entry.group)
+    os.chmod(file, entry.mode)  # noqa: PTH101 - it may be a descriptor
 
 
 def write_file(path: Path, content: bytes, rights: Entry) -> None:
     """Write a file atomically and durably. It is private until it has its final owner and mode."""
-    descriptor, name = tempfile.mkstemp(dir=path.parent, prefix=f".{path.name}.")
-    try:
-        with os.fdopen(descriptor, "wb") as file:
-            file.write(content)
-            file.flush()
-            _set_rights(Path(name), rights)
-            os.fsync(descriptor)
-        Path(name).replace(path)
-    finally:
-        Path(name).unlink(missing_ok=True)
-    directory = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        os.fsync(directory)
-    finally:
-        os.close(directory)
+    publish_file(path, content, Sync.FULL, set_rights=partial(_set_rights, entry=rights))
 
 
 def wait_until_listening(nodes: Iterable[Node]) -> list[Node]:

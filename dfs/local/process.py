@@ -23,6 +23,7 @@ from typing import Any
 
 from dfs.errors import ConfigError, InternalError
 from dfs.log import FILE_VARIABLE
+from dfs.system.files import Sync, publish_file
 from dfs.system.syscalls import pidfd_open, pidfd_send_signal
 
 PID_SUFFIX = ".mark"
@@ -192,10 +193,7 @@ def _words(path: Path) -> list[str]:
 
 
 def _write(path: Path, text: str) -> None:
-    temporary = path.with_name(f".{path.name}.{os.getpid()}")
-    with os.fdopen(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600), "w") as file:
-        file.write(text)
-    temporary.replace(path)
+    publish_file(path, text.encode(), Sync.NONE)
 
 
 def _state_and_start(pid: int) -> tuple[str, int] | None:

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
-import os
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
@@ -12,6 +10,7 @@ import msgspec
 
 from dfs.log import get_logger
 from dfs.net.members import valid_addresses
+from dfs.system.files import PUBLIC_MODE, Sync, publish_file
 
 FILE_SIZE_MAX: Final = 16 * 1024  # bytes
 
@@ -33,19 +32,12 @@ def load_addresses(path: Path) -> tuple[str, ...]:
 
 def save_addresses(path: Path, addresses: Sequence[str]) -> bool:
     """Replace a file atomically, or delete it if there are no addresses. Return False if that failed."""
-    draft = path.with_name(f"{path.name}.{os.urandom(4).hex()}.tmp")
     try:
         if not addresses:
             path.unlink(missing_ok=True)
             return True
-        with draft.open("xb") as file:
-            file.write(msgspec.json.encode(_Content(tuple(addresses))))
-            file.flush()
-            os.fsync(file.fileno())
-        draft.replace(path)
+        publish_file(path, msgspec.json.encode(_Content(tuple(addresses))), Sync.CONTENT, mode=PUBLIC_MODE)
     except OSError as error:
         log.debug("master_addresses_not_saved", path=path, reason=error)
-        with contextlib.suppress(OSError):
-            draft.unlink()
         return False
     return True

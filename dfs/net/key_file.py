@@ -24,7 +24,8 @@ from dfs.config import MASTERS_MAX, NAME, decode_text, split_address
 from dfs.errors import AlreadyExists, ConfigError, DfsError
 from dfs.formatting import shell_quote
 from dfs.net.security.access_key import GENERATION_MAX, KEY_ID_SIZE, KEY_SECRET_SIZE, SECRET_NUMBER_MAX, AccessKey
-from dfs.net.security.secret_file import secret_mode_for, write_private_file
+from dfs.net.security.secret_file import secret_mode_for
+from dfs.system.files import Sync, publish_file
 
 FORMAT: Final = 1
 FILE_SIZE_MAX: Final = 64 * 1024  # bytes; a larger file is not a key file
@@ -124,7 +125,7 @@ class KeyFile:
         """Create the file atomically and durably with mode 0600; raise `AlreadyExists` or `ConfigError`."""
         path = Path(path)
         try:
-            write_private_file(path, self.to_text().encode(), overwrite=overwrite)
+            publish_file(path, self.to_text().encode(), Sync.FULL, overwrite=overwrite)
         except FileExistsError:
             raise AlreadyExists(f"the key file {path} already exists and was not changed") from None
         except OSError as error:

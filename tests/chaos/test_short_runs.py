@@ -11,7 +11,7 @@ import pytest
 from dfs.chaos.journal import RemoveFile
 from dfs.chaos.nodes import FILLER
 from dfs.chaos.report import Report, lines
-from dfs.chunk.storage.identity import sync_directory
+from dfs.system.files import sync_directory
 from tests.support.chaos import clocks, small_disks
 from tests.support.chaos.faults import kinds, sequential_plan
 from tests.support.chaos.namespaces import Namespaces, is_permitted

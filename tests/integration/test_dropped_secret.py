@@ -14,16 +14,10 @@ import pytest
 
 from dfs.client import DfsClient
 from dfs.http.messages import Request
-from dfs.net.security.secret_file import (
-    Secret,
-    SecretState,
-    format_secrets,
-    read_secrets,
-    replace_secrets,
-    write_private_file,
-)
+from dfs.net.security.secret_file import Secret, SecretState, format_secrets, read_secrets, replace_secrets
 from dfs.s3 import accounts
 from dfs.s3.protocol.errors import S3Error
+from dfs.system.files import Sync, publish_file
 from dfs.testing.cluster import ClusterUnderTest
 from dfs.web import files
 from dfs.web.dashboard import Dashboard
@@ -52,7 +46,7 @@ class OtherSecret:
         self._current = read_secrets(self._file)[0]
         self._secret = Secret(next(_numbers), secrets.token_bytes(32), SecretState.CURRENT)
         self.become(SecretState.ACCEPTED)
-        write_private_file(folder / "secret", format_secrets([self._secret]))
+        publish_file(folder / "secret", format_secrets([self._secret]), Sync.FULL)
         self.access = replace(cluster.access, secret_file=folder / "secret")
 
     def become(self, state):

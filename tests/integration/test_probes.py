@@ -16,7 +16,7 @@ from dfs.master.healing.probes import probe
 from dfs.net.messages import Message, Ping, Pong, encode
 from dfs.net.probes import CONNECTION, LARGE_PACKETS
 from dfs.net.security.auth import ClusterKey
-from dfs.net.security.secret_file import write_private_file
+from dfs.system.files import Sync, publish_file
 from dfs.testing.cluster import wait_until
 from tests.support.in_process.chunk_server import KEY, loopback_servers
 
@@ -29,7 +29,7 @@ def send(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Probe]:
     if request.param == "leader":
         yield lambda address, timeout_s: asyncio.run(probe(KEY, address, timeout_s))
         return
-    write_private_file(tmp_path / "secret", b"0" * 64)
+    publish_file(tmp_path / "secret", b"0" * 64, Sync.FULL)
     with DfsClient(ClusterAccess("test", (f"127.0.0.1:{free_ports(1)[0]}",), tmp_path / "secret")) as client:
         yield lambda address, timeout_s: client.inspection.probe({"c1": address}, timeout_s).get("c1", "")
 

@@ -18,15 +18,14 @@ from pathlib import Path
 from typing import Final
 
 from dfs.checksum import crc32c
-from dfs.chunk.storage.descriptors import opened_fd
 from dfs.chunk.storage.disk import Disk
-from dfs.chunk.storage.identity import sync_directory
 from dfs.errors import ChunkCorrupt, Conflict, DfsError, DiskFailed, DiskFull, InvalidArgument, NotFound
 from dfs.ids import ServerId
 from dfs.log import get_logger
 from dfs.net import messages as m
 from dfs.net.parts import ReplicaReport
 from dfs.system.file_handle import write_at
+from dfs.system.files import opened_fd, sync_directory
 
 BACKUP_MESSAGES: Final = (m.WriteBackup, m.PublishBackup, m.ListBackups, m.ReadBackup, m.DeleteBackup, m.FindChunks)
 DIRECTORY: Final = "backups"

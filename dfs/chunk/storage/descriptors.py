@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
 import threading
 from collections import OrderedDict
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from pathlib import Path
 from typing import Generic, TypeVar
 
@@ -14,16 +13,6 @@ from dfs.checksum import EdgeChecksumCache
 from dfs.chunk.storage.layout import Footer
 
 FD_CACHE_MAX = 256  # open replicas; each 64 MiB replica holds 4 KiB of checksums in memory
-
-
-@contextlib.contextmanager
-def opened_fd(path: Path, flags: int) -> Iterator[int]:
-    """Open a file descriptor for the duration of a `with` block. New files get mode 0600."""
-    fd = os.open(path, flags | os.O_CLOEXEC, 0o600)
-    try:
-        yield fd
-    finally:
-        os.close(fd)
 
 
 def path_exists(path: Path) -> bool:

@@ -18,8 +18,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, TypeVar
 
-from dfs.chunk.storage.descriptors import opened_fd
-from dfs.chunk.storage.identity import DRAINING_FILE, DataDirectory, check_returned, sync_directory
+from dfs.chunk.storage.identity import DRAINING_FILE, DataDirectory, check_returned
 from dfs.chunk.storage.layout import CHUNK_SIZE_MAX, TRAILER_SIZE, Footer, data_length, decode_footer, file_size
 from dfs.chunk.storage.quarantine import Quarantine
 from dfs.chunk.storage.replicas import Replica, Space, SpaceProbe
@@ -29,6 +28,7 @@ from dfs.formatting import count_text, size_text
 from dfs.ids import ID_SIZE, ChunkHandle, id_text
 from dfs.log import get_logger
 from dfs.net.parts import DiskReport
+from dfs.system.files import opened_fd, sync_directory
 
 CHUNK_DIRECTORY_COUNT = 256  # subdirectories of chunks/, named after the first byte of the handle
 SPACE_AGE_MAX_S = 0.02  # lifetime of a cached statvfs result; the reserve covers what can be written in this time

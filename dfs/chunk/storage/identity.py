@@ -22,13 +22,14 @@ from pathlib import Path
 
 import msgspec
 
-from dfs.chunk.storage.descriptors import opened_fd, path_exists
+from dfs.chunk.storage.descriptors import path_exists
 from dfs.config import folder_reason
 from dfs.errors import ConfigError, DiskFailed
 from dfs.formatting import shell_quote
 from dfs.ids import ID_SIZE, ServerId, id_text, new_server_id
 from dfs.log import get_logger
 from dfs.system.file_handle import file_handle
+from dfs.system.files import PRIVATE_MODE, Sync, make_directory, replace_file, sync_directory
 
 DIRECTORY_FORMAT = 1
 IDENTITY_FILE = "server.json"
@@ -317,7 +318,7 @@ def _check_new_directory(found: DataDirectory, known: set[str], *, is_new_server
             )
             return
         try:
-            _create_directory(path)
+            make_directory(path, syncs_existing=True)
             _lock(found)
         except OSError as error:
             advice = (
@@ -362,14 +363,12 @@ def _write_identities(directories: Sequence[DataDirectory], server_id: ServerId,
 
 
 def _write_identity(found: DataDirectory, identity: Identity) -> None:
-    path, temporary = found.path, found.path / _TEMPORARY_FILE
+    path = found.path
     if found.is_declared_moved:
         _mark_tails(path)
         os.sync()  # the copied chunks may still be only in the page cache
-    with opened_fd(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC) as fd:
-        os.write(fd, msgspec.json.format(msgspec.json.encode(found.fields | msgspec.structs.asdict(identity))) + b"\n")
-        os.fsync(fd)
-    temporary.rename(path / IDENTITY_FILE)
+    content = msgspec.json.format(msgspec.json.encode(found.fields | msgspec.structs.asdict(identity))) + b"\n"
+    replace_file(path / IDENTITY_FILE, content, Sync.CONTENT, mode=PRIVATE_MODE, draft=path / _TEMPORARY_FILE)
     for marker in (NEW_DISK_FILE, MOVED_FILE, ADOPT_FILE):  # markers apply once: a later copy must not inherit them
         (path / marker).unlink(missing_ok=True)
     sync_directory(path)
@@ -382,17 +381,3 @@ def _mark_tails(path: Path) -> None:
     """
     for tail in (path / TAIL_DIRECTORY).glob(f"*{TAIL_SUFFIX}"):
         tail.with_suffix(COPY_SUFFIX).touch(mode=0o600)
-
-
-def _create_directory(path: Path) -> None:
-    """Create a directory and its missing parents, and fsync the new directory entries."""
-    missing = [path, *(parent for parent in path.parents if not parent.exists())]
-    path.mkdir(mode=0o700, parents=True, exist_ok=True)
-    for made in missing:
-        sync_directory(made.parent)
-
-
-def sync_directory(path: Path) -> None:
-    """Make the entries of a directory durable with fsync."""
-    with opened_fd(path, os.O_RDONLY | os.O_DIRECTORY) as fd:
-        os.fsync(fd)

@@ -13,10 +13,10 @@ from pathlib import Path
 
 import msgspec
 
-from dfs.chunk.storage.descriptors import opened_fd
 from dfs.log import get_logger
 from dfs.net.messages import HistoryMark
 from dfs.system.file_handle import write_at
+from dfs.system.files import opened_fd
 
 MARK_FILE = "mark.json"
 FILE_SIZE = 128  # bytes, padded with spaces: overwriting one sector is atomic and works on a full disk

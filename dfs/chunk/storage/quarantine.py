@@ -15,8 +15,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
-from dfs.chunk.storage.identity import sync_directory
 from dfs.ids import ID_SIZE, ChunkHandle
+from dfs.system.files import sync_directory
 
 
 @dataclass(frozen=True, slots=True)

@@ -24,6 +24,7 @@ from dfs.errors import ChunkNotFound, DfsError
 from dfs.ids import ChunkHandle, id_text
 from dfs.log import get_logger
 from dfs.net.parts import ScrubStatus
+from dfs.system.files import Sync, replace_file
 
 FILE_COST = 64 * 1024  # bytes charged against the rate for opening a replica, to account for seeks
 BUSY_STREAMS = 4  # the server counts as busy with this many active reads and writes
@@ -236,10 +237,8 @@ class PositionFiles:
     def save(self, position: ScrubPosition) -> None:
         content = msgspec.json.encode(position)
         for directory in self._directories():
-            temporary = directory / (POSITION_FILE + ".new")
             try:
-                temporary.write_bytes(content)
-                temporary.rename(directory / POSITION_FILE)
+                replace_file(directory / POSITION_FILE, content, Sync.NONE, draft=directory / f"{POSITION_FILE}.new")
             except OSError as error:  # harmless on a full disk; other code detects a broken disk
                 log.debug("scrub_position_not_saved", folder=directory, reason=error)
 

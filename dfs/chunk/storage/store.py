@@ -21,9 +21,9 @@ from itertools import chain
 from pathlib import Path
 
 from dfs.checksum import BLOCK_SIZE, Buffer, first_bad_block
-from dfs.chunk.storage.descriptors import FD_CACHE_MAX, DescriptorCache, OpenReplica, opened_fd
+from dfs.chunk.storage.descriptors import FD_CACHE_MAX, DescriptorCache, OpenReplica
 from dfs.chunk.storage.disk import CHUNK_DIRECTORY_COUNT, Disk, measure_space, read_open_footer
-from dfs.chunk.storage.identity import claim, sync_directory
+from dfs.chunk.storage.identity import claim
 from dfs.chunk.storage.layout import Footer, encode_footer, file_size
 from dfs.chunk.storage.replicas import (
     BlockSequence,
@@ -47,6 +47,7 @@ from dfs.log import get_logger
 from dfs.metrics import Histogram
 from dfs.net.parts import DiskReport
 from dfs.system.file_handle import write_at
+from dfs.system.files import opened_fd, sync_directory
 
 SCAN_THREADS = 8  # directories scanned concurrently at startup
 WRITEBACK_SIZE = 8 * 1024 * 1024  # start writeback after this many bytes, to keep the final fsync short

@@ -26,8 +26,7 @@ from typing import TypeVar
 import msgspec
 
 from dfs.checksum import BLOCK_SIZE, Buffer, combine, crc32c
-from dfs.chunk.storage.descriptors import opened_fd
-from dfs.chunk.storage.identity import TAIL_SUFFIX, sync_directory
+from dfs.chunk.storage.identity import TAIL_SUFFIX
 from dfs.chunk.storage.layout import CHUNK_SIZE_MAX, FOOTER_SIZE_MAX
 from dfs.chunk.storage.writeback import rewrite_pages, start_writeback
 from dfs.chunk.tails.order import Sequencer
@@ -35,6 +34,7 @@ from dfs.errors import ChunkCorrupt, DfsError, TailClosed, VersionMismatch
 from dfs.ids import ID_SIZE, ChunkHandle, id_text
 from dfs.net.parts import AppenderState, RecordGroup
 from dfs.system.file_handle import write_at
+from dfs.system.files import opened_fd, sync_directory
 
 FORMAT_VERSION = 2
 JOURNAL_START = CHUNK_SIZE_MAX + -(-FOOTER_SIZE_MAX // BLOCK_SIZE) * BLOCK_SIZE  # past the largest sealed replica

@@ -24,7 +24,7 @@ from dfs.chunk.master_addresses import MasterAddresses
 from dfs.chunk.replication.chain import PeerConnections
 from dfs.chunk.storage.descriptors import path_exists
 from dfs.chunk.storage.disk import Disk
-from dfs.chunk.storage.identity import COPY_SUFFIX, TAIL_DIRECTORY, TAIL_SUFFIX, sync_directory
+from dfs.chunk.storage.identity import COPY_SUFFIX, TAIL_DIRECTORY, TAIL_SUFFIX
 from dfs.chunk.storage.layout import CHUNK_SIZE_MAX, Footer
 from dfs.chunk.storage.replicas import ChunkStore, Replica, checksums_of
 from dfs.chunk.streams import APPENDS_SIZE_MAX, ByteBudget
@@ -49,6 +49,7 @@ from dfs.net.blocking.channel import Channel, Received, expect
 from dfs.net.blocking.stream import BufferPool
 from dfs.net.parts import HeldTail, RecordGroup
 from dfs.net.security.auth import ClusterKey
+from dfs.system.files import sync_directory
 
 TAILS_MAX = 1024  # open tails per server
 PAYLOAD_TIMEOUT_S = 30.0  # timeout for receiving the records after the message header

@@ -13,7 +13,6 @@ The first and last lines ensure that a partly copied file is rejected, and not m
 from __future__ import annotations
 
 import codecs
-import contextlib
 import enum
 import grp
 import os
@@ -22,12 +21,14 @@ import secrets
 import stat
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Final
 
 from dfs.errors import AlreadyExists, ConfigError
 from dfs.formatting import shell_quote
 from dfs.net.security.access_key import SECRET_NUMBER_MAX
+from dfs.system.files import Sync, publish_file
 
 SECRET_SIZE_MIN: Final = 32  # bytes; a shorter secret could be brute-forced offline from a recorded handshake
 SECRET_SIZE_MAX: Final = 4096  # bytes; a larger file is not a secret file
@@ -167,7 +168,7 @@ def make_secret(path: Path) -> None:
     The file appears atomically. Of several concurrent callers, exactly one succeeds.
     """
     try:
-        write_private_file(path, secrets.token_hex(32).encode() + b"\n")
+        publish_file(path, secrets.token_hex(32).encode() + b"\n", Sync.FULL, overwrite=False)
     except FileExistsError:
         raise AlreadyExists(f"the secret file {path} already exists and was not changed") from None
     except OSError as error:
@@ -180,36 +181,12 @@ def replace_secrets(path: Path, found: Sequence[Secret]) -> None:
     parse_secrets(content, path)
     target = Path(os.path.realpath(path))  # preserve a symbolic link
     try:
-        write_private_file(target, content, overwrite=True, like=target.stat())
+        publish_file(target, content, Sync.FULL, set_rights=partial(_copy_rights, target.stat()))
     except OSError as error:
         advice = "; run this command as the file's owner or as root" if isinstance(error, PermissionError) else ""
         raise ConfigError(f"the secret file {path} cannot be written: {error.strerror}{advice}") from None
 
 
-def write_private_file(
-    path: Path, content: bytes, *, overwrite: bool = False, like: os.stat_result | None = None
-) -> None:
-    """Write a file atomically and durably, with mode 0600 or the owner, group and mode of `like`; raise `OSError`."""
-    draft = path.parent / f".dfs-private.{secrets.token_hex(8)}.tmp"
-    try:
-        with os.fdopen(os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600), "wb") as file:
-            if like is not None:
-                os.fchown(file.fileno(), like.st_uid, like.st_gid)
-                os.fchmod(file.fileno(), stat.S_IMODE(like.st_mode))
-            file.write(content)
-            file.flush()
-            os.fsync(file.fileno())
-        (os.replace if overwrite else os.link)(draft, path)
-        sync_directory(path.parent)
-    finally:
-        with contextlib.suppress(OSError):
-            draft.unlink()
-
-
-def sync_directory(path: Path) -> None:
-    """Make the entries of a directory durable with fsync."""
-    directory = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
-        os.fsync(directory)
-    finally:
-        os.close(directory)
+def _copy_rights(original: os.stat_result, fd: int) -> None:
+    os.fchown(fd, original.st_uid, original.st_gid)
+    os.fchmod(fd, stat.S_IMODE(original.st_mode))

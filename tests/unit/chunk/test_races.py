@@ -11,7 +11,6 @@ from pathlib import Path
 
 import pytest
 
-from dfs.chunk.storage import identity as identity_module
 from dfs.chunk.storage.descriptors import DescriptorCache, OpenFile
 from dfs.chunk.storage.replicas import Replica
 from dfs.chunk.storage.store import FileStore
@@ -19,6 +18,7 @@ from dfs.chunk.storage.volumes.volumes import VOLUME_CHUNK_MAX
 from dfs.chunk.streams import Streams
 from dfs.errors import ChunkExists
 from dfs.ids import id_text, new_chunk_handle
+from dfs.system import files
 from dfs.testing.replicas import DATA, flip, path_of, put, quarantined
 from tests.support.doubles.raced_lock import RacedLock
 
@@ -150,13 +150,13 @@ def test_directory_in_tmp_does_not_fail_the_disk(store: FileStore, tmp_path: Pat
 
 def test_new_data_directory_and_its_parents_are_fsynced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     synced: list[Path] = []
-    sync = identity_module.sync_directory
+    sync = files.sync_directory
 
     def recorded(path: Path) -> None:
         synced.append(path)
         sync(path)
 
-    monkeypatch.setattr(identity_module, "sync_directory", recorded)
+    monkeypatch.setattr(files, "sync_directory", recorded)
     FileStore([tmp_path / "srv" / "dfs" / "disk"], "test", disk_reserve=0).close()
     assert {tmp_path, tmp_path / "srv", tmp_path / "srv" / "dfs"} <= set(synced)
 

@@ -13,13 +13,14 @@ import threading
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 
-from dfs.chunk.storage.descriptors import opened_fd, path_exists
+from dfs.chunk.storage.descriptors import path_exists
 from dfs.chunk.storage.layout import decode_footer, file_size
 from dfs.chunk.storage.volumes.records import HEADER_SIZE, RecordHeader, RecordKind, record_corruption
 from dfs.chunk.storage.volumes.volumes import Volume, VolumeSet
 from dfs.errors import ChunkCorrupt, DfsError, InternalError
 from dfs.ids import ChunkHandle
 from dfs.log import get_logger
+from dfs.system.files import opened_fd
 
 MOVE_SIZE = 1024 * 1024  # bytes moved per step, which bounds how long writers are blocked
 PERIOD_S = 5.0  # interval between checks for garbage

@@ -19,10 +19,9 @@ from pathlib import Path
 from typing import NamedTuple
 
 from dfs.checksum import BLOCK_SIZE, Buffer, EdgeChecksumCache
-from dfs.chunk.storage.descriptors import DescriptorCache, OpenFile, opened_fd, path_exists
+from dfs.chunk.storage.descriptors import DescriptorCache, OpenFile, path_exists
 from dfs.chunk.storage.disk import BALLAST_SIZE, Ballast, Disk
 from dfs.chunk.storage.group_commit import GroupCommit
-from dfs.chunk.storage.identity import sync_directory
 from dfs.chunk.storage.layout import Footer, decode_footer, file_size
 from dfs.chunk.storage.replicas import Replica
 from dfs.chunk.storage.volumes.records import (
@@ -43,6 +42,7 @@ from dfs.errors import ChunkNotFound, DiskFailed, DiskFull
 from dfs.ids import ChunkHandle, id_text
 from dfs.log import get_logger
 from dfs.system.file_handle import write_at
+from dfs.system.files import opened_fd, sync_directory
 
 VOLUME_CHUNK_MAX = 256 * 1024  # largest chunk stored in a volume; above this, a separate file costs little more
 VOLUME_SIZE = 64 * 1024 * 1024  # size at which a volume is full; startup normally scans only one volume per disk
