@@ -22,6 +22,8 @@ from dfs.client.calls.attributes import attributes_of, creator
 from dfs.client.core import PARALLEL, Core
 from dfs.client.inspection import Inspection
 from dfs.client.keys import Keys
+from dfs.client.legacy.compaction import merge_extents
+from dfs.client.legacy.repacking import Repacking
 from dfs.client.local_files import local_error
 from dfs.client.namespace import NamespaceCalls
 from dfs.client.objects import ObjectTree
@@ -31,7 +33,7 @@ from dfs.client.quotas import Quotas
 from dfs.client.read.batch import ManyFetcher, ManyReader
 from dfs.client.read.chunks import ReadCounts
 from dfs.client.read.download import FileChecksum
-from dfs.client.repacking import Repacking, RepackReport, merge_extents, run_compaction
+from dfs.client.repacking import RepackReport, run_compaction
 from dfs.client.rpc.cluster_search import find_access
 from dfs.client.rpc.connections import READ_RULES, ClusterAccess, ReadRules
 from dfs.client.servers import ServerAdmin

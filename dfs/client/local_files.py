@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, BinaryIO, Final
 from dfs.client.read.local_replicas import SharedFd
 from dfs.errors import AlreadyExists, Conflict, DfsError, IsADirectory, LocalFileError, NotADirectory, NotFound
 from dfs.system.file_handle import write_at
+from dfs.system.files import PUBLIC_MODE
 
 if TYPE_CHECKING:
     from _typeshed import WriteableBuffer
@@ -32,7 +33,6 @@ _REPLACE_TRIES_MAX: Final = 100  # retries when several processes replace the sa
 _SYMLINKS_MAX: Final = 40  # as in the kernel's path resolution
 _DESCRIPTOR_DIRECTORY: Final = re.compile(r"/dev/fd|/proc/(\d+)(?:/task/\d+)?/fd")  # macOS, Linux
 _STAT_BLOCK_SIZE: Final = 512  # the unit of st_blocks
-PUBLIC_MODE: Final = 0o666  # before the umask is applied
 PIECE_SIZE = 1024 * 1024  # bytes read, sent and written at a time (a multiple of the block size)
 FIRST_READ_SIZE = 64 * 1024  # initial buffer size for a stream, in bytes; doubles as data arrives
 

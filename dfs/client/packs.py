@@ -21,13 +21,14 @@ from dfs.checksum import Buffer
 from dfs.client.calls.attributes import attributes_of, creator, kept_time_us, with_creator
 from dfs.client.local_files import local_error
 from dfs.client.parallel import Cancellation, in_order
+from dfs.client.write.pack_builder import PackBuilder
 from dfs.client.write.upload import Upload
 from dfs.errors import Conflict, DeadlineExceeded, DfsError, Retry
 from dfs.net import messages as m
-from dfs.net.parts import NewAttributes, NewExtent, PackedFile
+from dfs.net.parts import NewAttributes, PackedFile
+from dfs.small_data import PACK_SIZE as PACK_SIZE  # noqa: PLC0414
+from dfs.small_data import PACKED_FILE_SIZE_MAX
 
-PACK_SIZE: Final = 4 * 1024 * 1024  # bytes; small, so that one surviving file does not pin much dead space
-PACKED_FILE_SIZE_MAX: Final = 1024 * 1024  # bytes; a larger file gets chunks of its own
 CONCURRENT_PACKS: Final = 3  # overlaps storing and committing; about 20 MiB of memory with the packs being filled
 
 
@@ -72,13 +73,12 @@ class _PackFull(Exception):
 
 @dataclass(slots=True)
 class _Pack:
-    buffer: memoryview = field(default_factory=lambda: memoryview(bytearray(PACK_SIZE)))
-    used: int = 0
+    content: PackBuilder = field(default_factory=lambda: PackBuilder(PACK_SIZE))
     items: list[PackItem] = field(default_factory=list)
     files: list[PackedFile] = field(default_factory=list)
 
     def check_room(self, size: int) -> None:
-        if self.used + max(1, size) > PACK_SIZE:
+        if not self.content.has_room(max(1, size)):
             raise _PackFull
 
 
@@ -155,7 +155,7 @@ class Packer:
             if not stat.S_ISREG(before.st_mode) or size > PACKED_FILE_SIZE_MAX:
                 return None
             pack.check_room(size)
-            got = _read_all(fd, pack.buffer[pack.used : pack.used + max(1, size)])
+            got = _read_all(fd, pack.content.space(max(1, size)))
             if not size and got:
                 return None  # files in /proc report size 0 but have content
             after = os.fstat(fd)
@@ -165,15 +165,14 @@ class Packer:
             raise Conflict(
                 f"{str(source)!r} changed while it was read; it was not stored: retry when no program is writing to it"
             )
-        extents = (NewExtent(0, pack.used, size),) if size else ()
-        pack.used += size
+        extents = pack.content.take(size)
         mtime_ms = kept_time_us(before.st_mtime_ns) // 1000 if self.keeps_time else 0
         attributes = attributes_of(before, self.stored_time_ns(before.st_mtime_ns)) if self.keeps_time else creator()
         return PackedFile(path, extents, mtime_ms, attributes=attributes)
 
     def _store(self, pack: _Pack) -> None:
         self.cancellation.check()
-        data, overwrite, parents = pack.buffer[: pack.used], self.overwrite, self.parents
+        data, overwrite, parents = pack.content.data, self.overwrite, self.parents
         try:
             failed = self.upload.store_files(
                 data, pack.files, self.replication, self.cancellation, overwrite=overwrite, parents=parents
@@ -193,10 +192,7 @@ def _copy(content: Buffer, path: str, pack: _Pack) -> PackedFile | None:
     if size > PACKED_FILE_SIZE_MAX:
         return None
     pack.check_room(size)
-    pack.buffer[pack.used : pack.used + size] = memoryview(content).cast("B")
-    extents = (NewExtent(0, pack.used, size),) if size else ()
-    pack.used += size
-    return PackedFile(path, extents, attributes=creator())
+    return PackedFile(path, pack.content.add(content), attributes=creator())
 
 
 def _read_all(fd: int, view: memoryview) -> int:

@@ -10,14 +10,15 @@ from msgspec.structs import replace
 
 from dfs.checksum import Buffer
 from dfs.client.local_files import copy_all
-from dfs.client.packs import PACK_SIZE
 from dfs.client.parallel import Cancellation
+from dfs.client.write.pack_builder import build_packs
 from dfs.client.write.sources import opened
 from dfs.client.write.upload import Upload
 from dfs.client.writer import DfsWriter, TextWriter
 from dfs.errors import InvalidArgument
-from dfs.net.parts import NewAttributes, NewExtent, PackedFile
+from dfs.net.parts import NewAttributes, NewExtent
 from dfs.paths import AnyPath
+from dfs.small_data import PACK_SIZE
 
 if TYPE_CHECKING:
     from dfs.client.filesystem import DfsClient
@@ -101,17 +102,9 @@ def commit_together(writers: Sequence[DfsWriter], *, parents: bool) -> None:
 
 
 def _commit(upload: Upload, writers: Sequence[DfsWriter], replication: int, *, parents: bool) -> None:
-    packs = [bytearray()]  # small files share chunks, as in `put_many`
-    files: list[PackedFile] = []
-    for writer in writers:
-        held = len(writer.head)
-        if len(packs[-1]) + held > PACK_SIZE:
-            packs.append(bytearray())
-        extents: tuple[NewExtent, ...] = (NewExtent(len(packs) - 1, len(packs[-1]), held),) if held else ()
-        packs[-1] += writer.head
-        files.append(writer.as_packed(extents))
-    cancellation, name = Cancellation(), f"{writers[0].name} and {len(writers) - 1} more files"
-    chunks = [upload.store_pack(memoryview(pack), name, replication, cancellation) for pack in packs if pack]
+    packs, placed = build_packs((writer.head for writer in writers), PACK_SIZE)
+    files = [writer.as_packed(extents) for writer, extents in zip(writers, placed, strict=True)]
+    chunks = list(upload.store_packs(packs, files, replication, Cancellation()))
     for index, writer in enumerate(writers):
         if stored := writer.stored():
             numbered = enumerate(stored, len(chunks))

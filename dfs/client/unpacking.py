@@ -27,6 +27,7 @@ from dfs.ids import ServerId
 from dfs.log import get_logger
 from dfs.net.messages import LocateManyReply
 from dfs.net.parts import Kind, LocatedChunk, LocatedExtent, LocatedFile, ServerInfo
+from dfs.small_data import PACKED_FILE_SIZE_MAX
 
 RUN_SIZE_MAX: Final = 4 * 1024 * 1024  # bytes in one request
 GAP_MAX: Final = 256 * 1024  # largest gap between two files of a run, in bytes
@@ -102,7 +103,9 @@ def holders_of(page: LocateManyReply) -> list[frozenset[ServerId]]:
 
 def is_packable(file: LocatedFile) -> bool:
     """Return whether a file can be read in a batch with others: at most 1 MiB, in at most one extent."""
-    return not file.is_partial and file.size <= RUN_SIZE_MAX // 4 and len(file.extents) <= 1 and file.kind is Kind.FILE
+    return (
+        not file.is_partial and file.size <= PACKED_FILE_SIZE_MAX and len(file.extents) <= 1 and file.kind is Kind.FILE
+    )
 
 
 def plan_runs(items: Iterable[UnpackItem], lengths: list[int]) -> Iterator[Run]:

@@ -14,8 +14,8 @@ from dfs.chunk.storage.layout import data_length, file_size
 from dfs.chunk.storage.replicas import ChunkStore, Replica, Space
 from dfs.chunk.storage.store import FileStore
 from dfs.chunk.storage.volumes.records import HEADER_SIZE, RecordHeader, RecordKind, VolumeName, read_volume
-from dfs.chunk.storage.volumes.volumes import VOLUME_CHUNK_MAX
 from dfs.ids import ChunkHandle, id_text, new_chunk_handle
+from dfs.small_data import VOLUME_CHUNK_MAX
 
 DATA: Final = bytes(range(256)) * 700  # two full blocks and a partial one
 PIECE_SIZE: Final = 1024 * 1024  # bytes written at a time; whole blocks

@@ -12,7 +12,7 @@ import pytest
 
 from dfs.client import DfsClient
 from dfs.client import packs as packs_module
-from dfs.client.packs import PACKED_FILE_SIZE_MAX, PackEvents, PackItem
+from dfs.client.packs import PackEvents, PackItem
 from dfs.client.read.chunks import ReplicaReader
 from dfs.client.unpacking import UnpackEvents, UnpackItem, is_packable
 from dfs.client.write.upload import Upload
@@ -28,6 +28,7 @@ from dfs.errors import (
 from dfs.feature_level import LEVEL
 from dfs.net.messages import LocateManyReply
 from dfs.net.parts import Kind
+from dfs.small_data import PACKED_FILE_SIZE_MAX
 from tests.support.credentials import both_credentials
 from tests.support.in_process.cluster import MemoryCluster
 

@@ -12,10 +12,10 @@ from collections.abc import Iterator
 
 import pytest
 
-from dfs.chunk.storage.volumes.volumes import VOLUME_CHUNK_MAX
 from dfs.chunk.tails.service import TAIL_DIRECTORY
 from dfs.client import DfsClient
 from dfs.ids import id_text
+from dfs.small_data import VOLUME_CHUNK_MAX
 from dfs.testing.cluster import ClusterUnderTest, wait_until
 from dfs.testing.replicas import StoredReplica
 from tests.support.chaos.appenders import locate

@@ -16,8 +16,8 @@ import pytest
 
 from dfs import paths
 from dfs.client import DfsClient
+from dfs.client.legacy.compaction import merge_extents
 from dfs.client.local_files import SourceFile
-from dfs.client.repacking import merge_extents
 from dfs.client.write import sparse
 from dfs.sync.large_files import download_large, upload_large
 from dfs.sync.local_tree import time_ms

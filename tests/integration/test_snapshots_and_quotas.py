@@ -15,8 +15,8 @@ from click.testing import CliRunner, Result
 from dfs.checksum import BLOCK_SIZE
 from dfs.cli.context import Cli
 from dfs.cli.group import cli
-from dfs.client import DfsClient, repacking
-from dfs.client.legacy import merging
+from dfs.client import DfsClient
+from dfs.client.legacy import compaction, merging
 from dfs.errors import (
     AlreadyExists,
     Conflict,
@@ -175,13 +175,13 @@ def test_compaction_yields_to_a_concurrent_write(client: DfsClient, monkeypatch:
     put(client, "/range/race", b"one")
     for word in (b"two", b"three"):
         client.append(io.BytesIO(word), "/range/race")
-    plan = repacking.plan_merges
+    plan = compaction.plan_merges
 
-    def plan_then_change(*arguments: object) -> list[repacking.Merge]:
+    def plan_then_change(*arguments: object) -> list[compaction.Merge]:
         client.write_at("/range/race", 0, b"ONE")
         return plan(*arguments)  # type: ignore[arg-type]
 
-    monkeypatch.setattr(repacking, "plan_merges", plan_then_change)
+    monkeypatch.setattr(compaction, "plan_merges", plan_then_change)
     with pytest.raises(Conflict, match="its extents were merged"):
         client.compact("/range/race")
     assert fetched(client, "/range/race") == b"ONEtwothree"

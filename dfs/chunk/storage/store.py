@@ -38,7 +38,7 @@ from dfs.chunk.storage.replicas import (
 )
 from dfs.chunk.storage.scrubber import find_corruption
 from dfs.chunk.storage.volumes.compaction import Compactor
-from dfs.chunk.storage.volumes.volumes import VOLUME_CHUNK_MAX, VOLUME_SIZE, OpenRecord, VolumeSet
+from dfs.chunk.storage.volumes.volumes import VOLUME_SIZE, OpenRecord, VolumeSet
 from dfs.chunk.storage.writeback import start_writeback
 from dfs.clock import SYSTEM_CLOCK, Clock
 from dfs.errors import ChunkCorrupt, ChunkExists, ChunkNotFound, DfsError, DiskFailed, DiskFull
@@ -46,6 +46,7 @@ from dfs.ids import ChunkHandle, id_text
 from dfs.log import get_logger
 from dfs.metrics import Histogram
 from dfs.net.parts import DiskReport
+from dfs.small_data import VOLUME_CHUNK_MAX
 from dfs.system.file_handle import write_at
 from dfs.system.files import opened_fd, sync_directory
 

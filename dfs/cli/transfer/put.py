@@ -32,10 +32,11 @@ from dfs.cli.transfer.runner import STREAM, Run, run_transfer
 from dfs.cli.transfer.walk import local_entries, local_size, make_root
 from dfs.client import DfsClient
 from dfs.client.calls.attributes import attributes_of
-from dfs.client.packs import PACKED_FILE_SIZE_MAX, PackEvents, PackItem
+from dfs.client.packs import PackEvents, PackItem
 from dfs.errors import AlreadyExists, Conflict, DfsError, InvalidName, IsADirectory, NotADirectory, NotFound
 from dfs.net.messages import REPLICATION_MAX
 from dfs.net.parts import TIME_MS_MAX, Kind, NewAttributes
+from dfs.small_data import PACKED_FILE_SIZE_MAX
 from dfs.sync.patterns import EVERYTHING, Rules
 from dfs.sync.plan import EPOCH_MS
 

@@ -21,12 +21,13 @@ from dfs.cli.transfer.runner import Run, Workers
 from dfs.cli.transfer.walk import local_child, make_root
 from dfs.client.calls.attributes import attributes_of, creator, set_local
 from dfs.client.local_files import settle
-from dfs.client.packs import PACKED_FILE_SIZE_MAX, PackEvents, PackItem
+from dfs.client.packs import PackEvents, PackItem
 from dfs.client.unpacking import UnpackEvents, UnpackItem, is_packable
 from dfs.errors import AlreadyExists, DfsError, InvalidName, LimitExceeded, NotADirectory, NotFound, Unsupported
 from dfs.feature_level import LEVEL_INODES
 from dfs.net.messages import KeyRights, LocateManyReply
 from dfs.net.parts import TIME_MS_MIN, Kind, NewAttributes, split_time
+from dfs.small_data import PACKED_FILE_SIZE_MAX
 from dfs.sync.attributes import Attributes, ListAttributes, Preserve, Update, plan_attributes
 from dfs.sync.hard_links import HardLinks
 from dfs.sync.large_files import download_large, has_same_content, set_remote_time, upload_large

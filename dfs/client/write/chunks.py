@@ -19,7 +19,7 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from typing import Protocol
 
-from dfs.checksum import BLOCK_SIZE, block_checksums, combine_blocks
+from dfs.checksum import block_checksums, combine_blocks
 from dfs.client.parallel import Cancellation
 from dfs.client.plan import ServerHealth, patience_s, servers_to_exclude
 from dfs.client.rpc.connections import CONNECT_TIMEOUT_S, ChannelPool, close_reason, stalled
@@ -30,11 +30,11 @@ from dfs.log import get_logger
 from dfs.net import messages as m
 from dfs.net.blocking.channel import Channel, expect
 from dfs.net.parts import NewChunk, ServerInfo
+from dfs.small_data import FAN_OUT_SIZE_MAX
 
 WRITE_STALL_S = 15.0  # fail after this long without progress; longer than the timeouts within a chain
 FINISH_TIMEOUT_S = 10.0  # for fsync and publishing the replica, plus `sync_s` of its length
 FINISH_SPEED_MIN = 4 * 1024 * 1024  # bytes per second that the slowest disk is expected to fsync
-FAN_OUT_SIZE_MAX = BLOCK_SIZE  # bytes; above this, the client's bandwidth matters more than the chain's latency
 
 log = get_logger(__name__)
 

@@ -168,10 +168,7 @@ class Upload(Caller):
         parents: bool = False,
     ) -> dict[int, errors.DfsError]:
         """Store `data` as one chunk and commit the small files in it; return the errors by index in `files`."""
-        chunks: tuple[NewChunk, ...] = ()
-        if data:
-            name = f"{files[0].path} and {len(files) - 1} more files"
-            chunks = (self.store_pack(data, name, replication, cancellation),)
+        chunks = self.store_packs([data] if data else [], files, replication, cancellation)
         commit = m.CommitMany(NO_CALL, (), tuple(files), replication, overwrite, parents)
         reply = self.commit(commit, chunks, m.CommitManyReply)
         return {failure.index: m.ErrorReply(failure.code, failure.text).error() for failure in reply.failures}
@@ -182,6 +179,13 @@ class Upload(Caller):
         """Commit the stored chunks of several files atomically."""
         commit = m.CommitTogether(NO_CALL, (), files, replication, overwrite=True, parents=parents)
         self.commit(commit, chunks, m.CommitManyReply)
+
+    def store_packs(
+        self, packs: Sequence[memoryview], files: Sequence[PackedFile], replication: int, cancellation: Cancellation
+    ) -> tuple[NewChunk, ...]:
+        """Store `packs`, which hold the content of `files`, as one chunk each."""
+        name = f"{files[0].path} and {len(files) - 1} more files"
+        return tuple(self.store_pack(data, name, replication, cancellation) for data in packs)
 
     def store_pack(self, data: memoryview, name: str, replication: int, cancellation: Cancellation) -> NewChunk:
         """Store `data`, the content of several small files, as one chunk; `name` describes it in error messages."""

@@ -16,12 +16,13 @@ from dfs.checksum import crc32c
 from dfs.client.parallel import Cancellation, CancelledTransfer
 from dfs.client.plan import ServerHealth
 from dfs.client.rpc.connections import ChannelPool
-from dfs.client.write.chunks import FAN_OUT_SIZE_MAX, ChunkNotWritten, ChunkWriter, WriteTarget
+from dfs.client.write.chunks import ChunkNotWritten, ChunkWriter, WriteTarget
 from dfs.client.write.upload import Upload
 from dfs.errors import ConnectionFailed, LocalFileError, Retry, TokenExpired
 from dfs.ids import ChunkHandle
 from dfs.net.messages import STORE_SIZE_MAX
 from dfs.net.parts import NewChunk
+from dfs.small_data import FAN_OUT_SIZE_MAX
 from dfs.testing.cluster import WAIT_S, wait_until
 from tests.support.in_process.chunk_server import KEY, LoopbackChunkServer, target_on
 

@@ -7,7 +7,7 @@ import itertools
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dfs.client.repacking import Merge, plan_merges
+from dfs.client.legacy.compaction import Merge, plan_merges
 
 CHUNK = 100
 

@@ -44,7 +44,6 @@ from dfs.log import get_logger
 from dfs.system.file_handle import write_at
 from dfs.system.files import opened_fd, sync_directory
 
-VOLUME_CHUNK_MAX = 256 * 1024  # largest chunk stored in a volume; above this, a separate file costs little more
 VOLUME_SIZE = 64 * 1024 * 1024  # size at which a volume is full; startup normally scans only one volume per disk
 BATCH_SIZE_MAX = 8 * 1024 * 1024  # bytes in one group commit
 GARBAGE_SHARE = 0.5  # garbage fraction at which a full volume is compacted
