@@ -12,7 +12,7 @@ import click
 
 from dfs import errors
 from dfs.cli.output import escape_controls
-from dfs.errors import DfsError
+from dfs.errors import DfsError, LocalError, TargetExists
 
 EXIT_OK: Final = 0
 EXIT_FAILED: Final = 1
@@ -51,35 +51,24 @@ _CODE_OF: Final[tuple[tuple[type[BaseException] | tuple[type[BaseException], ...
     (errors.NotFound, EXIT_NOT_FOUND),
     ((*_NO_ANSWER, errors.OutcomeUnknown, errors.Overloaded), EXIT_UNREACHABLE),
     (DfsError, EXIT_FAILED),
-    (FileNotFoundError, EXIT_NOT_FOUND),
+    ((FileNotFoundError, errors.LocalNotFound), EXIT_NOT_FOUND),
 )
 FAILURES_KEPT_MAX: Final = 1000  # a large tree can produce millions of failures; JSON lists only the first ones
 
 
-class LocalError(Exception):
-    """A client-side failure, such as a local file error or a refused operation, with the exit code to use."""
+class CommandError(LocalError):
+    """A failure for which the command chooses the exit code."""
 
-    def __init__(self, message: str, exit_code: int = EXIT_FAILED) -> None:
+    def __init__(self, message: str, exit_code: int) -> None:
         super().__init__(message)
         self.exit_code = exit_code
-
-
-class TargetExists(LocalError):
-    """The error for a copy whose target exists when overwriting was not requested.
-
-    `Failures` combines all such errors of a command into one line.
-    """
-
-    def __init__(self, target: str) -> None:
-        super().__init__(f"{target} exists; add -f to replace it")
-        self.target = target
 
 
 EXPECTED: Final = (DfsError, LocalError, OSError)  # any other exception is a bug
 
 
 def exit_code_of(error: BaseException) -> int:
-    if isinstance(error, LocalError):
+    if isinstance(error, CommandError):
         return error.exit_code
     return next((code for kinds, code in _CODE_OF if isinstance(error, kinds)), EXIT_FAILED)
 
@@ -111,7 +100,8 @@ def report(command: str, text: str) -> None:
 class Failures:
     """Collects per-operand failures, so that a command can continue and set its exit code at the end.
 
-    Thread-safe. `say` replaces the default way to print an error line, for use with a progress bar.
+    All `TargetExists` errors are combined into one line. Thread-safe. `say` replaces the default way to print
+    an error line, for use with a progress bar.
     """
 
     def __init__(self, command: str, *, debug: bool = False, say: Callable[[str], None] | None = None) -> None:

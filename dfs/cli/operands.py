@@ -17,9 +17,9 @@ import click
 
 from dfs import paths
 from dfs.cli.context import Cli, without_address
-from dfs.cli.exit_codes import Failures, LocalError
+from dfs.cli.exit_codes import Failures
 from dfs.cli.output import display, is_plain
-from dfs.errors import DfsError, LimitExceeded, NotADirectory, NotFound
+from dfs.errors import DfsError, LimitExceeded, NameCollision, NotADirectory, NotFound
 
 if TYPE_CHECKING:
     from click.shell_completion import CompletionItem
@@ -127,7 +127,7 @@ class NewNames:
         """
         first = self._sources.get(name)
         if first not in (None, source):
-            raise same_name(first, source, name)
+            raise NameCollision(first, source, name)
         self._sources[name] = source
         return first is None
 
@@ -146,10 +146,6 @@ class NewNames:
             return None
         trees.append(source)
         return trees[:-1]
-
-
-def same_name(first: str | None, source: str, name: str) -> LocalError:
-    return LocalError(f"{first!r} and {source!r} cannot both become {name!r}; choose a different target for the second")
 
 
 class RemotePath(click.ParamType):  # type: ignore[type-arg]

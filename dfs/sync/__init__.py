@@ -1,1 +1,1 @@
-"""Synchronize a local directory tree with one in the cluster: filters, listings, comparison and resumable transfers."""
+"""Copy files between this machine and the cluster: the engines of `dfs sync`, `dfs put` and `dfs get`."""

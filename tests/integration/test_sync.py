@@ -16,11 +16,13 @@ import pytest
 
 from dfs.cli.context import Cli
 from dfs.cli.transfer.runner import run_transfer
-from dfs.cli.transfer.sync_directions import BULK_FILES_MIN, Direction, Download, RunOptions, Upload
 from dfs.client import DfsClient
 from dfs.errors import Conflict
+from dfs.sync.direction import Direction, RunOptions
+from dfs.sync.download import BULK_FILES_MIN, Download
 from dfs.sync.large_files import download_large, time_ms, upload_large
 from dfs.sync.plan import Action, Entry, PlanOptions, Step, Type
+from dfs.sync.upload import Upload
 from tests.support.in_process.cluster import MemoryCluster
 
 CHUNK = 256 * 1024

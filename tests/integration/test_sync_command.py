@@ -256,7 +256,7 @@ def test_archive_preserves_directories_and_mode_changes(run: Sync) -> None:
 def test_private_directory_is_private_before_it_is_filled(
     run: Sync, client: DfsClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("dfs.cli.transfer.sync_directions.plan_attributes", lambda *_: ())  # as if interrupted
+    monkeypatch.setattr("dfs.sync.direction.plan_attributes", lambda *_: ())  # as if interrupted
     write("s/private/diary")
     Path("s/private").chmod(0o700)
     run("-a s dfs:/s")

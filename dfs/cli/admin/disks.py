@@ -13,10 +13,10 @@ from msgspec.structs import asdict
 from dfs.cli import output
 from dfs.cli.admin.servers import POLL_INTERVAL_S
 from dfs.cli.context import Cli
-from dfs.cli.exit_codes import EXIT_FAILED, EXIT_REFUSED, LocalError
+from dfs.cli.exit_codes import EXIT_REFUSED, CommandError
 from dfs.cli.group import Command, json_option, pass_cli
 from dfs.client.servers import ServerAdmin, StrayCount
-from dfs.errors import Conflict
+from dfs.errors import Conflict, LocalError
 from dfs.formatting import count_text, size_text
 from dfs.net.messages import DrainDiskReply, LostTail
 
@@ -83,7 +83,7 @@ def _wait_until_drained(servers: ServerAdmin, name: str, reply: DrainDiskReply) 
 
     while reply.disk.state != "drained":
         if not reply.disk.is_leaving:
-            raise LocalError(f"the draining of {output.display(reply.disk.path)} was cancelled", EXIT_FAILED)
+            raise LocalError(f"the draining of {output.display(reply.disk.path)} was cancelled")
         if reply.disk.is_blocked:
             report("blocked", reply.disk.reason)
         sleep(POLL_INTERVAL_S)
@@ -133,7 +133,6 @@ def delete_strays(cli: Cli, is_plan: bool, yes: bool, as_json: bool) -> None:
     if not (is_plan or is_complete):
         raise LocalError(
             "some strays may be left; correct any cause shown above, and run `dfs admin delete-strays` again later",
-            EXIT_FAILED,
         )
 
 
@@ -166,14 +165,14 @@ def _stray_lines(counts: Sequence[StrayCount], *, is_plan: bool) -> Iterator[str
 
 def _confirm(counts: Sequence[StrayCount]) -> None:
     if sys.stdin is None or not sys.stdin.isatty():
-        raise LocalError(
+        raise CommandError(
             "refused: no terminal to ask for confirmation; review `dfs admin delete-strays --plan`, then use --yes",
             EXIT_REFUSED,
         )
     for text in (*_stray_lines(counts, is_plan=True), STRAYS_WARNING):
         click.echo(text, err=True)
     if not click.confirm("Delete the strays?", err=True):
-        raise LocalError("refused: not confirmed; nothing was changed", EXIT_REFUSED)
+        raise CommandError("refused: not confirmed; nothing was changed", EXIT_REFUSED)
 
 
 DISK_COMMANDS: Final = (drain_disk, delete_strays)

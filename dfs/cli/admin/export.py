@@ -14,13 +14,12 @@ import click
 
 from dfs.cli import output
 from dfs.cli.context import Cli
-from dfs.cli.exit_codes import LocalError
 from dfs.cli.group import Command, pass_cli
 from dfs.cli.transfer.targets import check_target, is_stdout
 from dfs.client.local_files import is_special, local_error, replacing
 from dfs.clock import SYSTEM_CLOCK
 from dfs.config import host_of
-from dfs.errors import DfsError, NotFound
+from dfs.errors import DfsError, LocalError, NotFound
 
 DATA_DIR: Final = click.Path(file_okay=False, path_type=Path)
 DATA_DIR_HELP: Final = "Read the state from the data directory of a stopped master instead of the leader."

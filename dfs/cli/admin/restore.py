@@ -15,11 +15,11 @@ import click
 from dfs.cli import output
 from dfs.cli.admin.recover import command_lines, command_writer, masters_config, state_text
 from dfs.cli.context import Cli
-from dfs.cli.exit_codes import EXIT_FAILED, LocalError
+from dfs.cli.exit_codes import EXIT_FAILED
 from dfs.cli.files.move import confirm
 from dfs.cli.group import Command, json_option, pass_cli
 from dfs.config import ClusterConfig, MasterConfig, host_of
-from dfs.errors import ConfigError, Conflict, DfsError, InvalidArgument
+from dfs.errors import ConfigError, Conflict, DfsError, InvalidArgument, LocalError
 from dfs.formatting import shell_quote
 from dfs.health.documents import backup_file_json
 from dfs.net.messages import BackupFile, NewerCopy, StateSummary

@@ -12,9 +12,10 @@ import click
 from dfs.cli import output
 from dfs.cli.admin.servers import Duration
 from dfs.cli.context import Cli
-from dfs.cli.exit_codes import LocalError
+from dfs.cli.exit_codes import CommandError
 from dfs.cli.group import Command, F, SubcommandGroup, json_option, pass_cli
 from dfs.cli.quantities import Count
+from dfs.errors import LocalError
 
 if TYPE_CHECKING:
     from dfs.chaos.session import RunOptions
@@ -161,7 +162,7 @@ def chaos_run(cli: Cli, /, as_json: bool, dry_run: bool, yes: bool, folder: str 
 
     found = session.plan(run_options)
     if found.refusals:
-        raise LocalError("refused: " + "; ".join(found.refusals), EXIT_REFUSED)
+        raise CommandError("refused: " + "; ".join(found.refusals), EXIT_REFUSED)
     if not (yes or options["throw_away"]):
         _confirm(found)
     report, written = session.run(run_options, found, Path(folder) if folder else None, say)
@@ -180,13 +181,13 @@ def _print(lines: Iterable[str]) -> None:
 
 def _confirm(found: Any) -> None:
     if not sys.stdin.isatty():
-        raise LocalError(
+        raise CommandError(
             "refused: no terminal to ask for confirmation; review `dfs chaos plan`, then use --yes", EXIT_REFUSED
         )
     for text in found.summary():
         click.echo(output.escape_controls(text), err=True)
     if not click.confirm("Inject these faults?", err=True):
-        raise LocalError("refused: not confirmed; nothing was changed", EXIT_REFUSED)
+        raise CommandError("refused: not confirmed; nothing was changed", EXIT_REFUSED)
 
 
 def _scenario(cli: Cli, options: dict[str, Any]) -> RunOptions:

@@ -12,11 +12,10 @@ import click
 from dfs import config as configuration
 from dfs.cli import output
 from dfs.cli.context import Cli
-from dfs.cli.exit_codes import LocalError
 from dfs.cli.group import command, pass_cli
 from dfs.client.rpc.leftovers import find_leftover
 from dfs.config import REPLICATION_MAX, ClusterConfig, host_of, load_config
-from dfs.errors import ConfigError, Conflict, InvalidArgument
+from dfs.errors import ConfigError, Conflict, InvalidArgument, LocalError
 from dfs.formatting import shell_quote
 from dfs.local import install
 from dfs.local.install_plan import plan_installation, select_nodes, unit_name

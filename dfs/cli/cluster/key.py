@@ -18,13 +18,13 @@ import click
 from dfs.cli import output
 from dfs.cli.cluster.encryption import check_keys_are_usable
 from dfs.cli.context import Cli
-from dfs.cli.exit_codes import LocalError, TargetExists, describe
+from dfs.cli.exit_codes import describe
 from dfs.cli.group import Command, SubcommandGroup, json_option, pass_cli
 from dfs.cli.operands import REMOTE
 from dfs.cli.owners import group_number, user_number
 from dfs.client.keys import parse_rights
 from dfs.clock import SYSTEM_CLOCK
-from dfs.errors import DfsError, InvalidArgument, NotFound
+from dfs.errors import DfsError, InvalidArgument, LocalError, NotFound, TargetExists
 from dfs.formatting import rough_duration, shell_quote
 from dfs.net.messages import KeyRecord, KeyRights, KeyState
 from dfs.net.parts import TIME_MS_MAX

@@ -12,13 +12,12 @@ import click
 from dfs import config as configuration
 from dfs.cli import output
 from dfs.cli.context import Cli, default_config, new_cluster_hint
-from dfs.cli.exit_codes import LocalError
 from dfs.cli.group import command, pass_cli
 from dfs.cli.quantities import Seconds
 from dfs.client import ClusterAccess, DfsClient
 from dfs.client.rpc.cluster_search import system_config
 from dfs.config import DEFAULT_CONFIG, load_config
-from dfs.errors import ConfigError, DfsError
+from dfs.errors import ConfigError, DfsError, LocalError
 from dfs.formatting import shell_quote
 from dfs.local.cluster import LocalCluster
 from dfs.local.health import check_started

@@ -8,10 +8,9 @@ import click
 
 from dfs.cli import output
 from dfs.cli.context import Cli
-from dfs.cli.exit_codes import LocalError
 from dfs.cli.group import command, json_option, pass_cli
 from dfs.cli.operands import REMOTE, REMOTE_DIRECTORY, expand, operands
-from dfs.errors import DirectoryNotEmpty, NotADirectory
+from dfs.errors import DirectoryNotEmpty, LocalError, NotADirectory
 
 
 @command("pwd")

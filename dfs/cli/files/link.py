@@ -8,11 +8,10 @@ import click
 
 from dfs import paths as path_rules
 from dfs.cli.context import Cli
-from dfs.cli.exit_codes import LocalError
 from dfs.cli.group import command, pass_cli
 from dfs.cli.operands import REMOTE, NewNames, Operand, operands
 from dfs.client.links import is_link_to, leads_to
-from dfs.errors import AlreadyExists, NotFound
+from dfs.errors import AlreadyExists, LocalError, NotFound
 from dfs.net.parts import Kind
 
 

@@ -8,7 +8,7 @@ from typing import Final
 import click
 
 from dfs.cli.context import Cli
-from dfs.cli.exit_codes import EXIT_FAILED, EXIT_NOT_FOUND, LocalError
+from dfs.cli.exit_codes import EXIT_FAILED, EXIT_NOT_FOUND, CommandError
 from dfs.cli.group import command, pass_cli
 from dfs.cli.operands import REMOTE
 from dfs.errors import FileLocked
@@ -57,7 +57,7 @@ def lock_command(
         with cli.client.lock(cli.resolve(path), shared=shared, timeout_s=0.0 if nonblock else wait):
             code = _run(command)
     except FileLocked as error:
-        raise LocalError(error.message, conflict_exit_code) from None
+        raise CommandError(error.message, conflict_exit_code) from None
     raise click.exceptions.Exit(code if code >= 0 else EXIT_SIGNALLED - code)
 
 
@@ -66,7 +66,7 @@ def _run(command: tuple[str, ...]) -> int:
     try:
         process = subprocess.Popen(command)  # noqa: S603 - the user's own command
     except FileNotFoundError:
-        raise LocalError(f"program {command[0]!r} not found", EXIT_NOT_FOUND) from None
+        raise CommandError(f"program {command[0]!r} not found", EXIT_NOT_FOUND) from None
     try:
         return process.wait()
     except BaseException:  # Ctrl-C reaches both processes, but SIGTERM only this one

@@ -13,12 +13,12 @@ import click
 from dfs import paths as path_rules
 from dfs.cli import output
 from dfs.cli.context import Cli, without_address
-from dfs.cli.exit_codes import LocalError, report
+from dfs.cli.exit_codes import report
 from dfs.cli.files.trash import grace_text
 from dfs.cli.group import command, json_option, pass_cli
 from dfs.cli.operands import REMOTE, NewNames, Operand, expand, has_magic, operands
 from dfs.client.links import are_hard_links, is_link_to
-from dfs.errors import AlreadyExists, InvalidName, IsADirectory, NotADirectory, NotFound
+from dfs.errors import AlreadyExists, InvalidName, IsADirectory, LocalError, NotADirectory, NotFound
 from dfs.formatting import shell_quote
 from dfs.net.messages import DeleteReply
 from dfs.net.parts import FileStatus, Kind

@@ -138,7 +138,7 @@ def test_command(cli: Cli, path: str, question: str | None) -> None:
         raise click.exceptions.Exit(exit_codes.EXIT_FAILED) from None
     except DfsError as error:
         code = max(exit_codes.EXIT_USAGE, exit_codes.exit_code_of(error))
-        raise exit_codes.LocalError(exit_codes.describe(error), code) from error
+        raise exit_codes.CommandError(exit_codes.describe(error), code) from error
     is_file = status.kind is Kind.FILE
     holds = {
         "e": True,

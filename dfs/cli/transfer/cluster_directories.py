@@ -13,8 +13,7 @@ from typing import TYPE_CHECKING, Final
 
 from dfs import paths
 from dfs.cli.context import Cli
-from dfs.cli.exit_codes import LocalError
-from dfs.errors import DfsError
+from dfs.errors import DfsError, LocalError
 from dfs.net.sockets import NAME_WAIT_S, is_own_address
 from dfs.sync.patterns import Rules
 
@@ -158,9 +157,9 @@ def upload_rules(run: Run, source: Path, target: str, rules: Rules) -> Rules:
     _check_not_nested(own, source, target, rules, is_upload=True)
     mounted, data = _inside(resolved, (directory for directory, _ in own)), _node_directories_below(run.cli, resolved)
     for directory in mounted:
-        run.skip(f"{directory}: skipped: the cluster is mounted here")
+        run.reporter.note(f"{directory}: skipped: the cluster is mounted here")
     if data:
-        run.skip(f"{os.path.commonpath(data)}: skipped the data and run directories of the nodes")
+        run.reporter.note(f"{os.path.commonpath(data)}: skipped the data and run directories of the nodes")
     excluded = {paths.from_local(directory.relative_to(resolved)) for directory in (*mounted, *data)}
     run.tally.add(skipped=len(excluded))
     return _RulesWithExclusions(rules, frozenset(excluded)) if excluded else rules

@@ -1,70 +1,60 @@
-"""Shared machinery of transfer commands: worker threads, progress bar, failures and the final summary."""
+"""The terminal side of the transfer commands: progress bar, failures and the final summary."""
 
 from __future__ import annotations
 
-import queue
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from dataclasses import dataclass, field
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext
 from typing import Any, Final
 
-from dfs import paths
 from dfs.cli import output
 from dfs.cli.context import Cli
-from dfs.cli.exit_codes import EXPECTED, is_fatal
-from dfs.client.parallel import begin
-from dfs.errors import Overloaded
+from dfs.cli.exit_codes import is_fatal
+from dfs.sync.transfer import Transfer
 
 STREAM: Final = "-"  # stdin as a source, stdout as a target
 APPEARS_AFTER_S: Final = 1.0  # shorter transfers show no progress bar
-WORKERS: Final = 8  # concurrent files; small files are bound by the servers' fsync latency, not by the client
-QUEUE_MAX: Final = 64  # queued tasks; keeps the tree walk just ahead of the workers
-STOP_WAIT_S: Final = 5.0  # for running transfers to notice an interruption and remove their temporary files
 
 
-class Run:
-    """One multi-file transfer: reports failures immediately and counts completed work."""
+class TerminalReporter:
+    """A `Reporter` that prints notes and failures to stderr, and with --verbose each change to stdout."""
 
-    def __init__(self, cli: Cli, progress: Progress) -> None:
-        self.cli = cli
-        self.progress = progress
-        self.tally = Tally()
-        self.is_verbose = False
+    def __init__(self, cli: Cli, progress: Progress, *, is_verbose: bool) -> None:
+        self._command = cli.command
+        self._progress = progress
+        self._is_verbose = is_verbose
         self.failures = cli.failures(say=progress.note)
-        self.workers: Workers | None = None
-        self.started_s = time.monotonic()
-        self.began_s = time.time()  # wall clock, for comparison with file mtimes
 
     def advance(self, size: int) -> None:
-        """Count transferred bytes; raise `Stopped` if the transfer was aborted."""
-        if self.workers is not None:
-            self.workers.check()
-        self.progress.advance(size)
+        self._progress.advance(size)
 
-    def arrived(self, name: str, size: int) -> None:
-        """Count a completed file, and print its name with --verbose."""
-        self.tally.add(files=1, size=size)
-        if self.is_verbose:
+    def completed(self, name: str) -> None:
+        if self._is_verbose:
             output.line(output.display(name))
 
-    def failed(self, label: str, error: BaseException) -> None:
-        if is_fatal(error):
-            raise error
+    def planned(self, action: str, path: str) -> None:
+        output.line(f"{action:7}  {output.display(path)}")
+
+    def note(self, text: str) -> None:
+        self._progress.note(f"dfs: {self._command}: {output.escape_controls(text)}")
+
+    def failed(self, error: BaseException, label: str) -> None:
         self.failures.add(error, label)
 
-    def skip(self, text: str) -> None:
-        self.progress.note(f"dfs: {self.cli.command}: {output.escape_controls(text)}")
+    def is_fatal(self, error: BaseException) -> bool:
+        return is_fatal(error)
 
-    def do(self, label: str, task: Callable[[], None]) -> None:
-        """Run a task now, or on a worker thread."""
-        if self.workers is None:
-            with self.failures.catch():
-                task()
-        else:
-            self.workers.submit(label, task)
+
+class Run(Transfer):
+    """The transfer of one command."""
+
+    def __init__(self, cli: Cli, reporter: TerminalReporter) -> None:
+        super().__init__(lambda: cli.client, reporter)
+        self.cli = cli
+        self.failures = reporter.failures
+        self.started_s = time.monotonic()
 
     def summary(
         self, done: str, as_json: bool, prints_text: bool, *, includes_removed: bool = False, is_dry: bool = False
@@ -93,53 +83,12 @@ class Run:
 
 
 @contextmanager
-def run_transfer(cli: Cli, total: int | None, *, in_parallel: bool) -> Iterator[Run]:
+def run_transfer(cli: Cli, total: int | None, *, in_parallel: bool, is_verbose: bool = False) -> Iterator[Run]:
     """Yield the state of a multi-file transfer, with progress bar and worker threads; wait for the workers on exit."""
     with Progress(cli.command, total) as progress:
-        run = Run(cli, progress)
-        if not in_parallel:
+        run = Run(cli, TerminalReporter(cli, progress, is_verbose=is_verbose))
+        with run.in_parallel() if in_parallel else nullcontext():
             yield run
-            return
-        with Workers(run.failed) as run.workers:
-            yield run
-            run.workers.finish()
-
-
-@dataclass(slots=True)
-class Tally:
-    """Thread-safe counters of completed work."""
-
-    file_count: int = 0
-    directory_count: int = 0
-    size: int = 0
-    removed_count: int = 0  # from the target of a sync
-    skipped_count: int = 0  # links, sockets, devices, and existing files with --skip-existing
-    uncertain: set[str] = field(
-        default_factory=set
-    )  # counted remote directories that a failure may have left uncreated
-    lock: threading.Lock = field(default_factory=threading.Lock)
-
-    def add(self, *, files: int = 0, size: int = 0, directories: int = 0, skipped: int = 0, removed: int = 0) -> None:
-        with self.lock:
-            self.file_count += files
-            self.size += size
-            self.directory_count += directories
-            self.skipped_count += skipped
-            self.removed_count += removed
-
-    def mark_uncertain(self, directory: str) -> None:
-        with self.lock:
-            self.uncertain.add(directory)
-
-    def subtract_missing_directories(self, exists: Callable[[str], bool]) -> None:
-        """Reduce the count of created directories by those that do not exist because the uploads into them failed."""
-        seen: set[str] = set()
-        for uncertain in self.uncertain:
-            directory = uncertain
-            while directory not in seen and not exists(directory):
-                seen.add(directory)
-                self.directory_count -= 1
-                directory = paths.parent(directory)
 
 
 class Progress:
@@ -206,99 +155,3 @@ class Progress:
     def _speed(self) -> str:
         """Return the average throughput, formatted as in the final summary."""
         return f"{output.size_text(self._done / (time.monotonic() - self._started_s))}/s"
-
-
-class Stopped(Exception):
-    """Raised inside a worker thread to cancel its file when the whole transfer is aborted."""
-
-
-class Workers:
-    """A context manager that runs submitted tasks on `count` threads.
-
-    An expected error goes to `on_failure(label, error)` and the other tasks continue. A fatal error (no quorum, wrong
-    secret) or a bug aborts all tasks and is raised by `finish`.
-    """
-
-    def __init__(self, on_failure: Callable[[str, BaseException], None], count: int = WORKERS) -> None:
-        self._on_failure = on_failure
-        self._tasks: queue.Queue[tuple[str, Callable[[], None]] | None] = queue.Queue(QUEUE_MAX)
-        self._stop = threading.Event()
-        self._lock = threading.Lock()
-        self._fatal: BaseException | None = None
-        self._count = count
-        self._threads: list[threading.Thread] = []
-
-    def __enter__(self) -> Workers:
-        for index in range(self._count):
-            thread = threading.Thread(target=self._run, name=f"dfs-worker-{index}", daemon=True)
-            try:
-                self._threads.append(begin(thread))
-            except Overloaded:
-                if not self._threads:
-                    raise
-                break  # continue with the threads that did start
-        return self
-
-    def __exit__(self, *_error: object) -> None:
-        """Stop the workers, waiting briefly for running tasks to notice."""
-        self._stop.set()
-        for thread in self._threads:
-            thread.join(STOP_WAIT_S)
-
-    def check(self) -> None:
-        """Raise `Stopped` if the transfer was aborted; tasks call this as they make progress."""
-        if self._stop.is_set():
-            raise Stopped
-
-    def submit(self, label: str, task: Callable[[], None]) -> None:
-        """Queue a task, blocking while the queue is full; raise the error that aborted the transfer, if any."""
-        if not self._put((label, task)):
-            self._raise_fatal()
-            raise Stopped
-
-    def finish(self) -> None:
-        """Wait for all tasks; raise the error that aborted the transfer, if any."""
-        for _ in self._threads:
-            self._put(None)
-        for thread in self._threads:
-            thread.join()
-        self._raise_fatal()
-
-    def _put(self, item: tuple[str, Callable[[], None]] | None) -> bool:
-        """Enqueue `item` for the worker threads; return False if the transfer was aborted first."""
-        while not self._stop.is_set():
-            try:
-                self._tasks.put(item, timeout=0.2)
-                return True
-            except queue.Full:
-                continue  # check for an abort, then wait again
-        return False
-
-    def _raise_fatal(self) -> None:
-        if self._fatal is not None:
-            raise self._fatal
-
-    def _run(self) -> None:
-        while not self._stop.is_set():
-            try:
-                item = self._tasks.get(timeout=0.2)
-            except queue.Empty:
-                continue
-            if item is None:
-                return
-            try:
-                self._do(*item)
-            except Stopped:
-                return
-            except Exception as error:  # noqa: BLE001 - top of the thread; `finish` re-raises the error
-                with self._lock:
-                    self._fatal = self._fatal or error
-                self._stop.set()
-
-    def _do(self, label: str, task: Callable[[], None]) -> None:
-        try:
-            task()
-        except EXPECTED as error:
-            if is_fatal(error):
-                raise
-            self._on_failure(label, error)

@@ -14,18 +14,21 @@ from typing import Any, Final
 import click
 
 from dfs.cli.context import Cli
-from dfs.cli.exit_codes import LocalError, report
+from dfs.cli.exit_codes import report
 from dfs.cli.group import F, command, json_option, pass_cli
 from dfs.cli.operands import SyncPath
 from dfs.cli.transfer.cluster_directories import download_rules, source_in_target, upload_rules
 from dfs.cli.transfer.filters import PatternCommand, pattern_options
 from dfs.cli.transfer.runner import run_transfer
-from dfs.cli.transfer.sync_directions import Download, RunOptions, Upload
+from dfs.errors import LocalError
 from dfs.formatting import shell_quote
 from dfs.sync.attributes import Preserve
+from dfs.sync.direction import RunOptions
+from dfs.sync.download import Download
 from dfs.sync.lock import sync_lock
 from dfs.sync.patterns import Rules
 from dfs.sync.plan import DIRECTORY, Listing, PlanOptions, empties_target
+from dfs.sync.upload import Upload
 
 PART_EXPIRY_S: Final = 86_400.0  # an unused partial file is removed after this time
 _REMOTE: Final = re.compile("dfs:|(hdfs|viewfs|webhdfs)://")
@@ -100,7 +103,7 @@ def sync_command(cli: Cli, /, paths: tuple[str, ...], rules: Rules, as_json: boo
             rules, skipped = download_rules(cli, remote, local, rules)
             run.tally.add(skipped=len(skipped))
             for directory in () if is_quiet else skipped:
-                run.skip(f"{directory}: skipped: this directory belongs to the cluster")
+                run.reporter.note(f"{directory}: skipped: this directory belongs to the cluster")
         plan_options = PlanOptions(
             deletes=flags["delete"],
             by_content=flags["checksum"],

@@ -7,9 +7,9 @@ import os
 from pathlib import Path
 
 from dfs.cli.context import Cli
-from dfs.cli.exit_codes import LocalError
 from dfs.cli.transfer.cluster_directories import check_download_target
 from dfs.client.local_files import own_descriptor
+from dfs.errors import LocalError
 
 
 def is_stdout(target: str) -> bool:

@@ -11,16 +11,18 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from pathlib import Path
+from types import SimpleNamespace
 
 import click
 import pytest
 from click.testing import Result
 
 from dfs.cli import exit_codes, output
+from dfs.cli.exit_codes import is_fatal
 from dfs.cli.group import cli
 from dfs.cli.registry import ADVICE, ALIASES, COMMANDS, NEVER_SUGGESTED
-from dfs.cli.transfer.runner import Stopped, Workers
 from dfs.config import DEFAULT_CONFIG
 from dfs.errors import (
     AuthenticationFailed,
@@ -35,6 +37,8 @@ from dfs.errors import (
     OutcomeUnknown,
     Overloaded,
 )
+from dfs.sync.transfer import Transfer
+from dfs.sync.workers import Stopped, Workers
 from dfs.testing.memory_client import MemoryClient
 
 Run = Callable[..., Result]
@@ -243,6 +247,14 @@ def reported() -> Iterator[list[tuple[str, BaseException]]]:
     assert not [name for name in left if name.startswith("dfs-worker")], "a worker outlived its run"
 
 
+@contextmanager
+def parallel_transfer(reported: list[tuple[str, BaseException]]) -> Iterator[Transfer]:
+    reporter = SimpleNamespace(is_fatal=is_fatal, failed=lambda error, label: reported.append((label, error)))
+    transfer = Transfer(pytest.fail, reporter)
+    with transfer.in_parallel():
+        yield transfer
+
+
 def test_workers_do_every_task_and_report_failures(reported: list[tuple[str, BaseException]]) -> None:
     done: list[int] = []
 
@@ -251,10 +263,9 @@ def test_workers_do_every_task_and_report_failures(reported: list[tuple[str, Bas
             raise DiskFull(str(number))
         done.append(number)
 
-    with Workers(lambda label, error: reported.append((label, error)), count=4) as workers:
+    with parallel_transfer(reported) as transfer:
         for number in range(200):
-            workers.submit(f"t{number}", lambda number=number: task(number))  # type: ignore[misc]
-        workers.finish()
+            transfer.do(f"t{number}", lambda number=number: task(number))  # type: ignore[misc]
     assert len(done) == 180
     assert {label for label, _ in reported} == {f"t{number}" for number in range(0, 200, 10)}
 
@@ -264,10 +275,9 @@ def test_workers_stop_on_a_fatal_error(reported: list[tuple[str, BaseException]]
         raise NoQuorum("no master leads")
 
     def submit_many() -> None:
-        with Workers(lambda label, error: reported.append((label, error)), count=2) as workers:
+        with parallel_transfer(reported) as transfer:
             for _ in range(10_000):
-                workers.submit("t", fail)
-            workers.finish()
+                transfer.do("t", fail)
 
     with pytest.raises(NoQuorum):
         submit_many()
@@ -276,11 +286,10 @@ def test_workers_stop_on_a_fatal_error(reported: list[tuple[str, BaseException]]
 
 def test_workers_propagate_an_unexpected_exception(reported: list[tuple[str, BaseException]]) -> None:
     def submit_bug() -> None:
-        with Workers(lambda label, error: reported.append((label, error)), count=2) as workers:
-            workers.submit("t", lambda: next(iter(())))
-            workers.finish()
+        with parallel_transfer(reported) as transfer:
+            transfer.do("t", lambda: 1 // 0)
 
-    with pytest.raises(StopIteration):
+    with pytest.raises(ZeroDivisionError):
         submit_bug()
     assert reported == []
 
@@ -297,9 +306,9 @@ def test_workers_continue_when_some_threads_fail_to_start(count: int, monkeypatc
         start(thread)
 
     def submit_many() -> None:
-        with Workers(lambda _label, _error: None, count=8) as workers:
+        with Workers(count=8) as workers:
             for number in range(100):
-                workers.submit("t", lambda number=number: done.append(number))  # type: ignore[misc]
+                workers.submit(lambda number=number: done.append(number))  # type: ignore[misc]
             workers.finish()
 
     monkeypatch.setattr(threading.Thread, "start", refused)
@@ -314,7 +323,7 @@ def test_workers_continue_when_some_threads_fail_to_start(count: int, monkeypatc
 def test_workers_stop_when_failure_reporting_raises() -> None:
     """For example, stderr is closed. Otherwise all workers would exit and `submit` would block forever."""
 
-    def tell(_label: str, _error: BaseException) -> None:
+    def tell(_error: BaseException, _label: str) -> None:
         raise BrokenPipeError
 
     def fail() -> None:
@@ -322,9 +331,10 @@ def test_workers_stop_when_failure_reporting_raises() -> None:
 
     def submit_many() -> None:
         deadline = time.monotonic() + 20
-        with Workers(tell, count=2) as workers:
+        transfer = Transfer(pytest.fail, SimpleNamespace(is_fatal=is_fatal, failed=tell))
+        with transfer.in_parallel():
             while time.monotonic() < deadline:
-                workers.submit("t", fail)
+                transfer.do("t", fail)
 
     submitter = ThreadPoolExecutor(1)
     with pytest.raises(BrokenPipeError):
@@ -345,8 +355,8 @@ def test_interrupted_workers_end_running_transfers(reported: list[tuple[str, Bas
             raise
 
     def interrupt() -> None:
-        with Workers(lambda label, error: reported.append((label, error)), count=1) as workers:
-            workers.submit("t", lambda: transfer(workers))
+        with Workers(count=1) as workers:
+            workers.submit(lambda: transfer(workers))
             assert started.wait(60)
             raise KeyboardInterrupt
 

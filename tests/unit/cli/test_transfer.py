@@ -17,7 +17,6 @@ from click.testing import Result
 from msgspec import structs
 
 from dfs.cli.transfer import cluster_directories as own_folders
-from dfs.cli.transfer.put import has_true_size, opened_source
 from dfs.cli.transfer.runner import Progress
 from dfs.client import DfsClient
 from dfs.client.local_files import StreamChunk
@@ -26,6 +25,7 @@ from dfs.config import DEFAULT_CONFIG
 from dfs.errors import DiskFull, NoQuorum
 from dfs.mount import device
 from dfs.net.parts import TIME_MS_MAX, FileStatus, Kind
+from dfs.sync.sources import has_true_size, opened_source
 from dfs.testing.memory_client import MemoryClient
 
 Run = Callable[..., Result]

@@ -15,13 +15,15 @@ from hypothesis import strategies as st
 
 from dfs.cli.context import Cli
 from dfs.cli.transfer.runner import Run, run_transfer
-from dfs.cli.transfer.sync_directions import BULK_FILES_MIN, Direction, Download, RunOptions, Upload
 from dfs.client import DfsClient
 from dfs.errors import ConnectionFailed, DfsError
 from dfs.net.parts import Kind
+from dfs.sync.direction import Direction, RunOptions
+from dfs.sync.download import BULK_FILES_MIN, Download
 from dfs.sync.large_files import download_part_name
 from dfs.sync.patterns import Rule, Rules
 from dfs.sync.plan import DIRECTORY, Entry, PlanOptions, Type, part_name, plan_tree
+from dfs.sync.upload import Upload
 from dfs.testing.memory_client import START_MS, MemoryClient
 
 Tree = dict[str, Any]  # maps a name to file content or a subtree

@@ -13,14 +13,13 @@ from pathlib import Path
 from typing import NamedTuple
 
 from dfs import paths
-from dfs.cli.exit_codes import LocalError
-from dfs.cli.transfer.runner import Run
 from dfs.client import DfsClient
 from dfs.client.unpacking import UnpackItem
-from dfs.errors import AlreadyExists
+from dfs.errors import AlreadyExists, LocalError
 from dfs.net.messages import LocateManyReply
 from dfs.net.parts import Kind
 from dfs.sync.patterns import Rules
+from dfs.sync.transfer import Transfer
 
 
 class LocalEntry(NamedTuple):
@@ -28,7 +27,7 @@ class LocalEntry(NamedTuple):
 
     source: Path
     target: str
-    facts: os.stat_result | None  # None: a directory
+    status: os.stat_result | None  # None: a directory
 
 
 def local_size(root: Path) -> int:
@@ -48,7 +47,7 @@ def local_size(root: Path) -> int:
     return total
 
 
-def local_entries(run: Run, root: Path, target: str, rules: Rules) -> Iterator[LocalEntry]:
+def local_entries(transfer: Transfer, root: Path, target: str, rules: Rules) -> Iterator[LocalEntry]:
     """Yield the files and empty directories under `root` that pass the filters, sorted by name.
 
     Committing a file creates its parent directories, so a tree needs only one request per file.
@@ -61,11 +60,11 @@ def local_entries(run: Run, root: Path, target: str, rules: Rules) -> Iterator[L
             with os.scandir(directory) as scan:
                 entries = sorted(scan, key=lambda entry: entry.name)
         except OSError as error:
-            run.failed(str(directory), error)
+            transfer.failed(str(directory), error)
             if directory != root:
-                run.tally.mark_uncertain(paths.parent(remote))
+                transfer.tally.mark_uncertain(paths.parent(remote))
             continue
-        run.tally.add(directories=1)
+        transfer.tally.add(directories=1)
         below: list[tuple[Path, str]] = []
         has_files = False
         for entry in entries:
@@ -77,22 +76,21 @@ def local_entries(run: Run, root: Path, target: str, rules: Rules) -> Iterator[L
             elif entry.is_file(follow_symlinks=False):
                 has_files = True
                 try:
-                    facts = entry.stat(follow_symlinks=False)
+                    status = entry.stat(follow_symlinks=False)
                 except OSError as error:
-                    run.failed(entry.path, error)
-                    run.tally.mark_uncertain(remote)
+                    transfer.failed(entry.path, error)
+                    transfer.tally.mark_uncertain(remote)
                     continue
-                yield LocalEntry(path, child, facts)
+                yield LocalEntry(path, child, status)
             else:
-                run.tally.add(skipped=1)
-                way = "; `dfs sync` stores links" if entry.is_symlink() else ""
-                run.skip(f"{entry.path}: {_what(entry)} is not stored{way}")
+                hint = "; `dfs sync` stores links" if entry.is_symlink() else ""
+                transfer.skipped(f"{entry.path}: {_type_text(entry)} is not stored{hint}")
         if not below and not has_files:
             yield LocalEntry(directory, remote, None)
         stack.extend(reversed(below))
 
 
-def _what(entry: os.DirEntry[str]) -> str:
+def _type_text(entry: os.DirEntry[str]) -> str:
     if entry.is_symlink():
         return "a symbolic link"
     mode = entry.stat(follow_symlinks=False).st_mode
@@ -110,12 +108,14 @@ def make_root(client: DfsClient, path: str, *, parents: bool) -> None:
             raise LocalError(f"cannot create directory {path!r}: it exists and is a file") from None
 
 
-def remote_pages(run: Run, root: str, target: Path, rules: Rules) -> Iterator[tuple[LocateManyReply, list[UnpackItem]]]:
+def remote_pages(
+    transfer: Transfer, root: str, target: Path, rules: Rules
+) -> Iterator[tuple[LocateManyReply, list[UnpackItem]]]:
     """Yield pages of the files under `root` that pass the filters, creating their directories under `target`."""
-    if not _make_local(run, root, target):
+    if not _make_local(transfer, root, target):
         return
     skipped = ""  # prefix, ending in "/", of a directory that is excluded or could not be created locally
-    for page in run.cli.client.locate_many(root):
+    for page in transfer.client.locate_many(root):
         items: list[UnpackItem] = []
         for file in page.files:
             if skipped and file.path.startswith(skipped):
@@ -128,12 +128,12 @@ def remote_pages(run: Run, root: str, target: Path, rules: Rules) -> Iterator[tu
                 parent, _, name = file.path.rpartition("/")
                 local = local_child(target / paths.to_local(parent), name)
             except LocalError as error:
-                run.failed(path, error)
+                transfer.failed(path, error)
                 skipped = f"{file.path}/"
                 continue
             if file.kind is Kind.FILE:
                 items.append(UnpackItem(file, path, local))
-            elif not _make_local(run, path, local):
+            elif not _make_local(transfer, path, local):
                 skipped = f"{file.path}/"
         yield page, items
 
@@ -145,13 +145,13 @@ def local_child(directory: Path, name: str) -> Path:
     return directory / paths.to_local(name)
 
 
-def _make_local(run: Run, path: str, target: Path) -> bool:
+def _make_local(transfer: Transfer, path: str, target: Path) -> bool:
     try:
         if target.is_symlink():
             raise LocalError(f"{str(target)!r} is a symbolic link; refusing to write through it")
         target.mkdir(exist_ok=True)
     except (OSError, LocalError) as error:
-        run.failed(path, error)
+        transfer.failed(path, error)
         return False
-    run.tally.add(directories=1)
+    transfer.tally.add(directories=1)
     return True

@@ -1,0 +1,410 @@
+"""The passes of a sync, which are the same in both directions: copy content, create hard links, set attributes."""
+
+from __future__ import annotations
+
+import abc
+from collections.abc import Callable, Generator, Iterator, Mapping
+from functools import cached_property, partial
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from dfs import paths
+from dfs.errors import (
+    DfsError,
+    LimitExceeded,
+    Unsupported,
+)
+from dfs.feature_level import LEVEL_INODES
+from dfs.net.messages import KeyRights
+from dfs.net.parts import TIME_MS_MIN
+from dfs.sync.attributes import Attributes, ListAttributes, Preserve, Update, plan_attributes
+from dfs.sync.hard_links import HardLinks
+from dfs.sync.large_files import has_same_content
+from dfs.sync.local_tree import (
+    LocalTree,
+    list_local_attributes,
+    list_with_inodes,
+    local_attributes,
+)
+from dfs.sync.plan import (
+    EMPTY_LISTING,
+    Action,
+    Entry,
+    Listing,
+    PlanOptions,
+    Protection,
+    Step,
+    Type,
+    plan_tree,
+)
+from dfs.sync.remote_tree import RemoteAttributes, RemoteTree, list_directory, remote_attributes
+from dfs.sync.step_report import StepReport
+from dfs.sync.transfer import Transfer
+
+_NO_WRITE_RIGHT: Final = "it differs from the stored file, and the access key lacks the write right"
+
+
+class RunOptions(NamedTuple):
+    """The options of a sync that affect how it runs and what it reports, but not which files it copies or deletes."""
+
+    preserve: Preserve = Preserve()
+    is_dry: bool = False
+    is_verbose: bool = False
+    is_quiet: bool = False
+    nested_source: str | None = None  # the source's path within the target, if a mount makes them overlap
+    check_roots: Callable[[Listing, Listing], None] | None = None  # see `plan_tree`
+
+
+class Direction(abc.ABC):
+    """Base class for one upload or download of `dfs sync`.
+
+    Small files are transferred in batches while the trees are being compared. Worker threads transfer the other files.
+    """
+
+    def __init__(
+        self, transfer: Transfer, local: Path, remote: str, plan_options: PlanOptions, options: RunOptions
+    ) -> None:
+        self.transfer = transfer
+        self.client = transfer.client
+        self.local = local
+        self.remote = remote
+        self.plan_options = plan_options
+        self.options = options
+        self.list_local: Callable[[str], Listing] = LocalTree(local)
+        self.list_remote: Callable[[str], Listing] = RemoteTree(
+            partial(self.client.list_directories, remote), self._list_remote_directory
+        )
+        if plan_options.hard_links:  # the compact listings have no inode numbers
+            self.list_local = lambda path: list_with_inodes(self.local_path(path))
+            self.list_remote = partial(self._list_remote_directory, may_have_appends=True)
+        self._report = StepReport(
+            transfer, is_dry=options.is_dry, is_verbose=options.is_verbose, is_quiet=options.is_quiet
+        )
+        self._hard_links = HardLinks()
+        self._shared: set[str] = set()  # files whose new attributes must not reach their other links in the target
+        self._unreadable: set[str] = set()  # directories whose listing error has been reported
+        self._refused: list[str] = []  # the first attribute change that the target did not permit
+
+    def execute(self) -> None:
+        """Copy the content, then create the hard links, then set the attributes. These passes never overlap."""
+        self._run_passes(self.copy_content)
+        if self._shared:
+            self._run_passes(self._copy_shared)
+        if self._refused:
+            self.transfer.reporter.note(f"warning: some attributes were not preserved; first error: {self._refused[0]}")
+
+    def _run_passes(self, content_pass: Callable[[], None]) -> None:
+        for one_pass in (content_pass, self._make_hard_links, self.copy_attributes):
+            with self.transfer.in_parallel():
+                one_pass()
+
+    @cached_property
+    def feature_level(self) -> int:
+        return self.client.cluster_status().level
+
+    @cached_property
+    def time_ms_min(self) -> int:
+        """The earliest modification time that the cluster stores."""
+        return self.client.stored_time_ns(TIME_MS_MIN * 1_000_000) // 1_000_000
+
+    @cached_property
+    def is_append_only(self) -> bool:
+        """Whether entries can only be added to the target. Each then gets its attributes when it is created."""
+        is_key = not self.plan_options.is_target_local and self.client.access.uses_key
+        return is_key and self.client.keys.own().rights & (KeyRights.APPEND | KeyRights.WRITE) == KeyRights.APPEND
+
+    @abc.abstractmethod
+    def copy_content(self) -> None:
+        """Create, replace and remove files and directories in the target so that it matches the source."""
+
+    @abc.abstractmethod
+    def copy_attributes(self) -> None:
+        """Copy the modes, owners, groups and times that the command's options select to the target."""
+
+    @abc.abstractmethod
+    def send(self, path: str, size: int) -> int:
+        """Copy one file individually and return its size. Other hard links of a replaced file keep the old content."""
+
+    @abc.abstractmethod
+    def make(self, step: Step) -> None:
+        """Create a directory in the target."""
+
+    @abc.abstractmethod
+    def link(self, step: Step) -> None:
+        """Create or replace a symbolic link."""
+
+    @abc.abstractmethod
+    def hard_link(self, primary: str, step: Step) -> None:
+        """Make `step.path` in the target a hard link to the path `primary`, replacing an existing file atomically."""
+
+    @abc.abstractmethod
+    def link_count(self, path: str) -> int:
+        """Return the number of hard links of a file in the target."""
+
+    @abc.abstractmethod
+    def make_special(self, step: Step) -> None:
+        """Create a named pipe or a socket."""
+
+    @abc.abstractmethod
+    def remove(self, path: str, old: Entry, *, is_part: bool) -> None:
+        """Remove a file or directory tree from the target. `is_part` marks a leftover of an interrupted transfer."""
+
+    @abc.abstractmethod
+    def set_time(self, step: Step) -> None:
+        """Copy the modification time of a file to the target."""
+
+    @abc.abstractmethod
+    def set_attributes(self, update: Update) -> None:
+        """Set the attributes of an entry in the target."""
+
+    def prepare_parent(self, path: str) -> None:  # noqa: B027 - the cluster does not enforce permissions
+        """Make the directory that contains a target entry writable."""
+
+    def has_source(self, path: str) -> bool:  # noqa: ARG002 - only a local source can be case-insensitive
+        """Return whether `path` exists in the source although not listed there, as on a case-insensitive disk."""
+        return False
+
+    def protection(self, path: str, _kind: Type) -> str:
+        """Return why a target entry must not be removed or replaced, or ""."""
+        return "it is the source directory, seen through a mount" if path == self.options.nested_source else ""
+
+    def remote_path(self, path: str) -> str:
+        """Return the cluster path for a path relative to the synchronized directory."""
+        return paths.join(self.remote, path) if path else self.remote
+
+    def local_path(self, path: str) -> Path:
+        """Return the local path for a path relative to the synchronized directory."""
+        return self.local / paths.to_local(path)
+
+    def _list_remote_directory(self, path: str, may_have_appends: bool) -> Listing:
+        directory, with_inodes = self.remote_path(path), self.plan_options.hard_links
+        return list_directory(self.client, directory, may_have_appends=may_have_appends, with_inodes=with_inodes)
+
+    # --- the content pass
+
+    def run_plan(
+        self,
+        list_source: Callable[[str], Listing],
+        list_target: Callable[[str], Listing],
+        protection: Protection | None,
+    ) -> Iterator[Step]:
+        """Compare the trees and apply each change, except small file copies, which are yielded for batching."""
+
+        def listed(lister: Callable[[str], Listing], path: str) -> Listing | None:
+            try:
+                return lister(path)
+            except (OSError, DfsError) as error:
+                if lister is list_target and isinstance(error, FileNotFoundError):
+                    return EMPTY_LISTING
+                if not path:
+                    raise
+                self._unreadable.add(path)
+                self.transfer.failed(path, error)
+                return None
+
+        listers = partial(listed, list_source), partial(listed, list_target)
+        plan_options = self.plan_options._replace(time_ms_min=self.time_ms_min)
+        steps = plan_tree(*listers, plan_options, protection, self.options.check_roots)
+        failed_prefix = "/"  # a directory that could not be created: a symbolic link out of the tree may have its name
+        for step in _additions(steps) if self.is_append_only else steps:
+            if step.path.startswith(failed_prefix) or self._hard_links.hold(step):
+                continue
+            if not (yield from self._start(step)):
+                failed_prefix = f"{step.path}/"
+        for step in self._hard_links.primaries():
+            yield from self._start(step)
+
+    def _start(self, step: Step) -> Generator[Step, None, bool]:
+        """Apply or queue the change to one path, or yield it for batching if it copies a small file.
+
+        Return False if removing the old entry or creating the directory failed.
+        """
+        self._report.step(step)
+        if step.action in (Action.SKIP, Action.KEEP, Action.CONFLICT):
+            return True
+        if step.action is Action.UNCHANGED:
+            self._hard_links.record(step.path, is_replaced=False)
+            return True
+        if not self.options.is_dry:
+            self.prepare_parent(step.path)
+        if step.action is Action.COMPARE:
+            self.transfer.do(step.path, partial(self.compare, step))
+        elif self.options.is_dry:
+            self._hard_links.record(step.path, is_replaced=True)
+        elif not self.prepare(step):
+            return False
+        elif step.action in (Action.ADD, Action.REPLACE):
+            if step.entry.type is Type.FILE and step.entry.size <= self.plan_options.part_size:
+                yield step
+            else:
+                self.transfer.do(step.path, partial(self._create, step))
+        return True
+
+    def _create(self, step: Step) -> None:
+        if step.entry.type is Type.FILE:
+            self._transfer(step.path, step.entry.size)
+        elif step.entry.type is Type.LINK:
+            self.link(step)
+        else:
+            self.make_special(step)
+
+    def _transfer(self, path: str, size: int) -> None:
+        self.created(path, self.send(path, size))
+
+    def created(self, path: str, size: int = 0) -> None:
+        """Count an entry that was created or replaced in the target."""
+        self.transfer.tally.add(files=1, size=size)
+        self._hard_links.record(path, is_replaced=True)
+
+    def prepare(self, step: Step) -> bool:
+        """Remove the old target entry and create a directory, if `step` needs either; return whether that succeeded."""
+        if step.action in (Action.REMOVE, Action.EXPIRE) and not self.plan_options.is_target_local:
+            self.transfer.do(step.path, partial(self._remove_and_count, step))
+            return True
+        is_prepared = False
+        with self.transfer.catch():
+            if step.old is not None:
+                self._remove_and_count(step)
+            if step.action is Action.MAKE:
+                self.make(step)
+            is_prepared = True
+        return is_prepared  # noqa: RET504 - `catch` may suppress an error
+
+    def _remove_and_count(self, step: Step) -> None:
+        assert step.old is not None, "the step has an entry to remove"
+        if step.action is Action.REMOVE and self.has_source(step.path):
+            self._report.step(
+                Step(Action.KEEP, step.path, reason="the source has this name in a different case or Unicode form")
+            )
+            return
+        self.remove(step.path, step.old, is_part=step.action is Action.EXPIRE)
+        self.transfer.tally.add(removed=step.action is not Action.EXPIRE)
+
+    def submit(self, path: str, size: int) -> None:
+        """Queue the transfer of one file."""
+        self.transfer.do(path, partial(self._transfer, path, size))
+
+    def compare(self, step: Step) -> None:
+        """Compare a source and a target file of equal size; copy the file if they differ, otherwise only its mtime."""
+        if not has_same_content(self.client, self.remote_path(step.path), self.local_path(step.path)):
+            if self.is_append_only:
+                self._report.step(step._replace(action=Action.CONFLICT, reason=_NO_WRITE_RIGHT))
+                return
+            self._report.step(step._replace(action=Action.REPLACE))
+            if self.options.is_dry:
+                self._hard_links.record(step.path, is_replaced=True)
+            else:
+                self._transfer(step.path, step.entry.size)
+            return
+        # A new time must not reach hard links that exist only in the target, so such a file is copied instead.
+        sets_time = not step.has_same_time and not self.is_append_only
+        is_replaced = sets_time and self.link_count(step.path) > self._hard_links.existing_count(step)
+        if sets_time and not self.options.is_dry:
+            if is_replaced:
+                self.send(step.path, step.entry.size)
+            else:
+                self.set_time(step)
+        self._hard_links.record(step.path, is_replaced=is_replaced)
+
+    # --- the hard link pass
+
+    def _make_hard_links(self) -> None:
+        for primary, step in self._hard_links.take_links():
+            if self._shared:  # a repeated pass: the name has already been reported and prepared
+                step = step._replace(action=Action.UNCHANGED, old=None)  # noqa: PLW2901
+            else:
+                self._report.step(step._replace(action=Action.HARD_LINK))
+            if not self.options.is_dry:
+                self.prepare_parent(step.path)
+                if self.prepare(step):
+                    self.transfer.do(step.path, partial(self._link_or_copy, primary, step))
+
+    def _link_or_copy(self, primary: str, step: Step) -> None:
+        """Create a hard link. If the target refuses it, copy the data and still report the error."""
+        try:
+            self.hard_link(primary, step)
+        except (OSError, LimitExceeded) as error:
+            if step.action is not Action.UNCHANGED and not self.transfer.reporter.is_fatal(error):
+                self._create(step)
+            raise
+        self.transfer.tally.add(files=not self._shared)
+
+    # --- the attribute pass
+
+    def attribute_updates(self, *, is_upload: bool) -> Iterator[Callable[[], None]]:
+        """Report the attribute updates and yield a task for each, directories after their contents."""
+        if not self.options.preserve.is_enabled:
+            return
+        try:
+            local_root, remote_root = (
+                local_attributes(self.local.stat()),
+                remote_attributes(self.client.stat(self.remote)),
+            )
+        except FileNotFoundError:
+            if self.options.is_dry:  # the target was not created
+                return
+            raise
+        local = partial(self._list_attributes, lambda path: list_local_attributes(self.local_path(path)))
+        remote = partial(self._list_attributes, RemoteAttributes(self.client, self.remote))
+        sides = ((local_root, remote_root), local, remote) if is_upload else ((remote_root, local_root), remote, local)
+        preserve = self.options.preserve
+        preserve = preserve._replace(
+            nanoseconds=preserve.times and self.feature_level >= LEVEL_INODES, time_ms_min=self.time_ms_min
+        )
+        for update in plan_attributes(*sides, preserve, self.plan_options.rules):
+            changes, names = update.changes, self._hard_links.names(update.path)
+            if (changes.mode, changes.uid, changes.gid) != (None, None, None):  # a time alone is not worth a line
+                self._report.change("attrs", update.path, is_directory=update.is_directory)
+            if self.options.is_dry:
+                continue
+            if update.link_count > len(names) and not self.is_append_only:
+                self._shared.add(names[0])
+            else:
+                yield partial(self._update, update)
+
+    def _copy_shared(self) -> None:
+        """Copy again the files whose attributes differ and that have extra hard links in the target.
+
+        Changing the attributes in place would also change those other links, such as a backup made with `cp -al`.
+        """
+
+        def copy_again(path: str) -> None:
+            self.send(path, 0)
+            self._hard_links.record(path, is_replaced=True)
+
+        for path in sorted(self._shared):
+            if reason := self.protection(path, Type.FILE):
+                self._report.step(Step(Action.CONFLICT, path, reason=reason))
+                continue
+            self.prepare_parent(path)
+            self.transfer.do(path, partial(copy_again, path))
+
+    def _list_attributes(self, lister: ListAttributes, path: str) -> Mapping[str, Attributes]:
+        try:
+            return {} if path in self._unreadable else lister(path)
+        except (FileNotFoundError, NotADirectoryError):  # removed or replaced concurrently
+            return {}
+        except (OSError, DfsError) as error:
+            self.transfer.failed(path, error)
+            return {}
+
+    def _update(self, update: Update) -> None:
+        try:
+            self.set_attributes(update)
+        except FileNotFoundError:
+            pass  # removed concurrently
+        except (PermissionError, Unsupported) as error:
+            # A FAT disk, another user's directory, or a cluster that has not finished its upgrade. The data is there.
+            if not self._refused:
+                self._refused.append(
+                    f"{update.path or '.'}: {error if isinstance(error, DfsError) else error.strerror}"
+                )
+
+
+def _additions(steps: Iterator[Step]) -> Iterator[Step]:
+    """Adapt a plan to a key without the write right: report changed files instead of uploading them in vain."""
+    for step in steps:
+        if step.action is Action.REPLACE:
+            yield step._replace(action=Action.CONFLICT, reason=_NO_WRITE_RIGHT)
+        elif step.action is not Action.EXPIRE:
+            yield step

@@ -1,0 +1,218 @@
+"""The operations of a sync whose target is a local directory."""
+
+from __future__ import annotations
+
+import os
+import stat
+from collections.abc import Iterator
+from itertools import chain, islice
+from pathlib import Path
+from typing import Final
+
+from dfs import paths
+from dfs.client.calls.attributes import set_local
+from dfs.client.local_files import settle
+from dfs.client.unpacking import UnpackEvents, UnpackItem, is_packable
+from dfs.errors import (
+    DfsError,
+    InvalidName,
+    NotADirectory,
+)
+from dfs.feature_level import LEVEL_INODES
+from dfs.net.messages import LocateManyReply
+from dfs.net.parts import Kind
+from dfs.sync.attributes import Update
+from dfs.sync.direction import Direction, RunOptions
+from dfs.sync.large_files import download_large
+from dfs.sync.local_tree import (
+    WritableDirectories,
+    set_local_attributes,
+)
+from dfs.sync.plan import (
+    Action,
+    Entry,
+    PlanOptions,
+    Step,
+    Type,
+    compared_ms,
+    part_name,
+)
+from dfs.sync.transfer import Transfer
+from dfs.sync.walk import local_child
+
+BULK_FILES_MIN: Final = 100  # fewer small files are downloaded one by one instead of locating the whole tree
+
+
+class Download(Direction):
+    """A sync from the cluster to a local directory."""
+
+    def __init__(
+        self, transfer: Transfer, local: Path, remote: str, plan_options: PlanOptions, options: RunOptions
+    ) -> None:
+        super().__init__(transfer, local, remote, plan_options, options)
+        self._writable = WritableDirectories()
+
+    def execute(self) -> None:
+        with self._writable:
+            super().execute()
+
+    def copy_content(self) -> None:
+        if self.client.stat(self.remote).kind is not Kind.DIRECTORY:
+            raise NotADirectory(f"{self.remote!r} is a file; use `dfs get -f`")
+        if not self.options.is_dry:
+            self.local.mkdir(self._initial_mode(""), parents=True, exist_ok=True)
+        small = self.run_plan(self.list_remote, self.list_local, self.protection)
+        first = list(islice(small, BULK_FILES_MIN))
+        if len(first) < BULK_FILES_MIN:
+            for step in first:
+                self.submit(step.path, step.entry.size)
+            return
+        events = UnpackEvents(self._downloaded, self._failed, lambda item: self.submit(item.file.path, item.file.size))
+        self.client.get_many(self._pages(chain(first, small)), events, overwrite=True)
+
+    def copy_attributes(self) -> None:
+        self._writable.restore()
+        for task in self.attribute_updates(is_upload=False):
+            with self.transfer.catch():  # in order: a directory's new mode may deny access to its contents
+                task()
+
+    def protection(self, path: str, kind: Type) -> str:
+        """Refuse to remove local entries that cannot be uploaded, because the cluster has no copy of them."""
+        if not self.plan_options.transfers(kind):
+            return f"it is a {kind.value}, which an upload skips"
+        if not self._is_valid_name(path):
+            return "the cluster cannot store its name"
+        access = {Type.FILE: os.R_OK, Type.DIRECTORY: os.R_OK | os.X_OK}.get(kind)
+        if (
+            access is not None
+            and not os.access(self.local_path(path), access)
+            and os.path.lexists(self.local_path(path))
+        ):
+            return "it is not readable, so an upload cannot copy it"
+        return super().protection(path, kind)
+
+    def _is_valid_name(self, path: str) -> bool:
+        try:
+            has_escapes = path.isascii() or self.feature_level >= LEVEL_INODES
+            return paths.split(self.remote_path(path), has_escapes)[-1] != paths.SNAPSHOTS
+        except InvalidName:
+            return False
+
+    def _pages(self, steps: Iterator[Step]) -> Iterator[tuple[LocateManyReply, list[UnpackItem]]]:
+        """Yield each page of chunk locations from the leader, with the small files to download from that page.
+
+        `steps`, the files to download, and the pages are both sorted by path, so they are merged in one pass.
+        """
+        step = next(steps, None)
+        for page in self.client.locate_many(self.remote):
+            items = []
+            for file in page.files:
+                while step is not None and step.path.split("/") < file.path.split("/"):
+                    self.submit(step.path, step.entry.size)  # removed or created since the page was read
+                    step = next(steps, None)
+                if step is None:
+                    break
+                if step.path == file.path:
+                    if is_packable(file):
+                        with self.transfer.catch():  # the name may be invalid on this machine
+                            items.append(UnpackItem(file, self.remote_path(file.path), self._checked_path(file.path)))
+                    else:
+                        self.submit(step.path, step.entry.size)
+                    step = next(steps, None)
+            yield page, items
+            if step is None:
+                return
+        for remaining in chain(() if step is None else (step,), steps):
+            self.submit(remaining.path, remaining.entry.size)
+
+    def _checked_path(self, path: str) -> Path:
+        directory, _, name = path.rpartition("/")
+        return local_child(self.local_path(directory), name)
+
+    def _downloaded(self, item: UnpackItem) -> None:
+        try:
+            set_local(item.target, item.file)
+        except OSError as error:  # removed concurrently, or the file system does not store times
+            self.transfer.failed(item.path, error)
+        self.created(item.file.path, item.file.size)
+        self.transfer.advance(item.file.size)
+
+    def _failed(self, item: UnpackItem, error: DfsError) -> None:
+        self.transfer.failed(item.path, error)
+
+    def send(self, path: str, size: int) -> int:
+        source, target = self.remote_path(path), self._checked_path(path)
+        if size > self.plan_options.part_size:
+            status = download_large(self.client, source, target, self.transfer.advance)
+        else:
+            status = self.client.get(source, target, overwrite=True, progress=self.transfer.advance)
+            settle(target)
+            set_local(target, status)
+        return status.size
+
+    def link(self, step: Step) -> None:
+        target = self._checked_path(step.path)
+        if step.action is Action.REPLACE and target.is_symlink():  # a file that has replaced the link is not removed
+            target.unlink()
+        target.symlink_to(paths.to_local(step.entry.link))
+        self.created(step.path)
+
+    def hard_link(self, primary: str, step: Step) -> None:
+        target = self._checked_path(step.path)
+        name = part_name(paths.basename(step.path), step.entry, "link")  # a later sync removes a leftover
+        temporary = target.with_name(paths.to_local(name))
+        temporary.unlink(missing_ok=True)
+        os.link(self.local_path(primary), temporary, follow_symlinks=False)
+        try:
+            temporary.replace(target)
+        finally:
+            temporary.unlink(missing_ok=True)  # rename(2) does nothing if both names are already the same file
+
+    def link_count(self, path: str) -> int:
+        return self.local_path(path).lstat().st_nlink
+
+    def make_special(self, step: Step) -> None:
+        target, mode = self._checked_path(step.path), stat.S_IMODE(self.client.lstat(self.remote_path(step.path)).mode)
+        if step.entry.type is Type.PIPE:
+            os.mkfifo(target, mode)
+        else:
+            try:
+                os.mknod(target, stat.S_IFSOCK | mode)
+            except PermissionError:
+                if not os.access(target.parent, os.W_OK):
+                    raise
+                # macOS creates sockets only with bind(2).
+                self.transfer.skipped(f"{step.path}: skipped: this system cannot create a socket file")
+                return
+        self.created(step.path)
+
+    def make(self, step: Step) -> None:
+        self._checked_path(step.path).mkdir(self._initial_mode(step.path), exist_ok=True)
+
+    def _initial_mode(self, path: str) -> int:
+        """Return the initial mode of a new directory: writable by its owner, and private if the source is.
+
+        The final mode is set after the directory has been filled.
+        """
+        if not self.options.preserve.modes:
+            return 0o777
+        return stat.S_IMODE(self.client.stat(self.remote_path(path)).mode) | stat.S_IRWXU
+
+    def prepare_parent(self, path: str) -> None:
+        self._writable.add(self.local_path(path).parent)
+
+    def remove(self, path: str, old: Entry, *, is_part: bool) -> None:  # noqa: ARG002 - there is no local trash
+        if old.type is Type.DIRECTORY:
+            self._writable.remove_tree(self.local_path(path))
+        else:
+            self.local_path(path).unlink()
+
+    def set_time(self, step: Step) -> None:
+        time_ns = self.client.stat(self.remote_path(step.path)).mtime_ns
+        if compared_ms(time_ns // 1_000_000) != step.entry.time_ms:  # changed since it was compared
+            time_ns = step.entry.time_ms * 1_000_000
+        os.utime(self.local_path(step.path), ns=(time_ns, time_ns))
+
+    def set_attributes(self, update: Update) -> None:
+        # The root may be a symbolic link that the user named.
+        set_local_attributes(self.local_path(update.path) if update.path else self.local.resolve(), update.changes)

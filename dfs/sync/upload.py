@@ -1,0 +1,188 @@
+"""The operations of a sync whose target is in the cluster."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import stat
+from collections.abc import Iterator
+from functools import partial
+from typing import Final
+
+from msgspec.structs import replace
+
+from dfs import paths
+from dfs.client.calls.attributes import attributes_of, creator
+from dfs.client.packs import PackEvents, PackItem
+from dfs.errors import (
+    AlreadyExists,
+    DfsError,
+    LocalNotFound,
+    NotFound,
+    Unsupported,
+)
+from dfs.feature_level import LEVEL_INODES
+from dfs.net.parts import NewAttributes, split_time
+from dfs.small_data import PACKED_FILE_SIZE_MAX
+from dfs.sync.attributes import Update
+from dfs.sync.direction import Direction
+from dfs.sync.large_files import set_remote_time, upload_large
+from dfs.sync.local_tree import (
+    time_ms,
+)
+from dfs.sync.plan import (
+    EPOCH_MS,
+    Action,
+    Entry,
+    Step,
+    Type,
+)
+from dfs.sync.walk import make_root
+
+_SPECIAL_TYPES: Final = {Type.PIPE: stat.S_IFIFO, Type.SOCKET: stat.S_IFSOCK}
+_PUBLIC_DIRECTORY: Final = 0o755
+
+
+class Upload(Direction):
+    """A sync from a local directory to the cluster."""
+
+    def copy_content(self) -> None:
+        if not self.local.exists():
+            raise LocalNotFound(f"{str(self.local)!r} does not exist")
+        if not self.local.is_dir():
+            raise LocalNotFound(f"{str(self.local)!r} is a file; use `dfs put`")
+        if self.plan_options.hard_links and self.feature_level < LEVEL_INODES:
+            raise Unsupported(
+                f"-H requires feature level {LEVEL_INODES}; omit it, or upgrade all nodes and run "
+                "`dfs admin finish-upgrade`"
+            )
+        if not self.options.is_dry:
+            with contextlib.suppress(AlreadyExists):  # `make_root` explains that the target is a file
+                self._make_early("")
+            make_root(self.client, self.remote, parents=True)
+        events = PackEvents(self._uploaded, self._failed, lambda item: self.submit(self._relative(item), 0))
+        self.client.put_many(
+            self._small_files(), events, overwrite=not self.is_append_only, parents=True, keeps_time=True
+        )
+
+    def copy_attributes(self) -> None:
+        for task in self.attribute_updates(is_upload=True):
+            self.transfer.do(self.remote, task)
+
+    def _small_files(self) -> Iterator[PackItem]:
+        # Without a protection, the plan does not need to list a directory before removing it.
+        protection = self.protection if self.options.nested_source else None
+        for step in self.run_plan(self.list_local, self.list_remote, protection):
+            if step.entry.size > PACKED_FILE_SIZE_MAX or step.entry.time_ms <= EPOCH_MS or self._needs_group(step.path):
+                self.submit(step.path, step.entry.size)
+            else:
+                yield PackItem(self.local_path(step.path), self.remote_path(step.path))
+
+    def _needs_group(self, path: str) -> bool:
+        """Whether a new file must be created with a group that `put_many` would not give it."""
+        if not (self.is_append_only and self.options.preserve.groups and os.geteuid()):
+            return False
+        with contextlib.suppress(OSError):  # the upload reports it
+            return self.local_path(path).stat().st_gid != os.getegid()
+        return False
+
+    def _preserved(self, path: str) -> NewAttributes:
+        """Return the owner, group and time to create an entry with, if the attribute pass cannot set them."""
+        preserve, new = self.options.preserve, creator()
+        if not self.is_append_only:
+            return new
+        status = self.local_path(path).lstat() if path else self.local.stat()
+        if preserve.times:
+            mtime_us, rest_ns = split_time(self.client.stored_time_ns(status.st_mtime_ns))
+            new = replace(new, mtime_us=mtime_us, mtime_rest_ns=rest_ns)
+        uid, gid = status.st_uid if preserve.owners else None, status.st_gid
+        return replace(new, uid=uid, gid=gid if preserve.may_set_group(gid) else None)
+
+    def _relative(self, item: PackItem) -> str:
+        return item.path.removeprefix(self.remote).lstrip("/")
+
+    def _uploaded(self, item: PackItem, size: int) -> None:
+        self.created(self._relative(item), size)
+        self.transfer.advance(size)
+
+    def _failed(self, item: PackItem, error: DfsError) -> None:
+        self.transfer.failed(str(item.source), error)
+
+    def send(self, path: str, size: int) -> int:  # noqa: ARG002 - the file may have changed since it was listed
+        source, target = self.local_path(path), self.remote_path(path)
+        status = source.stat()
+        entry = Entry(Type.FILE, status.st_size, time_ms(status))
+        if entry.size > self.plan_options.part_size and not self.is_append_only:  # resuming needs a rename
+            upload_large(self.client, source, target, entry, self.transfer.advance, self.plan_options.part_size)
+        else:
+            new = attributes_of(status, self.client.stored_time_ns(status.st_mtime_ns))
+            self.client.put(
+                source,
+                target,
+                overwrite=not self.is_append_only,
+                parents=True,
+                mtime_ms=max(EPOCH_MS, entry.time_ms),  # for feature level 1, which ignores `attributes`
+                attributes=replace(new, gid=status.st_gid) if self._preserved(path).gid is not None else new,
+                progress=self.transfer.advance,
+            )
+        return entry.size
+
+    def link(self, step: Step) -> None:
+        link = self.remote_path(step.path)
+        create = partial(self.client.symlink, step.entry.link, link, attributes=self._preserved(step.path))
+        if step.action is Action.REPLACE:
+            self.client.delete(link)  # to the trash: a file may have replaced the link since it was listed
+        try:
+            create()
+        except NotFound:  # the parent is created implicitly by files that are still in flight
+            self.client.make_directory(paths.parent(link), parents=True)
+            create()
+        self.created(step.path)
+
+    def hard_link(self, primary: str, step: Step) -> None:
+        path = self.remote_path(step.path)
+        link = partial(self.client.link, self.remote_path(primary), path, follow_symlinks=False, overwrite=True)
+        try:
+            link()
+        except NotFound:  # the directory contains only hard links, so no upload has created it
+            self.client.make_directory(paths.parent(path), parents=True)
+            link()
+
+    def link_count(self, path: str) -> int:
+        return self.client.lstat(self.remote_path(path)).link_count
+
+    def make_special(self, step: Step) -> None:
+        mode = _SPECIAL_TYPES[step.entry.type] | stat.S_IMODE(self.local_path(step.path).lstat().st_mode)
+        attributes = replace(self._preserved(step.path), mode=mode)
+        self.client.create_file(self.remote_path(step.path), attributes, parents=True)
+        self.created(step.path)
+
+    def make(self, step: Step) -> None:
+        if not self._make_early(step.path) and step.is_empty:  # other directories are created with their files
+            self.client.make_directory(self.remote_path(step.path), parents=True)
+
+    def _make_early(self, path: str) -> bool:
+        """If the attributes of a directory cannot wait for the attribute pass, create it with them and return True.
+
+        Setting a restrictive mode only at the end would expose the files to other users of a mount until then.
+        """
+        preserve = self.options.preserve
+        mode = stat.S_IMODE(self.local_path(path).stat().st_mode) if preserve.modes else None
+        is_private = mode is not None and mode & _PUBLIC_DIRECTORY != _PUBLIC_DIRECTORY
+        if not is_private and not (self.is_append_only and preserve.is_enabled):
+            return False
+        new = replace(self._preserved(path), mode=mode)
+        self.client.make_directory(self.remote_path(path), parents=True, attributes=new)
+        return True
+
+    def has_source(self, path: str) -> bool:
+        return os.path.lexists(self.local_path(path))
+
+    def remove(self, path: str, old: Entry, *, is_part: bool) -> None:
+        self.client.delete(self.remote_path(path), recursive=old.type is Type.DIRECTORY, skip_trash=is_part)
+
+    def set_time(self, step: Step) -> None:
+        set_remote_time(self.client, self.remote_path(step.path), self.local_path(step.path), step.entry)
+
+    def set_attributes(self, update: Update) -> None:
+        self.client.set_attributes(self.remote_path(update.path), update.changes, follow_symlinks=not update.path)
