@@ -12,8 +12,7 @@ from __future__ import annotations
 import codecs
 import struct
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator
-from functools import cache
+from collections.abc import Iterable, Iterator
 from typing import Any
 
 import msgspec
@@ -24,14 +23,15 @@ from dfs.feature_level import LEVEL_ATTRIBUTES, LEVEL_FIRST, LEVEL_INODES
 from dfs.ids import ChunkHandle
 from dfs.master.raft_state import MasterState
 from dfs.master.state.checkpoint import rows
-from dfs.master.state.checkpoint.checkpoint import INCREMENTAL_COPY_NAME, PIECE_SIZE, read_piece
-from dfs.master.state.cluster.backups import Backups, KeptCopies
+from dfs.master.state.checkpoint.checkpoint import PIECE_SIZE, read_piece
+from dfs.master.state.checkpoint.trees import INCREMENTAL_COPY_NAME, NODE_PIECES, AnyNodeRow
 from dfs.master.state.content import extents
-from dfs.master.state.content.extent_pages import PageRow, PageRows
-from dfs.master.state.tree import inodes
-from dfs.master.state.tree.key_trash import TrashCharge, TrashExcess
-from dfs.master.state.views import Extent
-from dfs.net.messages import KeyRecord
+from dfs.master.state.content.chunkmap import ChunkRow
+from dfs.master.state.parts import BOUND_TABLES
+from dfs.master.state.table import ExportField, Piece, Table, hex_field
+from dfs.master.state.tree.snapshots import SnapshotRow
+from dfs.master.state.tree.trash import TrashRow
+from dfs.master.state.tree.unlinked import UnlinkedRow
 from dfs.paths import SNAPSHOTS, join
 
 FORMAT = "dfs-export"
@@ -62,85 +62,49 @@ _ENCODER = msgspec.msgpack.Encoder()
 _JSON = msgspec.json.Encoder()
 
 
-def _same(value: Any) -> Any:
-    return value
+class _RecordType:
+    """Converts between the rows of a table and their records, which have the same fields."""
+
+    def __init__(self, table: Table[Any, Any]) -> None:
+        self.name, self.piece, self._row_type = table.export_name, table.piece, table.row_type
+        self._fields = [
+            (field, table.export_fields.get(field.name, ExportField(field.name)))
+            for field in msgspec.structs.fields(self._row_type)
+        ]
+
+    def record(self, row: Any) -> dict[str, Any]:
+        record = {"type": self.name}
+        for field, exported in self._fields:
+            if (value := getattr(row, field.name)) or not exported.is_omitted_if_empty:
+                record[exported.key] = exported.encode(value)
+        return record
+
+    def row(self, record: dict[str, Any]) -> Any:
+        values = {
+            field.name: exported.decode(record[exported.key])
+            for field, exported in self._fields
+            if field.required or exported.key in record
+        }
+        return self._row_type(**values)
 
 
-@cache
-def _fields_of(row: type[msgspec.Struct]) -> tuple[msgspec.structs.FieldInfo, ...]:
-    return msgspec.structs.fields(row)
-
-
-# A record has the same fields as its row, except that node records have full paths. These fields are converted:
-_FIELDS: dict[str, tuple[str, Callable[[Any], Any], Callable[[Any], Any]]] = {  # record key, encode, decode
-    "server_id": ("server", bytes.hex, bytes.fromhex),
-    "handle": ("chunk", bytes.hex, bytes.fromhex),
-    "session": ("session", bytes.hex, bytes.fromhex),
-    "appender": ("appender", bytes.hex, bytes.fromhex),
-    "holder": ("holder", bytes.hex, bytes.fromhex),
-    "key_id": ("key_id", bytes.hex, bytes.fromhex),
-    "crc": ("crc32c", "{:08x}".format, lambda text: int(text, 16)),
-    "servers": ("servers", lambda ids: [one.hex() for one in ids], lambda ids: tuple(map(bytes.fromhex, ids))),
-    "lost": ("lost", lambda handles: [one.hex() for one in handles], lambda ids: tuple(map(bytes.fromhex, ids))),
-    "content": ("content", bytes.hex, bytes.fromhex),
-    "records": ("extents", lambda records: _listed(records, 0), lambda listed: extents.pack(_parsed(listed))),
-    "children": ("children", list, tuple),
-    "versions": ("versions", list, tuple),
-    "offsets": ("offsets", list, tuple),
-    "gaps": ("gaps", _same, lambda gaps: tuple(map(tuple, gaps))),
-    "link": ("link", bytes.hex, bytes.fromhex),
-    "xattrs": (
+_RECORD_TYPES = [_RecordType(entry.table) for entry in BOUND_TABLES]
+_BY_PIECE: dict[type[Any], _RecordType] = {kind.piece: kind for kind in _RECORD_TYPES}
+_BY_NAME = {kind.name: kind for kind in _RECORD_TYPES}
+if len(_BY_NAME.keys() - {"header", "directory", "file", "shared_entries", "end"}) < len(_RECORD_TYPES):
+    raise TypeError("the export name of a table is already in use")
+# The fields of a node record that are omitted when they have the default.
+_ATTRIBUTES = (
+    *map(ExportField, ("mtime_rest_us", "ctime_us", "mode", "uid", "gid")),
+    hex_field("link"),
+    ExportField(
         "xattrs",
         lambda xattrs: {name: value.hex() for name, value in xattrs},
         lambda xattrs: tuple((name, bytes.fromhex(value)) for name, value in xattrs.items()),
     ),
-    "block": ("entries", lambda block: list(inodes.unpack(block)), inodes.pack),
-    "results": (
-        "results",
-        lambda results: [(sequence, reply.hex()) for sequence, reply in results],
-        lambda results: tuple((sequence, bytes.fromhex(reply)) for sequence, reply in results),
-    ),
-}
-_TABLES: dict[str, tuple[type[Any], type[msgspec.Struct]]] = {
-    "server": (rows.Servers, rows.ServerRow),
-    "mode": (rows.ServerModes, rows.ModeRow),
-    "chunk": (rows.Chunks, rows.ChunkRow),
-    "page": (PageRows, PageRow),
-    "garbage": (rows.GarbageRows, rows.GarbageRow),
-    "trash": (rows.TrashRows, rows.TrashRow),
-    "snapshot": (rows.SnapshotRows, rows.SnapshotRow),
-    "schedule": (rows.ScheduleRows, rows.ScheduleRow),
-    "quota": (rows.QuotaRows, rows.QuotaRow),
-    "removed_quota": (rows.RemovedQuotaRows, rows.RemovedQuotaRow),
-    "session": (rows.Sessions, rows.SessionRow),
-    "tail": (rows.TailRows, rows.TailRow),
-    "tail_serial": (rows.TailSerialRows, rows.TailSerialRow),
-    "appender": (rows.AppenderRows, rows.AppenderRow),
-    "writer": (rows.WriterRows, rows.WriterRow),
-    "backups": (rows.BackupRows, Backups),
-    "kept_copies": (rows.KeptCopyRows, KeptCopies),
-    "history": (rows.HistoryRows, rows.HistoryRow),
-    "hold": (rows.HoldRows, rows.HoldRow),
-    "inline": (rows.InlineRows, rows.InlineRow),
-    "clock": (rows.Clocks, rows.ClockRow),
-    "calendar": (rows.CalendarRows, rows.CalendarRow),
-    "lineage": (rows.LineageRows, rows.LineageRow),
-    "holder": (rows.HolderRows, rows.HolderRow),
-    "lock": (rows.LockRows, rows.LockRow),
-    "fenced": (rows.FencedRows, rows.FencedRow),
-    "retained": (rows.RetainedRows, rows.RetainedRow),
-    "key": (rows.KeyRows, KeyRecord),
-    "trash_charge": (rows.TrashChargeRows, TrashCharge),
-    "trash_excess": (rows.TrashExcessRows, TrashExcess),
-    "unlinked": (rows.UnlinkedRows, rows.UnlinkedRow),
-    "inodes": (rows.IndexRows, rows.IndexRow),
-    "progress": (rows.Progress, rows.ProgressRow),
-    "pending": (rows.PendingRows, rows.PendingRow),
-}
-# Omitted when they have the default.
-_ATTRIBUTES = ("mtime_rest_us", "ctime_us", "mode", "uid", "gid", "link", "xattrs", "mtime_rest_ns", "extra_links")
+    *map(ExportField, ("mtime_rest_ns", "extra_links")),
+)
 _PAGED_KEYS = ("root_page", "extent_count", "layout_version")  # replace "extents" in a file with a paged list
-_TYPES = {row: name for name, (_, row) in _TABLES.items()}
 
 
 # --- export: checkpoint pieces to lines ---------------------------------------------------------------
@@ -162,7 +126,9 @@ def export_lines(pieces: Iterable[bytes], *, cluster: str, log_index: int) -> It
     yield _JSON.encode({"type": "end", "counts": dict(counts), "crc32c": f"{crc:08x}"}) + b"\n"
 
 
-def _records(start: rows.Start, stream: Iterator[rows.Piece], cluster: str, log_index: int) -> Iterator[dict[str, Any]]:
+def _records(
+    start: rows.Start, stream: Iterator[rows.Start | Piece[Any] | rows.End], cluster: str, log_index: int
+) -> Iterator[dict[str, Any]]:
     yield {
         "type": "header",
         "format": FORMAT,
@@ -174,31 +140,34 @@ def _records(start: rows.Start, stream: Iterator[rows.Piece], cluster: str, log_
     }
     trees = _Trees()
     for piece in stream:
-        if isinstance(piece, rows.TrashRows):
-            trees.trash_ids += [row.trash_id for row in piece.rows]
-        if isinstance(piece, rows.SnapshotRows):
-            trees.snapshots += [_snapshot_path(row) for row in piece.rows]
-        if isinstance(piece, rows.UnlinkedRows):
-            trees.unlinked_count += len(piece.rows)
-        if not isinstance(piece, rows.Start | rows.End):
+        if isinstance(piece, NODE_PIECES):
+            yield from (_node_record(row, trees) for row in piece.rows)
+        elif not isinstance(piece, rows.Start | rows.End):
+            kind = _BY_PIECE[type(piece)]
             for row in piece.rows:
-                yield _record(row, trees)
-
-
-def _snapshot_path(row: rows.SnapshotRow) -> str:
-    return join(join(row.directory, SNAPSHOTS), row.name)
+                trees.expect(row)
+                yield kind.record(row)
 
 
 class _Trees:
     """Reconstructs the path of each file or directory in a checkpoint, and its tree (live, trash, snapshot, ...)."""
 
     def __init__(self) -> None:
-        self.trash_ids: list[int] = []
-        self.snapshots: list[str] = []
-        self.unlinked_count = 0
+        self._trash_ids: list[int] = []
+        self._snapshots: list[str] = []
+        self._unlinked_count = 0
         self._count = self._copies = 0
         self._names: list[str] = []
         self._tree = ""
+
+    def expect(self, row: msgspec.Struct) -> None:
+        """Take note of a row if it is one of those that own a tree."""
+        if isinstance(row, TrashRow):
+            self._trash_ids.append(row.trash_id)
+        elif isinstance(row, SnapshotRow):
+            self._snapshots.append(join(join(row.directory, SNAPSHOTS), row.name))
+        elif isinstance(row, UnlinkedRow):
+            self._unlinked_count += 1
 
     def locate(self, depth: int, name: str) -> tuple[str, str]:
         """Return the tree (such as "live" or "trash:7") and the path of the next node in depth-first order."""
@@ -217,36 +186,25 @@ class _Trees:
         number = self._count - 2
         if number < 0:
             return "live"
-        if number < len(self.trash_ids):
-            return f"trash:{self.trash_ids[number]}"
-        number -= len(self.trash_ids)
-        if number < len(self.snapshots):
-            return f"snapshot:{self.snapshots[number]}"
-        number -= len(self.snapshots)
-        return f"unlinked:{number}" if number < self.unlinked_count else f"released:{number - self.unlinked_count}"
+        if number < len(self._trash_ids):
+            return f"trash:{self._trash_ids[number]}"
+        number -= len(self._trash_ids)
+        if number < len(self._snapshots):
+            return f"snapshot:{self._snapshots[number]}"
+        number -= len(self._snapshots)
+        return f"unlinked:{number}" if number < self._unlinked_count else f"released:{number - self._unlinked_count}"
 
 
-def _record(row: rows.Row, trees: _Trees) -> dict[str, Any]:
-    if isinstance(row, rows.InodeRow) and row.shared is not None:  # `count` entries of the directory record `source`
-        return {"type": "shared_entries", "depth": row.node.depth, **msgspec.structs.asdict(row.shared)}
-    if isinstance(row, rows.NodeRow | rows.FullNodeRow):
-        return _node_record(row if isinstance(row, rows.FullNodeRow) else rows.FullNodeRow(row), trees)
-    record: dict[str, Any] = {"type": _TYPES[type(row)]}
-    for field in row.__struct_fields__:
-        name, write, _ = _FIELDS.get(field, (field, _same, _same))
-        record[name] = write(getattr(row, field))
-    if record.get("is_imported") is False:
-        del record["is_imported"]
-    return record
-
-
-def _node_record(full: rows.FullNodeRow, trees: _Trees) -> dict[str, Any]:
+def _node_record(given: AnyNodeRow, trees: _Trees) -> dict[str, Any]:
+    if isinstance(given, rows.InodeRow) and given.shared is not None:  # `count` entries of directory record `source`
+        return {"type": "shared_entries", "depth": given.node.depth, **msgspec.structs.asdict(given.shared)}
+    full = given if isinstance(given, rows.FullNodeRow) else rows.FullNodeRow(given)
     row = full.node
     tree, path = trees.locate(row.depth, row.name)
     common = {"tree": tree, "path": path, "inode": row.inode, "mtime_ms": row.mtime_ms}
     for field in _ATTRIBUTES:
-        if value := getattr(full, field, 0):
-            common[field] = _FIELDS.get(field, ("", _same, _same))[1](value)
+        if value := getattr(full, field.key, 0):
+            common[field.key] = field.encode(value)
     if not row.replication:
         shares = {"shares": row.version} if row.version else {}  # shares the entries of this directory record (from 1)
         copies = {"copies": row.size} if row.size else {}  # entries are being copied from this directory record
@@ -254,7 +212,7 @@ def _node_record(full: rows.FullNodeRow, trees: _Trees) -> dict[str, Any]:
     if extents.is_paged(row.extents):
         content: dict[str, Any] = dict(zip(_PAGED_KEYS, extents.PAGED.unpack(row.extents), strict=True))
     else:
-        content = {"extents": _listed(row.extents, row.size)}
+        content = {"extents": extents.to_json(row.extents, row.size)}
     return {
         "type": "file",
         **common,
@@ -263,15 +221,6 @@ def _node_record(full: rows.FullNodeRow, trees: _Trees) -> dict[str, Any]:
         "size": row.size,
         **content,
     }
-
-
-def _listed(packed: bytes, size: int) -> list[list[Any]]:
-    _, found = extents.window(packed, size, 0, extents.count(packed))
-    return [[handle.hex(), offset, length] for handle, offset, length in found]
-
-
-def _parsed(listed: list[list[Any]]) -> list[Extent]:
-    return [Extent(ChunkHandle(bytes.fromhex(chunk)), offset, length) for chunk, offset, length in listed]
 
 
 # --- import: lines to checkpoint pieces ---------------------------------------------------------------
@@ -301,8 +250,8 @@ class _Importer:
         self._counts: Counter[str] = Counter()
         self._trees = _Trees()
         self._lengths: dict[ChunkHandle, int] = {}
-        self._table: type[Any] = rows.Servers
-        self._rows: list[rows.Row] = []
+        self._table: type[Any] = rows.Nodes
+        self._rows: list[msgspec.Struct] = []
         self._size = self._row_count = 0
         self._level = LEVEL_FIRST
 
@@ -342,7 +291,7 @@ class _Importer:
         if record["crc32c"] != f"{crc:08x}":
             raise ValueError(f"checksum mismatch: expected {record['crc32c']}, computed {crc:08x}")
 
-    def _take(self, table: type[Any], row: rows.Row, size: int) -> Iterator[bytes]:
+    def _take(self, table: type[Any], row: msgspec.Struct, size: int) -> Iterator[bytes]:
         if table is not self._table or self._size >= PIECE_SIZE or len(self._rows) >= _ROWS_MAX:
             yield from self._flush()
         self._table = table
@@ -355,7 +304,7 @@ class _Importer:
             yield _ENCODER.encode(self._table(self._rows))
         self._rows, self._size = [], 0
 
-    def _row(self, record: dict[str, Any]) -> tuple[type[Any], rows.Row]:
+    def _row(self, record: dict[str, Any]) -> tuple[type[Any], msgspec.Struct]:
         if record["type"] == "shared_entries":
             run = rows.SharedRun(record["source"], record["start"], record["count"])
             return rows.InodeNodes, rows.shared_row(record["depth"], run)
@@ -363,29 +312,19 @@ class _Importer:
             node = self._node(record)
             if self._level < LEVEL_ATTRIBUTES:
                 return rows.Nodes, node
-            given = [field for field in _ATTRIBUTES if field in record]
-            attributes = {field: _FIELDS.get(field, ("", _same, _same))[2](record[field]) for field in given}
+            attributes = {field.key: field.decode(record[field.key]) for field in _ATTRIBUTES if field.key in record}
             if self._level >= LEVEL_INODES:
                 return rows.InodeNodes, rows.InodeRow(node, **attributes)
             return rows.FullNodes, rows.FullNodeRow(node, **attributes)
-        if record["type"] not in _TABLES:
+        if record["type"] not in _BY_NAME:
             raise ValueError(f"unknown record type {record['type']!r}; the export may be from a newer version")
-        table, row_type = _TABLES[record["type"]]
-        values = {}
-        for field in _fields_of(row_type):
-            name, _, read = _FIELDS.get(field.name, (field.name, _same, _same))
-            if field.required or name in record:
-                values[field.name] = read(record[name])
-        row: Any = row_type(**values)
-        if isinstance(row, rows.ChunkRow):
+        kind = _BY_NAME[record["type"]]
+        row = kind.row(record)
+        if isinstance(row, ChunkRow):
             self._lengths[row.handle] = row.length
-        elif isinstance(row, rows.TrashRow):
-            self._trees.trash_ids.append(row.trash_id)
-        elif isinstance(row, rows.SnapshotRow):
-            self._trees.snapshots.append(_snapshot_path(row))
-        elif isinstance(row, rows.UnlinkedRow):
-            self._trees.unlinked_count += 1
-        return table, row
+        else:
+            self._trees.expect(row)
+        return kind.piece, row
 
     def _node(self, record: dict[str, Any]) -> rows.NodeRow:
         path = record["path"]
@@ -413,7 +352,7 @@ class _Importer:
     def _packed(self, record: dict[str, Any]) -> bytes:
         if "root_page" in record:
             return extents.PAGED.pack(*(record[key] for key in _PAGED_KEYS))
-        found, size = _parsed(record["extents"]), record["size"]
+        found, size = extents.from_json(record["extents"]), record["size"]
         if sum(extent.length for extent in found) != size:
             raise ValueError(f"the extents do not add up to the size of {size} bytes")
         if len(found) == 1 and not found[0].chunk_offset and self._lengths.get(found[0].handle) == size:

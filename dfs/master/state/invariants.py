@@ -1,4 +1,4 @@
-"""The invariants of the replicated state that span its trees and tables. Checking them takes O(state) time."""
+"""The invariant check: each table's own invariants, and those that span trees and tables. It takes O(state) time."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from collections.abc import Iterable, Iterator
 from dfs.ids import ChunkHandle
 from dfs.master.state.content import extents
 from dfs.master.state.content.inline import on_servers
-from dfs.master.state.parts import StateParts
+from dfs.master.state.parts import BOUND_TABLES, StateParts
 from dfs.master.state.tree.detached import detached_name, trash_path, unlinked_path
 from dfs.master.state.tree.inodes import DETACHED, RETIRED, InodeIndex
 from dfs.master.state.tree.namespace import walk
@@ -21,11 +21,14 @@ Contents = dict[tuple[int, int], tuple[int, int]]  # (inode, version) -> (size, 
 
 def check_invariants(parts: StateParts) -> None:
     """Raise AssertionError unless each table is consistent, both internally and with the others."""
+    checks = {(entry.table.check_invariants, entry.fields): entry for entry in BOUND_TABLES}  # tables may share one
+    for entry in checks.values():
+        entry.table.check_invariants(entry.owner(parts))
     seen: Contents = {}
     next_id = parts.namespace.next_id
     _check_tree(parts.namespace.root, next_id, seen)
-    for trash_id, entry in parts.trash.items():
-        assert entry.deleted_ms <= parts.clock_ms, f"trash entry {trash_id} was deleted in the future"
+    for trash_id, trashed in parts.trash.items():
+        assert trashed.deleted_ms <= parts.clock_ms, f"trash entry {trash_id} was deleted in the future"
     for path, node in _detached_trees(parts):
         if isinstance(node, File):
             _check_file(path, node, next_id, seen)
@@ -34,26 +37,13 @@ def check_invariants(parts: StateParts) -> None:
     for path, snapshot_dir in parts.snapshots.snapshot_dirs():
         assert isinstance(parts.namespace.find(path), Directory), f"{path} has snapshots but is a file"
         _check_tree(snapshot_dir.content, next_id, seen, f"{path}/.snapshot")
-    for path, quota in sorted(parts.quotas.items()):
+    for path in sorted(parts.quotas):
         assert parts.restore or isinstance(parts.namespace.find(path), Directory), f"{path} has a quota but is a file"
-        assert min(quota) >= 0, f"{path} has the quota {quota}"
-        assert any(quota), f"{path} has an empty quota"
-    parts.backups.check_invariants()
-    parts.kept_copies.check_invariants()
-    parts.trash.check_invariants()
-    parts.unlinked.check_invariants()
-    parts.snapshots.check_invariants()
     _check_schedules(parts)
-    parts.history.check_invariants()
-    parts.holds.check_invariants()
-    parts.sessions.check_invariants()
-    parts.locks.check_invariants()
-    parts.keys.check_invariants()
     for pending in parts.sharing.pending_copies.values():
         assert pending.table.sharers > 1, "an unshared entry table is being copied"
         names = [name for name, _ in pending.made.entries.items()]
         assert names == [name for name, _ in pending.table.items()][: len(names)], "a copy differs from its source"
-    parts.tails.check_invariants()
     for tail in parts.tails.all():
         assert isinstance(parts.namespace.look(tail.path).node, File), f"the tail of {tail.path} belongs to no file"
         assert tail.handle not in parts.chunks, f"the open tail of {tail.path} is also in the chunk map"
@@ -76,7 +66,7 @@ def _detached_trees(parts: StateParts) -> Iterator[tuple[str, Node]]:
 
 def _check_index(parts: StateParts, index: InodeIndex) -> None:
     """Assert that the inode index has one row per name, and that all hard links of a file have identical metadata."""
-    rows = Counter(row for row in index.rows() if row.parent != RETIRED)
+    rows = {row for row in index.rows() if row.parent != RETIRED}
     expected = Counter((node.inode, DETACHED, detached_name(path)) for path, node in _detached_trees(parts))
     names: dict[int, list[tuple[str, Node]]] = {}
     stack = [(ROOT, parts.namespace.root), *_detached_trees(parts)]
@@ -93,11 +83,10 @@ def _check_index(parts: StateParts, index: InodeIndex) -> None:
         if isinstance(node, Directory)
         for name, child in node.entries.items()
     }
-    assert max(rows.values(), default=1) == 1, "the inode index has a duplicate row"
-    assert not (surplus := rows.keys() - expected.keys() - expiring), f"the inode index has stale rows: {surplus}"
+    assert not (surplus := rows - expected.keys() - expiring), f"the inode index has stale rows: {surplus}"
     if not parts.is_indexed:
         return
-    assert not (missing := expected.keys() - rows.keys()), f"the inode index lacks rows: {missing}"
+    assert not (missing := expected.keys() - rows), f"the inode index lacks rows: {missing}"
     for inode, found in names.items():
         (path, node), paths = found[0], {path for path, _ in found}
         assert set(parts.namespace.paths_of(inode)) == paths, f"inode {inode} does not resolve to {paths}"
@@ -126,13 +115,13 @@ def _check_chunks(parts: StateParts) -> None:
             assert is_released or file.hole_size == root.hole_size, f"inode {file.inode}: wrong hole size"
         else:
             lists.append((f"inode {file.inode}", file.extents, file.size, file.replication))
-    parts.chunks.pages.check_invariants(roots)
+    parts.chunks.pages.check_references(roots)
     for owner, packed, size, replication in lists:
         _check_content(parts, owner, packed, size)
         for handle in extents.handles(packed):
             levels = expected.setdefault(handle, {})
             levels[replication] = levels.get(replication, 0) + 1
-    parts.chunks.check_invariants(expected)
+    parts.chunks.check_references(expected)
     for handle, chunk in parts.chunks.chunks():
         assert all(server in parts.servers for server in on_servers(chunk.replicas.servers)), (
             f"{handle.hex()}: unknown server"

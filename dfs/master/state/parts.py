@@ -1,8 +1,12 @@
-"""`StateParts`, the container of all replicated tables, with the limits and background work that involve several."""
+"""`StateParts`, the container of all replicated tables, and `TABLES`, their list.
+
+The container also has the limits and the background work that involve several tables.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
+from typing import Final
 
 from dfs.errors import (
     HasSnapshots,
@@ -21,32 +25,36 @@ from dfs.feature_level import (
     LEVEL_WRITERS,
 )
 from dfs.ids import ChunkHandle
-from dfs.master.state.clients.keys import KeyTable
-from dfs.master.state.clients.locks import LockTable
-from dfs.master.state.clients.sessions import SessionTable, WriterTable
-from dfs.master.state.cluster.backups import Backups, KeptCopies
-from dfs.master.state.cluster.history import History
-from dfs.master.state.cluster.lineage import Lineage
-from dfs.master.state.cluster.schedules import ScheduleTable
-from dfs.master.state.cluster.server_registry import ServerRegistry
+from dfs.master.state.clients.keys import KEYS, KeyTable
+from dfs.master.state.clients.locks import FENCED_HOLDERS, HOLDERS, LOCKS, LockTable
+from dfs.master.state.clients.sessions import SESSIONS, WRITERS, SessionTable, WriterTable
+from dfs.master.state.cluster.backups import BACKUPS, KEPT_COPIES, Backups, KeptCopies
+from dfs.master.state.cluster.clocks import CALENDAR, CLOCK
+from dfs.master.state.cluster.history import HISTORY, History
+from dfs.master.state.cluster.lineage import LINEAGE, Lineage
+from dfs.master.state.cluster.schedules import SCHEDULES, ScheduleTable
+from dfs.master.state.cluster.server_registry import SERVER_MODES, SERVERS, ServerRegistry
 from dfs.master.state.commands import BALANCE_AUTOMATIC, ORPHAN_GRACE_MS
-from dfs.master.state.content.chunkmap import FREE_STEP_MAX, ChunkMap
+from dfs.master.state.content.chunkmap import CHUNKS, FREE_STEP_MAX, GARBAGE, INLINE_CHUNKS, PAGES, ChunkMap
 from dfs.master.state.content.extents import EXTENTS_MAX
-from dfs.master.state.legacy.holds import HoldTable
+from dfs.master.state.legacy.holds import HOLDS, HoldTable
 from dfs.master.state.legacy.index_build import IndexBuild
 from dfs.master.state.legacy.moves import MoveLog
+from dfs.master.state.progress import PENDING_INODES, PROGRESS
+from dfs.master.state.table import BoundTable, Trees, check_all_listed, owned_by, owned_by_state
 from dfs.master.state.tree.detached import is_detached
 from dfs.master.state.tree.expiry import expire_key_trash, expire_step
-from dfs.master.state.tree.inodes import InodeIndex
+from dfs.master.state.tree.inodes import INODE_INDEX, InodeIndex
 from dfs.master.state.tree.key_trash import EarlyExpiry
 from dfs.master.state.tree.namespace import Namespace, ResolvedPath
 from dfs.master.state.tree.nodes import Directory, File, Node, node_below, stored_size_of, time_us
-from dfs.master.state.tree.quotas import QuotaTable, growths
+from dfs.master.state.tree.quotas import QUOTAS, REMOVED_QUOTAS, QuotaTable, growths
 from dfs.master.state.tree.restore import Restore, RestoreStep
 from dfs.master.state.tree.sharing import Sharing
-from dfs.master.state.tree.snapshots import SnapshotTable
-from dfs.master.state.tree.trash import ReleaseQueue, Trash
-from dfs.master.state.tree.unlinked import UnlinkedList
+from dfs.master.state.tree.snapshots import SNAPSHOT_ROOTS, SnapshotTable
+from dfs.master.state.tree.tails import APPENDERS, TAIL_SERIALS, TAILS
+from dfs.master.state.tree.trash import TRASH, TRASH_CHARGES, TRASH_EXCESSES, ReleaseQueue, Trash
+from dfs.master.state.tree.unlinked import RETAINED_FILES, UNLINKED, UnlinkedList
 from dfs.net.parts import SIZE_TOTAL_MAX
 from dfs.paths import ROOT, SNAPSHOTS_MARK, shown, split
 
@@ -54,6 +62,60 @@ NODES_MAX = 20_000_000  # files and directories in the namespace and trash; abou
 SUBTREE_MAX = 25_000  # files and directories per `cp -r` or `setrep -R` command, which then takes at most 0.25 s
 SUBTREE_EXTENTS_MAX = EXTENTS_MAX  # flat extents per such command; enough to copy the longest flat list
 TIME_MAX_MS = 253_402_300_799_999  # the end of the year 9999
+
+
+TREES: Final = Trees(("namespace", "sharing", "released", "has_links"))
+# The order is part of the checkpoint format, and a table is loaded after those that it refers to. A new one goes last.
+TABLES: Final[tuple[BoundTable | Trees, ...]] = (
+    owned_by("servers", SERVERS),
+    owned_by("chunks", CHUNKS),
+    owned_by("chunks", PAGES),
+    owned_by("chunks", GARBAGE),
+    owned_by("trash", TRASH),
+    owned_by("snapshots", SNAPSHOT_ROOTS),
+    owned_by("schedules", SCHEDULES),
+    owned_by("quotas", QUOTAS),
+    owned_by("quotas", REMOVED_QUOTAS),
+    owned_by("unlinked", UNLINKED),
+    TREES,
+    owned_by("sessions", SESSIONS),
+    owned_by("tails", TAILS),
+    owned_by("tails", TAIL_SERIALS),
+    owned_by("tails", APPENDERS),
+    owned_by("servers", SERVER_MODES),
+    owned_by("writers", WRITERS),
+    owned_by_state(BACKUPS, "backups"),
+    owned_by_state(KEPT_COPIES, "kept_copies"),
+    owned_by("history", HISTORY),
+    owned_by("holds", HOLDS),
+    owned_by("chunks", INLINE_CHUNKS),
+    owned_by_state(CLOCK, "now_us"),
+    owned_by_state(CALENDAR, "clock_offset_ms"),
+    owned_by("lineage", LINEAGE),
+    owned_by("locks", HOLDERS),
+    owned_by("locks", LOCKS),
+    owned_by("locks", FENCED_HOLDERS),
+    owned_by("unlinked.retained", RETAINED_FILES),
+    owned_by("keys", KEYS),
+    owned_by("trash", TRASH_CHARGES),
+    owned_by("trash", TRASH_EXCESSES),
+    owned_by("namespace.index", INODE_INDEX),
+    owned_by_state(PROGRESS, "index_build", "_restore"),
+    owned_by_state(PENDING_INODES, "index_build", "_restore"),
+)
+BOUND_TABLES: Final = tuple(entry for entry in TABLES if isinstance(entry, BoundTable))
+HEADER_FIELDS: Final = (  # stored in the first record of a checkpoint
+    "level",
+    "clock_ms",
+    "trash_keep_ms",
+    "replication",
+    "born_ms",
+    "horizon_ms",
+    "orphan_grace_ms",
+    "balance_mode",
+    "balance_threshold_ppm",
+)
+VOLATILE_FIELDS: Final = ("moves",)  # lost when a checkpoint is loaded, so no command may depend on them
 
 
 class StateParts:
@@ -96,7 +158,7 @@ class StateParts:
         self.holds = HoldTable()
         self.locks = LockTable()
         self.keys = KeyTable()
-        self.moves = MoveLog()  # the only table that is not checkpointed
+        self.moves = MoveLog()
 
     @property
     def restore(self) -> Restore | None:
@@ -325,3 +387,6 @@ class StateParts:
                     if budget <= 0:
                         budget = FREE_STEP_MAX
                         yield
+
+
+check_all_listed(StateParts(0, 1), [*HEADER_FIELDS, *VOLATILE_FIELDS, *(it for entry in TABLES for it in entry.fields)])

@@ -11,8 +11,8 @@ from collections.abc import Iterator
 import msgspec
 
 from dfs.master.state.checkpoint import checkpoint
-from dfs.master.state.checkpoint.rows import End, Sessions
-from dfs.master.state.clients.sessions import TYPE_SIZE
+from dfs.master.state.checkpoint.rows import End
+from dfs.master.state.clients.sessions import TYPE_SIZE, Sessions
 from dfs.master.state.parts import StateParts
 
 _ENCODER = msgspec.msgpack.Encoder()

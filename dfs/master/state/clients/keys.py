@@ -10,9 +10,12 @@ from collections.abc import Iterator
 from heapq import nsmallest
 from typing import Final
 
+import msgspec
 from msgspec.structs import replace
 
 from dfs.errors import LimitExceeded, NotFound
+from dfs.ids import ID_SIZE
+from dfs.master.state.table import Table, hex_field, require
 from dfs.net.messages import KEYS_PAGE_MAX, KeyRecord, KeyState
 from dfs.net.security.access_key import GENERATION_MAX
 
@@ -111,3 +114,25 @@ class KeyTable:
 
 def _lowest_generation(key: KeyRecord) -> int:
     return GENERATION_MAX + 1 if key.state is KeyState.REVOKED else key.generation + (key.state is KeyState.DISABLED)
+
+
+# --- checkpoint rows
+
+
+class KeyRows(msgspec.Struct, frozen=True, array_like=True, tag=119):
+    rows: list[KeyRecord]  # in the order of their last change; absent before LEVEL_KEYS
+
+
+def _restore(keys: KeyTable, key: KeyRecord) -> None:
+    require(len(key.key_id) == ID_SIZE and keys.get(key.key_id) is None, "invalid access key ID")
+    keys.put(key)
+
+
+KEYS: Final = Table[KeyTable, KeyRecord](
+    piece=KeyRows,
+    export_name="key",
+    export_fields={"key_id": hex_field("key_id")},
+    rows=lambda keys: ((160 + len(key.root), key) for key in keys),
+    restore=_restore,
+    check_invariants=KeyTable.check_invariants,
+)

@@ -27,6 +27,7 @@ from dfs.errors import Conflict, LimitExceeded
 from dfs.feature_level import LEVEL_FIRST, LEVEL_KEY_LIMITS
 from dfs.ids import ID_SIZE, id_text
 from dfs.master.state.clients.keys import KEY_SHARE, is_crowded
+from dfs.master.state.table import Table, hex_field, require
 from dfs.net.lock_ranges import Lock, LockKey, first_conflict, with_lock, without_range
 from dfs.net.messages import HOLDER_LEASE_MS
 
@@ -295,3 +296,93 @@ def _count_for_key(counter: Counter[bytes], holder: bytes, change: int) -> None:
         counter[key_id] += change
         if not counter[key_id]:
             del counter[key_id]
+
+
+# --- checkpoint rows
+
+
+class HolderRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A lock holder, and the time since it last renewed its lease."""
+
+    holder: bytes
+    silent_ms: int
+
+
+class HolderRows(msgspec.Struct, frozen=True, array_like=True, tag=18):
+    rows: list[HolderRow]  # least recently renewed first; absent before LEVEL_LOCKS
+
+
+class LockRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A `flock` or `fcntl` lock on a byte range."""
+
+    inode: int
+    is_flock: bool
+    start: int
+    end: int
+    holder: bytes
+    owner: int
+    is_exclusive: bool
+    pid: int
+
+
+class LockRows(msgspec.Struct, frozen=True, array_like=True, tag=19):
+    rows: list[LockRow]  # sorted by inode, lock type and range
+
+
+class FencedRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A lock holder that has lost some of its locks."""
+
+    holder: bytes
+
+
+class FencedRows(msgspec.Struct, frozen=True, array_like=True, tag=120):
+    rows: list[FencedRow]  # absent before LEVEL_LOCK_RETENTION
+
+
+def _restore_holder(locks: LockTable, row: HolderRow) -> None:
+    require(len(row.holder) in (ID_SIZE, 2 * ID_SIZE), "invalid lock holder ID")
+    locks.restore_holder(row.holder, row.silent_ms)
+
+
+def _lock_rows(locks: LockTable) -> Iterator[tuple[int, LockRow]]:
+    for key, lock in locks.locks():
+        span = lock.start, lock.end, lock.holder, lock.owner
+        yield 64, LockRow(key.inode, key.is_flock, *span, lock.is_exclusive, lock.pid)
+
+
+def _restore_lock(locks: LockTable, row: LockRow) -> None:
+    lock = Lock(row.start, row.end, row.holder, row.owner, row.is_exclusive, row.pid)
+    locks.restore(LockKey(row.inode, row.is_flock), lock)
+
+
+def _restore_fenced(locks: LockTable, row: FencedRow) -> None:
+    require(locks.has_holder(row.holder), "a fenced lock holder is unknown")
+    locks.restore_fenced(row.holder)
+
+
+HOLDERS: Final = Table[LockTable, HolderRow](
+    piece=HolderRows,
+    export_name="holder",
+    export_fields={"holder": hex_field("holder")},
+    rows=lambda locks: ((32, HolderRow(*holder)) for holder in locks.holders()),
+    restore=_restore_holder,
+    check_invariants=LockTable.check_invariants,
+)
+
+LOCKS: Final = Table[LockTable, LockRow](
+    piece=LockRows,
+    export_name="lock",
+    export_fields={"holder": hex_field("holder")},
+    rows=_lock_rows,
+    restore=_restore_lock,
+    check_invariants=LockTable.check_invariants,
+)
+
+FENCED_HOLDERS: Final = Table[LockTable, FencedRow](
+    piece=FencedRows,
+    export_name="fenced",
+    export_fields={"holder": hex_field("holder")},
+    rows=lambda locks: ((40, FencedRow(holder)) for holder in locks.fenced()),
+    restore=_restore_fenced,
+    check_invariants=LockTable.check_invariants,
+)

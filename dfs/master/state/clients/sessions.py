@@ -17,6 +17,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass
+from typing import Final
 
 import msgspec
 
@@ -24,12 +25,14 @@ from dfs.errors import InvalidArgument, Overloaded, SessionExpired
 from dfs.feature_level import LEVEL_ATTRIBUTES, LEVEL_FIRST, LEVEL_KEY_LIMITS
 from dfs.ids import ID_SIZE, ChunkHandle, SessionId, allocated_ms, id_text, writer_of
 from dfs.master.state.clients.keys import KEY_SHARE, is_crowded
+from dfs.master.state.table import ExportField, Table, hex_field, require
 from dfs.net import messages as m
 from dfs.net.parts import CallId
 
 SESSIONS_MAX = 100_000  # about 700 bytes each; each run of the command line tool is one session
 IDLE_KEPT_MS = 20 * 60 * 1000  # a full table evicts sessions idle this long; clients retry for at most 10 minutes
 RESULTS_SIZE_MAX = 8 * 1024 * 1024  # bytes of unacknowledged results per session; the last result may exceed it
+SESSION_ROW_SIZE = 256 * 1024  # a session's row in a checkpoint ends once it reaches this many bytes
 TYPE_SIZE = 2  # bytes of the type code that precedes an encoded result
 _RESULT_SIZE = 512  # nominal bytes per result
 _FAILURE_SIZE = 512  # nominal bytes per failed file in a CommitManyReply
@@ -279,14 +282,97 @@ class WriterTable:
         """Whether an inactive upload has a cutoff time at or before `horizon_ms`, so that `advance` could drop it."""
         return any(floor_ms <= horizon_ms and writer not in living for writer, floor_ms in self._floors_ms.items())
 
-    def rows(self) -> Iterator[tuple[int, int, int, bool]]:
+    def rows(self) -> Iterator[tuple[int, WriterRow]]:
         """Yield the uploads' cutoff times for a checkpoint, the default cutoff first, or nothing if never used."""
         if self.life or self.horizon_ms or self.is_imported:
-            yield ALL_WRITERS, self.horizon_ms, self.life, self.is_imported
-            yield from ((writer, floor_ms, 0, False) for writer, floor_ms in self._floors_ms.items())
+            yield 16, WriterRow(ALL_WRITERS, self.horizon_ms, self.life, self.is_imported)
+            yield from ((16, WriterRow(writer, floor_ms, 0)) for writer, floor_ms in self._floors_ms.items())
 
-    def restore(self, writer: int, floor_ms: int, life: int, *, is_imported: bool) -> None:
-        if writer == ALL_WRITERS:
-            self.horizon_ms, self.life, self.is_imported = floor_ms, life, is_imported
+    def restore(self, row: WriterRow) -> None:
+        require(
+            row.floor_ms >= 0 <= min(row.writer, row.life) and max(row.writer, row.life) <= WRITER_ID_MAX,
+            "invalid writer row",
+        )
+        if row.writer == ALL_WRITERS:
+            self.horizon_ms, self.life, self.is_imported = row.floor_ms, row.life, row.is_imported
         else:
-            self._floors_ms[writer] = floor_ms
+            self._floors_ms[row.writer] = row.floor_ms
+
+    def check_invariants(self) -> None:
+        assert 0 <= self.life <= WRITER_ID_MAX, f"incarnation ID {self.life} is out of range"
+        assert ALL_WRITERS not in self._floors_ms, "an upload has the reserved writer ID"
+
+
+# --- checkpoint rows
+
+
+class SessionRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A client session. `results` holds (sequence number, encoded reply); a large session spans consecutive rows."""
+
+    session: SessionId
+    first_unacked: int
+    last_used_ms: int
+    results: tuple[tuple[int, bytes], ...]
+
+
+class Sessions(msgspec.Struct, frozen=True, array_like=True, tag=6):
+    rows: list[SessionRow]  # least recently used first
+
+
+class WriterRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The time before which an upload's uncommitted chunks are abandoned. Writer ID 0 covers uploads without a row."""
+
+    writer: int
+    floor_ms: int
+    life: int  # the incarnation ID; set only in the row of writer 0
+    is_imported: bool = False  # whether the state was imported; set only in the row of writer 0
+
+
+class WriterRows(msgspec.Struct, frozen=True, array_like=True, tag=14):
+    rows: list[WriterRow]  # absent before LEVEL_WRITERS
+
+
+def _session_rows(sessions: SessionTable) -> Iterator[tuple[int, SessionRow]]:
+    for session_id, session in sessions.items():
+        results: list[tuple[int, bytes]] = []
+        size = 48
+        for result in session.results.items():
+            results.append(result)
+            size += 16 + len(result[1])
+            if size >= SESSION_ROW_SIZE:
+                yield size, SessionRow(session_id, session.first_unacked, session.last_used_ms, tuple(results))
+                results, size = [], 48
+        if results or size == 48:
+            yield size, SessionRow(session_id, session.first_unacked, session.last_used_ms, tuple(results))
+
+
+def _restore_session(sessions: SessionTable, row: SessionRow) -> None:
+    known = sessions.get(row.session)
+    if known is not None:
+        known.results.update(row.results)
+    else:
+        sessions[row.session] = Session(row.first_unacked, row.last_used_ms, dict(row.results))
+
+
+_RESULTS: Final = ExportField(
+    "results",
+    lambda results: [(sequence, reply.hex()) for sequence, reply in results],
+    lambda results: tuple((sequence, bytes.fromhex(reply)) for sequence, reply in results),
+)
+SESSIONS: Final = Table[SessionTable, SessionRow](
+    piece=Sessions,
+    export_name="session",
+    export_fields={"session": hex_field("session"), "results": _RESULTS},
+    rows=_session_rows,
+    restore=_restore_session,
+    check_invariants=SessionTable.check_invariants,
+)
+
+WRITERS: Final = Table[WriterTable, WriterRow](
+    piece=WriterRows,
+    export_name="writer",
+    export_fields={"is_imported": ExportField("is_imported", is_omitted_if_empty=True)},
+    rows=WriterTable.rows,
+    restore=WriterTable.restore,
+    check_invariants=WriterTable.check_invariants,
+)

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator
-from typing import Final
+from typing import Final, Protocol
 
 import msgspec
 
 from dfs.ids import ID_SIZE, ChunkHandle, allocated_ms
+from dfs.master.state.table import Table, hex_list_field
 from dfs.net.messages import BackupFile, NewerCopy
 
 EXPORT_PINS_MAX: Final = 32  # further exports extend the newest pin
@@ -146,3 +147,50 @@ def merge_examined(*groups: Iterable[BackupFile]) -> tuple[BackupFile, ...]:
     """Return the distinct backups, newest first and within the limit."""
     backups = {backup for group in groups for backup in group}
     return tuple(sorted(backups, key=msgspec.structs.astuple, reverse=True)[:EXAMINED_MAX])
+
+
+# --- checkpoint rows
+
+
+class BackupOwner(Protocol):
+    """The fields of the state that hold the two tables."""
+
+    backups: Backups
+    kept_copies: KeptCopies
+
+
+class BackupRows(msgspec.Struct, frozen=True, array_like=True, tag=114):
+    rows: list[Backups]  # one row; absent until a backup is staged or an export is pinned
+
+
+class KeptCopyRows(msgspec.Struct, frozen=True, array_like=True, tag=124):
+    rows: list[KeptCopies]  # one row; absent before LEVEL_KEPT_COPIES
+
+
+def _restore_backups(state: BackupOwner, row: Backups) -> None:
+    row.check_invariants()
+    state.backups = row
+
+
+def _restore_kept_copies(state: BackupOwner, row: KeptCopies) -> None:
+    row.check_invariants()
+    state.kept_copies = row
+
+
+BACKUPS: Final = Table[BackupOwner, Backups](
+    piece=BackupRows,
+    export_name="backups",
+    export_fields={},
+    rows=lambda state: [(1024, state.backups)] if state.backups != Backups() else [],
+    restore=_restore_backups,
+    check_invariants=lambda state: state.backups.check_invariants(),
+)
+
+KEPT_COPIES: Final = Table[BackupOwner, KeptCopies](
+    piece=KeptCopyRows,
+    export_name="kept_copies",
+    export_fields={"lost": hex_list_field("lost")},
+    rows=lambda state: [(1024, state.kept_copies)] if state.kept_copies != KeptCopies() else [],
+    restore=_restore_kept_copies,
+    check_invariants=lambda state: state.kept_copies.check_invariants(),
+)

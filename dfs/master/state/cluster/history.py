@@ -8,8 +8,11 @@ whole epoch, however many commands they have applied since (docs/internals/heali
 from __future__ import annotations
 
 from collections.abc import Iterator
+from typing import Final
 
-from dfs.master.state.checkpoint.rows import HistoryRow
+import msgspec
+
+from dfs.master.state.table import Table
 from dfs.net import messages as m
 
 EPOCHS_MAX = 10_000  # a mark that is older than all remaining epochs proves nothing
@@ -63,3 +66,31 @@ class History:
     def check_invariants(self) -> None:
         assert len(self._epochs) <= EPOCHS_MAX, f"the history has {len(self._epochs)} epochs"
         assert all(mark.count > 0 for mark in self._epochs.values()), "an epoch has no mark"
+
+
+# --- checkpoint rows
+
+
+class HistoryRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The last mark of an epoch. In the row of epoch 0, `time_ms` is the floor and the rest is the rollback."""
+
+    epoch: int
+    count: int
+    time_ms: int
+    witness: str = ""
+    lost_ms: int = 0
+    detected_ms: int = 0
+
+
+class HistoryRows(msgspec.Struct, frozen=True, array_like=True, tag=113):
+    rows: list[HistoryRow]  # absent before LEVEL_HISTORY
+
+
+HISTORY: Final = Table[History, HistoryRow](
+    piece=HistoryRows,
+    export_name="history",
+    export_fields={},
+    rows=lambda history: ((48, row) for row in history.rows()),
+    restore=History.restore,
+    check_invariants=History.check_invariants,
+)

@@ -9,7 +9,9 @@ from __future__ import annotations
 
 from typing import Final
 
-from dfs.master.state.checkpoint.rows import LineageRow
+import msgspec
+
+from dfs.master.state.table import Table
 from dfs.master.state.tree.namespace import FIRST_ID
 
 IDS_PER_MS: Final = 1000  # ten times the fastest rate of allocation; the result is exact in JSON until the year 2255
@@ -24,8 +26,10 @@ SKIPPED_MAX: Final = 1000  # ranges, one per start of a master; older ones are f
 class Lineage:
     """The facts by which copies of the state are compared. All keep their initial values below `LEVEL_ID_SKIPS`."""
 
-    def __init__(self, row: LineageRow | None = None) -> None:
-        row = row or LineageRow(FIRST_ID, 0, 0, 0)
+    def __init__(self) -> None:
+        self.restore(_INITIAL)
+
+    def restore(self, row: LineageRow) -> None:
         self.first_id = row.first_id  # the value of the inode counter while nothing has been created
         self.change_count = row.change_count  # of changes by users
         self.changed_ms = row.changed_ms  # the state clock at the last of them
@@ -38,4 +42,40 @@ class Lineage:
         row = LineageRow(
             self.first_id, self.change_count, self.changed_ms, self.base_ms, self.gaps, self.skipped, self.branches
         )
-        return [] if row == LineageRow(FIRST_ID, 0, 0, 0) else [row]
+        return [] if row == _INITIAL else [row]
+
+    def check_invariants(self) -> None:
+        assert len(self.gaps) <= GAPS_MAX, f"the lineage has {len(self.gaps)} gaps"
+        assert max(len(self.skipped), len(self.branches)) <= SKIPPED_MAX, "the lineage has too many skips"
+        assert all(start < end for start, end in self.skipped), "a skip does not move the identifiers ahead"
+
+
+# --- checkpoint rows
+
+
+class LineageRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The fields of `Lineage`."""
+
+    first_id: int
+    change_count: int
+    changed_ms: int
+    base_ms: int
+    gaps: tuple[tuple[int, int], ...] = ()
+    skipped: tuple[tuple[int, int], ...] = ()
+    branches: tuple[tuple[int, int], ...] = ()
+
+
+class LineageRows(msgspec.Struct, frozen=True, array_like=True, tag=140):
+    rows: list[LineageRow]  # at most one row; absent before LEVEL_ID_SKIPS
+
+
+_INITIAL: Final = LineageRow(FIRST_ID, 0, 0, 0)
+
+LINEAGE: Final = Table[Lineage, LineageRow](
+    piece=LineageRows,
+    export_name="lineage",
+    export_fields={},
+    rows=lambda lineage: ((40, row) for row in lineage.rows()),
+    restore=Lineage.restore,
+    check_invariants=Lineage.check_invariants,
+)

@@ -11,6 +11,9 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from typing import Final
 
+import msgspec
+
+from dfs.master.state.table import Table, require
 from dfs.net.messages import SCHEDULE_PERIODS
 
 SCHEDULES_MAX: Final = 3_000  # per cluster; a directory has up to three
@@ -70,3 +73,45 @@ class ScheduleTable:
         for schedule in self.of(inode):
             if name in schedule.names:
                 schedule.names.remove(name)
+
+    def check_invariants(self) -> None:
+        for schedule in self:
+            assert schedule.period in SCHEDULE_PERIODS, f"{schedule} has an unknown period"
+            assert schedule.keep > 0, f"{schedule} keeps no snapshot"
+
+
+# --- checkpoint rows
+
+
+class ScheduleRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A snapshot schedule; the fields of `Schedule`."""
+
+    inode: int
+    period: str
+    keep: int
+    due_ms: int
+    snapshots: list[str]
+
+
+class ScheduleRows(msgspec.Struct, frozen=True, array_like=True, tag=117):
+    rows: list[ScheduleRow]  # in the order of their creation; absent before LEVEL_SCHEDULES
+
+
+def _rows(schedules: ScheduleTable) -> Iterator[tuple[int, ScheduleRow]]:
+    for one in schedules:
+        yield 48 + 32 * len(one.names), ScheduleRow(one.inode, one.period, one.keep, one.due_ms, one.names)
+
+
+def _restore(schedules: ScheduleTable, row: ScheduleRow) -> None:
+    require(row.period in SCHEDULE_PERIODS and row.keep > 0, "invalid snapshot schedule")
+    schedules.add(Schedule(row.inode, row.period, row.keep, row.due_ms, row.snapshots))
+
+
+SCHEDULES: Final = Table[ScheduleTable, ScheduleRow](
+    piece=ScheduleRows,
+    export_name="schedule",
+    export_fields={},
+    rows=_rows,
+    restore=_restore,
+    check_invariants=ScheduleTable.check_invariants,
+)

@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import replace
+from typing import Final
+
+import msgspec
 
 from dfs.errors import (
     InvalidArgument,
     LimitExceeded,
 )
 from dfs.ids import ID_SIZE, ServerId
+from dfs.master.state.table import Table, hex_field, require
 from dfs.master.state.views import RegisteredServer
 
 SERVERS_MAX = 10_000
@@ -31,6 +36,10 @@ class ServerRegistry(dict[ServerId, RegisteredServer]):
             server = replace(server, is_leaving=old.is_leaving, maintenance_until_ms=old.maintenance_until_ms)
         self[server.server_id] = server
 
+    def check_invariants(self) -> None:
+        assert len(self) <= SERVERS_MAX, f"{len(self)} chunk servers exceed the limit"
+        assert all(known == server.server_id for known, server in self.items()), "a server is stored under another ID"
+
 
 def _check_label(what: str, label: str) -> None:
     try:
@@ -39,3 +48,62 @@ def _check_label(what: str, label: str) -> None:
         raise InvalidArgument(f"the {what} of a server is not valid Unicode: {label[:60]!r}") from None
     if size > LABEL_SIZE_MAX or (not size and what != "rack"):
         raise InvalidArgument(f"the {what} of a server must be 1 to {LABEL_SIZE_MAX} bytes, got {size}")
+
+
+# --- checkpoint rows
+
+
+class ServerRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A registered chunk server."""
+
+    server_id: ServerId
+    name: str
+    address: str
+    rack: str
+
+
+class Servers(msgspec.Struct, frozen=True, array_like=True, tag=1):
+    rows: list[ServerRow]  # in registration order
+
+
+class ModeRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The mode of a chunk server that is being drained or is in maintenance."""
+
+    server_id: ServerId
+    is_leaving: bool
+    maintenance_until_ms: int
+
+
+class ServerModes(msgspec.Struct, frozen=True, array_like=True, tag=8):
+    rows: list[ModeRow]  # in registration order
+
+
+def _mode_rows(servers: ServerRegistry) -> Iterator[tuple[int, ModeRow]]:
+    for server in servers.values():
+        if server.is_leaving or server.maintenance_until_ms:
+            yield 32, ModeRow(server.server_id, server.is_leaving, server.maintenance_until_ms)
+
+
+def _restore_mode(servers: ServerRegistry, row: ModeRow) -> None:
+    require(row.server_id in servers, "server mode for an unregistered server")
+    server = servers[row.server_id]
+    servers[row.server_id] = replace(server, is_leaving=row.is_leaving, maintenance_until_ms=row.maintenance_until_ms)
+
+
+SERVERS: Final = Table[ServerRegistry, ServerRow](
+    piece=Servers,
+    export_name="server",
+    export_fields={"server_id": hex_field("server")},
+    rows=lambda servers: ((128, ServerRow(it.server_id, it.name, it.address, it.rack)) for it in servers.values()),
+    restore=lambda servers, row: servers.put(RegisteredServer(row.server_id, row.name, row.address, row.rack)),
+    check_invariants=ServerRegistry.check_invariants,
+)
+
+SERVER_MODES: Final = Table[ServerRegistry, ModeRow](
+    piece=ServerModes,
+    export_name="mode",
+    export_fields={"server_id": hex_field("server")},
+    rows=_mode_rows,
+    restore=_restore_mode,
+    check_invariants=ServerRegistry.check_invariants,
+)

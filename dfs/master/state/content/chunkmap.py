@@ -13,14 +13,15 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import islice
-from typing import TypeVar
+from typing import Final, TypeVar
 
 import msgspec
 
-from dfs.ids import ChunkHandle, ServerId, id_text
+from dfs.ids import ID_SIZE, ChunkHandle, ServerId, id_text
 from dfs.master.state.content import extents
-from dfs.master.state.content.extent_pages import PageTable
+from dfs.master.state.content.extent_pages import PageRow, PageRows, PageTable
 from dfs.master.state.content.inline import INLINE, InlineTable, is_inline, on_servers
+from dfs.master.state.table import ExportField, Table, hex_field, hex_list_field, require
 from dfs.master.state.views import ChunkView, GarbageChunk
 from dfs.net.frames import PAYLOAD_SIZE_MAX
 
@@ -28,6 +29,7 @@ CHUNK_LENGTH_MAX = PAYLOAD_SIZE_MAX  # bytes
 SETS_PER_PIECE = 300  # replica sets checked before yielding to the event loop: about 3 ms
 FREE_STEP_MAX = 4_000  # objects of a replaced state that are freed per step: about 1 ms
 KeyT = TypeVar("KeyT")
+_INTERNED_SHARDS = 16
 _SHARDS = 256  # indexed by the first byte of the handle, which is random
 
 
@@ -57,6 +59,39 @@ class Garbage(msgspec.Struct, gc=False):
     since_ms: int
 
 
+class InternTable:
+    """The handles and server tuples of a checkpoint that is being loaded, so that later rows share their objects."""
+
+    def __init__(self) -> None:
+        # Sharded so that no dict resize causes a long pause, but into few enough shards that their memory is returned
+        # to the operating system when freed.
+        self._handles: list[dict[ChunkHandle, ChunkHandle]] = [{} for _ in range(_INTERNED_SHARDS)]
+        self._servers: dict[tuple[ServerId, ...], tuple[ServerId, ...]] = {}
+        self.server_ids: set[ServerId] = set()  # of all tuples
+
+    def add_chunk(self, row: ChunkRow) -> None:
+        handle = row.handle
+        handles = self._handles[handle[0] % _INTERNED_SHARDS]
+        if len(handle) != ID_SIZE or handle in handles:
+            raise ValueError("invalid or duplicate chunk handle")
+        handles[handle] = handle
+        self.server_ids.update(row.servers)
+
+    def handle(self, handle: bytes) -> ChunkHandle:
+        """Return the chunk map's object for a handle; raise KeyError if the chunk is unknown."""
+        return self._handles[handle[0] % _INTERNED_SHARDS][handle]  # type: ignore[index]
+
+    def servers(self, servers: tuple[ServerId, ...]) -> tuple[ServerId, ...]:
+        self.server_ids.update(servers)
+        return self._servers.setdefault(servers, servers)
+
+    def free_in_steps(self) -> Iterator[None]:
+        for handles in self._handles:
+            handles.clear()
+            yield
+        self._servers.clear()
+
+
 class ChunkMap:
     """Referenced chunks and garbage chunks. Both iterate in the same order on every master.
 
@@ -78,6 +113,7 @@ class ChunkMap:
         self.garbage_stored_size = 0
         self.inline = InlineTable()
         self.pages = PageTable()
+        self.interned = InternTable()  # emptied after a checkpoint was loaded
         self.on_release: Callable[[ChunkHandle], None] | None = None  # called before a chunk leaves the map
 
     # --- reads
@@ -414,21 +450,27 @@ class ChunkMap:
         yield from self.pages.free_in_steps(FREE_STEP_MAX)
         yield from self.inline.free_in_steps(FREE_STEP_MAX)
 
-    def check_invariants(self, expected: dict[ChunkHandle, dict[int, int]]) -> None:
-        """Raise AssertionError unless the map is consistent and matches `expected` (handle -> factor -> references)."""
+    def check_references(self, expected: dict[ChunkHandle, dict[int, int]]) -> None:
+        """Raise AssertionError unless the reference counts match `expected` (handle -> factor -> references)."""
         chunks = dict(self.chunks())
-        assert len(chunks) == self._count, f"{len(chunks)} chunks are stored, the counter is {self._count}"
         assert expected.keys() == chunks.keys(), (
             f"chunks used but unknown: {[id_text(h) for h in expected.keys() - chunks.keys()]}, "
             f"known but unused: {[id_text(h) for h in chunks.keys() - expected.keys()]}"
         )
-        tallies: dict[tuple[int, tuple[ServerId, ...]], tuple[int, int]] = {}
         for handle, chunk in chunks.items():
             levels, text = expected[handle], id_text(handle)
             count, goal = chunk.reference_count, chunk.replicas.goal
             assert count == sum(levels.values()), f"{text}: {count} references, used with {levels}"
             assert goal == max(levels), f"{text}: goal {goal}, used with {levels}"
             assert self._by_factor.get(handle) == (levels if len(levels) > 1 else None), f"{text}: levels {levels}"
+
+    def check_invariants(self) -> None:
+        """Raise AssertionError unless the replica sets, the inline data and the garbage match their counters."""
+        chunks = dict(self.chunks())
+        assert len(chunks) == self._count, f"{len(chunks)} chunks are stored, the counter is {self._count}"
+        tallies: dict[tuple[int, tuple[ServerId, ...]], tuple[int, int]] = {}
+        for handle, chunk in chunks.items():
+            text, goal = id_text(handle), chunk.replicas.goal
             servers = chunk.replicas.servers
             assert self._sets[goal].get(servers) is chunk.replicas, f"{text}: its replica set is not the interned one"
             assert list(servers) == sorted(set(servers)), f"{text}: servers are unsorted or duplicated"
@@ -453,3 +495,104 @@ class ChunkMap:
         assert counts == self._garbage_counts, f"garbage by server is {self._garbage_counts}, adds up to {counts}"
         since = [item.since_ms for item in self._garbage.values()]
         assert since == sorted(since), "garbage is not ordered oldest first"
+
+
+# --- checkpoint rows
+
+
+class ChunkRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A chunk and its registered replicas. Its reference count and replication factor are derived from the files."""
+
+    handle: ChunkHandle
+    length: int
+    crc: int
+    servers: tuple[ServerId, ...]
+
+
+class Chunks(msgspec.Struct, frozen=True, array_like=True, tag=2):
+    rows: list[ChunkRow]  # in the chunk map's iteration order
+
+
+class GarbageRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A chunk that no file references and whose replicas await deletion; the fields of `GarbageChunk`."""
+
+    handle: ChunkHandle
+    length: int
+    servers: tuple[ServerId, ...]
+    since_ms: int
+
+
+class GarbageRows(msgspec.Struct, frozen=True, array_like=True, tag=3):
+    rows: list[GarbageRow]  # garbage, oldest first
+
+
+class InlineRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The data of an inline chunk."""
+
+    handle: ChunkHandle
+    content: bytes
+
+
+class InlineRows(msgspec.Struct, frozen=True, array_like=True, tag=17):
+    rows: list[InlineRow]  # oldest first; absent before LEVEL_INLINE
+
+
+def _chunk_rows(chunks: ChunkMap) -> Iterator[tuple[int, ChunkRow]]:
+    for handle, chunk in chunks.chunks():
+        servers = on_servers(chunk.replicas.servers)
+        yield 32 + 18 * len(servers), ChunkRow(handle, chunk.length, chunk.crc, servers)
+
+
+def _restore_chunk(chunks: ChunkMap, row: ChunkRow) -> None:
+    chunks.interned.add_chunk(row)
+    chunks.add(row.handle, row.length, row.crc, row.servers)
+
+
+def _restore_garbage(chunks: ChunkMap, row: GarbageRow) -> None:
+    chunks.add_garbage(GarbageChunk(row.handle, row.length, chunks.interned.servers(row.servers), row.since_ms))
+
+
+def _restore_inline(chunks: ChunkMap, row: InlineRow) -> None:
+    require(bool(row.content), "an inline chunk is empty")
+    chunks.restore_content(chunks.interned.handle(row.handle), row.content)
+
+
+_CRC: Final = ExportField("crc32c", "{:08x}".format, lambda text: int(text, 16))
+_RECORDS: Final = ExportField(
+    "extents", lambda records: extents.to_json(records, 0), lambda listed: extents.pack(extents.from_json(listed))
+)
+CHUNKS: Final = Table[ChunkMap, ChunkRow](
+    piece=Chunks,
+    export_name="chunk",
+    export_fields={"handle": hex_field("chunk"), "servers": hex_list_field("servers"), "crc": _CRC},
+    rows=_chunk_rows,
+    restore=_restore_chunk,
+    check_invariants=ChunkMap.check_invariants,
+)
+
+PAGES: Final = Table[ChunkMap, PageRow](
+    piece=PageRows,
+    export_name="page",
+    export_fields={"records": _RECORDS},
+    rows=lambda chunks: chunks.pages.rows(),
+    restore=lambda chunks, row: chunks.pages.restore(row, chunks),
+    check_invariants=lambda chunks: chunks.pages.check_invariants(),
+)
+
+GARBAGE: Final = Table[ChunkMap, GarbageRow](
+    piece=GarbageRows,
+    export_name="garbage",
+    export_fields={"handle": hex_field("chunk"), "servers": hex_list_field("servers")},
+    rows=lambda chunks: ((80 + 18 * len(item.servers), GarbageRow(*item)) for item in chunks.garbage()),
+    restore=_restore_garbage,
+    check_invariants=ChunkMap.check_invariants,
+)
+
+INLINE_CHUNKS: Final = Table[ChunkMap, InlineRow](
+    piece=InlineRows,
+    export_name="inline",
+    export_fields={"handle": hex_field("chunk"), "content": hex_field("content")},
+    rows=lambda chunks: ((24 + len(content), InlineRow(handle, content)) for handle, content in chunks.inline.items()),
+    restore=_restore_inline,
+    check_invariants=ChunkMap.check_invariants,
+)

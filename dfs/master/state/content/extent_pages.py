@@ -200,21 +200,23 @@ class PageTable:
             raise ValueError("an extent page is unused, or has the wrong replication factor")
         self._pending = dict.fromkeys(sorted(positions, key=positions.__getitem__))
 
-    def check_invariants(self, roots: list[tuple[bytes, int]]) -> None:
-        """Raise AssertionError unless the table matches `roots`, the (extent list, factor) of each paged file."""
+    def check_references(self, roots: list[tuple[bytes, int]]) -> None:
+        """Raise AssertionError unless the counts match `roots`, the (extent list, factor) of each paged file."""
         expected: dict[int, dict[int, int]] = {number: {} for number in self._pages}
         users = [(self.root(packed, 0), replication) for packed, replication in roots]
-        for number, page in self._pages.items():
-            assert page.number == number, f"page {number} has the number {page.number}"
-            assert 0 < page.width <= PAGE_MAX, f"page {number} has {page.width} entries"
-            assert all(child.width >= PAGE_MIN for child in page.children), f"page {number} has an underfull child"
-            assert all(child.height == page.height - 1 for child in page.children), f"page {number} is unbalanced"
-            users += [(child, page.replication) for child in page.children]
+        users += [(child, page.replication) for page in self._pages.values() for child in page.children]
         for page, replication in users:
             assert self._pages.get(page.number) is page, f"page {page.number} is used but not stored"
             expected[page.number][replication] = expected[page.number].get(replication, 0) + 1
         for number, page in self._pages.items():
             assert page.references == expected[number], f"page {number}: {page.references}, used {expected[number]}"
+
+    def check_invariants(self) -> None:
+        for number, page in self._pages.items():
+            assert page.number == number, f"page {number} has the number {page.number}"
+            assert 0 < page.width <= PAGE_MAX, f"page {number} has {page.width} entries"
+            assert all(child.width >= PAGE_MIN for child in page.children), f"page {number} has an underfull child"
+            assert all(child.height == page.height - 1 for child in page.children), f"page {number} is unbalanced"
         pending = {n for n, page in self._pages.items() if max(page.references, default=0) != page.replication}
         assert pending == self._pending.keys(), f"pages {list(self._pending)} are pending, expected {pending}"
         stored = sum(page.count for page in self._pages.values() if not page.children)

@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Iterable, Iterator, Sequence
-from typing import NamedTuple, TypeAlias
+from typing import Any, NamedTuple, TypeAlias
 
 from dfs.ids import ID_SIZE, ChunkHandle
 from dfs.master.state.views import Extent
@@ -167,3 +167,13 @@ def split(packed: bytes, size: int, start: int, stop: int) -> Split:
         offset = 0 if edge.handle == HOLE else edge.chunk_offset + edge.length - kept
         after = Extent(edge.handle, offset, kept)
     return Split(packed[: first * RECORD.size], before, removed, after, packed[last * RECORD.size :])
+
+
+def to_json(packed: bytes, size: int) -> list[list[Any]]:
+    """Return a flat list as in an export: [chunk handle, offset, length] for each extent."""
+    _, found = window(packed, size, 0, count(packed))
+    return [[handle.hex(), offset, length] for handle, offset, length in found]
+
+
+def from_json(listed: list[list[Any]]) -> list[Extent]:
+    return [Extent(ChunkHandle(bytes.fromhex(chunk)), offset, length) for chunk, offset, length in listed]

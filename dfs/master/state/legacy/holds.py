@@ -9,7 +9,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-from dfs.master.state.checkpoint.rows import HoldRow
+import msgspec
+
+from dfs.master.state.table import Table
 
 HOLDS_MAX: Final = 100_000  # a further hold applies to all existing files
 EXPIRED_PER_COMMAND: Final = 100
@@ -41,8 +43,33 @@ class HoldTable:
                 return
             del self._holds[oldest.inode]
 
-    def rows(self) -> Iterator[HoldRow]:
-        return iter(self._holds.values())
+    def rows(self) -> Iterator[tuple[int, HoldRow]]:
+        return ((32, hold) for hold in self._holds.values())
 
     def check_invariants(self) -> None:
         assert len(self._holds.keys() - {ALL_FILES}) <= HOLDS_MAX, f"{len(self._holds)} files are held"
+
+
+# --- checkpoint rows
+
+
+class HoldRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """Background compaction skips the versions of a file up to `version`. Inode 0 stands for every file."""
+
+    inode: int
+    version: int
+    until_ms: int
+
+
+class HoldRows(msgspec.Struct, frozen=True, array_like=True, tag=116):
+    rows: list[HoldRow]  # absent before LEVEL_COMPACTION
+
+
+HOLDS: Final = Table[HoldTable, HoldRow](
+    piece=HoldRows,
+    export_name="hold",
+    export_fields={},
+    rows=HoldTable.rows,
+    restore=HoldTable.add,
+    check_invariants=HoldTable.check_invariants,
+)

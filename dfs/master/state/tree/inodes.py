@@ -13,6 +13,10 @@ from bisect import bisect_right
 from collections.abc import Iterable, Iterator
 from typing import Final, NamedTuple
 
+import msgspec
+
+from dfs.master.state.table import ExportField, Table, require
+
 ROOT_INODE: Final = 1
 DETACHED: Final = -1  # the parent of a trash entry or an unlinked tree
 RETIRED: Final = -2  # the parent of a number that two files shared at feature level 2; it resolves to nothing
@@ -113,3 +117,44 @@ class InodeIndex:
             for row in unpack(block):
                 assert first <= row.inode and (limit is None or row.inode < limit), f"{row} is in the wrong block"  # noqa: PT018
                 yield row
+
+
+# --- checkpoint rows
+
+
+class IndexRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A block of the inode index."""
+
+    first: int
+    block: bytes
+
+
+class IndexRows(msgspec.Struct, frozen=True, array_like=True, tag=22):
+    rows: list[IndexRow]  # in ascending order
+
+
+def _rows(index: InodeIndex | None) -> Iterator[tuple[int, IndexRow]]:
+    for first, block in () if index is None else index.blocks():
+        yield 16 + len(block), IndexRow(first, block)
+
+
+def _restore(index: InodeIndex | None, row: IndexRow) -> None:
+    if index is None:
+        raise ValueError("an inode index is present below feature level 3")
+    require(row.block.startswith(b"\0") and row.block.endswith(b"\0"), "invalid block of the inode index")
+    index.restore(row.first, row.block)
+
+
+def _check_invariants(index: InodeIndex | None) -> None:
+    rows = [] if index is None else [row for row in index.rows() if row.parent != RETIRED]
+    assert len(set(rows)) == len(rows), "the inode index has a duplicate row"
+
+
+INODE_INDEX: Final = Table[InodeIndex | None, IndexRow](
+    piece=IndexRows,
+    export_name="inodes",
+    export_fields={"block": ExportField("entries", lambda block: list(unpack(block)), pack)},
+    rows=_rows,
+    restore=_restore,
+    check_invariants=_check_invariants,
+)

@@ -67,6 +67,11 @@ class KeyTrash:
     def rows(self) -> Iterator[TrashCharge]:
         return iter(self._charges.values())
 
+    @property
+    def last_id(self) -> int:
+        """The ID of the newest counted entry, or 0."""
+        return next(reversed(self._charges), 0)
+
     def charge(self, charge: TrashCharge) -> None:
         """Count an entry, whose ID must be greater than those of all counted entries."""
         self._charges[charge.trash_id] = charge

@@ -13,10 +13,13 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import NamedTuple
+from typing import Final, NamedTuple
+
+import msgspec
 
 from dfs.errors import QuotaExceeded
 from dfs.formatting import shell_quote
+from dfs.master.state.table import Table, require
 from dfs.master.state.tree.detached import is_detached
 from dfs.master.state.tree.namespace import ResolvedPath
 from dfs.master.state.tree.nodes import Directory, Node, node_below
@@ -238,7 +241,76 @@ class QuotaTable(dict[str, Quota]):
             moved = target + path[len(source) :]
             self[moved] = self.pop(path).within(self.get(moved) if self.is_protected else None)
 
+    def check_invariants(self) -> None:
+        for path, quota in (*self.items(), *((path, removed.quota) for path, removed in self.removed.items())):
+            assert min(quota) >= 0, f"{path} has the quota {quota}"
+            assert any(quota), f"{path} has an empty quota"
+
 
 def status(path: str, quota: Quota, directory: Directory) -> QuotaStatus:
     used = directory.file_count + directory.directory_count
     return QuotaStatus(path, quota.names, quota.stored_size, used, directory.stored_size)
+
+
+# --- checkpoint rows
+
+
+class QuotaRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The quota of a directory."""
+
+    path: str
+    names: int
+    stored_size: int
+
+
+class QuotaRows(msgspec.Struct, frozen=True, array_like=True, tag=10):
+    rows: list[QuotaRow]  # sorted by path
+
+
+class RemovedQuotaRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The quota of a removed directory (`RemovedQuota`)."""
+
+    path: str
+    names: int
+    stored_size: int
+    next_trash_id: int
+    is_waiting: bool
+
+
+class RemovedQuotaRows(msgspec.Struct, frozen=True, array_like=True, tag=160):
+    rows: list[RemovedQuotaRow]  # oldest first
+
+
+def _restore_quota(quotas: QuotaTable, row: QuotaRow) -> None:
+    require(row.names >= 0 and row.stored_size >= 0, "a quota is negative")
+    quotas.set(row.path, Quota(row.names, row.stored_size))
+
+
+def _removed_rows(quotas: QuotaTable) -> Iterator[tuple[int, RemovedQuotaRow]]:
+    for path, (quota, next_trash_id, is_waiting) in quotas.removed.items():
+        yield 48 + len(path), RemovedQuotaRow(path, *quota, next_trash_id, is_waiting)
+
+
+def _restore_removed(quotas: QuotaTable, row: RemovedQuotaRow) -> None:
+    quota = Quota(row.names, row.stored_size)
+    require(min(quota) >= 0 and any(quota), "the quota of a removed directory is negative or empty")
+    quotas.removed[row.path] = RemovedQuota(quota, row.next_trash_id, row.is_waiting)
+
+
+QUOTAS: Final = Table[QuotaTable, QuotaRow](
+    piece=QuotaRows,
+    export_name="quota",
+    export_fields={},
+    rows=lambda quotas: ((32 + len(path), QuotaRow(path, *quota)) for path, quota in sorted(quotas.items())),
+    restore=_restore_quota,
+    check_invariants=QuotaTable.check_invariants,
+)
+
+REMOVED_QUOTAS: Final = Table[QuotaTable, RemovedQuotaRow](
+    piece=RemovedQuotaRows,
+    export_name="removed_quota",
+    export_fields={},
+    rows=_removed_rows,
+    restore=_restore_removed,
+    check_invariants=QuotaTable.check_invariants,
+)

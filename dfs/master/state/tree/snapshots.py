@@ -5,14 +5,19 @@ The snapshots of one directory are the entries of its *snapshot directory*, whic
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
+from typing import Final
+
+import msgspec
 
 from dfs.errors import NotFound
+from dfs.master.state.table import Table, require
 from dfs.master.state.tree.namespace import descend
 from dfs.master.state.tree.nodes import Directory, Node, account
 from dfs.net.parts import SnapshotStatus
-from dfs.paths import is_below, shown
+from dfs.paths import check_name, is_below, shown
 
 SNAPSHOTS_MAX = 10_000  # per cluster; in the worst case each one ends up holding a full copy of its tree's metadata
 
@@ -33,6 +38,7 @@ class SnapshotTable:
         self.count = 0
         self.size = 0  # bytes of the files in all snapshots
         self.stored_size = 0
+        self.awaiting_trees: deque[SnapshotRow] = deque()  # while a checkpoint is being loaded
 
     def snapshot_dir(self, path: str) -> SnapshotDirectory | None:
         return self._snapshot_dirs.get(path)
@@ -131,6 +137,18 @@ class SnapshotTable:
         for path in [known for known in self._snapshot_dirs if is_below(known, source)]:
             self._snapshot_dirs[target + path[len(source) :]] = self._snapshot_dirs.pop(path)
 
+    def restore_tree(self, root: Node) -> None:
+        """Add the first snapshot of `awaiting_trees`. Its tree must be complete, because the table sums its size."""
+        row = self.awaiting_trees.popleft()
+        if not isinstance(root, Directory):
+            raise ValueError("a snapshot root is not a directory")
+        snapshot_dir = self.snapshot_dir(row.directory)
+        if snapshot_dir is None:
+            snapshot_dir = self.create_snapshot_dir(row.directory, row.shelf_inode, row.shelf_ms)
+        require(row.name not in snapshot_dir.created_ms, "duplicate snapshot")
+        self.add(row.directory, row.name, root, row.created_ms)
+        snapshot_dir.content.entries_changed(1000 * row.shelf_ms)
+
     def check_invariants(self) -> None:
         """Raise AssertionError if the counters or creation times do not match the snapshots."""
         roots = [root for _, _, _, root in self.roots()]
@@ -143,3 +161,42 @@ class SnapshotTable:
             assert names == sorted(snapshot_dir.created_ms), (
                 f"{path}: times of {sorted(snapshot_dir.created_ms)}, roots of {names}"
             )
+
+
+# --- checkpoint rows
+
+
+class SnapshotRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A snapshot, whose tree is in `Nodes`. `shelf_inode` and `shelf_ms` are the inode and mtime of `.snapshot`."""
+
+    directory: str
+    name: str
+    created_ms: int
+    shelf_inode: int
+    shelf_ms: int
+
+
+class SnapshotRows(msgspec.Struct, frozen=True, array_like=True, tag=9):
+    rows: list[SnapshotRow]  # sorted by directory and name
+
+
+def _rows(snapshots: SnapshotTable) -> Iterator[tuple[int, SnapshotRow]]:
+    for path, snapshot_dir in snapshots.snapshot_dirs():
+        for name, created_ms in sorted(snapshot_dir.created_ms.items()):
+            row = SnapshotRow(path, name, created_ms, snapshot_dir.content.inode, snapshot_dir.content.mtime_ms)
+            yield 48 + len(path) + len(name), row
+
+
+def _restore(snapshots: SnapshotTable, row: SnapshotRow) -> None:
+    check_name(row.name)
+    snapshots.awaiting_trees.append(row)
+
+
+SNAPSHOT_ROOTS: Final = Table[SnapshotTable, SnapshotRow](
+    piece=SnapshotRows,
+    export_name="snapshot",
+    export_fields={},
+    rows=_rows,
+    restore=_restore,
+    check_invariants=SnapshotTable.check_invariants,
+)

@@ -12,12 +12,13 @@ from __future__ import annotations
 from collections import Counter, OrderedDict
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 import msgspec
 
 from dfs.errors import LimitExceeded, TailOpen
 from dfs.ids import ChunkHandle, ServerId
+from dfs.master.state.table import Table, hex_field, hex_list_field, require
 from dfs.master.state.tree.detached import detached_name, is_detached
 from dfs.master.state.tree.nodes import File
 from dfs.net import messages as m
@@ -327,3 +328,96 @@ def _with_ancestors(path: str) -> Iterator[str]:
     while path != top:
         path = parent(path)
         yield path
+
+
+# --- checkpoint rows
+
+
+class TailRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The unsealed last chunk of a file under record append."""
+
+    path: str
+    handle: ChunkHandle
+    servers: tuple[ServerId, ...]
+    begun_ms: int
+    reserved: int = 0
+
+
+class TailRows(msgspec.Struct, frozen=True, array_like=True, tag=12):
+    rows: list[TailRow]  # open tails, in the order they were opened
+
+
+class TailSerialRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The serial number of an open tail."""
+
+    handle: ChunkHandle
+    serial: int
+
+
+class TailSerialRows(msgspec.Struct, frozen=True, array_like=True, tag=150):
+    rows: list[TailSerialRow]  # absent before LEVEL_ID_SKIPS
+
+
+class AppenderRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The deduplication state of one record-append client of a file.
+
+    A file's rows are consecutive. A file without such clients has one row, with `appender` empty.
+    """
+
+    inode: int
+    versions: tuple[int, ...]
+    appender: bytes
+    last_sequence: int
+    offsets: tuple[int, ...]
+    used_ms: int
+
+
+class AppenderRows(msgspec.Struct, frozen=True, array_like=True, tag=13):
+    rows: list[AppenderRow]  # the record append history of each file
+
+
+def _restore_serial(tails: TailTable, row: TailSerialRow) -> None:
+    require(tails.of_handle(row.handle) is not None, "serial number for a tail that is not open")
+    tails.restore_serial(row.handle, row.serial)
+
+
+def _appender_rows(tails: TailTable) -> Iterator[tuple[int, AppenderRow]]:
+    for inode, history in tails.histories.items():
+        if not history.appenders:
+            yield 48, AppenderRow(inode, history.versions, b"", 0, (), 0)
+        for appender, item in history.appenders.items():
+            row = AppenderRow(inode, history.versions, appender, item.last_sequence, item.offsets, item.used_ms)
+            yield 64 + 9 * len(item.offsets), row
+
+
+def _restore_appender(tails: TailTable, row: AppenderRow) -> None:
+    item = AppenderRecord(row.last_sequence, row.offsets, row.used_ms)
+    tails.restore_history(row.inode, row.versions, [(row.appender, item)] if row.appender else [])
+
+
+TAILS: Final = Table[TailTable, TailRow](
+    piece=TailRows,
+    export_name="tail",
+    export_fields={"handle": hex_field("chunk"), "servers": hex_list_field("servers")},
+    rows=lambda tails: ((104 + len(tail.path), TailRow(*tail[:5])) for tail in tails.all()),
+    restore=lambda tails, row: tails.open(TailRecord(row.path, row.handle, row.servers, row.begun_ms, row.reserved)),
+    check_invariants=TailTable.check_invariants,
+)
+
+TAIL_SERIALS: Final = Table[TailTable, TailSerialRow](
+    piece=TailSerialRows,
+    export_name="tail_serial",
+    export_fields={"handle": hex_field("chunk")},
+    rows=lambda tails: ((32, TailSerialRow(tail.handle, tail.serial)) for tail in tails.all() if tail.serial),
+    restore=_restore_serial,
+    check_invariants=TailTable.check_invariants,
+)
+
+APPENDERS: Final = Table[TailTable, AppenderRow](
+    piece=AppenderRows,
+    export_name="appender",
+    export_fields={"appender": hex_field("appender")},
+    rows=_appender_rows,
+    restore=_restore_appender,
+    check_invariants=TailTable.check_invariants,
+)

@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections import defaultdict
+from collections import defaultdict, deque
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
+from typing import Final
+
+import msgspec
 
 from dfs.master.state.content import extents
 from dfs.master.state.content.chunkmap import ChunkMap
+from dfs.master.state.table import Table, hex_field, require
 from dfs.master.state.tree.inodes import DETACHED
 from dfs.master.state.tree.key_trash import KeyTrash, TrashCharge, TrashExcess, delete_sorted
 from dfs.master.state.tree.nodes import Directory, EntryTable, File, Node, account, count_nodes
@@ -34,6 +38,7 @@ class Trash:
         self.next_id = 1
         self.totals = Directory(DETACHED, 0, 0)  # the sum of all entries; has no entries itself
         self.of_keys = KeyTrash()
+        self.awaiting_trees: deque[TrashRow] = deque()  # while a checkpoint is being loaded
         self._ids: list[int] = []
         self._entries: dict[int, Trashed] = {}
         self._by_path: dict[str, list[int]] = {}  # original path -> ascending IDs
@@ -119,6 +124,11 @@ class Trash:
         self.of_keys.forget(trash_ids)
         return entries
 
+    def restore_tree(self, node: Node) -> None:
+        """Add the first entry of `awaiting_trees`. Its tree must be complete, because the trash sums its size."""
+        row = self.awaiting_trees.popleft()
+        self.restore(row.trash_id, Trashed(row.path, node, row.deleted_ms))
+
     def check_invariants(self) -> None:
         assert self._ids == sorted(self._entries), "trash ids and entries differ"
         assert all(trash_id < self.next_id for trash_id in self._ids), "a trash id is not below the counter"
@@ -169,3 +179,70 @@ class ReleaseQueue(list[Node]):
             if rest:
                 node.extents, node.size = rest, extents.end(rest)
                 self.append(node)
+
+
+# --- checkpoint rows
+
+
+class TrashRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A trash entry; its subtree is among the trees of `Nodes`."""
+
+    trash_id: int
+    path: str
+    deleted_ms: int
+
+
+class TrashRows(msgspec.Struct, frozen=True, array_like=True, tag=5):
+    rows: list[TrashRow]  # sorted by ID
+
+
+class TrashChargeRows(msgspec.Struct, frozen=True, array_like=True, tag=170):
+    rows: list[TrashCharge]  # sorted by trash ID; absent before LEVEL_KEY_LIMITS
+
+
+class TrashExcessRows(msgspec.Struct, frozen=True, array_like=True, tag=171):
+    rows: list[TrashExcess]  # in the order in which they are served; absent before LEVEL_KEY_LIMITS
+
+
+def _restore_entry(trash: Trash, row: TrashRow) -> None:
+    require(row.trash_id < trash.next_id, "trash ID out of range")
+    require(not trash.awaiting_trees or trash.awaiting_trees[-1].trash_id < row.trash_id, "trash IDs are out of order")
+    trash.awaiting_trees.append(row)
+
+
+def _restore_charge(trash: Trash, charge: TrashCharge) -> None:
+    require(trash.get(charge.trash_id) is not None, "an access key is charged for an unknown trash entry")
+    require(charge.trash_id > trash.of_keys.last_id, "the charges for trash entries are out of order")
+    trash.of_keys.charge(charge)
+
+
+def _restore_excess(trash: Trash, excess: TrashExcess) -> None:
+    trash.of_keys.excesses[excess.key_id] = excess
+
+
+TRASH: Final = Table[Trash, TrashRow](
+    piece=TrashRows,
+    export_name="trash",
+    export_fields={},
+    rows=lambda trash: ((32 + len(it.path), TrashRow(number, it.path, it.deleted_ms)) for number, it in trash.items()),
+    restore=_restore_entry,
+    check_invariants=Trash.check_invariants,
+)
+
+TRASH_CHARGES: Final = Table[Trash, TrashCharge](
+    piece=TrashChargeRows,
+    export_name="trash_charge",
+    export_fields={"key_id": hex_field("key_id")},
+    rows=lambda trash: ((48, charge) for charge in trash.of_keys.rows()),
+    restore=_restore_charge,
+    check_invariants=Trash.check_invariants,
+)
+
+TRASH_EXCESSES: Final = Table[Trash, TrashExcess](
+    piece=TrashExcessRows,
+    export_name="trash_excess",
+    export_fields={"key_id": hex_field("key_id")},
+    rows=lambda trash: ((40, excess) for excess in trash.of_keys.excesses.values()),
+    restore=_restore_excess,
+    check_invariants=Trash.check_invariants,
+)

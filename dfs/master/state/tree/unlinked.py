@@ -19,8 +19,11 @@ from dataclasses import dataclass
 from itertools import islice, takewhile
 from typing import Final
 
+import msgspec
+
 from dfs.ids import ID_SIZE
 from dfs.master.state.clients.keys import KEY_SHARE
+from dfs.master.state.table import Table, hex_field
 from dfs.master.state.tree.inodes import DETACHED
 from dfs.master.state.tree.nodes import Directory, Node, account
 from dfs.net.messages import HOLDER_LEASE_MS
@@ -111,6 +114,7 @@ class UnlinkedList:
         self.totals = Directory(DETACHED, 0, 0)  # the sum of all entries; has no entries itself
         self.expired: deque[Expired] = deque()
         self.retained = RetainedFiles()
+        self.awaiting_trees: deque[UnlinkedRow] = deque()  # while a checkpoint is being loaded
         self._entries: OrderedDict[int, Unlinked] = OrderedDict()
 
     def __len__(self) -> int:
@@ -162,9 +166,79 @@ class UnlinkedList:
             return number if entry.until_ms <= self.clock_ms else None
         return None
 
+    def restore_tree(self, node: Node) -> None:
+        """Add the first entry of `awaiting_trees`. Its tree must be complete, because the list sums its size."""
+        row = self.awaiting_trees.popleft()
+        if row.unlinked_id:
+            self.restore(row.unlinked_id, Unlinked(row.path, node, row.until_ms))
+        elif isinstance(node, Directory):
+            self.expired.append(Expired(node, row.path))
+        else:
+            raise ValueError("an expired subtree of the unlinked list is a file, not a directory")
+
     def check_invariants(self) -> None:
-        self.retained.check_invariants()
         times = [entry.until_ms for entry in self._entries.values()]
         assert times == sorted(times), "the unlinked list is not ordered by the end of the lease"
         assert all(number < self.next_id for number in self._entries), "an unlinked ID is not below the counter"
         assert self.totals.size == sum(entry.node.size for entry in self._entries.values()), "wrong unlinked size"
+
+
+# --- checkpoint rows
+
+
+class UnlinkedRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A deleted file or tree that is kept because it may still be open on a mount.
+
+    ID 0 marks an expired tree that is being removed from the inode index; `path` is then the last path removed.
+    """
+
+    unlinked_id: int
+    path: str
+    until_ms: int
+
+
+class UnlinkedRows(msgspec.Struct, frozen=True, array_like=True, tag=21):
+    rows: list[UnlinkedRow]  # in the order of the list, then the expired trees
+
+
+class RetainedRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The deleted files that a mount had open at its last report."""
+
+    holder: bytes
+    reported_ms: int
+    inodes: list[int]
+
+
+class RetainedRows(msgspec.Struct, frozen=True, array_like=True, tag=121):
+    rows: list[RetainedRow]  # oldest first; absent before LEVEL_LOCK_RETENTION
+
+
+def _unlinked_rows(unlinked: UnlinkedList) -> Iterator[tuple[int, UnlinkedRow]]:
+    for number, entry in unlinked.items():
+        yield 32 + len(entry.path), UnlinkedRow(number, entry.path, entry.until_ms)
+    for tree in unlinked.expired:
+        yield 32 + len(tree.after), UnlinkedRow(0, tree.after, 0)
+
+
+def _retained_rows(retained: RetainedFiles) -> Iterator[tuple[int, RetainedRow]]:
+    for holder, reported_ms, inodes in retained.rows():
+        yield 48 + 9 * len(inodes), RetainedRow(holder, reported_ms, list(inodes))
+
+
+UNLINKED: Final = Table[UnlinkedList, UnlinkedRow](
+    piece=UnlinkedRows,
+    export_name="unlinked",
+    export_fields={},
+    rows=_unlinked_rows,
+    restore=lambda unlinked, row: unlinked.awaiting_trees.append(row),
+    check_invariants=UnlinkedList.check_invariants,
+)
+
+RETAINED_FILES: Final = Table[RetainedFiles, RetainedRow](
+    piece=RetainedRows,
+    export_name="retained",
+    export_fields={"holder": hex_field("holder")},
+    rows=_retained_rows,
+    restore=lambda retained, row: retained.put(row.holder, row.reported_ms, tuple(row.inodes)),
+    check_invariants=RetainedFiles.check_invariants,
+)

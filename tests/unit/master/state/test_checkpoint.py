@@ -15,8 +15,9 @@ from dfs.ids import ChunkHandle, ServerId, SessionId
 from dfs.master.raft_state import MasterState
 from dfs.master.state import parts as parts_module
 from dfs.master.state.checkpoint import checkpoint
-from dfs.master.state.checkpoint import rows as checkpoint_rows
+from dfs.master.state.clients import sessions
 from dfs.master.state.commands import BALANCE_ASKED, PutServer, RaiseLevel, SetBalance, SetServerMode
+from dfs.master.state.content.chunkmap import Chunks
 from dfs.master.state.tree import sharing
 from dfs.master.state.tree.namespace import walk
 from dfs.master.state.tree.nodes import Directory
@@ -181,12 +182,12 @@ def test_cancelled_load_is_freed_without_gc() -> None:
 def test_checkpoint_with_chunks_in_commit_order_loads() -> None:
     state = _filled(60)
     pieces = list(state.dump())
-    decoder = msgspec.msgpack.Decoder(checkpoint_rows.Chunks)
+    decoder = msgspec.msgpack.Decoder(Chunks)
     (index,) = [number for number, piece in enumerate(pieces) if piece[:2] == b"\x92\x02"]
     rows = decoder.decode(pieces[index]).rows
     assert [row.handle[0] for row in rows] == sorted(row.handle[0] for row in rows)
     Random(2).shuffle(rows)  # older checkpoints list chunks in commit order
-    pieces[index] = msgspec.msgpack.encode(checkpoint_rows.Chunks(rows))
+    pieces[index] = msgspec.msgpack.encode(Chunks(rows))
     other = MasterState()
     other.load(pieces)
     other.check_invariants()
@@ -213,10 +214,12 @@ def test_pieces_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_the_results_of_a_session_may_span_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(checkpoint, "PIECE_SIZE", 1_000)
+    monkeypatch.setattr(sessions, "SESSION_ROW_SIZE", 1_000)
     state, other = MasterState(), MasterState()
     state.apply(1_000, RaiseLevel(LEVEL))
     for sequence in range(1, 60):
         state.apply(1_000, m.Touch(parts.CallId(SESSION, sequence, 1), f"/{sequence}"))
+    assert sum(isinstance(checkpoint.read_piece(piece), sessions.Sessions) for piece in state.dump()) > 1
     other.load(state.dump())
     assert list(other.dump()) == list(state.dump())
     assert other.apply(1_000, m.Touch(parts.CallId(SESSION, 7, 1), "/7")) == m.StatReply(state.stat("/7"))

@@ -82,7 +82,8 @@ def test_replication_change_keeps_reference_counts_exact() -> None:
         levels[new] = levels.get(new, 0) + 1
         expected[handle] = {level: count for level, count in levels.items() if count}
     assert any(len(levels) > 1 for levels in expected.values())
-    chunks.check_invariants(expected)
+    chunks.check_invariants()
+    chunks.check_references(expected)
 
 
 def test_empty_handle_is_treated_as_unknown() -> None:

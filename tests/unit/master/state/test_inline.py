@@ -10,10 +10,10 @@ from dfs.errors import DfsError, InvalidArgument, LimitExceeded
 from dfs.ids import ChunkHandle, ServerId, SessionId
 from dfs.master.admin.export import export_lines, import_pieces
 from dfs.master.raft_state import MasterState
-from dfs.master.state.checkpoint import rows as checkpoint_rows
 from dfs.master.state.checkpoint.checkpoint import read_piece
 from dfs.master.state.commands import ChangeReplicas, ForgetServer, InlineMove, MoveInline, PutServer, ReplicaChange
 from dfs.master.state.content import inline
+from dfs.master.state.content.chunkmap import InlineRows
 from dfs.net import messages as m
 from dfs.net.parts import CallId, NewChunk, NewExtent
 
@@ -170,4 +170,4 @@ def test_checkpoint_and_export_preserve_inline_data(scene: Scene) -> None:
     assert list(other.dump()) == pieces
     for handle in handles:
         scene.move(handle, *SERVERS[:3])
-    assert not any(isinstance(read_piece(piece), checkpoint_rows.InlineRows) for piece in scene.state.dump())
+    assert not any(isinstance(read_piece(piece), InlineRows) for piece in scene.state.dump())

@@ -20,7 +20,6 @@ from dfs.master import raft_state
 from dfs.master.admin.export import export_lines, load_export
 from dfs.master.raft_state import MasterState
 from dfs.master.state.checkpoint import checkpoint
-from dfs.master.state.checkpoint import rows as checkpoint_rows
 from dfs.master.state.clients import sessions
 from dfs.master.state.clients.sessions import SessionTable
 from dfs.master.state.commands import Envelope, PutServer, RaiseLevel, SetBalance, decode_command, encode_command
@@ -99,8 +98,7 @@ def _defaults(kind: inspect.Type) -> Iterator[tuple[str, object]]:
 
 
 def test_optional_replicated_fields_have_empty_defaults() -> None:
-    tables = (checkpoint_rows.Start, checkpoint_rows.End, *checkpoint._TAKERS)
-    kinds = inspect.multi_type_info([*raft_state._HANDLERS, *tables])
+    kinds = inspect.multi_type_info([*raft_state._HANDLERS, *checkpoint.PIECES])
     full = {name for kind in kinds for name, default in _defaults(kind) if default}
     old = {"SetOptions.orphan_grace_ms", "Start.orphan_grace_ms", "SetQuota.names", "SetQuota.stored_size"}
     assert full == old, "only these fields predate the rule"
