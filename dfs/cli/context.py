@@ -173,6 +173,7 @@ class Cli:
         """The client of this invocation, created on first use."""
         if self._client is None:
             from dfs.client.filesystem import DfsClient
+            from dfs.client.rpc.connections import read_rules
 
             access, timeout_s = self.access()
             settings = self.settings
@@ -181,7 +182,7 @@ class Cli:
                 timeout_s=self.timeout_s or settings.timeout_s or timeout_s,
                 replication=settings.replication,
                 stale_s=self.stale_s,
-                reads=settings.read_rules(),
+                reads=read_rules(settings),
             )
         return self._client
 

@@ -9,6 +9,8 @@ from typing import Any, Final
 
 import click
 
+from dfs.errors import ConfigError
+
 COUNT_MAX: Final = (1 << 63) - 1  # the largest integer in a wire message
 SIZE_MAX: Final = 1 << 62  # bytes; anything larger must be a typo
 
@@ -108,3 +110,19 @@ class AgeBound(click.ParamType):  # type: ignore[type-arg]
         if match is None:
             self.fail(f"{value!r} is not an age; use +3 for older than 3 or -3 for newer", param, ctx)
         return Bound(match[1], int(match[2]), self._unit_s)
+
+
+class Duration(click.ParamType):  # type: ignore[type-arg]
+    """A duration such as `30m`, `90 s` or `2h`."""
+
+    name = "duration"
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
+        from dfs.config import parse_duration
+
+        if isinstance(value, float):
+            return value
+        try:
+            return parse_duration(value)
+        except ConfigError as error:
+            self.fail(error.message, param, ctx)

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from dfs.client.appender import Appender
     from dfs.client.filesystem import DfsClient, FileChecksum
     from dfs.client.objects import ObjectTree
-    from dfs.client.open_file import DfsFile
+    from dfs.client.read.open_file import DfsFile
     from dfs.client.rpc.connections import ClusterAccess, ReadRules
     from dfs.client.writer import DfsWriter
     from dfs.net.parts import FileStatus, Kind, NewAttributes

@@ -18,6 +18,7 @@ from dfs import paths
 from dfs.checksum import Buffer
 from dfs.client.admin import ClusterAdmin
 from dfs.client.appender import Appender
+from dfs.client.batch_reads import ManyFetcher, ManyReader
 from dfs.client.calls.attributes import attributes_of, creator
 from dfs.client.core import PARALLEL, Core
 from dfs.client.inspection import Inspection
@@ -27,21 +28,20 @@ from dfs.client.legacy.repacking import Repacking
 from dfs.client.local_files import local_error
 from dfs.client.namespace import NamespaceCalls
 from dfs.client.objects import ObjectTree
-from dfs.client.open_file import DfsFile
-from dfs.client.packs import Failures, HeldItem, Packer, PackEvents, PackItem
+from dfs.client.packs import Failures, HeldItem, Packer, PackEvents, PackItem, pack_item
 from dfs.client.quotas import Quotas
-from dfs.client.read.batch import ManyFetcher, ManyReader
 from dfs.client.read.chunks import ReadCounts
 from dfs.client.read.download import FileChecksum
+from dfs.client.read.open_file import DfsFile
 from dfs.client.repacking import RepackReport, run_compaction
 from dfs.client.rpc.cluster_search import find_access
-from dfs.client.rpc.connections import READ_RULES, ClusterAccess, ReadRules
+from dfs.client.rpc.connections import READ_RULES, ClusterAccess, ReadRules, read_rules
 from dfs.client.servers import ServerAdmin
 from dfs.client.settings import Settings, settings_path
 from dfs.client.snapshots import Snapshots
 from dfs.client.transactions import Transaction
 from dfs.client.unpacking import Unpacker, UnpackEvents, UnpackItem
-from dfs.client.write.sources import Source, Target, named, opened, pack_item
+from dfs.client.write.sources import Source, Target, named, opened
 from dfs.client.write.upload import NO_CALL
 from dfs.client.writer import DfsWriter, TextWriter, checked_mode
 from dfs.errors import (
@@ -141,7 +141,7 @@ class DfsClient(NamespaceCalls):
             replication=settings.replication if replication is None else replication,
             parallel=parallel,
             stale_s=stale_s,
-            reads=reads or settings.read_rules(),
+            reads=reads or read_rules(settings),
         )
 
     def __reduce__(self) -> tuple[Callable[..., DfsClient], tuple[object, ...]]:
@@ -374,7 +374,7 @@ class DfsClient(NamespaceCalls):
 
     def transaction(self, *, parents: bool = False) -> Transaction:
         """Return a `Transaction`, which commits several files atomically; `parents` creates missing directories."""
-        return Transaction(self, parents=parents)
+        return Transaction(self.open, parents=parents)
 
     def objects(self, root: AnyPath) -> ObjectTree:
         """Return the directory `root` as a flat store of objects with keys. Its path must have no symbolic links."""

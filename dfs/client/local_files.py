@@ -19,7 +19,6 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, BinaryIO, Final
 
-from dfs.client.read.local_replicas import SharedFd
 from dfs.errors import AlreadyExists, Conflict, DfsError, IsADirectory, LocalFileError, NotADirectory, NotFound
 from dfs.system.file_handle import write_at
 from dfs.system.files import PUBLIC_MODE
@@ -43,6 +42,29 @@ _KINDS: Final[dict[int, type[NotFound | AlreadyExists | IsADirectory | NotADirec
     errno.EISDIR: IsADirectory,
     errno.ENOTDIR: NotADirectory,
 }
+
+
+class SharedFd:
+    """A reference-counted file descriptor, closed when the last reference is dropped.
+
+    An explicit close would be unsafe: the number is soon reused, and a slow thread would read another file.
+    """
+
+    __slots__ = ("fd",)
+
+    def __init__(self, fd: int) -> None:
+        self.fd = fd
+
+    def __del__(self) -> None:
+        with contextlib.suppress(OSError):  # close(2) releases the descriptor even on error
+            os.close(self.fd)
+
+    def is_deleted(self) -> bool:
+        """Return whether the file has been unlinked; also True if fstat fails."""
+        try:
+            return os.fstat(self.fd).st_nlink == 0
+        except OSError:
+            return True
 
 
 def local_error(error: OSError, action: str, name: object) -> DfsError:

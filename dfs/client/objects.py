@@ -7,15 +7,15 @@ from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from stat import S_ISDIR, S_ISREG
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import Final, TypeVar
 
 from msgspec.structs import replace
 
 from dfs import paths
 from dfs.checksum import Buffer
-from dfs.client.namespace import core_of
-from dfs.client.open_file import DfsFile
+from dfs.client.namespace import NamespaceCalls, core_of
 from dfs.client.parallel import Cancellation, in_order
+from dfs.client.read.open_file import DfsFile
 from dfs.client.write.upload import NO_CALL
 from dfs.client.writer import DfsWriter
 from dfs.clock import Deadline
@@ -37,9 +37,6 @@ from dfs.net import messages as m
 from dfs.net.directory_keys import is_directory_key
 from dfs.net.messages import ABSENT, FileRange
 from dfs.net.parts import FileFailure, FileStatus, NewAttributes
-
-if TYPE_CHECKING:
-    from dfs.client.filesystem import DfsClient
 
 __all__ = ["ABSENT", "FileRange", "KeyPage", "ObjectTree"]
 
@@ -75,7 +72,7 @@ class ObjectTree:
     then, so every status describes one content, and one content has one status.
     """
 
-    def __init__(self, client: DfsClient, root: str) -> None:
+    def __init__(self, client: NamespaceCalls, root: str) -> None:
         self._core, self.root, self._depth = core_of(client), root, len(paths.split(root))
         if not self._core.has_feature_level(LEVEL_OBJECTS):
             raise Unsupported(

@@ -11,6 +11,7 @@ import os
 import stat
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
+from os import PathLike
 from pathlib import Path
 from typing import Final
 
@@ -22,8 +23,9 @@ from dfs.client.calls.attributes import attributes_of, creator, kept_time_us, wi
 from dfs.client.local_files import local_error
 from dfs.client.parallel import Cancellation, in_order
 from dfs.client.write.pack_builder import PackBuilder
+from dfs.client.write.sources import Source
 from dfs.client.write.upload import Upload
-from dfs.errors import Conflict, DeadlineExceeded, DfsError, Retry
+from dfs.errors import Conflict, DeadlineExceeded, DfsError, InvalidArgument, Retry
 from dfs.net import messages as m
 from dfs.net.parts import NewAttributes, PackedFile
 from dfs.small_data import PACK_SIZE as PACK_SIZE  # noqa: PLC0414
@@ -47,6 +49,15 @@ class HeldItem(PackItem):
     """In-memory content to store as `path`; `source` is only a label."""
 
     content: Buffer
+
+
+def pack_item(source: Source, path: str) -> PackItem:
+    """Convert a source to an item for `put_many`; raise `InvalidArgument` for a stream."""
+    if isinstance(source, bytes | bytearray | memoryview):
+        return HeldItem(Path(path), path, source)
+    if isinstance(source, str | PathLike):
+        return PackItem(Path(source), path)
+    raise InvalidArgument(f"{source!r}: put_many accepts only bytes and local file names; use put for a stream")
 
 
 @dataclass(frozen=True, slots=True)

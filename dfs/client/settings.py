@@ -11,7 +11,7 @@ import os
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import platformdirs
 
@@ -20,9 +20,6 @@ from dfs.config import REPLICATION_MAX, decode_text
 from dfs.errors import ConfigError, DfsError
 from dfs.formatting import shell_quote
 from dfs.system.files import Sync, publish_file
-
-if TYPE_CHECKING:
-    from dfs.client.rpc.connections import ReadRules
 
 ENVIRONMENT_KEY: Final = "DFS_SETTINGS"
 FILE_NAME: Final = "metadata.json"
@@ -103,12 +100,6 @@ class Settings:
             return cls(**known, unknown=values)
         except ConfigError as error:
             raise ConfigError(f"the settings file {path} is damaged: {error}; {_repair_advice(path)}") from None
-
-    def read_rules(self) -> ReadRules:
-        """Return the read options that these settings select."""
-        from dfs.client.rpc.connections import ReadRules  # noqa: PLC0415 - `dfs pwd` needs no network
-
-        return ReadRules(local=self.local_reads, hedged=self.hedged_reads, rack=self.rack or "")
 
     def save(self, path: Path) -> None:
         """Replace the file atomically with mode 0600, creating missing directories."""

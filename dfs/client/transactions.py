@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from os import PathLike
-from typing import TYPE_CHECKING, Any, BinaryIO
+from typing import Any, BinaryIO
 
 from msgspec.structs import replace
 
@@ -20,9 +20,6 @@ from dfs.net.parts import NewAttributes, NewExtent
 from dfs.paths import AnyPath
 from dfs.small_data import PACK_SIZE
 
-if TYPE_CHECKING:
-    from dfs.client.filesystem import DfsClient
-
 
 class Transaction:
     """A set of files that is committed atomically when the `with` block ends; see `DfsClient.transaction`.
@@ -31,8 +28,8 @@ class Transaction:
     1,000 files. Appending is not supported.
     """
 
-    def __init__(self, client: DfsClient, *, parents: bool) -> None:
-        self._client = client
+    def __init__(self, open_file: Callable[..., Any], *, parents: bool) -> None:
+        self._open_file = open_file
         self._parents = parents
         self._files: list[DfsWriter] = []
 
@@ -40,7 +37,7 @@ class Transaction:
         """Open a file for writing, as `DfsClient.open` does."""
         if "r" in mode or "a" in mode:
             raise InvalidArgument(f"mode {mode!r}: a transaction can only create (x) or replace (w) files")
-        file = self._client.open(path, mode, parents=self._parents, commit=False, encoding=encoding)
+        file = self._open_file(path, mode, parents=self._parents, commit=False, encoding=encoding)
         writer = file.writer if isinstance(file, TextWriter) else file
         assert isinstance(writer, DfsWriter), "it was opened for writing"
         self._files.append(writer)

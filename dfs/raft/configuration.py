@@ -13,7 +13,7 @@ from typing import Final
 import msgspec
 
 from dfs.errors import StorageCorrupt
-from dfs.raft.storage.records import Entry
+from dfs.raft.entry import Entry
 
 CONFIGURATION: Final = b"\x04"  # first byte of a log entry; pysyncobj reserves 0 to 3
 FIRST_CHANGE: Final = 2  # version 1 records cluster.ini; a log with a later one never falls back to the file

@@ -36,6 +36,7 @@ from pysyncobj.transport import Transport
 from dfs.errors import ConfigError, DfsError, InternalError, StorageCorrupt, VersionMismatch
 from dfs.log import get_logger
 from dfs.raft.configuration import CONFIGURATION, Configuration, ConfigurationHistory, Member, encode_configuration
+from dfs.raft.entry import Entry
 from dfs.raft.library_storage import LibraryCheckpoints, LibraryJournal
 from dfs.raft.progress import Progress
 from dfs.raft.replicated_log import (
@@ -51,7 +52,7 @@ from dfs.raft.replicated_log import (
 from dfs.raft.storage import checkpoint
 from dfs.raft.storage.checkpoint import CheckpointDirectory, CheckpointHead, CheckpointPiece, Installation
 from dfs.raft.storage.journal import Journal, disk_error
-from dfs.raft.storage.records import RECOVERY_ADVICE, Entry
+from dfs.raft.storage.records import RECOVERY_ADVICE
 from dfs.raft.wire import Append, AppendPiece, AppendReply, RaftMessage, RequestVote, Vote
 
 LIBRARY_VERSION = "0.3.17"

@@ -4,25 +4,41 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, Protocol
 
 from dfs.log import get_logger
-from dfs.raft.configuration import CONFIGURATION
+from dfs.raft.configuration import CONFIGURATION, ConfigurationHistory
+from dfs.raft.replicated_log import StateMachine
 from dfs.raft.storage import checkpoint
 from dfs.raft.storage.checkpoint import CheckpointDirectory, CheckpointHead, CheckpointPiece
 from dfs.raft.storage.journal import Journal
-
-if TYPE_CHECKING:
-    from dfs.raft.engine import Engine
 
 IDLE, WRITING, WRITTEN, FAILED = range(4)  # the library's SERIALIZER_STATE
 _log = get_logger(__name__)
 
 
+class StorageOwner(Protocol):
+    """The engine, which follows the changes that the library makes to the log and the checkpoints."""
+
+    configurations: ConfigurationHistory
+    machine: StateMachine
+    before_discard: Callable[[bool], None]
+
+    @property
+    def is_installing(self) -> bool: ...
+    def is_congested(self, peer: str) -> bool: ...
+    def use_configuration(self) -> None: ...
+    def checkpoint_begun(self, index: int) -> None: ...
+    def checkpoint_done(self, index: int, *, is_good: bool) -> None: ...
+    def accept_checkpoint(self, draft: Path) -> None: ...
+
+
 class LibraryJournal:
     """pysyncobj's Journal interface, backed by the dfs journal."""
 
-    def __init__(self, journal: Journal, engine: Engine) -> None:
+    def __init__(self, journal: Journal, engine: StorageOwner) -> None:
         self._journal, self._engine = journal, engine
         self.clear, self.deleteEntriesTo = journal.reset, journal.forget
         self.setCurrentTerm = journal.set_vote
@@ -67,7 +83,7 @@ class LibraryJournal:
 class LibraryCheckpoints:
     """pysyncobj's Serializer interface, backed by dfs checkpoints."""
 
-    def __init__(self, engine: Engine, directory: CheckpointDirectory) -> None:
+    def __init__(self, engine: StorageOwner, directory: CheckpointDirectory) -> None:
         self.directory = directory
         self.writer = checkpoint.CheckpointWriter(directory)
         self.receiver = checkpoint.CheckpointReceiver(directory)

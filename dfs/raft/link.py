@@ -30,18 +30,17 @@ import time
 from collections import deque
 from collections.abc import Mapping
 from itertools import chain
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING, Protocol, cast
 
 from dfs.config import NAME
 from dfs.errors import AuthenticationFailed, ConfigError, DfsError, FrameTooLarge, ProtocolError, VersionMismatch
 from dfs.log import get_logger
 from dfs.net.security.handshake import TLS_FIRST_BYTE
 from dfs.net.sockets import tls_handshake_error
-from dfs.raft.wire import SINGLE_MESSAGE_HEADER, decode_body, join_bodies
+from dfs.raft.wire import SINGLE_MESSAGE_HEADER, RaftMessage, decode_body, join_bodies
 
 if TYPE_CHECKING:
     from dfs.net.security.tls import TlsSession
-    from dfs.raft.transport import RaftTransport
 
 MAGIC = b"DFSr"
 NUMBERED_MAGIC = b"DFSn"  # a hello that ends with a secret number
@@ -260,13 +259,23 @@ def _name_text(name: bytes) -> str:
     return repr(name.rstrip(b"\0").decode(errors="replace"))
 
 
+class LinkOwner(Protocol):
+    """The transport, which provides the keys of a link and receives its events."""
+
+    def new_session(self, wanted: str | None, binding: str) -> LinkSession: ...
+    def link_up(self, link: Link) -> None: ...
+    def link_messages(self, link: Link, messages: list[RaftMessage]) -> None: ...
+    def link_refused(self, link: Link, why: str) -> None: ...
+    def link_down(self, link: Link) -> None: ...
+
+
 class Link(asyncio.Protocol):
     """An asyncio connection to a peer. It holds each message until the journal records it depends on are durable.
 
     `wanted` is the name of the master being dialed, and `dials_tls` selects TLS for it. An acceptor detects TLS.
     """
 
-    def __init__(self, owner: RaftTransport, wanted: str | None, *, dials_tls: bool = False) -> None:
+    def __init__(self, owner: LinkOwner, wanted: str | None, *, dials_tls: bool = False) -> None:
         self._owner, self._wanted, self._dials_tls = owner, wanted, dials_tls
         self._session = owner.new_session(wanted, "")  # replaced once TLS is established
         self._tls: TlsSession | None = None

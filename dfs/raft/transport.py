@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 from dfs.clock import random_fraction
 from dfs.errors import AuthenticationFailed, ProtocolError
@@ -22,10 +22,7 @@ from dfs.net.security.port import REVIEW_S
 from dfs.net.sockets import NAME_WAIT_S, bind_error, name_error, resolve_listen_address, split_bind_address
 from dfs.raft.link import Link, LinkSession, TlsRequired, pack_name
 from dfs.raft.storage.journal import Journal
-from dfs.raft.wire import READ_INDEX_MESSAGES, Life, Ping, RaftMessage, Refusal, encode_greeting, encode_raft
-
-if TYPE_CHECKING:
-    from dfs.raft.message_filter import MessageFilter
+from dfs.raft.wire import READ_INDEX_MESSAGES, Life, Ping, RaftMessage, Refusal, Refused, encode_greeting, encode_raft
 
 CONNECT_TIMEOUT_S = 0.5  # retries a lost SYN sooner than the kernel would
 TLS_HANDSHAKE_TIMEOUT_S = 1.5  # one more round trip, and the peer may have to create its certificate
@@ -39,6 +36,17 @@ PENDING_LINKS_MAX = 64  # accepted connections that have not authenticated
 CLOSING_TURNS = 8  # event loop iterations for a connection to be accepted, established, aborted and lost, plus margin
 
 _log = get_logger(__name__)
+
+
+class PeerHandler(Protocol):
+    """The message filter, which admits peers and receives their messages."""
+
+    def introduction(self) -> Life: ...
+    def refusal(self, peer: str, introduction: Life | None) -> tuple[Refusal, str] | None: ...
+    def refused(self, reason: Refusal, why: str) -> Refused: ...
+    def link_made(self, peer: str, introduction: Life | None) -> None: ...
+    def link_lost(self, peer: str) -> None: ...
+    def received(self, peer: str, message: RaftMessage) -> None: ...
 
 
 class RaftTransport:
@@ -64,7 +72,7 @@ class RaftTransport:
         self._server: asyncio.Server | None = None
         self._dialers: dict[str, asyncio.Task[None]] = {}
         self._missing: dict[str, asyncio.Event] = {}  # set while a peer that this master dials is disconnected
-        self.filter: MessageFilter
+        self.filter: PeerHandler
         self._journal: Journal
         self._on_messages: Callable[[], None] = lambda: None
         self._is_closed = False
@@ -82,7 +90,7 @@ class RaftTransport:
         """The sequence number of the last journal record on disk. Messages that depend on it may be sent."""
         return self._journal.durable
 
-    async def start(self, message_filter: MessageFilter, journal: Journal, on_messages: Callable[[], None]) -> None:
+    async def start(self, message_filter: PeerHandler, journal: Journal, on_messages: Callable[[], None]) -> None:
         """Start listening and dialing; raise `ConfigError` if the address cannot be bound."""
         self.filter, self._journal, self._on_messages = message_filter, journal, on_messages
         loop = asyncio.get_running_loop()

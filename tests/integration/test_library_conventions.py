@@ -240,8 +240,8 @@ def test_get_many_pages_and_falls_back_for_older_masters(client: DfsClient, monk
     client.put_many(files, parents=True)
     with monkeypatch.context() as patch:
         patch.setattr("dfs.master.files.chunk_locator.LOCATE_MANY_EXTENTS_MAX", 3)
-        patch.setattr("dfs.client.read.batch.HELD_SIZE_MAX", 10)
-        patch.setattr("dfs.client.read.batch.PATHS_SIZE_MAX", 50)
+        patch.setattr("dfs.client.batch_reads.HELD_SIZE_MAX", 10)
+        patch.setattr("dfs.client.batch_reads.PATHS_SIZE_MAX", 50)
         assert client.get_many(files) == files
 
     def refuse(*_: object) -> None:

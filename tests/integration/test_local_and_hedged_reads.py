@@ -18,9 +18,9 @@ import pytest
 
 from dfs.checksum import BLOCK_SIZE
 from dfs.client import DfsClient, ReadRules
+from dfs.client.local_files import SharedFd
 from dfs.client.read import chunks as chunk_reads
 from dfs.client.read import local_replicas as local_reads
-from dfs.client.read.local_replicas import SharedFd
 from dfs.clock import Deadline
 from dfs.errors import (
     AuthenticationFailed,

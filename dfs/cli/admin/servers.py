@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator
-from typing import Any, Final
+from typing import Final
 
 import click
 from msgspec.structs import asdict
@@ -12,8 +12,7 @@ from msgspec.structs import asdict
 from dfs.cli import output
 from dfs.cli.context import Cli
 from dfs.cli.group import Command, json_option, pass_cli
-from dfs.config import parse_duration
-from dfs.errors import ConfigError
+from dfs.cli.quantities import Duration
 from dfs.formatting import shell_quote
 from dfs.health.documents import balance_json, eta_json
 from dfs.net.messages import BalanceServersReply
@@ -23,25 +22,6 @@ THRESHOLD_HELP: Final = "Allowed difference in disk usage, in percentage points 
 POLL_INTERVAL_S: Final = 0.5
 MAINTENANCE_S: Final = 1800.0
 MOVES_SHOWN: Final = 20  # moves listed in text output; --json lists all
-
-
-class Duration(click.ParamType):  # type: ignore[type-arg]
-    """A duration such as `30m`, `90 s` or `2h`."""
-
-    name = "duration"
-
-    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
-        if isinstance(value, float):
-            return value
-        try:
-            return parse_duration(value)
-        except ConfigError as error:
-            self.fail(error.message, param, ctx)
-
-
-def done_text(seconds: float) -> str:
-    """Format an estimated time to completion; a negative value means unknown."""
-    return "no time estimate yet" if seconds < 0 else f"done in {output.duration_text(seconds)}"
 
 
 def _at_least(seconds: float) -> str:

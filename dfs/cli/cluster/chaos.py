@@ -10,11 +10,10 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from dfs.cli import output
-from dfs.cli.admin.servers import Duration
 from dfs.cli.context import Cli
 from dfs.cli.exit_codes import CommandError
 from dfs.cli.group import Command, F, SubcommandGroup, json_option, pass_cli
-from dfs.cli.quantities import Count
+from dfs.cli.quantities import Count, Duration
 from dfs.errors import LocalError
 
 if TYPE_CHECKING:

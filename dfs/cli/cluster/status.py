@@ -8,7 +8,6 @@ from typing import Final
 import click
 
 from dfs.cli import exit_codes, output
-from dfs.cli.admin.servers import done_text
 from dfs.cli.cluster.compaction import compaction_lines
 from dfs.cli.context import Cli
 from dfs.cli.group import command, json_option, pass_cli
@@ -173,3 +172,8 @@ def healing_lines(healing: HealingStatus) -> Iterator[str]:
         yield f"balance: {apart}; no chunk move would improve that"
     elif balance.state == "stopped":
         yield "balance: stopped by an administrator"
+
+
+def done_text(seconds: float) -> str:
+    """Format an estimated time to completion; a negative value means unknown."""
+    return "no time estimate yet" if seconds < 0 else f"done in {duration_text(seconds)}"

@@ -6,17 +6,26 @@ import time
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import Final, Protocol
 
 from dfs.clock import Deadline
+from dfs.errors import DfsError
 from dfs.net.parts import MasterStatus
-
-if TYPE_CHECKING:
-    from dfs.client.admin import MasterAnswer
 
 POLL_S: Final = 0.1
 ROUNDS_MAX: Final = 3  # a master misses a round if it restarts or receives a checkpoint meanwhile
 LEADERLESS_WAIT_S: Final = 5.0  # how long a master may take to find the leader
+
+
+class Answer(Protocol):
+    """The status that a master reported, or the error of the request."""
+
+    @property
+    def address(self) -> str: ...
+    @property
+    def status(self) -> MasterStatus | None: ...
+    @property
+    def error(self) -> DfsError | None: ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,7 +45,7 @@ class MasterChecksum:
 
 
 def compare_masters(
-    begin_round: Callable[[], int], survey: Callable[[], Sequence[MasterAnswer]], deadline: Deadline
+    begin_round: Callable[[], int], survey: Callable[[], Sequence[Answer]], deadline: Deadline
 ) -> list[MasterChecksum]:
     """Start a round, wait for every master that can take part, and return the results."""
     wanted, rounds, patience = begin_round(), 1, Deadline.after(LEADERLESS_WAIT_S)
@@ -60,7 +69,7 @@ def _is_working(status: MasterStatus, index: int, *, is_patient: bool) -> bool:
     return status.checksum_pending == index or (status.applied < index and (is_patient or bool(status.leader)))
 
 
-def results_of(answers: Sequence[MasterAnswer], index: int) -> list[MasterChecksum]:
+def results_of(answers: Sequence[Answer], index: int) -> list[MasterChecksum]:
     """Return each master's result in the round at a log index."""
     statuses = [answer.status for answer in answers if answer.status is not None]
     voters = [it for it in statuses if it.checksum_index == index and it.role != "learner"]
@@ -72,7 +81,7 @@ def results_of(answers: Sequence[MasterAnswer], index: int) -> list[MasterChecks
     return [_result(answer, index, votes, voter_count) for answer in answers]
 
 
-def _result(answer: MasterAnswer, index: int, votes: Counter[tuple[int, str]], voter_count: int) -> MasterChecksum:
+def _result(answer: Answer, index: int, votes: Counter[tuple[int, str]], voter_count: int) -> MasterChecksum:
     status = answer.status
     if status is None:
         return MasterChecksum(answer.address, "", "unchecked", reason=answer.error.message if answer.error else "")

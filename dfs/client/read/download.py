@@ -14,13 +14,13 @@ from msgspec import structs
 from dfs import errors
 from dfs.checksum import BLOCK_SIZE, combine, crc32c
 from dfs.client.local_files import NewFile, check_absent, is_special, local_error, open_special
-from dfs.client.open_file import DfsFile
 from dfs.client.parallel import Cancellation, Meter, in_order
 from dfs.client.plan import MOVES_MAX, ExtentMoved, Located, ReadPlan, clip_range, located_in, pick, plan_reads
 from dfs.client.read.chunks import ReplicaReader
 from dfs.client.read.extent_table import ExtentTable
 from dfs.client.read.local_replicas import PIECE_SIZE as MEMORY_PIECE_SIZE
 from dfs.client.read.local_replicas import pieces_in_memory
+from dfs.client.read.open_file import DfsFile
 from dfs.client.read.requests import BlockReading, InPieces, IntoMemory, inline_content
 from dfs.client.read.versions import WHOLE_FILE, FileVersion, Locator
 from dfs.client.rpc.connections import ChannelPool

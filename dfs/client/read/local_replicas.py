@@ -10,7 +10,6 @@ server has closed its socket.
 
 from __future__ import annotations
 
-import contextlib
 import errno
 import math
 import os
@@ -22,6 +21,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from dfs.checksum import BLOCK_SIZE, CRC_SIZE, block_count, combine_blocks, first_bad_block
+from dfs.client.local_files import SharedFd
 from dfs.client.plan import ReadPlan, patience_s
 from dfs.clock import NOW, Deadline
 from dfs.errors import ChunkCorrupt, DfsError
@@ -46,29 +46,6 @@ READ_FLAGS: int = getattr(os, "RWF_NOWAIT", 0)
 assert PIECE_SIZE % BLOCK_SIZE == 0
 
 log = get_logger(__name__)
-
-
-class SharedFd:
-    """A reference-counted file descriptor, closed when the last reference is dropped.
-
-    An explicit close would be unsafe: the number is soon reused, and a slow thread would read another file.
-    """
-
-    __slots__ = ("fd",)
-
-    def __init__(self, fd: int) -> None:
-        self.fd = fd
-
-    def __del__(self) -> None:
-        with contextlib.suppress(OSError):  # close(2) releases the descriptor even on error
-            os.close(self.fd)
-
-    def is_deleted(self) -> bool:
-        """Return whether the file has been unlinked; also True if fstat fails."""
-        try:
-            return os.fstat(self.fd).st_nlink == 0
-        except OSError:
-            return True
 
 
 def drop_files(files: list[SharedFd]) -> None:

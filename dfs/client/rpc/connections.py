@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from dfs.client.plan import MASTERS_MAX
+from dfs.client.settings import Settings
 from dfs.clock import NOW, SYSTEM_CLOCK, Clock, Deadline
 from dfs.config import ClusterConfig
 from dfs.errors import (
@@ -307,6 +308,11 @@ class ReadRules:
 
 
 READ_RULES = ReadRules()
+
+
+def read_rules(settings: Settings) -> ReadRules:
+    """Return the read options that the user's settings select."""
+    return ReadRules(local=settings.local_reads, hedged=settings.hedged_reads, rack=settings.rack or "")
 
 
 _forks = 0  # fork depth since import; a PID alone is ambiguous, because a dead ancestor's PID can be reused

@@ -8,7 +8,6 @@ from pathlib import Path
 from typing import BinaryIO
 
 from dfs.checksum import Buffer
-from dfs.client.packs import HeldItem, PackItem
 from dfs.errors import InvalidArgument
 
 Source = str | PathLike[str] | Buffer | BinaryIO  # a local file name, the content itself, or a binary stream
@@ -31,15 +30,6 @@ def opened(source: Source) -> Path | BinaryIO:
         return io.BytesIO(source)
     _check_binary(source, "read")
     return source
-
-
-def pack_item(source: Source, path: str) -> PackItem:
-    """Convert a source to an item for `put_many`; raise `InvalidArgument` for a stream."""
-    if isinstance(source, bytes | bytearray | memoryview):
-        return HeldItem(Path(path), path, source)
-    if isinstance(source, str | PathLike):
-        return PackItem(Path(source), path)
-    raise InvalidArgument(f"{source!r}: put_many accepts only bytes and local file names; use put for a stream")
 
 
 def _check_binary(stream: object, call: str) -> None:

@@ -30,13 +30,13 @@ import msgspec
 from dfs.errors import DfsError, DiskFailed, DiskFull, InternalError, StorageCorrupt
 from dfs.log import get_logger
 from dfs.metrics import Histogram
+from dfs.raft.entry import Entry
 from dfs.raft.storage import records
 from dfs.raft.storage.records import (
     FORMAT_FIRST,
     FORMAT_NEWEST,
     HAS_SEGMENT_INFO,
     RECOVERY_ADVICE,
-    Entry,
     Kind,
     LogChecksums,
     encode_record,

@@ -23,18 +23,18 @@ from array import array
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 import msgspec
 
 from dfs.checksum import crc32c
 from dfs.errors import StorageCorrupt
+from dfs.raft.entry import Entry as Entry  # noqa: PLC0414
 from dfs.system.file_handle import file_handle
 
 MAGIC = b"dRj1"
 FORMAT_FIRST = 1  # segment format that feature level 1 can read (dfs.feature_level)
 FORMAT_NEWEST = 2  # same records, but the log may hold commands that feature level 1 cannot interpret
-Entry: TypeAlias = tuple[bytes, int, int]  # command, log index, term; the shape that pysyncobj uses
 
 RECOVER = "run `dfs admin recover`, which compares all copies of the metadata (docs/admin/recovery.md)"
 RECOVERY_ADVICE = (  # an old copy is worse than an empty directory: it has lost votes and acknowledged entries

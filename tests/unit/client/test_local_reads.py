@@ -10,12 +10,13 @@ from pathlib import Path
 import pytest
 
 from dfs.checksum import block_checksums, crc32c
+from dfs.client.local_files import SharedFd
 from dfs.client.open_file import DfsFile
 from dfs.client.plan import ServerHealth, located_in
 from dfs.client.read import local_replicas as local_reads
 from dfs.client.read.chunks import ReplicaReader
 from dfs.client.read.extent_table import ExtentTable
-from dfs.client.read.local_replicas import LocalReplica, LocalReplicas, SharedFd, drop_files
+from dfs.client.read.local_replicas import LocalReplica, LocalReplicas, drop_files
 from dfs.client.rpc.connections import ChannelPool
 from dfs.errors import ChunkCorrupt
 from dfs.ids import ChunkHandle, ServerId

@@ -10,8 +10,8 @@ from typing import cast
 import pytest
 
 from dfs.checksum import BLOCK_SIZE
+from dfs.client.batch_reads import ManyReader
 from dfs.client.legacy.repacking import WASTE_MIN, Usage, count_usage, plan_repack
-from dfs.client.read.batch import ManyReader
 from dfs.client.read.chunks import ReplicaReader
 from dfs.client.unpacking import GAP_MAX, RUN_SIZE_MAX, UnpackItem, UnresponsiveServers, is_packable, plan_runs
 from dfs.errors import ConnectionFailed
