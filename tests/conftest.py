@@ -94,8 +94,21 @@ FIRST = (
 FAILOVER = ("tests/chaos/",)
 
 
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption(
+        "--guarantee", metavar="TEXT", help="run only the tests of the guarantees whose name contains TEXT, in any case"
+    )
+
+
+def checks_guarantee(item: pytest.Item, text: str) -> bool:
+    return any(text.casefold() in marker.args[0].casefold() for marker in item.iter_markers("guarantee"))
+
+
 @pytest.hookimpl(tryfirst=True)  # before `-m` selects
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    if (text := config.getoption("guarantee")) is not None:
+        config.hook.pytest_deselected(items=[item for item in items if not checks_guarantee(item, text)])
+        items[:] = [item for item in items if checks_guarantee(item, text)]
     for item in items:
         if item.nodeid.startswith(LONG) and not item.nodeid.startswith(QUICK):
             item.add_marker(pytest.mark.long)

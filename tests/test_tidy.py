@@ -5,15 +5,18 @@ from __future__ import annotations
 import ast
 import re
 import tomllib
+from collections import Counter
 from functools import cache
 from pathlib import Path
 
 from dfs.config import DEFAULT_CONFIG
+from tests import conftest
 
 ROOT = Path(__file__).parent.parent
 ALL = sorted(ROOT.glob("[a-z]*/**/*.py"))
 SHIPPED = [path for path in ALL if path.is_relative_to(ROOT / "dfs")]
 TESTS = [path for path in ALL if path.is_relative_to(ROOT / "tests")]
+MODULES_MAX = 25  # in one directory, including __init__.py
 SHARED_DRAW = re.compile(r"(?<![\w.])random\.(?!Random\b|SystemRandom\b)\w+")
 BROAD_EXCEPT = re.compile(r"except\s*:|except\b[^:]*\b(Base)?Exception\b")
 
@@ -30,6 +33,30 @@ def text_of(path: Path) -> str:
 def test_source_files_are_found() -> None:
     assert len(SHIPPED) > 20
     assert len(TESTS) > 10
+
+
+@cache
+def imports_of(path: Path) -> set[str]:
+    """Return the dotted names that a module imports from tests/ and bench/."""
+    found = re.findall(r"^\s*(?:from ((?:tests|bench)\b\S*) )?import (\([^)]*\)|.*)", text_of(path), re.MULTILINE)
+    names = {f"{package}.{name}".lstrip(".") for package, listed in found for name in re.findall(r"[\w.]+", listed)}
+    return {name for name in names if name.startswith(("tests.", "bench."))}
+
+
+def test_no_module_imports_a_test_module() -> None:
+    """Shared fixtures belong in a conftest.py, and shared harnesses in tests/support."""
+    assert not [f"{shown(path)}: {name}" for path in ALL for name in imports_of(path) if ".test_" in name]
+
+
+def test_no_source_directory_has_too_many_modules() -> None:
+    counts = Counter(shown(path.parent) for path in ALL if path.relative_to(ROOT).parts[0] in ("dfs", "bench"))
+    assert not {directory: count for directory, count in counts.items() if count > MODULES_MAX}
+
+
+def test_test_lists_in_conftest_name_existing_files() -> None:
+    """Otherwise a slow module that is moved would silently become part of `make test`."""
+    prefixes = (*conftest.LONG, *conftest.QUICK, *conftest.FIRST, *conftest.FAILOVER)
+    assert not [prefix for prefix in prefixes if not any(ROOT.glob(prefix.partition("::")[0] + "*"))]
 
 
 def test_global_random_generator_is_not_used() -> None:

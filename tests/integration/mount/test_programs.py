@@ -103,7 +103,7 @@ def test_a_program_works_on_a_mount(folders: Folders, name: str) -> None:
 
 
 def test_random_operations_preserve_every_byte(folders: Folders) -> None:
-    program = Path(__file__).parents[2] / "support" / "random_file_operations.py"
+    program = Path(__file__).parents[2] / "support" / "models" / "random_file_operations.py"
     count = "2000" if IS_LONG else "200"  # each commit costs this process a descriptor
     commands = [
         [sys.executable, str(program), str(place), count, str(seed)]
