@@ -25,6 +25,7 @@ from dfs.master.meter import MasterMeter
 from dfs.master.raft_state import MasterState
 from dfs.master.state.clients.keys import is_crowded
 from dfs.master.state.commands import AsKey, as_caller
+from dfs.master.state.handlers.table import COMMANDS
 from dfs.net.aio.server import DirectFuture, FastPath, internal_error
 from dfs.net.messages import ErrorReply, Message, Mutation, Touch
 from dfs.net.security.caller import NODE, Caller
@@ -34,7 +35,6 @@ from dfs.raft.log import PENDING_SIZE_MAX
 SEAL_GRACE_S = 1.0  # how long sealing for a mutation may continue past the mutation's deadline
 FAULT_SHOWN_MAX = 900  # log only this many trailing characters of a traceback
 KEY_PENDING_SIZE_MAX = 16 * 1024 * 1024  # bytes of one access key's commands that wait for the log
-_PATH_FIELDS = ("path", "source", "target")
 
 log = get_logger(__name__)
 
@@ -79,8 +79,8 @@ class ProposalQueue:
         try:
             self._state.require_level(command)
             if command.call.sequence > 1:  # a session's first call creates it, so it must be logged even if invalid
-                for field in _PATH_FIELDS:
-                    if (path := getattr(command, field, None)) is not None:
+                for field, lookup in COMMANDS[type(command)].paths.items():
+                    if isinstance(path := getattr(command, field), str) and not lookup.is_optional:
                         self._check_path(path)
             now_s = time.monotonic()
             if deadline.at_s <= now_s:

@@ -29,34 +29,15 @@ import traceback
 from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import suppress
 from itertools import accumulate, chain
-from typing import Any, TypeVar
+from typing import TypeVar
 
 from dfs import errors, paths
 from dfs.feature_level import (
-    LEVEL_ATTRIBUTES,
-    LEVEL_BACKUPS,
-    LEVEL_BATCHES,
-    LEVEL_CLOCK_RESET,
-    LEVEL_COMPACTION,
-    LEVEL_DELEGATIONS,
-    LEVEL_DISKS,
     LEVEL_FIRST,
-    LEVEL_HISTORY,
-    LEVEL_ID_SKIPS,
     LEVEL_IMPORTS,
-    LEVEL_INLINE,
-    LEVEL_INODES,
     LEVEL_KEPT_COPIES,
     LEVEL_KEY_LIMITS,
-    LEVEL_KEYS,
-    LEVEL_LOCKS,
-    LEVEL_OBJECTS,
     LEVEL_REMOVED_QUOTAS,
-    LEVEL_SCHEDULES,
-    LEVEL_TRANSACTIONS,
-    LEVEL_TREE_STEPS,
-    LEVEL_WHITEOUTS,
-    LEVEL_WRITERS,
 )
 from dfs.ids import ID_SIZE, ChunkHandle, ServerId, writer_of
 from dfs.master.state import commands
@@ -74,38 +55,27 @@ from dfs.master.state.content import extent_tree, extents
 from dfs.master.state.content.chunkmap import ChunkMap
 from dfs.master.state.content.inline import InlineTable
 from dfs.master.state.handlers import (
-    atomic_commits,
-    attribute_commands,
-    backup_commands,
-    batch_commands,
-    calendar,
-    content_commands,
     delegations,
     history_commands,
-    hold_commands,
-    key_commands,
-    link_commands,
     lock_commands,
-    object_commands,
-    relocation,
     schedule_commands,
-    server_commands,
-    snapshot_commands,
-    tail_commands,
+    table,
     tree_commands,
-    tree_steps,
 )
+from dfs.master.state.handlers.table import COMMANDS
 from dfs.master.state.invariants import check_invariants
 from dfs.master.state.legacy.level1_errors import stored_text
+from dfs.master.state.operations.declarations import Command, Handler
+from dfs.master.state.operations.levels import require_level
+from dfs.master.state.operations.request_paths import followed
 from dfs.master.state.parts import NODES_MAX, TIME_MAX_MS, StateParts
 from dfs.master.state.queries import lineage, object_listing
 from dfs.master.state.queries.confinement import Subtree, places_of
 from dfs.master.state.queries.directory_walk import directories_page
-from dfs.master.state.queries.request_paths import followed
 from dfs.master.state.queries.statuses import status_of, statuses_of
 from dfs.master.state.queries.symlinks import follow
 from dfs.master.state.tree import quotas
-from dfs.master.state.tree.attributes import check_new, xattrs_size
+from dfs.master.state.tree.attributes import xattrs_size
 from dfs.master.state.tree.detached import is_detached
 from dfs.master.state.tree.file_walk import PATHS_SIZE_MAX, WalkPage, entries_after, walk_page
 from dfs.master.state.tree.inodes import RETIRED
@@ -122,131 +92,8 @@ MessageT = TypeVar("MessageT", bound=m.Message)
 XATTRS_PAGE_MAX = 1024 * 1024  # bytes of extended attributes per listing page, so that the reply fits in a frame
 TRASH_KEEP_MS = 3 * 24 * 60 * 60 * 1000
 REPLICATION = 3
-
-
-_HANDLERS: dict[type[m.Message], Callable[[StateParts, Any], m.Message]] = {
-    m.MakeDirectory: tree_commands.make_directory,
-    m.RemoveDirectory: tree_commands.remove_directory,
-    m.Delete: tree_commands.delete,
-    m.Rename: tree_commands.rename,
-    m.Copy: tree_commands.copy,
-    m.Touch: tree_commands.touch,
-    m.Undelete: tree_commands.undelete,
-    m.EmptyTrash: tree_commands.empty_trash,
-    m.CommitFile: content_commands.commit_file,
-    m.AppendExtents: content_commands.append_extents,
-    m.SetReplication: content_commands.set_replication,
-    m.CommitMany: content_commands.commit_many,
-    m.Truncate: content_commands.truncate,
-    m.Concat: content_commands.concat,
-    m.WriteRange: content_commands.write_range,
-    m.SetAttributes: attribute_commands.set_attributes,
-    m.CreateFile: attribute_commands.create_file,
-    m.CreateSnapshot: snapshot_commands.create_snapshot,
-    m.RemoveSnapshot: snapshot_commands.remove_snapshot,
-    m.RestoreSnapshot: snapshot_commands.restore_snapshot,
-    m.SetSchedule: schedule_commands.set_schedule,
-    schedule_commands.RunSchedule: schedule_commands.run_schedule,
-    m.CopyStep: tree_steps.copy_step,
-    m.SetReplicationStep: tree_steps.set_replication_step,
-    m.SetQuota: snapshot_commands.set_quota,
-    commands.PutServer: server_commands.put_server,
-    commands.ChangeReplicas: server_commands.change_replicas,
-    commands.ExpireTrash: server_commands.expire_trash,
-    commands.ForgetGarbage: server_commands.forget_garbage,
-    commands.ExpireSessions: server_commands.expire_sessions,
-    commands.SetOptions: server_commands.set_options,
-    commands.SetServerMode: server_commands.set_server_mode,
-    commands.ForgetServer: server_commands.forget_server,
-    commands.TrimReplicas: server_commands.trim_replicas,
-    commands.SetBalance: server_commands.set_balance,
-    **backup_commands.HANDLERS,
-    **backup_commands.KEPT_COPY_HANDLERS,
-    commands.BeginTail: tail_commands.begin_tail,
-    commands.ReopenTail: tail_commands.reopen_tail,
-    commands.CommitTail: tail_commands.commit_tail,
-    commands.ForgetAppenders: tail_commands.forget_appenders,
-    commands.RaiseLevel: server_commands.raise_level,
-    commands.BeginLife: server_commands.begin_incarnation,
-    commands.GiveUpWrites: server_commands.abandon_writes,
-    commands.FenceStrays: server_commands.fence_strays,
-    commands.AddMark: history_commands.add_mark,
-    commands.RecordRollback: history_commands.record_rollback,
-    commands.ClearRollback: history_commands.clear_rollback,
-    commands.SkipIdentifiers: history_commands.skip_identifiers,
-    commands.SetCalendar: calendar.set_calendar,
-    commands.MoveInline: server_commands.move_inline,
-    relocation.RelocateExtents: relocation.relocate_extents,
-    commands.HoldFile: hold_commands.hold_file,
-    m.CommitTogether: atomic_commits.commit_together,
-    m.CommitFiles: batch_commands.commit_files,
-    m.CreateKey: key_commands.create_key,
-    m.RotateKey: key_commands.rotate_key,
-    m.RevokeKey: key_commands.revoke_key,
-    m.LockFile: lock_commands.lock_file,
-    m.UnlockFile: lock_commands.unlock_file,
-    m.KeepLocks: lock_commands.keep_locks,
-    commands.ExpireLocks: lock_commands.expire_locks,
-    m.AcquireDelegation: delegations.acquire,
-    m.ReturnDelegation: delegations.give_back,
-    commands.RevokeDelegations: delegations.revoke,
-    m.ComposeFile: object_commands.compose_file,
-    m.PutDirectory: object_commands.put_directory,
-    m.DeleteMany: object_commands.delete_many,
-    m.Link: link_commands.link,
-    m.Exchange: link_commands.exchange,
-    m.CreateTemporary: link_commands.create_temporary,
-    commands.PinInodes: link_commands.pin_inodes,
-}
-MUTATIONS: frozenset[type[m.Message]] = frozenset(kind for kind in _HANDLERS if issubclass(kind, m.Mutation))
-SINCE: dict[type[m.Message], int] = {  # minimum feature level of each command that needs more than level 1
-    commands.BeginLife: LEVEL_WRITERS,
-    commands.GiveUpWrites: LEVEL_WRITERS,
-    commands.FenceStrays: LEVEL_DISKS,
-    commands.ReopenTail: LEVEL_DISKS,
-    commands.AddMark: LEVEL_HISTORY,
-    commands.RecordRollback: LEVEL_HISTORY,
-    commands.ClearRollback: LEVEL_HISTORY,
-    commands.SkipIdentifiers: LEVEL_ID_SKIPS,
-    commands.SetCalendar: LEVEL_CLOCK_RESET,
-    commands.MoveInline: LEVEL_INLINE,
-    **dict.fromkeys(backup_commands.HANDLERS, LEVEL_BACKUPS),
-    **dict.fromkeys(backup_commands.KEPT_COPY_HANDLERS, LEVEL_KEPT_COPIES),
-    relocation.RelocateExtents: LEVEL_COMPACTION,
-    commands.HoldFile: LEVEL_COMPACTION,
-    m.SetAttributes: LEVEL_ATTRIBUTES,
-    m.CreateFile: LEVEL_ATTRIBUTES,
-    m.CommitTogether: LEVEL_TRANSACTIONS,
-    m.CommitFiles: LEVEL_BATCHES,
-    m.CreateKey: LEVEL_KEYS,
-    m.RotateKey: LEVEL_KEYS,
-    m.RevokeKey: LEVEL_KEYS,
-    m.SetSchedule: LEVEL_SCHEDULES,
-    schedule_commands.RunSchedule: LEVEL_SCHEDULES,
-    m.CopyStep: LEVEL_TREE_STEPS,
-    m.SetReplicationStep: LEVEL_TREE_STEPS,
-    m.LockFile: LEVEL_LOCKS,
-    m.UnlockFile: LEVEL_LOCKS,
-    m.KeepLocks: LEVEL_LOCKS,
-    commands.ExpireLocks: LEVEL_LOCKS,
-    m.AcquireDelegation: LEVEL_DELEGATIONS,
-    m.ReturnDelegation: LEVEL_DELEGATIONS,
-    commands.RevokeDelegations: LEVEL_DELEGATIONS,
-    m.ComposeFile: LEVEL_OBJECTS,
-    m.PutDirectory: LEVEL_OBJECTS,
-    m.DeleteMany: LEVEL_OBJECTS,
-    m.Link: LEVEL_INODES,
-    m.Exchange: LEVEL_INODES,
-    m.CreateTemporary: LEVEL_INODES,
-    commands.PinInodes: LEVEL_INODES,
-}
-
-CONDITIONS: dict[type[m.Message], tuple[str, ...]] = {  # precondition fields that level 1 masters would ignore
-    m.CommitFile: ("version",),
-    m.AppendExtents: ("inode",),
-    m.Delete: ("inode", "version"),
-    m.Rename: ("inode", "version", "target_version"),
-}
+SINCE = {kind for kind, declared in COMMANDS.items() if declared.since.level > LEVEL_FIRST}
+MUTATIONS = table.MUTATIONS
 
 
 class MasterState:
@@ -266,6 +113,8 @@ class MasterState:
         # Called with the session that made changes (empty if none did) and the changes, as in `FollowChangesReply`.
         self.on_inode_change: Callable[[bytes, list[tuple[int, str, int]]], None] | None = None
         self.on_early_expiry: Callable[[EarlyExpiry], None] | None = None
+        # Called before a command that may give the content at these paths to other files. It must not raise.
+        self.on_share: Callable[[list[str]], None] | None = None
         self.fault: str | None = None  # traceback of the last unexpected exception in a handler; the daemon logs it
 
     @property
@@ -289,29 +138,11 @@ class MasterState:
         return m.VersionCheck(lineage.is_lost(self._parts, message.version))
 
     def require_level(self, command: m.Message) -> None:
-        """Validate a command before the leader proposes it.
-
-        Raise `Unsupported` if it needs a higher feature level than the cluster has. Raise `InvalidArgument` for a
-        malformed ACL, which `apply` itself has to accept for compatibility with existing logs.
-        """
-        needed = SINCE.get(type(command), LEVEL_FIRST)
-        if any(getattr(command, field) for field in CONDITIONS.get(type(command), ())):
-            needed = max(needed, LEVEL_ATTRIBUTES)
-        if getattr(command, "root_depth", None) is not None:
-            needed = max(needed, LEVEL_OBJECTS)
-        if isinstance(command, m.Rename) and command.whiteout is not None:
-            needed = max(needed, LEVEL_WHITEOUTS)
-        if isinstance(command, m.Mutation) and command.call.fence:
-            needed = max(needed, LEVEL_DELEGATIONS)
-        if needed > self._parts.level:
-            raise errors.Unsupported(
-                f"{type(command).__name__} requires all nodes to run the new release; finish the upgrade with "
-                "`dfs admin finish-upgrade`"
-            )
-        check_new(command)
+        """See `dfs.master.state.operations.levels.require_level`."""
+        require_level(self._parts.level, command)
 
     def followed(self, message: MessageT) -> MessageT:
-        """Return `message` with its paths resolved; see `dfs.master.state.queries.request_paths.followed`."""
+        """Return `message` with its paths resolved; see `dfs.master.state.operations.request_paths.followed`."""
         return followed(self._parts, message)
 
     def authorize(self, message: MessageT, caller: Caller) -> MessageT:
@@ -341,8 +172,8 @@ class MasterState:
         origin = command if type(command) is commands.AsKey else None
         if origin is not None:
             command = commands.decode_command(origin.entry)[1]
-        handler = _HANDLERS.get(type(command))
-        if handler is None:
+        declared = COMMANDS.get(type(command))
+        if declared is None:
             raise errors.VersionMismatch(f"unknown command {type(command).__name__} in the log; {commands.UPGRADE}")
         parts = self._parts
         self._applied += 1
@@ -350,8 +181,12 @@ class MasterState:
             if not 0 <= now_ms <= TIME_MAX_MS:
                 raise errors.InvalidArgument(f"command timestamp {now_ms} ms is not between 1970 and the year 9999")
             parts.tick(now_ms)
-            apply = self._apply_once if isinstance(command, m.Mutation) else self._run
-            reply = apply(command, handler) if origin is None else self._apply_as_key(origin, command, handler)
+            if origin is not None:
+                reply = self._apply_as_key(origin, command, declared)
+            elif isinstance(command, m.Mutation):
+                reply = self._apply_once(command, declared, declared.handler)
+            else:
+                reply = self._run(command, declared, declared.handler)
             if parts.namespace.changes:
                 self._report_changes(command.call.session if isinstance(command, m.Mutation) else b"")
             if (expired := parts.step()) is not None and self.on_early_expiry is not None:
@@ -378,11 +213,9 @@ class MasterState:
         """Decode and apply a log entry; raise `VersionMismatch` if it needs a newer release."""
         return self.apply(*commands.decode_command(command))
 
-    def _apply_as_key(
-        self, origin: commands.AsKey, command: m.Message, handler: Callable[[StateParts, Any], m.Message]
-    ) -> m.Message:
+    def _apply_as_key(self, origin: commands.AsKey, command: m.Message, declared: Command) -> m.Message:
         """Apply a command of an access key. A key that is no longer valid does not even get a stored reply."""
-        parts = self._parts
+        parts, handler = self._parts, declared.handler
         key = valid_key(parts.keys, Caller(origin.key_id, origin.generation, origin.secret_number), parts.calendar_ms)
 
         def restricted(_: StateParts, found: m.Message) -> m.Message:
@@ -402,11 +235,11 @@ class MasterState:
             return drop_privileges(parts, key, found, reply)
 
         if isinstance(command, m.Mutation):
-            return self._apply_once(command, restricted, key)
-        return self._run(authorize(parts, key, command), restricted)
+            return self._apply_once(command, declared, restricted, key)
+        return self._run(authorize(parts, key, command), declared, restricted)
 
     def _apply_once(
-        self, command: Any, handler: Callable[[StateParts, Any], m.Message], key: m.KeyRecord | None = None
+        self, command: m.Mutation, declared: Command, handler: Handler, key: m.KeyRecord | None = None
     ) -> m.Message:
         parts = self._parts
         key_id = b"" if key is None else key.key_id
@@ -418,7 +251,10 @@ class MasterState:
             if command.call.fence:
                 delegations.require_token(parts, key_id, command.call.fence)
             found = followed(parts, command) if key is None else authorize(parts, key, command)
-            parts.tails.check_sealed(found)
+            if declared.needs_seal(found):
+                parts.tails.check_sealed(found)
+            if self.on_share is not None and declared.shares:
+                self.on_share(declared.shared(found))
             reply = handler(parts, found)
         except errors.TailOpen:
             raise  # not stored in the session: the leader seals the tail and proposes the same call again
@@ -427,20 +263,23 @@ class MasterState:
             if error.code == errors.Overloaded.code:
                 return reply  # not stored in the session: the client retries the same call
         else:
-            self._record_success(found)
+            self._record_success(found, declared)
         return parts.sessions.finish(command.call, reply, key_id)
 
-    def _run(self, command: m.Message, handler: Callable[[StateParts, Any], m.Message]) -> m.Message:
+    def _run(self, command: m.Message, declared: Command, handler: Handler) -> m.Message:
         self._parts.begin_change()
+        if self.on_share is not None and declared.shares:
+            self.on_share(declared.shared(command))
         try:
             reply = handler(self._parts, command)
         except errors.DfsError as error:
             return m.ErrorReply.of(error)
-        self._record_success(command)
+        self._record_success(command, declared)
         return reply
 
-    def _record_success(self, command: m.Message) -> None:
-        history_commands.record_change(self._parts, command)
+    def _record_success(self, command: m.Message, declared: Command) -> None:
+        if declared.is_user_change:
+            history_commands.count_change(self._parts)
         if self.on_change is not None:
             self.on_change(command)
 

@@ -155,8 +155,8 @@ class AuditLog:
             more["call"] = f"{request.call.session.hex()[:32]}:{request.call.sequence}"
         if hasattr(request, "name"):  # of a key, snapshot or server
             more["name"] = str(getattr(request, "name", ""))[:TEXT_MAX]
-        if isinstance(request, m.Delete | m.DeleteMany):
-            more["permanent"] = request.skip_trash or (isinstance(reply, m.DeleteReply) and not reply.trash_id)
+        if (skips_trash := getattr(request, "skip_trash", None)) is not None:
+            more["permanent"] = skips_trash or (isinstance(reply, m.DeleteReply) and not reply.trash_id)
         if isinstance(reply, m.ErrorReply) and code in DENIALS:
             if not self._admit_denial(caller, name):
                 return

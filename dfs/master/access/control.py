@@ -32,11 +32,13 @@ from dfs.master.access.limits import KeyLimits
 from dfs.master.access.replies import redacted
 from dfs.master.component import Component
 from dfs.master.leadership import Leadership
-from dfs.master.raft_state import MUTATIONS, MasterState
+from dfs.master.raft_state import MasterState
+from dfs.master.state.access.append_only import with_denials
 from dfs.master.state.access.authorization import check_request, is_known, valid_key
-from dfs.master.state.access.effects import with_denials
 from dfs.master.state.clients.keys import is_crowded
 from dfs.master.state.handlers import calendar
+from dfs.master.state.handlers.table import MUTATIONS
+from dfs.master.state.operations.declarations import OPERATIONS
 from dfs.master.state.tree.key_trash import EarlyExpiry
 from dfs.net import messages as m
 from dfs.net.aio.server import CONNECTIONS_MAX, DirectFuture, RequestContext
@@ -52,15 +54,6 @@ KEYS_CONNECTIONS_MAX: Final = CONNECTIONS_MAX * 3 // 4  # for all keys; the rest
 KEY_REQUESTS_MAX: Final = 2048  # requests of one key in progress, including long polls of the change feed
 KEY_STALE_MAX_MS: Final = 1000  # a follower must not serve a revoked key for longer
 SWEEP_EVERY_S: Final = 0.25  # interval for closing the connections of keys that are no longer valid
-
-_UNAUDITED: Final[frozenset[type[m.Message]]] = frozenset(  # unless denied; reads are not audited either
-    {
-        *(m.Ping, m.GetMasterStatus, m.GetReport, m.SurveyFiles, m.SurveySpace, m.FollowChanges, m.ReadCheckpoint),
-        *(m.RegisterServer, m.Heartbeat, m.ChunkReport, m.TailReport, m.GetStatistics, m.ReportDenials),
-        *(m.Allocate, m.KeepWrites, m.AbandonWrites, m.CloseTail, m.KeepOpen, m.LockFile, m.UnlockFile, m.KeepLocks),
-        *(m.AcquireDelegation, m.ReturnDelegation, m.FollowRecalls, m.FollowTurns),
-    }
-)
 
 Dispatch: TypeAlias = Callable[[m.Message, RequestContext], Awaitable[m.Message]]
 Finish: TypeAlias = Callable[[m.Message], m.Message]
@@ -85,12 +78,11 @@ class AccessControl:
         limits: KeyLimits,
         audit: AuditLog,
         dispatch: Dispatch,
-        reads: frozenset[type[m.Message]],
+        reads: object = None,  # noqa: ARG002
     ) -> None:
-        """`dispatch` serves an admitted request. `reads` are the request types that only read the state."""
+        """`dispatch` serves an admitted request."""
         self._state, self._leadership, self._clock = state, leadership, clock
         self._grants, self._limits, self._audit, self._dispatch = grants, limits, audit, dispatch
-        self._unaudited = _UNAUDITED | reads
         self._in_progress: Counter[bytes] = Counter()  # requests by key ID
         self._in_progress_count = 0  # their sum
         self._applied: dict[
@@ -181,7 +173,7 @@ class AccessControl:
     def handle(self, request: m.Message, context: RequestContext) -> Awaitable[m.Message]:
         """Return an awaitable for the reply to a request. A `DfsError` may be raised or be an `ErrorReply`."""
         if context.caller.is_node:
-            if type(request) in self._unaudited:
+            if not _is_audited(request):
                 return self._dispatch(request, context)
             self._expect(request)
             answer = self._dispatch(request, context)
@@ -265,11 +257,11 @@ class AccessControl:
         return m.Done()
 
     def _expect(self, request: m.Message) -> None:
-        if isinstance(request, m.Mutation) and type(request) not in self._unaudited:
+        if isinstance(request, m.Mutation) and _is_audited(request):
             self._applied.setdefault(request.call, None)
 
     def _audited(self, request: m.Message, context: RequestContext, reply: m.Message) -> m.Message:
-        if type(request) not in self._unaudited or (isinstance(reply, m.ErrorReply) and reply.code in DENIALS):
+        if _is_audited(request) or (isinstance(reply, m.ErrorReply) and reply.code in DENIALS):
             applied = self._applied.pop(request.call, None) if isinstance(request, m.Mutation) else None
             origin = context.origin if isinstance(context, ForwardedContext) else None
             self._record(context.caller, context.peer, applied or request, reply, origin)
@@ -280,6 +272,12 @@ class AccessControl:
     ) -> None:
         key = self._state.keys.get(caller.key_id)
         self._audit.record(caller, None if key is None else key.name, peer, request, reply, origin)
+
+
+def _is_audited(request: m.Message) -> bool:
+    """A request that a master does not serve has no declaration, and is audited."""
+    operation = OPERATIONS.get(type(request))
+    return operation is None or operation.is_audited
 
 
 def _then(answer: Awaitable[m.Message], finish: Finish) -> Awaitable[m.Message]:

@@ -12,9 +12,11 @@ from collections.abc import Iterable, Iterator
 from typing import Final
 
 from dfs.clock import Clock, Deadline
-from dfs.master.files.recent_changes import NO_SESSION, Change, RecentChanges, changed_paths
+from dfs.master.files.recent_changes import NO_SESSION, FeedItem, RecentChanges, changed_paths
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
+from dfs.master.state.handlers.table import COMMANDS
+from dfs.master.state.operations.declarations import Change
 from dfs.net import messages as m
 from dfs.paths import INODE_MARK, ROOT, is_below, parent
 
@@ -52,14 +54,15 @@ class KeyFeeds:
 
     def record(self, command: m.Message | None) -> None:
         """Record an applied command. None means that the whole state was replaced."""
-        paths = None if command is None else changed_paths(command)
-        if paths is None:
-            path = getattr(command, "path", ROOT)
-            self._report_gap(root for root in self._feeds if is_below(path, root) or is_below(root, path))
+        if command is None:
+            self._report_gap(self._feeds)
             return
-        live = [path for path in paths if not path.startswith(INODE_MARK)]
-        if removed := _removed_trees(command, live):  # an ancestor of a feed's root may be gone
+        declared = COMMANDS[type(command)]
+        for path in declared.changed(command, Change.UNKNOWN):
+            self._report_gap(root for root in self._feeds if is_below(path, root) or is_below(root, path))
+        if removed := declared.changed(command, Change.TREE):  # an ancestor of a feed's root may be gone
             self._report_gap({root for path in removed for root in self._below.get(path, ())})
+        live = [path for path in changed_paths(command) or () if not path.startswith(INODE_MARK)]
         session = command.call.session if isinstance(command, m.Mutation) else NO_SESSION
         self._distribute(session, ((path, (path,)) for path in live))
 
@@ -68,8 +71,8 @@ class KeyFeeds:
         places = {inode: self._state.places_of(inode) for inode in {change[0] or change[2] for change in changes}}
         self._distribute(session, ((change, places[change[0] or change[2]]) for change in changes))
 
-    def _distribute(self, session: bytes, changes: Iterable[tuple[Change, Iterable[str]]]) -> None:
-        found: defaultdict[str, list[Change]] = defaultdict(list)
+    def _distribute(self, session: bytes, changes: Iterable[tuple[FeedItem, Iterable[str]]]) -> None:
+        found: defaultdict[str, list[FeedItem]] = defaultdict(list)
         for change, places in changes:
             for root in {path for place in places for path in (place, *_ancestors(place)) if path in self._feeds}:
                 found[root].append(change)
@@ -79,15 +82,6 @@ class KeyFeeds:
     def _report_gap(self, roots: Iterable[str]) -> None:
         for root in roots:
             self._feeds[root].add(NO_SESSION, None)
-
-
-def _removed_trees(command: m.Message | None, paths: list[str]) -> list[str]:
-    """Return those of a command's changed paths at which it may have removed a directory with its contents."""
-    if isinstance(command, m.ComposeFile):
-        return [command.removed]
-    if isinstance(command, m.DeleteMany):
-        return [path for path in paths if path.count("/") == command.root_depth]
-    return paths if isinstance(command, m.Rename | m.Exchange | m.Delete) else []
 
 
 def _ancestors(path: str) -> Iterator[str]:

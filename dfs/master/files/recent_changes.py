@@ -16,59 +16,27 @@ from dfs.clock import Clock, Deadline
 from dfs.ids import SessionId
 from dfs.master.component import Component
 from dfs.master.leadership import Leadership
-from dfs.master.state.commands import BeginTail, CommitTail, ReopenTail, SetCalendar
-from dfs.master.state.handlers.schedule_commands import RunSchedule
+from dfs.master.state.handlers.table import COMMANDS
+from dfs.master.state.operations.declarations import Change, select
 from dfs.net import messages as m
-from dfs.paths import INODE_MARK, ROOT, SNAPSHOTS, join
+from dfs.paths import INODE_MARK
 
 CHANGES_MAX: Final = 100_000  # changes retained, about 200 bytes each
 PATHS_MAX: Final = 10_000  # paths and inodes per reply; more are reported as a gap
 SUBSCRIPTION_TIMEOUT_S: Final = 10.0  # recording stops this long after the last poll
 COALESCE_S: Final = 0.005  # delay after the first change, so that related changes share one reply
 NO_SESSION: Final = SessionId(b"")
-Change: TypeAlias = str | tuple[int, str, int]  # a path, or an item of `FollowChangesReply.inodes`
+FeedItem: TypeAlias = str | tuple[int, str, int]  # a path, or an item of `FollowChangesReply.inodes`
 
 
 def changed_paths(command: m.Message) -> tuple[str, ...] | None:
     """Return the paths whose names, attributes or contents a command changed, or None if any path may have changed."""
-    match command:
-        case (
-            m.Rename(source=source, target=target)
-            | m.Exchange(source=source, target=target)
-            | m.Link(source=source, target=target)
-        ):
-            return source, target
-        case m.Copy(target=target) | m.CopyStep(target=target):
-            return (target,)
-        case m.Concat(target=target, sources=sources):
-            return target, *sources
-        case m.CommitMany(files=files) | m.CommitTogether(files=files):
-            return tuple(file.path for file in files)
-        case m.DeleteMany(entries=entries, root_depth=depth):  # any directory below the root may have been pruned
-            return tuple({above: None for entry in entries for above in _below_root(entry.path, depth)})
-        case m.ComposeFile(path=path, removed=removed, root_depth=depth):
-            return path, *(_below_root(removed, depth) if removed else ())
-        case m.CreateSnapshot(path=path, name=name) | m.RemoveSnapshot(path=path, name=name):
-            return (join(join(path, SNAPSHOTS), name),)
-        case RunSchedule(path=path) if path:
-            return (join(path, SNAPSHOTS),)
-        case m.SetSchedule() | m.SetReplicationStep():
-            return ()
-        case m.Undelete() | m.RestoreSnapshot() | SetCalendar() | ReopenTail():
+    paths: list[str] = []
+    for selector, change in COMMANDS[type(command)].changes.items():
+        if change is Change.UNKNOWN:
             return None
-        case m.SetQuota() | m.SetReplication() | m.EmptyTrash() | m.LockFile() | m.UnlockFile() | m.KeepLocks():
-            return ()
-        case m.CreateTemporary() | m.RotateKey() | m.RevokeKey() | m.AcquireDelegation() | m.ReturnDelegation():
-            return ()
-        case m.Mutation() | BeginTail() | CommitTail():
-            return (str(getattr(command, "path", ROOT)),)
-    return ()
-
-
-def _below_root(path: str, root_depth: int) -> list[str]:
-    """Return a path and those of its ancestors that have more than `root_depth` components."""
-    names = path.split("/")
-    return ["/".join(names[:end]) for end in range(root_depth + 2, len(names))] + [path]
+        paths += select(command, selector)
+    return tuple(dict.fromkeys(paths) if len(paths) > 1 else paths)
 
 
 class RecentChanges:
@@ -78,7 +46,7 @@ class RecentChanges:
         """`feed` identifies this feed and must be unique to the process."""
         self._feed, self._leadership, self._clock = feed, leadership, clock
         self._last = 0  # sequence number of the last change
-        self._kept: deque[tuple[bytes, Sequence[Change]]] = deque(maxlen=changes_max)  # newest last
+        self._kept: deque[tuple[bytes, Sequence[FeedItem]]] = deque(maxlen=changes_max)  # newest last
         self._asked_s = -SUBSCRIPTION_TIMEOUT_S
         self._waiting: dict[asyncio.Event, SessionId] = {}
 
@@ -99,7 +67,7 @@ class RecentChanges:
         """Record the entries and inodes that a command changed."""
         self.add(session, changes)
 
-    def add(self, session: bytes, changes: Sequence[Change] | None) -> None:
+    def add(self, session: bytes, changes: Sequence[FeedItem] | None) -> None:
         """Record the changes of a session. None is a gap."""
         if changes is not None and not changes:
             return
@@ -141,12 +109,12 @@ class RecentChanges:
         finally:
             del self._waiting[event]
 
-    def _changes_since(self, message: m.FollowChanges) -> tuple[Change, ...] | None:
+    def _changes_since(self, message: m.FollowChanges) -> tuple[FeedItem, ...] | None:
         """Return what other sessions changed after `message.after`, or None if that history is not available."""
         count = self._last - message.after
         if message.feed != self._feed or not 0 <= count <= len(self._kept):
             return None
-        found: dict[Change, None] = {}
+        found: dict[FeedItem, None] = {}
         for session, paths in islice(reversed(self._kept), count):
             if session != message.session:
                 found.update(dict.fromkeys(paths))

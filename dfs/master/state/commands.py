@@ -3,8 +3,8 @@
 A client's mutation (`dfs.net.messages.Mutation`) is logged as it is. The commands below are internal: no port accepts
 their type codes. The leader chooses timestamps, IDs and replica placement beforehand and includes them in the command.
 
-A new command needs a feature level (dfs.feature_level) and an entry in `raft_state.SINCE`. A new field of an existing
-command goes last, has an empty default (0, False, ""), and stays empty until the cluster reaches its feature level.
+A new command needs a feature level (dfs.feature_level), which `leader_command` declares on its handler. A new field of
+an existing command goes last, has an empty default (0, False, ""), and stays empty until the cluster reaches its level.
 
 msgspec ignores unknown trailing fields. That suits the client protocol, but here it would make masters diverge
 silently. A master therefore refuses a log entry or checkpoint with unknown content before it applies any of it. Unknown

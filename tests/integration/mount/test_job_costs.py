@@ -15,7 +15,7 @@ from bench.harness.network import Network
 from bench.harness.rounds import TINY, Site
 from bench.workloads import everyday
 from bench.workloads.mount import dfs_mount, is_mountable
-from dfs.master.raft_state import MUTATIONS
+from dfs.master.state.handlers.table import MUTATIONS
 from tests.support.mount.counting import lift_time_limits_of_daemons
 
 SIZES = replace(TINY, sources=50, overwrites=50, commits=30)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
@@ -11,11 +12,12 @@ import pytest
 from dfs.clock import Deadline
 from dfs.errors import Conflict, DiskFailed, InvalidArgument, NoQuorum, NotFound, NotLeader, OutcomeUnknown, Unsupported
 from dfs.feature_level import LEVEL, LEVEL_FIRST
-from dfs.master import raft_state
 from dfs.master.admin import upgrade
 from dfs.master.admin.upgrade import NewClusterTask
 from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import RaiseLevel, SetServerMode, encode_command
+from dfs.master.state.handlers.table import COMMANDS
+from dfs.master.state.operations.declarations import Since
 from dfs.net import messages
 from dfs.net.messages import (
     FinishUpgrade,
@@ -361,7 +363,7 @@ def test_new_cluster_never_reports_an_unfinished_upgrade() -> None:
 def test_a_call_that_needs_the_new_release_is_refused_until_the_upgrade_is_finished(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(raft_state, "SINCE", {MakeDirectory: LEVEL})
+    monkeypatch.setitem(COMMANDS, MakeDirectory, dataclasses.replace(COMMANDS[MakeDirectory], since=Since(LEVEL)))
 
     async def test(trio: MasterTrio) -> None:
         call = trio.call()

@@ -10,8 +10,8 @@ from unittest import mock
 
 import pytest
 
-from dfs.master.raft_state import MUTATIONS
-from dfs.master.state.access.rights import RULES
+from dfs.master.state.handlers.table import MUTATIONS
+from dfs.master.state.operations.declarations import OPERATIONS
 from dfs.net import messages as m
 from dfs.net.parts import CONTENT_XATTRS, TIME_NOW, Kind, NewAttributes, PackedFile
 from dfs.paths import at_inode, is_below
@@ -134,7 +134,7 @@ def populate(world: World, user: User) -> tuple[list[str], str]:
 
 
 def test_no_sequence_of_requests_destroys_replaces_or_hides_anything() -> None:
-    kinds = sorted((MUTATIONS & RULES.keys()) - LOCKS, key=lambda kind: kind.__name__)
+    kinds = sorted({kind for kind in MUTATIONS if OPERATIONS[kind].rights} - LOCKS, key=lambda kind: kind.__name__)
     accepted: Counter[type[m.Message]] = Counter()
     for seed in range(6):
         with World() as world:

@@ -11,8 +11,7 @@ import pytest
 
 from dfs.errors import NotEnoughServers
 from dfs.ids import ChunkHandle
-from dfs.master.state.access.rights import NODE_ONLY, RULES
-from dfs.master.state.queries import request_paths
+from dfs.master.state.operations.declarations import OPERATIONS
 from dfs.net import messages as m
 from dfs.net.messages import base
 from dfs.net.parts import LOCK_END, CallId, FileLock, NewAttributes, PackedFile
@@ -21,6 +20,7 @@ from dfs.paths import at_inode
 from tests.support.in_process.keys import EXTENTS, User, World, content
 from tests.support.sample_messages import sample
 
+RULES = {kind: operation.rights.needs for kind, operation in OPERATIONS.items() if operation.rights}
 FLAGS = {"r": m.KeyRights.READ, "l": m.KeyRights.LIST, "a": m.KeyRights.APPEND, "w": m.KeyRights.WRITE}
 RIGHTS = ["r", "l", "a", "aw", "rl", "ra", "raw", "la", "law", "rla", "rlaw"]  # write always comes with append
 HOLDER, HANDLE = b"h" * 16, ChunkHandle(b"c" * 16)
@@ -151,10 +151,7 @@ def has_path(request: m.Message) -> bool:
     return not PATH_FIELDS.isdisjoint(request.__struct_fields__) and not isinstance(request, m.FindFiles)
 
 
-def test_every_request_type_has_exactly_one_rule(world: World) -> None:
-    undecided = world.service.allowed - RULES.keys() - NODE_ONLY
-    assert not undecided, "add these to RULES or NODE_ONLY in dfs/master/state/access/rights.py"
-    assert not NODE_ONLY & RULES.keys()
+def test_every_request_that_a_key_may_make_has_a_case(world: World) -> None:
     assert {type(request) for _, request in cases(world.key("k"), "/data", 1)} == RULES.keys()
 
 
@@ -166,7 +163,7 @@ def test_every_path_field_is_checked_and_resolved() -> None:
         items = [item for value in values for item in (value if isinstance(value, tuple) else (value,))]
         assert {getattr(item, "path", item) for item in items} == {need.path for need in rule(request)} - {None}, kind
         if items and kind not in (*LITERAL, m.Undelete):
-            assert request_paths._FOLLOWED[kind].keys() == fields, kind
+            assert {name for name, lookup in OPERATIONS[kind].paths.items() if lookup.is_resolved} == fields, kind
 
 
 @pytest.mark.parametrize("is_pipelined", [False, True], ids=["alone", "pipelined"])

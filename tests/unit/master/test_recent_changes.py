@@ -11,7 +11,6 @@ import pytest
 from dfs.clock import SYSTEM_CLOCK, Deadline
 from dfs.ids import SessionId
 from dfs.master.files.recent_changes import CHANGES_MAX, PATHS_MAX, RecentChanges, changed_paths
-from dfs.master.raft_state import MUTATIONS
 from dfs.net import messages as m
 from dfs.net.parts import CallId, PackedFile
 
@@ -91,13 +90,9 @@ def test_every_mutation_says_what_it_changed() -> None:
     assert changed_paths(m.CommitMany(call, (), (PackedFile("/a", ()), PackedFile("/b", ())), 1)) == ("/a", "/b")
     assert changed_paths(m.CreateSnapshot(call, "/", "s")) == ("/.snapshot/s",)
     assert changed_paths(m.RestoreSnapshot(call, "/", "s")) is None
-    locks = {m.LockFile, m.UnlockFile, m.KeepLocks}  # they change nothing that clients cache
     assert changed_paths(m.KeepLocks(call, b"")) == ()
-    named = {m.Rename, m.Copy, m.CopyStep, m.Concat, m.CommitMany, m.CommitTogether, m.EmptyTrash, *locks}
-    named |= {m.RotateKey, m.RevokeKey, m.AcquireDelegation, m.ReturnDelegation, m.DeleteMany, m.CommitFiles}
     deleted = m.DeleteMany(call, (m.DeletedEntry("/bucket/d/f"),), 1)
     assert changed_paths(deleted) == ("/bucket/d", "/bucket/d/f"), "the directory may have been pruned"
     assert changed_paths(m.DeleteMany(call, (m.DeletedEntry("/bucket", 0, True),), 1)) == ("/bucket",)
     for kind in (m.Exchange, m.Link):
         assert changed_paths(kind(CallId(OTHER, 1, 1), "/a", "/b")) == ("/a", "/b")
-    assert all("path" in kind.__struct_fields__ for kind in MUTATIONS - named - {m.Exchange, m.Link})

@@ -1,4 +1,4 @@
-"""Authorization of the requests of access keys. Whatever dfs.master.state.access.rights does not permit is denied.
+"""Authorization of the requests of access keys. Whatever the declared `rights` do not permit is denied.
 
 `authorize` runs in the same step as the read or the apply, so no rename or revocation can intervene. It changes
 nothing, and its errors do not depend on anything outside the key's directory.
@@ -7,25 +7,22 @@ nothing, and its errors do not depend on anything outside the key's directory.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, Final, TypeVar
+from typing import Final, TypeVar
 
-from msgspec.structs import replace
-
-from dfs.errors import AccessDenied, AuthenticationFailed, InvalidArgument, LimitExceeded, NotFound
-from dfs.feature_level import LEVEL_EFFECTS, LEVEL_KEY_LIMITS, LEVEL_LOCK_RETENTION
-from dfs.ids import ID_SIZE
-from dfs.master.state.access import effects
+from dfs.errors import AccessDenied, AuthenticationFailed, LimitExceeded, NotFound
+from dfs.feature_level import LEVEL_EFFECTS, LEVEL_KEY_LIMITS
+from dfs.master.state.access import append_only
 from dfs.master.state.access.key_attributes import restricted
-from dfs.master.state.access.rights import APPEND, LIST, NODE_ONLY_OPTIONS, RULES, WRITE, Need
 from dfs.master.state.clients.keys import KEY_SHARE, KeyTable, is_crowded
 from dfs.master.state.commands import BeginTail
+from dfs.master.state.operations.declarations import OPERATIONS
+from dfs.master.state.operations.request_paths import followed, takes_inode_paths
+from dfs.master.state.operations.rights import APPEND, LIST, WRITE, Attempt, Need, Rights, needs_secret
 from dfs.master.state.parts import StateParts
 from dfs.master.state.queries.confinement import OutsideRoot, Subtree
-from dfs.master.state.queries.request_paths import followed, takes_inode_paths
 from dfs.master.state.queries.symlinks import follow
 from dfs.master.state.tree.tails import OPEN_TAILS_MAX
 from dfs.net import messages as m
-from dfs.net.lock_ranges import SNAPSHOT_INODES, inode_for_key
 from dfs.net.security.caller import Caller
 from dfs.paths import INODE_MARK, is_below, shown, split, split_inode
 
@@ -38,7 +35,6 @@ _REASONS: Final = {
     "disabled": "was disabled when the cluster's metadata was imported, restored or rolled back",
 }
 _ASK: Final = "ask the administrator for a new key file"
-_ALWAYS_ANSWERED: Final = (m.Ping, m.GetMasterStatus, m.GetClusterStatus, m.GetKey)  # even without the directory
 
 
 def is_known(keys: KeyTable, caller: Caller) -> bool:
@@ -65,12 +61,10 @@ def check_request(key: m.KeyRecord, request: m.Message, *, by_effect: bool = Tru
     An inode path also needs the list right: inode numbers are sequential, so trying them reveals names.
     With `by_effect`, the lesser rights of a need pass here, and `authorize` decides.
     """
-    rule = RULES.get(type(request))
-    if rule is None:
-        raise _needs_secret(key, type(request).__name__)
-    if (option := NODE_ONLY_OPTIONS.get(type(request))) is not None and getattr(request, option):
-        raise _needs_secret(key, f"{type(request).__name__} ({option})")
-    needs = rule(request)
+    declared = _rights(key, request)
+    if (option := declared.node_only_flag) is not None and getattr(request, option):
+        raise needs_secret(key, f"{type(request).__name__} ({option})")
+    needs = declared.needs(request)
     for need in needs:
         path, rights = key.root if need.path is None else need.path, need.rights
         if by_effect and need.lesser is not None and not need.lesser & ~key.rights:
@@ -87,50 +81,63 @@ def check_request(key: m.KeyRecord, request: m.Message, *, by_effect: bool = Tru
     return needs
 
 
+def _rights(key: m.KeyRecord, request: m.Message) -> Rights:
+    operation = OPERATIONS.get(type(request))
+    if operation is None or operation.rights is None:
+        raise needs_secret(key, type(request).__name__)
+    return operation.rights
+
+
 def authorize(parts: StateParts, key: m.KeyRecord, request: MessageT) -> MessageT:
     """Return a key's request with its paths resolved and its attributes restricted, or raise `AccessDenied`.
 
     Also raise the errors of `request_paths.followed`.
     """
     subtree, by_effect = Subtree(parts, key.root), parts.level >= LEVEL_EFFECTS
-    needs = [Need(APPEND)] if isinstance(request, BeginTail) else check_request(key, request, by_effect=by_effect)
-    if subtree.directory() is None and not isinstance(request, _ALWAYS_ANSWERED):
-        raise AccessDenied(
-            f"the directory {shown(key.root)} of access key {key.name!r} does not exist; ask the administrator",
-            path=key.root,
-        )
     if isinstance(request, BeginTail):  # the leader's command for an authorized `OpenTail`; its path is resolved
+        _require_directory(subtree, key)
         _check_new_tail(parts, subtree, key, request.path)
         return request
+    needs, declared = check_request(key, request, by_effect=by_effect), _rights(key, request)
+    if declared.needs_directory:
+        _require_directory(subtree, key)
     try:
         found = followed(parts, request, subtree)
         if isinstance(request, m.Undelete):
             _check_undelete(parts, subtree, key, request)
     except OutsideRoot as error:
         raise _outside(key, next(need for need in needs if need.path == error.path)) from None
-    pairs = list(zip(needs, needs if found is request else RULES[type(found)](found), strict=True))
+    pairs = list(zip(needs, needs if found is request else declared.needs(found), strict=True))
     for need, resolved in pairs:
         if resolved.path is not None and not subtree.contains(resolved.path):
             raise _outside(key, need)
         if resolved.is_entry and resolved.path == key.root:
             raise _own_directory(key, need)
-    scoped: MessageT = restricted(parts, key, _scoped(parts, subtree, key, found))
+    scoped: MessageT = restricted(parts, key, declared.confine(parts, key, found) if declared.confine else found)
     if not by_effect:
         return scoped
     _check_effect(parts, key, scoped, pairs)
-    return effects.without_overwrite(key, scoped)
+    return append_only.without_overwrite(key, scoped)
+
+
+def _require_directory(subtree: Subtree, key: m.KeyRecord) -> None:
+    if subtree.directory() is None:
+        raise AccessDenied(
+            f"the directory {shown(key.root)} of access key {key.name!r} does not exist; ask the administrator",
+            path=key.root,
+        )
 
 
 def _check_effect(parts: StateParts, key: m.KeyRecord, request: m.Message, needs: list[tuple[Need, Need]]) -> None:
     """Deny what `check_request` has left undecided. Each need is given as requested and with its path resolved."""
-    for index, (need, resolved) in enumerate(needs):
+    for need, resolved in needs:
         if need.path is None or resolved.path is None:
             continue
         missing = resolved.rights & ~key.rights
-        if missing and (resolved.lesser is None or not effects.is_excused(parts, key, request, index, resolved)):
+        if missing and not (resolved.when and resolved.when(Attempt(parts, key, request, resolved.path))):
             raise _lacks(key, missing, need.path)
         is_change = resolved.rights & (APPEND | WRITE)
-        if is_change and not key.rights & WRITE and effects.misuses_upload(parts, key, request, resolved.path):
+        if is_change and not key.rights & WRITE and append_only.misuses_upload(parts, key, request, resolved.path):
             raise _denied(key, WRITE, need.path, "the path leads into a multipart upload")
 
 
@@ -149,52 +156,10 @@ def _check_undelete(parts: StateParts, subtree: Subtree, key: m.KeyRecord, reque
     """Check where the path leads now. A trash entry with another path does not exist for the key."""
     path = follow(parts, request.path, is_followed=False, root=subtree.root)
     if path == key.root:
-        raise _own_directory(key, RULES[m.Undelete](request)[0])
+        raise _own_directory(key, _rights(key, request).needs(request)[0])
     entry = parts.trash.get(request.trash_id)
     if request.trash_id and (entry is None or entry.path not in (request.path, path)):
         raise NotFound(f"{shown(request.path)}: entry {request.trash_id} is not in the trash")
-
-
-def _scoped(parts: StateParts, subtree: Subtree, key: m.KeyRecord, request: Any) -> Any:
-    """Confine the inodes, lock holders and key IDs in a request to those of the key."""
-    is_in_snapshot = (
-        isinstance(request, m.LockFile | m.GetLock | m.UnlockFile)
-        and request.lock.inode >= SNAPSHOT_INODES
-        and parts.level >= LEVEL_LOCK_RETENTION
-    )
-    if is_in_snapshot:
-        request = replace(request, lock=replace(request.lock, inode=inode_for_key(request.lock.inode, key.root)))
-    elif isinstance(request, m.LockFile | m.GetLock | m.AcquireDelegation):
-        parts.require_index()
-        inode = request.delegation.inode if isinstance(request, m.AcquireDelegation) else request.lock.inode
-        if inode < 1 or subtree.path_of(inode) is None:
-            raise AccessDenied(
-                f"access key {key.name!r} cannot lock inode {inode}: it has no name in {shown(key.root)}"
-            )
-    if isinstance(request, m.ReturnDelegation) and request.locks:
-        request = replace(request, holder=_own_holder(key, request.holder))
-    if isinstance(request, m.AcquireDelegation | m.ReturnDelegation | m.FollowRecalls):
-        return replace(request, delegate=_own_holder(key, request.delegate))
-    if isinstance(request, m.LockFile | m.GetLock | m.UnlockFile | m.KeepLocks | m.ListLocks | m.FollowTurns):
-        return replace(request, holder=_own_holder(key, request.holder))
-    if isinstance(request, m.KeepOpen):
-        inodes = tuple(inode for inode in request.inodes if subtree.path_of(inode) is not None)
-        return m.KeepOpen(inodes, request.holder and _own_holder(key, request.holder))
-    if isinstance(request, m.GetKey):
-        if request.key_id not in (b"", key.key_id):
-            raise _needs_secret(key, "looking up another key")
-        return m.GetKey(key.key_id)
-    return request
-
-
-def _own_holder(key: m.KeyRecord, holder: bytes) -> bytes:
-    if len(holder) != ID_SIZE:
-        raise InvalidArgument(f"lock holder ID must be {ID_SIZE} bytes, got {len(holder)}")
-    return key.key_id + holder
-
-
-def _needs_secret(key: m.KeyRecord, what: str) -> AccessDenied:
-    return AccessDenied(f"{what} requires the cluster secret; access key {key.name!r} cannot do this")
 
 
 def _denied(key: m.KeyRecord, rights: int, path: str, reason: str) -> AccessDenied:

@@ -8,19 +8,20 @@ It may create whiteouts, as any Linux user may: their device number is 0:0, and 
 from __future__ import annotations
 
 import stat
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from itertools import islice
 from typing import Any, Final, TypeVar
 
 from msgspec.structs import replace
 
 from dfs import acl
-from dfs.errors import AccessDenied, DfsError
+from dfs.errors import AccessDenied
 from dfs.feature_level import LEVEL_WHITEOUTS
-from dfs.master.state.commands import BeginTail
 from dfs.master.state.handlers import tree_steps
 from dfs.master.state.handlers.batch_commands import files_reply
 from dfs.master.state.handlers.tree_commands import check_subtree
+from dfs.master.state.operations.declarations import COMMANDS, Change
+from dfs.master.state.operations.effects import find
 from dfs.master.state.parts import StateParts
 from dfs.master.state.queries.statuses import status_of
 from dfs.master.state.tree.attributes import WHITEOUT_MODE, Attributes, make_attributes
@@ -53,18 +54,16 @@ def is_privileged(mode: int, xattrs: Iterable[tuple[str, bytes]]) -> bool:
 
 def restricted(parts: StateParts, key: m.KeyRecord, request: MessageT) -> MessageT:
     """Return a resolved request with the attributes that the key may set, or raise `AccessDenied`."""
-    changes: dict[str, Any] = {}
-    if isinstance(request, m.CommitMany | m.CommitTogether):
-        changes["files"] = tuple(_restricted_file(parts, key, file) for file in request.files)
-    elif isinstance(request, m.OpenTail) and key.owner is not None:
-        changes["creator"] = key.owner
-    elif isinstance(request, m.Rename) and request.whiteout is not None and key.owner is not None:
-        changes["whiteout"] = key.owner
-    elif isinstance(request, m.Copy | m.CopyStep):
-        _check_copy(parts, key, request)
-    elif "attributes" in request.__struct_fields__:
-        changes["attributes"] = _restricted(parts, key, request)
-    return replace(request, **changes) if changes else request
+    declared = COMMANDS.get(type(request))
+    if declared is None:
+        return request
+    if declared.makes(Change.COPY) or declared.makes(Change.COPY_STEP):
+        _check_copy(parts, key, request, is_step=declared.makes(Change.COPY_STEP))
+    if "attributes" in request.__struct_fields__:
+        return replace(request, attributes=_restricted(parts, key, request))
+    if files := getattr(request, "files", ()):
+        return replace(request, files=tuple(_restricted_file(parts, key, file) for file in files))
+    return request
 
 
 def _restricted_file(parts: StateParts, key: m.KeyRecord, file: PackedFile) -> PackedFile:
@@ -81,7 +80,7 @@ def _restricted(parts: StateParts, key: m.KeyRecord, request: Any) -> NewAttribu
     for name, _ in new.xattrs:
         if not is_settable(name):
             raise _denied(key, f"set the extended attribute {name[:60]!r} of", request.path)
-    if new.drops_xattrs and (node := _find(parts, request.path)) is not None:
+    if new.drops_xattrs and (node := find(parts, request.path)) is not None:
         kept = tuple(xattr for xattr in node.attributes.xattrs if not is_settable(xattr[0]))
         new = replace(new, xattrs=new.xattrs + kept)
     if new.mode is not None and new.mode >= 0:
@@ -96,17 +95,17 @@ def _restricted(parts: StateParts, key: m.KeyRecord, request: Any) -> NewAttribu
         return replace(
             new, creator=key.owner, uid=None if new.uid is None else uid, gid=None if new.gid is None else gid
         )
-    if (node := _find(parts, request.path)) is not None:
+    if (node := find(parts, request.path)) is not None:
         old = node.attributes
         if new.uid not in (None, uid, old.uid) or new.gid not in (None, gid, old.gid):
             raise _denied(key, f"set an owner other than {uid}:{gid} on", request.path)
     return new
 
 
-def _check_copy(parts: StateParts, key: m.KeyRecord, request: m.Copy | m.CopyStep) -> None:
-    source = _find(parts, request.source)
+def _check_copy(parts: StateParts, key: m.KeyRecord, request: Any, *, is_step: bool) -> None:
+    source = find(parts, request.source)
     copied: Iterable[Node] = ()
-    if isinstance(request, m.CopyStep):
+    if is_step:
         parts.require_index()  # for `drop_privileges`
         if isinstance(source, Directory):
             copied = (node for _, node in islice(entries_after(source, request.after), tree_steps.STEP_MAX))
@@ -124,13 +123,6 @@ def _is_device(parts: StateParts, mode: int, xattrs: Iterable[tuple[str, bytes]]
     return mode & ~0o7777 in _DEVICES
 
 
-def _find(parts: StateParts, path: str) -> Node | None:
-    try:
-        return parts.find(path)
-    except DfsError:
-        return None  # the command's handler reports the error, or creates the entry
-
-
 def _denied(key: m.KeyRecord, action: str, path: str) -> AccessDenied:
     return AccessDenied(f"access key {key.name!r} cannot {action} {shown(path)}", path=path)
 
@@ -140,23 +132,25 @@ def _denied(key: m.KeyRecord, action: str, path: str) -> AccessDenied:
 
 def drop_privileges(parts: StateParts, key: m.KeyRecord, command: m.Message, reply: m.Message) -> m.Message:
     """Clear setuid, setgid and capabilities on the files that a key's command changed; return the updated reply."""
-    namespace = parts.namespace
-    if isinstance(command, m.Copy):
-        resolved = namespace.force(command.target)
+    namespace, declared = parts.namespace, COMMANDS[type(command)]
+    for target in declared.changed(command, Change.COPY):
+        resolved = namespace.force(target)
         assert resolved.node is not None, "the copy does not exist"
-        owner = _owner_of_copy(parts, key, command.target)
+        owner = _owner_of_copy(parts, key, target)
         for node in walk(resolved.node):  # all of them are new, so no snapshot shares them
             node.attributes = _copied(node, owner)
-        return m.StatReply(status_of(resolved.path, resolved.node))
-    if isinstance(command, m.CopyStep):
-        owner = _owner_of_copy(parts, key, command.target)
+        if isinstance(reply, m.StatReply):
+            reply = m.StatReply(status_of(resolved.path, resolved.node))
+    for target in declared.changed(command, Change.COPY_STEP):
+        owner = _owner_of_copy(parts, key, target)
         for path in [namespace.path_of(inode) for directory, _, inode in namespace.changes if directory]:
             assert path is not None, "a new entry is not indexed"
             copy = namespace.force(path).node
             assert copy is not None, "the copy does not exist"
             copy.attributes = _copied(copy, owner)
-    for path in _changed_files(command, reply):
-        found = namespace.node_at(path)
+    failed = {failure.index for failure in reply.failures} if isinstance(reply, m.CommitManyReply) else ()
+    for index, path in enumerate(declared.changed(command, Change.CONTENT)):
+        found = None if index in failed else namespace.node_at(path)
         if isinstance(found, File) and is_privileged(found.attributes.mode, found.attributes.xattrs):
             resolved = namespace.force(path)
             assert resolved.node is not None, "the file does not exist"
@@ -186,18 +180,3 @@ def _copied(node: Node, owner: tuple[int, int] | None) -> Attributes:
     mode = old.mode & ~SET_IDS if isinstance(node, File) else old.mode
     xattrs = tuple(xattr for xattr in old.xattrs if is_settable(xattr[0]))
     return make_attributes(mode, *(owner or (old.uid, old.gid)), old.replication, old.link, xattrs)
-
-
-def _changed_files(command: m.Message, reply: m.Message) -> Iterator[str]:
-    """Yield the paths whose content, mode or owner a successful command changed."""
-    match command:
-        case m.CommitFile() | m.ComposeFile() | m.AppendExtents() | m.WriteRange() | m.Truncate() | BeginTail():
-            yield command.path
-        case m.Concat():
-            yield command.target
-        case m.CommitMany() | m.CommitTogether():
-            failed = {failure.index for failure in reply.failures} if isinstance(reply, m.CommitManyReply) else set()
-            yield from (file.path for index, file in enumerate(command.files) if index not in failed)
-        case m.SetAttributes(attributes=new):
-            if (new.mode, new.uid, new.gid) != (None, None, None) or any(name in _ACLS for name, _ in new.xattrs):
-                yield command.path

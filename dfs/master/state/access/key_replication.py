@@ -8,47 +8,47 @@ have had, and no upload fails at its end. Only a request to change the factor is
 from __future__ import annotations
 
 from contextlib import suppress
+from typing import Any
 
 from msgspec.structs import replace
 
 from dfs.errors import DfsError, InvalidArgument
 from dfs.formatting import count_text
+from dfs.master.state.operations.declarations import COMMANDS, Change
 from dfs.master.state.parts import StateParts
 from dfs.master.state.tree.attributes import with_replication
 from dfs.master.state.tree.namespace import ResolvedPath, files_below, walk
 from dfs.master.state.tree.nodes import File, stored_size_of
 from dfs.net import messages as m
 
-_COMMITS = m.CommitFile | m.ComposeFile | m.CommitMany | m.CommitTogether
 
-
-def limit_replication(parts: StateParts, key: m.KeyRecord, command: m.Message) -> m.Message:
+def limit_replication(parts: StateParts, key: m.KeyRecord, command: Any) -> Any:
     """Return a key's resolved command with a factor that the cluster can hold, or raise `InvalidArgument`.
 
     Files that already have a higher factor, which only an administrator can have set, keep it when they are rewritten.
     """
-    if not isinstance(command, _COMMITS | m.SetReplication | m.SetReplicationStep):
+    if not hasattr(command, "replication"):
         return command
     if not parts.replication < command.replication <= m.REPLICATION_MAX:
         return command  # the handler refuses an invalid factor
     if command.replication <= (limit := _limit(parts)):
         return command
-    if isinstance(command, m.SetReplication | m.SetReplicationStep):
+    declared = COMMANDS[type(command)]
+    if not declared.makes(Change.CONTENT):
         raise InvalidArgument(
             f"access key {key.name!r} can set a replication of at most {limit}, because the cluster has "
             f"{count_text(_server_count(parts), 'chunk server')}"
         )
-    files = command.files if isinstance(command, m.CommitMany | m.CommitTogether) else (command,)
-    existing = min((_replication_at(parts, file.path) for file in files), default=0)
+    existing = min((_replication_at(parts, path) for path in declared.changed(command, Change.CONTENT)), default=0)
     return replace(command, replication=min(command.replication, max(limit, existing)))
 
 
 def limit_copies(parts: StateParts, command: m.Message) -> None:
     """Lower the factor of the files that a key's successful command has copied to what the cluster can hold."""
-    namespace = parts.namespace
-    if isinstance(command, m.Copy):
-        _lower(parts, namespace.force(command.target), _limit(parts))
-    elif isinstance(command, m.CopyStep):
+    namespace, declared = parts.namespace, COMMANDS[type(command)]
+    for target in declared.changed(command, Change.COPY):
+        _lower(parts, namespace.force(target), _limit(parts))
+    if declared.makes(Change.COPY_STEP):
         limit = _limit(parts)
         for path in [namespace.path_of(inode) for directory, _, inode in namespace.changes if directory]:
             assert path is not None, "a new entry is not indexed"

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
-from typing import Any, Final
+from collections.abc import Iterable
 
 from msgspec.structs import replace
 
@@ -134,17 +133,3 @@ def accept_newer_copies(parts: StateParts, command: AcceptNewerCopies) -> m.Done
     newer = tuple(copy for copy in kept.newer if copy.time_ms > command.time_ms)
     parts.kept_copies = replace(kept, newer=newer, accepted_ms=max(kept.accepted_ms, command.time_ms))
     return m.Done()
-
-
-HANDLERS: Final[dict[type[m.Message], Callable[[StateParts, Any], m.Message]]] = {
-    StageBackup: stage_backup,
-    FinishBackup: finish_backup,
-    DropBackup: drop_backup,
-    PinExport: pin_export,
-    UnpinExports: unpin_exports,
-}
-KEPT_COPY_HANDLERS: Final[dict[type[m.Message], Callable[[StateParts, Any], m.Message]]] = {
-    DiscardBackups: discard_backups,
-    KeepNewerCopies: keep_newer_copies,
-    AcceptNewerCopies: accept_newer_copies,
-}

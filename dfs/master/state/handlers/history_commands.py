@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Final
-
 from dfs.errors import InvalidArgument
 from dfs.feature_level import LEVEL_HISTORY, LEVEL_ID_SKIPS
 from dfs.master.state.clients.sessions import WRITER_ID_MAX
@@ -11,10 +9,8 @@ from dfs.master.state.cluster.history import EPOCH_ID_MAX
 from dfs.master.state.cluster.lineage import FLOOR_MAX, GAPS_MAX, SKIP_MAX, SKIP_MIN, SKIPPED_MAX
 from dfs.master.state.commands import (
     AddMark,
-    BeginTail,
     ClearRollback,
     RecordRollback,
-    ReopenTail,
     SkipIdentifiers,
 )
 from dfs.master.state.operations.declarations import leader_command
@@ -22,9 +18,6 @@ from dfs.master.state.parts import StateParts
 from dfs.master.state.queries.lineage import gaps_of
 from dfs.master.state.tree.namespace import FIRST_ID
 from dfs.net import messages as m
-
-# Idle clients send these, and they leave nothing that is worth recovering.
-_NOT_CHANGES: Final = frozenset({m.LockFile, m.UnlockFile, m.KeepLocks, m.AcquireDelegation, m.ReturnDelegation})
 
 
 @leader_command(AddMark, since=LEVEL_HISTORY, changes={}, shares=(), is_user_change=False)
@@ -70,16 +63,9 @@ def skip_identifiers(parts: StateParts, command: SkipIdentifiers) -> m.Done:
     return m.Done()
 
 
-def is_change(command: m.Message) -> bool:
-    """Return whether a command is a change by a user, as opposed to a lock or the masters' own maintenance."""
-    if isinstance(command, m.Mutation):
-        return type(command) not in _NOT_CHANGES
-    return isinstance(command, BeginTail | ReopenTail)  # sealing is not: a copy with the open tail gets its records
-
-
-def record_change(parts: StateParts, command: m.Message) -> None:
-    """Count a command that has succeeded."""
-    if parts.level >= LEVEL_ID_SKIPS and is_change(command):
+def count_change(parts: StateParts) -> None:
+    """Count a change by a user that has succeeded."""
+    if parts.level >= LEVEL_ID_SKIPS:
         parts.lineage.change_count += 1
         parts.lineage.changed_ms = parts.clock_ms
 

@@ -73,8 +73,16 @@ class Command(Operation):
     shares: Sequence[Selector]
     is_user_change: bool
 
+    def needs_seal(self, command: m.Message) -> bool:
+        return self.seals if isinstance(self.seals, bool) else self.seals(command)
+
+    def makes(self, change: Change) -> bool:
+        return change in self.changes.values()
+
     def changed(self, command: m.Message, change: Change) -> list[str]:
         """Return the paths at which a command makes one kind of change."""
+        if change not in self.changes.values():
+            return []
         return [path for one, kind in self.changes.items() if kind is change for path in select(command, one)]
 
     def shared(self, command: m.Message) -> list[str]:

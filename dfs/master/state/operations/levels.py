@@ -44,7 +44,7 @@ def in_logged_form(mutation: MutationT, level: int, replication: int) -> Mutatio
     Files get the leader's default `replication` here, because the state machine must not read the local configuration.
     """
     declared = COMMANDS[type(mutation)]
-    if getattr(mutation, "replication", None) == 0 and Change.CONTENT in declared.changes.values():
+    if getattr(mutation, "replication", None) == 0 and declared.makes(Change.CONTENT):
         mutation = replace(mutation, replication=replication)
     if level < LEVEL_ATTRIBUTES and declared.since.level == LEVEL_FIRST:
         mutation = without_attributes(mutation)

@@ -83,7 +83,7 @@ def need_to_put(path: str, is_replacing: bool, when: Effect) -> Need:
 
 def need_unless_upload(rights: int, path: str, when: Effect, *, is_entry: bool = False) -> Need:
     """Return a need for which the append right suffices `when` the path is in one of the key's multipart uploads."""
-    return Need(rights, path, is_entry, APPEND if UPLOADS in path else None, when)
+    return Need(rights, path, is_entry, APPEND, when) if UPLOADS in path else Need(rights, path, is_entry)
 
 
 def needs_to_move(request: m.Rename | m.Exchange) -> Sequence[Need]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import stat
 import struct
 from collections.abc import Iterator
@@ -16,13 +17,14 @@ from dfs import acl
 from dfs.errors import InvalidArgument, Overloaded, ProtocolError, Unsupported, VersionMismatch
 from dfs.feature_level import LEVEL, LEVEL_FIRST, LEVEL_IMPORTS
 from dfs.ids import ServerId, SessionId
-from dfs.master import raft_state
 from dfs.master.admin.export import export_lines, load_export
 from dfs.master.raft_state import MasterState
 from dfs.master.state.checkpoint import checkpoint
 from dfs.master.state.clients import sessions
 from dfs.master.state.clients.sessions import SessionTable
 from dfs.master.state.commands import Envelope, PutServer, RaiseLevel, SetBalance, decode_command, encode_command
+from dfs.master.state.handlers.table import COMMANDS
+from dfs.master.state.operations.declarations import Since
 from dfs.net import messages as m
 from dfs.net.parts import CallId, FileFailure, NewAttributes, PackedFile
 
@@ -98,7 +100,7 @@ def _defaults(kind: inspect.Type) -> Iterator[tuple[str, object]]:
 
 
 def test_optional_replicated_fields_have_empty_defaults() -> None:
-    kinds = inspect.multi_type_info([*raft_state._HANDLERS, *checkpoint.PIECES])
+    kinds = inspect.multi_type_info([*COMMANDS, *checkpoint.PIECES])
     full = {name for kind in kinds for name, default in _defaults(kind) if default}
     old = {"SetOptions.orphan_grace_ms", "Start.orphan_grace_ms", "SetQuota.names", "SetQuota.stored_size"}
     assert full == old, "only these fields predate the rule"
@@ -140,7 +142,7 @@ def test_import_flag_is_checkpointed_from_level_2() -> None:
 
 
 def test_new_command_is_refused_until_its_level(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(raft_state, "SINCE", {m.Touch: LEVEL})
+    monkeypatch.setitem(COMMANDS, m.Touch, dataclasses.replace(COMMANDS[m.Touch], since=Since(LEVEL)))
     state = _filled()
     state.require_level(m.MakeDirectory(_call(3), "/b"))
     with pytest.raises(Unsupported, match="dfs admin finish-upgrade"):

@@ -25,12 +25,12 @@ import pytest
 
 from dfs.checksum import crc32c
 from dfs.ids import ChunkHandle, SessionId
-from dfs.master import raft_state
 from dfs.master.raft_state import MasterState
 from dfs.master.state import commands
 from dfs.master.state.cluster.backups import Pin
 from dfs.master.state.handlers.relocation import ChunkRange, RelocateExtents, SurveyedHolder
 from dfs.master.state.handlers.schedule_commands import RunSchedule
+from dfs.master.state.handlers.table import COMMANDS
 from dfs.net import messages as m
 from dfs.net import parts
 from dfs.net.parts import AppenderState, CallId
@@ -68,9 +68,9 @@ def test_recorded_log_replays_to_identical_state(level: int) -> None:
                 done.add(type(command))
         assert state.fault is None
         state.check_invariants()
-    assert done - {commands.AsKey} == {
-        kind for kind in raft_state._HANDLERS if raft_state.SINCE.get(kind, 1) <= level
-    }, "a command never succeeds in the recorded logs"
+    assert done - {commands.AsKey} == {kind for kind, declared in COMMANDS.items() if declared.since.level <= level}, (
+        "a command never succeeds in the recorded logs"
+    )
 
 
 # --- recording

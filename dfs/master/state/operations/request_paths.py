@@ -1,17 +1,20 @@
 """Resolution of the paths in a request: symbolic links, and paths that start at an inode as in openat(2).
 
 The masters resolve them, so resolution is atomic with the request and works for clients of every release. Handlers see
-only resolved paths. The exception is `Undelete`, whose path refers to the namespace at the time of deletion.
+only resolved paths, except in the fields that their declarations mark as `LITERAL`.
 """
 
 from __future__ import annotations
 
-from typing import Any, Final, TypeVar
+from collections.abc import Iterator
+from typing import Any, TypeVar
 
 import msgspec
 
 from dfs.errors import Conflict, LinkLoop, NotADirectory, NotFound
 from dfs.feature_level import LEVEL_INODES
+from dfs.master.state.operations.declarations import OPERATIONS
+from dfs.master.state.operations.lookups import Lookup
 from dfs.master.state.parts import StateParts
 from dfs.master.state.queries.confinement import OutsideRoot, Subtree
 from dfs.master.state.queries.symlinks import follow
@@ -21,64 +24,11 @@ from dfs.net import messages as m
 from dfs.net.parts import PackedFile
 from dfs.paths import INODE_MARK, ROOT, shown, split, split_inode
 
-# For each path field of a message, whether a link in the last component is followed. A string names a flag field of the
-# message: the link is followed unless that flag is set.
-_FOLLOWED: Final[dict[type[m.Message], dict[str, bool | str]]] = {
-    m.Stat: {"path": "is_itself"},
-    m.ListDirectory: {"path": True},
-    m.ListTree: {"path": True},
-    m.ListDirectories: {"path": True},
-    m.Locate: {"path": True},
-    m.LocateMany: {"path": True},
-    m.ListSnapshots: {"path": True},
-    m.ListQuotas: {"path": True},
-    m.OpenTail: {"path": True},
-    m.CloseTail: {"path": True},
-    m.EndTail: {"path": True},
-    m.SurveyFiles: {"path": True},
-    m.Compact: {"path": True},
-    m.MakeDirectory: {"path": False},
-    m.RemoveDirectory: {"path": False},
-    m.Delete: {"path": False},
-    m.Rename: {"source": False, "target": False},
-    m.Copy: {"source": "recursive", "target": True},
-    m.CommitFile: {"path": True},
-    m.AppendExtents: {"path": True},
-    m.Touch: {"path": True},
-    m.SetReplication: {"path": True},
-    m.SetSchedule: {"path": True},
-    m.ListSchedules: {"path": True},
-    m.CopyStep: {"source": True, "target": False},
-    m.SetReplicationStep: {"path": True},
-    m.SetQuota: {"path": True},
-    m.Truncate: {"path": True},
-    m.Concat: {"target": True, "sources": True},
-    m.WriteRange: {"path": True},
-    m.CreateSnapshot: {"path": True},
-    m.RemoveSnapshot: {"path": True},
-    m.RestoreSnapshot: {"path": True},
-    m.SetAttributes: {"path": "is_itself"},
-    m.CreateFile: {"path": "is_exclusive"},
-    m.CommitMany: {"files": True},
-    m.CommitTogether: {"files": True},
-    m.CommitFiles: {"files": True},
-    m.Link: {"source": "is_itself", "target": False},
-    m.Exchange: {"source": False, "target": False},
-    m.CreateTemporary: {"path": True},
-    m.CreateKey: {"path": True},
-}
-# The fields that may name a deleted file by its inode. All others need a live name.
-_ON_DELETED: Final[frozenset[tuple[type[m.Message], str]]] = frozenset(
-    [(kind, "path") for kind in (m.Stat, m.Locate, m.OpenTail, m.CloseTail, m.EndTail, m.Touch, m.SetAttributes)]
-    + [(kind, "path") for kind in (m.CommitFile, m.AppendExtents, m.Truncate, m.WriteRange)]
-    + [(m.Compact, "path"), (m.Concat, "target"), (m.Copy, "source"), (m.Link, "source")]
-)
-_SHALLOW: Final = (m.Stat, m.ListDirectory, m.MakeDirectory, m.SetAttributes, m.CreateTemporary)
 MessageT = TypeVar("MessageT", bound=m.Message)
 
 
 def takes_inode_paths(message: m.Message) -> bool:
-    return type(message) in _FOLLOWED
+    return any(lookup.is_resolved for lookup in OPERATIONS[type(message)].paths.values())
 
 
 def followed(parts: StateParts, message: MessageT, within: Subtree | None = None) -> MessageT:
@@ -95,17 +45,16 @@ def followed(parts: StateParts, message: MessageT, within: Subtree | None = None
         return message
     is_plain = not parts.has_links and parts.restore is None  # fast path: only an inode needs resolving
     changes: dict[str, Any] = {}
-    for field, follows in _FOLLOWED.get(type(message), {}).items():
+    for field, lookup in OPERATIONS[type(message)].paths.items():
+        if not lookup.is_resolved:
+            continue
         value = getattr(message, field)
         if is_plain and not (value.startswith(INODE_MARK) if isinstance(value, str) else _has_inode_path(value)):
             continue
-        is_followed = not getattr(message, follows) if isinstance(follows, str) else follows
         if isinstance(value, str):
-            found: Any = resolve(parts, message, field, value, is_followed, within)
-        elif field == "files":
-            found = tuple([_file_followed(parts, message, item, within) for item in value])
+            found: Any = _resolve(parts, message, lookup, value, within)
         else:
-            found = tuple([resolve(parts, message, field, path, is_followed, within) for path in value])
+            found = tuple([_item_followed(parts, message, lookup, item, within) for item in value])
         if found != value:
             changes[field] = found
     if changes and isinstance(message, m.CommitFile) and (version := _implied_version(parts, message, changes["path"])):
@@ -113,12 +62,13 @@ def followed(parts: StateParts, message: MessageT, within: Subtree | None = None
     return msgspec.structs.replace(message, **changes) if changes else message
 
 
-def _object_paths(message: Any) -> list[str]:
-    if isinstance(message, m.DeleteMany):
-        return [entry.path for entry in message.entries]
-    if isinstance(message, m.ComposeFile):
-        return [message.path, *(source.path for source in message.ranges), *filter(None, [message.removed])]
-    return [message.path]
+def _object_paths(message: m.Message) -> Iterator[str]:
+    for field, lookup in OPERATIONS[type(message)].paths.items():
+        value = getattr(message, field)
+        if not isinstance(value, str):
+            yield from (item.path for item in value)
+        elif value or not lookup.is_optional:
+            yield value
 
 
 def _implied_version(parts: StateParts, message: m.CommitFile, path: str) -> int:
@@ -134,24 +84,24 @@ def _implied_version(parts: StateParts, message: m.CommitFile, path: str) -> int
     return node.version if isinstance(node, File) else 0
 
 
-def _is_shallow(message: m.Message) -> bool:
-    return isinstance(message, _SHALLOW) or (isinstance(message, m.ListQuotas) and message.is_effective)
+def _is_set(message: m.Message, option: bool | str) -> bool:
+    """Return the value of an option of a `Lookup`, which may name a flag of the request."""
+    return getattr(message, option) if isinstance(option, str) else option
 
 
 def _has_inode_path(items: tuple[str | PackedFile, ...]) -> bool:
     return any((item if isinstance(item, str) else item.path).startswith(INODE_MARK) for item in items)
 
 
-def resolve(
-    parts: StateParts, message: m.Message, field: str, path: str, is_followed: bool, within: Subtree | None = None
-) -> str:
+def _resolve(parts: StateParts, message: m.Message, lookup: Lookup, path: str, within: Subtree | None) -> str:
     """Resolve one path of a request. A symbolic link that is addressed directly by inode is never followed."""
     is_bare, requested = False, path
     if path.startswith(INODE_MARK) and parts.level >= LEVEL_INODES:
-        path, is_bare = _from_inode(parts, message, field, path, within)
+        path, is_bare = _from_inode(parts, message, lookup, path, within)
     if parts.restore is not None:
-        parts.restore.check(path, is_shallow=_is_shallow(message))
+        parts.restore.check(path, is_shallow=_is_set(message, lookup.is_shallow))
     if parts.has_links and not is_bare:
+        is_followed = lookup.follows and not (lookup.unless and getattr(message, lookup.unless))
         try:
             path = follow(parts, path, is_followed, ROOT if within is None else within.root)
         except OutsideRoot:
@@ -159,12 +109,12 @@ def resolve(
         if parts.level >= LEVEL_INODES and is_detached(path):  # a link to `/` followed by a component with NUL
             raise NotFound(f"{shown(path)} does not exist")
         if parts.restore is not None:
-            parts.restore.check(path, is_shallow=_is_shallow(message))
+            parts.restore.check(path, is_shallow=_is_set(message, lookup.is_shallow))
     return path
 
 
 def _from_inode(
-    parts: StateParts, message: m.Message, field: str, path: str, within: Subtree | None
+    parts: StateParts, message: m.Message, lookup: Lookup, path: str, within: Subtree | None
 ) -> tuple[str, bool]:
     """Return the current path for a path that starts at an inode, and whether it names the inode itself."""
     inode, rest = split_inode(path)
@@ -179,16 +129,19 @@ def _from_inode(
         return (rest if found == ROOT and rest else found + rest), not rest
     if isinstance(message, m.ListQuotas):
         return ROOT if within is None else within.root, True
-    is_kept_source = isinstance(message, m.Concat) and message.keep_sources
-    if rest or not (is_kept_source or (type(message), field) in _ON_DELETED):
+    if rest or not _is_set(message, lookup.on_deleted):
         raise NotFound(f"inode {inode} was deleted")
     return found, True
 
 
-def _file_followed(parts: StateParts, message: m.Message, file: PackedFile, within: Subtree | None) -> PackedFile:
-    """Resolve the path of one file of a multi-file commit."""
+def _item_followed(
+    parts: StateParts, message: m.Message, lookup: Lookup, file: str | PackedFile, within: Subtree | None
+) -> str | PackedFile:
+    """Resolve one of several paths, or the path of one file of a multi-file commit."""
+    if isinstance(file, str):
+        return _resolve(parts, message, lookup, file, within)
     try:
-        path = resolve(parts, message, "files", file.path, True, within)
+        path = _resolve(parts, message, lookup, file.path, within)
     except (LinkLoop, NotFound):
         if isinstance(message, m.CommitTogether) or (file.path.startswith(INODE_MARK) and parts.level >= LEVEL_INODES):
             raise
