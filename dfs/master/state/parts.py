@@ -183,6 +183,35 @@ class StateParts:
         """The time for everything that users know as a date. Only a reset moves it back."""
         return self.clock_ms - self.clock_offset_ms
 
+    def clock_at(self, wall_ms: int) -> int:
+        """Return the state clock at the wall-clock time `wall_ms`. Compare stored times with this."""
+        return max(wall_ms + self.clock_offset_ms, self.clock_ms)
+
+    def calendar_at(self, wall_ms: int) -> int:
+        """Return the calendar time for the current wall-clock time."""
+        return max(wall_ms, self.calendar_ms)
+
+    @property
+    def incarnation_start_ms(self) -> int:
+        """The time at which the replicated state was created or imported; `TIME_MAX_MS` until its first command.
+
+        A chunk allocated earlier belongs to an earlier incarnation of the cluster.
+        """
+        return self.born_ms or TIME_MAX_MS
+
+    @property
+    def is_untouched(self) -> bool:
+        """Whether no file or directory has ever been created."""
+        return self.namespace.next_id == self.lineage.first_id
+
+    @property
+    def balance(self) -> tuple[int, int]:
+        """The balancer's mode and threshold, as set by `SetBalance`."""
+        return self.balance_mode, self.balance_threshold_ppm
+
+    def has_idle_sessions(self, idle_ms: int) -> bool:
+        return self.sessions.has_idle(idle_ms, self.clock_ms)
+
     def begin_change(self) -> None:
         """Choose the file timestamp for the next command. Timestamps strictly increase, so `make` can order changes.
 
@@ -351,6 +380,22 @@ class StateParts:
         is_busy = self.restore is not None or self.index_build is not None or self.chunks.pages.has_pending
         is_freeing = self._can_expire or bool(self.released) or bool(self.trash.of_keys.excesses)
         return is_busy or is_freeing or self.sharing.is_pending
+
+    @property
+    def is_blocked(self) -> bool:
+        """Whether requests are waiting for the inode index to be built or for a snapshot restore to finish."""
+        return self.index_build is not None or self.restore is not None
+
+    def next_trash_expiry_ms(self) -> int | None:
+        """Return when the leader should next propose `ExpireTrash`, by the state clock, or None if it need not.
+
+        While incremental work, such as freeing a deleted tree, is pending the answer is the current time, because each
+        command advances that work.
+        """
+        if self.has_steps:
+            return self.clock_ms
+        oldest_ms = self.trash.oldest_ms()
+        return None if oldest_ms is None else oldest_ms + self.trash_keep_ms
 
     def release(self, node: Node) -> None:
         """Queue a deleted file or tree to be freed. Its chunks are dereferenced in steps after this command."""

@@ -1,4 +1,4 @@
-"""Immutable values that `MasterState` queries return to the rest of the master."""
+"""Immutable values that queries of the replicated state return to the rest of the master."""
 
 from __future__ import annotations
 

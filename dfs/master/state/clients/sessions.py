@@ -255,6 +255,13 @@ class WriterTable:
     def __len__(self) -> int:
         return len(self._floors_ms)
 
+    def writer_of(self, handle: ChunkHandle) -> int | None:
+        """Return the ID of the upload that a chunk handle belongs to.
+
+        Return None if the handle has no such ID, or was allocated by another incarnation of the replicated state.
+        """
+        return writer_of(handle, self.life) if len(handle) == ID_SIZE else None
+
     def is_given_up(self, handle: ChunkHandle) -> bool:
         """Whether the chunk belongs to an upload that was abandoned after the chunk was allocated."""
         writer = writer_of(handle, self.life)

@@ -23,6 +23,9 @@ LABEL_SIZE_MAX = 255  # bytes of UTF-8 in a name, an address or a rack
 class ServerRegistry(dict[ServerId, RegisteredServer]):
     """The registered chunk servers, live or not, by ID and in registration order."""
 
+    def all(self) -> tuple[RegisteredServer, ...]:
+        return tuple(self.values())
+
     def put(self, server: RegisteredServer) -> None:
         """Add a server or update its name, address and rack; raise `InvalidArgument` or `LimitExceeded`."""
         if len(server.server_id) != ID_SIZE:

@@ -126,6 +126,11 @@ class UnlinkedList:
         return self.leased_until_ms > self.clock_ms
 
     @property
+    def is_in_use(self) -> bool:
+        """Whether a mount holds the lease or retains files. The leader must then advance the lease clock."""
+        return self.is_leased or bool(self.retained)
+
+    @property
     def is_lease_fresh(self) -> bool:
         """Whether the mounts' lease has its full duration left, so that renewing it would change nothing."""
         return self.leased_until_ms == self.clock_ms + HOLDER_LEASE_MS
