@@ -1,7 +1,7 @@
 """Age a cluster with databases, a disk image, a log and small files, and report what that costs.
 
-Usage: python bench/scale/aging.py [--scale N] [--seconds S] [--directory DIR]. It needs root, FUSE, fio and PostgreSQL.
-The exit code is 1 if a workload fails or a target is missed. docs/internals/compaction.md describes the method.
+Usage: python -m bench scale aging [--scale N] [--seconds S] [--directory DIR]. It needs root, FUSE, fio and PostgreSQL.
+The exit code is 1 if a workload fails or a target is missed. docs/reference/performance.md describes the method.
 """
 
 from __future__ import annotations
@@ -27,8 +27,6 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
-
-sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
 from bench.demo import PRODUCTION
 from bench.harness.costs import scrape
@@ -378,7 +376,7 @@ def measure(aging: Aging, programs: Path) -> list[str]:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(description=__doc__)
+    parser = argparse.ArgumentParser(prog="python -m bench scale aging", description=__doc__)
     parser.add_argument("--scale", type=int, default=1, help="multiplies the size of every data set")
     parser.add_argument("--seconds", type=int, default=720, help="duration of the mixed workload")
     parser.add_argument("--directory", type=Path, help="where to put the cluster; it must be on a disk, not in memory")

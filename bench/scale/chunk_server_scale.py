@@ -1,7 +1,7 @@
 """Measure chunk servers with many replicas: start-up time, memory, full chunk reports and idle CPU use.
 
 The replicas are written directly to the disks of four servers and then committed to the masters.
-Usage: python -m bench.scale.chunk_server_scale [replicas per server] [bytes per replica] [volumes | files]
+Usage: python -m bench scale chunk_server_scale [replicas per server] [bytes per replica] [volumes | files]
 `volumes` packs the replicas like small chunks; `files` stores one file per replica, like large chunks.
 """
 

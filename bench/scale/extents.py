@@ -1,6 +1,6 @@
 """Measure the CPU time of commands and lookups on one fragmented file, in a state machine without a cluster.
 
-Run `python -m bench.scale.extents [EXTENTS...]`. Each extent is 4 KiB in a chunk of its own, as after random
+Run `python -m bench scale extents [EXTENTS...]`. Each extent is 4 KiB in a chunk of its own, as after random
 overwrites.
 """
 

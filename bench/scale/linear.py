@@ -1,6 +1,6 @@
 """Check that the master's cost per item is independent of the number of files, at 10,000 and 1,000,000 files.
 
-Run `python -m bench.scale.linear [FILES ...]`. The target is a ratio of at most 2.
+Run `python -m bench scale linear [FILES ...]`. The target is a ratio of at most 2.
 
 A real master service runs in this process on an in-memory log. Each file has one chunk, on 3 of 12 fake chunk servers.
 Costs are CPU time of the whole process, including the fake servers. `put -r` adds 10,000 packed files, 1,000 per call.

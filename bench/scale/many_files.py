@@ -1,6 +1,6 @@
 """Store many small files in a real cluster of three masters and three chunk servers, restart it, and verify a sample.
 
-Run `python -m bench.scale.many_files FILES`. The files have distinct content, and are stored with `put_many`, 1,000 per
+Run `python -m bench scale many_files FILES`. The files have distinct content, and are stored with `put_many`, 1,000 per
 directory. A second process changes one file every 50 ms; a stall is the latency of its slowest change. The restart
 follows a checkpoint on every master, and lasts until the cluster is healthy and has answered a read.
 """
@@ -138,8 +138,8 @@ class Run:
             self.figures["files_verified"] = len(sample)
 
 
-def measure(folder: Path, count: int) -> dict[str, float]:
-    with ClusterUnderTest(folder, chunk_servers=3, chunk_size=64 * MIB) as cluster:
+def measure(directory: Path, count: int) -> dict[str, float]:
+    with ClusterUnderTest(directory, chunk_servers=3, chunk_size=64 * MIB) as cluster:
         run, (prober, other_end) = Run(cluster, count), multiprocessing.Pipe()
         process = multiprocessing.get_context("spawn").Process(target=probe, args=(cluster.access, other_end))
         process.start()
@@ -156,7 +156,7 @@ def measure(folder: Path, count: int) -> dict[str, float]:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(prog="python -m bench.scale.many_files", description=__doc__)
+    parser = argparse.ArgumentParser(prog="python -m bench scale many_files", description=__doc__)
     parser.add_argument("files", type=int, help="number of files")
     parser.add_argument("--directory", type=Path, help="where to create the cluster (default: a temporary directory)")
     given = parser.parse_args()
@@ -164,8 +164,8 @@ def main() -> None:
         parser.error("the number of files must be at least 1")
     exit_on_signals()
     try:
-        with tempfile.TemporaryDirectory(prefix="dfs-bench-", dir=given.directory) as folder:
-            figures = measure(Path(folder), given.files)
+        with tempfile.TemporaryDirectory(prefix="dfs-bench-", dir=given.directory) as directory:
+            figures = measure(Path(directory), given.files)
     except (DfsError, OSError, EOFError) as error:
         sys.exit(f"FAILED: {error!r}")
     print(json.dumps({name: round(value, 2) for name, value in figures.items()}, indent=2))

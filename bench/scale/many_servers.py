@@ -3,7 +3,7 @@
 One real master service runs on an in-memory log and a simulated clock. The chunk servers are simulated, and exchange
 message objects with it directly, so the figures exclude the network, encoding and Raft. Only the time spent in the
 master is counted, as CPU time, so other load on the machine hardly matters.
-Usage: python bench/scale/many_servers.py [servers] [chunks per server]
+Usage: python -m bench scale many_servers [servers] [chunks per server]
 """
 
 from __future__ import annotations
@@ -12,10 +12,7 @@ import asyncio
 import sys
 import time
 from collections.abc import Awaitable
-from pathlib import Path
 from typing import TypeVar
-
-sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
 from dfs.ids import ServerId
 from dfs.log import configure

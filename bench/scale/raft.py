@@ -4,7 +4,7 @@ The report shows command throughput and latency by concurrency, linearizable rea
 rate, the same load on stock pysyncobj (which never fsyncs), the ratios to both, and the failover time from a SIGKILL of
 the leader to the next acknowledged command.
 
-    python bench/scale/raft.py [--parts load,reads,idle,stock,kills] [--seconds 3] [--kills 20] [--folder /tmp]
+    python -m bench scale raft [--parts load,reads,idle,stock,kills] [--seconds 3] [--kills 20] [--directory /tmp]
 """
 
 from __future__ import annotations
@@ -35,11 +35,11 @@ COMMAND_SIZE = 200  # bytes
 class Master:
     """A Raft node in a child process, and the queue of its replies."""
 
-    def __init__(self, name: str, peers: str, folder: Path, timeouts: str, program: Path = HARDENED) -> None:
+    def __init__(self, name: str, peers: str, directory: Path, timeouts: str, program: Path = HARDENED) -> None:
         self.name = name
         self.answers: queue.SimpleQueue[dict[str, Any]] = queue.SimpleQueue()
         self.child = subprocess.Popen(
-            [sys.executable, str(program), name, peers, str(folder / name), timeouts],
+            [sys.executable, str(program), name, peers, str(directory / name), timeouts],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,
@@ -80,9 +80,9 @@ def leader_of(masters: dict[str, Master]) -> Master:
         time.sleep(0.002)
 
 
-def measure_disk(folder: Path, seconds: float) -> float:
+def measure_disk(directory: Path, seconds: float) -> float:
     """Return the number of fdatasync calls per second for 4 KiB overwrites."""
-    with (folder / "probe").open("wb") as file:
+    with (directory / "probe").open("wb") as file:
         file.write(bytes(1 << 20))
         file.flush()
         os.fsync(file.fileno())
@@ -115,7 +115,7 @@ def measure_idle(masters: dict[str, Master]) -> None:
     print(f"CPU use of idle masters: {', '.join(shares)}")
 
 
-def measure_failover(masters: dict[str, Master], peers: str, folder: Path, arguments: argparse.Namespace) -> None:
+def measure_failover(masters: dict[str, Master], peers: str, directory: Path, arguments: argparse.Namespace) -> None:
     times: list[float] = []
     for turn in range(arguments.kills):
         leader = leader_of(masters)
@@ -128,7 +128,7 @@ def measure_failover(masters: dict[str, Master], peers: str, folder: Path, argum
             pass
         times.append(time.monotonic() - begun)
         leader.child.wait()
-        masters[leader.name] = Master(leader.name, peers, folder, arguments.timeouts)
+        masters[leader.name] = Master(leader.name, peers, directory, arguments.timeouts)
     if times:
         times.sort()
         print(
@@ -145,14 +145,14 @@ def free_peers() -> str:
     return peers
 
 
-def start(folder: Path, peers: str, timeouts: str, program: Path) -> dict[str, Master]:
-    folder.mkdir()
-    return {name: Master(name, peers, folder, timeouts, program) for name in ("m1", "m2", "m3")}
+def start(directory: Path, peers: str, timeouts: str, program: Path) -> dict[str, Master]:
+    directory.mkdir()
+    return {name: Master(name, peers, directory, timeouts, program) for name in ("m1", "m2", "m3")}
 
 
-def measure_hardened(folder: Path, parts: set[str], arguments: argparse.Namespace) -> dict[int, float]:
+def measure_hardened(directory: Path, parts: set[str], arguments: argparse.Namespace) -> dict[int, float]:
     peers = free_peers()
-    masters = start(folder, peers, arguments.timeouts, HARDENED)
+    masters = start(directory, peers, arguments.timeouts, HARDENED)
     rates: dict[int, float] = {}
     try:
         leader = leader_of(masters)
@@ -165,15 +165,15 @@ def measure_hardened(folder: Path, parts: set[str], arguments: argparse.Namespac
         if "idle" in parts:
             measure_idle(masters)
         if "kills" in parts:
-            measure_failover(masters, peers, folder, arguments)
+            measure_failover(masters, peers, directory, arguments)
     finally:
         for master in masters.values():
             master.end()
     return rates
 
 
-def measure_stock(folder: Path, arguments: argparse.Namespace) -> dict[int, float]:
-    masters = start(folder, free_peers(), arguments.timeouts, STOCK)
+def measure_stock(directory: Path, arguments: argparse.Namespace) -> dict[int, float]:
+    masters = start(directory, free_peers(), arguments.timeouts, STOCK)
     try:
         print("stock pysyncobj, without fsync:")
         return measure_load(leader_of(masters), arguments.seconds)
@@ -183,22 +183,22 @@ def measure_stock(folder: Path, arguments: argparse.Namespace) -> dict[int, floa
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
+    parser = argparse.ArgumentParser(prog="python -m bench scale raft", description=__doc__)
     parser.add_argument("--parts", default=",".join(PARTS), help="what to measure")
     parser.add_argument("--seconds", type=float, default=3.0)
     parser.add_argument("--kills", type=int, default=20)
     parser.add_argument("--timeouts", default="0.5,1.0", help="minimum and maximum election timeout in seconds")
-    parser.add_argument("--folder", default=None, help="directory for the journals, on the disk to measure")
+    parser.add_argument("--directory", default=None, help="directory for the journals, on the disk to measure")
     arguments = parser.parse_args()
     parts = set(arguments.parts.split(","))
     if unknown := parts - set(PARTS):
         parser.error(f"unknown part {', '.join(sorted(unknown))}; choose from {', '.join(PARTS)}")
-    with tempfile.TemporaryDirectory(dir=arguments.folder) as name:
-        folder = Path(name)
-        syncs = measure_disk(folder, 1.0)
+    with tempfile.TemporaryDirectory(dir=arguments.directory) as name:
+        directory = Path(name)
+        syncs = measure_disk(directory, 1.0)
         print(f"fdatasync of 4 KiB: {syncs:.0f}/s")
-        rates = measure_hardened(folder / "hardened", parts, arguments)
-        stock = measure_stock(folder / "stock", arguments) if "stock" in parts else {}
+        rates = measure_hardened(directory / "hardened", parts, arguments)
+        stock = measure_stock(directory / "stock", arguments) if "stock" in parts else {}
         for outstanding, rate in rates.items():
             against = f", {rate / stock[outstanding]:.2f} x stock pysyncobj" if stock else ""
             print(f"{outstanding:4} outstanding: {rate / syncs:6.2f} x the disk's fdatasync rate{against}")

@@ -98,13 +98,13 @@ async def obey(log: RaftLog, machine: Machine, line: str) -> None:
         say(role=status.role, term=status.term, commit=status.commit_index, leader=log.is_leader)
 
 
-async def main(name: str, peers: str, folder: str, timeouts: str) -> None:
+async def main(name: str, peers: str, directory: str, timeouts: str) -> None:
     machine = Machine()
     low, high = (float(part) for part in timeouts.split(","))
     log = RaftLog(
         name=name,
         peers=dict(pair.split("=", 1) for pair in peers.split(",")),
-        data_dir=Path(folder),
+        data_dir=Path(directory),
         key=KEY,
         machine=machine,
         election_timeout_s=(low, high),

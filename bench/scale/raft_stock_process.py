@@ -73,9 +73,9 @@ def load(counter: Counter, outstanding: int, seconds: float, size: int) -> None:
     )
 
 
-def main(name: str, peers: str, folder: str, _timeouts: str) -> None:
+def main(name: str, peers: str, directory: str, _timeouts: str) -> None:
     addresses = dict(pair.split("=", 1) for pair in peers.split(","))
-    counter = Counter(name, addresses, folder + ".journal")
+    counter = Counter(name, addresses, directory + ".journal")
     say(started=True)
     for line in sys.stdin:
         word, *rest = line.split()

@@ -2,7 +2,7 @@
 
 The state is at the current feature level. Event loop stalls are measured in thread CPU time, so that other load does
 not distort them. Long operations are measured in wall time, so use an otherwise idle machine.
-Usage: python bench/scale/state_scale.py [files] [files per directory]
+Usage: python -m bench scale state_scale [files] [files per directory]
 """
 
 from __future__ import annotations
@@ -22,8 +22,6 @@ from concurrent.futures import ProcessPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
-
-sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
 from msgspec import structs
 

@@ -1,0 +1,33 @@
+"""Benchmarks of how one component scales. Each is a program with its own arguments: `python -m bench scale NAME`."""
+
+from __future__ import annotations
+
+import argparse
+import os
+import sys
+from collections.abc import Sequence
+from typing import Final, NoReturn
+
+BENCHMARKS: Final = {
+    "aging": "space and speed of a cluster after a long mixed workload",
+    "chunk_server_scale": "a chunk server's start-up time and memory with many replicas",
+    "extents": "CPU time of commands on a file with many extents",
+    "linear": "a master's CPU time per item with few and with many files",
+    "many_files": "storing millions of small files in a real cluster, and restarting it",
+    "many_servers": "the leader's CPU time with many chunk servers",
+    "raft": "throughput, latency and failover of the Raft log",
+    "state_scale": "a master's memory, checkpoints and restart with a million files",
+}
+
+
+def run(arguments: Sequence[str]) -> NoReturn:
+    """Replace this process by a benchmark, so that the modules loaded so far do not count in its memory use."""
+    parser = argparse.ArgumentParser(
+        prog="python -m bench scale",
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+        epilog="benchmarks:\n" + "\n".join(f"  {name:20}{summary}" for name, summary in BENCHMARKS.items()),
+    )
+    parser.add_argument("name", choices=BENCHMARKS, metavar="NAME", help="the benchmark to run")
+    parser.add_argument("arguments", nargs=argparse.REMAINDER, help="its own arguments")
+    given = parser.parse_args(arguments)
+    os.execv(sys.executable, [sys.executable, "-m", f"{__name__}.{given.name}", *given.arguments])  # noqa: S606
