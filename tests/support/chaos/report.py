@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import re
 import sys
 from collections import Counter
 from collections.abc import Sequence
@@ -45,7 +44,8 @@ def page(reports: Sequence[Report], commit: str, simulated: str) -> str:
         findings += [f"{guarantee.name}: {words}" for guarantee in verdict.promises for words in guarantee.broken]
         findings += [f"seed {report.about.seed}: {doubt}" for doubt in verdict.doubts]
     gaps.sort()
-    seeds = f"{reports[0].about.seed} to {reports[-1].about.seed}"  # seeds are consecutive
+    first, last = reports[0].about.seed, reports[-1].about.seed  # seeds are consecutive
+    seeds = f"seed {first}" if first == last else f"seeds {first} to {last}"
     minutes = sum(report.duration_s for report in reports) / 60
     with_mounts = sum(any(one.name == IDENTITY for one in report.verdict.promises) for report in reports)
     refused = sum(count for name, count in calls.items() if " failed" in name)
@@ -55,7 +55,7 @@ def page(reports: Sequence[Report], commit: str, simulated: str) -> str:
         "| measurement | result |",
         "| --- | --- |",
         f"| commit | {commit} |",
-        f"| runs | {len(reports)}, {minutes:.0f} minutes in total; seeds {seeds} |",
+        f"| runs | {len(reports)}, {minutes:.0f} minutes in total; {seeds} |",
         f"| runs with mounts | {with_mounts or 'none; mounts were skipped'} |",
         f"| calls checked | {calls.total() - refused} |",
         f"| calls with an unknown outcome | {unknown} |",
@@ -72,10 +72,6 @@ def page(reports: Sequence[Report], commit: str, simulated: str) -> str:
         lines.append(f"| Raft simulation (`make sim`) | {simulated} |")
     lines += ["", "| fault | count |", "| --- | --- |"]
     lines += [f"| {kind.replace('-', ' ')} | {count} |" for kind, count in sorted(faults.items())]
-    lines += ["", "| call | outcome | count |", "| --- | --- | --- |"]
-    for name, count in sorted(calls.items()):
-        call, outcome = re.split(r" (?=done$|unknown$|missing$|exists$|failed )", name, maxsplit=1)
-        lines.append(f"| {call} | {outcome} | {count} |")
     if findings:
         lines += ["", "## Violations", "", *(f"    {line}" for words in findings for line in words.splitlines())]
     return "\n".join(lines) + "\n"
