@@ -19,6 +19,7 @@ from dfs.mount.data.memory import Memory
 from dfs.mount.feed import ChangeFeed
 from dfs.mount.fuse import protocol as k
 from dfs.mount.handlers.attributes import AttributeRequests
+from dfs.mount.handlers.file_io import FileIo
 from dfs.mount.handlers.locks import LockRequests
 from dfs.mount.handlers.names import Handler, Names
 from dfs.mount.handlers.open_directories import OpenDirectories
@@ -123,11 +124,13 @@ class Filesystem:
                 self._feed.subscribe()
             self._feed.start()
         self._evictor = Evictor(self._nodes, notify, cached_inodes)
-        attributes = AttributeRequests(self._nodes, names, self._files, self._contents)
+        io = FileIo(client, self._nodes, names, self._files, handover, is_append_only=info.is_append_only)
+        attributes = AttributeRequests(self._nodes, names, self._files, io, self._contents)
         self.handlers: dict[type[k.Body], Handler] = {
             **names.handlers,
             **self._directories.handlers,
             **self._files.handlers,
+            **io.handlers,
             **attributes.handlers,
         }
         self.handlers |= {body: _fenced(self.handlers[body]) for body in _MUTATING}

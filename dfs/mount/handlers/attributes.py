@@ -17,6 +17,7 @@ from dfs.mount.data.content import Content
 from dfs.mount.device import STORED, UNSTORED
 from dfs.mount.fuse import protocol as k
 from dfs.mount.fuse.credentials import CAP_SYS_ADMIN, has_capability, may_keep_setgid, without_privileges
+from dfs.mount.handlers.file_io import FileIo
 from dfs.mount.handlers.names import PERMISSIONS, Handler, Names, os_error
 from dfs.mount.handlers.open_files import OpenFiles
 from dfs.mount.status import with_mtime
@@ -32,11 +33,14 @@ _TIMES: Final = k.SET_MTIME | k.SET_MTIME_NOW
 class AttributeRequests:
     """Thread-safe. Each handler returns the body of its reply, or raises."""
 
-    def __init__(self, nodes: Nodes, names: Names, files: OpenFiles, contents: Mapping[Node, Content]) -> None:
+    def __init__(
+        self, nodes: Nodes, names: Names, files: OpenFiles, io: FileIo, contents: Mapping[Node, Content]
+    ) -> None:
         self._contents = contents
         self._nodes = nodes
         self._names = names
         self._files = files
+        self._io = io
         self.handlers: dict[type[k.Body], Handler] = {
             k.SetAttributes: self._set,
             k.GetXattr: self._get_xattr,
@@ -49,7 +53,7 @@ class AttributeRequests:
         node, wanted = self._nodes[header.node], k.SetAttributes(*body)
         if wanted.valid & k.SET_SIZE:
             handle = wanted.handle if wanted.valid & k.SET_HANDLE else None
-            self._files.truncate(header, node, wanted.size, handle, is_killing=bool(wanted.valid & k.SET_KILL_SUIDGID))
+            self._io.truncate(header, node, wanted.size, handle, is_killing=bool(wanted.valid & k.SET_KILL_SUIDGID))
         if wanted.valid & (_OWNED | _TIMES | k.SET_ATIME):  # the access time is not stored, but it changes the ctime
             self._files.set_attributes(node, self._new(header, node, wanted))
         if not wanted.valid and header.uid in (0, self._names.owners.shown(self._names.current(node))[0]):

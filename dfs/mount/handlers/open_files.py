@@ -1,4 +1,4 @@
-"""Handlers for regular files: create, open, read, write, fsync, close, truncate, fallocate, lseek and copy."""
+"""The table of open files, and the handlers that open, commit and close them. `file_io` reads and writes them."""
 
 from __future__ import annotations
 
@@ -26,10 +26,9 @@ from dfs.mount.data.appenders import Appenders
 from dfs.mount.data.close_batches import CloseBatches
 from dfs.mount.data.commit import Services, send_attributes
 from dfs.mount.data.content import Content
-from dfs.mount.data.layers import NOTHING_NEW
 from dfs.mount.data.memory import Memory
 from dfs.mount.data.packs import Pack
-from dfs.mount.data.page_cache import PageFollower, note_direct_write
+from dfs.mount.data.page_cache import PageFollower
 from dfs.mount.data.prefetch import Prefetcher
 from dfs.mount.fuse import protocol as k
 from dfs.mount.fuse.credentials import CAP_FSETID, SET_IDS, has_capability, is_kernel_thread, without_privileges
@@ -39,20 +38,15 @@ from dfs.mount.handover.records import Record
 from dfs.mount.handover.state import HandleNote, HandoverState, RecoveredFile
 from dfs.mount.remote.client import MountClient, status_of
 from dfs.mount.remote.fencing import Scope, session_of
-from dfs.mount.status import GONE, NO_VERSION, GrowingStatus, Version, version_of, with_mtime
+from dfs.mount.status import GONE, NO_VERSION, GrowingStatus, Version, version_of
 from dfs.net.parts import DEVICE_XATTR, FileStatus, NewAttributes
 
 COMMITTERS: Final = 4  # threads for background commits
 SHUTDOWN_S: Final = 20.0  # after an unmount, the time within which the commits of open files may start
-READS_MAX: Final = 5  # attempts to read the end of a file that keeps growing
-KEEP_SIZE: Final = 0x01  # flags of fallocate(2)
-PUNCH_HOLE: Final = 0x02
-ZERO_RANGE: Final = 0x10
-_ALLOCATE_MODES: Final = (0, KEEP_SIZE, PUNCH_HOLE | KEEP_SIZE, ZERO_RANGE, ZERO_RANGE | KEEP_SIZE)
 Notify = Callable[[list[bytes | bytearray | memoryview]], None]
 
 
-class _OpenFile:
+class OpenFile:
     """A file handle: one open file description, which several descriptors may share."""
 
     __slots__ = (
@@ -146,7 +140,7 @@ class OpenFiles:
         )
         self._pages = PageFollower(nodes.freshness, notify)
         self._lock = threading.Lock()  # guards `_contents` and the user counts
-        self._files: dict[int, _OpenFile] = {}
+        self._files: dict[int, OpenFile] = {}
         self._retrying: set[Content] = set()  # closed files that are still dirty; each counts as one user
         self._is_closed = False
         self._queued: set[object] = set()  # the subjects of the background tasks that have not started
@@ -155,16 +149,10 @@ class OpenFiles:
             k.CreateTemporary: self._create_temporary,
             k.MakeNode: self._make_node,
             k.Open: self._open,
-            k.GetAttributes: self._get_attributes,
-            k.Read: self._read,
-            k.Write: self._write,
-            k.Seek: self._seek,
             k.Flush: self._flush,
             k.Fsync: self._fsync,
             k.FsyncDirectory: self._fsync_directory,
             k.Release: self._release,
-            k.Allocate: self._allocate,
-            k.CopyRange: self._copy,
         }
 
     def restore(self, handles: Iterable[tuple[Node, Record, HandleNote]]) -> None:
@@ -183,7 +171,7 @@ class OpenFiles:
             content.user_count += 1
             content.is_writable |= note.flags & os.O_ACCMODE != os.O_RDONLY
             content.is_appended |= bool(note.flags & os.O_APPEND)
-            self._files[record.key] = _OpenFile(content, note.flags, record.slot)
+            self._files[record.key] = OpenFile(content, note.flags, record.slot)
         closing = [  # files that were being truncated by path, or closed
             self._resume(closed, found.state.status, recovered, packs)
             for node_id, found in tuple(recovered.items())
@@ -284,9 +272,9 @@ class OpenFiles:
         if is_checked and is_read_only and not flags & os.O_TRUNC and (known := self._unchanged(header, node)):
             is_checked = False
         if flags & os.O_TRUNC and not is_read_only:  # with O_RDONLY no data follows, so the truncation is not delayed
-            layout = self._layout(node)
+            layout = self.layout(node)
             known = None if layout is None else layout.status
-        content, status, version = self._get(node, known, asked_s, is_read=not is_write_only)
+        content, status, version = self.acquire(node, known, asked_s, is_read=not is_write_only)
         try:
             if is_checked:
                 if not (is_write_only or flags & os.O_TRUNC):
@@ -303,13 +291,13 @@ class OpenFiles:
             if open_flags & k.OPEN_KILL_SUIDGID:
                 self.drop_privileges(header, node)
             if flags & os.O_TRUNC:
-                self._require_end(content, 0)
+                self.require_end(content, 0)
                 content.truncate(0, layout)
                 node.kernel_size.emptied()
                 if is_read_only:  # closing this handle commits nothing
                     content.commit_truncation()
         except BaseException:
-            self._put(content)
+            self.release(content)
             raise
         # Through the page cache, the reader of a log would get zeros if the size grows while the last page is being
         # read, and an appender would wait for that page.
@@ -325,7 +313,7 @@ class OpenFiles:
         handle = self._handover.new_handle()
         note = HandleNote(node.id, flags, content.status, writers=content.writers.ids)
         slot = self._handover.save_handle(handle, header.unique, note)
-        self._files[handle] = _OpenFile(content, flags, slot, NO_VERSION if is_cached else version)
+        self._files[handle] = OpenFile(content, flags, slot, NO_VERSION if is_cached else version)
         return k.opened(handle, (k.OPEN_DIRECT_IO if is_direct else 0) | (k.OPEN_KEEP_CACHE if is_cached else 0))
 
     def _require_size(self, header: k.Header, node: Node, size: int, asked_s: float) -> None:
@@ -355,11 +343,12 @@ class OpenFiles:
                 return status
         return self._prefetcher.status(node)
 
-    def _use_prefetched(self, content: Content, *, may_wait: bool) -> None:
+    def use_prefetched(self, content: Content, *, may_wait: bool) -> None:
+        """With `nocto`, give a content the reader that was prefetched for it, if any."""
         if self._prefetcher is not None and not content.is_located:
             content.set_reader(self._prefetcher.reader(content.node, may_wait=may_wait))
 
-    def _layout(self, node: Node) -> Layout | None:
+    def layout(self, node: Node) -> Layout | None:
         """Return the extents of a file that is about to be emptied, or None if one request cannot provide them."""
         asked_s, layout = time.monotonic(), self._client.layout(node.path)
         if layout is not None:
@@ -389,16 +378,16 @@ class OpenFiles:
             if not is_first or version == NO_VERSION or version != version_of(content.status):
                 return False
             node.cached_version = version
-            self._use_prefetched(content, may_wait=False)
+            self.use_prefetched(content, may_wait=False)
             if (data := content.inline_data(version)) is not None:
                 with contextlib.suppress(OSError):  # the kernel is short of memory, and will send a READ
                     self._notify(k.store(node.id, data))
             return True
 
-    def _get(
+    def acquire(
         self, node: Node, status: FileStatus | None = None, asked_s: float = NEVER, *, is_read: bool = False
     ) -> tuple[Content, FileStatus, Version]:
-        """Add a user to the content of a file; `_put` removes it. A `status` that was valid at `asked_s` may save a
+        """Add a user to the content of a file; `release` removes it. A `status` that was valid at `asked_s` may save a
         request. Also return the current status, and the version as `Content.update` returns it."""
         is_located = is_read
         while True:
@@ -431,9 +420,9 @@ class OpenFiles:
                     return content, status, version
             except BaseException as error:
                 if not (content.is_stale and isinstance(error, errors.Conflict)):
-                    self._put(content)
+                    self.release(content)
                     raise
-            self._put(content)
+            self.release(content)
             content.await_commit()  # the thread that has made it stale holds that lock until it is detached
             status = None
 
@@ -461,7 +450,7 @@ class OpenFiles:
 
     # --- closing --------------------------------------------------------------------------------------------
 
-    def _put(self, content: Content) -> None:
+    def release(self, content: Content) -> None:
         """Remove a user from a content. The last one commits it. If that fails, `commit_due` retries for as long as the
         file exists: an error of `close` may have reached nobody, as at the exit of a process."""
         node, may_commit = content.node, not self._is_closed  # `close` has already tried
@@ -496,7 +485,7 @@ class OpenFiles:
                     self._batches.commit(file.content)
                 if file.is_flush_deferred and file.content.user_count > 1:  # the other descriptor was another handle's
                     file.content.commit_quietly()
-                self._put(file.content)
+                self.release(file.content)
                 self._handover.records.drop([file.slot])
             finally:
                 self._nodes.forget(file.node.id, 1)
@@ -504,7 +493,7 @@ class OpenFiles:
 
     def _flush(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:
         """Commit at close. `echo x > f` closes a descriptor before it writes, so its truncation waits for the data."""
-        file = self._file(body[0])
+        file = self.by_handle(body[0])
         if not file.is_writable:  # a reader neither waits for other handles' writes nor gets their errors
             return ()
         is_first, file.is_emptied = file.is_emptied, False
@@ -519,7 +508,7 @@ class OpenFiles:
         return ()
 
     def _fsync(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:
-        self._file(body[0]).commit(header)
+        self.by_handle(body[0]).commit(header)
         return ()
 
     def _fsync_directory(self, header: k.Header, _body: k.Body) -> tuple[bytes, ...]:
@@ -572,7 +561,12 @@ class OpenFiles:
 
     # --- handles --------------------------------------------------------------------------------------------
 
-    def _file(self, handle: int) -> _OpenFile:
+    def find(self, handle: int) -> OpenFile | None:
+        """Return an open file, or None if the handle is not one of a regular file."""
+        return self._files.get(handle)
+
+    def by_handle(self, handle: int) -> OpenFile:
+        """Return the open file of a request; raise EBADF if there is none."""
         file = self._files.get(handle)
         if file is None:
             raise os_error(errno.EBADF)
@@ -588,174 +582,10 @@ class OpenFiles:
             if version == version_of(file.content.status):
                 file.node.cached_version = version
 
-    def _refreshed(self, handle: int) -> _OpenFile:
-        """Return an open file, after fetching its current size unless it is dirty and its base is current."""
-        file, asked_s = self._file(handle), time.monotonic()
-        if not (file.content.is_dirty and file.content.is_current):
-            file.content.update(self._names.status(file.node), asked_s)
-        return file
-
-    # --- data -----------------------------------------------------------------------------------------------
-
-    def _get_attributes(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:
-        """Reply to GETATTR. On a read-only handle a read follows, so appended data is committed first: the kernel
-        blocks appends while it reads the last page."""
-        file = self._files.get(body[1]) if body[0] & k.GET_HANDLE else None
-        if file is not None and not file.is_writable and not file.is_direct:
-            file.content.end_append(header.pid)
-            file.content.commit_appends_quietly()
-        return (self._names.attributes_reply(self._nodes[header.node]),)
-
-    def _read(self, header: k.Header, body: k.Body) -> tuple[memoryview]:
-        handle, offset, size = body[:3]
-        file = self._file(handle)
-        file.content.end_append(header.pid)
-        if not file.is_writable:
-            self._use_prefetched(file.content, may_wait=True)
-        if file.is_direct:
-            return (file.content.read(offset, size, is_direct=True),)
-        file.node.paged_s = time.monotonic()
-        found, tries = file.content.read(offset, size), READS_MAX
-        # The kernel pads a short read with zeros, which a program would see if the size has grown meanwhile.
-        while len(found) < size and offset + len(found) < file.content.size and (tries := tries - 1):
-            found = file.content.read(offset, size)
-        return (found,)
-
-    def _write(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:
-        handle, offset, data, write_flags, flags = body  # the current `flags`, which F_SETFL can change
-        file, request = self._file(handle), header.unique & ~k.RESENT
-        if not write_flags & k.WRITE_FROM_CACHE:  # the descriptor may have been passed to another session
-            file.content.add_writer(session_of(header.pid))
-        if write_flags & k.WRITE_KILL_SUIDGID:
-            self.drop_privileges(header, file.node)
-        if file.is_direct and not write_flags & k.WRITE_FROM_CACHE:  # the kernel does this for buffered writes only
-            file.content.drop_capability(self._names.xattrs)
-        if not file.is_appending or not flags & os.O_APPEND or write_flags & k.WRITE_FROM_CACHE:
-            if request == header.unique:  # else the previous daemon has checked, and may have the data
-                self._require_end(file.content, offset)
-            file.content.end_append(header.pid)
-            file.content.write(offset, data)
-            if file.is_direct:
-                note_direct_write(file.node)
-        elif request == header.unique or request not in self._handover.appended:  # else the previous daemon has it
-            file.content.append(data, request, header.pid)
-        if flags & os.O_DSYNC:  # the kernel sends no FSYNC after a direct write
-            file.commit(header)
-        file.node.kernel_size.written(offset + len(data))
-        return (k.written(len(data)),)
-
-    def _require_end(self, content: Content, offset: int) -> None:
+    def require_end(self, content: Content, offset: int) -> None:
         """Refuse a change at `offset` that the masters would deny. Its data would stay dirty, and hide the file's."""
         if self._is_append_only and offset < content.size:
             raise os_error(errno.EACCES)
-
-    def _seek(self, _header: k.Header, body: k.Body) -> tuple[bytes, ...]:
-        """Find the next data or hole, for SEEK_DATA or SEEK_HOLE. A file without holes needs no request."""
-        handle, offset, whence = body
-        file = self._file(handle)
-        status = self._names.current(file.node)
-        if file.content.dirty_status() is None and status.version != file.content.status.version:
-            file.content.update(status)
-        size, to_hole = max(status.size, file.content.size), whence == os.SEEK_HOLE
-        if offset >= size:
-            raise os_error(errno.ENXIO)
-        found = size if to_hole else offset
-        if status.hole_size:
-            found = file.content.seek(offset, to_hole=to_hole)
-        if found >= size and not to_hole:
-            raise os_error(errno.ENXIO)
-        return (k.position(min(found, size)),)
-
-    def truncate(self, caller: k.Header, node: Node, size: int, handle: int | None, *, is_killing: bool) -> None:
-        """Change the size of a file. Without a handle no close will follow, so the change is committed immediately.
-
-        `is_killing`: clear the set-id bits first.
-        """
-        if handle is not None:
-            self._file(handle).content.require_usable()
-            self._file(handle).content.add_writer(session_of(caller.pid))
-            if is_killing:
-                self.drop_privileges(caller, node)
-            layout = None if size else self._layout(self._file(handle).node)
-            content = (self._refreshed(handle) if layout is None else self._file(handle)).content
-            self._resize(content, size, layout)
-            return
-        content, status, _ = self._get(node)
-        try:
-            self._names.require_named(caller, node, status)
-            content.add_writer(session_of(caller.pid))
-            if is_killing:
-                self.drop_privileges(caller, node)
-            self._resize(content, size)
-            content.commit_truncation()
-        finally:
-            self._put(content)
-
-    def _resize(self, content: Content, size: int, layout: Layout | None = None) -> None:
-        self._require_end(content, size)
-        if not self._is_append_only or size != content.size:  # the masters would deny the new mtime alone
-            content.truncate(size, layout)
-
-    def _allocate(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:
-        """Handle fallocate(2). Chunks are immutable, so space cannot be reserved; zeroed ranges become holes."""
-        handle, offset, length, mode = body
-        if mode not in _ALLOCATE_MODES:
-            raise os_error(errno.EOPNOTSUPP)
-        file = self._refreshed(handle)
-        content = file.content
-        self.drop_privileges(header, file.node, unless_capable=True)
-        is_zeroed = mode & (PUNCH_HOLE | ZERO_RANGE) and offset < content.size
-        if is_zeroed:
-            content.commit()
-            if (zeroed := min(length, content.size - offset)) > 0:
-                asked_s = time.monotonic()
-                self._changed(
-                    content, self._client.committer.free_range(file.node.path, content.status, offset, zeroed), asked_s
-                )
-        if not mode & KEEP_SIZE and offset + length > content.size:
-            content.truncate(offset + length)
-            file.node.kernel_size.written(offset + length)
-        elif not is_zeroed and not mode & PUNCH_HOLE and not self._is_append_only:
-            content.set_attributes(with_mtime(NOTHING_NEW, time.time_ns()))
-        return ()
-
-    def _changed(self, content: Content, status: FileStatus, asked_s: float) -> None:
-        self._nodes.cache_change(content.node, status, asked_s)
-        content.update(status)
-
-    def _copy(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:
-        """Append a whole file to another one by sharing its chunks, as `cp` requests. For any other range, EOPNOTSUPP
-        makes the kernel copy the bytes."""
-        handle, offset, _, target_handle, target_offset, length, _ = body
-        for one in handle, target_handle:
-            self._file(one).commit(header)
-        source, target, asked_s = self._refreshed(handle), self._refreshed(target_handle), time.monotonic()
-        size, version = source.content.size, version_of(source.content.status)
-        if not self._handover.calls.pending and (  # otherwise the previous daemon may have changed the target
-            offset
-            or not 0 < size <= min(length, k.COPY_SIZE_MAX)
-            or target_offset != target.content.size
-            or source.node is target.node
-        ):
-            raise os_error(errno.EOPNOTSUPP)
-        self.drop_privileges(header, target.node, unless_capable=True)
-        try:
-            status = self._client.concat(target.node.path, [source.node.path], keep_sources=True)
-        except errors.DfsError as error:
-            if error.may_have_happened:  # it could still be applied, after the kernel's own copy
-                raise
-            raise os_error(errno.EOPNOTSUPP) from None  # for example, for a source in a snapshot
-        if status.size != target_offset + size and version_of(self._names.status(source.node)) == version:
-            # Concat is unconditional, and another client has moved the end of the target.
-            with contextlib.suppress(errors.Conflict):
-                self._client.committer.truncate_version(target.node.path, status, max(0, status.size - size))
-            raise os_error(errno.EOPNOTSUPP)
-        self._changed(target.content, status, asked_s)
-        if status.size <= target_offset:
-            raise os_error(errno.EOPNOTSUPP)
-        copied = min(status.size - target_offset, size)
-        target.node.kernel_size.written(target_offset + copied)
-        return (k.written(copied),)
 
     # --- attributes -----------------------------------------------------------------------------------------
 
@@ -825,7 +655,7 @@ class OpenFiles:
         return is_deleted
 
     def _put_held(self, content: Content) -> None:
-        self._put(content)
+        self.release(content)
         self._nodes.forget(content.node.id, 1)
 
     def _run(self, key: object, task: Callable[[], object]) -> None:
@@ -844,9 +674,9 @@ class OpenFiles:
         self._is_closed = True
         for handle in tuple(self._files):
             if (file := self._files.pop(handle, None)) is not None:
-                self._put(file.content)
+                self.release(file.content)
         while self._retrying:
-            self._put(self._retrying.pop())
+            self.release(self._retrying.pop())
         self._pages.close()
         self._background.shutdown(cancel_futures=True)
         self._appenders.close_idle(0.0)
