@@ -10,7 +10,7 @@ from dfs.feature_level import LEVEL_LOCK_QUEUES, LEVEL_LOCK_RETENTION, LEVEL_LOC
 from dfs.ids import ID_SIZE
 from dfs.master.state.commands import ExpireLocks
 from dfs.master.state.operations import identities
-from dfs.master.state.operations.declarations import leader_command, mutation
+from dfs.master.state.operations.declarations import Since, leader_command, mutation
 from dfs.master.state.operations.rights import ANY, Rights, needs_to_lock, on_root
 from dfs.master.state.parts import StateParts
 from dfs.net import messages as m
@@ -22,7 +22,7 @@ OWNER_MAX = (1 << 64) - 1
 
 @mutation(
     m.LockFile,
-    since=LEVEL_LOCKS,
+    since=Since(LEVEL_LOCKS, drops={"waits": LEVEL_LOCK_QUEUES, "behind": LEVEL_LOCK_QUEUES}),
     paths={},
     rights=Rights(needs_to_lock, confine=identities.own_new_lock),
     seals=False,
@@ -87,7 +87,7 @@ def unlock_file(parts: StateParts, command: m.UnlockFile) -> m.Done:
 
 @mutation(
     m.KeepLocks,
-    since=LEVEL_LOCKS,
+    since=Since(LEVEL_LOCKS, drops={"successor": LEVEL_LOCK_RETENTION}),
     paths={},
     rights=on_root(ANY, confine=identities.own_holder),
     seals=False,
