@@ -1,1 +1,1 @@
-"""Disaster recovery for the masters: find the copies of the metadata, compare them, and plan the return to one."""
+"""Disaster recovery for the masters: export the metadata, find and compare its copies, and return to one."""

@@ -12,6 +12,7 @@ from enum import StrEnum
 from pathlib import Path
 
 from dfs.config import MasterConfig, host_of
+from dfs.formatting import count_text, utc_time
 from dfs.net.messages import BackupFile, StateSummary
 
 
@@ -42,11 +43,19 @@ class MetadataCopy:
         return str(self.path) if self.master is None else self.master.name
 
     @property
-    def description(self) -> str:
+    def kind_text(self) -> str:
         if self.master is None:
-            return f"{self.kind} {self.name}"
-        state = "running" if self.kind is CopyKind.RUNNING else "stopped"
-        return f"{state} master {self.name} ({host_of(self.master.address)}:{self.master.data_dir})"
+            return str(self.kind)
+        return "running master" if self.kind is CopyKind.RUNNING else "stopped master"
+
+    @property
+    def description(self) -> str:
+        place = "" if self.master is None else f" ({host_of(self.master.address)}:{self.master.data_dir})"
+        return f"{self.kind_text} {self.name}{place}"
+
+    @property
+    def state_text(self) -> str:
+        return f"last change {utc_time(self.summary.changed_date_ms)}, {count_text(self.summary.file_count, 'file')}"
 
 
 def is_empty(state: StateSummary) -> bool:

@@ -97,11 +97,6 @@ def command_lines(commands: Iterable[MachineCommand], write: CommandWriter, inde
         yield f"{indent}  {command.line}"
 
 
-def state_text(copy: MetadataCopy) -> str:
-    state = copy.summary
-    return f"last change {output.utc_time(state.changed_date_ms)}, {output.count_text(state.file_count, 'file')}"
-
-
 def _named(found: Inventory, name: str) -> MetadataCopy:
     from dfs.recovery.copies import is_empty
 
@@ -134,9 +129,10 @@ def _copy_lines(found: Inventory, newest: Sequence[MetadataCopy]) -> Iterator[st
     rows = [("COPY", "KIND", "LAST CHANGE", "FILES", "STATE")]
     for copy in sorted(found.copies, key=lambda copy: -copy.summary.changed_ms):
         state = copy.summary
-        kind = str(copy.kind) if copy.master is None else " ".join(copy.description.split()[:2])
         changed = output.utc_time(state.changed_date_ms) if state.changed_ms else "-"
-        rows.append((output.display(copy.name), kind, changed, str(state.file_count), _standing(copy, found, newest)))
+        rows.append(
+            (output.display(copy.name), copy.kind_text, changed, str(state.file_count), _standing(copy, found, newest))
+        )
     rows += [
         (it.master.name, f"{it.presence} master", "-", "0", "empty")
         for it in found.masters
@@ -159,7 +155,7 @@ def _advice_lines(
     yield ""
     for other in newest:
         if not contains(wanted.summary, other.summary):
-            yield f"Warning: {other.description} ({state_text(other)}) has changes that {wanted.name} lacks."
+            yield f"Warning: {other.description} ({other.state_text}) has changes that {wanted.name} lacks."
             yield f"Copies cannot be merged. For the steps to that one, run: {again} --use {shell_quote(other.name)}"
             yield ""
     for kept in found.out_of_reach():
@@ -186,11 +182,11 @@ def _plan_lines(found: Inventory, wanted: MetadataCopy, plan: RecoveryPlan, writ
         verdict = "no copy in the list is newer" if found.out_of_reach() else "it needs no restore"
         name = wanted.name if found.leader is None else f"its leader, {found.leader.master.name}"
         served = (found.leader and found.leader.copy) or wanted
-        yield f"The cluster {verb} the state of {name} ({state_text(served)}); {verdict}."
+        yield f"The cluster {verb} the state of {name} ({served.state_text}); {verdict}."
         yield from _step_lines(plan.steps, write)
         if wanted.master is None and not contains(wanted.summary, served.summary):  # chosen with --use
             yield ""
-            yield f"To give up its later changes and return to {wanted.description}, {state_text(wanted)}:"
+            yield f"To give up its later changes and return to {wanted.description}, {wanted.state_text}:"
             yield from _step_lines(restore_steps(wanted, write), write)
         return
     if empty := [it.master.name for it in found.masters if not (it.has_state or it.problem)]:
@@ -206,7 +202,7 @@ def _plan_lines(found: Inventory, wanted: MetadataCopy, plan: RecoveryPlan, writ
     if found.leader is None and len(able) > len(found.masters) // 2:
         yield "Most masters run and have a state, but there is no leader. Check the network first, with `dfs doctor`."
         yield ""
-    yield f"{'Otherwise, to' if plan.first or empty else 'To'} recover {wanted.description}, {state_text(wanted)}:"
+    yield f"{'Otherwise, to' if plan.first or empty else 'To'} recover {wanted.description}, {wanted.state_text}:"
     yield from _step_lines(plan.steps, write)
 
 

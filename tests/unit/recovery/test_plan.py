@@ -6,12 +6,12 @@ import pytest
 from msgspec.structs import replace
 
 from dfs.cli.admin.recover import _advice_lines
-from dfs.cli.admin.restore import newer_lines
 from dfs.config import MasterConfig
 from dfs.master.state.cluster.lineage import NEVER_MS
 from dfs.net.messages import BackupFile, NewerCopy, StateSummary
 from dfs.recovery.commands import CommandWriter, Supervisor
 from dfs.recovery.copies import CopyKind, MetadataCopy, newest_copies
+from dfs.recovery.installation import newer_lines
 from dfs.recovery.inventory import Inventory, MasterCondition, Presence
 from dfs.recovery.plan import plan_recovery
 
