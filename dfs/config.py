@@ -34,6 +34,7 @@ GIB: Final = 1024 * MIB
 
 CONFIG_SIZE_MAX = 4 * MIB  # enough for thousands of chunk servers; a larger file is not a cluster.ini
 MASTERS_MAX = 9  # each write waits for a majority, so more masters only add latency
+FSYNC_WARNING: Final = "fsync = no: a power failure may lose acknowledged writes"
 CHUNK_SERVERS_MAX = 10_000  # one leader cannot handle more heartbeats per second
 DATA_DIRS_MAX = 64  # disks of one chunk server
 REPLICATION_MAX = 16  # a test checks that this equals dfs.net.messages.REPLICATION_MAX
@@ -282,8 +283,12 @@ def is_loopback(host: str) -> bool:
 
 def way_to_start(addresses: Iterable[str], unit: str = "dfs-master@NAME") -> str:
     """Return the command to suggest for starting these nodes: `dfs up` on one machine, otherwise systemctl."""
+    return "`dfs up`" if is_one_machine(addresses) else f"`systemctl start {unit}`"
+
+
+def is_one_machine(addresses: Iterable[str]) -> bool:
     hosts = {host_of(address) for address in addresses}
-    return "`dfs up`" if len(hosts) == 1 or all(map(is_loopback, hosts)) else f"`systemctl start {unit}`"
+    return len(hosts) == 1 or all(map(is_loopback, hosts))
 
 
 def _address_error(address: str, reason: str) -> ConfigError:
@@ -749,7 +754,7 @@ def _with_warnings(config: ClusterConfig, reader: _Reader) -> ClusterConfig:
             " remove the line to require two replicas"
         )
     if not config.fsync:
-        found.append("fsync = no: a power failure may lose acknowledged writes")
+        found.append(FSYNC_WARNING)
     if not found:
         return config
     return replace(

@@ -98,6 +98,10 @@ def human_option(function: F) -> F:
 # --- commands
 
 
+class _UsageErrorWithHint(click.UsageError):
+    """A usage error whose message already says what to type."""
+
+
 class Command(click.Command):
     """A command that accepts the global options; with `count_option`, `-5` means `<count_option> 5`."""
 
@@ -176,7 +180,7 @@ class SubcommandGroup(Command, click.Group):
         """Resolve the subcommand, or fail with suggestions of similar names."""
         if self.get_command(ctx, args[0]) is None and not ctx.resilient_parsing and not args[0].startswith("-"):
             hint = _hint(args[0], self.list_commands(ctx), 0.5) or f"see `dfs {ctx.info_name} --help`"
-            raise click.UsageError(f"unknown command {args[0]!r}; {hint}", ctx)
+            raise _UsageErrorWithHint(f"unknown command {args[0]!r}; {hint}", ctx)
         return super().resolve_command(ctx, args)
 
 
@@ -229,7 +233,7 @@ class MainGroup(click.Group):
         if (advice := ADVICE.get(name.lower())) is not None:
             raise click.UsageError(f"unknown command {name!r}: {advice}", ctx)
         hint = _hint(name, (*COMMANDS, *ALIASES, *HIDDEN), SIMILARITY_MIN) or "see `dfs --help`"
-        raise click.UsageError(f"unknown command {name!r}; {hint}", ctx)
+        raise _UsageErrorWithHint(f"unknown command {name!r}; {hint}", ctx)
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Strip the leading dash from a command name, which click would otherwise parse as an option."""
@@ -246,9 +250,9 @@ class MainGroup(click.Group):
             for name in filter(_is_command, args):
                 _, command, _ = self.resolve_command(ctx, [name])
                 if command is not None and any(error.option_name in option.opts for option in command.params):
-                    way = f"dfs {name} {error.option_name}"
-                    raise click.UsageError(
-                        f"{error.option_name} must come after the command; did you mean {way}?", ctx
+                    corrected = f"dfs {name} {error.option_name}"
+                    raise _UsageErrorWithHint(
+                        f"{error.option_name} must come after the command; did you mean {corrected}?", ctx
                     ) from None
             raise
 
@@ -332,7 +336,7 @@ def _message_and_code(cli: Cli, error: BaseException) -> tuple[str, int]:
         return "interrupted", exit_codes.EXIT_INTERRUPTED
     if isinstance(error, click.UsageError):
         text = escape_controls(error.format_message().replace(":\n\t", ": ").replace("\n\t", " ").rstrip("."))
-        if "--help" not in text and "did you mean" not in text:
+        if not isinstance(error, _UsageErrorWithHint) and "--help" not in text:  # click may suggest it itself
             text += f" (see `dfs {cli.command} --help`)" if cli.command else " (see `dfs --help`)"
         return text, exit_codes.EXIT_USAGE
     if isinstance(error, click.ClickException):

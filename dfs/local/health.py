@@ -95,7 +95,7 @@ def _has_local_backup(config: ClusterConfig) -> bool:
 
 def _describe(finding: Finding) -> str:
     if finding.code in (Code.DISK_FAILED, Code.DISK_FULL):
-        return f"{finding.summary}: {finding.what.partition(': ')[2]}"
+        return f"{finding.summary}: {finding.cause}"
     if finding.code is Code.MASTER_REJECTS_CLIENT:
         why = "the secret or the cluster name in cluster.ini has changed since the master started"
         return f"{finding.summary}: {why}; run `dfs down`, then `dfs up`"

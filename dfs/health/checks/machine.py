@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from dfs.config import ClusterConfig, host_of, is_loopback
+from dfs.config import FSYNC_WARNING, ClusterConfig, host_of, is_loopback
 from dfs.errors import DfsError
 from dfs.formatting import NAMES_MAX, count_text, names_text, shell_quote, size_text
 from dfs.health.checks.masters import check_master_space
@@ -80,7 +80,7 @@ def diagnose_config(config: ClusterConfig) -> Iterator[Finding]:
     masters, servers = len(config.masters), len(config.chunk_servers)
     for text in config.warnings:
         what = text.removeprefix(f"{config.source}: ")
-        if not what.startswith("fsync"):
+        if what != FSYNC_WARNING:  # which has its own code
             yield problem(
                 Code.CONFIG_UNUSUAL,
                 where,

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from dfs import __version__
-from dfs.config import host_of, is_loopback, way_to_start
+from dfs.config import host_of, is_loopback, is_one_machine, way_to_start
 from dfs.errors import AuthenticationFailed, ConnectionFailed, DeadlineExceeded, VersionMismatch
 from dfs.feature_level import LEVEL, LEVEL_FIRST
 from dfs.formatting import count_text, names_text, shell_quote
@@ -30,10 +30,10 @@ def check_reachability(seen: Observation) -> Iterator[Finding]:
         why = "the network is down or misrouted; local daemons wait until their address is available"
         what, todo = "no route from this machine", "check `ip address; ip route`"
         yield problem(Code.NODE_UNREACHABLE, names_text(unroutable), what, why, todo)
-    start = way_to_start(answer.address for answer in answers.values())
+    is_local = is_one_machine(answer.address for answer in answers.values())
     all_refused = all(type(answer.error) is ConnectionFailed for answer in answers.values())
-    if len(answers) > 1 and all_refused and not reasons and start == "`dfs up`":
-        why, todo = "the cluster is stopped, or a firewall blocks its ports", f"start the cluster with {start}"
+    if len(answers) > 1 and all_refused and not reasons and is_local:
+        why, todo = "the cluster is stopped, or a firewall blocks its ports", "start the cluster with `dfs up`"
         yield problem(Code.NODE_UNREACHABLE, names_text(answers), "no node responds", why, todo)
         return
     for name in answers:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import replace
 from typing import Final
 
 from dfs.formatting import count_text, names_text
@@ -115,7 +116,8 @@ def _disk_finding(name: str, disk: DiskReport) -> Finding:
         if disk.is_blocked:
             code, why = Code.DISK_DRAIN_BLOCKED, "the disk still holds data and cannot be removed"
             todo = "free space on the server's other disks or add one; `dfs admin drain-disk` shows the progress"
-    return problem(code, f"{name}: {disk.path}", f"{disk.state}: {disk.reason}", why, todo, summary=summary, node=name)
+    found = problem(code, f"{name}: {disk.path}", f"{disk.state}: {disk.reason}", why, todo, summary=summary, node=name)
+    return replace(found, cause=disk.reason)
 
 
 def _check_disk_activity(seen: Observation) -> Iterator[Finding]:
