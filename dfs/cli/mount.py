@@ -35,7 +35,7 @@ HELPER_USAGE: Final = "usage: mount.dfs [dfs:]PATH MOUNTPOINT [-sfnv] [-N NAMESP
 
 
 @command("mount")
-@click.argument("folder", required=False, type=click.Path(path_type=Path), metavar="[MOUNTPOINT]")
+@click.argument("mount_point", required=False, type=click.Path(path_type=Path), metavar="[MOUNTPOINT]")
 @click.option("-o", "options", multiple=True, metavar="OPTIONS", help=OPTIONS)
 @click.option("--path", "remote", metavar="DIRECTORY", help=PATH)
 @click.option("-f", "--foreground", is_flag=True, help=FOREGROUND)
@@ -46,7 +46,7 @@ HELPER_USAGE: Final = "usage: mount.dfs [dfs:]PATH MOUNTPOINT [-sfnv] [-N NAMESP
 @pass_cli
 def mount_command(
     cli: Cli,
-    folder: Path | None,
+    mount_point: Path | None,
     options: tuple[str, ...],
     remote: str | None,
     foreground: bool,
@@ -61,26 +61,26 @@ def mount_command(
     """
     from dfs.mount.device import mounts, remount, restart
 
-    if folder is None:
+    if mount_point is None:
         _show(mounts(), as_json=cli.wants_json(as_json))
         return
     if is_restart:
-        output.line(f"{output.display(str(folder))} is served by dfs {restart(folder)}")
+        output.line(f"{output.display(str(mount_point))} is served by dfs {restart(mount_point)}")
         return
     from dfs.mount.daemon import Task, check_mount_point, in_background, serve
     from dfs.mount.options import DEFAULT_LABEL, MountOptions, not_remountable, parse_options, split_source
 
     chosen = parse_options(",".join(options), MountOptions(timeout_s=cli.timeout_s or MountOptions().timeout_s))
     if chosen.is_remount:
-        remount(folder, chosen, is_fake=is_fake)
+        remount(mount_point, chosen, is_fake=is_fake)
         if ignored := not_remountable(",".join(options)):
             _warn(f"remount does not apply {', '.join(ignored)}; to change that, unmount and mount again")
         return
     cli.config = chosen.config or cli.config
     cli.key_file = cli.key_file if chosen.key_file is None else chosen.key_file
     access, _ = cli.access()
-    path, is_new = access.root if remote is None else cli.resolve(remote), _is_missing(folder)
-    resolved = check_mount_point(folder, is_fake=is_fake)
+    path, is_new = access.root if remote is None else cli.resolve(remote), _is_missing(mount_point)
+    resolved = check_mount_point(mount_point, is_fake=is_fake)
     if is_fake:
         return
     with contextlib.suppress(OSError), os.scandir(resolved) as entries:
@@ -107,8 +107,8 @@ def _warn(text: str) -> None:
     exit_codes.report("mount", f"warning: {output.escape_controls(text)}")
 
 
-def _report_mounted(folder: Path) -> None:
-    output.line(f"{output.display(str(folder))} is mounted")
+def _report_mounted(mount_point: Path) -> None:
+    output.line(f"{output.display(str(mount_point))} is mounted")
     sys.stdout.flush()  # this process keeps running
 
 
@@ -117,20 +117,20 @@ def _report_waiting(error: DfsError) -> None:
     exit_codes.report("mount", "waiting until the cluster answers")
 
 
-def _is_missing(folder: Path) -> bool:
+def _is_missing(mount_point: Path) -> bool:
     """Return whether the path does not exist. On a mount whose daemon has died, `stat` fails with another error."""
     try:
-        folder.stat()
+        mount_point.stat()
     except OSError as error:
         return error.errno == errno.ENOENT
     return False
 
 
-def _log_file(folder: Path) -> Path:
+def _log_file(mount_point: Path) -> Path:
     """Return the default log file for a mount point."""
     import platformdirs
 
-    return Path(platformdirs.user_log_dir("dfs")) / f"mount{str(folder).replace('/', '-')[:200]}.log"
+    return Path(platformdirs.user_log_dir("dfs")) / f"mount{str(mount_point).replace('/', '-')[:200]}.log"
 
 
 def _show(found: list[Mount], *, as_json: bool) -> None:
@@ -144,14 +144,14 @@ def _show(found: list[Mount], *, as_json: bool) -> None:
 
 
 @command("umount")
-@click.argument("folder", type=click.Path(path_type=Path), metavar="MOUNTPOINT")
+@click.argument("mount_point", type=click.Path(path_type=Path), metavar="MOUNTPOINT")
 @click.option("-l", "--lazy", is_flag=True, help="Detach the mount immediately; open files keep working until closed.")
 @pass_cli
-def umount_command(_cli: Cli, folder: Path, lazy: bool) -> None:
+def umount_command(_cli: Cli, mount_point: Path, lazy: bool) -> None:
     """Unmount the file system, after committing all data that was written to it."""
     from dfs.mount.device import mounted_at, unmount
 
-    resolved = mounted_at(folder.absolute())
+    resolved = mounted_at(mount_point.absolute())
     os.chdir("/")  # this process must not keep the mount busy
     unmount(resolved, is_lazy=lazy)
 
@@ -170,18 +170,19 @@ def mount_helper() -> NoReturn:
         sys.exit(f"mount.dfs: {error}\n{HELPER_USAGE}")
     if len(operands) != 2:
         sys.exit(HELPER_USAGE)
-    (source, folder), flags = operands, dict(pairs)
+    (source, mount_point), flags = operands, dict(pairs)
     options = ",".join({"-r": "ro", "-w": "rw"}.get(flag, value) for flag, value in pairs if flag in ("-o", "-r", "-w"))
     if "-s" in flags:
         options = without_unknown(options)
     if "-N" in flags:
-        folder = str(Path(folder).absolute())  # entering a namespace changes the working directory
+        mount_point = str(Path(mount_point).absolute())  # entering a namespace changes the working directory
         try:
             enter_namespace(flags["-N"])
         except OSError as error:
             sys.exit(f"mount.dfs: cannot enter mount namespace {flags['-N']!r}: {error.strerror}")
     fake = ["--fake"] if "-f" in flags else []
-    sys.argv[1:] = ["mount", *fake, "--source", source, "--path", split_source(source)[1], "-o", options, "--", folder]
+    source_options = ["--source", source, "--path", split_source(source)[1]]
+    sys.argv[1:] = ["mount", *fake, *source_options, "-o", options, "--", mount_point]
     if "-v" in flags:
         output.line(f"mount.dfs: dfs {' '.join(map(shell_quote, sys.argv[1:]))}")
         sys.stdout.flush()  # before the daemon forks

@@ -127,8 +127,8 @@ def sentence(text: str, indent: int = 0) -> str:
     import shutil
     import textwrap
 
-    columns, behind = shutil.get_terminal_size().columns, " " * indent
-    wrapped = textwrap.wrap(text, columns, subsequent_indent=behind, break_long_words=False, break_on_hyphens=False)
+    columns, margin = shutil.get_terminal_size().columns, " " * indent
+    wrapped = textwrap.wrap(text, columns, subsequent_indent=margin, break_long_words=False, break_on_hyphens=False)
     return "\n".join(wrapped)
 
 

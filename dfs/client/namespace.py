@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Iterator
 import msgspec
 
 from dfs import paths
-from dfs.client.calls.attributes import creator, told
+from dfs.client.calls.attributes import creator, normalized_status
 from dfs.client.calls.locks import LockCalls
 from dfs.client.calls.trees import TreeCalls
 from dfs.client.calls.undelete import undelete
@@ -48,8 +48,10 @@ class NamespaceCalls(LockCalls, TreeCalls):
             raise
         self._last_stat = path, reply.status.kind, time.monotonic()
         if reply.is_open:
-            return told(msgspec.structs.replace(self._core.download.status(path), xattrs=reply.status.xattrs), path)
-        return told(reply.status, path)
+            return normalized_status(
+                msgspec.structs.replace(self._core.download.status(path), xattrs=reply.status.xattrs), path
+            )
+        return normalized_status(reply.status, path)
 
     def exists(self, path: AnyPath) -> bool:
         """Return whether `path` exists, following symbolic links."""
@@ -77,7 +79,7 @@ class NamespaceCalls(LockCalls, TreeCalls):
             reply = self._look(m.ListDirectory(path, after, count, self._stale_ms, with_xattrs), m.ListDirectoryReply)
             entries = reply.entries
             if entries and not entries[0].mode:  # a master reports attributes for all entries or for none
-                entries = tuple(told(entry, entry.path) for entry in entries)
+                entries = tuple(normalized_status(entry, entry.path) for entry in entries)
             yield from entries
             if not reply.has_more or not entries:
                 return

@@ -157,9 +157,9 @@ class LocalCluster:
         try:
             wait_until_healthy(self.config, wanted, deadline, check, must_settle=must_settle)
         except DeadlineExceeded as error:
-            led = masters_with_leader(self.config)
-            words = {name: text for name, text in self.log_reasons().items() if name not in led}
-            raise DeadlineExceeded("\n".join([error.message, *group_by_message(words)])) from None
+            with_leader = masters_with_leader(self.config)
+            reasons = {name: text for name, text in self.log_reasons().items() if name not in with_leader}
+            raise DeadlineExceeded("\n".join([error.message, *group_by_message(reasons)])) from None
 
     def log_tail(self, name: str, lines: int = LOG_TAIL_LINES, *, since: int = 0) -> str:
         """Return the last lines of a node's log, ignoring anything before byte offset `since`."""

@@ -50,13 +50,13 @@ class Wait:
 
 
 @dataclass(frozen=True, slots=True)
-class HandOver:
+class LeadershipTransfer:
     """The leader is to be removed, so it must first transfer leadership to one of `successors`."""
 
     successors: tuple[str, ...]
 
 
-Step = Configuration | Wait | HandOver | None
+Step = Configuration | Wait | LeadershipTransfer | None
 
 
 def next_step(current: Configuration, change: MemberChange, leader: str, peers: Mapping[str, PeerReport]) -> Step:
@@ -76,7 +76,7 @@ def next_step(current: Configuration, change: MemberChange, leader: str, peers: 
         step = _remove(current, member, leader, peers)
     else:
         step = _move(current, change, member)
-    if isinstance(step, Configuration | HandOver) and not current.version:
+    if isinstance(step, Configuration | LeadershipTransfer) and not current.version:
         return replace(current, version=1)  # first record cluster.ini, so that no master depends on its file any more
     return step
 
@@ -131,7 +131,7 @@ def _remove(current: Configuration, member: Member, leader: str, peers: Mapping[
     if wait := check_quorum(smaller, peers, f"removing master {member.name}"):
         return wait
     if member.name == leader:  # pysyncobj always counts the leader in a quorum
-        return HandOver(tuple(name for name in smaller.voters if name in peers and peers[name].has_answered))
+        return LeadershipTransfer(tuple(name for name in smaller.voters if name in peers and peers[name].has_answered))
     return smaller
 
 

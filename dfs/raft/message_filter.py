@@ -93,10 +93,10 @@ class MessageFilter:
 
     # --- transport callbacks ---------------------------------------------------------------------------------
 
-    def introduction(self) -> w.Life:
+    def introduction(self) -> w.Introduction:
         """Return the first message for each connection, which identifies this master's process and disk."""
         journal, identity, latest = self._journal, self._identity, self._engine.configurations.latest
-        return w.Life(
+        return w.Introduction(
             journal.term,
             journal.last_index,
             identity.disk,
@@ -110,7 +110,7 @@ class MessageFilter:
             self.origins.origin,
         )
 
-    def refusal(self, peer: str, introduction: w.Life | None) -> tuple[w.Refusal, str] | None:
+    def refusal(self, peer: str, introduction: w.Introduction | None) -> tuple[w.Refusal, str] | None:
         """Return the reason to reject a peer, or None to accept it."""
         if introduction is not None and (why := self._origin_refusal(peer, introduction)):
             return w.Refusal.OTHER, f"{why}. Keep the data_dir of both, and {RECOVER}"
@@ -123,7 +123,7 @@ class MessageFilter:
             return refusal
         return None if introduction is None else self._identity.refusal(peer, introduction)
 
-    def _origin_refusal(self, peer: str, introduction: w.Life) -> str:
+    def _origin_refusal(self, peer: str, introduction: w.Introduction) -> str:
         try:
             return self.origins.refusal(peer, introduction)
         except OSError as error:
@@ -146,7 +146,7 @@ class MessageFilter:
         """Handle a rejection by a peer. Stop if the local disk was rolled back; other reasons need an operator."""
         self._transport.refused_by(peer, message.text)
         if message.reason == w.Refusal.REMOVED and message.configuration is not None:
-            self.peers.told_removed(message.configuration)
+            self.peers.record_removal(message.configuration)
         if message.reason == w.Refusal.SET_BACK and self._membership.is_member:
             self._membership.leave()
             self._identity.reset_disk_id()
@@ -155,7 +155,7 @@ class MessageFilter:
                 StorageCorrupt(f"this master's disk was rolled back and has lost state that master {peer} saw: {why}")
             )
 
-    def link_made(self, peer: str, introduction: w.Life | None) -> None:
+    def link_made(self, peer: str, introduction: w.Introduction | None) -> None:
         self.levels[peer] = LEVEL_FIRST if introduction is None else introduction.level
         if introduction is not None:
             self._introductions[peer] = introduction

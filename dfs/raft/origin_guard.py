@@ -15,7 +15,7 @@ from dfs.raft.peers import Peers
 from dfs.raft.replicated_log import TimedState
 from dfs.raft.storage.origin import conflict, exclusion_text, load_origin, merged, save_origin
 from dfs.raft.transport import LOG_REPEAT_S, RaftTransport
-from dfs.raft.wire import Life, Origin, OriginUpdate
+from dfs.raft.wire import Introduction, Origin, OriginUpdate
 
 CONFLICT_KEEP_S: Final = 15.0  # a refused master that is still running connects again well within this time
 
@@ -31,7 +31,7 @@ class OriginGuard:
         transport: RaftTransport,
         membership: Membership,
         peers: Peers,
-        introduce: Callable[[], Life],
+        introduce: Callable[[], Introduction],
     ) -> None:
         self._engine, self._transport, self._membership, self._peers = engine, transport, membership, peers
         self._introduce = introduce
@@ -51,7 +51,7 @@ class OriginGuard:
         """Remove the origin that an empty master has adopted, because it starts a new cluster instead."""
         self._save(None)
 
-    def refusal(self, peer: str, introduction: Life) -> str:
+    def refusal(self, peer: str, introduction: Introduction) -> str:
         """Return why a peer's origin excludes it, or "".
 
         An empty master is never refused. It keeps to the origin of the first voting master that it meets, so that it
@@ -78,14 +78,14 @@ class OriginGuard:
         journal = self._engine.journal
         return self.origin is not None and (journal.term, journal.last_index) == (1, self.origin.index)
 
-    def _is_first_restore(self, peer: str, introduction: Life) -> bool:
+    def _is_first_restore(self, peer: str, introduction: Introduction) -> bool:
         """Return whether a peer runs on a disk restored from this master's origin, and no earlier one is known."""
         own, other = self.origin, introduction.origin
         if own is None or other is None or own.digest != other.digest:
             return False
         return peer not in own.disks and other.disks.get(peer) == introduction.disk
 
-    def link_made(self, peer: str, introduction: Life) -> None:
+    def link_made(self, peer: str, introduction: Introduction) -> None:
         """Adopt or merge the origin of an accepted peer."""
         if introduction.is_member and introduction.origin is not None:
             self._learn(introduction.origin)

@@ -14,7 +14,7 @@ from dfs.raft.engine import Engine
 from dfs.raft.membership import Membership
 from dfs.raft.storage.identity import Identity, Known
 from dfs.raft.transport import RaftTransport
-from dfs.raft.wire import Life, Refusal, Refused
+from dfs.raft.wire import Introduction, Refusal, Refused
 
 
 class Peers:
@@ -22,7 +22,7 @@ class Peers:
 
     def __init__(self, engine: Engine, transport: RaftTransport, membership: Membership, identity: Identity) -> None:
         self._engine, self._transport, self._membership, self._identity = engine, transport, membership, identity
-        self.introductions: dict[str, Life] = {}  # the first message of each connected master
+        self.introductions: dict[str, Introduction] = {}  # the first message of each connected master
         self.surveys: dict[int, dict[str, int]] = {}  # the leader's open status queries: each peer's `PeerStatus`
         self.foreign: set[str] = set()  # learners that were rejected because they have state of their own
         self.hint = Configuration(0, ())  # the newest configuration that a peer has presented
@@ -75,7 +75,7 @@ class Peers:
                 addresses.update((member.name, member.raft_address) for member in configuration.members)
         self._transport.set_peers(addresses, dials_all=any(one.version for one in known))
 
-    def _is_stranger(self, peer: str, introduction: Life | None) -> bool:
+    def _is_stranger(self, peer: str, introduction: Introduction | None) -> bool:
         is_newer = introduction is not None and introduction.version > self._engine.committed_configuration.version
         return peer not in self._transport.peers and not is_newer
 
@@ -91,7 +91,7 @@ class Peers:
         configuration = self._engine.committed_configuration if reason == Refusal.REMOVED else None
         return Refused(self._engine.journal.term, reason, why, configuration)
 
-    def refusal(self, peer: str, introduction: Life | None) -> tuple[Refusal, str] | None:
+    def refusal(self, peer: str, introduction: Introduction | None) -> tuple[Refusal, str] | None:
         """Return the reason why the configuration excludes a peer, or None."""
         engine = self._engine
         if self._is_stranger(peer, introduction):
@@ -116,7 +116,7 @@ class Peers:
             )
         return None
 
-    def told_removed(self, committed: Configuration) -> None:
+    def record_removal(self, committed: Configuration) -> None:
         """Handle a peer's report that its committed configuration excludes this master.
 
         A peer that is behind says the same about a new master. A voting master's log, however, includes the entry that

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from dfs.errors import Conflict, NoQuorum, NotLeader, Overloaded
 from dfs.log import get_logger
 from dfs.raft import change_plan
-from dfs.raft.change_plan import HandOver, MemberChange, PeerReport, Wait
+from dfs.raft.change_plan import LeadershipTransfer, MemberChange, PeerReport, Wait
 from dfs.raft.configuration import Configuration, Member
 from dfs.raft.membership import PeerStatus
 from dfs.raft.node import HANDOVER_S, POLL_INTERVAL_S, RaftNode
@@ -60,7 +60,7 @@ class Reconfiguration:
                     raise Conflict(change_plan.foreign_state_text(change.name))
                 reason = step.reason
                 await asyncio.sleep(RETRY_S)
-            elif isinstance(step, HandOver):
+            elif isinstance(step, LeadershipTransfer):
                 reason = f"master {node.name} is transferring its leadership"
                 await self._hand_over(step.successors)
             else:

@@ -22,7 +22,16 @@ from dfs.net.security.port import REVIEW_S
 from dfs.net.sockets import NAME_WAIT_S, bind_error, name_error, resolve_listen_address, split_bind_address
 from dfs.raft.link import Link, LinkSession, TlsRequired, pack_name
 from dfs.raft.storage.journal import Journal
-from dfs.raft.wire import READ_INDEX_MESSAGES, Life, Ping, RaftMessage, Refusal, Refused, encode_greeting, encode_raft
+from dfs.raft.wire import (
+    READ_INDEX_MESSAGES,
+    Introduction,
+    Ping,
+    RaftMessage,
+    Refusal,
+    Refused,
+    encode_greeting,
+    encode_raft,
+)
 
 CONNECT_TIMEOUT_S = 0.5  # retries a lost SYN sooner than the kernel would
 TLS_HANDSHAKE_TIMEOUT_S = 1.5  # one more round trip, and the peer may have to create its certificate
@@ -41,10 +50,10 @@ _log = get_logger(__name__)
 class PeerHandler(Protocol):
     """The message filter, which admits peers and receives their messages."""
 
-    def introduction(self) -> Life: ...
-    def refusal(self, peer: str, introduction: Life | None) -> tuple[Refusal, str] | None: ...
+    def introduction(self) -> Introduction: ...
+    def refusal(self, peer: str, introduction: Introduction | None) -> tuple[Refusal, str] | None: ...
     def refused(self, reason: Refusal, why: str) -> Refused: ...
-    def link_made(self, peer: str, introduction: Life | None) -> None: ...
+    def link_made(self, peer: str, introduction: Introduction | None) -> None: ...
     def link_lost(self, peer: str) -> None: ...
     def received(self, peer: str, message: RaftMessage) -> None: ...
 
@@ -232,7 +241,7 @@ class RaftTransport:
         else:
             self._check_introduction(link, None)
 
-    def _check_introduction(self, link: Link, introduction: Life | None) -> None:
+    def _check_introduction(self, link: Link, introduction: Introduction | None) -> None:
         refusal = self.filter.refusal(link.peer, introduction)
         if refusal is None:
             self._establish(link, introduction)
@@ -278,7 +287,7 @@ class RaftTransport:
         self._logged_at_s = {key: at_s for key, at_s in self._logged_at_s.items() if now - at_s < LOG_REPEAT_S}
         return self._logged_at_s.setdefault((peer, why), now) == now
 
-    def _establish(self, link: Link, introduction: Life | None) -> None:
+    def _establish(self, link: Link, introduction: Introduction | None) -> None:
         peer = link.peer
         self._pending_links.discard(link)
         link.welcome()
@@ -312,7 +321,7 @@ class RaftTransport:
             return
         if not link.is_accepted and link.failure is None:
             first = messages.pop(0)
-            if not isinstance(first, Life):
+            if not isinstance(first, Introduction):
                 raise ProtocolError(f"master {link.peer} did not identify itself; do all masters run the same version?")
             self._check_introduction(link, first)
         peer = link.peer

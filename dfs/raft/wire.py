@@ -178,7 +178,7 @@ class Origin(msgspec.Struct, frozen=True):
     disks: dict[str, str] = {}
 
 
-class Life(RaftMessage, frozen=True, tag=17):
+class Introduction(RaftMessage, frozen=True, tag=17):
     """The first message on a connection, which identifies the sender's process and disk.
 
     `disk` is the ID of its data directory; a copy or a new disk gets a different one. `generation` counts the disks
@@ -260,7 +260,7 @@ def encode_raft(message: RaftMessage) -> bytes:
     return _ENCODER.encode(message)
 
 
-def encode_greeting(message: Life | Refused) -> bytes:
+def encode_greeting(message: Introduction | Refused) -> bytes:
     """Encode a message without its trailing None fields, as the releases without those fields do."""
     fields = list(msgspec.structs.astuple(message))
     while fields[-1] is None:

@@ -128,10 +128,10 @@ def chaos_plan(cli: Cli, /, as_json: bool, **options: Any) -> None:
 @_scenario_options
 @click.option("--dry-run", is_flag=True, help="Same as `dfs chaos plan`.")
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
-@click.option("--report", "folder", type=click.Path(file_okay=False), metavar="DIR", help="Write the report to DIR.")
+@click.option("--report", "directory", type=click.Path(file_okay=False), metavar="DIR", help="Write the report to DIR.")
 @json_option
 @pass_cli
-def chaos_run(cli: Cli, /, as_json: bool, dry_run: bool, yes: bool, folder: str | None, **options: Any) -> None:
+def chaos_run(cli: Cli, /, as_json: bool, dry_run: bool, yes: bool, directory: str | None, **options: Any) -> None:
     """Inject faults under a test workload, let the cluster recover, and check the results.
 
     The run kills, pauses and restarts the daemons started by `dfs up` on this machine, or those reachable through
@@ -164,7 +164,7 @@ def chaos_run(cli: Cli, /, as_json: bool, dry_run: bool, yes: bool, folder: str 
         raise CommandError("refused: " + "; ".join(found.refusals), EXIT_REFUSED)
     if not (yes or options["throw_away"]):
         _confirm(found)
-    report, written = session.run(run_options, found, Path(folder) if folder else None, say)
+    report, written = session.run(run_options, found, Path(directory) if directory else None, say)
     if as_json:
         output.print_json({"outcome": report.outcome, "report": str(written)})
     else:
@@ -258,19 +258,19 @@ def chaos_undo(is_list: bool, as_json: bool) -> None:
 
 
 @chaos_command.command("report", cls=Command)
-@click.argument("folder", metavar="DIRECTORY", type=click.Path(file_okay=False))
+@click.argument("directory", metavar="DIRECTORY", type=click.Path(file_okay=False))
 @json_option
-def chaos_report(folder: str, as_json: bool) -> None:
+def chaos_report(directory: str, as_json: bool) -> None:
     """Print the report saved in the local DIRECTORY and redraw its timeline.
 
     The exit code is that of the original run.
     """
     from dfs.chaos import report
 
-    found = report.load(Path(folder))
-    written = report.write_pictures(Path(folder), found)
+    found = report.load(Path(directory))
+    written = report.write_pictures(Path(directory), found)
     if as_json:
-        sys.stdout.write((Path(folder) / report.JSON).read_text(encoding="utf-8"))
+        sys.stdout.write((Path(directory) / report.JSON).read_text(encoding="utf-8"))
     else:
         _print(report.lines(found))
         output.line(f"picture: {', '.join(map(str, written))}")

@@ -77,8 +77,8 @@ def up_command(cli: Cli, wait_s: float) -> None:
     output.line(f"  configuration  {output.for_terminal(str(config.source))}")
     output.line(f"  logs           {output.for_terminal(str(config.run_dir))}")
     if (key_file := cli.find_key_file()) is not None:
-        way = "`dfs logout`" if str(key_file) == cli.settings.key_file else "unsetting DFS_KEY_FILE"
-        output.line(f"  access key     {output.for_terminal(str(key_file))} (in use until {way})")
+        hint = "`dfs logout`" if str(key_file) == cli.settings.key_file else "unsetting DFS_KEY_FILE"
+        output.line(f"  access key     {output.for_terminal(str(key_file))} (in use until {hint})")
     output.line(NEXT_STEPS)
 
 
@@ -177,5 +177,5 @@ def down_command(cli: Cli, grace_s: float) -> None:
     for found in mounts():
         if found.may_belong_to(config.name) and os.geteuid() in (0, found.user):
             directory = str(found.folder)
-            way = f"dfs umount {shell_quote(directory)}"
-            output.line(f"still mounted: {output.display(directory)} (to unmount: {way})")
+            hint = f"dfs umount {shell_quote(directory)}"
+            output.line(f"still mounted: {output.display(directory)} (to unmount: {hint})")

@@ -88,9 +88,9 @@ def _master_lines(seen: Observation) -> Iterator[str]:
 def _cluster_lines(cluster: GetClusterStatusReply) -> Iterator[str]:
     rows = [("CHUNK SERVER", "STATE", "HEARTBEAT", "CHUNKS", "CAPACITY", "FREE", "RACK", "ADDRESS")]
     for server in sorted(cluster.servers, key=lambda server: server.info.name):
-        heard = "never" if server.heartbeat_age_s < 0 else f"{duration_text(server.heartbeat_age_s)} ago"
+        heartbeat = "never" if server.heartbeat_age_s < 0 else f"{duration_text(server.heartbeat_age_s)} ago"
         sizes = str(server.chunk_count), output.human_size(server.capacity), output.human_size(server.free)
-        rows.append((server.info.name, mode_text(server), heard, *sizes, server.info.rack, server.info.address))
+        rows.append((server.info.name, mode_text(server), heartbeat, *sizes, server.info.rack, server.info.address))
     yield from table(rows, (2, 3, 4, 5))
     yield ""
     space = cluster.space
@@ -163,13 +163,13 @@ def healing_lines(healing: HealingStatus) -> Iterator[str]:
             f" {count_text(healing.misplaced_count, 'chunk')} in one rack that could be in several"
         )
     balance = healing.balance
-    apart = f"disk usage differs by {balance.spread * 100:.1f} points"
+    spread = f"disk usage differs by {balance.spread * 100:.1f} points"
     if balance.state in ("running", "waiting"):
         why = " (waits for repair)" if balance.state == "waiting" else ""
         rate = f", {size_text(balance.rate)}/s" if balance.rate else ""
-        yield f"balance: {size_text(balance.left_size)} to move{why}{rate}, {done_text(balance.eta_s)}; {apart}"
+        yield f"balance: {size_text(balance.left_size)} to move{why}{rate}, {done_text(balance.eta_s)}; {spread}"
     elif balance.state == "settled":
-        yield f"balance: {apart}; no chunk move would improve that"
+        yield f"balance: {spread}; no chunk move would improve that"
     elif balance.state == "stopped":
         yield "balance: stopped by an administrator"
 

@@ -148,7 +148,7 @@ class AttributeCalls(Caller):
         """Return the status of `path` from the leader."""
         path = paths.normalise(path)
         status = self._ask(m.Stat(path, 0, is_itself, with_xattrs), m.StatReply).status
-        return told(status, path)
+        return normalized_status(status, path)
 
     def _with_tail_size(self, reply: m.StatReply, path: str) -> FileStatus:
         """Return the reply's file status. If the file is being appended to, try to query its up-to-date size."""
@@ -221,7 +221,7 @@ def set_local(path: str | os.PathLike[str], status: FileStatus | LocatedFile) ->
     os.utime(path, ns=(time_ns, time_ns))
 
 
-def told(status: FileStatus, path: str) -> FileStatus:
+def normalized_status(status: FileStatus, path: str) -> FileStatus:
     """Return the file `status` with its path set to `path`, and a default mode and times if the master sent none."""
     if status.mode and status.path == path:
         return status

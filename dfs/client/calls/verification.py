@@ -48,13 +48,13 @@ def compare_masters(
     begin_round: Callable[[], int], survey: Callable[[], Sequence[Answer]], deadline: Deadline
 ) -> list[MasterChecksum]:
     """Start a round, wait for every master that can take part, and return the results."""
-    wanted, rounds, patience = begin_round(), 1, Deadline.after(LEADERLESS_WAIT_S)
+    wanted, rounds, leaderless = begin_round(), 1, Deadline.after(LEADERLESS_WAIT_S)
     while True:
         answers = survey()
         serving = [answer.status for answer in answers if answer.status is not None and not answer.status.excluded]
         index = max([wanted, *(max(status.checksum_index, status.checksum_pending) for status in serving)])
         missing = [status for status in serving if status.checksum_index < index]
-        is_waiting = any(_is_working(status, index, is_patient=not patience.has_passed) for status in missing)
+        is_waiting = any(_is_working(status, index, is_patient=not leaderless.has_passed) for status in missing)
         if deadline.has_passed:
             return results_of(answers, index)
         if is_waiting:
@@ -85,13 +85,15 @@ def _result(answer: Answer, index: int, votes: Counter[tuple[int, str]], voter_c
     status = answer.status
     if status is None:
         return MasterChecksum(answer.address, "", "unchecked", reason=answer.error.message if answer.error else "")
-    who, found = (answer.address, status.name), (status.checksum_index, status.checksum)
+    master, found = (answer.address, status.name), (status.checksum_index, status.checksum)
     if status.excluded:
-        return MasterChecksum(*who, "excluded", *found, status.excluded)
+        return MasterChecksum(*master, "excluded", *found, status.excluded)
     if status.checksum_index != index:
-        return MasterChecksum(*who, "unchecked", reason=f"master {status.name} has not computed the checksum")
+        return MasterChecksum(*master, "unchecked", reason=f"master {status.name} has not computed the checksum")
     if 2 * votes[status.level, status.checksum] > voter_count:
-        return MasterChecksum(*who, "equal", *found)
+        return MasterChecksum(*master, "equal", *found)
     if any(level == status.level and checksum != status.checksum for level, checksum in votes):
-        return MasterChecksum(*who, "differs", *found)
-    return MasterChecksum(*who, "unchecked", *found, f"too few masters of its release answered to check {status.name}")
+        return MasterChecksum(*master, "differs", *found)
+    return MasterChecksum(
+        *master, "unchecked", *found, f"too few masters of its release answered to check {status.name}"
+    )

@@ -525,7 +525,7 @@ def _brief(error: DfsError) -> str:
 
 
 @dataclass(slots=True)
-class Session:
+class ClientSession:
     """A client session, which makes retries idempotent. Calls run one at a time until the masters confirm it.
 
     The first reply is that confirmation, and sets `is_open`.
@@ -561,7 +561,7 @@ class Calls:
         self._owner = ForkGuard()
         self._lock = threading.Lock()
         self._changed = threading.Condition(self._lock)
-        self._session = Session(new_session_id())
+        self._session = ClientSession(new_session_id())
 
     @property
     def session_id(self) -> SessionId:
@@ -594,7 +594,9 @@ class Calls:
             raise _refused_resend(answer.text)
         return expect(answer, reply)
 
-    def _call_once(self, build: Callable[[CallId], m.Mutation], deadline: Deadline) -> tuple[m.Message, Session, bool]:
+    def _call_once(
+        self, build: Callable[[CallId], m.Mutation], deadline: Deadline
+    ) -> tuple[m.Message, ClientSession, bool]:
         session, call_id = self._begin(deadline)
         answer: m.Message | None = None
         try:
@@ -611,16 +613,16 @@ class Calls:
                     session.is_open = answer is not None and not _is_expired(answer)
                 self._changed.notify_all()
 
-    def _begin(self, deadline: Deadline) -> tuple[Session, CallId]:
+    def _begin(self, deadline: Deadline) -> tuple[ClientSession, CallId]:
         with self._lock:
             while not self._session.may_begin():
                 self._changed.wait(deadline.check("waiting for earlier calls of this client"))
             return self._session, self._session.begin()
 
-    def _renew(self, expired: Session) -> None:
+    def _renew(self, expired: ClientSession) -> None:
         with self._lock:
             if self._session is expired:
-                self._session = Session(new_session_id())
+                self._session = ClientSession(new_session_id())
                 self._changed.notify_all()
 
 

@@ -20,7 +20,7 @@ from dfs.errors import ConfigError, StorageCorrupt
 from dfs.raft.configuration import EPOCH_SHIFT, FIRST_CHANGE, Member
 from dfs.raft.storage.journal import replace_file
 from dfs.raft.storage.records import RECOVER
-from dfs.raft.wire import Life, Refusal
+from dfs.raft.wire import Introduction, Refusal
 
 FILE = "identity.json"
 _DISK_ID_SIZE = 8  # random bytes
@@ -143,7 +143,7 @@ class Identity:
             self.others.update(dict.fromkeys(sorted(missing), Known()))
             self.save()
 
-    def record_disk(self, peer: str, introduction: Life) -> None:
+    def record_disk(self, peer: str, introduction: Introduction) -> None:
         """Durably record the ID of another master's data directory, replacing the previous one."""
         known = self.others.get(peer, Known())
         if known.disk != introduction.disk:
@@ -153,13 +153,13 @@ class Identity:
             )
             self.save()
 
-    def record_process(self, peer: str, introduction: Life) -> None:
+    def record_process(self, peer: str, introduction: Introduction) -> None:
         """Record the random process ID that a peer sent on connecting, so that its next restart can be detected."""
         known = self.others.get(peer)
         if known is not None and known.disk == introduction.disk:
             self.others[peer] = msgspec.structs.replace(known, run=introduction.run)
 
-    def merge_disk_ids(self, introduction: Life) -> None:
+    def merge_disk_ids(self, introduction: Introduction) -> None:
         """Merge the data directory IDs that a peer knows for all masters.
 
         A master that is still joining has none or stale ones, and adopts the newest.
@@ -197,7 +197,7 @@ class Identity:
             self.save()
         return changed
 
-    def is_replaced(self, peer: str, introduction: Life) -> bool:
+    def is_replaced(self, peer: str, introduction: Introduction) -> bool:
         """Return whether a peer claims to be a voting member although its disk is known to have been replaced."""
         known = self.others.get(peer, Known())
         if not introduction.is_member or known.disk in ("", introduction.disk):
@@ -206,7 +206,7 @@ class Identity:
             return False  # the name was removed and added again while this master was absent
         return self.is_member or introduction.generation < known.generation
 
-    def refusal(self, peer: str, introduction: Life) -> tuple[Refusal, str] | None:
+    def refusal(self, peer: str, introduction: Introduction) -> tuple[Refusal, str] | None:
         """Return the reason to reject a peer, given its first message, or None to accept it."""
         is_file_binding = not self.is_member and max(introduction.version, self.version) < FIRST_CHANGE
         if is_file_binding and (missing := sorted({*introduction.masters} - self._listed)):

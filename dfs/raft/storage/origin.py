@@ -19,7 +19,7 @@ from dfs.errors import StorageCorrupt
 from dfs.feature_level import LEVEL_STATE_CHECKSUMS
 from dfs.raft.storage.journal import replace_file, sync_directory
 from dfs.raft.storage.records import RECOVER, RECOVERY_ADVICE
-from dfs.raft.wire import Life, Origin
+from dfs.raft.wire import Introduction, Origin
 
 __all__ = ["FILE", "Origin", "conflict", "digest_of", "exclusion_text", "load_origin", "merged", "save_origin"]
 
@@ -64,7 +64,7 @@ def merged(own: Origin, other: Origin) -> Origin:
     return msgspec.structs.replace(own, disks=other.disks | own.disks)
 
 
-def conflict(name: str, own: Life, peer: str, other: Life) -> str:
+def conflict(name: str, own: Introduction, peer: str, other: Introduction) -> str:
     """Return why two masters must not share a log, or "" if they may. Both reach the same verdict."""
     if own.origin is not None and other.origin is not None:
         if own.origin.digest == other.origin.digest:
@@ -81,7 +81,7 @@ def conflict(name: str, own: Life, peer: str, other: Life) -> str:
     )
 
 
-def _restored_twice(name: str, one: Life, peer: str, other: Life) -> str:
+def _restored_twice(name: str, one: Introduction, peer: str, other: Introduction) -> str:
     """Return the name of a master for which two masters with equal digests know different restored disks, or ""."""
     assert one.origin is not None
     assert other.origin is not None
@@ -91,7 +91,7 @@ def _restored_twice(name: str, one: Life, peer: str, other: Life) -> str:
     return next((master for master, disk in sorted(one.origin.disks.items()) if known.get(master, disk) != disk), "")
 
 
-def _is_unrelated(name: str, plain: Life, peer: str, restored: Life) -> bool:
+def _is_unrelated(name: str, plain: Introduction, peer: str, restored: Introduction) -> bool:
     """Return whether a master without an origin belongs to another cluster than a master with one.
 
     It may instead have been imported or have joined under an older release, so only the disk IDs can tell.
@@ -109,7 +109,7 @@ def _is_unrelated(name: str, plain: Life, peer: str, restored: Life) -> bool:
     return plain.is_member or plain.level >= LEVEL_STATE_CHECKSUMS  # an older release does not send its origin
 
 
-def _disks(name: str, introduction: Life) -> dict[str, str]:
+def _disks(name: str, introduction: Introduction) -> dict[str, str]:
     return {master: disk for master, (_, disk) in introduction.masters.items() if disk} | {name: introduction.disk}
 
 

@@ -9,7 +9,7 @@ from typing import cast
 import pytest
 
 from dfs.client.rpc.connections import ChannelPool
-from dfs.client.rpc.masters import Calls, Masters, Session, _CallAttempts
+from dfs.client.rpc.masters import Calls, ClientSession, Masters, _CallAttempts
 from dfs.clock import Deadline
 from dfs.errors import ERRORS, AlreadyExists, DeadlineExceeded, DfsError, Retry, SessionExpired
 from dfs.ids import new_session_id
@@ -157,7 +157,7 @@ def test_first_unacked_passes_abandoned_call() -> None:
 
 
 def test_outstanding_calls_are_limited() -> None:
-    session = Session(new_session_id())
+    session = ClientSession(new_session_id())
     session.begin()
     session.unfinished.clear()
     session.is_open = True

@@ -8,11 +8,11 @@ import msgspec
 import pytest
 
 from dfs.errors import Conflict, LimitExceeded, NotFound
-from dfs.raft.change_plan import HandOver, MemberChange, PeerReport, Wait, next_step
+from dfs.raft.change_plan import LeadershipTransfer, MemberChange, PeerReport, Wait, next_step
 from dfs.raft.configuration import Configuration, Member
 from dfs.raft.storage.checkpoint import CheckpointHead, read_frames, verify_checkpoint, write_checkpoint
 from dfs.raft.storage.identity import FILE, Identity
-from dfs.raft.wire import Life, decode_body, encode_greeting, join_bodies
+from dfs.raft.wire import Introduction, decode_body, encode_greeting, join_bodies
 
 ADD = MemberChange("add", "m4", "m4:1", "m4:2")
 
@@ -70,7 +70,9 @@ def test_removal_can_be_repeated_but_a_mistyped_name_is_an_error() -> None:
 
 
 def test_leader_hands_over_before_its_removal() -> None:
-    assert next_step(cluster(5), MemberChange("remove", "m1"), "m1", up(1, 2, 4, 5)) == HandOver(("m2", "m4", "m5"))
+    assert next_step(cluster(5), MemberChange("remove", "m1"), "m1", up(1, 2, 4, 5)) == LeadershipTransfer(
+        ("m2", "m4", "m5")
+    )
 
 
 def test_only_the_joining_voter_itself_can_be_removed() -> None:
@@ -96,7 +98,7 @@ def test_nothing_new_is_stored_or_sent_without_a_change(tmp_path: Path) -> None:
     assert verify_checkpoint(tmp_path / "changed").configuration == cluster(2)
     Identity(tmp_path, "m1", ("m1", "m2"), is_member=True, fsync=False)
     assert list(msgspec.json.decode((tmp_path / FILE).read_bytes())) == ["format", "disk", "generation", "masters"]
-    life = Life(1, 2, "disk", 0, True, 3, {})
+    life = Introduction(1, 2, "disk", 0, True, 3, {})
     assert len(msgspec.msgpack.decode(encode_greeting(life))) == 10
     assert decode_body(join_bodies([encode_greeting(life)])) == [life]
 
@@ -104,5 +106,7 @@ def test_nothing_new_is_stored_or_sent_without_a_change(tmp_path: Path) -> None:
 def test_config_file_need_not_list_a_master_that_a_change_added(tmp_path: Path) -> None:
     """A master may record the new master's disk before its own log has the change."""
     listed = "m1", "m2", "m3"
-    Identity(tmp_path, "m1", listed, is_member=True, fsync=False).record_disk("m4", Life(0, 1, "d4", 0, False, 3, {}))
+    Identity(tmp_path, "m1", listed, is_member=True, fsync=False).record_disk(
+        "m4", Introduction(0, 1, "d4", 0, False, 3, {})
+    )
     Identity(tmp_path, "m1", listed, is_member=True, fsync=False).check_listed()

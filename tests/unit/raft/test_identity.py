@@ -9,7 +9,7 @@ import pytest
 
 from dfs.errors import ConfigError, StorageCorrupt
 from dfs.raft.storage.identity import FILE, Identity
-from dfs.raft.wire import Life, Refusal
+from dfs.raft.wire import Introduction, Refusal
 
 MASTERS = ("m1", "m2", "m3")
 
@@ -20,8 +20,8 @@ def identity(directory: Path, *listed: str, is_member: bool = True) -> Identity:
 
 def introduction_of(
     disk: str, generation: int = 0, *, term: int = 5, last: int = 50, is_member: bool = True, **masters: tuple[int, str]
-) -> Life:
-    return Life(term, last, disk, generation, is_member, 2, masters)
+) -> Introduction:
+    return Introduction(term, last, disk, generation, is_member, 2, masters)
 
 
 @pytest.mark.parametrize("listed", [("m1", "m2"), ("m1",), ("m1", "m2", "m4")])

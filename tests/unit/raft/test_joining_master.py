@@ -12,9 +12,9 @@ from dfs.feature_level import LEVEL
 from dfs.raft.membership import Membership, PeerStatus, write_marker
 from dfs.raft.wire import (
     AppendReply,
+    Introduction,
     JoinQuery,
     JoinReply,
-    Life,
     PreVote,
     ReadRound,
     Refusal,
@@ -105,7 +105,7 @@ def test_join_reply_reports_the_masters_status(node: Node) -> None:
 
 
 def test_master_below_the_cluster_feature_level_is_rejected(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
-    newer = Life(1, 1, "d", 1, True, LEVEL, {})
+    newer = Introduction(1, 1, "d", 1, True, LEVEL, {})
     assert node.filter.refusal("b", None) is None
     monkeypatch.setattr(CommandList, "level", LEVEL)
     refusal = node.filter.refusal("b", None)

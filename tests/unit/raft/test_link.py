@@ -21,7 +21,7 @@ from dfs.raft.link import FRAME_SIZE_MAX, INTRODUCES, LinkSession, pack_name
 from dfs.raft.wire import (
     Append,
     AppendReply,
-    Life,
+    Introduction,
     Ping,
     RaftMessage,
     ReadRound,
@@ -272,10 +272,10 @@ class Listener:
         self.is_notified = asyncio.Event()
         self.transport: raft_transport.RaftTransport | None = None
 
-    def introduction(self) -> Life:
-        return Life(0, 0, self.disk, 1, True, 2, {})
+    def introduction(self) -> Introduction:
+        return Introduction(0, 0, self.disk, 1, True, 2, {})
 
-    def refusal(self, _peer: str, introduction: Life | None) -> tuple[Refusal, str] | None:
+    def refusal(self, _peer: str, introduction: Introduction | None) -> tuple[Refusal, str] | None:
         return (
             (Refusal.OTHER, "that disk was replaced")
             if introduction is not None and introduction.disk == "old"
@@ -285,7 +285,7 @@ class Listener:
     def refused(self, reason: Refusal, why: str) -> Refused:
         return Refused(0, reason, why)
 
-    def link_made(self, _peer: str, _introduction: Life | None) -> None:
+    def link_made(self, _peer: str, _introduction: Introduction | None) -> None:
         self.made += 1
 
     def link_lost(self, _peer: str) -> None: ...

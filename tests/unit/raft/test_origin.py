@@ -11,15 +11,15 @@ from dfs.master.admin.data_directory import install
 from dfs.master.raft_state import MasterState
 from dfs.raft.storage.offline import read_origin
 from dfs.raft.storage.origin import FILE, Origin, conflict
-from dfs.raft.wire import Life, decode_body, encode_greeting, join_bodies
+from dfs.raft.wire import Introduction, decode_body, encode_greeting, join_bodies
 from tests.support.sim.raft.restored import DAY_MS, state_with
 
 
 def life(
     disk: str, origin: Origin | None, *, last: int = 2000, is_member: bool = True, level: int = 4, **disks: str
-) -> Life:
+) -> Introduction:
     masters = {"m3": (0, "")} | {name: (1, known) for name, known in disks.items()}
-    return Life(1, last, disk, 1, is_member, level, masters, origin=origin)
+    return Introduction(1, last, disk, 1, is_member, level, masters, origin=origin)
 
 
 def monday(**disks: str) -> Origin:

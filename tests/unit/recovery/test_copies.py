@@ -8,8 +8,9 @@ import pytest
 from dfs.feature_level import LEVEL
 from dfs.ids import new_chunk_handle, new_server_id, new_session_id
 from dfs.master.raft_state import MasterState
+from dfs.master.state.cluster import lineage
 from dfs.master.state.commands import AddMark, BeginLife, BeginTail, CommitTail, PutServer, RaiseLevel, SkipIdentifiers
-from dfs.master.state.queries import lineage
+from dfs.master.state.queries.lineage import summarize
 from dfs.net import messages as m
 from dfs.net.parts import CallId
 from dfs.recovery.copies import CopyKind, MetadataCopy, contains, newest_copies
@@ -48,7 +49,7 @@ class World:
 
     def save(self):
         names = frozenset(status.path for status in self.state.list_directory("/", "", 1000)[0])
-        return Saved(list(self.state.dump()), lineage.summarize(self.state.parts), names)
+        return Saved(list(self.state.dump()), summarize(self.state.parts), names)
 
     def restore(self, saved):
         self.state = MasterState()

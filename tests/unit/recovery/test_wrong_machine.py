@@ -4,11 +4,10 @@ from click.testing import CliRunner
 
 from dfs.cli.group import cli
 from dfs.local.new_cluster import cluster_ini
-from dfs.net import sockets
 
 
 def test_export_of_another_machines_directory_names_that_machine(tmp_path, monkeypatch):
-    monkeypatch.setattr(sockets, "is_own_address", lambda address: address.startswith("host1:"))
+    monkeypatch.setattr("dfs.recovery.exports.is_own_address", lambda address: address.startswith("host1:"))
     config, hosts = tmp_path / "cluster.ini", ["host1", "host2", "host3"]
     config.write_text(cluster_ini("dfs", hosts, hosts, 3).replace("/var/lib/dfs", str(tmp_path)))
     for name, reason in ("m3", "master m3 is on host3"), ("m1", "is not the data directory of a master"):
