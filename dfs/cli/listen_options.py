@@ -3,16 +3,44 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import wraps
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import click
 
-FunctionT = TypeVar("FunctionT", bound=Callable[..., Any])
+if TYPE_CHECKING:
+    from dfs.http.server import ServerOptions
+
+Function = Callable[..., Any]
 
 
-def listen_options(default_address: str) -> Callable[[FunctionT], FunctionT]:
-    """Add the parameters `listen`, `certificate`, `private_key`, `plain` and `proxies` to a command."""
+class Listen(NamedTuple):
+    """The values of the options that `listen_options` adds."""
+
+    address: str
+    certificate: Path | None
+    private_key: Path | None
+    plain: bool
+    proxies: tuple[str, ...]
+
+    def server_options(self, role: str, workers: int = 1) -> ServerOptions:
+        from dfs.http.proxies import parse_proxies
+        from dfs.http.server import ServerOptions
+
+        return ServerOptions(
+            role=role,
+            address=self.address,
+            workers=workers,
+            certificate=self.certificate,
+            private_key=self.private_key,
+            allows_plaintext=self.plain,
+            proxies=parse_proxies(self.proxies),
+        )
+
+
+def listen_options(default_address: str) -> Callable[[Function], Function]:
+    """Add the options of an HTTP server to a command, whose function receives them as the parameter `listen`."""
     file = click.Path(exists=True, dir_okay=False, path_type=Path)
     options = (
         click.option("--listen", metavar="HOST:PORT", default=default_address, show_default=True, help="Listen here."),
@@ -29,9 +57,15 @@ def listen_options(default_address: str) -> Callable[[FunctionT], FunctionT]:
         ),
     )
 
-    def add(function: FunctionT) -> FunctionT:
+    def add(function: Function) -> Function:
+        @wraps(function)
+        def command(listen: str, **values: Any) -> Any:
+            others = [values.pop(name) for name in Listen._fields[1:]]
+            return function(listen=Listen(listen, *others), **values)
+
+        decorated: Function = command
         for option in reversed(options):
-            function = option(function)
-        return function
+            decorated = option(decorated)
+        return decorated
 
     return add

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-from pathlib import Path
 from typing import Final
 
 import click
@@ -11,7 +10,7 @@ import click
 from dfs import log
 from dfs.cli.context import Cli
 from dfs.cli.group import command, pass_cli
-from dfs.cli.listen_options import listen_options
+from dfs.cli.listen_options import Listen, listen_options
 from dfs.config import parse_duration
 from dfs.errors import ConfigError, NotADirectory
 from dfs.formatting import shell_quote
@@ -49,11 +48,7 @@ WORKERS_MAX: Final = 256
 @pass_cli
 def s3_command(
     cli: Cli,
-    listen: str,
-    certificate: Path | None,
-    private_key: Path | None,
-    plain: bool,
-    proxies: tuple[str, ...],
+    listen: Listen,
     root: str,
     workers: int | None,
     skip_trash: bool,
@@ -67,8 +62,6 @@ def s3_command(
     Buckets are the directories in DIR, and objects are the files below them. `dfs key create` prints the credentials
     for clients. The gateway needs the cluster secret and keeps no state, so any number of gateways can run.
     """
-    from dfs.http.proxies import parse_proxies
-    from dfs.http.server import ServerOptions
     from dfs.net.parts import Kind
     from dfs.s3 import daemon
     from dfs.s3.context import Settings
@@ -82,15 +75,7 @@ def s3_command(
     if client.stat(directory).kind is not Kind.DIRECTORY:
         raise NotADirectory(f"{root!r} is a file; --root must be a directory")
     client.objects(directory)  # fails if the cluster's feature level is too low
-    options = ServerOptions(
-        role="s3",
-        address=listen,
-        workers=workers or min(WORKERS_DEFAULT_MAX, os.cpu_count() or 1),
-        certificate=certificate,
-        private_key=private_key,
-        allows_plaintext=plain,
-        proxies=parse_proxies(proxies),
-    )
+    options = listen.server_options("s3", workers or min(WORKERS_DEFAULT_MAX, os.cpu_count() or 1))
 
     def announce(url: str) -> None:
         scope = f"--path {shell_quote(directory)} --rights read,list,write --env"

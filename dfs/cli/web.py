@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import socket
 from functools import partial
-from pathlib import Path
 
 import click
 
 from dfs import log
 from dfs.cli.context import Cli
 from dfs.cli.group import command, pass_cli
-from dfs.cli.listen_options import listen_options
+from dfs.cli.listen_options import Listen, listen_options
 from dfs.errors import ConfigError
 from dfs.net.sockets import split_bind_address
 
@@ -21,16 +20,7 @@ from dfs.net.sockets import split_bind_address
 @click.option("--url", metavar="URL", help="The address that browsers use, if it is a DNS alias or a proxy.")
 @click.option("--link", is_flag=True, help="Print a new login link for the running dashboard with these options.")
 @pass_cli
-def web_command(
-    cli: Cli,
-    listen: str,
-    certificate: Path | None,
-    private_key: Path | None,
-    plain: bool,
-    proxies: tuple[str, ...],
-    url: str | None,
-    link: bool,
-) -> None:
+def web_command(cli: Cli, listen: Listen, url: str | None, link: bool) -> None:
     """Serve a dashboard and a file browser until SIGTERM, and print a one-time login link for the operator.
 
     Users log in with an access key from `dfs key create`, and see only its directory. The dashboard needs the cluster
@@ -42,17 +32,16 @@ def web_command(
     public, client = public_origin(url) if url else "", cli.client
     if client.access.uses_key:
         raise ConfigError("the dashboard needs the cluster secret to verify logins; run it with --config CLUSTER_INI")
-    links, host = LoginLinks(client.access, listen), _browser_host(listen)
+    links, host = LoginLinks(client.access, listen.address), _browser_host(listen.address)
 
     def origin(port: str) -> str:
-        return public or f"{'https' if certificate else 'http'}://{host}:{port}"
+        return public or f"{'https' if listen.certificate else 'http'}://{host}:{port}"
 
     if link:
-        click.echo(f"{origin(listen.rpartition(':')[2])}/#login={links.create()}")
+        click.echo(f"{origin(listen.address.rpartition(':')[2])}/#login={links.create()}")
         return
 
-    from dfs.http.proxies import parse_proxies
-    from dfs.http.server import ServerOptions, serve
+    from dfs.http.server import serve
     from dfs.web.dashboard import Dashboard
 
     def announce(bound_url: str) -> None:
@@ -61,16 +50,9 @@ def web_command(
         click.echo(f"log in as the operator with this link, which works once within {LINK_LIFETIME_S // 60} minutes:")
         click.echo(f"  {address}/#login={links.create()}")
 
-    options = ServerOptions(
-        role="web",
-        address=listen,
-        certificate=certificate,
-        private_key=private_key,
-        allows_plaintext=plain,
-        proxies=parse_proxies(proxies),
-    )
+    options = listen.server_options("web")
     log.configure("web", "supervisor", "info", None)
-    serve(partial(Dashboard, client, cli.find_config(), listen, public), options, announce)
+    serve(partial(Dashboard, client, cli.find_config(), listen.address, public), options, announce)
 
 
 def _browser_host(listen: str) -> str:
