@@ -20,9 +20,10 @@ from dfs.log import get_logger
 from dfs.master.component import Component, Handler, Interceptor
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
-from dfs.master.state.commands import ExpireLocks, RevokeDelegations
+from dfs.master.state.commands import RevokeDelegations
 from dfs.master.state.handlers.delegations import require_delegate
 from dfs.master.state.handlers.lock_commands import live_delegation, require_undelegated
+from dfs.master.state.handlers.table import COMMANDS
 from dfs.net import messages as m
 from dfs.net.aio.server import RequestContext
 from dfs.net.lock_ranges import LockKey
@@ -30,7 +31,6 @@ from dfs.net.lock_ranges import LockKey
 WAIT_MAX_S: Final = 1.0  # how long the leader holds a request; clients treat a longer silence as a failure
 STEP_MAX_S: Final = 3.0  # a longer time between two requests counts as this much, because the leader may have stalled
 RECALLED_MAX: Final = 1000  # delegations per reply
-_ENDING: Final = (m.ReturnDelegation, m.LockFile, m.KeepLocks, RevokeDelegations, ExpireLocks)
 
 log = get_logger(__name__)
 
@@ -73,8 +73,8 @@ class Recalls:
         self._wake()
 
     def record_change(self, command: m.Message | None) -> None:
-        """End the recalls that an applied command has completed."""
-        if self._recalls and isinstance(command, _ENDING):
+        """End the recalls that an applied command has completed. A command that changes paths releases no lock."""
+        if self._recalls and (command is None or not COMMANDS[type(command)].changes):
             self._recalls = {key: recall for key, recall in self._recalls.items() if self._is_pending(key, recall)}
             self._wake()
 
