@@ -8,7 +8,7 @@ from __future__ import annotations
 import enum
 import errno
 import os
-from typing import Any, ClassVar
+from typing import Any, ClassVar, NamedTuple
 
 
 class Retry(enum.Enum):
@@ -24,7 +24,21 @@ class Retry(enum.Enum):
 MISSING_ROOT = "missing_root"  # a key of the `details` of `NotFound`: the root of an object tree does not exist
 SERVERS_FULL = "servers_full"  # a key of `details`; "yes" if a write would succeed if the chunk servers had room
 IDLE_CLOSED = "idle_closed"  # a key of `details`; the server evicted the connection without executing the request
+RESTORING = "restoring"  # a key of the `details` of `Overloaded`; "yes" if a snapshot restore is in the way
+UNSEALED_FILE = "unsealed_file"  # a key of the `details` of `NotEnoughServers`: the file whose tail cannot be sealed
 MAY_HAVE_HAPPENED = "may_have_happened"  # a key of `details`; "yes" if the change may have been applied
+
+
+class Template(NamedTuple):
+    """The text of an error, in the syntax of `str.format`. Calling it with the arguments gives the error's message.
+
+    The error keeps both, so that other code can recognize it or word it differently without parsing its text.
+    """
+
+    text: str
+
+    def __call__(self, **arguments: object) -> tuple[Template, dict[str, object]]:
+        return self, arguments
 
 
 def _set_number(error: OSError, number: int) -> None:
@@ -45,8 +59,13 @@ class DfsError(Exception):
     code: ClassVar[str] = "internal"
     retry: ClassVar[Retry] = Retry.NEVER
     number: ClassVar[int] = errno.EIO  # the `errno` of subclasses that are an OSError
+    template: Template | None = None  # not sent over the wire
+    arguments: dict[str, object]  # only set with a template
 
-    def __init__(self, message: str, **details: str) -> None:
+    def __init__(self, message: str | tuple[Template, dict[str, object]], **details: str) -> None:
+        if isinstance(message, tuple):
+            self.template, self.arguments = message
+            message = self.template.text.format_map(self.arguments)
         super().__init__(message)
         self.message = message
         self.details: dict[str, str] = details

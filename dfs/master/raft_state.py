@@ -259,7 +259,7 @@ class MasterState:
         except errors.TailOpen:
             raise  # not stored in the session: the leader seals the tail and proposes the same call again
         except errors.DfsError as error:
-            reply = m.ErrorReply(error.code, stored_text(error.message, parts.level), error.details)
+            reply = m.ErrorReply(error.code, stored_text(error, parts.level), error.details)
             if error.code == errors.Overloaded.code:
                 return reply  # not stored in the session: the client retries the same call
         else:

@@ -6,8 +6,7 @@ of its own. Only `engine` imports the library.
 
 dfs supplies the disk, clock and network, and adds what the library lacks: fsync before every acknowledgement, pre-vote,
 ReadIndex, batching, verified checkpoints, a join protocol, and workarounds for the library's defects
-(docs/internals/raft-simulation.md). In alternating paired runs with fsync enabled, bypassing the library for ordinary
-writes raised the clients' `mkdir` throughput by 0 to 7%; docs/internals/masters.md has the method and the spread.
+(docs/internals/raft-simulation.md).
 
 The path of a write:
 

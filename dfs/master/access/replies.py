@@ -10,16 +10,17 @@ from typing import Final
 from msgspec.structs import replace
 
 from dfs.config import host_of, is_loopback
-from dfs.errors import NotEnoughServers, Overloaded, QuotaExceeded
+from dfs.errors import RESTORING, UNSEALED_FILE, Overloaded, QuotaExceeded
 from dfs.master.state.tree.nodes import Directory
 from dfs.net import messages as m
 from dfs.net.lock_ranges import inode_for_key
-from dfs.net.parts import DiskReport, FileLock, FileStatus, Kind, QuotaStatus, ServerStatus, SpaceStatus
-from dfs.paths import is_below, shown
+from dfs.net.parts import DiskReport, FileFailure, FileLock, FileStatus, Kind, QuotaStatus, ServerStatus, SpaceStatus
+from dfs.paths import ROOT, is_below, shown
 
 _HIDDEN_XATTRS: Final = "trusted."
-_SEALING: Final = "cannot seal the records recently appended to "
-_RESTORING: Final = "is being restored from a snapshot"
+_QUOTA_TEXT: Final = (
+    "a quota that applies to {} has too little room left; remove some files, or ask the administrator to raise it"
+)
 
 
 def redacted(key: m.KeyRecord, reply: m.Message) -> m.Message:
@@ -49,10 +50,9 @@ def redacted(key: m.KeyRecord, reply: m.Message) -> m.Message:
         case m.FollowTurnsReply():
             return m.FollowTurnsReply(tuple(_lock(key, lock) for lock in reply.ready))
         case m.CommitManyReply() if reply.failures:
-            failures = (replace(item, text=_text(key, item.code, item.text)) for item in reply.failures)
-            return replace(reply, failures=tuple(failures))
-        case m.ErrorReply() if (text := _text(key, reply.code, reply.text)) != reply.text:
-            return m.ErrorReply(reply.code, text, {"directory": key.root} if "directory" in reply.details else {})
+            return replace(reply, failures=tuple(map(_failure, reply.failures)))
+        case m.ErrorReply():
+            return _error(key, reply)
     return reply
 
 
@@ -84,27 +84,26 @@ def _room(limit: int, used: int) -> tuple[int, int]:
     return (limit - used, 0) if used < limit else (1, 1)
 
 
-def _text(key: m.KeyRecord, code: str, text: str) -> str:
-    """Replace the error texts that can name an ancestor of the key's directory, or another name of a linked file."""
-    if code == QuotaExceeded.code and not _starts_inside(text.removeprefix("the quota of "), key.root):
-        return (
-            f"a quota that applies to {shown(key.root)} has too little room left; remove some files, or ask the "
-            "administrator to raise it"
-        )
-    if (
-        code == NotEnoughServers.code
-        and text.startswith(_SEALING)
-        and not _starts_inside(text[len(_SEALING) :], key.root)
-    ):
-        return f"{_SEALING}this file, because its chunk servers are unavailable"
-    if code == Overloaded.code and _RESTORING in text:
-        return f"a directory {_RESTORING}; try again in a moment"
-    return text
+def _error(key: m.KeyRecord, reply: m.ErrorReply) -> m.ErrorReply:
+    """Replace the errors that can name an ancestor of the key's directory, or another name of a linked file."""
+    details = reply.details
+    if reply.code == QuotaExceeded.code and not is_below(details.get("directory", ROOT), key.root):
+        return m.ErrorReply(reply.code, _QUOTA_TEXT.format(shown(key.root)), {"directory": key.root})
+    if UNSEALED_FILE in details and not is_below(details[UNSEALED_FILE], key.root):
+        text = "cannot seal the records recently appended to this file, because its chunk servers are unavailable"
+        return m.ErrorReply(reply.code, text)
+    if RESTORING in details:
+        return m.ErrorReply(reply.code, "a directory is being restored from a snapshot; try again in a moment", details)
+    return reply
 
 
-def _starts_inside(text: str, root: str) -> bool:
-    """Whether `text` starts with a quoted path at or below `root`."""
-    return text.startswith((repr(root), repr(root.rstrip("/") + "/")[:-1]))
+def _failure(failure: FileFailure) -> FileFailure:
+    """Do the same for one file of a batch. Its failure has no details that tell which path the text names."""
+    if failure.code == QuotaExceeded.code:
+        return replace(failure, text=_QUOTA_TEXT.format("this file"))
+    if failure.code == Overloaded.code:
+        return replace(failure, text="the masters are busy with this file; try again in a moment")
+    return failure
 
 
 def cluster_status(key: m.KeyRecord, root: Directory | None, status: m.GetClusterStatusReply) -> m.Message:

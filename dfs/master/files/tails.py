@@ -643,7 +643,8 @@ class TailCoordinator:
             names = ", ".join(server.name for known in copies if (server := self._state.server(known)) is not None)
             raise errors.NotEnoughServers(
                 f"cannot seal the records recently appended to {shown(tail.path)}: the disk of {names} was copied and "
-                f"may lack the last records. Repair or start one of the other servers: {'; '.join(unsure)}"
+                f"may lack the last records. Repair or start one of the other servers: {'; '.join(unsure)}",
+                **{errors.UNSEALED_FILE: tail.path},
             )
 
     async def _found_elsewhere(self, tail: TailRecord, fence: m.FenceTail) -> list[tuple[ServerId, m.FenceTailReply]]:
@@ -673,7 +674,8 @@ class TailCoordinator:
     def _unreachable(self, tail: TailRecord, reasons: list[str]) -> errors.NotEnoughServers:
         return errors.NotEnoughServers(
             f"cannot seal the records recently appended to {shown(tail.path)} on any of its {len(tail.servers)} "
-            f"servers; repair or start one of them, or see `dfs admin seal --help`: {'; '.join(reasons)}"
+            f"servers; repair or start one of them, or see `dfs admin seal --help`: {'; '.join(reasons)}",
+            **{errors.UNSEALED_FILE: tail.path},
         )
 
     async def _ask_all(

@@ -11,6 +11,7 @@ from typing import Final
 
 from dfs.errors import LimitExceeded
 from dfs.feature_level import LEVEL_EXTENT_PAGES
+from dfs.master.state import error_texts
 from dfs.master.state.content import extent_tree, extents
 from dfs.master.state.content.chunkmap import ChunkMap
 from dfs.master.state.content.extent_tree import PAGE_MAX, Page, Piece
@@ -72,10 +73,7 @@ def exceeds_file_limit(parts: StateParts, count: int) -> bool:
 def require_room(parts: StateParts, path: str, file: File | None, count: int) -> None:
     """Raise `LimitExceeded` unless a file may have `count` extents. A list may always shrink."""
     if exceeds_file_limit(parts, count):
-        raise LimitExceeded(
-            f"{shown(path)} would have {count} extents, the limit is {extents.EXTENTS_MAX}; "
-            "merge them with `dfs compact`"
-        )
+        raise LimitExceeded(error_texts.TOO_MANY_EXTENTS(path=shown(path), count=count, limit=extents.EXTENTS_MAX))
     if count <= PAGE_MAX or (file is not None and count < extents.count(file.extents)):
         return
     if max(count, parts.chunks.pages.extent_count) > EXTENTS_TOTAL_MAX:

@@ -25,6 +25,7 @@ from dfs.feature_level import (
     LEVEL_WRITERS,
 )
 from dfs.ids import ChunkHandle
+from dfs.master.state import error_texts
 from dfs.master.state.clients.keys import KEYS, KeyTable
 from dfs.master.state.clients.locks import FENCED_HOLDERS, HOLDERS, LOCKS, LockTable
 from dfs.master.state.clients.sessions import SESSIONS, WRITERS, SessionTable, WriterTable
@@ -305,18 +306,12 @@ class StateParts:
         """Raise `LimitExceeded` if this growth would exceed the file system's global limits."""
         root = self.namespace.root
         if nodes and self.node_count + nodes > NODES_MAX:
-            raise LimitExceeded(
-                f"the file system would exceed its limit of {NODES_MAX} files and directories, including the trash, "
-                f"which holds {self.trash.node_count}; delete some files, and have an administrator run `dfs expunge`"
-            )
+            raise LimitExceeded(error_texts.TOO_MANY_NODES(limit=NODES_MAX, held=self.trash.node_count))
         if (
             stored_size > 0
             and root.stored_size + self.trash.size + self.unlinked.totals.size + stored_size > SIZE_TOTAL_MAX
         ):
-            raise LimitExceeded(
-                f"the file system would exceed its limit of {SIZE_TOTAL_MAX} bytes, including replicas and the trash, "
-                f"which holds {self.trash.size}; delete some files, and have an administrator run `dfs expunge`"
-            )
+            raise LimitExceeded(error_texts.TOTAL_SIZE_EXCEEDED(limit=SIZE_TOTAL_MAX, held=self.trash.size))
 
     def forget_directory(self, path: str, node: Node) -> None:
         """End the quotas at and below a removed directory. If it goes to the trash, it must be there already."""
@@ -331,10 +326,7 @@ class StateParts:
         """Raise `HasSnapshots` if any directory at or below `path` has snapshots."""
         first = self.snapshots.first_below(path)
         if first is not None:
-            raise HasSnapshots(
-                f"{shown(path)} cannot be {verb}: {shown(first)} has snapshots; list them with `dfs snapshot ls` and "
-                "remove them with `dfs snapshot rm`"
-            )
+            raise HasSnapshots(error_texts.HAS_SNAPSHOTS(path=shown(path), verb=verb, first=shown(first)))
 
     def step(self) -> EarlyExpiry | None:
         """Do one bounded step of each long-running job, and return the trash entries that expired early, if any.

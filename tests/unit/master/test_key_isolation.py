@@ -9,14 +9,15 @@ from typing import Any
 import msgspec
 import pytest
 
-from dfs import acl
+from dfs import acl, errors
 from dfs.errors import ConnectionFailed
 from dfs.ids import SessionId
+from dfs.master.access.replies import redacted
 from dfs.master.state.commands import BeginTail, as_caller
 from dfs.master.state.queries import confinement
 from dfs.master.state.tree import restore
 from dfs.net import messages as m
-from dfs.net.parts import LOCK_END, FileLock, NewAttributes, PackedFile
+from dfs.net.parts import LOCK_END, FileFailure, FileLock, NewAttributes, PackedFile
 from dfs.net.security.caller import NODE
 from dfs.paths import at_inode
 from tests.support.in_process.keys import EXTENTS, User, World, content
@@ -327,11 +328,26 @@ def test_quota_above_the_directory_shows_only_the_room_left(world: World) -> Non
     files = PackedFile(f"{ROOT}/a", EXTENTS), PackedFile(f"{ROOT}/b", EXTENTS)
     (failure,) = user.do(m.CommitMany, content()[0], files, 1).failures
     refused = user.send(m.CommitFile, f"{ROOT}/b", *content(), 1)
-    assert failure.text == refused.text
-    assert not any(character.isdigit() for character in refused.text)
+    assert failure.code == refused.code == "quota_exceeded"
+    assert not any(character.isdigit() for character in failure.text + refused.text)
     world.admin.do(m.SetQuota, "/teams", stored_size=0)
     world.admin.do(m.SetQuota, ROOT, stored_size=5)
     assert "is 5 bytes" in user.send(m.CommitFile, f"{ROOT}/b", *content(), 1).text
+
+
+@pytest.mark.parametrize(
+    "reply",
+    [
+        m.ErrorReply.of(errors.QuotaExceeded("/hidden is full", directory="/hidden")),
+        m.ErrorReply.of(errors.NotEnoughServers("/hidden is open", **{errors.UNSEALED_FILE: "/hidden"})),
+        m.ErrorReply.of(errors.Overloaded("/hidden is busy", **{errors.RESTORING: "yes"})),
+        m.CommitManyReply((FileFailure(0, errors.QuotaExceeded.code, "/hidden is full"),)),
+        m.CommitManyReply((FileFailure(0, errors.Overloaded.code, "/hidden is busy"),)),
+    ],
+)
+def test_an_error_names_no_path_outside_the_directory_whatever_its_wording(world: World, reply: m.Message) -> None:
+    key = world.state.parts.keys.get(world.key("k", ROOT).caller.key_id)
+    assert b"hidden" not in m.encode(redacted(key, reply))
 
 
 def test_totals_need_the_list_right_and_surveys_have_no_checksums(world: World) -> None:

@@ -11,6 +11,7 @@ from typing import Final, TypeVar
 
 from dfs.errors import AccessDenied, AuthenticationFailed, LimitExceeded, NotFound
 from dfs.feature_level import LEVEL_EFFECTS, LEVEL_KEY_LIMITS
+from dfs.master.state import error_texts
 from dfs.master.state.access import append_only
 from dfs.master.state.access.key_attributes import restricted
 from dfs.master.state.clients.keys import KEY_SHARE, KeyTable, is_crowded
@@ -159,7 +160,7 @@ def _check_undelete(parts: StateParts, subtree: Subtree, key: m.KeyRecord, reque
         raise _own_directory(key, _rights(key, request).needs(request)[0])
     entry = parts.trash.get(request.trash_id)
     if request.trash_id and (entry is None or entry.path not in (request.path, path)):
-        raise NotFound(f"{shown(request.path)}: entry {request.trash_id} is not in the trash")
+        raise NotFound(error_texts.ENTRY_NOT_IN_TRASH(path=shown(request.path), trash_id=request.trash_id))
 
 
 def _denied(key: m.KeyRecord, rights: int, path: str, reason: str) -> AccessDenied:

@@ -12,6 +12,7 @@ from typing import Final
 from dfs import acl
 from dfs.errors import AlreadyExists, InvalidArgument, IsADirectory
 from dfs.feature_level import LEVEL_ATTRIBUTES, LEVEL_EMPTIED_DIRECTORIES
+from dfs.master.state import error_texts
 from dfs.master.state.content import extents
 from dfs.master.state.handlers.tree_commands import existing, modification_us, require_expected, rest_ns, stat_reply
 from dfs.master.state.implicit_directories import without_implicit
@@ -89,7 +90,7 @@ def create_file(parts: StateParts, command: m.CreateFile) -> m.StatReply:
     kind = (new.mode or 0) & ~PERMISSIONS or (stat.S_IFLNK if command.link else stat.S_IFREG)
     if resolved.node is not None:
         if command.is_exclusive or kind != stat.S_IFREG:
-            raise AlreadyExists(f"{shown(command.path)} already exists")
+            raise AlreadyExists(error_texts.ALREADY_EXISTS(path=shown(command.path)))
         if isinstance(resolved.node, Directory):
             raise IsADirectory(f"{shown(command.path)} is a directory")
         return _reply(parts, resolved)

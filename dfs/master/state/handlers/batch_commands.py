@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dfs.errors import LimitExceeded
 from dfs.feature_level import LEVEL_BATCHES
+from dfs.master.state import error_texts
 from dfs.master.state.handlers.content_commands import commit_many, needs_to_commit_many
 from dfs.master.state.operations.declarations import Change, mutation
 from dfs.master.state.operations.lookups import follow
@@ -26,7 +27,7 @@ from dfs.net.parts import FileFailure
 )
 def commit_files(parts: StateParts, command: m.CommitFiles) -> m.CommitFilesReply:
     if len(command.files) > m.COMMIT_FILES_MAX:
-        raise LimitExceeded(f"request has {len(command.files)} files, the limit is {m.COMMIT_FILES_MAX}; split it")
+        raise LimitExceeded(error_texts.TOO_MANY_FILES(count=len(command.files), limit=m.COMMIT_FILES_MAX))
     return files_reply(parts, command, commit_many(parts, command).failures)
 
 

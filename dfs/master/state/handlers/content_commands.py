@@ -31,7 +31,7 @@ from dfs.feature_level import (
     LEVEL_OBJECTS,
 )
 from dfs.ids import ID_SIZE, ChunkHandle, ServerId, allocated_ms, id_text
-from dfs.master.state import file_extents
+from dfs.master.state import error_texts, file_extents
 from dfs.master.state.content import extent_tree
 from dfs.master.state.content import extents as packing
 from dfs.master.state.content.chunkmap import CHUNK_LENGTH_MAX
@@ -153,7 +153,7 @@ def needs_to_commit_many(request: m.CommitMany | m.CommitTogether) -> Sequence[N
 def commit_many(parts: StateParts, command: m.CommitMany | m.CommitTogether) -> m.CommitManyReply:
     """Create or replace many files that share chunks. Replaced content is released immediately."""
     if len(command.files) > m.PACKED_FILES_MAX:
-        raise LimitExceeded(f"request has {len(command.files)} files, the limit is {m.PACKED_FILES_MAX}; split it")
+        raise LimitExceeded(error_texts.TOO_MANY_FILES(count=len(command.files), limit=m.PACKED_FILES_MAX))
     replication = command.replication or parts.replication
     check_replication(replication)
     content = check_content(parts, command.chunks, [extent for file in command.files for extent in file.extents])
@@ -183,7 +183,7 @@ def commit_many(parts: StateParts, command: m.CommitMany | m.CommitTogether) -> 
             file = File(0, 0, mtime_us, parts.changed_us(mtime_us), attributes, size, packed_extents, mtime_rest_ns)
             file.hole_size = packing.holes_in(extents)
         except DfsError as error:
-            failures.append(FileFailure(index, error.code, stored_text(error.message, parts.level)[:FAILURE_TEXT_MAX]))
+            failures.append(FileFailure(index, error.code, stored_text(error, parts.level)[:FAILURE_TEXT_MAX]))
             continue
         for handle, _, _ in extents:
             if handle != packing.HOLE:
@@ -282,12 +282,12 @@ def resolve_file(
         require_content(path, old)
     if version == m.ABSENT and isinstance(command, m.CommitTogether):
         if old is not None:
-            raise AlreadyExists(f"{shown(path)} already exists")
+            raise AlreadyExists(error_texts.ALREADY_EXISTS(path=shown(path)))
     elif version:
         if old is None or not file_extents.has_version(old, version):
-            raise Conflict(f"{shown(path)} changed: it no longer has version {version}")
+            raise Conflict(error_texts.VERSION_GONE(path=shown(path), version=version))
     elif old is not None and not command.overwrite:
-        raise AlreadyExists(f"{shown(path)} already exists; use overwrite to replace it")
+        raise AlreadyExists(error_texts.NEEDS_OVERWRITE(path=shown(path)))
     is_linked = bool(resolved.aliases) or (is_costly and old is not None and old.link_count > 1)
     if is_linked and is_costly and version:
         raise _too_many_links(path)
@@ -362,7 +362,7 @@ def append_extents(parts: StateParts, command: m.AppendExtents) -> m.StatReply:
     if isinstance(file, Directory):
         raise IsADirectory(f"{shown(command.path)} is a directory")
     if file is None and not command.create:
-        raise NotFound(f"{shown(command.path)} does not exist; use create to create it")
+        raise NotFound(error_texts.NEEDS_CREATE(path=shown(command.path)))
     if file is not None:
         require_expected(command.path, file, command.inode, 0)
         require_content(command.path, file)
@@ -378,8 +378,7 @@ def append_extents(parts: StateParts, command: m.AppendExtents) -> m.StatReply:
     held = 0 if file is None else packing.count(file.extents)
     if file_extents.exceeds_file_limit(parts, held + len(content.extents)):
         raise LimitExceeded(
-            f"{shown(command.path)} has {held} extents and would exceed the limit of {packing.EXTENTS_MAX}; "
-            "merge them with `dfs compact`, or append larger blocks"
+            error_texts.APPEND_TOO_FRAGMENTED(path=shown(command.path), held=held, limit=packing.EXTENTS_MAX)
         )
     require_extents(parts, resolved, held + len(content.extents))
     parts.require_room(int(file is None), size * replication, resolved)
@@ -459,7 +458,7 @@ def check_content(parts: StateParts, chunks: Sequence[NewChunk], extents: Sequen
     """
     for what, count in (("chunks", len(chunks)), ("extents", len(extents))):
         if count > m.COMMIT_CHUNKS_MAX:
-            raise LimitExceeded(f"request has {count} {what}, the limit is {m.COMMIT_CHUNKS_MAX}; append the rest")
+            raise LimitExceeded(error_texts.REQUEST_TOO_LARGE(count=count, what=what, limit=m.COMMIT_CHUNKS_MAX))
     validated: set[tuple[ServerId, ...]] = set()  # server lists already validated; most chunks repeat a few
     inline: list[NewChunk] = []
     for chunk in chunks:
@@ -473,7 +472,7 @@ def check_content(parts: StateParts, chunks: Sequence[NewChunk], extents: Sequen
         _check_inline(parts, inline)
     lengths = {chunk.handle: chunk.length for chunk in chunks}
     if len(lengths) != len(chunks):
-        raise InvalidArgument("duplicate chunk handle in request")
+        raise InvalidArgument(error_texts.DUPLICATE_HANDLE())
     found: list[Packable] = []
     counts = [0] * len(chunks)
     for extent in extents:
@@ -482,14 +481,16 @@ def check_content(parts: StateParts, chunks: Sequence[NewChunk], extents: Sequen
             found.append((packing.HOLE, 0, length))
             continue
         if not 0 <= number < len(chunks):
-            raise InvalidArgument(f"an extent refers to chunk index {number}, but the request has {len(chunks)} chunks")
+            raise InvalidArgument(error_texts.BAD_CHUNK_INDEX(number=number, count=len(chunks)))
         chunk = chunks[number]
         if offset < 0 or length < 1 or offset + length > chunk.length:
-            raise InvalidArgument(f"extent [{offset}, +{length}) is not within its chunk of {chunk.length} bytes")
+            raise InvalidArgument(
+                error_texts.EXTENT_OUTSIDE_CHUNK(offset=offset, length=length, chunk_length=chunk.length)
+            )
         counts[number] += 1
         found.append((chunk.handle, offset, length))
     if 0 in counts:
-        raise InvalidArgument("request contains a chunk that no extent refers to")
+        raise InvalidArgument(error_texts.UNUSED_CHUNK())
     return Content(found, counts, lengths)
 
 
@@ -500,7 +501,7 @@ def _check_chunk(parts: StateParts, chunk: NewChunk) -> None:
     is_tail = parts.tails.of_handle(handle) is not None  # an open tail enters the chunk map when it is sealed
     if is_tail or handle in parts.chunks or parts.chunks.is_garbage(handle):
         text = id_text(handle)
-        raise ChunkExists(f"chunk {text} already exists; handles cannot be reused, so allocate a new one", handle=text)
+        raise ChunkExists(error_texts.CHUNK_EXISTS(handle=text), handle=text)
     if parts.level >= LEVEL_ID_SKIPS and allocated_ms(handle) < parts.horizon_ms == parts.born_ms:
         raise Conflict(
             f"chunk {id_text(handle)} was allocated before the metadata was restored, and `dfs admin delete-strays` "
@@ -508,18 +509,13 @@ def _check_chunk(parts: StateParts, chunk: NewChunk) -> None:
             given_up="yes",
         )
     if allocated_ms(handle) < parts.horizon_ms:
-        raise Conflict(
-            f"chunk {id_text(handle)} was not committed within {parts.orphan_grace_ms / 1000:g} s of its allocation, "
-            "so its replicas may have been deleted; write the data again, over a faster connection or in smaller files"
-        )
+        raise Conflict(error_texts.CHUNK_EXPIRED(handle=id_text(handle), seconds=parts.orphan_grace_ms / 1000))
     if parts.is_given_up(handle):
-        raise Conflict(
-            f"chunk {id_text(handle)} was abandoned because its writer was unresponsive for minutes (suspended host or "
-            "network outage), so its replicas may have been deleted; write the data again",
-            given_up="yes",
-        )
+        raise Conflict(error_texts.CHUNK_ABANDONED(handle=id_text(handle)), given_up="yes")
     if not 1 <= chunk.length <= CHUNK_LENGTH_MAX:
-        raise InvalidArgument(f"chunk {id_text(handle)} must have 1 to {CHUNK_LENGTH_MAX} bytes, got {chunk.length}")
+        raise InvalidArgument(
+            error_texts.BAD_CHUNK_LENGTH(handle=id_text(handle), limit=CHUNK_LENGTH_MAX, chunk_length=chunk.length)
+        )
     if not 0 <= chunk.crc <= CRC_MAX:
         raise InvalidArgument(f"chunk {id_text(handle)} has the checksum {chunk.crc}, which is not a CRC32C")
 
@@ -533,12 +529,17 @@ def _check_inline(parts: StateParts, chunks: Sequence[NewChunk]) -> None:
         text, size = id_text(chunk.handle), len(chunk.content)
         if size != chunk.length or chunk.servers or size > CONTENT_SIZE_MAX:
             raise InvalidArgument(
-                f"inline chunk {text} has {size} bytes and {len(chunk.servers)} servers; expected {chunk.length} bytes "
-                f"(at most {CONTENT_SIZE_MAX}) and no servers"
+                error_texts.BAD_INLINE_CHUNK(
+                    handle=text,
+                    size=size,
+                    servers=len(chunk.servers),
+                    chunk_length=chunk.length,
+                    limit=CONTENT_SIZE_MAX,
+                )
             )
     if not parts.chunks.inline.has_room(len(chunks), sum(chunk.length for chunk in chunks)):
         raise LimitExceeded(
-            f"inline chunks have reached the masters' limit of {MEMORY_MAX} bytes; write the data to chunk servers",
+            error_texts.INLINE_MEMORY_FULL(limit=MEMORY_MAX),
             inline="full",
         )
 
@@ -546,9 +547,9 @@ def _check_inline(parts: StateParts, chunks: Sequence[NewChunk]) -> None:
 def _check_servers(parts: StateParts, chunk: NewChunk) -> None:
     text, servers = id_text(chunk.handle), chunk.servers
     if not 1 <= len(servers) <= m.REPLICATION_MAX:
-        raise InvalidArgument(f"chunk {text} must be on 1 to {m.REPLICATION_MAX} servers, got {len(servers)}")
+        raise InvalidArgument(error_texts.BAD_SERVER_COUNT(handle=text, limit=m.REPLICATION_MAX, servers=len(servers)))
     if len(set(servers)) != len(servers):
-        raise InvalidArgument(f"chunk {text} lists the same server twice")
+        raise InvalidArgument(error_texts.DUPLICATE_SERVER(handle=text))
     for server_id in servers:
         if server_id not in parts.servers:
             raise InvalidArgument(f"chunk {text} is on server {id_text(server_id)[:64]}, which is not registered")
@@ -594,8 +595,7 @@ def truncate(parts: StateParts, command: m.Truncate) -> m.StatReply:
         return _extend_with_hole(parts, command, resolved, file)
     if not 0 <= command.size <= file.size:
         raise InvalidArgument(
-            f"cannot truncate {shown(command.path)} from {file.size} to {command.size} bytes: the size must not be "
-            "negative, and extending a file requires feature level 2"
+            error_texts.BAD_TRUNCATION(path=shown(command.path), size=file.size, new_size=command.size)
         )
     if command.size < file.size:
         _write(parts, resolved, (command.size, file.size), (), command.mtime_ns)
@@ -604,7 +604,9 @@ def truncate(parts: StateParts, command: m.Truncate) -> m.StatReply:
 
 def _require_version(command: m.Truncate | m.WriteRange, file: File) -> None:
     if command.version and not file_extents.has_version(file, command.version):
-        raise Conflict(f"{shown(command.path)} changed: expected version {command.version}, found {file.version}")
+        raise Conflict(
+            error_texts.VERSION_DIFFERS(path=shown(command.path), expected=command.version, version=file.version)
+        )
 
 
 def _extend_with_hole(parts: StateParts, command: m.Truncate, resolved: ResolvedPath, file: File) -> m.StatReply:
@@ -633,14 +635,13 @@ def write_range(parts: StateParts, command: m.WriteRange) -> m.StatReply:
     gap = max(0, command.offset - file.size) if parts.level >= LEVEL_HOLES else 0
     if not 0 <= command.offset <= file.size + gap:
         raise InvalidArgument(
-            f"cannot write to {shown(command.path)} ({file.size} bytes) at offset {command.offset}: the offset must "
-            "not be negative, and writing past the end requires feature level 2"
+            error_texts.BAD_WRITE_OFFSET(path=shown(command.path), size=file.size, offset=command.offset)
         )
     pieces, length = _written_pieces(parts, command, file)
     stop = min(command.offset + length, file.size)
     size = max(command.offset + length, file.size)
     if command.is_same_content and (not command.version or size > file.size):
-        raise InvalidArgument("merging extents requires an expected version and a range within the file")
+        raise InvalidArgument(error_texts.BAD_MERGE())
     if not pieces:
         return stat_reply(resolved)
     span, new = (command.offset - gap, stop), [*([(packing.HOLE, 0, gap)] if gap else []), *pieces]
@@ -725,9 +726,9 @@ def concat(parts: StateParts, command: m.Concat) -> m.StatReply:
 
 def _concat_sources(parts: StateParts, command: m.Concat) -> list[tuple[ResolvedPath, File]]:
     if not 1 <= len(command.sources) <= m.CONCAT_SOURCES_MAX:
-        raise InvalidArgument(f"concat takes 1 to {m.CONCAT_SOURCES_MAX} source files, got {len(command.sources)}")
+        raise InvalidArgument(error_texts.BAD_SOURCE_COUNT(limit=m.CONCAT_SOURCES_MAX, count=len(command.sources)))
     if len(set(command.sources)) != len(command.sources) or command.target in command.sources:
-        raise InvalidArgument("concat sources must differ from each other and from the target; use cp to repeat a file")
+        raise InvalidArgument(error_texts.DUPLICATE_SOURCE())
     removed = command.sources if parts.namespace.has_hard_links and not command.keep_sources else ()
     if _beyond_link_budget((_live_node(parts, path), 0) for path in removed):
         raise _too_many_links(command.target)

@@ -10,7 +10,7 @@ from functools import partial
 
 from dfs import errors
 from dfs.feature_level import LEVEL_EMPTIED_DIRECTORIES, LEVEL_OBJECTS
-from dfs.master.state import file_extents
+from dfs.master.state import error_texts, file_extents
 from dfs.master.state.content import extent_tree, extents
 from dfs.master.state.content.extent_tree import Piece
 from dfs.master.state.handlers import tree_commands
@@ -156,7 +156,7 @@ def put_directory(parts: StateParts, command: m.PutDirectory) -> m.StatReply:
         parts.namespace.changed(resolved)
         return tree_commands.stat_reply(resolved)
     if resolved.node is not None:
-        raise errors.AlreadyExists(f"{shown(command.path)} already exists")
+        raise errors.AlreadyExists(error_texts.ALREADY_EXISTS(path=shown(command.path)))
     reply = tree_commands.make_directory(parts, m.MakeDirectory(command.call, command.path, True, command.attributes))
     mark_implicit(parts.namespace.force(command.path).chain[len(resolved.chain) :])
     return reply

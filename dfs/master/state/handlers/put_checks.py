@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dfs.errors import AlreadyExists, InvalidArgument, IsADirectory
+from dfs.master.state import error_texts
 from dfs.master.state.handlers.content_commands import check_replication
 from dfs.master.state.handlers.tree_commands import require_content, require_expected
 from dfs.master.state.implicit_directories import require_root
@@ -39,7 +40,7 @@ def check_put(parts: StateParts, query: m.CheckPut) -> m.Done:
         require_content(path, old)
         require_expected(path, old, 0, query.version)
         if not (query.overwrite or query.version):
-            raise AlreadyExists(f"{shown(path)} already exists")
+            raise AlreadyExists(error_texts.ALREADY_EXISTS(path=shown(path)))
     growth = query.size * replication - (0 if old is None else stored_size_of(old))
     parts.require_room(len(resolved.missing) + (old is None), growth, resolved)
     return m.Done()

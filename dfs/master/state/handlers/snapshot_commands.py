@@ -21,9 +21,9 @@ from dfs.errors import (
     InvalidName,
     LimitExceeded,
     NotADirectory,
-    Overloaded,
 )
 from dfs.feature_level import LEVEL_FIRST, LEVEL_INODES, LEVEL_NAMES
+from dfs.master.state import error_texts
 from dfs.master.state.handlers.tree_commands import stat_reply
 from dfs.master.state.operations.declarations import Change, mutation
 from dfs.master.state.operations.lookups import follow
@@ -97,7 +97,7 @@ def restore_snapshot(parts: StateParts, command: m.RestoreSnapshot) -> m.StatRep
     if parts.level >= LEVEL_INODES:
         parts.require_index()
     if parts.restore is not None:
-        raise Overloaded(f"{shown(parts.restore.path)} is being restored from a snapshot; try again in a moment")
+        raise parts.restore.busy_error()
     live_directory(parts, command.path)
     directory = parts.namespace.locate(command.path).node  # may raise Overloaded, so it must precede any change
     assert isinstance(directory, Directory), "checked by live_directory"
@@ -144,7 +144,7 @@ def live_directory(parts: StateParts, path: str) -> Directory:
     parts.namespace.check_changeable(path)
     node = parts.namespace.find(path)
     if isinstance(node, File):
-        raise NotADirectory(f"{shown(path)} is a file; only directories have snapshots (cp copies a file at no cost)")
+        raise NotADirectory(error_texts.SNAPSHOT_OF_FILE(path=shown(path)))
     return node
 
 
@@ -159,9 +159,9 @@ def check_new_snapshot(parts: StateParts, path: str, name: str, directory: Direc
     if parts.level >= LEVEL_NAMES:
         check_names(join(join(path, SNAPSHOTS), name), directory)
     if parts.snapshots.count - replaced >= SNAPSHOTS_MAX:
-        raise LimitExceeded(f"the cluster has reached its limit of {SNAPSHOTS_MAX} snapshots; remove some")
+        raise LimitExceeded(error_texts.TOO_MANY_SNAPSHOTS(limit=SNAPSHOTS_MAX))
     if parts.snapshots.stored_size + directory.stored_size > SIZE_TOTAL_MAX:
-        raise LimitExceeded(f"snapshots would exceed their total limit of {SIZE_TOTAL_MAX} bytes; remove some")
+        raise LimitExceeded(error_texts.SNAPSHOTS_TOO_LARGE(limit=SIZE_TOTAL_MAX))
 
 
 def add_snapshot(parts: StateParts, path: str, name: str, directory: Directory) -> None:
@@ -187,10 +187,7 @@ def _check_restorable(parts: StateParts, command: m.RestoreSnapshot, path: str, 
     """Check that `source` can replace the node at `path`: nested snapshots, path lengths, quotas and limits."""
     inner = parts.snapshots.first_below(path, itself=path != command.path)
     if inner is not None:
-        raise HasSnapshots(
-            f"{shown(path)} cannot be restored: {shown(inner)} has its own snapshots, which would be lost; remove "
-            "them first, or restore the other entries individually"
-        )
+        raise HasSnapshots(error_texts.RESTORE_LOSES_SNAPSHOTS(path=shown(path), inner=shown(inner)))
     if path == "/" and isinstance(source, File):
         raise InvalidArgument("the root directory cannot become a file")
     if parts.level >= LEVEL_NAMES:
@@ -220,9 +217,9 @@ def _check_small(directory: Directory, names: tuple[str, ...] | None, path: str)
         if isinstance(node, Directory):
             if len(node.entries) > sharing.IMMEDIATE_COPY_MAX:
                 raise LimitExceeded(
-                    f"{shown(path)} is in a directory with {len(node.entries)} entries, more than the "
-                    f"{sharing.IMMEDIATE_COPY_MAX} that allow an automatic safety snapshot; run "
-                    "`dfs snapshot create` first, then restore with --no-safety"
+                    error_texts.NO_SAFETY_SNAPSHOT(
+                        path=shown(path), count=len(node.entries), limit=sharing.IMMEDIATE_COPY_MAX
+                    )
                 )
             node = node.entries.get(name) if name else None
 
@@ -254,14 +251,12 @@ def set_quota(parts: StateParts, command: m.SetQuota) -> m.QuotaReply:
     if isinstance(node, File):
         raise NotADirectory(f"{shown(command.path)} is a file; quotas are for directories")
     if not -1 <= command.names <= NODES_MAX:
-        raise InvalidArgument(f"name quota must be between 1 and {NODES_MAX}, or 0 for no limit, got {command.names}")
+        raise InvalidArgument(error_texts.BAD_NAME_QUOTA(limit=NODES_MAX, names=command.names))
     if not -1 <= command.stored_size <= SIZE_TOTAL_MAX:
-        raise InvalidArgument(
-            f"space quota must be between 1 and {SIZE_TOTAL_MAX} bytes, or 0 for no limit, got {command.stored_size}"
-        )
+        raise InvalidArgument(error_texts.BAD_SPACE_QUOTA(limit=SIZE_TOTAL_MAX, stored_size=command.stored_size))
     known = parts.quotas.get(command.path)
     if known is None and len(parts.quotas) >= QUOTAS_MAX and (command.names > 0 or command.stored_size > 0):
-        raise LimitExceeded(f"the cluster has reached its limit of {QUOTAS_MAX} quotas; clear some")
+        raise LimitExceeded(error_texts.TOO_MANY_QUOTAS(limit=QUOTAS_MAX))
     known = known or Quota(0, 0)
     quota = Quota(
         known.names if command.names < 0 else command.names,

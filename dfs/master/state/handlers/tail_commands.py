@@ -10,7 +10,7 @@ from copy import copy
 from dfs.errors import ChunkExists, Conflict, InvalidArgument, IsADirectory, LimitExceeded
 from dfs.feature_level import LEVEL_DISKS, LEVEL_FIRST, LEVEL_ID_SKIPS, LEVEL_INODES
 from dfs.ids import ID_SIZE, allocated_ms, id_text
-from dfs.master.state import file_extents
+from dfs.master.state import error_texts, file_extents
 from dfs.master.state.commands import BeginTail, CommitTail, ForgetAppenders, ReopenTail
 from dfs.master.state.content import extents
 from dfs.master.state.content.chunkmap import CHUNK_LENGTH_MAX
@@ -91,7 +91,7 @@ def _check_handle(parts: StateParts, command: BeginTail, *, is_lost: bool) -> No
     if len(handle) != ID_SIZE or not 1 <= command.size_max <= CHUNK_LENGTH_MAX:
         raise InvalidArgument(f"tail chunk {text} has an invalid handle or size limit ({command.size_max} bytes)")
     if handle in parts.chunks or parts.chunks.is_garbage(handle) or parts.tails.of_handle(handle) is not None:
-        raise ChunkExists(f"chunk {text} already exists; handles cannot be reused, so allocate a new one", handle=text)
+        raise ChunkExists(error_texts.CHUNK_EXISTS(handle=text), handle=text)
     if allocated_ms(handle) < parts.horizon_ms and not is_lost:
         raise Conflict(f"tail chunk {text} was not opened within the orphan grace period; allocate a new one")
     if not 1 <= len(servers) <= REPLICATION_MAX or len(set(servers)) != len(servers):

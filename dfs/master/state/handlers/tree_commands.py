@@ -18,6 +18,7 @@ from dfs.feature_level import (
     LEVEL_NAMES,
     LEVEL_WHITEOUTS,
 )
+from dfs.master.state import error_texts
 from dfs.master.state.content import extents
 from dfs.master.state.file_extents import has_version
 from dfs.master.state.implicit_directories import mark_implicit
@@ -69,7 +70,7 @@ def make_directory(parts: StateParts, command: m.MakeDirectory) -> m.StatReply:
     if isinstance(resolved.node, Directory) and command.parents:
         return stat_reply(resolved)
     if resolved.node is not None:
-        raise errors.AlreadyExists(f"{shown(command.path)} already exists")
+        raise errors.AlreadyExists(error_texts.ALREADY_EXISTS(path=shown(command.path)))
     mtime_us = modification_us(parts, 0, command.attributes)
     attributes = new_entry(parts.namespace.inheritance_at(resolved), DIRECTORY_MODE, 0, command.attributes)
     parts.require_room(len(resolved.missing) + 1, 0, resolved)
@@ -95,7 +96,7 @@ def remove_directory(parts: StateParts, command: m.RemoveDirectory) -> m.Done:
     if isinstance(node, File):
         raise errors.NotADirectory(f"{shown(command.path)} is a file; rm removes it")
     if len(node.entries):
-        raise errors.DirectoryNotEmpty(f"{shown(command.path)} is not empty; rm -r removes it with its contents")
+        raise errors.DirectoryNotEmpty(error_texts.NOT_EMPTY(path=shown(command.path)))
     parts.require_no_snapshots(command.path, "removed")
     parts.namespace.discard(resolved, parts.now_us)
     parts.forget_directory(command.path, node)
@@ -122,7 +123,7 @@ def delete(parts: StateParts, command: m.Delete) -> m.DeleteReply:
     if resolved.is_root:
         raise errors.InvalidArgument("the root directory cannot be removed")
     if isinstance(node, Directory) and not command.recursive:
-        raise errors.IsADirectory(f"{shown(command.path)} is a directory; rm -r removes it with its contents")
+        raise errors.IsADirectory(error_texts.REMOVING_DIRECTORY(path=shown(command.path)))
     kind, file_count = (Kind.FILE, 1) if isinstance(node, File) else (Kind.DIRECTORY, node.file_count)
     parts.require_no_snapshots(command.path, "removed")
     _record_move(parts, node, command.path, "")
@@ -249,7 +250,7 @@ def copy(parts: StateParts, command: m.Copy) -> m.StatReply:
         if command.source == command.target:
             raise errors.InvalidArgument(f"{shown(command.source)} cannot be copied onto itself")
     elif not command.recursive:
-        raise errors.IsADirectory(f"{shown(command.source)} is a directory; cp -r copies it with its contents")
+        raise errors.IsADirectory(error_texts.COPYING_DIRECTORY(path=shown(command.source)))
     elif command.source == ROOT or f"{command.target}/".startswith(command.source + "/"):
         raise errors.InvalidArgument(f"{shown(command.source)} cannot be copied into itself ({shown(command.target)})")
     target = parts.namespace.locate(command.target)
@@ -317,8 +318,8 @@ def undelete(parts: StateParts, command: m.Undelete) -> m.StatReply:
     entry = None if trash_id is None else parts.trash.get(trash_id)
     if trash_id is None or entry is None:
         if command.trash_id:
-            raise errors.NotFound(f"{shown(command.path)}: entry {command.trash_id} is not in the trash")
-        raise errors.NotFound(f"{shown(command.path)} is not in the trash")
+            raise errors.NotFound(error_texts.ENTRY_NOT_IN_TRASH(path=shown(command.path), trash_id=command.trash_id))
+        raise errors.NotFound(error_texts.NOT_IN_TRASH(path=shown(command.path)))
     if entry.path not in paths:
         raise errors.InvalidArgument(
             f"trash entry {trash_id} was deleted from {shown(entry.path)}, not {shown(command.path)}"
@@ -356,7 +357,7 @@ def undelete(parts: StateParts, command: m.Undelete) -> m.StatReply:
 def empty_trash(parts: StateParts, command: m.EmptyTrash) -> m.EmptyTrashReply:
     """Release trash entries in O(entries). Their subtrees are freed afterwards, in bounded steps."""
     if command.trash_id and parts.trash.get(command.trash_id) is None:
-        raise errors.NotFound(f"entry {command.trash_id} is not in the trash")
+        raise errors.NotFound(error_texts.UNKNOWN_TRASH_ENTRY(trash_id=command.trash_id))
     ids = [command.trash_id] if command.trash_id else parts.trash.oldest_ids(EMPTY_TRASH_MAX)
     size = parts.namespace.purge(ids)
     return m.EmptyTrashReply(len(ids), size, not command.trash_id and len(parts.trash) > 0)
@@ -388,21 +389,21 @@ def require_expected(path: str, node: Node, inode: int, version: int) -> None:
     if inode not in (0, node.inode):
         raise errors.Conflict(f"{shown(path)} was replaced: expected inode {inode}, found {node.inode}")
     if version and not (isinstance(node, File) and has_version(node, version)):
-        raise errors.Conflict(f"{shown(path)} changed: it no longer has version {version}")
+        raise errors.Conflict(error_texts.VERSION_GONE(path=shown(path), version=version))
 
 
 def check_subtree(node: Node, path: str) -> None:
     """Raise `LimitExceeded` if a subtree is too large for a command that visits all of it."""
     if isinstance(node, Directory) and node.file_count + node.directory_count > SUBTREE_MAX:
         raise errors.LimitExceeded(
-            f"{shown(path)} has {node.file_count} files and {node.directory_count} directories, more than the limit "
-            f"of {SUBTREE_MAX} per command; run the command on each subdirectory"
+            error_texts.SUBTREE_TOO_LARGE(
+                path=shown(path), file_count=node.file_count, directory_count=node.directory_count, limit=SUBTREE_MAX
+            )
         )
     count = sum(extents.weight(file.extents) for file in files_below(node))
     if count > SUBTREE_EXTENTS_MAX:
         raise errors.LimitExceeded(
-            f"{shown(path)} has {count} extents, more than the limit of {SUBTREE_EXTENTS_MAX} per command; "
-            "run the command on each subdirectory"
+            error_texts.SUBTREE_TOO_FRAGMENTED(path=shown(path), count=count, limit=SUBTREE_EXTENTS_MAX)
         )
 
 
@@ -423,11 +424,9 @@ def check_replaceable(target: ResolvedPath, node: Node, overwrite: bool) -> None
     if target.node is None:
         return
     if isinstance(target.node, Directory) or isinstance(node, Directory):
-        raise errors.AlreadyExists(
-            f"{shown(target.path)} already exists; only a file can be replaced, and only by a file"
-        )
+        raise errors.AlreadyExists(error_texts.NOT_REPLACEABLE(path=shown(target.path)))
     if not overwrite:
-        raise errors.AlreadyExists(f"{shown(target.path)} already exists; use overwrite to replace it")
+        raise errors.AlreadyExists(error_texts.NEEDS_OVERWRITE(path=shown(target.path)))
 
 
 def require_content(path: str, file: File) -> None:

@@ -13,6 +13,7 @@ from typing import Final
 from dfs.errors import AlreadyExists, DfsError, InvalidArgument, NotADirectory
 from dfs.feature_level import LEVEL_TREE_STEPS
 from dfs.inheritance import Inheritance
+from dfs.master.state import error_texts
 from dfs.master.state.content import extents
 from dfs.master.state.handlers import content_commands
 from dfs.master.state.handlers.tree_commands import require_expected
@@ -64,7 +65,7 @@ def _copy_entry(parts: StateParts, path: str, node: Node, parent: Inheritance) -
     """Copy a file, or a directory without its entries."""
     target = parts.namespace.locate_known(path)
     if target.node is not None:
-        raise AlreadyExists(f"{shown(path)} already exists")
+        raise AlreadyExists(error_texts.ALREADY_EXISTS(path=shown(path)))
     parts.require_room(1, stored_size_of(node) if isinstance(node, File) else 0, target)
     if isinstance(node, File):
         parts.chunks.reference_file(node.extents, node.replication)

@@ -18,6 +18,7 @@ from itertools import islice
 
 from dfs.errors import InvalidName, NotADirectory, NotFound, ReadOnly
 from dfs.inheritance import Inheritance
+from dfs.master.state import error_texts
 from dfs.master.state.tree.attributes import (
     NO_INHERITANCE,
     copied,
@@ -96,7 +97,7 @@ def descend(root: Directory, parts: Sequence[str], path: str) -> Node:
     node: Node = root
     for name in parts:
         if isinstance(node, File):
-            raise NotADirectory(f"{shown(path)}: the parent of {shown(name)} is a file")
+            raise NotADirectory(error_texts.PARENT_IS_FILE(path=shown(path), name=shown(name)))
         child = node.entries.get(name)
         if child is None:
             raise NotFound(f"{shown(path)} does not exist: there is no {shown(name)}")
@@ -212,14 +213,8 @@ class Namespace:
                 "choose another"
             )
         if len(inner) == 1:
-            raise ReadOnly(
-                f"{shown(path)} is a snapshot and is read-only; remove it with `dfs snapshot rm`, or roll back to it "
-                "with `dfs snapshot restore`"
-            )
-        raise ReadOnly(
-            f"{shown(path)} is in a snapshot and is read-only; copy it out with `dfs cp`, or restore it with "
-            "`dfs snapshot restore`"
-        )
+            raise ReadOnly(error_texts.SNAPSHOT_READ_ONLY(path=shown(path)))
+        raise ReadOnly(error_texts.INSIDE_SNAPSHOT(path=shown(path)))
 
     def _split(self, path: str) -> Sequence[str]:
         if self.index is None:

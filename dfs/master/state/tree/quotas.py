@@ -19,6 +19,7 @@ import msgspec
 
 from dfs.errors import QuotaExceeded
 from dfs.formatting import shell_quote
+from dfs.master.state import error_texts
 from dfs.master.state.table import Table, require
 from dfs.master.state.tree.detached import is_detached
 from dfs.master.state.tree.namespace import ResolvedPath
@@ -122,18 +123,23 @@ class QuotaTable(dict[str, Quota]):
         used = directory.file_count + directory.directory_count
         if names > 0 and 0 < quota.names < used + names:
             raise QuotaExceeded(
-                f"the quota of {shown(path)} is {quota.names} files and directories; {used} are used, {names} more "
-                "are needed. Remove some (the trash does not count), or have an administrator raise the quota: "
-                f"dfs quota set --names N {shell_quote(path)}",
+                error_texts.NAME_QUOTA_EXCEEDED(
+                    path=shown(path), limit=quota.names, used=used, names=names, argument=shell_quote(path)
+                ),
                 directory=path,
             )
         used, reserved = directory.stored_size, self._reserved(path)
         if stored_size > 0 and 0 < quota.stored_size < used + reserved + stored_size:
             kept = f", {reserved} are kept for records being appended" if reserved else ""
             raise QuotaExceeded(
-                f"the quota of {shown(path)} is {quota.stored_size} bytes with all replicas; {used} are used{kept}, "
-                f"{stored_size} more are needed. Remove some files (the trash does not count), or have an "
-                f"administrator raise the quota: dfs quota set --bytes SIZE {shell_quote(path)}",
+                error_texts.SPACE_QUOTA_EXCEEDED(
+                    path=shown(path),
+                    limit=quota.stored_size,
+                    used=used,
+                    kept=kept,
+                    stored_size=stored_size,
+                    argument=shell_quote(path),
+                ),
                 directory=path,
             )
 

@@ -14,7 +14,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Final
 
-from dfs.errors import Overloaded
+from dfs.errors import RESTORING, Overloaded
 from dfs.master.state.content import extents
 from dfs.master.state.tree.detached import is_detached
 from dfs.master.state.tree.namespace import Namespace, ResolvedPath
@@ -50,7 +50,11 @@ class Restore:
         A shallow request does not look below the entries of `path`, and is allowed on the subtree's ancestors.
         """
         if (is_below(path, self.path) and not is_detached(path)) or (not is_shallow and is_below(self.path, path)):
-            raise Overloaded(f"{shown(self.path)} is being restored from a snapshot; try again in a moment")
+            raise self.busy_error()
+
+    def busy_error(self) -> Overloaded:
+        text = f"{shown(self.path)} is being restored from a snapshot; try again in a moment"
+        return Overloaded(text, **{RESTORING: "yes"})
 
 
 class RestoreStep:

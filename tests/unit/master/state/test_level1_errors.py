@@ -3,26 +3,22 @@
 from __future__ import annotations
 
 import ast
-import re
 from pathlib import Path
 from string import Formatter
 
 import pytest
 
-from dfs import paths
+from dfs.errors import AlreadyExists, Template
 from dfs.feature_level import LEVEL, LEVEL_FIRST
-from dfs.formatting import shell_quote
 from dfs.ids import SessionId
 from dfs.master.raft_state import MasterState
+from dfs.master.state import error_texts
 from dfs.master.state.commands import RaiseLevel
-from dfs.master.state.legacy import level1_errors
-from dfs.master.state.legacy.level1_errors import TEMPLATES, stored_text
+from dfs.master.state.legacy.level1_errors import LEVEL_1_TEXTS, stored_text
 from dfs.net import messages as m
 from dfs.net.parts import CallId, PackedFile
-from dfs.paths import shown
 
 SESSION = SessionId(b"s" * 16)
-PATHS = ["/a", "/it's", "/'\"\\", "/\n{path}", "/x' already exists", "/ä" * 200]
 
 
 @pytest.mark.parametrize(
@@ -43,26 +39,28 @@ def test_error_text_depends_on_the_feature_level(level: int, expected: str) -> N
     assert [single.text, *(failure.text for failure in many.failures)] == [expected, expected]
 
 
-@pytest.mark.parametrize("path", PATHS)
-def test_every_template_is_translated_with_its_fields(path: str) -> None:
-    for current, frozen in TEMPLATES:
-        fields = [(name, conversion) for _, name, _, conversion in Formatter().parse(current) if name]
-        values = {
-            name: {"r": shown(f"{path}{index}"), "s": shell_quote(path), None: f"-{index}"}[conversion]
-            for index, (name, conversion) in enumerate(fields)
-        }
-        text = re.sub(r"![rs]}", "}", current).format_map(values)
-        assert stored_text(text, LEVEL_FIRST) == frozen.format_map(values)
-        assert stored_text(text, LEVEL) == text
+def fields_of(text: str) -> set[str]:
+    return {name for _, name, _, _ in Formatter().parse(text) if name}
 
 
-def test_every_template_matches_a_message_in_the_source() -> None:
-    """Rewording a message without updating its template would change the text stored at level 1."""
-    table = Path(level1_errors.__file__)
-    messages = set()
-    for source in {*table.parents[1].rglob("*.py"), Path(paths.__file__)} - {table}:
-        for node in ast.walk(ast.parse(source.read_text(encoding="utf-8"))):
-            if isinstance(node, ast.JoinedStr | ast.Constant):
-                pieces = node.values if isinstance(node, ast.JoinedStr) else [node]
-                messages.add("".join(str(piece.value) if isinstance(piece, ast.Constant) else "{}" for piece in pieces))
-    assert {re.sub(r"{.*?}", "{}", current) for current, _ in TEMPLATES} <= messages
+def test_a_frozen_text_needs_only_the_arguments_of_its_template() -> None:
+    assert not [frozen for template, frozen in LEVEL_1_TEXTS.items() if fields_of(frozen) - fields_of(template.text)]
+
+
+def test_an_argument_that_looks_like_a_template_stays_text() -> None:
+    error = AlreadyExists(error_texts.ALREADY_EXISTS(path="'/{path} already exists'"))
+    assert stored_text(error, LEVEL) == str(error) == "'/{path} already exists' already exists"
+    assert stored_text(error, LEVEL_FIRST) == "'/{path} already exists' exists already"
+
+
+def test_every_template_is_raised_with_exactly_its_arguments() -> None:
+    """A missing argument would only show when the error occurs, and the type checker cannot see it."""
+    passed = {
+        (node.func.attr, frozenset(keyword.arg for keyword in node.keywords))
+        for source in Path(error_texts.__file__).parent.rglob("*.py")
+        for node in ast.walk(ast.parse(source.read_text(encoding="utf-8")))
+        if isinstance(node, ast.Call) and ast.unparse(node.func).startswith("error_texts.")
+    }
+    templates = {name: value for name, value in vars(error_texts).items() if isinstance(value, Template)}
+    assert passed == {(name, frozenset(fields_of(template.text))) for name, template in templates.items()}
+    assert len(LEVEL_1_TEXTS) == len(templates)
