@@ -1,4 +1,4 @@
-"""The master process: assemble its components, serve until signalled, and shut down cleanly."""
+"""The master process: open its Raft log and its ports, serve until signalled, and shut down cleanly."""
 
 from __future__ import annotations
 
@@ -6,32 +6,27 @@ import asyncio
 import contextlib
 import gc
 import signal
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from typing import Any
 
-from dfs.clock import SYSTEM_CLOCK, Deadline
+from dfs.clock import Deadline
 from dfs.config import ClusterConfig, MasterConfig, folder_reason
 from dfs.errors import ConfigError, DfsError
 from dfs.feature_level import LEVEL_BOUND_HELLO, LEVEL_FIRST
 from dfs.log import configure, get_logger
 from dfs.master.access.audit import AuditFile
 from dfs.master.admin.data_directory import RAFT_DIRECTORY, foreign_names
-from dfs.master.admin.upgrade import NewClusterTask
-from dfs.master.backup.offline_exports import send_request
-from dfs.master.files.tails import TailTask
-from dfs.master.files.writers import WritersTask
-from dfs.master.healing.probes import ProbeTask, probe
+from dfs.master.assembly import Master, build_master
 from dfs.master.raft_state import MasterState
-from dfs.master.service import MasterService
-from dfs.master.tasks import OptionsTask, all_tasks, run_and_log_errors, run_periodically
 from dfs.net.aio.server import CONNECTIONS_MAX, AioServer
 from dfs.net.members import differences
 from dfs.net.security.auth import ClusterKey
 from dfs.net.security.hello_formats import LEVEL_UNKNOWN
 from dfs.net.sockets import BIND_RETRY_S, MOVED_EVERY_S, LateAddresses
 from dfs.raft.log import RaftLog
+from dfs.raft.replicated_log import ReplicatedLog
 from dfs.system.descriptor_limit import raise_descriptor_limit
 from dfs.system.restart import restart_in_place
 
@@ -66,31 +61,46 @@ def run(config: ClusterConfig, name: str) -> None:
         raise
 
 
-async def _serve(config: ClusterConfig, master: MasterConfig, key: ClusterKey) -> bool:
+async def _serve(config: ClusterConfig, own: MasterConfig, key: ClusterKey) -> bool:
     """Serve until stopped; return whether to restart because the host name now resolves to a better address."""
     stop = _stop_on_signals()
     for warning in config.warnings:
         log.warning("config_warning", text=warning)
-    late = LateAddresses([master.address, master.raft_address])
+    late = LateAddresses([own.address, own.raft_address])
     if not await _addresses_ready(late, stop):
         return False
-    state = MasterState()  # its options are replicated; the leader updates them from the configuration
+    audit = AuditFile(own.data_dir)
+    master = build_master(config, own.name, key, partial(_open_log, config, own, key), audit_file=audit)
+    async with contextlib.AsyncExitStack() as stack:
+        stack.callback(audit.close)
+        stack.push_async_callback(master.log.close)
+        await _start_log(master.log, own)
+        if found := differences(config, master.leadership.member_list()):
+            log.warning("cluster_ini_differs", text="; ".join(found), why="see `dfs admin masters --ini`")
+        server = await master.service.listen(own.address)
+        stack.push_async_callback(server.close)
+        _open_metrics(stack, own.metrics_address, master, server)
+        master.runner.start()
+        stack.push_async_callback(master.runner.close)
+        settle_memory()
+        log.info("master_started", address=own.address, raft_address=own.raft_address, data_dir=own.data_dir)
+        await _wait_for_stop_or_address_change(stop, late)
+        log.info("master_stopping")
+        await master.leadership.step_down(Deadline.after(STEP_DOWN_TIMEOUT_S))
+    log.info("master_stopped")
+    return not stop.is_set()
+
+
+def _open_log(
+    config: ClusterConfig, own: MasterConfig, key: ClusterKey, state: MasterState, on_leadership: Callable[[bool], None]
+) -> RaftLog:
+    """Return the unstarted Raft log, and let all handshakes of this process follow the feature level of `state`."""
     key.hellos.is_upgraded = lambda: state.level >= LEVEL_BOUND_HELLO and not config.old_clients
     key.hellos.known_level = lambda: LEVEL_UNKNOWN if state.level == LEVEL_FIRST and state.is_untouched else state.level
-    service: MasterService | None = None
-    first_run: asyncio.Task[None] | None = None  # the event loop holds only weak references to tasks
-
-    def on_leadership(is_leader: bool) -> None:
-        nonlocal first_run
-        if service is not None:
-            service.on_leadership(is_leader)
-            if is_leader:  # run before any client mutation, so that the first file gets the configured replication
-                first_run = asyncio.create_task(run_and_log_errors(OptionsTask(config, state, service.leadership)))
-
-    raft = RaftLog(
-        name=master.name,
+    return RaftLog(
+        name=own.name,
         peers={other.name: other.raft_address for other in config.masters},
-        data_dir=master.data_dir,
+        data_dir=own.data_dir,
         key=key,
         machine=state,
         election_timeout_s=(config.election_timeout_min_s, config.election_timeout_max_s),
@@ -98,54 +108,6 @@ async def _serve(config: ClusterConfig, master: MasterConfig, key: ClusterKey) -
         on_leadership=on_leadership,
         addresses={other.name: other.address for other in config.masters},
     )
-    audit = AuditFile(master.data_dir)
-    service = MasterService(config=config, name=master.name, state=state, replicated=raft, key=key, audit_file=audit)
-    async with contextlib.AsyncExitStack() as stack:
-        stack.callback(audit.close)
-        stack.push_async_callback(raft.close)
-        await _start_log(raft, master)
-        if found := differences(config, service.leadership.member_list()):
-            log.warning("cluster_ini_differs", text="; ".join(found), why="see `dfs admin masters --ini`")
-        server = await AioServer.start(
-            master.address,
-            key,
-            service.handle,
-            allowed=service.allowed,
-            fast_paths=service.fast_paths,
-            gate=service.access_control.gate,
-        )
-        stack.push_async_callback(server.close)
-        _open_metrics(stack, config, master, service, server)
-        background_tasks = all_tasks(
-            config=config,
-            state=state,
-            view=service.view,
-            reports=service.reports,
-            leadership=service.leadership,
-            clock=SYSTEM_CLOCK,
-            healers=service.healing_tasks(),
-        )
-        background_tasks += TailTask(service.tails, state, service.leadership), NewClusterTask(service.upgrade, state)
-        background_tasks.append(service.compactor)
-        background_tasks.append(service.schedules)
-        background_tasks.append(WritersTask(service.writers, state, service.reports, service.leadership))
-        background_tasks.append(service.backups)
-        background_tasks.append(ProbeTask(state, service.view, SYSTEM_CLOCK, partial(probe, key)))
-        loop = asyncio.get_running_loop()
-        tasks = [
-            loop.create_task(run_periodically(task, service.leadership), name=f"task-{task.name}")
-            for task in background_tasks
-        ]
-        tasks.append(loop.create_task(service.access_control.sweep_forever(), name="keys"))
-        tasks.append(loop.create_task(send_request(master.data_dir, service.leadership, key), name="export"))
-        stack.push_async_callback(_cancel, tasks)
-        settle_memory()
-        log.info("master_started", address=master.address, raft_address=master.raft_address, data_dir=master.data_dir)
-        await _wait_for_stop_or_address_change(stop, late)
-        log.info("master_stopping")
-        await service.leadership.step_down(Deadline.after(STEP_DOWN_TIMEOUT_S))
-    log.info("master_stopped")
-    return not stop.is_set()
 
 
 async def _wait_for_stop_or_address_change(stop: asyncio.Event, late: LateAddresses) -> None:
@@ -169,30 +131,22 @@ async def _addresses_ready(late: LateAddresses, stop: asyncio.Event) -> bool:
     return False
 
 
-def _open_metrics(
-    stack: contextlib.AsyncExitStack,
-    config: ClusterConfig,
-    master: MasterConfig,
-    service: MasterService,
-    server: AioServer,
-) -> None:
+def _open_metrics(stack: contextlib.AsyncExitStack, address: str, master: Master, server: AioServer) -> None:
     """Serve metrics until `stack` is closed, if a metrics address is configured."""
-    if not master.metrics_address:
+    if not address:
         return
     from dfs.master.metrics import MasterMetrics  # noqa: PLC0415 - loads the metrics library only when needed
     from dfs.net.metrics_port import metrics_renderer, open_metrics_port  # noqa: PLC0415 - as above
 
-    metrics = MasterMetrics(
-        name=master.name, cluster=config.name, service=service, connection_count=lambda: server.connection_count
-    )
+    metrics = MasterMetrics(master, lambda: server.connection_count)
     loop = asyncio.get_running_loop()
-    port = open_metrics_port(master.metrics_address, metrics_renderer(metrics.collect_from(loop)))
+    port = open_metrics_port(address, metrics_renderer(metrics.collect_from(loop)))
     if port is not None:
         stack.push_async_callback(asyncio.to_thread, port.close)
-        stack.push_async_callback(_cancel, [loop.create_task(service.meter.watch_loop(), name="loop-lag")])
+        stack.push_async_callback(_cancel, loop.create_task(master.meter.watch_loop(), name="loop-lag"))
 
 
-async def _start_log(raft: RaftLog, master: MasterConfig) -> None:
+async def _start_log(raft: ReplicatedLog, master: MasterConfig) -> None:
     try:
         _check_folder(master)
         await raft.start()
@@ -229,10 +183,9 @@ def _check_folder(master: MasterConfig) -> None:
         )
 
 
-async def _cancel(tasks: Sequence[asyncio.Task[None]]) -> None:
-    for task in tasks:
-        task.cancel()
-    await asyncio.gather(*tasks, return_exceptions=True)
+async def _cancel(task: asyncio.Task[None]) -> None:
+    task.cancel()
+    await asyncio.gather(task, return_exceptions=True)
 
 
 def _stop_on_signals() -> asyncio.Event:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from msgspec.structs import astuple
 
@@ -18,14 +18,11 @@ from dfs.health.diagnosis import diagnose
 from dfs.health.observation import Observation
 from dfs.health.selections import LEADER_EXPORTS, MASTER_EXPORTS
 from dfs.log import unexpected
+from dfs.master.assembly import Master
 from dfs.net.messages import BackupStatus, CompactionStatus, GetClusterStatusReply
 from dfs.net.metrics_port import Family, counter, gauge, histogram
 from dfs.net.parts import HealingStatus
 from dfs.raft.storage.journal import CHECKPOINTS, SYNCS
-
-if TYPE_CHECKING:
-    from dfs.master.service import MasterService
-
 
 SNAPSHOT_TIMEOUT_S: Final = 3.0  # for the event loop to collect the values for one scrape
 ROLES: Final = ("leader", "follower", "candidate", "joining", "learner", "removed", "stopped")
@@ -37,10 +34,10 @@ REPLICAS_LABEL_MAX: Final = 3  # chunks with more live replicas count as "3+"
 class MasterMetrics:
     """All metrics of one master. `families` must run on the master's event loop."""
 
-    def __init__(self, *, name: str, cluster: str, service: MasterService, connection_count: Callable[[], int]) -> None:
-        self._name, self._cluster = name, cluster
-        self._service, self._state, self._meter = service, service.state, service.meter
-        self._leadership, self._log = service.leadership, service.replicated
+    def __init__(self, master: Master, connection_count: Callable[[], int]) -> None:
+        self._name, self._cluster = master.name, master.config.name
+        self._master, self._state, self._meter = master, master.state, master.meter
+        self._leadership, self._log = master.leadership, master.log
         self._connection_count = connection_count
 
     def collect_from(self, loop: asyncio.AbstractEventLoop) -> Callable[[], list[Family]]:
@@ -66,11 +63,11 @@ class MasterMetrics:
         yield from self._raft()
         yield from self._work()
         yield from self._files()
-        status = self._service.own_status()
+        status = self._master.master_status.current()
         if status.disk_capacity:
             yield gauge("dfs_master_disk_capacity_bytes", "Size of the disk of data_dir.", status.disk_capacity)
             yield gauge("dfs_master_disk_free_bytes", "Free space on the disk of data_dir.", status.disk_free)
-        view = self._service.cluster_view() if self._leadership.is_leader else None
+        view = self._master.cluster_status.current() if self._leadership.is_leader else None
         if view is not None:
             yield from self._servers(view)
         yield findings_family(Observation([status], cluster=view, config=self._leadership.config))

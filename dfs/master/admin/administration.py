@@ -14,6 +14,8 @@ from dfs.errors import Conflict, InvalidArgument, NotFound, Overloaded
 from dfs.formatting import shell_quote
 from dfs.ids import ServerId, id_text
 from dfs.log import get_logger
+from dfs.master.backup.coordinator import BackupCoordinator
+from dfs.master.component import Component
 from dfs.master.healing.balance import plan_balance
 from dfs.master.healing.monitor import ReplicationMonitor
 from dfs.master.healing.reports import Reports
@@ -50,6 +52,16 @@ class ServerAdministration:
         self._state, self._view, self._monitor, self._reports = state, view, monitor, reports
         self._leadership, self._config, self._clock = leadership, leadership.config, leadership.clock
         self.removal = Removal(state, view, leadership, lambda server: self._is_dead(server, self._clock.monotonic()))
+
+    def component(self) -> Component:
+        return Component(
+            handlers={
+                m.DecommissionServer: self.decommission,
+                m.SetMaintenance: self.maintenance,
+                m.RemoveServer: self.remove,
+                m.BalanceServers: self.balance,
+            }
+        )
 
     async def decommission(self, message: m.DecommissionServer, context: RequestContext) -> m.Message:
         """Start, plan or cancel the draining of a chunk server. The request is idempotent."""
@@ -214,8 +226,13 @@ class ServerAdministration:
 class MasterAdmin:
     """Handles administrative requests addressed to one master: leadership transfer and checkpoints."""
 
-    def __init__(self, replicated: ReplicatedLog, leadership: Leadership) -> None:
-        self._log, self._leadership = replicated, leadership
+    def __init__(self, replicated: ReplicatedLog, leadership: Leadership, backups: BackupCoordinator) -> None:
+        self._log, self._leadership, self._backups = replicated, leadership, backups
+
+    def component(self) -> Component:
+        return Component(
+            handlers={m.TransferLeadership: self.transfer, m.WriteCheckpoint: self.write, m.ReadCheckpoint: self.read}
+        )
 
     async def transfer(self, message: m.TransferLeadership, context: RequestContext) -> m.Message:
         """Transfer leadership to the target master. The request is idempotent."""
@@ -226,6 +243,10 @@ class MasterAdmin:
         return m.TransferLeadershipReply(message.target)
 
     async def write(self, message: m.WriteCheckpoint, context: RequestContext) -> m.Message:
+        """Write a checkpoint. If it is for an export, its chunks are pinned."""
+        return await self._backups.checkpoint(message, context, self._write)
+
+    async def _write(self, message: m.WriteCheckpoint, context: RequestContext) -> m.Message:
         if message.is_current:
             await self._leadership.barrier(context.deadline)
         begun_s = time.monotonic()

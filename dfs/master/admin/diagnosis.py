@@ -6,14 +6,14 @@ serve other requests between pages.
 
 from __future__ import annotations
 
-import shutil
 from collections.abc import Callable
 
 from dfs import paths
-from dfs.config import ClusterConfig
-from dfs.errors import ConfigError, InvalidArgument
+from dfs.errors import InvalidArgument
 from dfs.ids import ChunkHandle
+from dfs.master.component import Component
 from dfs.master.files.chunk_locator import ServerTable
+from dfs.master.files.inline import InlineChunks
 from dfs.master.healing.reports import Reports
 from dfs.master.healing.servers import ClusterView
 from dfs.master.leadership import Leadership
@@ -27,26 +27,31 @@ from dfs.net.parts import HealingRules, ServerLoad, SurveyedChunk, SurveyedExten
 from dfs.net.security.auth import ClusterKey, Rights, sign_token
 
 
-def disk_space(config: ClusterConfig, name: str) -> tuple[int, int]:
-    """Return the capacity and the free bytes of the disk of a master's data directory, or zeros if they are unknown."""
-    try:
-        usage = shutil.disk_usage(config.master(name).data_dir)
-    except (ConfigError, OSError):
-        return 0, 0
-    return usage.total, usage.free
-
-
 class Diagnosis:
     """Handles the `SurveyFiles` and `GetReport` requests on the leader."""
 
     def __init__(
-        self, state: MasterState, view: ClusterView, reports: Reports, leadership: Leadership, key: ClusterKey
+        self,
+        state: MasterState,
+        view: ClusterView,
+        reports: Reports,
+        leadership: Leadership,
+        key: ClusterKey,
+        inline: InlineChunks,
     ) -> None:
-        self._state, self._view, self._reports, self._key = state, view, reports, key
+        self._state, self._view, self._reports, self._key, self._inline = state, view, reports, key, inline
         self._leadership, self._config, self._clock = leadership, leadership.config, leadership.clock
+
+    def component(self) -> Component:
+        return Component(handlers={m.SurveyFiles: self.survey, m.GetReport: self.report})
 
     async def survey(self, message: m.SurveyFiles, context: RequestContext) -> m.Message:
         """Return one page of files and their chunks."""
+        if message.takes_inline:
+            return await self._survey(message, context)
+        return await self._inline.without_inline(message, context, self._survey)
+
+    async def _survey(self, message: m.SurveyFiles, context: RequestContext) -> m.Message:
         if not 1 <= message.limit <= m.SURVEY_STEPS_MAX or message.extents_told < 0:
             raise InvalidArgument(
                 f"page size must be between 1 and {m.SURVEY_STEPS_MAX} and the extent index must not be negative, "

@@ -18,6 +18,7 @@ from dfs.ids import ChunkHandle, allocated_ms
 from dfs.log import get_logger
 from dfs.master.admin.administration import ServerAdministration
 from dfs.master.backup.coordinator import BackupCoordinator
+from dfs.master.component import Component
 from dfs.master.connections import call_once
 from dfs.master.files.lost_tails import LostTails
 from dfs.master.healing.reports import Reports
@@ -67,6 +68,9 @@ class DiskAdministration:
         self._state, self._view, self._reports, self._leadership = state, view, reports, leadership
         self._servers, self._key, self._status, self._backups = servers, key, status, backups
         self._clock, self._lost_tails = leadership.clock, lost_tails
+
+    def component(self) -> Component:
+        return Component(handlers={m.DrainDisk: self.drain, m.DeleteStrays: self.delete_strays})
 
     # --- draining a disk ----------------------------------------------------------------------------------
 

@@ -11,6 +11,7 @@ from dfs.config import NAME, load_config, split_address
 from dfs.errors import ConfigError, Conflict, DfsError, InvalidArgument, NotLeader, Unsupported
 from dfs.feature_level import LEVEL_MEMBERS
 from dfs.log import get_logger
+from dfs.master.component import Component
 from dfs.master.connections import call_once
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
@@ -32,6 +33,9 @@ class MemberAdministration:
 
     def __init__(self, state: MasterState, leadership: Leadership, replicated: ReplicatedLog, key: ClusterKey) -> None:
         self._state, self._leadership, self._log, self._key = state, leadership, replicated, key
+
+    def component(self) -> Component:
+        return Component(handlers={m.ChangeMembers: self.change, m.VerifyMasters: self.verify})
 
     async def change(self, message: m.ChangeMembers, context: RequestContext) -> m.Message:
         """Start or resume a change. The request is idempotent."""

@@ -6,6 +6,7 @@ from collections import Counter
 from dataclasses import dataclass
 from typing import Final
 
+from dfs.master.component import Component
 from dfs.master.healing.servers import ClusterView
 from dfs.master.leadership import Leadership
 from dfs.master.meter import MasterMeter
@@ -26,6 +27,9 @@ class Statistics:
     view: ClusterView
     leadership: Leadership
     meter: MasterMeter
+
+    def component(self) -> Component:
+        return Component(handlers={m.GetStatistics: self.reply})
 
     async def reply(self, _message: m.GetStatistics, context: RequestContext) -> m.Message:
         await self.leadership.barrier(context.deadline)

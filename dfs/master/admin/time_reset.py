@@ -8,6 +8,7 @@ import contextlib
 from dfs.errors import Conflict, DfsError
 from dfs.log import get_logger
 from dfs.master.cluster_clock import TOLERANCE_MS, poll_clock
+from dfs.master.component import Component
 from dfs.master.healing.servers import ClusterView, Liveness
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
@@ -23,11 +24,14 @@ log = get_logger(__name__)
 
 
 class TimeReset:
-    """Answers `ResetTime`. Pass every applied command to `record_change`, on all masters."""
+    """Answers `ResetTime`."""
 
     def __init__(self, state: MasterState, view: ClusterView, leadership: Leadership, key: ClusterKey) -> None:
         self._state, self._view, self._leadership, self._key = state, view, leadership, key
         self._clock = leadership.clock
+
+    def component(self) -> Component:
+        return Component(handlers={m.ResetTime: self.reset}, on_applied=self.record_change)
 
     def record_change(self, command: m.Message | None) -> None:
         """Drop samples from before the clocks were corrected. They would move the time ahead again on a new leader."""

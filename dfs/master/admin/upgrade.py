@@ -17,6 +17,7 @@ from dfs.config import ClusterConfig
 from dfs.feature_level import LEVEL, LEVEL_FIRST
 from dfs.ids import new_nonzero_id
 from dfs.log import get_logger
+from dfs.master.component import Component
 from dfs.master.healing.servers import ClusterView
 from dfs.master.leadership import Leadership
 from dfs.master.legacy.released_readers import HOLD_MS
@@ -47,6 +48,9 @@ class UpgradeCoordinator:
     ) -> None:
         self._config, self._state, self._view = config, state, view
         self._leadership, self._log = leadership, replicated
+
+    def component(self) -> Component:
+        return Component(handlers={FinishUpgrade: self.finish}, tasks=[NewClusterTask(self, self._state)])
 
     def missing(self) -> list[str]:
         """Return the nodes that run an older version or have not contacted this leader."""

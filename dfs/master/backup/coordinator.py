@@ -20,7 +20,9 @@ from dfs.log import get_logger
 from dfs.master.backup import retention, schedule
 from dfs.master.backup.copies import BackupCopies, file_crc
 from dfs.master.backup.newer_copies import NewerCopies
+from dfs.master.backup.offline_exports import send_request
 from dfs.master.backup.schedule import Reason, Server
+from dfs.master.component import Component
 from dfs.master.healing.garbage import shortfall
 from dfs.master.healing.pins import SLICE_SIZE, GarbageUsage, allocation_times
 from dfs.master.healing.reports import Reports
@@ -46,7 +48,7 @@ log = get_logger(__name__)
 
 
 class BackupCoordinator:
-    """The leader's backup task, and the handlers for backups and exports. Call `reset` when leadership changes."""
+    """The leader's backup task, and the handlers for backups and exports."""
 
     name = "backup"
     interval_s = 0.5
@@ -65,9 +67,26 @@ class BackupCoordinator:
         self._leadership, self._config, self._clock = leadership, leadership.config, leadership.clock
         self._copies = BackupCopies(key, self._clock)
         self.newer = NewerCopies(state, reports, leadership, self._copies, key)
-        self._reports = reports
+        self._reports, self._key = reports, key
         self._lock = asyncio.Lock()  # one backup or inventory check at a time
         self.reset()
+
+    def component(self) -> Component:
+        return Component(
+            handlers={
+                m.TakeBackup: self.take_now,
+                m.KeepExport: self.keep_export,
+                m.RemoveBackup: self.remove,
+                m.ListNewerCopies: self.newer.list_requested,
+                m.AcceptRollback: self.newer.accept,
+            },
+            tasks=[self],
+            routines={"export": self._send_export_request},
+            on_leadership=self.reset,
+        )
+
+    async def _send_export_request(self) -> None:
+        await send_request(self._config.master(self._leadership.name).data_dir, self._leadership, self._key)
 
     def reset(self) -> None:
         self._copies.reset()

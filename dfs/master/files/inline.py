@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from itertools import islice
 from typing import Final
 
@@ -21,6 +21,7 @@ from dfs.errors import DfsError, Overloaded, ProtocolError
 from dfs.feature_level import LEVEL_INLINE
 from dfs.ids import ChunkHandle, ServerId
 from dfs.log import get_logger
+from dfs.master.component import Component, Handler, Interceptor
 from dfs.master.connections import connected
 from dfs.master.files.chunk_locator import ChunkLocator
 from dfs.master.healing.reports import Reports
@@ -31,6 +32,7 @@ from dfs.master.state.content.inline import MEMORY_MAX
 from dfs.master.state.views import RegisteredServer
 from dfs.net import messages as m
 from dfs.net.aio.channel import AioChannel
+from dfs.net.aio.server import RequestContext
 from dfs.net.messages import STORE_MANY_SIZE_MAX
 from dfs.net.parts import NewChunk, ReplicaReport
 from dfs.net.security.auth import ClusterKey, Rights, joint_handle, sign_token
@@ -62,6 +64,10 @@ class InlineChunks:
         self._lock = asyncio.Lock()  # concurrent moves of one chunk would conflict
         self._moving: set[asyncio.Task[None]] = set()
 
+    def component(self) -> Component:
+        older_clients = Interceptor((m.Locate, m.LocateMany), lambda query: not query.takes_inline, self.without_inline)
+        return Component(interceptors=[older_clients], tasks=[InlineTask(self, self._state)])
+
     # --- accepting inline chunks ----------------------------------------------------------------------
 
     def with_handles(self, command: m.Mutation) -> m.Mutation:
@@ -82,17 +88,17 @@ class InlineChunks:
 
     # --- clients without inline support ---------------------------------------------------------------
 
-    async def without_inline(self, ask: Callable[[], Awaitable[m.Message]], deadline: Deadline) -> m.Message:
-        """Return the reply of `ask` for an older client that cannot read chunk data stored on the masters.
+    async def without_inline(self, message: m.Message, context: RequestContext, serve: Handler) -> m.Message:
+        """Return the reply of `serve` for an older client that cannot read chunk data stored on the masters.
 
         Any such (inline) chunks in the reply are first moved to chunk servers.
         """
         while True:
-            reply = await ask()
+            reply = await serve(message, context)
             if not (handles := _inline_handles(reply)):
                 return reply
             self._leadership.require()
-            await self._move_for_reader(handles, deadline)
+            await self._move_for_reader(handles, context.deadline)
 
     async def _move_for_reader(self, handles: Collection[ChunkHandle], deadline: Deadline) -> None:
         """Move inline chunks to chunk servers for a waiting reader, and raise the error if the move fails.

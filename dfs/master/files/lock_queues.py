@@ -29,6 +29,7 @@ from dfs.clock import Clock
 from dfs.errors import DfsError, Unsupported
 from dfs.feature_level import LEVEL_LOCK_QUEUES
 from dfs.ids import ID_SIZE
+from dfs.master.component import Component
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
 from dfs.master.state.clients.keys import KEY_SHARE
@@ -74,6 +75,14 @@ class LockQueues:
         self._key_waiters: Counter[bytes] = Counter()
         self._unannounced: dict[bytes, dict[_Waiter, None]] = {}  # by holder: ready waiters that do not know it yet
         self._followers: dict[bytes, asyncio.Event] = {}  # by holder
+
+    def component(self) -> Component:
+        return Component(
+            reads={m.GetLock: self.get_lock},
+            handlers={m.FollowTurns: self.follow},
+            on_applied=self.record_change,
+            on_leadership=self.reset,
+        )
 
     def reset(self) -> None:
         """Forget all waiters after a change of leadership. They join again with their next poll."""

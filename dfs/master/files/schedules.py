@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from dfs.clock import Deadline
 from dfs.errors import DfsError, NoQuorum, NotLeader, OutcomeUnknown, Overloaded
 from dfs.log import get_logger
+from dfs.master.component import Component
 from dfs.master.files.tails import TailCoordinator
 from dfs.master.leadership import TASK_TIMEOUT_S, Leadership
 from dfs.master.raft_state import MasterState
@@ -41,6 +42,9 @@ class ScheduleTask:
     def __init__(self, state: MasterState, leadership: Leadership, tails: TailCoordinator) -> None:
         self._state, self._leadership, self._tails = state, leadership, tails
         self._failures: dict[tuple[int, str], Failure] = {}  # by inode and period; only for schedules that are due
+
+    def component(self) -> Component:
+        return Component(reads={m.ListSchedules: self.list_schedules}, tasks=[self])
 
     async def run_once(self) -> None:
         due = {(one.inode, one.period): one for one in self._state.due_schedules(self._leadership.now_ms())}

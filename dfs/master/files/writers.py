@@ -15,6 +15,7 @@ from dfs.errors import Conflict, Overloaded
 from dfs.feature_level import LEVEL_WRITERS
 from dfs.ids import allocated_ms, new_nonzero_id
 from dfs.log import get_logger
+from dfs.master.component import Component
 from dfs.master.files.chunk_locator import KEEP_WITHIN_S
 from dfs.master.healing.reports import CLASSIFIED_PER_SLICE, Reports
 from dfs.master.leadership import Leadership
@@ -31,11 +32,18 @@ log = get_logger(__name__)
 
 
 class OpenWrites:
-    """Tracks the keepalives of puts in progress. Call `reset` when leadership begins or ends."""
+    """Tracks the keepalives of puts in progress."""
 
     def __init__(self, state: MasterState, reports: Reports, leadership: Leadership, clock: Clock) -> None:
         self._state, self._reports, self._leadership, self._clock = state, reports, leadership, clock
         self._last_keepalive_s: dict[int, float] = {}
+
+    def component(self) -> Component:
+        return Component(
+            handlers={m.KeepWrites: self.keep, m.AbandonWrites: self.abandon},
+            tasks=[WritersTask(self, self._state, self._reports, self._leadership)],
+            on_leadership=self.reset,
+        )
 
     def __len__(self) -> int:
         return len(self._last_keepalive_s)

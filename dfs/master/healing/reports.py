@@ -19,6 +19,7 @@ from dfs.config import DATA_DIRS_MAX, split_address
 from dfs.errors import ConfigError, InvalidArgument
 from dfs.ids import ID_SIZE, ChunkHandle, ServerId, allocated_ms, id_text
 from dfs.log import get_logger
+from dfs.master.component import Component
 from dfs.master.healing.chunk_report import (
     CHANGE_MEMORY_S,
     HEARTBEATS_AWAITED,
@@ -102,7 +103,7 @@ class ServerSession:
 
 
 class Reports:
-    """Processes registrations, heartbeats and reports. Call `reset` when leadership begins or ends."""
+    """Processes registrations, heartbeats and reports. The healing component resets it when leadership changes."""
 
     def __init__(
         self, state: MasterState, view: ClusterView, leadership: Leadership, healing: Healing, key: ClusterKey
@@ -116,6 +117,17 @@ class Reports:
         self.pins = Pins(state)
         self._claimed: dict[ChunkHandle, float] = {}  # unclaimed chunk -> when it was first seen committed
         self._is_new_leader = True  # some server has not yet sent this leader a full report
+
+    def component(self) -> Component:
+        return Component(
+            handlers={
+                m.RegisterServer: lambda message, context: self.register(message, context.deadline),
+                m.Heartbeat: lambda message, _context: self.heartbeat(message),
+                m.ChunkReport: lambda message, context: self.report(message, context.deadline),
+            },
+            tasks=[self.history],
+            on_applied=self.record_change,
+        )
 
     def reset(self) -> None:
         self.history.reset()

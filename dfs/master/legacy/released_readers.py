@@ -12,11 +12,13 @@ from dfs.errors import DfsError
 from dfs.feature_level import LEVEL_COMPACTION
 from dfs.ids import ID_SIZE
 from dfs.log import get_logger
+from dfs.master.component import Component, Handler, Interceptor
 from dfs.master.leader_calls import call_leader
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import HoldFile
 from dfs.net import messages as m
+from dfs.net.aio.server import RequestContext
 from dfs.net.security.auth import ClusterKey
 
 HOLD_MS: Final = 7 * 86_400_000  # the minimum time for which a file is held after a `Locate`
@@ -35,10 +37,18 @@ class ReleasedReaders:
         self._state, self._leadership, self._key = state, leadership, key
         self._forwarded: dict[str, asyncio.Task[None]] = {}
 
-    def is_sender_of(self, message: m.Message) -> bool:
-        return type(message) is m.Locate and message.offset < 0 and self._state.level >= LEVEL_COMPACTION
+    def component(self) -> Component:
+        return Component(interceptors=[Interceptor((m.Locate,), self._is_sender_of, self._serve)])
 
-    async def locate(self, read: Callable[[], Awaitable[m.Message]], deadline: Deadline) -> m.Message:
+    def _is_sender_of(self, message: m.Locate) -> bool:
+        return message.offset < 0 and self._state.level >= LEVEL_COMPACTION
+
+    def _serve(self, message: m.Locate, context: RequestContext, read: Handler) -> Awaitable[m.Message]:
+        if context.caller.key_id:  # a client of an earlier release has no access key
+            return read(message, context)
+        return self._locate(lambda: read(message, context), context.deadline)
+
+    async def _locate(self, read: Callable[[], Awaitable[m.Message]], deadline: Deadline) -> m.Message:
         """Return the reply of `read` once its file is held. A stale read does not wait, because it needs no leader."""
         reply = await read()
         for _ in range(TRIES_MAX):

@@ -16,10 +16,9 @@ from dfs.config import ChunkServerConfig, ClusterConfig
 from dfs.feature_level import LEVEL
 from dfs.ids import ChunkHandle
 from dfs.local import backup_restore
-from dfs.master.files.writers import WritersTask
+from dfs.master.assembly import Master
 from dfs.master.raft_state import MasterState
-from dfs.master.service import MasterService
-from dfs.master.tasks import GarbageTask, run_and_log_errors
+from dfs.master.tasks import run_and_log_errors
 from dfs.net import messages as m
 from dfs.net.parts import DeleteReplica, DiskReport, ReplicaReport
 from dfs.testing.clock import FakeClock
@@ -47,15 +46,14 @@ class BackupCluster(MemoryCluster):
         self._begin_incarnation()
 
     def _begin_incarnation(self) -> None:
-        leader = self.leader
-        self.run(WritersTask(leader.writers, leader.state, leader.reports, leader.leadership).run_once())
+        self.run(self.leader.runner.tasks["writers"].run_once())
 
     def _make_config(self, *arguments: Any) -> ClusterConfig:
         return dataclasses.replace(super()._make_config(*arguments), **self._settings)
 
     @property
-    def leader(self) -> MasterService:
-        return self.master(self.group.leader or "").service
+    def leader(self) -> Master:
+        return self.master(self.group.leader or "")
 
     def _register(self, _master: str, server: MemoryChunkServer) -> None:
         store, reports, deadline = server.store, self.leader.reports, Deadline.after(10)
@@ -92,7 +90,7 @@ class BackupCluster(MemoryCluster):
         """Advance the clock, then run the leader's garbage and backup tasks and carry out the resulting deletions."""
         self.clock.advance(seconds)
         leader = self.leader
-        garbage = GarbageTask(self.config, leader.state, leader.view, leader.reports, self.clock)
+        garbage = leader.runner.tasks["garbage"]
         for task in (leader.backups if runs_backups else None, garbage, None, None):
             for server in self.chunk_servers:
                 if server.name not in self.down:

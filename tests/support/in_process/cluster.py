@@ -13,6 +13,7 @@ import asyncio
 import os
 import threading
 from collections.abc import Callable, Coroutine
+from functools import partial
 from pathlib import Path
 from types import TracebackType
 from typing import Any, TypeVar
@@ -27,13 +28,13 @@ from dfs.clock import SYSTEM_CLOCK, Clock, Deadline
 from dfs.config import ClusterConfig, MasterConfig
 from dfs.ids import ChunkHandle, new_server_id
 from dfs.local.ports import free_ports
+from dfs.master.assembly import Master, build_master
 from dfs.master.raft_state import MasterState
-from dfs.master.service import MasterService
 from dfs.net.aio.server import AioServer
 from dfs.net.blocking.channel import Channel
 from dfs.net.blocking.listener import Listener, ServeLimits, serve_forever
 from dfs.net.blocking.local import LocalListener
-from dfs.net.messages import ChunkReport, Heartbeat, Message, RegisterServer
+from dfs.net.messages import ChunkReport, Heartbeat, RegisterServer
 from dfs.net.parts import DiskReport, ReplicaReport
 from dfs.net.security.auth import ClusterKey, make_secret
 from tests.support.doubles.memory_log import MemoryGroup
@@ -131,23 +132,6 @@ class MemoryChunkServer:
             os.pwrite(opened.fd, bytes([byte ^ 0xFF]), offset)
 
 
-class MemoryMaster:
-    """One master. It listens on its port whether or not it is the leader."""
-
-    def __init__(self, config: ClusterConfig, name: str, group: MemoryGroup, key: ClusterKey, clock: Clock) -> None:
-        self.name = name
-        self.state = MasterState(trash_keep_ms=int(config.trash_keep_s * 1000), replication=config.replication)
-        self.log = group.join(name, self.state, self._on_leadership)
-        self.service = MasterService(
-            config=config, name=name, state=self.state, replicated=self.log, key=key, clock=clock
-        )
-        self.server: AioServer | None = None
-        self.heard: list[Message] = []
-
-    def _on_leadership(self, is_leader: bool) -> None:
-        self.service.on_leadership(is_leader)
-
-
 class MemoryCluster:
     """Masters m1, m2, ... and chunk servers c1, c2, ...; m1 is the first leader. Use it as a context manager."""
 
@@ -171,16 +155,15 @@ class MemoryCluster:
         self._thread.start()
         self.config = self._make_config(folder, secret, masters, chunk_size, replication)
         self.group = MemoryGroup([master.name for master in self.config.masters])
-        self.masters = [
-            MemoryMaster(self.config, master.name, self.group, self.key, clock) for master in self.config.masters
-        ]
+        self.masters = [self._build_master(master.name, clock) for master in self.config.masters]
+        self.ports: dict[str, AioServer] = {}  # of the running masters, whether or not they lead
         self.run(self._start_masters())
         self.chunk_servers = [
             MemoryChunkServer(f"c{number}", self.key, folder / f"c{number}", is_on_disk=is_on_disk)
             for number in range(1, chunk_servers + 1)
         ]
         self.lead("m1")
-        self.run(self.masters[0].service.upgrade.raise_level("a new cluster"))  # as `NewClusterTask` would
+        self.run(self.masters[0].upgrade.raise_level("a new cluster"))  # as `NewClusterTask` would
 
     def _make_config(
         self, folder: Path, secret: Path, masters: int, chunk_size: int, replication: int
@@ -202,6 +185,11 @@ class MemoryCluster:
             dead_after_s=10 * HEARTBEAT_S,
         )
 
+    def _build_master(self, name: str, clock: Clock) -> Master:
+        """Return a master that has the configured options, as `OptionsTask` would set them. It runs no tasks."""
+        state = MasterState(trash_keep_ms=int(self.config.trash_keep_s * 1000), replication=self.config.replication)
+        return build_master(self.config, name, self.key, partial(self.group.join, name), state=state, clock=clock)
+
     def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine on the masters' event loop and return its result."""
         return asyncio.run_coroutine_threadsafe(coroutine, self._loop).result(30)
@@ -209,14 +197,7 @@ class MemoryCluster:
     async def _start_masters(self) -> None:
         for master in self.masters:
             await master.log.start()
-            await self._open_port(master)
-
-    async def _open_port(self, master: MemoryMaster) -> None:
-        address = self.config.master(master.name).address
-        service = master.service
-        master.server = await AioServer.start(
-            address, self.key, service.handle, allowed=service.allowed, gate=service.access_control.gate
-        )
+            self.ports[master.name] = await master.service.listen(self.config.master(master.name).address)
 
     # --- test controls --------------------------------------------------------------------------------
 
@@ -226,7 +207,7 @@ class MemoryCluster:
     def client(self, *, timeout_s: float = 30.0, parallel: int = 4, reads: ReadRules | None = None) -> DfsClient:
         return DfsClient(self.access(), timeout_s=timeout_s, parallel=parallel, reads=reads or ReadRules())
 
-    def master(self, name: str) -> MemoryMaster:
+    def master(self, name: str) -> Master:
         return next(master for master in self.masters if master.name == name)
 
     def chunk_server(self, name: str) -> MemoryChunkServer:
@@ -247,9 +228,8 @@ class MemoryCluster:
         master = self.master(name)
 
         async def stop() -> None:
-            if master.server is not None:
-                await master.server.close()
-                master.server = None
+            if (port := self.ports.pop(name, None)) is not None:
+                await port.close()
             await master.log.close()
 
         self.run(stop())

@@ -7,15 +7,13 @@ from collections.abc import Collection, Coroutine
 from typing import Any
 
 from dfs.ids import ChunkHandle
-from dfs.master.cluster_clock import ClocksTask
-from dfs.master.files.writers import WritersTask
-from dfs.master.tasks import LivenessTask, ReportsTask
+from dfs.master.healing.server_tasks import LivenessTask
 from dfs.net.messages import (
     GetClusterStatus,
     GetClusterStatusReply,
 )
 from dfs.net.parts import HealingStatus, ServerStatus
-from tests.support.in_process.masters import MIB, FakeChunkServer, MasterTrio
+from tests.support.in_process.masters import HEALING_TASKS, MIB, FakeChunkServer, MasterTrio, tasks_of
 
 QUICK: dict[str, Any] = {"dead_after_s": 3.0, "repair_after_s": 10.0, "garbage_grace_s": 5.0, "balance": False}
 
@@ -59,12 +57,10 @@ class Scene:
         return handles
 
     async def pass_time(self, seconds: int) -> None:
-        service = self.trio.leader
-        liveness = LivenessTask(self.trio.config, service.state, service.view, self.trio.clock)
-        # That one uses sockets.
-        healers = [task for task in service.healing_tasks() if not isinstance(task, ClocksTask)]
-        writers = WritersTask(service.writers, service.state, service.reports, service.leadership)
-        background_tasks = [liveness, ReportsTask(service.reports), writers, *healers]
+        leader = self.trio.leader
+        # The leader's own liveness task would take time that the test has skipped for a pause of the master.
+        liveness = LivenessTask(leader.config, leader.state, leader.view, leader.clock)
+        background_tasks = [liveness, *tasks_of(leader, "reports", "writers", *HEALING_TASKS)]
         for _ in range(0, seconds, self.interval_s):
             self.trio.clock.advance(self.interval_s)
             for name, server in self.servers.items():
@@ -72,7 +68,7 @@ class Scene:
                     await server.work()
             for task in background_tasks:
                 await task.run_once()
-            service.healing.copies.check_invariants()
+            leader.healing.copies.check_invariants()
         self.trio.check_invariants()
 
     def holders(self, handle: ChunkHandle) -> set[str]:

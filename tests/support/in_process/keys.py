@@ -14,7 +14,7 @@ from dfs.net import messages as m
 from dfs.net.aio.server import RequestContext
 from dfs.net.parts import CallId, NewChunk, NewExtent
 from dfs.net.security.caller import NODE, Caller
-from tests.support.in_process.masters import FakeChunkServer, MasterTrio
+from tests.support.in_process.masters import FakeChunkServer, MasterTrio, serve
 
 ALL = sum(m.KeyRights)
 EXTENTS = (NewExtent(0, 0, 4),)
@@ -40,7 +40,7 @@ class User:
     async def request(self, message: m.Message, to: str = "m1") -> Any:
         context = RequestContext("10.0.2.1:5000", 1, Deadline.after(30), self.caller)
         try:
-            return await self.world.trio.services[to].handle(message, context)
+            return await serve(self.world.trio.masters[to], message, context)
         except DfsError as error:
             return m.ErrorReply.of(error)
 
@@ -69,10 +69,10 @@ class World:
         self._runner = asyncio.Runner()
         self.run = self._runner.get_loop().run_until_complete
         self.trio = self.run(MasterTrio(names, replication=1).start())
-        self.service, self.state = self.trio.leader, self.trio.leader.state
+        self.master, self.state = self.trio.leader, self.trio.leader.state
         self.server = FakeChunkServer(self.trio, 1)
         self.run(self.server.join())
-        self.run(self.service.upgrade.raise_level("a new cluster"))
+        self.run(self.master.upgrade.raise_level("a new cluster"))
         self.admin = User(self, NODE, b"a" * 16)
 
     def __enter__(self) -> World:

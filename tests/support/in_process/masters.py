@@ -1,4 +1,4 @@
-"""The real master service over an in-memory log and a fake clock, in one process and without sockets.
+"""Real masters over an in-memory log and a fake clock, in one process and without sockets.
 
 `MasterTrio` holds the masters of a test, and `FakeChunkServer` sends them a chunk server's messages.
 """
@@ -7,16 +7,17 @@ from __future__ import annotations
 
 import random
 from collections.abc import Collection
+from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 from dfs.clock import Deadline
 from dfs.config import ClusterConfig, MasterConfig
 from dfs.errors import DfsError
 from dfs.ids import ChunkHandle, ServerId, new_session_id
-from dfs.master.raft_state import MasterState
-from dfs.master.service import MasterService
-from dfs.net.aio.server import RequestContext
+from dfs.master.assembly import Master, build_master
+from dfs.master.component import BackgroundTask
+from dfs.net.aio.server import DirectFuture, RequestContext
 from dfs.net.messages import (
     Allocate,
     AllocateReply,
@@ -29,6 +30,7 @@ from dfs.net.messages import (
     Message,
     RegisterServer,
     StatReply,
+    encode,
 )
 from dfs.net.parts import CallId, CopyFailure, CopyReplica, DiskReport, NewChunk, NewExtent, ReplicaReport
 from dfs.net.security.auth import ClusterKey
@@ -38,6 +40,25 @@ from tests.support.doubles.memory_log import MemoryGroup, MemoryLog
 
 MIB = 1024 * 1024
 ReplyT = TypeVar("ReplyT", bound=Message)
+
+# The background tasks that need no sockets, in the order in which simulations run them.
+GENERAL_TASKS = ("liveness", "options", "trash", "sessions", "locks", "garbage", "reports")
+HEALING_TASKS = ("repair", "salvage", "surplus", "balance", "eviction", "replaced", "history", "inline")
+
+
+def tasks_of(master: Master, *names: str) -> list[BackgroundTask]:
+    """Return some of the background tasks that the daemon would run."""
+    return [master.runner.tasks[name] for name in names]
+
+
+async def serve(master: Master, message: Message, context: RequestContext) -> Message:
+    """Pass a request to a master as its port does on an idle connection: first to the fast path, if it has one."""
+    take = master.service.fast_paths.get(message.type_code)
+    if take is not None and not context.deadline.has_passed:  # a frame's timeout is always positive
+        reply = DirectFuture()
+        if take(encode(message), context.deadline.remaining_s(), reply.set_result, context.caller):
+            return await reply
+    return await master.service.handle(message, context)
 
 
 class MasterTrio:
@@ -66,7 +87,7 @@ class MasterTrio:
         self.clock = FakeClock()
         self.key = ClusterKey.from_secret(b"0" * 64, "test")
         self.group = MemoryGroup(tuple(names))
-        self.services: dict[str, MasterService] = {}
+        self.masters: dict[str, Master] = {}
         self.logs: dict[str, MemoryLog] = {}
         self._session = new_session_id()
         self._sequence = 0
@@ -78,39 +99,23 @@ class MasterTrio:
         self.group.elect(self.group.names[0])
         return self
 
-    async def start_master(self, name: str) -> MasterService:
+    async def start_master(self, name: str) -> Master:
         """Start or restart a master with an empty state, which is rebuilt from the log."""
-        state = MasterState()
-        listeners: list[MasterService] = []
-
-        def on_leadership(is_leader: bool) -> None:
-            for service in listeners:
-                service.on_leadership(is_leader)
-
-        log = self.group.join(name, state, on_leadership)
-        service = MasterService(
-            config=self.config,
-            name=name,
-            state=state,
-            replicated=log,
-            key=self.key,
-            clock=self.clock,
-            rng=random.Random(7),
-        )
-        listeners.append(service)
-        self.services[name], self.logs[name] = service, log
-        await log.start()
-        return service
+        open_log = partial(self.group.join, name)
+        master = build_master(self.config, name, self.key, open_log, clock=self.clock, rng=random.Random(7))
+        self.masters[name], self.logs[name] = master, cast(MemoryLog, master.log)
+        await master.log.start()
+        return master
 
     @property
-    def leader(self) -> MasterService:
+    def leader(self) -> Master:
         assert self.group.leader is not None, "there is no leader"
-        return self.services[self.group.leader]
+        return self.masters[self.group.leader]
 
     async def ask(self, message: Message, *, to: str | None = None, timeout_s: float = 30.0) -> Message:
         """Send a request to a master, by default the leader. An `ErrorReply` is raised, as a channel would do."""
-        service = self.leader if to is None else self.services[to]
-        reply = await service.handle(message, RequestContext("test:1", 1, Deadline.after(timeout_s), NODE))
+        master = self.leader if to is None else self.masters[to]
+        reply = await serve(master, message, RequestContext("test:1", 1, Deadline.after(timeout_s), NODE))
         if isinstance(reply, ErrorReply):
             raise reply.error()
         return reply
@@ -149,7 +154,7 @@ class MasterTrio:
 
     def check_invariants(self) -> None:
         for name in self.group.reachable():
-            self.services[name].state.check_invariants()
+            self.masters[name].state.check_invariants()
 
 
 class FakeChunkServer:

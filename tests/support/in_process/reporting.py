@@ -6,7 +6,6 @@ from collections.abc import Collection
 from typing import Any
 
 from dfs.ids import ChunkHandle
-from dfs.master.tasks import GarbageTask
 from dfs.net import messages as m
 from dfs.net.parts import CopyFailure, CopyReplica, DiskReport, ReplicaReport
 from tests.support.in_process.healing import QUICK, Scene
@@ -69,8 +68,7 @@ class ReportingScene(Scene):
     async def pass_time(self, seconds: int) -> None:
         for _ in range(seconds):
             await super().pass_time(1)
-            trio, leader = self.trio, self.trio.leader
-            await GarbageTask(trio.config, leader.state, leader.view, leader.reports, trio.clock).run_once()
+            await self.trio.leader.runner.tasks["garbage"].run_once()
 
     async def cluster(self) -> m.GetClusterStatusReply:
         return await self.trio.expect(m.GetClusterStatusReply, m.GetClusterStatus())

@@ -1,0 +1,45 @@
+"""The handlers of the requests about access keys, and of the change feed, of which each key has its own."""
+
+from __future__ import annotations
+
+from dfs.clock import Clock
+from dfs.errors import NotFound
+from dfs.master.access.control import AccessControl
+from dfs.master.component import Component
+from dfs.master.files.recent_changes import RecentChanges
+from dfs.master.raft_state import MasterState
+from dfs.net import messages as m
+from dfs.net.aio.server import RequestContext
+
+
+class KeyRequests:
+    """`changes` is the feed for clients that have the cluster secret."""
+
+    def __init__(self, state: MasterState, access_control: AccessControl, changes: RecentChanges, clock: Clock) -> None:
+        self._state, self._access_control, self._changes, self._clock = state, access_control, changes, clock
+
+    def component(self) -> Component:
+        return Component(
+            reads={m.GetKey: self._get_key, m.ListKeys: self._list_keys},
+            handlers={m.FollowChanges: self._follow_changes},
+        )
+
+    def _get_key(self, query: m.GetKey) -> m.Message:
+        if not query.key_id:
+            raise NotFound("this client uses the cluster secret, not an access key")
+        if (key := self._state.keys.get(query.key_id)) is None:
+            raise NotFound(f"there is no access key with the ID {query.key_id.hex()[:64]}")
+        return m.KeyReply(key)
+
+    def _list_keys(self, query: m.ListKeys) -> m.Message:
+        return m.ListKeysReply(*self._state.keys.page(query.after), self._state.calendar_at(self._clock.wall_ms()))
+
+    async def _follow_changes(self, message: m.FollowChanges, context: RequestContext) -> m.Message:
+        if context.caller.is_node:
+            return await self._changes.follow(message, context.deadline)
+        key = self._state.keys.get(context.caller.key_id)
+        assert key is not None, "the request was not admitted"
+        reply = await self._access_control.feeds.follow(key.root, message, context.deadline)
+        self._access_control.valid_key(context.caller)  # it may have expired during the wait
+        self._state.authorize(message, context.caller)
+        return reply

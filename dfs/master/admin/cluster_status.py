@@ -1,0 +1,110 @@
+"""What the leader reports about the cluster: chunk servers, space, healing, backups and compaction."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from dfs.feature_level import LEVEL
+from dfs.ids import ServerId
+from dfs.master.access.replies import cluster_status
+from dfs.master.backup.coordinator import BackupCoordinator
+from dfs.master.compaction.compactor import Compactor
+from dfs.master.component import Component
+from dfs.master.files.chunk_locator import server_info
+from dfs.master.files.tails import TailCoordinator
+from dfs.master.healing.monitor import ReplicationMonitor
+from dfs.master.healing.reports import Reports
+from dfs.master.healing.servers import ClusterView, Liveness, ServerView, replaced_servers
+from dfs.master.healing.status import healing_status, server_mode
+from dfs.master.raft_state import MasterState
+from dfs.master.state.views import RegisteredServer
+from dfs.net import messages as m
+from dfs.net.parts import ServerStatus
+
+
+class ClusterStatusReporter:
+    """Handles `GetClusterStatus`."""
+
+    def __init__(
+        self,
+        state: MasterState,
+        view: ClusterView,
+        reports: Reports,
+        monitor: ReplicationMonitor,
+        backups: BackupCoordinator,
+        compactor: Compactor,
+        tails: TailCoordinator,
+    ) -> None:
+        self._state, self._view, self._reports, self._monitor = state, view, reports, monitor
+        self._backups, self._compactor, self._tails = backups, compactor, tails
+        self._config, self._clock = monitor.config, monitor.clock
+
+    def component(self) -> Component:
+        return Component(
+            reads={m.GetClusterStatus: self._get_status},
+            key_reads={m.GetClusterStatus: self._get_status_for_key},
+        )
+
+    def _get_status(self, _query: m.GetClusterStatus) -> m.Message:
+        return self.current()
+
+    def _get_status_for_key(self, key: m.KeyRecord, _query: m.GetClusterStatus) -> m.Message:
+        return cluster_status(key, self._state.subtree(key.root).directory(), self.current())
+
+    def current(self) -> m.GetClusterStatusReply:
+        """Return this master's current view of the cluster. It is only meaningful on the leader."""
+        state, now_s = self._state, self._clock.monotonic()
+        servers = state.servers()
+        live = self._view.offered((server.server_id for server in servers), now_s)
+        replaced = replaced_servers(servers, self._view)  # hidden, because the same daemon now runs with new disks
+        unclaimed, stored_size = self._reports.unclaimed.space(lambda handle: state.chunk(handle) is not None)
+        space = replace(state.space(live), unclaimed_count=unclaimed, unclaimed_stored_size=stored_size)
+        statuses = tuple(self._server_status(one, now_s) for one in servers if one.server_id not in replaced)
+        return m.GetClusterStatusReply(
+            statuses,
+            space,
+            self._config.replication,
+            self._config.chunk_size,
+            healing_status(state, self._monitor),
+            LEVEL if state.is_untouched else state.level,  # a new cluster has no upgrade to finish
+            self._reports.stray_count,
+            state.is_imported,
+            backup=self._backups.status(),
+            compaction=self._compactor.status(space),
+            rollback=self._reports.history.rollback,
+            time_ahead_ms=max(0, state.calendar_ms - self._clock.wall_ms()),
+            lost_tail_count=len(self._tails.lost_tails()),
+        )
+
+    def depends_on(self, server_id: ServerId) -> bool:
+        """Return whether a draining server has needed data that is not in the chunk map."""
+        return self._backups.depends_on(server_id) or self._tails.depends_on(server_id)
+
+    def _server_status(self, server: RegisteredServer, now_s: float) -> ServerStatus:
+        liveness = self._view.liveness(server.server_id, now_s)
+        info = server_info(server, is_alive=liveness is not Liveness.DEAD)
+        seen = self._view.get(server.server_id) or ServerView(server.server_id, b"", server.address, now_s, 0)
+        age_s = self._view.age_s(server.server_id, now_s)
+        survey, wall_ms = self._monitor.survey, self._state.clock_at(self._clock.wall_ms())
+        mode = server_mode(self._state, server, survey, wall_ms, self.depends_on)
+        left_count, left_size = survey.left.get(server.server_id, (0, 0)) if survey is not None else (0, 0)
+        is_slow = liveness is Liveness.ALIVE and self._view.is_slow(server.server_id)
+        return ServerStatus(
+            info,
+            "slow" if is_slow else liveness.value,
+            age_s,
+            seen.capacity,
+            seen.free,
+            seen.chunk_count,
+            seen.disks,
+            mode,
+            server.maintenance_until_ms - self._state.clock_offset_ms if mode == "maintenance" else 0,
+            left_count,
+            left_size,
+            survey.stored[server.server_id] if survey is not None else 0,
+            round(seen.latency.wait_ms),
+            seen.unexpected_count,
+            seen.level,
+            self._clock.ahead_ms(server.server_id),
+            probe_failure=seen.probes.failure if liveness is Liveness.ALIVE else "",
+        )

@@ -1,0 +1,239 @@
+"""Assembles a master from its components. The daemon and the tests differ only in the log and the clock.
+
+To add a request handler, a background task or an observer, return it from the `component` method of its class. A new
+class also needs an entry in `Master.components`.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable
+from functools import partial
+from typing import TypeAlias
+from zlib import crc32
+
+from dfs.clock import SYSTEM_CLOCK, Clock
+from dfs.config import ClusterConfig
+from dfs.log import get_logger
+from dfs.master.access.audit import AuditFile, AuditLog
+from dfs.master.access.control import AccessControl
+from dfs.master.access.grants import KeyGrants
+from dfs.master.access.key_requests import KeyRequests
+from dfs.master.access.limits import KeyLimits
+from dfs.master.admin.administration import MasterAdmin, ServerAdministration
+from dfs.master.admin.cluster_status import ClusterStatusReporter
+from dfs.master.admin.diagnosis import Diagnosis
+from dfs.master.admin.disks import DiskAdministration
+from dfs.master.admin.master_status import MasterStatusReporter
+from dfs.master.admin.members import MemberAdministration
+from dfs.master.admin.statistics import Statistics
+from dfs.master.admin.time_reset import TimeReset
+from dfs.master.admin.upgrade import UpgradeCoordinator
+from dfs.master.backup.coordinator import BackupCoordinator
+from dfs.master.cluster_clock import ClocksTask, ClusterClock
+from dfs.master.compaction.compactor import Compactor
+from dfs.master.compaction.mover import Mover
+from dfs.master.component import Component
+from dfs.master.dispatcher import Dispatcher
+from dfs.master.files.chunk_locator import ChunkLocator
+from dfs.master.files.chunk_requests import ChunkRequests
+from dfs.master.files.inline import InlineChunks
+from dfs.master.files.lock_queues import LockQueues
+from dfs.master.files.lost_tails import LostTails
+from dfs.master.files.open_inodes import OpenInodes
+from dfs.master.files.queries import NamespaceQueries
+from dfs.master.files.recalls import Recalls
+from dfs.master.files.recent_changes import RecentChanges
+from dfs.master.files.recent_relocations import RecentRelocations
+from dfs.master.files.schedules import ScheduleTask
+from dfs.master.files.tails import TailCoordinator
+from dfs.master.files.writers import OpenWrites
+from dfs.master.first_proposals import FirstProposals
+from dfs.master.healing.component import healing_component
+from dfs.master.healing.monitor import ReplicationMonitor
+from dfs.master.healing.orders import Healing
+from dfs.master.healing.reports import Reports
+from dfs.master.healing.servers import ClusterView
+from dfs.master.housekeeping import housekeeping_component
+from dfs.master.leadership import Leadership
+from dfs.master.legacy.released_readers import ReleasedReaders
+from dfs.master.meter import MasterMeter
+from dfs.master.mutations import Mutations
+from dfs.master.observers import Observers
+from dfs.master.proposals import ProposalQueue, ReadIndexQueue
+from dfs.master.raft_state import MasterState
+from dfs.master.service import MasterService
+from dfs.master.tasks import TaskRunner, run_periodically
+from dfs.net import messages as m
+from dfs.net.security.auth import ClusterKey
+from dfs.raft.replicated_log import ReplicatedLog
+
+# Returns an unstarted log that applies commands to the state and reports each change of leadership to the callback.
+OpenLog: TypeAlias = Callable[[MasterState, Callable[[bool], None]], ReplicatedLog]
+_READS: frozenset[type[m.Message]] = frozenset(  # not audited
+    {
+        *(m.GetClusterStatus, m.Stat, m.ListDirectory, m.ListTree, m.ListDirectories, m.ListObjects, m.CheckPut),
+        *(m.ListTrash, m.ListSnapshots, m.ListSchedules, m.ListQuotas, m.GetKey, m.ListKeys, m.GetLock, m.ListLocks),
+        *(m.FindFiles, m.TraceExtents, m.CheckVersion, m.Locate, m.LocateMany, m.LocateFiles),
+    }
+)
+
+log = get_logger(__name__)
+
+
+def build_master(
+    config: ClusterConfig,
+    name: str,
+    key: ClusterKey,
+    open_log: OpenLog,
+    *,
+    state: MasterState | None = None,
+    clock: Clock = SYSTEM_CLOCK,
+    rng: random.Random | None = None,
+    audit_file: AuditFile | None = None,
+) -> Master:
+    """Return a master that is ready to be started: first its `log`, then `service.listen`, then its `runner`."""
+    state = MasterState() if state is None else state
+    rng = rng or random.Random()  # noqa: S311 - used for load balancing, not for secrets
+    master = Master(config, name, key, open_log, state, ClusterClock(clock), rng, audit_file)
+    components = master.components()
+    master.dispatcher.install(components)
+    master.runner.install(components)
+    master.observers.install(components)
+    return master
+
+
+class Master:
+    """The parts of one master. Create it with `build_master`, which connects them."""
+
+    def __init__(
+        self,
+        config: ClusterConfig,
+        name: str,
+        key: ClusterKey,
+        open_log: OpenLog,
+        state: MasterState,
+        clock: ClusterClock,
+        rng: random.Random,
+        audit_file: AuditFile | None,
+    ) -> None:
+        self.config, self.name, self.key, self.state, self.clock, self.rng = config, name, key, state, clock, rng
+        self.observers = Observers(state)
+        self.log = open_log(state, self.on_leadership)
+        self.leadership = leadership = Leadership(self.log, config, name, clock, state)
+        self.meter = MasterMeter()
+        self.runner = TaskRunner(leadership)
+
+        # Chunk servers and replicas
+        self.view = view = ClusterView(
+            heartbeat_interval_s=config.heartbeat_interval_s, dead_after_s=config.dead_after_s
+        )
+        self.healing = Healing()
+        self.reports = reports = Reports(state, view, leadership, self.healing, key)
+        self.history = reports.history
+        leadership.before_proposal = FirstProposals(state, leadership, self.history, rng).precede
+        self.monitor = ReplicationMonitor(state, view, reports, self.healing, leadership)
+        self.backups = BackupCoordinator(state, view, reports, leadership, self.log, key)
+
+        # Files
+        self.locator = locator = ChunkLocator(config, state, view, key, clock, rng, lambda: leadership.masters)
+        self.tails = TailCoordinator(config, state, view, leadership, locator, key, clock, reports.is_lost_and_pinned)
+        self.schedules = ScheduleTask(state, leadership, self.tails)
+        self.inline = InlineChunks(state, locator, leadership, key, clock, reports)
+        self.writers = OpenWrites(state, reports, leadership, clock)
+        self.compactor = Compactor(state, leadership, Mover(state, view, locator, leadership, key))
+        self.released_readers = ReleasedReaders(state, leadership, key)
+        feed = (crc32(name.encode()) & 0xFFFFF) << 43 | clock.own_ms()  # unique to this master process
+        self.changes = RecentChanges(feed, leadership, clock)
+        self.recalls = Recalls(state, leadership, clock)
+        self.lock_queues = LockQueues(state, leadership, clock, self.recalls.start)
+
+        # Administration
+        self.master_status = MasterStatusReporter(state, leadership, self.log)
+        self.cluster_status = ClusterStatusReporter(
+            state, view, reports, self.monitor, self.backups, self.compactor, self.tails
+        )
+        self.administration = ServerAdministration(
+            state, view, self.monitor, reports, leadership, self.cluster_status.depends_on
+        )
+        self.disks = DiskAdministration(
+            state,
+            view,
+            reports,
+            leadership,
+            self.administration,
+            key,
+            self.cluster_status.current,
+            self.backups,
+            LostTails(state, leadership, self.tails),
+        )
+        self.upgrade = UpgradeCoordinator(config, state, view, leadership, self.log)
+
+        # The request path
+        proposals = ProposalQueue(leadership, self.tails, state, self.meter)
+        self.mutations = Mutations(state, leadership, proposals, self.lock_queues, self.inline)
+        reads = ReadIndexQueue(leadership, self.meter, state.authorize)
+        self.dispatcher = Dispatcher(state, reads, self.mutations.handle, self.meter)
+        self.key_limits = KeyLimits(state, reports.unclaimed, self.writers, clock)
+        self.access_control = AccessControl(
+            state,
+            leadership,
+            clock,
+            grants=KeyGrants(key, clock, config.token_lifetime_s),
+            limits=self.key_limits,
+            audit=AuditLog(audit_file, clock),
+            dispatch=self.dispatcher.dispatch,
+            reads=_READS,
+        )
+        self.service = MasterService(state, key, self.access_control, self.dispatcher)
+
+    def components(self) -> list[Component]:
+        """Return all components, in the order in which their observers and interceptors are called."""
+        state, view, reports, leadership, key = self.state, self.view, self.reports, self.leadership, self.key
+        clocks = ClocksTask(lambda: leadership.masters, self.name, key, self.clock)
+        return [
+            # Components that observe the log or leadership
+            self.changes.component(),
+            TimeReset(state, view, leadership, key).component(),
+            self.mutations.component(),
+            healing_component(
+                state, view, reports, self.monitor, self.administration.removal, leadership, key, self.rng
+            ),
+            self.backups.component(),
+            self.writers.component(),
+            self.recalls.component(),
+            self.lock_queues.component(),
+            RecentRelocations().component(),
+            reports.component(),
+            self.compactor.component(),
+            self.access_control.component(),
+            # Components that intercept reads for clients of earlier releases
+            self.released_readers.component(),
+            self.inline.component(),
+            # Components that only serve requests or run tasks
+            NamespaceQueries(state, self.tails).component(),
+            ChunkRequests(self.locator, leadership).component(),
+            OpenInodes(state, leadership).component(),
+            self.tails.component(),
+            self.schedules.component(),
+            KeyRequests(state, self.access_control, self.changes, self.clock).component(),
+            self.master_status.component(),
+            self.cluster_status.component(),
+            self.administration.component(),
+            self.disks.component(),
+            self.upgrade.component(),
+            MasterAdmin(self.log, leadership, self.backups).component(),
+            MemberAdministration(state, leadership, self.log, key).component(),
+            Diagnosis(state, view, reports, leadership, key, self.inline).component(),
+            Statistics(state, view, leadership, self.meter).component(),
+            housekeeping_component(state, leadership),
+            Component(routines={clocks.name: partial(run_periodically, clocks)}),
+        ]
+
+    def on_leadership(self, is_leader: bool) -> None:
+        """Reset the soft state of all components when this master gains or loses leadership."""
+        log.info("leadership_gained" if is_leader else "leadership_lost", term=self.leadership.status().term)
+        self.meter.leaderships += is_leader
+        self.observers.on_leadership()
+        if is_leader:
+            self.runner.on_elected()

@@ -1,0 +1,43 @@
+"""The handlers of the requests that locate and allocate chunks."""
+
+from __future__ import annotations
+
+from dfs.master.component import Component
+from dfs.master.files.chunk_locator import ChunkLocator
+from dfs.master.leadership import Leadership
+from dfs.net import messages as m
+from dfs.net.aio.server import RequestContext
+
+
+class ChunkRequests:
+    """Serves requests with a `ChunkLocator`, which does not know whether this master is the leader."""
+
+    def __init__(self, locator: ChunkLocator, leadership: Leadership) -> None:
+        self._locator, self._leadership = locator, leadership
+
+    def component(self) -> Component:
+        return Component(
+            reads={m.Locate: self._locate, m.LocateMany: self._locate_many, m.LocateFiles: self._locate_files},
+            handlers={m.Allocate: self._allocate},
+        )
+
+    def _locate(self, query: m.Locate) -> m.Message:
+        return self._locator.locate(query, has_heartbeats=self._leadership.is_leader)
+
+    def _locate_many(self, query: m.LocateMany) -> m.Message:
+        return self._locator.locate_many(query, has_heartbeats=self._leadership.is_leader)
+
+    def _locate_files(self, query: m.LocateFiles) -> m.Message:
+        return self._locator.locate_files(query, has_heartbeats=self._leadership.is_leader)
+
+    async def _allocate(self, message: m.Allocate, _context: RequestContext) -> m.Message:
+        """Allocate chunks without confirming leadership, because an allocation guarantees nothing.
+
+        A deposed leader that does not know it yet can allocate safely. Handles are random, so they do not collide.
+        Tokens are signed with the key that all masters share. Placement uses heartbeats from within `dead_after`, as on
+        the real leader, and the client retries a failed chain elsewhere. The chunks are invisible until their commit,
+        which the real leader validates against its own state: it rejects unregistered servers and chunks allocated more
+        than `orphan_grace` ago (docs/internals/healing.md). A round trip to the other masters would add nothing.
+        """
+        self._leadership.require()
+        return self._locator.allocate(message)

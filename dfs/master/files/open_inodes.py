@@ -1,0 +1,38 @@
+"""Keeps deleted files while a mount has them open."""
+
+from __future__ import annotations
+
+from dfs.errors import InvalidArgument, LimitExceeded, Unsupported
+from dfs.ids import ID_SIZE
+from dfs.master.component import Component
+from dfs.master.leadership import Leadership
+from dfs.master.raft_state import MasterState
+from dfs.net import messages as m
+from dfs.net.aio.server import RequestContext
+
+
+class OpenInodes:
+    """Handles `KeepOpen` on the leader."""
+
+    def __init__(self, state: MasterState, leadership: Leadership) -> None:
+        self._state, self._leadership = state, leadership
+
+    def component(self) -> Component:
+        return Component(handlers={m.KeepOpen: self.keep})
+
+    async def keep(self, message: m.KeepOpen, context: RequestContext) -> m.Message:
+        """Handle a mount's list of open inodes.
+
+        A command is logged only for inodes that have no name left, and to renew the mounts' lease.
+        """
+        if len(message.inodes) > m.OPEN_INODES_MAX:
+            raise LimitExceeded(f"request names {len(message.inodes)} inodes, the limit is {m.OPEN_INODES_MAX}")
+        if len(message.holder) not in (0, ID_SIZE):
+            raise InvalidArgument(f"the ID of a mount must be {ID_SIZE} bytes, got {len(message.holder)}")
+        await self._leadership.barrier(context.deadline)
+        if not self._state.is_indexed:
+            raise Unsupported("inodes cannot be addressed until `dfs admin finish-upgrade` has built the inode index")
+        message = self._state.authorize(message, context.caller)
+        if (command := self._state.plan_pins(message.inodes, message.holder)) is not None:
+            await self._leadership.propose_or_raise(command)
+        return m.Done()

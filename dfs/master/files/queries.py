@@ -1,0 +1,90 @@
+"""The handlers of the reads that stat, list and search the namespace."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from dfs.errors import InvalidArgument
+from dfs.master.component import Component
+from dfs.master.files.tails import TailCoordinator
+from dfs.master.raft_state import MasterState
+from dfs.master.state.handlers.put_checks import check_put
+from dfs.net import messages as m
+from dfs.net.parts import FileStatus
+
+
+class NamespaceQueries:
+    """Answers from the replicated state. Listings also count the unsealed bytes of files under record append."""
+
+    def __init__(self, state: MasterState, tails: TailCoordinator) -> None:
+        self._state, self._tails = state, tails
+
+    def component(self) -> Component:
+        return Component(
+            reads={
+                m.Stat: self._stat,
+                m.ListDirectory: self._list_directory,
+                m.ListTree: self._list_tree,
+                m.ListDirectories: self._list_directories,
+                m.ListObjects: self._list_objects,
+                m.ListTrash: self._list_trash,
+                m.ListSnapshots: self._list_snapshots,
+                m.ListQuotas: self._list_quotas,
+                m.ListLocks: self._list_locks,
+                m.FindFiles: self._find_files,
+                m.CheckPut: self._check_put,
+                m.CheckVersion: self._check_version,
+            },
+            key_reads={
+                m.ListTrash: lambda key, query: self._state.subtree(key.root).list_trash(query),
+                m.FindFiles: lambda key, query: self._state.subtree(key.root).find_files(query),
+            },
+        )
+
+    def _stat(self, query: m.Stat) -> m.Message:
+        status = self._state.stat(query.path, with_xattrs=query.with_xattrs)
+        return m.StatReply(status, is_open=self._state.tails.at(query.path) is not None)
+
+    def _list_directory(self, query: m.ListDirectory) -> m.Message:
+        if not 1 <= query.limit <= m.LIST_LIMIT_MAX:
+            raise InvalidArgument(f"listing limit must be between 1 and {m.LIST_LIMIT_MAX} entries, got {query.limit}")
+        page = self._state.list_directory(query.path, query.after, query.limit, with_xattrs=query.with_xattrs)
+        return self._listing(query.path, *page)
+
+    def _list_tree(self, query: m.ListTree) -> m.Message:
+        return self._listing(query.path, *self._state.list_tree(query.path, query.after, query.limit))
+
+    def _listing(self, path: str, entries: tuple[FileStatus, ...], has_more: bool) -> m.Message:
+        return m.ListDirectoryReply(self._tails.with_tail_sizes(path, entries), has_more)
+
+    def _list_directories(self, query: m.ListDirectories) -> m.Message:
+        return m.ListDirectoriesReply(*self._state.list_directories(query.path, query.start))
+
+    def _list_objects(self, query: m.ListObjects) -> m.Message:
+        page = self._state.list_objects(query)
+        if query.with_tails:
+            return page
+        return replace(page, entries=self._tails.with_tail_sizes(query.path, page.entries))
+
+    def _list_trash(self, query: m.ListTrash) -> m.Message:
+        if query.newest_of:
+            return self._state.subtree("/").list_trash(query)
+        return m.ListTrashReply(*self._state.list_trash(query.after, m.LIST_LIMIT_MAX))
+
+    def _list_snapshots(self, query: m.ListSnapshots) -> m.Message:
+        return m.ListSnapshotsReply(*self._state.list_snapshots(query.path, (query.after_directory, query.after_name)))
+
+    def _list_quotas(self, query: m.ListQuotas) -> m.Message:
+        return m.ListQuotasReply(*self._state.list_quotas(query.path, query.after, is_effective=query.is_effective))
+
+    def _list_locks(self, query: m.ListLocks) -> m.Message:
+        return self._state.list_locks(query)
+
+    def _find_files(self, query: m.FindFiles) -> m.Message:
+        return self._state.find_files(query)
+
+    def _check_put(self, query: m.CheckPut) -> m.Message:
+        return check_put(self._state.parts, query)
+
+    def _check_version(self, query: m.CheckVersion) -> m.Message:
+        return self._state.check_version(query)

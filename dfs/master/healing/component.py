@@ -1,0 +1,55 @@
+"""The background tasks and the soft state of healing, as one component of the master."""
+
+from __future__ import annotations
+
+import random
+from functools import partial
+
+from dfs.master.component import Component
+from dfs.master.healing.eviction import EvictionTask
+from dfs.master.healing.monitor import ReplicationMonitor
+from dfs.master.healing.probes import ProbeTask, probe
+from dfs.master.healing.reports import Reports
+from dfs.master.healing.salvage import SalvageTask
+from dfs.master.healing.server_tasks import GarbageTask, LivenessTask, ReportsTask
+from dfs.master.healing.servers import ClusterView
+from dfs.master.healing.tasks import BalanceTask, CopyScheduler, Removal, RepairTask, ReplacedServersTask, SurplusTask
+from dfs.master.leadership import Leadership
+from dfs.master.raft_state import MasterState
+from dfs.net.security.auth import ClusterKey
+
+
+def healing_component(
+    state: MasterState,
+    view: ClusterView,
+    reports: Reports,
+    monitor: ReplicationMonitor,
+    removal: Removal,
+    leadership: Leadership,
+    key: ClusterKey,
+    rng: random.Random,
+) -> Component:
+    config, clock = leadership.config, leadership.clock
+    scheduler = CopyScheduler(state, monitor, rng)
+
+    def reset() -> None:
+        view.reset(clock.monotonic())
+        reports.reset()
+        monitor.healing.reset()
+        monitor.reset()
+
+    return Component(
+        tasks=[
+            LivenessTask(config, state, view, clock),
+            GarbageTask(config, state, view, reports, clock),
+            ReportsTask(reports),
+            RepairTask(state, monitor, scheduler),
+            SalvageTask(state, view, monitor),
+            SurplusTask(state, monitor, reports, leadership),
+            BalanceTask(state, monitor, leadership, scheduler),
+            EvictionTask(state, monitor, scheduler, rng),
+            ReplacedServersTask(config, state, view, removal, clock),
+            ProbeTask(state, view, clock, partial(probe, key)),
+        ],
+        on_leadership=reset,
+    )
