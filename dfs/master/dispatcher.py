@@ -15,7 +15,9 @@ from dfs.errors import DfsError, ProtocolError
 from dfs.master.component import Component, Handler, Interceptor, KeyRead, Read
 from dfs.master.meter import MasterMeter
 from dfs.master.proposals import ReadIndexQueue
-from dfs.master.raft_state import MUTATIONS, MasterState
+from dfs.master.raft_state import MasterState
+from dfs.master.state.handlers.table import MUTATIONS
+from dfs.master.state.operations.declarations import COMMANDS, OPERATIONS
 from dfs.net import messages as m
 from dfs.net.aio.server import FastPath, RequestContext
 
@@ -46,6 +48,8 @@ class Dispatcher:
                 *((kind, partial(self._metered, handler)) for kind, handler in handlers.items()),
             ]
         )
+        unmatched = {*reads, *handlers} ^ (OPERATIONS.keys() - COMMANDS.keys() - {m.ForwardedMutation})
+        assert not unmatched, f"lacks a declaration or a handler: {sorted(kind.__name__ for kind in unmatched)}"
         for interceptor in reversed(interceptors):
             for kind in interceptor.kinds:
                 self.routes[kind] = _intercepted(interceptor, self.routes[kind])

@@ -4,16 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Awaitable
 
-import msgspec
-
-from dfs.feature_level import LEVEL, LEVEL_ATTRIBUTES, LEVEL_ID_SKIPS, LEVEL_INODES
+from dfs.feature_level import LEVEL
 from dfs.master.component import Component
 from dfs.master.files.inline import InlineChunks
 from dfs.master.files.lock_queues import LockQueues
 from dfs.master.leadership import Leadership
 from dfs.master.proposals import ProposalQueue
-from dfs.master.raft_state import SINCE, MasterState
-from dfs.master.state.tree.attributes import without_attributes, without_nanoseconds
+from dfs.master.raft_state import MasterState
+from dfs.master.state.operations.levels import in_logged_form
 from dfs.net import messages as m
 from dfs.net.aio.server import RequestContext
 
@@ -51,18 +49,7 @@ class Mutations:
         return await self._propose(message, context)
 
     def _propose(self, message: m.Mutation, context: RequestContext) -> Awaitable[m.Message]:
-        if (
-            isinstance(message, m.CommitFile | m.CommitMany | m.CommitTogether | m.ComposeFile)
-            and not message.replication
-        ):
-            # Resolve the default here: the state machine must not depend on local configuration.
-            message = msgspec.structs.replace(message, replication=self._config.replication)
-        if self._state.level < LEVEL_ATTRIBUTES and type(message) not in SINCE:
-            message = without_attributes(message)
-        if self._state.level < LEVEL_INODES:
-            message = without_nanoseconds(message)
-        if self._state.level < LEVEL_ID_SKIPS and isinstance(message, m.AppendExtents):
-            message = msgspec.structs.replace(message, seen=None)  # an older master stops at an unknown field
+        message = in_logged_form(message, self._state.level, self._config.replication)
         if isinstance(message, m.LockFile):
             message = self._lock_queues.with_turn(message, context.caller)
         message = self._inline.with_handles(message)

@@ -84,3 +84,12 @@ def test_a_started_runner_proposes_the_options_at_an_election_and_stops_cleanly(
         assert asyncio.all_tasks() <= others
 
     asyncio.run(test())
+
+
+def test_a_request_needs_both_a_declaration_and_a_handler() -> None:
+    with World() as world:
+        components, install = world.master.components(), world.master.dispatcher.install
+    with pytest.raises(AssertionError, match=r"declaration or a handler: \['Done'\]"):
+        install([*components, Component(reads={m.Done: lambda _: m.Done()})])
+    with pytest.raises(AssertionError, match=r"declaration or a handler: \['KeepOpen'\]"):
+        install([component for component in components if m.KeepOpen not in component.handlers])
