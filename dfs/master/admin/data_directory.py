@@ -45,10 +45,12 @@ def foreign_names(names: Iterable[str]) -> list[str]:
 def check_empty(data_dir: Path, name: str) -> None:
     """Raise `AlreadyExists` unless the data directory is empty, apart from an unfinished import and former states."""
     if found := _names_in(data_dir):
-        todo = "correct data_dir, or move these files elsewhere"
+        advice = "correct data_dir, or move these files elsewhere"
         if found == [RAFT_DIRECTORY]:
-            todo = "it may hold the newest metadata. `dfs admin recover` compares the copies; --replace sets it aside"
-        raise AlreadyExists(f"data directory {data_dir} of master {name} is not empty ({', '.join(found[:5])}); {todo}")
+            advice = "it may hold the newest metadata. `dfs admin recover` compares the copies; --replace sets it aside"
+        raise AlreadyExists(
+            f"data directory {data_dir} of master {name} is not empty ({', '.join(found[:5])}); {advice}"
+        )
 
 
 def _names_in(data_dir: Path) -> list[str]:

@@ -109,7 +109,7 @@ class BackupCoordinator:
             raise Conflict("there is nothing to back up: no file has been created")
         if self._history.is_held:
             raise Conflict("backups are suspended because the masters went back in time; see `dfs status`")
-        if not (self._state.life and self._has_heard_from_all() and self._history.may_delete):
+        if not (self._state.life and self._have_all_servers_reported() and self._history.may_delete):
             raise Overloaded("the new leader is not ready to take a backup; try again in a moment")
         async with self._lock:
             try:
@@ -224,18 +224,18 @@ class BackupCoordinator:
         else:
             age_s = 0.0 if self._waiting_since_s is None else self._clock.monotonic() - self._waiting_since_s
         if state.is_untouched:
-            word = "empty"
+            summary = "empty"
         elif state.level < LEVEL_BACKUPS:
-            word = ""
+            summary = ""
         elif not config.backup_interval_s:
-            word = "off"
+            summary = "off"
         elif age_s > (0 if newest is None else 2 * config.backup_interval_s) + OVERDUE_MARGIN_S:
-            word = "overdue"
+            summary = "overdue"
         else:
-            word = "waiting" if newest is None else "ok"
+            summary = "waiting" if newest is None else "ok"
         others = (it for it in self._copies.known_backups() if it.incarnation != state.life and it != newest)
         return m.BackupStatus(
-            word,
+            summary,
             newest,
             age_s,
             config.backup_interval_s,
@@ -270,7 +270,7 @@ class BackupCoordinator:
             await self._discard_surplus()
             await self._measure_garbage()
             servers = self._servers()
-            is_known = self._has_heard_from_all()
+            is_known = self._have_all_servers_reported()
             config = self._config
             full = schedule.blocking_servers(servers, config.replication, config.chunk_size) if is_known else []
             await self._unpin_exports(full)
@@ -496,8 +496,8 @@ class BackupCoordinator:
         replaced, servers = replaced_servers(registered, view), []
         for server in registered:
             seen, liveness = view.get(server.server_id), view.liveness(server.server_id, now_s)
-            is_heard = seen is not None and seen.has_heartbeat and liveness is Liveness.ALIVE
-            is_heard = is_heard and not view.is_unreachable(server.server_id)
+            is_responsive = seen is not None and seen.has_heartbeat and liveness is Liveness.ALIVE
+            is_responsive = is_responsive and not view.is_unreachable(server.server_id)
             room = 0 if seen is None else room_of(seen)
             servers.append(
                 Server(
@@ -507,14 +507,14 @@ class BackupCoordinator:
                     server.rack,
                     is_live=liveness is not Liveness.DEAD and server.server_id not in replaced,
                     is_staying=not server.is_leaving and server.server_id not in replaced,
-                    is_reachable=is_heard and seen is not None and seen.level >= LEVEL_BACKUPS,
+                    is_reachable=is_responsive and seen is not None and seen.level >= LEVEL_BACKUPS,
                     room=room,
                     shortfall=shortfall(seen.capacity, seen.free, room, self._config.chunk_size) if seen else 0,
                 )
             )
         return servers
 
-    def _has_heard_from_all(self) -> bool:
+    def _have_all_servers_reported(self) -> bool:
         """Whether every server has sent this leader a heartbeat, or has had the time to."""
         views = (self._view.get(server.server_id) for server in self._state.servers())
         is_new = self._view.is_new_leader(self._clock.monotonic())
@@ -522,7 +522,7 @@ class BackupCoordinator:
 
     def _is_inventory_complete(self, servers: Sequence[Server]) -> bool:
         is_listed = all(self._copies.is_listed(server.server_id) for server in servers if server.is_reachable)
-        return is_listed and self._has_heard_from_all()
+        return is_listed and self._have_all_servers_reported()
 
     def _now_ms(self) -> int:
         return self._state.clock_at(self._clock.wall_ms())

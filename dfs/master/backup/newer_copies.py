@@ -96,11 +96,11 @@ class NewerCopies:
 
     def objection(self) -> str:
         """Return why data that only a newer state may reference must not be deleted now, or "" if it may be."""
-        todo = "see `dfs admin recover`, or give it up with `dfs admin accept-rollback`"
+        advice = "see `dfs admin recover`, or give it up with `dfs admin accept-rollback`"
         if self._history.is_held:
-            return f"the masters went back in time, and their newer state may still exist; {todo}"
+            return f"the masters went back in time, and their newer state may still exist; {advice}"
         if copies := self.copies:
-            return f"a copy of the metadata is newer than the restored state ({copies[0].description}); {todo}"
+            return f"a copy of the metadata is newer than the restored state ({copies[0].description}); {advice}"
         if self._excluded:
             return f"master {min(self._excluded)} holds another state, which may be newer; run `dfs admin recover`"
         if self._is_searching or not self._history.may_delete:

@@ -53,13 +53,13 @@ class InlineChunks:
     def __init__(
         self,
         state: MasterState,
-        access: ChunkLocator,
+        locator: ChunkLocator,
         leadership: Leadership,
         key: ClusterKey,
         clock: Clock,
         reports: Reports,
     ) -> None:
-        self._state, self._access, self._leadership, self._reports = state, access, leadership, reports
+        self._state, self._locator, self._leadership, self._reports = state, locator, leadership, reports
         self._key, self._clock = key, clock
         self._lock = asyncio.Lock()  # concurrent moves of one chunk would conflict
         self._moving: set[asyncio.Task[None]] = set()
@@ -84,7 +84,7 @@ class InlineChunks:
     def _with_handle(self, chunk: NewChunk) -> NewChunk:
         if self._state.level < LEVEL_INLINE or crc32c(chunk.content) != chunk.crc:
             return replace(chunk, content=b"")
-        return replace(chunk, handle=self._access.new_handle())
+        return replace(chunk, handle=self._locator.new_handle())
 
     # --- clients without inline support ---------------------------------------------------------------
 
@@ -156,7 +156,7 @@ class InlineChunks:
         A replica that is lost in between is removed from the chunk map as usual. The state machine checks the map when
         it applies the command, and keeps the data of any chunk that is no longer on all of these servers.
         """
-        chain = self._access.chain(goal, failed)
+        chain = self._locator.chain(goal, failed)
         servers = tuple(server.server_id for server in chain)
         stored = await asyncio.gather(*(self._store(server, handles, failed) for server in chain))
         changes = (

@@ -54,12 +54,12 @@ class _Waiter:
     key: LockKey
     lock: Lock
     joined_s: float
-    heard_s: float
+    polled_s: float
     is_confirmed: bool = False  # a client of an earlier release shows only by polling that it waits
     ready_s: float = math.inf  # since when it is ready
 
     def is_present(self, now_s: float) -> bool:
-        return self.is_confirmed and now_s - min(self.heard_s, self.ready_s) <= PRESENT_S
+        return self.is_confirmed and now_s - min(self.polled_s, self.ready_s) <= PRESENT_S
 
 
 class LockQueues:
@@ -71,7 +71,7 @@ class LockQueues:
         """`recall` starts the recall of a file's delegation."""
         self._state, self._leadership, self._clock, self._recall = state, leadership, clock, recall
         self._queues: dict[LockKey, dict[Lock, _Waiter]] = {}  # in the order of arrival
-        self._waiters: OrderedDict[_Waiter, None] = OrderedDict()  # least recently heard first
+        self._waiters: OrderedDict[_Waiter, None] = OrderedDict()  # least recently polled first
         self._key_waiters: Counter[bytes] = Counter()
         self._unannounced: dict[bytes, dict[_Waiter, None]] = {}  # by holder: ready waiters that do not know it yet
         self._followers: dict[bytes, asyncio.Event] = {}  # by holder
@@ -158,9 +158,9 @@ class LockQueues:
     # --- the queue of a file --------------------------------------------------------------------------------
 
     def _join(self, key: LockKey, wanted: Lock, *, is_confirmed: bool) -> None:
-        """Add a waiter if there is room, or record that it has been heard."""
+        """Add a waiter if there is room, or record its poll."""
         now_s, key_id = self._clock.monotonic(), wanted.holder[:-ID_SIZE]
-        while self._waiters and now_s - (oldest := next(iter(self._waiters))).heard_s > FORGET_S:
+        while self._waiters and now_s - (oldest := next(iter(self._waiters))).polled_s > FORGET_S:
             self._remove(oldest)
         if (waiter := self._queues.get(key, {}).get(wanted)) is None:
             if not self._make_room(key, key_id):
@@ -168,9 +168,9 @@ class LockQueues:
             waiter = self._queues.setdefault(key, {})[wanted] = _Waiter(key, wanted, now_s, now_s)
             self._waiters[waiter] = None
             self._key_waiters[key_id] += 1
-        elif now_s - waiter.heard_s > PRESENT_S:  # it may have missed its turn, and gets another one
+        elif now_s - waiter.polled_s > PRESENT_S:  # it may have missed its turn, and gets another one
             waiter.ready_s = math.inf
-        waiter.heard_s = now_s
+        waiter.polled_s = now_s
         waiter.is_confirmed |= is_confirmed
         self._waiters.move_to_end(waiter)
 

@@ -132,9 +132,9 @@ def _choose(slots: Sequence[Candidate], replication: int, size: int, rand: Calla
     chosen: list[Candidate] = []
     rack_use: dict[str, int] = {}
     while pool and len(chosen) < replication:
-        roomy = [slot for slot in pool if slot.room >= size] or pool
-        least = min(rack_use.get(slot.rack, 0) for slot in roomy)
-        slot = _weighted([slot for slot in roomy if rack_use.get(slot.rack, 0) == least], size, rand)
+        with_room = [slot for slot in pool if slot.room >= size] or pool
+        least = min(rack_use.get(slot.rack, 0) for slot in with_room)
+        slot = _weighted([slot for slot in with_room if rack_use.get(slot.rack, 0) == least], size, rand)
         chosen.append(slot)
         pool.remove(slot)
         rack_use[slot.rack] = least + 1

@@ -485,17 +485,17 @@ class Reports:
         chunk = self._state.chunk(handle)
         if chunk is None or not self._healing.trims.holds(server_id, handle):
             return DeleteReplica(handle)
-        return DeleteReplica(handle, *self._keeper(handle))
+        return DeleteReplica(handle, *self._surviving_replica(handle))
 
-    def _keeper(self, handle: ChunkHandle) -> tuple[str, bytes]:
+    def _surviving_replica(self, handle: ChunkHandle) -> tuple[str, bytes]:
         """Return the address of the last-heard server with a chunk, preferably not a draining one, and a READ token."""
         chunk = self._state.chunk(handle)
         assert chunk is not None, "the caller has found enough other replicas"
         staying = {it for it in chunk.servers if (known := self._state.server(it)) is not None and not known.is_leaving}
         seen = filter(None, map(self._view.get, chunk.servers))
-        keeper = max(seen, key=lambda server: (server.server_id in staying, server.last_seen_s))
+        source = max(seen, key=lambda server: (server.server_id in staying, server.last_seen_s))
         expires_ms = self._clock.wall_ms() + round(self._config.token_lifetime_s * 1000)
-        return keeper.address, sign_token(self._key, handle, Rights.READ, expires_ms)
+        return source.address, sign_token(self._key, handle, Rights.READ, expires_ms)
 
     def _damaged_orders(self, server_id: ServerId, session: ServerSession) -> tuple[m.DeleteDamaged, ...]:
         """Return the damaged replicas that a server should delete: their chunk is repaired or no longer needed."""
@@ -511,7 +511,7 @@ class Reports:
             elif verdict is Verdict.KEEP:
                 orders.append(m.DeleteDamaged(handle, is_replaced=True))
             elif self.is_spare(server_id, handle, _ALIVE):
-                orders.append(m.DeleteDamaged(handle, False, *self._keeper(handle)))
+                orders.append(m.DeleteDamaged(handle, False, *self._surviving_replica(handle)))
         return tuple(orders)
 
     def _is_live(self, handle: ChunkHandle, *, but: ServerId) -> bool:

@@ -42,7 +42,7 @@ class RollbackGuard:
         self._found: m.RollbackStatus | None = None  # detected, but not in the replicated state yet
         self._checked: set[ServerId] = set()
         self._is_caught_up = False  # this leader has applied all entries from earlier terms
-        self._has_heard_all = False
+        self._has_checked_all = False
         self._has_seen_mark = False
         self._begin_epoch()
 
@@ -64,7 +64,7 @@ class RollbackGuard:
     @property
     def may_delete(self) -> bool:
         """Whether stored data may be deleted. A new leader first checks the mark of every server that is not dead."""
-        return not self.is_held and (self._has_heard_all or self._state.history.last is None)
+        return not self.is_held and (self._has_checked_all or self._state.history.last is None)
 
     @property
     def are_servers_new(self) -> bool:
@@ -116,10 +116,10 @@ class RollbackGuard:
     async def run_once(self) -> None:
         await self._record()
         now_s, state = self._clock.monotonic(), self._state
-        if not self._has_heard_all:
+        if not self._has_checked_all:
             await self._leadership.barrier(Deadline.after(BARRIER_TIMEOUT_S))
-            unheard = (server.server_id for server in state.servers() if server.server_id not in self._checked)
-            self._has_heard_all = not self._view.offered(unheard, now_s)
+            unchecked = (server.server_id for server in state.servers() if server.server_id not in self._checked)
+            self._has_checked_all = not self._view.offered(unchecked, now_s)
         # The leader issues no marks until a file or directory has been created. The masters may have started empty
         # because their disks are not mounted, and their real state would take such a mark as evidence of a rollback.
         if state.level < LEVEL_HISTORY or state.is_untouched or self.is_held:

@@ -98,14 +98,18 @@ def seconds(size: int, rate: int) -> float:
 
 def _why_blocked(server_set: ServerSet) -> str:
     """Return a message that explains why no server can accept a new replica."""
-    words = []
+    reasons = []
     for member in server_set:
         if member.availability is Availability.LEAVING:
-            words.append(f"{member.name} is being drained")
+            reasons.append(f"{member.name} is being drained")
         elif not member.availability.is_live:
-            words.append(f"{member.name} is unavailable")
+            reasons.append(f"{member.name} is unavailable")
         elif not member.room:
-            words.append(f"{member.name} accepts no chunks (late, full, or no heartbeat yet)")
+            reasons.append(f"{member.name} accepts no chunks (late, full, or no heartbeat yet)")
     able = len(server_set.eligible_servers)
     text = f"{able} chunk server{'' if able == 1 else 's'} can accept replicas, but each already holds these chunks"
-    return f"{text}; {'; '.join(words[:8])}" if words else f"{text}: add servers, or lower the replication (dfs setrep)"
+    return (
+        f"{text}; {'; '.join(reasons[:8])}"
+        if reasons
+        else f"{text}: add servers, or lower the replication (dfs setrep)"
+    )

@@ -58,8 +58,8 @@ class BackupCluster(MemoryCluster):
     def _register(self, _master: str, server: MemoryChunkServer) -> None:
         store, reports, deadline = server.store, self.leader.reports, Deadline.after(10)
         process = self._processes[server.name] = os.urandom(16)
-        card = m.RegisterServer(store.server_id, server.name, server.address, "r", process, CAPACITY, LEVEL)
-        self.run(reports.register(card, deadline))
+        registration = m.RegisterServer(store.server_id, server.name, server.address, "r", process, CAPACITY, LEVEL)
+        self.run(reports.register(registration, deadline))
         self._heartbeat(server)
         self.report(server)
 

@@ -71,7 +71,7 @@ class MemoryChunkServer:
         self.open_store()
         self.intercept: Callable[[Channel], bool] | None = None
         self._key = key
-        self._door: threading.Thread | None = None
+        self._local_thread: threading.Thread | None = None
         self.address = ""
         self.start()
 
@@ -104,12 +104,14 @@ class MemoryChunkServer:
 
     def open_local_socket(self) -> None:
         """Serve short-circuit local reads to clients in this process, as the daemon does on its machine."""
-        door = LocalListener.open(self.store.server_id)
-        self._listeners.append(door)
-        self._door = threading.Thread(
-            target=serve_forever, args=(door, self._key, self.service.local.handle, LIMITS, self._stop), daemon=True
+        local_listener = LocalListener.open(self.store.server_id)
+        self._listeners.append(local_listener)
+        self._local_thread = threading.Thread(
+            target=serve_forever,
+            args=(local_listener, self._key, self.service.local.handle, LIMITS, self._stop),
+            daemon=True,
         )
-        self._door.start()
+        self._local_thread.start()
 
     def _handle(self, channel: Channel) -> None:
         if self.intercept is None or self.intercept(channel):
@@ -121,8 +123,8 @@ class MemoryChunkServer:
         for listener in self._listeners:
             listener.close()  # otherwise its thread notices the stop only after the accept timeout
         self._thread.join()
-        if self._door is not None:
-            self._door.join()
+        if self._local_thread is not None:
+            self._local_thread.join()
         self.service.close()
 
     def damage(self, handle: ChunkHandle, offset: int = 0) -> None:
