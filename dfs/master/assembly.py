@@ -64,19 +64,11 @@ from dfs.master.proposals import ProposalQueue, ReadIndexQueue
 from dfs.master.raft_state import MasterState
 from dfs.master.service import MasterService
 from dfs.master.tasks import TaskRunner, run_periodically
-from dfs.net import messages as m
 from dfs.net.security.auth import ClusterKey
 from dfs.raft.replicated_log import ReplicatedLog
 
 # Returns an unstarted log that applies commands to the state and reports each change of leadership to the callback.
 OpenLog: TypeAlias = Callable[[MasterState, Callable[[bool], None]], ReplicatedLog]
-_READS: frozenset[type[m.Message]] = frozenset(  # not audited
-    {
-        *(m.GetClusterStatus, m.Stat, m.ListDirectory, m.ListTree, m.ListDirectories, m.ListObjects, m.CheckPut),
-        *(m.ListTrash, m.ListSnapshots, m.ListSchedules, m.ListQuotas, m.GetKey, m.ListKeys, m.GetLock, m.ListLocks),
-        *(m.FindFiles, m.TraceExtents, m.CheckVersion, m.Locate, m.LocateMany, m.LocateFiles),
-    }
-)
 
 log = get_logger(__name__)
 
@@ -183,7 +175,6 @@ class Master:
             limits=self.key_limits,
             audit=AuditLog(audit_file, clock),
             dispatch=self.dispatcher.dispatch,
-            reads=_READS,
         )
         self.service = MasterService(state, key, self.access_control, self.dispatcher)
 

@@ -38,7 +38,8 @@ from dfs.master.state.access.authorization import check_request, is_known, valid
 from dfs.master.state.clients.keys import is_crowded
 from dfs.master.state.handlers import calendar
 from dfs.master.state.handlers.table import MUTATIONS
-from dfs.master.state.operations.declarations import OPERATIONS
+from dfs.master.state.operations.declarations import OPERATIONS, request
+from dfs.master.state.operations.rights import NODE_ONLY
 from dfs.master.state.tree.key_trash import EarlyExpiry
 from dfs.net import messages as m
 from dfs.net.aio.server import CONNECTIONS_MAX, DirectFuture, RequestContext
@@ -78,7 +79,6 @@ class AccessControl:
         limits: KeyLimits,
         audit: AuditLog,
         dispatch: Dispatch,
-        reads: object = None,  # noqa: ARG002
     ) -> None:
         """`dispatch` serves an admitted request."""
         self._state, self._leadership, self._clock = state, leadership, clock
@@ -233,6 +233,7 @@ class AccessControl:
         if self._applied and isinstance(command, m.Mutation) and command.call in self._applied:
             self._applied[command.call] = command
 
+    @request(m.ForwardedMutation, paths={}, rights=NODE_ONLY, is_audited=True, is_counted=True)
     def unwrap(
         self, request: m.ForwardedMutation, context: RequestContext, secret: ClusterKey
     ) -> tuple[m.Message, RequestContext]:
@@ -248,6 +249,7 @@ class AccessControl:
             raise ProtocolError(f"{type(mutation).__name__} cannot be forwarded")
         return mutation, ForwardedContext(**asdict(context), origin=HttpOrigin(request.client, request.request_id))
 
+    @request(m.ReportDenials, paths={}, rights=NODE_ONLY, is_audited=False, is_counted=True)
     async def record_denials(self, report: m.ReportDenials, context: RequestContext) -> m.Message:
         """Record what a gateway has denied. A cluster without access keys has no audit log."""
         self._leadership.require()

@@ -8,6 +8,9 @@ from dfs.master.access.control import AccessControl
 from dfs.master.component import Component
 from dfs.master.files.recent_changes import RecentChanges
 from dfs.master.raft_state import MasterState
+from dfs.master.state.operations import identities
+from dfs.master.state.operations.declarations import read, request
+from dfs.master.state.operations.rights import ANY, LIST, NODE_ONLY, Need, Rights, on_root
 from dfs.net import messages as m
 from dfs.net.aio.server import RequestContext
 
@@ -24,6 +27,12 @@ class KeyRequests:
             handlers={m.FollowChanges: self._follow_changes},
         )
 
+    @read(
+        m.GetKey,
+        paths={},
+        rights=Rights(lambda _: [Need(ANY)], confine=identities.own_key, needs_directory=False),
+        is_counted=False,
+    )
     def _get_key(self, query: m.GetKey) -> m.Message:
         if not query.key_id:
             raise NotFound("this client uses the cluster secret, not an access key")
@@ -31,9 +40,11 @@ class KeyRequests:
             raise NotFound(f"there is no access key with the ID {query.key_id.hex()[:64]}")
         return m.KeyReply(key)
 
+    @read(m.ListKeys, paths={}, rights=NODE_ONLY, is_counted=True)
     def _list_keys(self, query: m.ListKeys) -> m.Message:
         return m.ListKeysReply(*self._state.keys.page(query.after), self._state.calendar_at(self._clock.wall_ms()))
 
+    @request(m.FollowChanges, paths={}, rights=on_root(LIST), is_audited=False, is_counted=False)
     async def _follow_changes(self, message: m.FollowChanges, context: RequestContext) -> m.Message:
         if context.caller.is_node:
             return await self._changes.follow(message, context.deadline)

@@ -25,6 +25,8 @@ from dfs.master.healing.tasks import Removal
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import BALANCE_ASKED, BALANCE_STOPPED, SetBalance, SetServerMode
+from dfs.master.state.operations.declarations import request
+from dfs.master.state.operations.rights import NODE_ONLY
 from dfs.master.state.views import RegisteredServer
 from dfs.net import messages as m
 from dfs.net.aio.server import RequestContext
@@ -63,6 +65,7 @@ class ServerAdministration:
             }
         )
 
+    @request(m.DecommissionServer, paths={}, rights=NODE_ONLY, is_audited=True, is_counted=True)
     async def decommission(self, message: m.DecommissionServer, context: RequestContext) -> m.Message:
         """Start, plan or cancel the draining of a chunk server. The request is idempotent."""
         await self._leadership.barrier(context.deadline)
@@ -125,6 +128,7 @@ class ServerAdministration:
                 f"only {free} bytes free; add disks or servers, or delete files"
             )
 
+    @request(m.SetMaintenance, paths={}, rights=NODE_ONLY, is_audited=True, is_counted=True)
     async def maintenance(self, message: m.SetMaintenance, context: RequestContext) -> m.Message:
         if not 0 <= message.duration_s <= m.MAINTENANCE_MAX_S:
             raise InvalidArgument(
@@ -145,6 +149,7 @@ class ServerAdministration:
             single += 0 if any(member.availability.is_live for member in others) else row.count
         return m.SetMaintenanceReply(server.name, until_ms and until_ms - self._state.clock_offset_ms, single)
 
+    @request(m.RemoveServer, paths={}, rights=NODE_ONLY, is_audited=True, is_counted=True)
     async def remove(self, message: m.RemoveServer, context: RequestContext) -> m.Message:
         await self._leadership.barrier(context.deadline)
         now_s = self._clock.monotonic()
@@ -173,6 +178,7 @@ class ServerAdministration:
     def _is_dead(self, server: RegisteredServer, now_s: float) -> bool:
         return self._view.liveness(server.server_id, now_s) is Liveness.DEAD
 
+    @request(m.BalanceServers, paths={}, rights=NODE_ONLY, is_audited=True, is_counted=True)
     async def balance(self, message: m.BalanceServers, context: RequestContext) -> m.Message:
         """Plan, start or stop balancing. Starting it while it is running only changes the threshold."""
         if message.action not in ("plan", "start", "stop"):
@@ -234,6 +240,7 @@ class MasterAdmin:
             handlers={m.TransferLeadership: self.transfer, m.WriteCheckpoint: self.write, m.ReadCheckpoint: self.read}
         )
 
+    @request(m.TransferLeadership, paths={}, rights=NODE_ONLY, is_audited=True, is_counted=True)
     async def transfer(self, message: m.TransferLeadership, context: RequestContext) -> m.Message:
         """Transfer leadership to the target master. The request is idempotent."""
         await self._leadership.barrier(context.deadline)
@@ -242,6 +249,7 @@ class MasterAdmin:
             await self._leadership.hand_over(message.target, context.deadline)
         return m.TransferLeadershipReply(message.target)
 
+    @request(m.WriteCheckpoint, paths={}, rights=NODE_ONLY, is_audited=True, is_counted=False)
     async def write(self, message: m.WriteCheckpoint, context: RequestContext) -> m.Message:
         """Write a checkpoint. If it is for an export, its chunks are pinned."""
         return await self._backups.checkpoint(message, context, self._write)
@@ -255,6 +263,7 @@ class MasterAdmin:
             CheckpointStatus(written.index, written.size, written.age_s, time.monotonic() - begun_s)
         )
 
+    @request(m.ReadCheckpoint, paths={}, rights=NODE_ONLY, is_audited=False, is_counted=True)
     async def read(self, message: m.ReadCheckpoint, _context: RequestContext) -> m.Message:
         file = self._log.checkpoint_file(message.index)
         if file is None:

@@ -17,6 +17,8 @@ from dfs.master.healing.reports import Reports
 from dfs.master.healing.servers import ClusterView, Liveness, ServerView, replaced_servers
 from dfs.master.healing.status import healing_status, server_mode
 from dfs.master.raft_state import MasterState
+from dfs.master.state.operations.declarations import read
+from dfs.master.state.operations.rights import EVERY_KEY
 from dfs.master.state.views import RegisteredServer
 from dfs.net import messages as m
 from dfs.net.parts import ServerStatus
@@ -45,6 +47,7 @@ class ClusterStatusReporter:
             key_reads={m.GetClusterStatus: self._get_status_for_key},
         )
 
+    @read(m.GetClusterStatus, paths={}, rights=EVERY_KEY, is_counted=False)
     def _get_status(self, _query: m.GetClusterStatus) -> m.Message:
         return self.current()
 

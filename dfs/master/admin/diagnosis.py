@@ -19,6 +19,9 @@ from dfs.master.healing.servers import ClusterView
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
 from dfs.master.state.content.extents import HOLE
+from dfs.master.state.operations.declarations import request
+from dfs.master.state.operations.lookups import follow
+from dfs.master.state.operations.rights import LIST, NODE_ONLY, on_path
 from dfs.master.state.tree.file_walk import FoundFile
 from dfs.master.state.tree.tails import TailRecord
 from dfs.net import messages as m
@@ -45,6 +48,13 @@ class Diagnosis:
     def component(self) -> Component:
         return Component(handlers={m.SurveyFiles: self.survey, m.GetReport: self.report})
 
+    @request(
+        m.SurveyFiles,
+        paths={"path": follow()},
+        rights=on_path(LIST, node_only_flag="with_tokens"),
+        is_audited=False,
+        is_counted=True,
+    )
     async def survey(self, message: m.SurveyFiles, context: RequestContext) -> m.Message:
         """Return one page of files and their chunks."""
         if message.takes_inline:
@@ -81,6 +91,7 @@ class Diagnosis:
             return None
         return self._state.tails.at(paths.join(root, found.path) if found.path else root)
 
+    @request(m.GetReport, paths={}, rights=NODE_ONLY, is_audited=False, is_counted=False)
     async def report(self, _message: m.GetReport, context: RequestContext) -> m.Message:
         """Return each chunk server's last reported workload and the timing settings for healing."""
         await self._leadership.barrier(context.deadline)

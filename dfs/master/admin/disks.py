@@ -27,6 +27,8 @@ from dfs.master.healing.survey import may_move
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import FenceStrays
+from dfs.master.state.operations.declarations import request
+from dfs.master.state.operations.rights import NODE_ONLY
 from dfs.master.state.views import RegisteredServer
 from dfs.net import messages as m
 from dfs.net.aio.server import RequestContext
@@ -74,6 +76,7 @@ class DiskAdministration:
 
     # --- draining a disk ----------------------------------------------------------------------------------
 
+    @request(m.DrainDisk, paths={}, rights=NODE_ONLY, is_audited=True, is_counted=True)
     async def drain(self, message: m.DrainDisk, context: RequestContext) -> m.Message:
         await self._leadership.barrier(context.deadline)
         self._check_level("a disk cannot be drained")
@@ -119,6 +122,7 @@ class DiskAdministration:
 
     # --- deleting strays ------------------------------------------------------------------------------------
 
+    @request(m.DeleteStrays, paths={}, rights=NODE_ONLY, is_audited=True, is_counted=True)
     async def delete_strays(self, message: m.DeleteStrays, context: RequestContext) -> m.Message:
         if not message.after:
             self._leadership.require()

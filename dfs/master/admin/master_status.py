@@ -13,6 +13,8 @@ from dfs.master.admin.state_summary import summarize_state
 from dfs.master.component import Component
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
+from dfs.master.state.operations.declarations import request
+from dfs.master.state.operations.rights import EVERY_KEY, NODE_ONLY
 from dfs.net import messages as m
 from dfs.net.aio.server import RequestContext
 from dfs.net.parts import MasterStatus
@@ -45,12 +47,15 @@ class MasterStatusReporter:
             }
         )
 
+    @request(m.Ping, paths={}, rights=EVERY_KEY, is_audited=False, is_counted=False)
     async def _ping(self, _message: m.Ping, _context: RequestContext) -> m.Message:
         return m.Pong(self._name, "master", dfs.__version__, self._clock.own_ms())
 
+    @request(m.GetMasterStatus, paths={}, rights=EVERY_KEY, is_audited=False, is_counted=False)
     async def _get_status(self, _message: m.GetMasterStatus, _context: RequestContext) -> m.Message:
         return m.GetMasterStatusReply(self.current(), self._config.name, self._leadership.member_list())
 
+    @request(m.SummarizeState, paths={}, rights=NODE_ONLY, is_audited=True, is_counted=True)
     async def _summarize(self, _message: m.SummarizeState, _context: RequestContext) -> m.Message:
         return await summarize_state(self._state, self._leadership)
 

@@ -15,6 +15,8 @@ from dfs.master.component import Component
 from dfs.master.connections import call_once
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
+from dfs.master.state.operations.declarations import request
+from dfs.master.state.operations.rights import NODE_ONLY
 from dfs.net import messages as m
 from dfs.net.aio.server import RequestContext
 from dfs.net.security.auth import ClusterKey
@@ -37,6 +39,7 @@ class MemberAdministration:
     def component(self) -> Component:
         return Component(handlers={m.ChangeMembers: self.change, m.VerifyMasters: self.verify})
 
+    @request(m.ChangeMembers, paths={}, rights=NODE_ONLY, is_audited=True, is_counted=True)
     async def change(self, message: m.ChangeMembers, context: RequestContext) -> m.Message:
         """Start or resume a change. The request is idempotent."""
         change = _parsed(message)
@@ -59,6 +62,7 @@ class MemberAdministration:
             log.info("members_changed", action=change.action, master=change.name, asked_by=context.peer)
         return m.ChangeMembersReply(waiting_for, masters)
 
+    @request(m.VerifyMasters, paths={}, rights=NODE_ONLY, is_audited=True, is_counted=True)
     async def verify(self, _message: m.VerifyMasters, context: RequestContext) -> m.Message:
         """Start a comparison of the masters' states."""
         await self._leadership.barrier(context.deadline)

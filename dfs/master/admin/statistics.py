@@ -10,7 +10,8 @@ from dfs.master.healing.servers import ClusterView
 from dfs.master.leadership import Leadership
 from dfs.master.meter import MasterMeter
 from dfs.master.raft_state import MasterState
-from dfs.master.state.operations.declarations import OPERATIONS
+from dfs.master.state.operations.declarations import OPERATIONS, request
+from dfs.master.state.operations.rights import NODE_ONLY
 from dfs.net import messages as m
 from dfs.net.aio.server import RequestContext
 
@@ -25,6 +26,7 @@ class Statistics:
     def component(self) -> Component:
         return Component(handlers={m.GetStatistics: self.reply})
 
+    @request(m.GetStatistics, paths={}, rights=NODE_ONLY, is_audited=False, is_counted=False)
     async def reply(self, _message: m.GetStatistics, context: RequestContext) -> m.Message:
         await self.leadership.barrier(context.deadline)
         servers = (server.server_id for server in self.state.servers())

@@ -14,6 +14,8 @@ from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import SetCalendar
 from dfs.master.state.handlers.calendar import plan_reset
+from dfs.master.state.operations.declarations import request
+from dfs.master.state.operations.rights import NODE_ONLY
 from dfs.net import messages as m
 from dfs.net.aio.server import RequestContext
 from dfs.net.security.auth import ClusterKey
@@ -38,6 +40,7 @@ class TimeReset:
         if type(command) is SetCalendar or (command is None and self._state.clock_offset_ms):
             self._clock.forget_ahead()
 
+    @request(m.ResetTime, paths={}, rights=NODE_ONLY, is_audited=True, is_counted=True)
     async def reset(self, message: m.ResetTime, context: RequestContext) -> m.Message:
         await self._leadership.barrier(context.deadline)
         await self._require_agreement()

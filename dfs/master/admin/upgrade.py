@@ -23,9 +23,11 @@ from dfs.master.leadership import Leadership
 from dfs.master.legacy.released_readers import HOLD_MS
 from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import BeginLife, RaiseLevel
+from dfs.master.state.operations.declarations import request
+from dfs.master.state.operations.rights import NODE_ONLY
 from dfs.master.state.views import RegisteredServer
+from dfs.net import messages as m
 from dfs.net.aio.server import RequestContext
-from dfs.net.messages import FinishUpgrade, FinishUpgradeReply, Message
 from dfs.raft.replicated_log import ReplicatedLog
 
 MISSING_SHOWN_MAX = 100  # maximum number of nodes listed in one reply
@@ -50,7 +52,7 @@ class UpgradeCoordinator:
         self._leadership, self._log = leadership, replicated
 
     def component(self) -> Component:
-        return Component(handlers={FinishUpgrade: self.finish}, tasks=[NewClusterTask(self, self._state)])
+        return Component(handlers={m.FinishUpgrade: self.finish}, tasks=[NewClusterTask(self, self._state)])
 
     def missing(self) -> list[str]:
         """Return the nodes that run an older version or have not contacted this leader."""
@@ -70,7 +72,8 @@ class UpgradeCoordinator:
         # A drained server may be off.
         return not server.is_leaving or bool(self._state.chunks.sets_on(server.server_id))
 
-    async def finish(self, message: FinishUpgrade, context: RequestContext) -> Message:
+    @request(m.FinishUpgrade, paths={}, rights=NODE_ONLY, is_audited=True, is_counted=True)
+    async def finish(self, message: m.FinishUpgrade, context: RequestContext) -> m.Message:
         """Raise the feature level if all nodes support it, and reply with the nodes that block the upgrade.
 
         Once the level is raised, the reply lists the masters that have not persisted it yet. The request is idempotent.
@@ -85,7 +88,7 @@ class UpgradeCoordinator:
         shown = missing[:MISSING_SHOWN_MAX]
         if len(missing) > len(shown):
             shown.append(f"{len(missing) - len(shown)} more")
-        return FinishUpgradeReply(self._state.level, LEVEL, tuple(shown))
+        return m.FinishUpgradeReply(self._state.level, LEVEL, tuple(shown))
 
     async def catch_up(self) -> None:
         """Wait until this leader has applied all entries from earlier terms."""

@@ -31,6 +31,8 @@ from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
 from dfs.master.state.cluster.backups import Pin
 from dfs.master.state.commands import DiscardBackups, DropBackup, FinishBackup, PinExport, StageBackup, UnpinExports
+from dfs.master.state.operations.declarations import request
+from dfs.master.state.operations.rights import NODE_ONLY
 from dfs.net import messages as m
 from dfs.net.aio.server import RequestContext
 from dfs.net.security.auth import ClusterKey
@@ -99,6 +101,7 @@ class BackupCoordinator:
 
     # --- requests -------------------------------------------------------------------------------------
 
+    @request(m.TakeBackup, paths={}, rights=NODE_ONLY, is_audited=True, is_counted=False)
     async def take_now(self, _message: m.TakeBackup, context: RequestContext) -> m.Message:
         await self._leadership.barrier(context.deadline)
         if self._state.level < LEVEL_BACKUPS:
@@ -120,6 +123,7 @@ class BackupCoordinator:
             await self._check_copies()
         return m.TakeBackupReply(self.status())
 
+    @request(m.RemoveBackup, paths={}, rights=NODE_ONLY, is_audited=True, is_counted=True)
     async def remove(self, message: m.RemoveBackup, context: RequestContext) -> m.Message:
         """Delete a backup at an administrator's request, unless it may be the last copy of some state."""
         await self._leadership.barrier(context.deadline)
@@ -174,6 +178,7 @@ class BackupCoordinator:
             await propose(PinExport(Pin(since_ms, await self._allocated_max_ms(), until_ms)))
         return reply
 
+    @request(m.KeepExport, paths={}, rights=NODE_ONLY, is_audited=True, is_counted=True)
     async def keep_export(self, message: m.KeepExport, context: RequestContext) -> m.Message:
         await self._leadership.barrier(context.deadline)
         exported_ms = message.exported_ms + self._state.clock_offset_ms  # from a wall clock to the state clock

@@ -28,6 +28,8 @@ from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
 from dfs.master.state.cluster.backups import merge_copies, merge_examined
 from dfs.master.state.commands import AcceptNewerCopies, KeepNewerCopies
+from dfs.master.state.operations.declarations import request
+from dfs.master.state.operations.rights import NODE_ONLY
 from dfs.net import messages as m
 from dfs.net.aio.server import RequestContext
 from dfs.net.blocking.channel import expect
@@ -136,6 +138,7 @@ class NewerCopies:
 
     # --- requests -------------------------------------------------------------------------------------
 
+    @request(m.ListNewerCopies, paths={}, rights=NODE_ONLY, is_audited=True, is_counted=True)
     async def list_requested(self, _message: m.ListNewerCopies, _context: RequestContext) -> m.Message:
         return self._requested()
 
@@ -145,6 +148,7 @@ class NewerCopies:
         unknown = m.NewerCopy(f"a copy that the unreadable file {path} of master {name} names", self._state.born_ms)
         return _read(path) or m.ListNewerCopiesReply((unknown,))
 
+    @request(m.AcceptRollback, paths={}, rights=NODE_ONLY, is_audited=True, is_counted=True)
     async def accept(self, message: m.AcceptRollback, context: RequestContext) -> m.Message:
         """Accept a rollback, and give up the newer copies, at an administrator's request."""
         await self._leadership.barrier(context.deadline)

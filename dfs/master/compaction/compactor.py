@@ -23,6 +23,9 @@ from dfs.master.compaction.survey import Survey
 from dfs.master.component import Component
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
+from dfs.master.state.operations.declarations import request
+from dfs.master.state.operations.lookups import follow
+from dfs.master.state.operations.rights import ANY, WRITE, on_path, on_root
 from dfs.master.state.tree.nodes import File
 from dfs.net import messages as m
 from dfs.net.aio.server import RequestContext
@@ -133,6 +136,7 @@ class Compactor:
 
     # --- requests
 
+    @request(m.SurveySpace, paths={}, rights=on_root(ANY), is_audited=False, is_counted=False)
     async def survey_space(self, _message: m.SurveySpace, context: RequestContext) -> m.Message:
         if not context.caller.is_node:  # a key does not see the result, so it must not cause the work
             return m.Done()
@@ -147,6 +151,13 @@ class Compactor:
                     await self._survey(lambda _planner: [])
         return m.Done()
 
+    @request(
+        m.Compact,
+        paths={"path": follow(on_deleted=True)},
+        rights=on_path(WRITE, node_only_flag="is_repack"),
+        is_audited=True,
+        is_counted=False,
+    )
     async def compact(self, message: m.Compact, context: RequestContext) -> m.Message:
         await self._require(context)
         run = self._runs.get(message.run) or self._start(message, context.caller)

@@ -5,6 +5,9 @@ from __future__ import annotations
 from dfs.master.component import Component
 from dfs.master.files.chunk_locator import ChunkLocator
 from dfs.master.leadership import Leadership
+from dfs.master.state.operations.declarations import read, request
+from dfs.master.state.operations.lookups import LITERAL, follow
+from dfs.master.state.operations.rights import APPEND, LIST, READ, Need, Rights, on_path, on_root
 from dfs.net import messages as m
 from dfs.net.aio.server import RequestContext
 
@@ -21,15 +24,24 @@ class ChunkRequests:
             handlers={m.Allocate: self._allocate},
         )
 
+    @read(m.Locate, paths={"path": follow(on_deleted=True)}, rights=on_path(READ), is_counted=True)
     def _locate(self, query: m.Locate) -> m.Message:
         return self._locator.locate(query, has_heartbeats=self._leadership.is_leader)
 
+    @read(m.LocateMany, paths={"path": follow()}, rights=on_path(READ | LIST), is_counted=True)
     def _locate_many(self, query: m.LocateMany) -> m.Message:
         return self._locator.locate_many(query, has_heartbeats=self._leadership.is_leader)
 
+    @read(
+        m.LocateFiles,
+        paths={"paths": LITERAL},
+        rights=Rights(lambda it: [Need(READ, path) for path in it.paths] or [Need(READ)]),
+        is_counted=True,
+    )
     def _locate_files(self, query: m.LocateFiles) -> m.Message:
         return self._locator.locate_files(query, has_heartbeats=self._leadership.is_leader)
 
+    @request(m.Allocate, paths={}, rights=on_root(APPEND), is_audited=False, is_counted=True)
     async def _allocate(self, message: m.Allocate, _context: RequestContext) -> m.Message:
         """Allocate chunks without confirming leadership, because an allocation guarantees nothing.
 

@@ -34,6 +34,9 @@ from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
 from dfs.master.state.clients.keys import KEY_SHARE
 from dfs.master.state.handlers.lock_commands import checked, live_blocker, to_file_lock
+from dfs.master.state.operations import identities
+from dfs.master.state.operations.declarations import read, request
+from dfs.master.state.operations.rights import ANY, Need, Rights, needs_to_lock, on_root
 from dfs.net import messages as m
 from dfs.net.aio.server import RequestContext
 from dfs.net.lock_ranges import Lock, LockKey, first_conflict
@@ -108,6 +111,13 @@ class LockQueues:
             return message
         return message if ahead is None else replace(message, behind=to_file_lock(key, ahead))
 
+    @read(
+        m.GetLock,
+        paths={},
+        # a waiter delays others
+        rights=Rights(lambda it: needs_to_lock(it) if it.waits else [Need(ANY)], confine=identities.own_new_lock),
+        is_counted=True,
+    )
     def get_lock(self, query: m.GetLock) -> m.LockReply:
         """Answer a test for a lock, which may be the poll of a waiter."""
         reply = self._state.get_lock(query)
@@ -120,6 +130,9 @@ class LockQueues:
                 return m.LockReply(to_file_lock(key, ahead))
         return reply
 
+    @request(
+        m.FollowTurns, paths={}, rights=on_root(ANY, confine=identities.own_holder), is_audited=False, is_counted=False
+    )
     async def follow(self, message: m.FollowTurns, context: RequestContext) -> m.Message:
         """Answer a client's long poll."""
         self._leadership.require()

@@ -7,6 +7,9 @@ from dfs.ids import ID_SIZE
 from dfs.master.component import Component
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
+from dfs.master.state.operations import identities
+from dfs.master.state.operations.declarations import request
+from dfs.master.state.operations.rights import LIST, on_root
 from dfs.net import messages as m
 from dfs.net.aio.server import RequestContext
 
@@ -20,6 +23,9 @@ class OpenInodes:
     def component(self) -> Component:
         return Component(handlers={m.KeepOpen: self.keep})
 
+    @request(
+        m.KeepOpen, paths={}, rights=on_root(LIST, confine=identities.own_open_files), is_audited=False, is_counted=True
+    )
     async def keep(self, message: m.KeepOpen, context: RequestContext) -> m.Message:
         """Handle a mount's list of open inodes.
 

@@ -9,6 +9,10 @@ from dfs.master.component import Component
 from dfs.master.files.tails import TailCoordinator
 from dfs.master.raft_state import MasterState
 from dfs.master.state.handlers.put_checks import check_put
+from dfs.master.state.operations import identities
+from dfs.master.state.operations.declarations import read
+from dfs.master.state.operations.lookups import LITERAL, follow
+from dfs.master.state.operations.rights import ANY, LIST, READ, WRITE, Need, Rights, on_path, on_root
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus
 
@@ -41,50 +45,82 @@ class NamespaceQueries:
             },
         )
 
+    @read(
+        m.Stat,
+        paths={"path": follow(unless="is_itself", on_deleted=True, is_shallow=True)},
+        rights=Rights(lambda it: [Need(READ if it.with_xattrs else ANY, it.path)]),
+        is_counted=True,
+    )
     def _stat(self, query: m.Stat) -> m.Message:
         status = self._state.stat(query.path, with_xattrs=query.with_xattrs)
         return m.StatReply(status, is_open=self._state.tails.at(query.path) is not None)
 
+    @read(
+        m.ListDirectory,
+        paths={"path": follow(is_shallow=True)},
+        rights=Rights(lambda it: [Need(LIST | READ if it.with_xattrs else LIST, it.path)]),
+        is_counted=True,
+    )
     def _list_directory(self, query: m.ListDirectory) -> m.Message:
         if not 1 <= query.limit <= m.LIST_LIMIT_MAX:
             raise InvalidArgument(f"listing limit must be between 1 and {m.LIST_LIMIT_MAX} entries, got {query.limit}")
         page = self._state.list_directory(query.path, query.after, query.limit, with_xattrs=query.with_xattrs)
         return self._listing(query.path, *page)
 
+    @read(m.ListTree, paths={"path": follow()}, rights=on_path(LIST), is_counted=True)
     def _list_tree(self, query: m.ListTree) -> m.Message:
         return self._listing(query.path, *self._state.list_tree(query.path, query.after, query.limit))
 
     def _listing(self, path: str, entries: tuple[FileStatus, ...], has_more: bool) -> m.Message:
         return m.ListDirectoryReply(self._tails.with_tail_sizes(path, entries), has_more)
 
+    @read(m.ListDirectories, paths={"path": follow()}, rights=on_path(LIST), is_counted=True)
     def _list_directories(self, query: m.ListDirectories) -> m.Message:
         return m.ListDirectoriesReply(*self._state.list_directories(query.path, query.start))
 
+    @read(m.ListObjects, paths={"path": LITERAL}, rights=on_path(LIST), is_counted=True)
     def _list_objects(self, query: m.ListObjects) -> m.Message:
         page = self._state.list_objects(query)
         if query.with_tails:
             return page
         return replace(page, entries=self._tails.with_tail_sizes(query.path, page.entries))
 
+    @read(
+        m.ListTrash,
+        paths={},
+        # a query for the newest entry precedes an undelete
+        rights=Rights(lambda it: [Need(WRITE if it.newest_of else LIST)]),
+        is_counted=True,
+    )
     def _list_trash(self, query: m.ListTrash) -> m.Message:
         if query.newest_of:
             return self._state.subtree("/").list_trash(query)
         return m.ListTrashReply(*self._state.list_trash(query.after, m.LIST_LIMIT_MAX))
 
+    @read(m.ListSnapshots, paths={"path": follow()}, rights=on_path(LIST), is_counted=True)
     def _list_snapshots(self, query: m.ListSnapshots) -> m.Message:
         return m.ListSnapshotsReply(*self._state.list_snapshots(query.path, (query.after_directory, query.after_name)))
 
+    @read(
+        m.ListQuotas,
+        paths={"path": follow(is_shallow="is_effective")},
+        rights=Rights(lambda it: [Need(ANY if it.is_effective else LIST, it.path)]),
+        is_counted=True,
+    )
     def _list_quotas(self, query: m.ListQuotas) -> m.Message:
         return m.ListQuotasReply(*self._state.list_quotas(query.path, query.after, is_effective=query.is_effective))
 
+    @read(m.ListLocks, paths={}, rights=on_root(ANY, confine=identities.own_holder), is_counted=True)
     def _list_locks(self, query: m.ListLocks) -> m.Message:
         return self._state.list_locks(query)
 
+    @read(m.FindFiles, paths={}, rights=on_root(LIST), is_counted=True)
     def _find_files(self, query: m.FindFiles) -> m.Message:
         return self._state.find_files(query)
 
     def _check_put(self, query: m.CheckPut) -> m.Message:
         return check_put(self._state.parts, query)
 
+    @read(m.CheckVersion, paths={}, rights=on_root(READ), is_counted=True)
     def _check_version(self, query: m.CheckVersion) -> m.Message:
         return self._state.check_version(query)

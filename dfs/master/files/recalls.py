@@ -24,6 +24,9 @@ from dfs.master.state.commands import RevokeDelegations
 from dfs.master.state.handlers.delegations import require_delegate
 from dfs.master.state.handlers.lock_commands import live_delegation, require_undelegated
 from dfs.master.state.handlers.table import COMMANDS
+from dfs.master.state.operations import identities
+from dfs.master.state.operations.declarations import request
+from dfs.master.state.operations.rights import ANY, on_root
 from dfs.net import messages as m
 from dfs.net.aio.server import RequestContext
 from dfs.net.lock_ranges import LockKey
@@ -98,6 +101,13 @@ class Recalls:
         await self._wait(lambda: not self._is_delegated(key), WAIT_MAX_S, context.deadline)
         require_undelegated(self._state.parts, key)
 
+    @request(
+        m.FollowRecalls,
+        paths={},
+        rights=on_root(ANY, confine=identities.own_delegate),
+        is_audited=False,
+        is_counted=False,
+    )
     async def follow(self, message: m.FollowRecalls, context: RequestContext) -> m.Message:
         """Answer a mount's long poll."""
         self._leadership.require()

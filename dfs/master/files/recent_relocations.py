@@ -13,6 +13,8 @@ from typing import Final
 from dfs.errors import LimitExceeded
 from dfs.master.component import Component
 from dfs.master.state.handlers.relocation import ChunkRange, RelocateExtents
+from dfs.master.state.operations.declarations import read
+from dfs.master.state.operations.rights import READ, on_root
 from dfs.net import messages as m
 
 RANGES_MAX: Final = 200_000  # remembered source ranges, about 30 MB; the oldest chunks are forgotten first
@@ -41,6 +43,7 @@ class RecentRelocations:
         while self._count > RANGES_MAX:
             self._count -= len(self._chunks.pop(next(iter(self._chunks)))[0])
 
+    @read(m.TraceExtents, paths={}, rights=on_root(READ), is_counted=True)
     def trace(self, request: m.TraceExtents) -> m.TracedExtents:
         """Answer a request. The reply names only chunks that the request names, so it reveals no other file."""
         if max(len(request.extents), len(request.origins)) > m.TRACED_EXTENTS_MAX:

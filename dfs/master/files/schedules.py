@@ -15,6 +15,9 @@ from dfs.master.files.tails import TailCoordinator
 from dfs.master.leadership import TASK_TIMEOUT_S, Leadership
 from dfs.master.raft_state import MasterState
 from dfs.master.state.handlers.schedule_commands import RunSchedule
+from dfs.master.state.operations.declarations import read
+from dfs.master.state.operations.lookups import follow
+from dfs.master.state.operations.rights import LIST, on_path
 from dfs.net import messages as m
 
 RUNS_MAX: Final = 50  # commands per run; the next run continues
@@ -77,6 +80,7 @@ class ScheduleTask:
             return reply.text
         return ""
 
+    @read(m.ListSchedules, paths={"path": follow()}, rights=on_path(LIST), is_counted=True)
     def list_schedules(self, query: m.ListSchedules) -> m.ListSchedulesReply:
         """Return a page of schedules, each with its failure."""
         found, has_more = self._state.list_schedules(query)

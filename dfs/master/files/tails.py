@@ -30,6 +30,10 @@ from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
 from dfs.master.state.access.key_attributes import is_privileged
 from dfs.master.state.commands import BeginTail, ChangeReplicas, CommitTail, ForgetAppenders, ReplicaChange, as_caller
+from dfs.master.state.operations import identities
+from dfs.master.state.operations.declarations import request
+from dfs.master.state.operations.lookups import follow
+from dfs.master.state.operations.rights import ANY, APPEND, NODE_ONLY, on_path
 from dfs.master.state.tree.tails import TailRecord, named_paths
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus, HeldTail, Kind
@@ -101,6 +105,13 @@ class TailCoordinator:
 
     # --- requests -------------------------------------------------------------------------------------
 
+    @request(
+        m.OpenTail,
+        paths={"path": follow(on_deleted=True)},
+        rights=on_path(APPEND, confine=identities.own_creator),
+        is_audited=True,
+        is_counted=True,
+    )
     async def open(self, request: m.OpenTail, deadline: Deadline, caller: Caller) -> m.OpenTailReply:
         """Return the chunk to which a file's records are appended. If it has failed, seal it and open another."""
         excluded = self._server_ids(request.failed)
@@ -140,12 +151,21 @@ class TailCoordinator:
                     return
             deadline.check("waiting for a file that is being renamed")
 
+    @request(
+        m.CloseTail,
+        paths={"path": follow(on_deleted=True)},
+        # readers and appenders seal a tail whose first server is down; no data changes
+        rights=on_path(ANY),
+        is_audited=False,
+        is_counted=True,
+    )
     async def close(self, message: m.CloseTail, deadline: Deadline, caller: Caller) -> m.Done:
         """Seal the given record-append chunk, unless it is no longer the open last chunk of its file."""
         await self._leadership.barrier(deadline)
         await self.seal(self._state.authorize(message, caller).path, message.handle)
         return m.Done()
 
+    @request(m.EndTail, paths={"path": follow(on_deleted=True)}, rights=NODE_ONLY, is_audited=True, is_counted=True)
     async def end(self, message: m.EndTail, deadline: Deadline, *, asked_by: str) -> m.EndTailReply:
         """Seal a file's record-append chunk for an administrator, or discard it on request if no server can seal it."""
         await self._leadership.barrier(deadline)
@@ -228,6 +248,7 @@ class TailCoordinator:
             if tail is not None and tail.handle == handle:
                 await self._seal(tail)
 
+    @request(m.TailReport, paths={}, rights=NODE_ONLY, is_audited=False, is_counted=False)
     async def report(self, message: m.TailReport, deadline: Deadline) -> m.TailReportReply:
         """Record the lengths of a server's unsealed chunks, and reply with those that it may delete.
 

@@ -22,6 +22,8 @@ from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
 from dfs.master.state.clients.sessions import WRITERS_MAX
 from dfs.master.state.commands import BeginLife, GiveUpWrites
+from dfs.master.state.operations.declarations import request
+from dfs.master.state.operations.rights import APPEND, on_root
 from dfs.net import messages as m
 from dfs.net.aio.server import RequestContext
 
@@ -51,6 +53,7 @@ class OpenWrites:
     def reset(self) -> None:
         self._last_keepalive_s.clear()
 
+    @request(m.KeepWrites, paths={}, rights=on_root(APPEND), is_audited=False, is_counted=True)
     async def keep(self, message: m.KeepWrites, context: RequestContext) -> m.Message:
         """Record a keepalive for a put. The read barrier keeps a deposed leader from acknowledging it."""
         self._leadership.require()
@@ -68,6 +71,7 @@ class OpenWrites:
             )
         return m.Done()
 
+    @request(m.AbandonWrites, paths={}, rights=on_root(APPEND), is_audited=False, is_counted=True)
     async def abandon(self, message: m.AbandonWrites, _context: RequestContext) -> m.Message:
         """Abandon a put at its client's request."""
         writer = self._state.writer_of(message.first)

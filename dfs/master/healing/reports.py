@@ -40,6 +40,8 @@ from dfs.master.healing.survey import Work
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import ChangeReplicas, ForgetGarbage, PutServer, ReplicaChange
+from dfs.master.state.operations.declarations import request
+from dfs.master.state.operations.rights import NODE_ONLY
 from dfs.net import messages as m
 from dfs.net.parts import CopyReplica, DeleteReplica, ReplicaReport
 from dfs.net.security.auth import ClusterKey, Rights, sign_token
@@ -211,6 +213,7 @@ class Reports:
 
     # --- registration -------------------------------------------------------------------------------
 
+    @request(m.RegisterServer, paths={}, rights=NODE_ONLY, is_audited=False, is_counted=True)
     async def register(self, message: m.RegisterServer, deadline: Deadline) -> m.RegisterServerReply:
         """Register a chunk server; raise `InvalidArgument` if the request is invalid or a live server has its ID."""
         self._leadership.require()
@@ -257,6 +260,7 @@ class Reports:
 
     # --- heartbeats -----------------------------------------------------------------------------------
 
+    @request(m.Heartbeat, paths={}, rights=NODE_ONLY, is_audited=False, is_counted=False)
     async def heartbeat(self, message: m.Heartbeat) -> m.HeartbeatReply:
         """Apply a heartbeat's changes to the chunk map, and reply with the copy and delete requests that are due."""
         self._leadership.require()
@@ -583,6 +587,7 @@ class Reports:
 
     # --- full reports ----------------------------------------------------------------------------------------
 
+    @request(m.ChunkReport, paths={}, rights=NODE_ONLY, is_audited=False, is_counted=False)
     async def report(self, message: m.ChunkReport, deadline: Deadline) -> m.ChunkReportReply:
         """Process one page of a full chunk report: add valid replicas that the chunk map lacks, and queue deletions."""
         self._leadership.require()

@@ -20,7 +20,6 @@ from dfs.master.state.handlers import (  # noqa: F401
     object_commands,
     put_checks,
     relocation,
-    requests,
     schedule_commands,
     server_commands,
     snapshot_commands,
