@@ -152,7 +152,7 @@ async def put(filled: Filled) -> int:
 async def repair(filled: Filled) -> int:
     """Lose a server and re-replicate until every chunk has enough replicas."""
     trio, lost, rest = filled.trio, filled.servers[0], filled.servers[1:]
-    task = trio.leader.healing_tasks()[0]
+    task = trio.leader.runner.tasks["repair"]
     for _ in range(15):  # until the master considers the server lost
         trio.clock.advance(1)
         for server in rest:

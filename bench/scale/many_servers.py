@@ -16,12 +16,10 @@ from typing import TypeVar
 
 from dfs.ids import ServerId
 from dfs.log import configure
-from dfs.master.cluster_clock import ClocksTask
 from dfs.master.daemon import settle_memory
-from dfs.master.tasks import all_tasks
 from dfs.net import messages as m
 from dfs.net.parts import NewChunk, NewExtent
-from tests.support.in_process.masters import MIB, FakeChunkServer, MasterTrio
+from tests.support.in_process.masters import GENERAL_TASKS, HEALING_TASKS, MIB, FakeChunkServer, MasterTrio, tasks_of
 
 RACK_SIZE = 20
 CHUNKS_PER_FILE = 50
@@ -56,22 +54,14 @@ class Cluster:
     """The master and its simulated chunk servers."""
 
     def __init__(self, master: TimedMaster, count: int) -> None:
-        self.master, leader = master, master.leader
+        self.master = master
         self.servers: dict[ServerId, FakeChunkServer] = {}
         for number in range(count):
             server = FakeChunkServer(master, 1, rack=f"r{number // RACK_SIZE}", free=10**7 * MIB)
             server.server_id = ServerId((number + 1).to_bytes(16, "big"))
             server.name, server.address = f"c{number}", f"10.1.{number // 250}.{number % 250}:7500"
             self.servers[server.server_id] = server
-        self.tasks = all_tasks(
-            config=master.config,
-            state=leader.state,
-            view=leader.view,
-            reports=leader.reports,
-            leadership=leader.leadership,
-            clock=master.clock,
-            healers=[task for task in leader.healing_tasks() if not isinstance(task, ClocksTask)],
-        )
+        self.tasks = tasks_of(master.leader, *GENERAL_TASKS, *HEALING_TASKS)
         self._due_s = dict.fromkeys((task.name for task in self.tasks), 0.0)
 
     async def heartbeats(self) -> None:

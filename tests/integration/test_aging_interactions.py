@@ -94,7 +94,7 @@ def test_follower_has_the_file_of_a_stale_read_held(cluster: BackupCluster, clie
     cluster.master("m2").log.age_s = 0.0
     with Channel.connect(cluster.config.master("m2").address, cluster.key, Deadline.after(30)) as channel:
         channel.call(m.Locate("/f", stale_ms=60_000, takes_inline=True), Deadline.after(30))
-    forwarded = cluster.master("m2").service._released_readers._forwarded
+    forwarded = cluster.master("m2").released_readers._forwarded
     wait_until(lambda: len(cluster.leader.state.parts.holds) == 1 and not forwarded, 30, "the file is held")
 
 
@@ -121,7 +121,7 @@ def test_upgrade_holds_existing_files_and_pins_earlier_exports(tmp_path: Path, m
 
 def test_export_of_a_stopped_master_is_pinned_when_it_starts(cluster: BackupCluster, tmp_path: Path) -> None:
     cluster.put("/f")
-    follower, data_dir = cluster.master("m2").service, tmp_path / "stopped"
+    follower, data_dir = cluster.master("m2"), tmp_path / "stopped"
     (data_dir / REQUEST_FILE).parent.mkdir(parents=True)
     request_pin(follower.state, data_dir, cluster.clock.wall_ms())
     cluster.delete("/f")

@@ -561,14 +561,14 @@ def test_replicas_are_looked_up_again_when_all_failed(
     for server in servers:
         server.stop()
     looked_up = threading.Event()
-    real_locate: Callable[..., LocateReply] = cluster.masters[0].service._access.locate
+    real_locate: Callable[..., LocateReply] = cluster.masters[0].locator.locate
 
     def locate(message: Locate, **named: bool) -> LocateReply:
         if message.version:
             looked_up.set()
         return real_locate(message, **named)
 
-    monkeypatch.setattr(cluster.masters[0].service._access, "locate", locate)
+    monkeypatch.setattr(cluster.masters[0].locator, "locate", locate)
 
     def come_back() -> None:
         assert looked_up.wait(20)

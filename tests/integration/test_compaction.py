@@ -55,7 +55,7 @@ def client(cluster: MemoryCluster) -> Iterator[DfsClient]:
 
 
 def compactor_of(cluster: MemoryCluster, **settings: Any) -> Compactor:
-    compactor = cluster.masters[0].service.compactor
+    compactor = cluster.masters[0].compactor
     compactor._config = replace(cluster.config, **{"compaction_min_gain": 1, **settings})
     compactor._due_s = 0  # skip the pause after a survey
     return compactor
@@ -200,7 +200,7 @@ def test_compaction_works_on_a_full_cluster(tmp_path: Path) -> None:
 
 def check_full_cluster(cluster: MemoryCluster, client: DfsClient) -> None:
     data = overwritten(client)
-    view = cluster.masters[0].service.view
+    view = cluster.masters[0].view
     for server in cluster.chunk_servers:
         (disk,) = server.store._disks  # type: ignore[attr-defined]
         disk._reserve, disk._probe = 4 * CHUNK, lambda _: Space(100 * CHUNK, 4 * CHUNK)

@@ -58,13 +58,13 @@ def fragmented(client, count, length=BLOCK, path="/f"):
 
 
 def propose(cluster, command):
-    leader = next(master for master in cluster.masters if master.service.leadership.is_leader)
-    cluster.run(leader.service.leadership.propose_or_raise(command))
+    leader = next(master for master in cluster.masters if master.leadership.is_leader)
+    cluster.run(leader.leadership.propose_or_raise(command))
 
 
 def collect_garbage(cluster):
     (server,) = cluster.chunk_servers
-    handles = tuple(cluster.masters[0].service.state.chunks.garbage_handles())
+    handles = tuple(cluster.masters[0].state.chunks.garbage_handles())
     assert handles
     for handle in handles:
         server.store.delete(handle)
@@ -73,7 +73,7 @@ def collect_garbage(cluster):
 
 def compact(cluster, client, path="/f"):
     """Move a file into a new chunk as the compactor does; then delete the old chunks."""
-    state = cluster.masters[0].service.state
+    state = cluster.masters[0].state
     file, data = state.file(path), b"".join(map(bytes, client.read(path)))
     sources = tuple(ChunkRange(*extent) for _, extent in extents_in(state.chunks, file))
     holder = SurveyedHolder(file.inode, "", file.ctime_us, ((0, file.size),))
@@ -90,7 +90,7 @@ def appended(client, count, path="/f"):
 
 def replies_of(cluster, monkeypatch):
     """Return a list that receives the size of each `LocateReply` of the first master."""
-    locator, sizes = cluster.masters[0].service._access, []
+    locator, sizes = cluster.masters[0].locator, []
 
     def locate(message, real=locator.locate, **options):
         reply = real(message, **options)

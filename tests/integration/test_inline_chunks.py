@@ -29,7 +29,7 @@ SMALL, LARGE = b"small" * 100, bytes(range(256)) * 40
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[MemoryCluster]:
     with MemoryCluster(tmp_path, masters=2, chunk_servers=4) as made:
-        made.run(made.master("m1").service.upgrade.raise_level("a test"))
+        made.run(made.master("m1").upgrade.raise_level("a test"))
         yield made
 
 
@@ -93,34 +93,34 @@ def test_corrupt_inline_chunk_is_never_served(
     monkeypatch.setitem(state.inline._contents, handle, content[:-1] + b"?")
     with pytest.raises(ChunkCorrupt):
         read(client, "/a")
-    assert cluster.run(cluster.master("m1").service.inline.move([handle])) == 0, "nor is it moved to a chunk server"
+    assert cluster.run(cluster.master("m1").inline.move([handle])) == 0, "nor is it moved to a chunk server"
 
 
 def test_replica_lost_during_a_move_is_not_counted(
     cluster: MemoryCluster, client: DfsClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     client.put(io.BytesIO(SMALL), "/a", replication=1)
-    service, store, losers = cluster.master("m1").service, InlineChunks._store, set[ServerId]()
+    master, store, losers = cluster.master("m1"), InlineChunks._store, set[ServerId]()
 
     async def store_and_lose(chunks: InlineChunks, server: Any, handles: Any, failed: Any) -> Any:
         stored = await store(chunks, server, handles, failed)
         (holder,) = (known for known in cluster.chunk_servers if known.store.server_id == server.server_id)
         lost = tuple(chunk.handle for chunk in stored if holder.store.delete(chunk.handle))
-        seen = service.view.get(server.server_id)
+        seen = master.view.get(server.server_id)
         assert lost
         assert seen is not None
         disks = (DiskReport("memory", 1 << 40, 1 << 40, 0, "ok"),)
         beat = m.Heartbeat(server.server_id, seen.incarnation, 1 << 40, 1 << 40, 0, 0, disks, removed=lost)
-        await service.reports.heartbeat(beat)
+        await master.reports.heartbeat(beat)
         losers.add(server.server_id)
         return stored
 
-    handles = [handle for handle, _ in service.state.inline.items()]
+    handles = [handle for handle, _ in master.state.inline.items()]
     with monkeypatch.context() as patch:
         patch.setattr(InlineChunks, "_store", store_and_lose)
-        assert cluster.run(service.inline.move(handles)) == 0
+        assert cluster.run(master.inline.move(handles)) == 0
     assert read(client, "/a") == SMALL
-    assert cluster.run(service.inline.move(handles, losers)) == 1
+    assert cluster.run(master.inline.move(handles, losers)) == 1
     assert (held(cluster), stored_count(cluster)) == (0, 1)
     assert read(client, "/a") == SMALL
 
@@ -129,16 +129,16 @@ def test_unconfirmed_replica_is_not_counted(
     cluster: MemoryCluster, client: DfsClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     client.put(io.BytesIO(SMALL), "/a", replication=1)
-    service = cluster.master("m1").service
-    (handle,) = (handle for handle, _ in service.state.inline.items())
-    chunk = service.state.chunk(handle)
+    master = cluster.master("m1")
+    (handle,) = (handle for handle, _ in master.state.inline.items())
+    chunk = master.state.chunk(handle)
     assert chunk is not None
     for server in cluster.chunk_servers:  # as after an interrupted move: listed in the map, but never reported
         change = ReplicaChange(handle, True, chunk.length, chunk.crc)
-        cluster.run(service.reports.correct(server.store.server_id, [change]))
+        cluster.run(master.reports.correct(server.store.server_id, [change]))
         server.stop()
     monkeypatch.setattr(Reports, "is_confirmed", lambda *_: False)
-    assert cluster.run(service.inline.move([handle])) == 0
+    assert cluster.run(master.inline.move([handle])) == 0
     assert read(client, "/a") == SMALL
     for server in cluster.chunk_servers:
         server.start()
@@ -159,7 +159,7 @@ def test_no_inline_chunks_before_the_feature_level_is_raised(tmp_path: Path) -> 
 
 def test_single_master_stores_no_inline_chunks(tmp_path: Path) -> None:
     with MemoryCluster(tmp_path) as cluster, cluster.client() as client:
-        cluster.run(cluster.master("m1").service.upgrade.raise_level("a test"))
+        cluster.run(cluster.master("m1").upgrade.raise_level("a test"))
         put(client, "/a", SMALL)
         assert (held(cluster), stored_count(cluster)) == (0, 3)
 
@@ -186,7 +186,7 @@ def test_oldest_inline_chunks_are_moved_above_the_limit(
     monkeypatch.setattr(inline, "KEPT_MAX", 4 * (len(SMALL) + 1 + table.OVERHEAD))
     monkeypatch.setattr(inline, "MOVE_BATCH", 3)
     master = cluster.master("m1")
-    cluster.run(InlineTask(master.service.inline, master.state).run_once())
+    cluster.run(InlineTask(master.inline, master.state).run_once())
     assert (held(cluster), stored_count(cluster)) == (4, 18)
     assert [len(client.inspection.survey(f"/{number}").__next__().chunks[0].replicas) for number in (0, 9)] == [3, 0]
     for number in range(10):

@@ -48,9 +48,9 @@ def stored(cluster: MemoryCluster) -> set[ChunkHandle]:
 
 def upgraded(cluster: MemoryCluster) -> MasterState:
     """Raise the feature level, so that chunk handles identify their writers. Return the state."""
-    service = cluster.master("m1").service
-    cluster.run(service.upgrade.raise_level("a test"))
-    return service.state
+    master = cluster.master("m1")
+    cluster.run(master.upgrade.raise_level("a test"))
+    return master.state
 
 
 @pytest.mark.parametrize("error", [KeyboardInterrupt(), SystemExit(143), RuntimeError("callback")])
@@ -77,7 +77,7 @@ def test_interrupted_put_releases_its_chunks(
 def test_expired_put_is_retried_or_fails_atomically(cluster: MemoryCluster, client: DfsClient, source: Path) -> None:
     """Simulates a client whose host was suspended for an hour during the put."""
     state, gone = upgraded(cluster), set[ChunkHandle]()
-    leadership = cluster.master("m1").service.leadership
+    leadership = cluster.master("m1").leadership
 
     def sleep(_: int) -> None:
         if not gone and (found := stored(cluster)):

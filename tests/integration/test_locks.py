@@ -148,7 +148,7 @@ def test_expired_lock_raises_conflict_in_its_holder(
     master = shared.master("m1")
 
     def expire() -> None:  # expires every holder that has not renewed since the previous call
-        shared.run(master.service.leadership.propose_or_raise(ExpireLocks(1, 1, 100)))
+        shared.run(master.leadership.propose_or_raise(ExpireLocks(1, 1, 100)))
 
     def work() -> None:
         with client.lock("/renewed"):

@@ -30,7 +30,7 @@ def test_leader_clock_skew_does_not_affect_clients(tmp_path: Path) -> None:
     clock = SteppedClock()
     with MemoryCluster(tmp_path, clock=clock) as cluster, cluster.client() as client:
         for node in ("m2", "m3"):
-            cluster.master("m1").service.leadership.clock.record(node, SYSTEM_CLOCK.wall_ms())
+            cluster.master("m1").leadership.clock.record(node, SYSTEM_CLOCK.wall_ms())
         client.make_directory("/d")
         for days in (2, -2):
             clock.ahead_s = days * 86400.0

@@ -37,14 +37,8 @@ class Ports:
 
     async def __aenter__(self) -> Ports:
         await self.trio.start()
-        for name, service in self.trio.services.items():
-            server = await AioServer.start(
-                "127.0.0.1:0",
-                self.trio.key,
-                service.handle,
-                allowed=service.allowed,
-                fast_paths=service.fast_paths,
-            )
+        for name, master in self.trio.masters.items():
+            server = await master.service.listen("127.0.0.1:0")
             self.servers[name] = server
             self.channels[name] = await AioChannel.connect(server.address, self.trio.key, Deadline.after(10))
         return self
@@ -64,7 +58,7 @@ def test_a_client_finds_the_leader_by_the_hint_and_reads_its_writes() -> None:
         trio = MasterTrio()
         async with Ports(trio) as ports:
             await trio.leader.leadership.propose_or_raise(RaiseLevel(LEVEL))
-            for name in trio.services:
+            for name in trio.masters:
                 pong = await ports.ask(name, Ping())
                 assert isinstance(pong, Pong)
                 assert (pong.node, pong.role, pong.version) == (name, "master", await version(ports, name))

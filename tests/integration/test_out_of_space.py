@@ -40,7 +40,7 @@ def test_no_space_is_reported_only_if_freeing_space_would_help(
             client.delete("/gone", skip_trash=True)
             key = client.keys.create("team", "/", "read,write")
         for server, state in zip(cluster.chunk_servers, states.split(), strict=True):
-            seen = cluster.masters[0].service.view.get(server.store.server_id)
+            seen = cluster.masters[0].view.get(server.store.server_id)
             assert seen is not None
             if state == "dead":
                 seen.last_seen_s -= 100 * cluster.config.dead_after_s

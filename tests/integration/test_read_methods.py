@@ -21,7 +21,7 @@ SMALL, LARGE = os.urandom(500), os.urandom(2 * CHUNK + 777)
 def client(tmp_path_factory: pytest.TempPathFactory) -> Iterator[DfsClient]:
     directory = tmp_path_factory.mktemp("cluster")
     with MemoryCluster(directory, masters=2, chunk_servers=3, chunk_size=CHUNK) as cluster:
-        cluster.run(cluster.master("m1").service.upgrade.raise_level("a test"))
+        cluster.run(cluster.master("m1").upgrade.raise_level("a test"))
         with cluster.client() as made:
             yield made
 

@@ -255,7 +255,7 @@ def test_listing_includes_the_size_reported_by_the_head_server(cluster: MemoryCl
 
 
 def test_mutation_through_a_retargeted_symlink_seals_the_new_target(cluster: MemoryCluster, client: DfsClient) -> None:
-    coordinator = cluster.masters[0].service.tails
+    coordinator = cluster.masters[0].tails
     seal = coordinator.seal
 
     async def turn_first(path: str, handle: ChunkHandle) -> None:
@@ -537,7 +537,7 @@ def test_different_server_at_the_same_address_cannot_vouch_for_a_tail(
     for position in (0, 2):
         server_of(cluster, position).service.tails.drop(tail.handle)
     other = next(server for server in cluster.chunk_servers if server.store.server_id not in tail.servers)
-    put_at = cluster.masters[0].service.leadership
+    put_at = cluster.masters[0].leadership
     cluster.run(put_at.propose_or_raise(PutServer(away.store.server_id, away.name, other.address, "")))
     with pytest.raises(Conflict, match=rf"may still.*{away.name} \({other.address}\).*a different server"):
         client.servers.end_tail("/log", gives_up=True)
@@ -548,14 +548,14 @@ def test_different_server_at_the_same_address_cannot_vouch_for_a_tail(
 
 def test_seal_records_only_the_server_that_has_the_replica(cluster: MemoryCluster, client: DfsClient) -> None:
     client.append_record("/log", b"one")
-    tail, state, service = tail_of(cluster), cluster.masters[0].state, cluster.masters[0].service
+    tail, state, master = tail_of(cluster), cluster.masters[0].state, cluster.masters[0]
     for position in range(3):
         server_of(cluster, position).service.tails.drop(tail.handle)
     others = [server for server in cluster.chunk_servers if server.store.server_id not in tail.servers]
     has_it, gone = others[0], others[1]
     put(has_it.store, b"one", tail.handle)
     gone.stop()
-    cluster.run(service.leadership.propose_or_raise(PutServer(gone.store.server_id, gone.name, has_it.address, "")))
+    cluster.run(master.leadership.propose_or_raise(PutServer(gone.store.server_id, gone.name, has_it.address, "")))
     cluster.run(_simulate_import(cluster))
     assert client.servers.end_tail("/log").outcome == "sealed"
     chunk = state.chunk(tail.handle)
@@ -568,7 +568,7 @@ def test_an_imported_tail_is_sealed_where_its_replica_was_moved_after_the_export
     cluster: MemoryCluster, client: DfsClient
 ) -> None:
     client.append_record("/log", b"one")
-    tail, state, service = tail_of(cluster), cluster.masters[0].state, cluster.masters[0].service
+    tail, state, master = tail_of(cluster), cluster.masters[0].state, cluster.masters[0]
     for position in range(3):
         server_of(cluster, position).service.tails.drop(tail.handle)
     elsewhere = next(server for server in cluster.chunk_servers if server.store.server_id not in tail.servers)
@@ -576,7 +576,7 @@ def test_an_imported_tail_is_sealed_where_its_replica_was_moved_after_the_export
     with pytest.raises(Conflict, match="cannot seal the records"):
         client.servers.end_tail("/log")  # without an import, that replica cannot belong to this tail
     cluster.run(_simulate_import(cluster))
-    cluster.run(TailTask(service.tails, state, service.leadership).run_once())
+    cluster.run(TailTask(master.tails, state, master.leadership).run_once())
     assert state.tails.at("/log") is None
     chunk = state.chunk(tail.handle)
     assert chunk is not None
@@ -611,11 +611,11 @@ async def _simulate_import(cluster: MemoryCluster) -> None:
 @both_credentials
 def test_tail_moves_off_a_draining_server(cluster: MemoryCluster, client: DfsClient) -> None:
     client.append_record("/log", b"one")
-    before, service, state = tail_of(cluster), cluster.masters[0].service, cluster.masters[0].state
-    assert service.tails.due() == []
-    cluster.run(service.leadership.propose_or_raise(SetServerMode(before.servers[2], True, 0)))
-    assert [tail for tail, _ in service.tails.due()] == [before]
-    cluster.run(TailTask(service.tails, state, service.leadership).run_once())
+    before, master, state = tail_of(cluster), cluster.masters[0], cluster.masters[0].state
+    assert master.tails.due() == []
+    cluster.run(master.leadership.propose_or_raise(SetServerMode(before.servers[2], True, 0)))
+    assert [tail for tail, _ in master.tails.due()] == [before]
+    cluster.run(TailTask(master.tails, state, master.leadership).run_once())
     assert state.tails.at("/log") is None
     client.append_record("/log", b"two")
     assert before.servers[2] not in tail_of(cluster).servers
@@ -624,7 +624,7 @@ def test_tail_moves_off_a_draining_server(cluster: MemoryCluster, client: DfsCli
 
 def test_sealed_tail_replica_is_not_an_orphan_before_its_commit(cluster: MemoryCluster, client: DfsClient) -> None:
     client.append_record("/log", b"one")
-    state, reports = cluster.masters[0].state, cluster.masters[0].service.reports
+    state, reports = cluster.masters[0].state, cluster.masters[0].reports
     tail = tail_of(cluster)
     late_ms = state.clock_ms + 10 * state.orphan_grace_ms
     cluster.run(_applied(cluster, late_ms))

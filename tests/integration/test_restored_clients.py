@@ -53,7 +53,7 @@ def mount(cluster: MemoryCluster, client: DfsClient) -> Iterator[Machine]:
 
 
 def skip_identifiers(cluster: MemoryCluster) -> None:
-    cluster.run(cluster.masters[0].service.leadership.propose_or_raise(SkipIdentifiers(0, SKIP_MIN)))
+    cluster.run(cluster.masters[0].leadership.propose_or_raise(SkipIdentifiers(0, SKIP_MIN)))
 
 
 def take_copy(cluster: MemoryCluster, *, is_detected: bool = True) -> Callable[[], None]:
@@ -275,7 +275,7 @@ def test_upload_from_before_a_restore_is_told_that_strays_were_deleted(cluster, 
     allocated_ms = SYSTEM_CLOCK.wall_ms()
     wait_until(lambda: SYSTEM_CLOCK.wall_ms() > allocated_ms, 5, "the next millisecond")
     restore()
-    cluster.run(cluster.masters[0].service.leadership.propose_or_raise(FenceStrays()))
+    cluster.run(cluster.masters[0].leadership.propose_or_raise(FenceStrays()))
     with pytest.raises(errors.Conflict, match="before the metadata was restored"):
         writer.commit()
 

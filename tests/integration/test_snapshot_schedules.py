@@ -36,12 +36,12 @@ class World:
 
     def fake_time(self, monkeypatch):
         for master in self.cluster.masters:
-            monkeypatch.setattr(master.service.leadership, "now_ms", lambda: self.now_ms)
+            monkeypatch.setattr(master.leadership, "now_ms", lambda: self.now_ms)
 
     def run(self, hours=0.0):
         self.now_ms += int(hours * HOUR_MS)
         master = self.cluster.master(self.leader)
-        self.cluster.run(master.service.schedules.run_once())
+        self.cluster.run(master.schedules.run_once())
         master.state.check_invariants()
 
     def names(self, path="/"):
@@ -86,7 +86,7 @@ def test_schedule_runs_once_per_period_through_leader_changes_and_outages(world)
     world.cluster.lead("m2")
     world.leader = "m2"
     world.run(0.1)
-    assert world.cluster.run(world.cluster.master("m2").service.leadership.propose_or_raise(command)) == m.Done()
+    assert world.cluster.run(world.cluster.master("m2").leadership.propose_or_raise(command)) == m.Done()
     assert world.names() == ["hourly-20400101-2230"]
     world.run(1000)
     world.run()

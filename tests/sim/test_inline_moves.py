@@ -20,7 +20,7 @@ from dfs.client import DfsClient
 from dfs.errors import ConnectionFailed, DfsError
 from dfs.master.files import inline
 from dfs.master.files.inline import InlineChunks, InlineTask
-from dfs.master.tasks import ReportsTask
+from dfs.master.healing.server_tasks import ReportsTask
 from dfs.net.aio.channel import AioChannel
 from dfs.net.parts import ReplicaReport
 from tests.support.sim.crash_points.world import CrashWorld
@@ -100,8 +100,8 @@ def check(client: DfsClient, directory: str) -> None:
 def move(world: CrashWorld) -> None:
     """Run the leader's tasks that compare reports and move inline chunks."""
     master = world.leader
-    world.cluster.run(ReportsTask(master.service.reports).run_once())
-    world.cluster.run(InlineTask(master.service.inline, master.state).run_once())
+    world.cluster.run(ReportsTask(master.reports).run_once())
+    world.cluster.run(InlineTask(master.inline, master.state).run_once())
 
 
 def test_power_failure_at_any_step_of_a_move_loses_nothing(world: CrashWorld, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -57,12 +57,7 @@ def samples(page: bytes) -> Samples:
 
 
 def master_page(trio: MasterTrio, name: str) -> Samples:
-    metrics = MasterMetrics(
-        name=name,
-        cluster="test",
-        service=trio.services[name],
-        connection_count=lambda: 5,
-    )
+    metrics = MasterMetrics(trio.masters[name], lambda: 5)
     return samples(metrics_renderer(metrics.families)())
 
 
@@ -185,7 +180,7 @@ def test_findings_are_exported_by_code(monkeypatch: pytest.MonkeyPatch) -> None:
         seen = trio.leader.view.get(server.server_id)
         assert seen is not None
         seen.probes.failure = "connection"
-        monkeypatch.setattr("dfs.master.service.disk_space", lambda _config, _name: (1 << 30, 4096))
+        monkeypatch.setattr("dfs.master.admin.master_status.disk_space", lambda _config, _name: (1 << 30, 4096))
         leader, follower = master_page(trio, "m1"), master_page(trio, "m2")
         assert (leader[unreachable], leader["dfs_chunk_server_unreachable{server=c1}"]) == (1, 1)
         assert (follower[full], follower["dfs_master_disk_free_bytes"]) == (1, 4096)
@@ -282,7 +277,7 @@ def all_names() -> set[str]:
     async def collect() -> None:
         trio = await MasterTrio().start()
         await FakeChunkServer(trio, 1).join()
-        metrics = MasterMetrics(name="m1", cluster="test", service=trio.leader, connection_count=lambda: 0)
+        metrics = MasterMetrics(trio.leader, lambda: 0)
         names.update(family.name for family in metrics.families())
 
     asyncio.run(collect())

@@ -381,7 +381,7 @@ def unrelated_pid() -> Iterator[int]:
 def take_over(holder: Mount, there: Mount) -> None:
     """Let the leases of `holder` expire while it is cut off, and write to the file under a lock of `there`."""
     holder.cut_off()
-    holder.cluster.run(holder.cluster.master("m1").service.leadership.propose_or_raise(ExpireLocks(1, 1, 100)))
+    holder.cluster.run(holder.cluster.master("m1").leadership.propose_or_raise(ExpireLocks(1, 1, 100)))
     assert there.lock() == 0
     there.write(there.handle, b"newer")
     assert there.unlock() == 0
@@ -506,7 +506,7 @@ def suspend(mount: Mount) -> None:
     """Cut a mount off, and let its leases expire."""
     mount.cut_off()
     command = ExpireLocks(m.RETENTION_MS, m.HOLDER_LEASE_MS, 100)
-    mount.cluster.run(mount.cluster.master("m1").service.leadership.propose_or_raise(command))
+    mount.cluster.run(mount.cluster.master("m1").leadership.propose_or_raise(command))
 
 
 @pytest.mark.parametrize("restart", ["before the loss", "after the loss", "from an earlier release"])

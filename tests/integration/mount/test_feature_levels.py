@@ -36,7 +36,7 @@ def cluster(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[MemoryCl
 @pytest.fixture
 def here(cluster: MemoryCluster) -> Iterator[Machine]:
     machine = Machine(cluster, features=MANUAL_FEED, memory_size=MIB)
-    assert machine.client.adapter.has_inodes == (cluster.masters[0].service.state.level > 2)
+    assert machine.client.adapter.has_inodes == (cluster.masters[0].state.level > 2)
     yield machine
     machine.end()
 

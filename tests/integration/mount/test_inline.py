@@ -58,7 +58,7 @@ def test_inline_files_of_a_mount_move_to_chunk_servers(
     assert held(cluster) >= len(files)
     monkeypatch.setattr(inline, "KEPT_MAX", 0)
     master = cluster.master("m1")
-    cluster.run(inline.InlineTask(master.service.inline, master.state).run_once())
+    cluster.run(inline.InlineTask(master.inline, master.state).run_once())
     assert not held(cluster)
     assert {name: here.client.read_file(f"/{name}")[1] for name in files} == files
 

@@ -47,10 +47,10 @@ def here(cluster: MemoryCluster) -> Iterator[Machine]:
 
 
 def finish_upgrade(cluster: MemoryCluster) -> None:
-    service = cluster.masters[0].service
-    cluster.run(service.upgrade.raise_level("a test"))
-    while not service.state.is_indexed:
-        cluster.run(service.leadership.propose_or_raise(ExpireTrash(0)))
+    master = cluster.masters[0]
+    cluster.run(master.upgrade.raise_level("a test"))
+    while not master.state.is_indexed:
+        cluster.run(master.leadership.propose_or_raise(ExpireTrash(0)))
 
 
 @pytest.mark.parametrize("flags", [os.O_RDWR, os.O_RDWR | os.O_APPEND])
@@ -82,7 +82,7 @@ def test_the_lease_follows_open_files_before_the_masters_forget_the_move(
     _, handle = here.create("before")
     other.rename("/before", "/after")
     here.filesystem._lease.renew()
-    cluster.masters[0].service.state._parts.moves.forget(0, 0)
+    cluster.masters[0].state._parts.moves.forget(0, 0)
     here.write(handle, b"found")
     here.close(handle)
     assert other.read_file("/after")[1] == b"found"

@@ -43,7 +43,7 @@ def test_early_time_is_stored_for_open_and_closed_files(folders: Folders, time_n
 
 def test_changes_after_a_reset_of_the_cluster_time_are_visible(folders: Folders) -> None:
     """The ctime of each file then moves back. A dirty file shows the attributes that its mount has recorded."""
-    leader = folders.cluster.master("m1").service.leadership
+    leader = folders.cluster.master("m1").leadership
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(leader, "now_ms", lambda: leader.clock.wall_ms() + 3_600_000)
         folders.shell("mkdir reset; echo data >reset/own; echo data >reset/other")

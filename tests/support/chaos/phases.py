@@ -184,7 +184,7 @@ class Hooks:
 
     def _handle(self, handle: Any) -> Any:
         async def hook(service: MasterService, message: Message, context: Any) -> Message:
-            call = self.begin(message) if service.leadership.is_leader else None
+            call = self.begin(message) if service._access_control._leadership.is_leader else None
             _CALL.set(call)  # always set: a request that is handled inline shares the previous request's context
             if call is not None:
                 self._unanswered[context.peer, context.request_id] = call

@@ -20,10 +20,7 @@ import msgspec
 from dfs.errors import DfsError
 from dfs.feature_level import LEVEL
 from dfs.ids import ID_SIZE, ChunkHandle, ServerId, SessionId
-from dfs.master.cluster_clock import ClocksTask
-from dfs.master.files.writers import WritersTask
 from dfs.master.state.commands import RaiseLevel
-from dfs.master.tasks import BackgroundTask, GarbageTask, LivenessTask, OptionsTask, ReportsTask
 from dfs.net.messages import (
     Allocate,
     AllocateReply,
@@ -37,7 +34,7 @@ from dfs.net.messages import (
 )
 from dfs.net.parts import CallId, CopyFailure, CopyReplica, DeleteReplica, NewChunk, NewExtent, ReplicaReport
 from tests.support.in_process.healing import QUICK
-from tests.support.in_process.masters import FakeChunkServer, MasterTrio
+from tests.support.in_process.masters import HEALING_TASKS, FakeChunkServer, MasterTrio, tasks_of
 
 SERVERS = 6
 RACKS = 3
@@ -142,7 +139,6 @@ class HealingWorld:
         self.servers = [LateServer(self, number) for number in range(1, SERVERS + 1)]
         self.files: dict[str, list[ChunkHandle]] = {}
         self._puts: list[tuple[int, CommitFile]] = []  # (commit step, commit) of puts in progress
-        self._tasks: dict[str, list[BackgroundTask]] = {}
         self._step = 0
         self._is_quiet = False
 
@@ -152,16 +148,6 @@ class HealingWorld:
             await server.join()
         if self.rng.random() < 0.8:
             await self.trio.leader.leadership.propose_or_raise(RaiseLevel(LEVEL))
-        for name, it in self.trio.services.items():
-            config, clock, state, reports = self.trio.config, self.trio.clock, it.state, it.reports
-            self._tasks[name] = [
-                LivenessTask(config, state, it.view, clock),
-                ReportsTask(reports),
-                WritersTask(it.writers, state, reports, it.leadership),
-                GarbageTask(config, state, it.view, reports, clock),
-                OptionsTask(config, state, it.leadership),
-                *(task for task in it.healing_tasks() if not isinstance(task, ClocksTask)),  # that one uses sockets
-            ]
         return self
 
     # --- time -------------------------------------------------------------------------------------------------
@@ -176,7 +162,7 @@ class HealingWorld:
         for server in self.rng.sample(self.servers, len(self.servers)):
             if server.is_up:
                 await server.tick()
-        for task in self._tasks[self.trio.leader.name]:
+        for task in tasks_of(self.trio.leader, "liveness", "reports", "writers", "garbage", "options", *HEALING_TASKS):
             with contextlib.suppress(DfsError):  # as `run_periodically`
                 await task.run_once()
         self.trio.leader.healing.copies.check_invariants()

@@ -81,7 +81,7 @@ def test_transfer_to_an_unknown_or_unreachable_master_fails() -> None:
 def test_stopping_leader_transfers_leadership_and_redirects_clients() -> None:
     async def test(trio: MasterTrio) -> None:
         trio.group.cut_off("m2")
-        await trio.services["m1"].leadership.step_down(Deadline.after(5))
+        await trio.masters["m1"].leadership.step_down(Deadline.after(5))
         assert trio.group.leader == "m3"
         refused = await trio.refused(TransferLeadership("m1"), to="m1")
         assert refused.details["leader"] == trio.config.master("m3").address
@@ -91,10 +91,10 @@ def test_stopping_leader_transfers_leadership_and_redirects_clients() -> None:
 
 def test_follower_or_leader_without_successor_stops_without_transfer() -> None:
     async def test(trio: MasterTrio) -> None:
-        await trio.services["m2"].leadership.step_down(Deadline.after(5))
+        await trio.masters["m2"].leadership.step_down(Deadline.after(5))
         assert trio.group.leader == "m1"
         trio.group.cut_off("m3")
-        await trio.services["m1"].leadership.step_down(Deadline(0.0))
+        await trio.masters["m1"].leadership.step_down(Deadline(0.0))
         assert trio.group.leader == "m1"
 
     run(test)
@@ -235,7 +235,7 @@ def test_upgrade_finishes_only_when_every_node_is_upgraded() -> None:
         for is_plan, level in ((True, LEVEL_FIRST), (False, LEVEL), (False, LEVEL)):
             reply = await trio.expect(FinishUpgradeReply, FinishUpgrade(is_plan))
             assert reply == FinishUpgradeReply(level, LEVEL, ())
-        assert {service.state.level for service in trio.services.values()} == {LEVEL}
+        assert {master.state.level for master in trio.masters.values()} == {LEVEL}
 
     run(test)
 
@@ -385,7 +385,7 @@ def test_master_stops_when_out_of_memory_and_catches_up_after_restart(monkeypatc
         assert trio.group.reachable() == ["m2", "m3"]
         trio.group.elect("m2")
         await trio.expect(StatReply, MakeDirectory(call, "/d"))
-        service = await trio.start_master("m1")
-        assert list(service.state.dump()) == list(trio.leader.state.dump())
+        master = await trio.start_master("m1")
+        assert list(master.state.dump()) == list(trio.leader.state.dump())
 
     run(test)

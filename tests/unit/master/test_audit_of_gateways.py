@@ -47,7 +47,7 @@ def user(world):
 
 @pytest.fixture
 def lines(world, user):
-    world.service.access_control._audit._file = made = Lines()
+    world.master.access_control._audit._file = made = Lines()
     return made
 
 
@@ -72,7 +72,7 @@ def test_a_permanent_delete_has_its_own_record(user, lines):
 def test_a_refused_connection_is_recorded_with_its_peer(world, user, lines):
     world.admin.do(m.RevokeKey, "k")
     with pytest.raises(AuthenticationFailed):
-        world.service.access_control.gate.enter(object(), user.caller, lambda: None, "192.0.2.1:5")
+        world.master.access_control.gate.enter(object(), user.caller, lambda: None, "192.0.2.1:5")
     assert lines.take("request", "peer")[1:] == [("Connect", "192.0.2.1:5")]
 
 
@@ -136,7 +136,7 @@ def test_an_unauthenticated_flood_is_counted_and_hides_no_revoked_key(world, use
     reporter.flush()
     assert max(map(len, lines)) < 1000
     world.trio.clock.advance(60)
-    world.service.access_control.sweep()
+    world.master.access_control.sweep()
     assert lines.take("key", "client", "authenticated", "count") == [
         *[(None, ORIGIN.client, False, None)] * 2,
         ("k", ORIGIN.client, True, None),

@@ -10,7 +10,6 @@ import pytest
 from dfs.feature_level import LEVEL_FIRST
 from dfs.master import cluster_clock
 from dfs.master.cluster_clock import ALONE_AFTER_S, MEMORY_S, TOLERANCE_MS, ClusterClock, bounds_of
-from dfs.master.tasks import GarbageTask, OptionsTask, TrashTask, all_tasks
 from dfs.net.messages import (
     Delete,
     GetClusterStatus,
@@ -29,7 +28,7 @@ from dfs.net.parts import DiskReport
 from dfs.net.security.auth import Rights, check_token
 from dfs.testing.clock import FakeClock
 from tests.support.in_process.healing import run
-from tests.support.in_process.masters import FakeChunkServer, MasterTrio
+from tests.support.in_process.masters import FakeChunkServer, MasterTrio, tasks_of
 
 DAY_S = 86400
 DAY_MS = DAY_S * 1000
@@ -133,17 +132,8 @@ async def started() -> tuple[MasterTrio, list[FakeChunkServer]]:
 
 
 async def run_tasks(trio: MasterTrio) -> None:
-    service = trio.leader
-    for task in all_tasks(
-        config=trio.config,
-        state=service.state,
-        view=service.view,
-        reports=service.reports,
-        leadership=service.leadership,
-        clock=trio.clock,  # the daemon passes the local clock
-    ):
-        if isinstance(task, (OptionsTask, TrashTask, GarbageTask)):
-            await task.run_once()
+    for task in tasks_of(trio.leader, "options", "trash", "garbage"):
+        await task.run_once()
 
 
 def test_a_leader_whose_clock_is_days_ahead_expires_nothing_early() -> None:
@@ -216,6 +206,10 @@ def test_status_reports_the_feature_level_of_each_server() -> None:
         trio, (_, newer, _) = await started()
         identity = newer.server_id, newer.name, newer.address, newer.rack
         await trio.ask(RegisterServer(*identity, b"restart", 2 * newer.free, level=7))
-        assert [server.level for server in trio.leader.cluster_view().servers] == [LEVEL_FIRST, 7, LEVEL_FIRST]
+        assert [server.level for server in trio.leader.cluster_status.current().servers] == [
+            LEVEL_FIRST,
+            7,
+            LEVEL_FIRST,
+        ]
 
     run(test())

@@ -354,9 +354,9 @@ def test_balance_waits_while_chunks_need_repair() -> None:
         scene.away = {"c1"}
         await scene.pass_time(11)
         await scene.trio.ask(BalanceServers("start", 0.01))
-        service = scene.trio.leader
-        await service.healing_tasks()[0].run_once()
-        orders = list(service.healing.copies)
+        master = scene.trio.leader
+        await master.runner.tasks["repair"].run_once()
+        orders = list(master.healing.copies)
         assert orders
         assert {order.plan.work.name for order in orders} == {"COPY"}
         rates = {(await server.work()).copy_rate_max for name, server in scene.servers.items() if name != "c1"}

@@ -200,7 +200,7 @@ def test_status_counts_the_chunks_that_one_more_failure_would_lose() -> None:
         await scene.store("/one", 2, replication=1)
         scene.away = {"c2", "c3"}
         await scene.pass_time(5)
-        assert scene.trio.leader.cluster_view().space.single == 7, "the other chunks have a goal of 1"
+        assert scene.trio.leader.cluster_status.current().space.single == 7, "the other chunks have a goal of 1"
 
     run(test())
 
@@ -421,17 +421,17 @@ def test_a_failed_copy_is_tried_elsewhere_after_a_pause() -> None:
         scene = await Scene.begin(5)
         (handle,) = await scene.store("/f")
         await scene.pass_time(2)
-        service = scene.trio.leader
+        master = scene.trio.leader
         scene.away = {min(scene.holders(handle))}
         for _ in range(14):
             await scene.pass_time(1)
-            if len(service.healing.copies) == 1:
+            if len(master.healing.copies) == 1:
                 break
-        (order,) = service.healing.copies
+        (order,) = master.healing.copies
         target = next(server for server in scene.servers.values() if server.server_id == order.plan.target)
         await target.beat(copy_failures=[CopyFailure(handle, "disk_full", "no room")])
-        assert not len(service.healing.copies)
-        assert service.healing.copies.is_backing_off(handle, scene.trio.clock.monotonic())
+        assert not len(master.healing.copies)
+        assert master.healing.copies.is_backing_off(handle, scene.trio.clock.monotonic())
         await scene.pass_time(8)
         assert len(scene.alive_holders(handle)) == 3
         assert not target.fetched
@@ -448,7 +448,7 @@ def test_unacknowledged_order_is_resent_and_then_reassigned() -> None:
         deaf = next(server for name, server in scene.servers.items() if name not in scene.holders(handle))
         others = [name for name in scene.servers if name not in scene.holders(handle) and name != deaf.name]
         scene.away = {min(scene.holders(handle)), deaf.name, *others}
-        service = scene.trio.leader
+        master = scene.trio.leader
         received = 0
         for _ in range(40):
             received += len((await deaf.beat()).copies)
@@ -457,7 +457,7 @@ def test_unacknowledged_order_is_resent_and_then_reassigned() -> None:
         scene.away = {min(scene.holders(handle)), deaf.name}
         await scene.pass_time(20)
         assert len(scene.holders(handle) - scene.away) == 3
-        assert deaf.server_id not in {order.plan.target for order in service.healing.copies}
+        assert deaf.server_id not in {order.plan.target for order in master.healing.copies}
 
     run(test())
 

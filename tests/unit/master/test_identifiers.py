@@ -23,10 +23,10 @@ async def restart(scene, *, entries=(), export=None, after_s=1.0):
     trio.clock, trio.group.entries = scene.trio.clock, list(entries)
     trio.clock.advance(after_s)
     scene.trio = await trio.start()
-    for service in trio.services.values():
-        service._rng.seed(random.Random(trio.clock.wall_ms()).random())
+    for master in trio.masters.values():
+        master.rng.seed(random.Random(trio.clock.wall_ms()).random())
         if export is not None:
-            service.state.load(load_export(export, "the export").dump())
+            master.state.load(load_export(export, "the export").dump())
     for server in scene.servers.values():
         server.trio = trio
 
@@ -90,8 +90,8 @@ def test_a_resumed_leader_skips_when_it_detects_the_rollback():
         image = list(scene.trio.leader.state.dump())
         lost = await issue(scene, "/lost")
         await scene.pass_time(2)
-        for service in scene.trio.services.values():
-            service.state.load(image)
+        for master in scene.trio.masters.values():
+            master.state.load(image)
         scene.trio.leader.history._has_changed = False
         await scene.pass_time(2)
         assert (await scene.cluster()).rollback is not None

@@ -279,7 +279,7 @@ def test_failed_seal_does_not_name_another_link(world: World, monkeypatch) -> No
     async def unreachable(*_: object) -> None:
         raise ConnectionFailed("the server is down")
 
-    monkeypatch.setattr(world.service.tails, "ask", unreachable)
+    monkeypatch.setattr(world.master.tails, "ask", unreachable)
     user, appender = world.key("k"), world.key("appender", rights=m.KeyRights.APPEND)
     status = world.admin.put("/secret")
     world.admin.do(m.Link, "/secret", "/data/shared")
@@ -360,7 +360,7 @@ def test_totals_need_the_list_right_and_surveys_have_no_checksums(world: World) 
 
 def test_a_key_sees_the_feature_level_of_the_chunk_servers(world: World) -> None:
     """Otherwise `dfs status` says that they run an older version."""
-    world.service.view.get(world.server.server_id).level = world.state.level
+    world.master.view.get(world.server.server_id).level = world.state.level
     status = world.key("k", ROOT).do(m.GetClusterStatus)
     assert [server.level for server in status.servers] == [status.level]
 
@@ -466,7 +466,7 @@ def test_record_append_by_a_key_is_authorized_and_clears_setuid(world: World) ->
         assert getattr(reply, "code", "ok") == expected
     assert stat.S_IMODE(world.state.stat("/data/f").mode) == 0o755
     world.admin.do(m.SetAttributes, "/data/f", NewAttributes(mode=0o4755))
-    assert not world.service.tails._is_usable(world.state.tails.at("/data/f"), user.caller)
+    assert not world.master.tails._is_usable(world.state.tails.at("/data/f"), user.caller)
 
 
 def test_key_creates_no_setuid_files_devices_or_privileged_attributes(world: World) -> None:

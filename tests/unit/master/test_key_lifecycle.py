@@ -44,7 +44,7 @@ def byte_lock(inode: int, offset: int) -> FileLock:
 def connect(world: World, caller: Caller) -> list[bool]:
     """Register a connection; the returned list gets an item when the master aborts it."""
     aborted: list[bool] = []
-    world.service.access_control.gate.enter(object(), caller, lambda: aborted.append(True))
+    world.master.access_control.gate.enter(object(), caller, lambda: aborted.append(True))
     return aborted
 
 
@@ -123,7 +123,7 @@ def test_invalid_key_is_refused_at_once_and_disconnected(world: World, reason: s
     assert reason in refused.text, "a command that was already in the log"
     with pytest.raises(AuthenticationFailed, match=reason):
         connect(world, user.caller)
-    world.service.access_control.sweep()
+    world.master.access_control.sweep()
     assert (aborted, spared) == ([True], [])
 
 
@@ -343,7 +343,7 @@ class Audit:
     """Reads the lines that a master has added to its audit log."""
 
     def __init__(self, world: World, directory: Path) -> None:
-        self.file = world.service.access_control._audit._file = AuditFile(directory)
+        self.file = world.master.access_control._audit._file = AuditFile(directory)
         self.file.close()  # the test flushes, instead of the thread
 
     def take(self, *fields: str) -> list[tuple[Any, ...]]:
@@ -380,7 +380,7 @@ def test_audit_log_has_one_line_per_change_and_denial(world: World, tmp_path: Pa
         (None, "RevokeKey", [], "ok", "k"),
         ("k", "Connect", [], "denied", None),
     ]
-    assert not world.service.access_control._applied
+    assert not world.master.access_control._applied
 
 
 def test_audit_log_does_not_block_an_import(tmp_path: Path) -> None:
@@ -395,7 +395,7 @@ def test_flood_of_denials_is_counted_and_hides_no_other_key(world: World, tmp_pa
     for user in [noisy] * 5 + [quiet]:
         user.send(m.Stat, "/")
     world.trio.clock.advance(1)
-    world.service.access_control.sweep()
+    world.master.access_control.sweep()
     assert log.take("key", "count") == [("noisy", None), ("noisy", None), ("quiet", None), ("noisy", 3)]
 
 

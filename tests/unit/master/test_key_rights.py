@@ -134,7 +134,7 @@ def world(monkeypatch):
         raise NotEnoughServers("there are no chunk servers in this test")
 
     with World() as made:
-        monkeypatch.setattr(made.service.tails, "ask", unreachable)
+        monkeypatch.setattr(made.master.tails, "ask", unreachable)
         yield made
 
 
@@ -243,7 +243,7 @@ def test_state_machine_denies_without_the_leader_s_early_check(world: World, mon
 def test_all_other_messages_need_the_cluster_secret(world: World) -> None:
     user = world.key("k", "/")
     before = world.files()
-    requests = [sample(kind) for kind in base._TYPES.values() if kind in world.service.allowed - RULES.keys()]
+    requests = [sample(kind) for kind in base._TYPES.values() if kind in world.master.service.allowed - RULES.keys()]
     requests += [m.SurveyFiles("/", "", 0, 1, with_tokens=True), m.Compact("/", b"r" * 16, True), m.GetKey(b"x" * 16)]
     for number, request in enumerate(requests):
         for sequence in (1, 2):  # the first call of a session is refused by the state machine
@@ -259,7 +259,7 @@ def test_all_other_messages_need_the_cluster_secret(world: World) -> None:
 def test_fast_path_declines_keys(world: World, kind: Callable[..., m.Message]) -> None:
     user, replies = world.key("k"), []
     request = kind("/") if kind is m.Stat else kind("/", takes_inline=True, offset=0)
-    take = world.service.fast_paths[request.type_code]
+    take = world.master.service.fast_paths[request.type_code]
 
     async def offer(sender: User) -> bool:
         return take(m.encode(request), 30.0, replies.append, sender.caller)

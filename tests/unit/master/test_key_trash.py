@@ -114,7 +114,7 @@ def test_expiry_continues_in_bounded_steps_after_a_checkpoint_or_export(world: W
 
 def test_count_survives_a_change_of_leader(world: World, team: User) -> None:
     discard(team, *"abc")
-    world.service.on_leadership(True)
+    world.master.on_leadership(True)
     discard(team, "d")
     assert trashed(world.state) == "b c d"
 
@@ -122,8 +122,8 @@ def test_count_survives_a_change_of_leader(world: World, team: User) -> None:
 def test_leader_logs_an_early_expiry(world: World, team: User, caplog) -> None:
     discard(team, *"abcde")
     with caplog.at_level(logging.INFO):
-        world.service.access_control.sweep()
-        world.service.access_control.sweep()
+        world.master.access_control.sweep()
+        world.master.access_control.sweep()
     (record,) = [record for record in caplog.records if record.getMessage() == "trash_expired_early"]
     assert record.dfs_fields.items() >= {"key": "team", "entries": 2, "size": 8, "last_path": "/data/b"}.items()
 

@@ -185,10 +185,10 @@ def test_state_of_a_returning_master_is_kept_if_it_is_newer(
         async def summarize_lost(*_: object) -> m.Message:
             return m.SummarizeStateReply(lost)
 
-        leadership = cluster.master("m3").service.leadership
+        leadership = cluster.master("m3").leadership
         status = dataclasses.replace(leadership.status(), excluded="it began with another state")
         monkeypatch.setattr(leadership, "status", lambda: status)
-        monkeypatch.setattr("dfs.master.service.summarize_state", summarize_lost)
+        monkeypatch.setattr("dfs.master.admin.master_status.summarize_state", summarize_lost)
         cluster.pass_time(60)
         monkeypatch.undo()  # the operator sets it aside
         cluster.delete("/a")

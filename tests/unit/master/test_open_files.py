@@ -9,10 +9,10 @@ import pytest
 
 from dfs.errors import Conflict, LimitExceeded, Unsupported
 from dfs.feature_level import LEVEL, LEVEL_ATTRIBUTES
+from dfs.master.housekeeping import LocksTask, TrashTask
 from dfs.master.state.commands import RaiseLevel
 from dfs.master.state.legacy import index_build
 from dfs.master.state.tree import restore
-from dfs.master.tasks import LocksTask, TrashTask
 from dfs.net import messages as m
 from dfs.net.parts import HeldTail, NewAttributes, PackedFile
 from dfs.paths import at_inode
@@ -101,7 +101,7 @@ async def test_keep_open_of_named_files_is_not_logged_while_lease_is_fresh():
 async def test_reported_file_survives_leader_change_and_is_released_after_last_report():
     cluster = await Cluster().start()
     trio = cluster.trio
-    tasks = {name: LocksTask(service.state, service.leadership) for name, service in trio.services.items()}
+    tasks = {name: LocksTask(master.state, master.leadership) for name, master in trio.masters.items()}
 
     async def serve(rounds, request=None):
         for _ in range(rounds):

@@ -12,9 +12,9 @@ from dfs.errors import Conflict, InvalidArgument, NotEnoughServers
 from dfs.ids import ChunkHandle, allocated_ms, new_chunk_handle
 from dfs.master.healing.chunk_report import ORPHANS_MAX
 from dfs.master.healing.reports import REPORT_EVERY_S
+from dfs.master.housekeeping import OptionsTask
 from dfs.master.raft_state import MasterState
 from dfs.master.state import parts as limits
-from dfs.master.tasks import OptionsTask
 from dfs.net.messages import Allocate, AllocateReply, CommitFile, Delete, EmptyTrash, MakeDirectory, Touch, Undelete
 from dfs.net.parts import AllocatedChunk, NewChunk, NewExtent
 from tests.support.in_process.masters import FakeChunkServer, MasterTrio
@@ -181,7 +181,7 @@ def test_masters_that_lost_their_state_delete_nothing_of_the_old_one(caplog: pyt
         assert any("foreign_replicas_kept" in record.getMessage() for record in caplog.records)
         for _ in range(2):
             await server.report()
-            assert trio.leader.cluster_view().stray_count == 1, "a repeated report counts once"
+            assert trio.leader.cluster_status.current().stray_count == 1, "a repeated report counts once"
 
     run(test())
 
@@ -205,7 +205,7 @@ def test_state_created_with_a_lagging_clock_keeps_replicas_of_the_old_state() ->
         await trio.store("/new")
         assert await ordered_deletions(server) == set()
         assert not (await server.beat()).orders
-        assert trio.leader.cluster_view().stray_count == 2 * ORPHANS_MAX
+        assert trio.leader.cluster_status.current().stray_count == 2 * ORPHANS_MAX
 
     run(test())
 

@@ -45,7 +45,11 @@ class World:
             await task.run_once()
 
     def marked(self) -> dict[str, str]:
-        return {it.info.name: it.probe_failure for it in self.trio.leader.cluster_view().servers if it.probe_failure}
+        return {
+            it.info.name: it.probe_failure
+            for it in self.trio.leader.cluster_status.current().servers
+            if it.probe_failure
+        }
 
     async def chains(self) -> set[frozenset[str]]:
         reply = await self.trio.expect(m.AllocateReply, m.Allocate(16, 3))

@@ -13,8 +13,9 @@ from dfs.errors import InvalidArgument, NotLeader, OutcomeUnknown
 from dfs.ids import ChunkHandle, ServerId, new_chunk_handle
 from dfs.master.healing import chunk_report, reports
 from dfs.master.healing.garbage import RESEND_AFTER_S
+from dfs.master.healing.server_tasks import GarbageTask
+from dfs.master.housekeeping import OptionsTask
 from dfs.master.state.commands import ForgetServer
-from dfs.master.tasks import GarbageTask, OptionsTask
 from dfs.net import messages
 from dfs.net.messages import (
     ORDERS_MAX,
@@ -85,7 +86,7 @@ def test_a_server_is_put_into_the_registry_once_and_again_only_when_it_changed()
         server.rack = "elsewhere"
         await server.register()
         assert len(trio.group.entries) == entries + 1
-        known = trio.services["m3"].state.server(server.server_id)
+        known = trio.masters["m3"].state.server(server.server_id)
         assert known is not None
         assert (known.name, known.address, known.rack) == ("c1", "10.0.1.1:7500", "elsewhere")
 
@@ -335,8 +336,8 @@ async def released(trio: MasterTrio, path: str) -> None:
 
 
 def garbage_task(trio: MasterTrio) -> GarbageTask:
-    service = trio.leader
-    return GarbageTask(trio.config, service.state, service.view, service.reports, trio.clock)
+    master = trio.leader
+    return GarbageTask(trio.config, master.state, master.view, master.reports, trio.clock)
 
 
 async def rest(trio: MasterTrio, servers: list[FakeChunkServer], seconds: int) -> None:

@@ -156,8 +156,8 @@ def test_import_raises_no_alarm_and_keeps_newer_chunks() -> None:
         await scene.pass_time(2)
         before = held(scene)
         await restart_masters(scene, [])
-        for service in scene.trio.services.values():
-            service.state.load(load_export(lines, "the export").dump())
+        for master in scene.trio.masters.values():
+            master.state.load(load_export(lines, "the export").dump())
         for _ in range(2):
             await scene.pass_time(10)
             scene.trio.clock.advance(2 * scene.trio.config.orphan_grace_s)

@@ -143,8 +143,8 @@ def test_unexpected_message_type_is_a_protocol_error() -> None:
     async def test() -> None:
         trio, _ = await started(0)
         assert isinstance(await trio.refused(Done()), ProtocolError)
-        assert Done not in trio.leader.allowed
-        assert Ping in trio.leader.allowed
+        assert Done not in trio.leader.service.allowed
+        assert Ping in trio.leader.service.allowed
 
     run(test())
 
@@ -173,7 +173,7 @@ def test_every_mutation_goes_through_the_log_to_all_masters() -> None:
         await trio.expect(Done, RemoveDirectory(trio.call(), "/d/sub"))
         listed = await trio.expect(ListDirectoryReply, ListDirectory("/d", "", LIST_LIMIT_MAX))
         assert [entry.path for entry in listed.entries] == ["empty", "h"]
-        dumps = {b"".join(service.state.dump()) for service in trio.services.values()}
+        dumps = {b"".join(master.state.dump()) for master in trio.masters.values()}
         assert len(dumps) == 1
         trio.check_invariants()
 
@@ -626,7 +626,7 @@ def test_older_client_never_gets_a_concurrently_committed_inline_chunk() -> None
         trio.logs["m1"].release()
         assert isinstance(await coming, StatReply)
         assert isinstance(await asked, NotEnoughServers), "the chunk must move to a chunk server, and there is none"
-        way = trio.leader.fast_paths[Locate.type_code]
+        way = trio.leader.service.fast_paths[Locate.type_code]
         assert not way(encode(Locate("/f")), 1.0, lambda _: None, NODE)
 
     run(test())

@@ -271,7 +271,7 @@ def test_nothing_is_deleted_while_the_state_is_in_doubt(cluster: BackupCluster, 
 def test_nothing_is_deleted_while_a_master_with_another_state_is_running(
     cluster: BackupCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    leadership = cluster.masters[2].service.leadership
+    leadership = cluster.masters[2].leadership
     status = replace(leadership.status(), excluded="it began with another state")
     monkeypatch.setattr(leadership, "status", lambda: status)
     with cluster.client() as client, pytest.raises(errors.Conflict, match=r"master m3 .* `dfs admin recover`"):

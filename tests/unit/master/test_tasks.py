@@ -11,20 +11,15 @@ import pytest
 
 from dfs.errors import NoQuorum
 from dfs.feature_level import LEVEL
+from dfs.master.healing.server_tasks import LivenessTask, ReportsTask
+from dfs.master.housekeeping import LocksTask, OptionsTask, SessionsTask, TrashTask
 from dfs.master.state.commands import RaiseLevel
-from dfs.master.tasks import (
-    LivenessTask,
-    LocksTask,
-    OptionsTask,
-    ReportsTask,
-    SessionsTask,
-    TrashTask,
-    all_tasks,
-    run_periodically,
-)
+from dfs.master.tasks import run_periodically
 from dfs.net.messages import Delete, LockFile, MakeDirectory, Touch
 from dfs.net.parts import LOCK_END, FileLock
 from tests.support.in_process.masters import FakeChunkServer, MasterTrio
+
+LOGGERS = ("dfs.master.tasks", "dfs.master.housekeeping", "dfs.master.healing.server_tasks")
 
 
 def run(test: Coroutine[Any, Any, None]) -> None:
@@ -32,7 +27,7 @@ def run(test: Coroutine[Any, Any, None]) -> None:
 
 
 def events(caplog: pytest.LogCaptureFixture) -> list[str]:
-    return [record.getMessage() for record in caplog.records if record.name == "dfs.master.tasks"]
+    return [record.getMessage() for record in caplog.records if record.name in LOGGERS]
 
 
 async def started(servers: int = 3, **settings: Any) -> tuple[MasterTrio, list[FakeChunkServer]]:
@@ -90,8 +85,8 @@ def test_time_as_follower_is_not_a_pause(caplog: pytest.LogCaptureFixture) -> No
 
     async def test() -> None:
         trio, servers = await started(1)
-        service = trio.services["m2"]
-        task = LivenessTask(trio.config, service.state, service.view, trio.clock)
+        master = trio.masters["m2"]
+        task = LivenessTask(trio.config, master.state, master.view, trio.clock)
         trio.clock.advance(1000)
         trio.group.elect("m2")
         await servers[0].join()
@@ -109,7 +104,7 @@ def test_the_options_follow_the_configuration_of_the_leader() -> None:
         await task.run_once()
         await task.run_once()
         assert len(trio.group.entries) == 1, "proposed once"
-        state = trio.services["m3"].state
+        state = trio.masters["m3"].state
         assert (state.trash_keep_ms, state.replication) == (60_000, 2)
 
     run(test())
@@ -232,7 +227,7 @@ def test_follower_does_not_run_tasks() -> None:
     async def test() -> None:
         trio = await MasterTrio().start()
         task = _FlakyTask()
-        runner = asyncio.create_task(run_periodically(task, trio.services["m2"].leadership))
+        runner = asyncio.create_task(run_periodically(task, trio.masters["m2"].leadership))
         for _ in range(20):
             await asyncio.sleep(0)
         assert task.taken == 0
@@ -247,17 +242,7 @@ def test_follower_does_not_run_tasks() -> None:
 def test_every_task_has_a_name_and_an_interval() -> None:
     async def test() -> None:
         trio = await MasterTrio().start()
-        service = trio.leader
-        background_tasks = all_tasks(
-            config=trio.config,
-            state=service.state,
-            view=service.view,
-            reports=service.reports,
-            leadership=service.leadership,
-            clock=trio.clock,
-        )
-        assert len({task.name for task in background_tasks}) == len(background_tasks) == 7
-        for task in background_tasks:
+        for task in trio.leader.runner.tasks.values():
             assert task.interval_s > 0
             await task.run_once()
 

@@ -19,9 +19,9 @@ from dfs.feature_level import LEVEL_CLOCK_RESET
 from dfs.ids import allocated_ms
 from dfs.master.admin.export import export_lines, load_export
 from dfs.master.cluster_clock import ALONE_AFTER_S
+from dfs.master.housekeeping import OptionsTask, TrashTask
 from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import RaiseLevel, SetCalendar
-from dfs.master.tasks import OptionsTask, TrashTask
 from dfs.net import messages as m
 from dfs.net.aio.server import RequestContext
 from dfs.net.parts import NewChunk, NewExtent
@@ -57,7 +57,7 @@ def step_clocks(cluster: BackupCluster, seconds: float) -> None:
     """Step all clocks, and let the masters sample each other."""
     cluster.clock.step_wall(seconds)
     for master, other in permutations(cluster.masters, 2):
-        master.service.leadership.clock.record(other.name, cluster.clock.wall_ms())
+        master.leadership.clock.record(other.name, cluster.clock.wall_ms())
 
 
 def jump(cluster: BackupCluster) -> None:
@@ -124,7 +124,7 @@ def test_reset_is_refused_while_a_clock_disagrees(
     jump(cluster)
     wrong_ms = cluster.clock.wall_ms() + 60_000
     cluster.leader.leadership.clock.record(cluster.chunk_server("c2").store.server_id, wrong_ms)
-    monkeypatch.setattr(cluster.master("m3").service.leadership.clock, "own_ms", lambda: wrong_ms - 120_000)
+    monkeypatch.setattr(cluster.master("m3").leadership.clock, "own_ms", lambda: wrong_ms - 120_000)
     with pytest.raises(Conflict, match=r"chunk server c2 by \+60 s, master m3 by -60 s"):
         client.admin.reset_time()
     assert not cluster.leader.state.clock_offset_ms
@@ -137,7 +137,7 @@ def test_reset_is_refused_while_a_clock_disagrees(
 def test_old_samples_on_a_follower_do_not_move_the_time_ahead_again(cluster: BackupCluster, client: DfsClient) -> None:
     jump(cluster)
     for node in ("m1", "m3", "c1"):
-        cluster.master("m2").service.leadership.clock.record(node, cluster.clock.wall_ms() + 1000 * YEAR_S)
+        cluster.master("m2").leadership.clock.record(node, cluster.clock.wall_ms() + 1000 * YEAR_S)
     client.admin.reset_time()
     cluster.lead("m2")
     assert client.make_directory("/new").mtime_ms == cluster.clock.wall_ms()
@@ -270,7 +270,9 @@ def test_idle_cluster_advances_its_clock_at_full_speed(cluster: BackupCluster, c
 def test_change_feed_reports_a_gap(cluster: BackupCluster, client: DfsClient) -> None:
     def poll(feed: int, after: int) -> m.FollowChangesReply:
         return cluster.run(
-            cluster.leader.handle(m.FollowChanges(session=bytes(16), feed=feed, after=after, wait_ms=0), context)
+            cluster.leader.service.handle(
+                m.FollowChanges(session=bytes(16), feed=feed, after=after, wait_ms=0), context
+            )
         )
 
     context = RequestContext("test:1", 1, Deadline.after(30), NODE)
@@ -337,8 +339,8 @@ def test_import_keeps_the_chunks_of_the_lost_state(*, has_offset: bool) -> None:
         await scene.pass_time(2)
         held = [set(server.replicas) for server in scene.servers.values()]
         await restart(scene, [])
-        for service in scene.trio.services.values():
-            service.state.load(load_export(lines, "the export").dump())
+        for master in scene.trio.masters.values():
+            master.state.load(load_export(lines, "the export").dump())
         for _ in range(2):
             await scene.pass_time(10)
             scene.trio.clock.advance(2 * scene.trio.config.orphan_grace_s)
@@ -354,7 +356,7 @@ def test_backups_and_the_pins_of_exports_follow_their_intervals(cluster: BackupC
     client.admin.reset_time()
     cluster.put("/after")
     state, request = cluster.leader.state, m.KeepExport(0, 0, cluster.clock.wall_ms())
-    cluster.run(cluster.leader.handle(request, RequestContext("test:1", 1, Deadline.after(30), NODE)))
+    cluster.run(cluster.leader.service.handle(request, RequestContext("test:1", 1, Deadline.after(30), NODE)))
     cluster.pass_time(cluster.config.backup_interval_s - 60)
     assert (state.backups.newest, len(state.backups.export_pins)) == (first, 1)
     cluster.pass_time(120)

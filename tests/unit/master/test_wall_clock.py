@@ -10,14 +10,13 @@ import pytest
 
 from dfs.feature_level import LEVEL
 from dfs.ids import new_session_id
+from dfs.master.component import BackgroundTask
 from dfs.master.files.chunk_locator import KEEP_WITHIN_S
-from dfs.master.files.writers import WritersTask
 from dfs.master.state.clients import sessions
 from dfs.master.state.commands import RaiseLevel
-from dfs.master.tasks import BackgroundTask, all_tasks
 from dfs.net.messages import Allocate, AllocateReply, Delete, MakeDirectory
 from dfs.net.parts import CallId
-from tests.support.in_process.masters import FakeChunkServer, MasterTrio
+from tests.support.in_process.masters import GENERAL_TASKS, FakeChunkServer, MasterTrio, tasks_of
 
 AHEAD_S = 400 * 86400.0
 STEP_S = 10.0
@@ -44,11 +43,8 @@ class Scene:
         await trio.ask(MakeDirectory(trio.call(), "/made-in-the-future"))
         trio.clock.step_wall(-AHEAD_S)
         await self.server.beat()
-        service = trio.leader
-        parts = {"state": service.state, "view": service.view, "reports": service.reports}
-        clock = service.leadership.clock
-        self.background_tasks = all_tasks(config=trio.config, leadership=service.leadership, clock=clock, **parts)
-        self.background_tasks.append(WritersTask(service.writers, service.state, service.reports, service.leadership))
+        master = trio.leader
+        self.background_tasks = tasks_of(master, *GENERAL_TASKS, "writers")
         await self.tick()
         return self
 

@@ -49,11 +49,11 @@ class Scene:
         return self
 
     async def tick(self) -> None:
-        service = self.trio.leader
-        if service.name not in self._tasks:
-            arguments = service.writers, service.state, service.reports, service.leadership
-            self._tasks[service.name] = WritersTask(*arguments)
-        await self._tasks[service.name].run_once()
+        master = self.trio.leader
+        if master.name not in self._tasks:
+            arguments = master.writers, master.state, master.reports, master.leadership
+            self._tasks[master.name] = WritersTask(*arguments)
+        await self._tasks[master.name].run_once()
 
     async def wait(self, seconds: float, *, keeping: ChunkHandle | None = None) -> None:
         """Advance time and run the task, sending keepalives for the put of `keeping` if given."""
@@ -86,7 +86,7 @@ class Scene:
         return CommitFile(self.trio.call(), "/f", chunks, extents, 1)
 
     def shown(self) -> tuple[int, int]:
-        space = self.trio.leader.cluster_view().space
+        space = self.trio.leader.cluster_status.current().space
         return space.unclaimed_count, space.unclaimed_stored_size
 
 

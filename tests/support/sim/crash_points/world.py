@@ -23,14 +23,12 @@ from dfs.client import DfsClient, core
 from dfs.client.rpc.connections import ChannelPool
 from dfs.clock import SYSTEM_CLOCK, Clock, Deadline
 from dfs.errors import ConnectionFailed, DfsError
-from dfs.master.files.tails import TailTask
-from dfs.master.files.writers import WritersTask
 from dfs.master.raft_state import MasterState
-from dfs.master.tasks import BackgroundTask, all_tasks
 from dfs.net.blocking.channel import Channel
 from dfs.net.messages import Message
 from dfs.net.parts import Kind, ScrubStatus
 from tests.support.in_process.cluster import MemoryChunkServer, MemoryCluster
+from tests.support.in_process.masters import GENERAL_TASKS, tasks_of
 
 DAY_S = 25 * 3600.0  # longer than any garbage retention period
 HOUR_S = 3600.0
@@ -225,7 +223,7 @@ class CrashWorld:
         self.cluster = MemoryCluster(
             directory, masters=2, chunk_servers=4, chunk_size=CHUNK_SIZE, clock=self.clock, is_on_disk=is_on_disk
         )
-        self.cluster.run(self.leader.service.upgrade.raise_level("a test"))  # so that chunks record their writers
+        self.cluster.run(self.leader.upgrade.raise_level("a test"))  # so that chunks record their writers
         self._restarts = 0
 
     def close(self) -> None:
@@ -268,24 +266,11 @@ class CrashWorld:
             self.cluster.run(self._check_space_usage(master.state))
 
     def _sweep(self) -> None:
-        master = self.leader
-        duties: list[BackgroundTask] = [
-            *all_tasks(
-                config=self.cluster.config,
-                state=master.state,
-                view=master.service.view,
-                reports=master.service.reports,
-                leadership=master.service.leadership,
-                clock=self.clock,
-            ),
-            TailTask(master.service.tails, master.state, master.service.leadership),
-            WritersTask(master.service.writers, master.state, master.service.reports, master.service.leadership),
-        ]
         servers = [_ServerTasks(self.cluster, server, self.clock) for server in self.cluster.chunk_servers]
         for tasks in servers:
             tasks.beat()
-        for duty in duties:
-            self.cluster.run(duty.run_once())
+        for task in tasks_of(self.leader, *GENERAL_TASKS, "tails", "writers"):
+            self.cluster.run(task.run_once())
         for tasks in servers:
             tasks.beat()
             tasks.close()
