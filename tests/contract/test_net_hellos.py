@@ -245,11 +245,11 @@ def old_program(tmp_path_factory: pytest.TempPathFactory) -> Path:
 BEGINNING = """
 import asyncio, sys, threading
 from dfs.clock import Deadline
-from dfs.net.aio.channel import AioChannel
-from dfs.net.aio.server import AioServer
-from dfs.net.security.auth import ClusterKey
-from dfs.net.blocking.channel import Channel
-from dfs.net.blocking.listener import Listener, ServeLimits, serve_forever
+from dfs.net.aio_channel import AioChannel
+from dfs.net.aio_server import AioServer
+from dfs.net.auth import ClusterKey
+from dfs.net.blocking import Channel
+from dfs.net.listener import Listener, ServeLimits, serve_forever
 from dfs.net.messages import Ping, Pong
 import dfs.net
 assert not hasattr(dfs.net, "hellos") and "old" in dfs.net.__file__, dfs.net.__file__
