@@ -67,6 +67,7 @@ def test_health_check_detects_a_dead_server_before_the_leader_does(stage: Stage)
     cluster.wait_healthy()
 
 
+@pytest.mark.guarantee("Server failures lose no data")
 @pytest.mark.parametrize(("size", "steps"), [(SIZE, WRITE), (SMALL_SIZE, SMALL_WRITE)], ids=["large", "small"])
 def test_put_survives_a_server_kill_in_every_phase(stage: Stage, size: int, steps: tuple[str, ...]) -> None:
     contents = {}
@@ -84,6 +85,7 @@ def test_put_survives_a_server_kill_in_every_phase(stage: Stage, size: int, step
             assert b"".join(clients["secret"].read(path)) == content, path
 
 
+@pytest.mark.guarantee("Record append is exactly-once")
 def test_append_is_exactly_once_with_a_server_kill_in_every_phase(stage: Stage) -> None:
     acknowledged_records: list[Acknowledged] = []
     with (
@@ -120,6 +122,7 @@ def test_append_is_exactly_once_with_a_server_kill_in_every_phase(stage: Stage) 
         )
 
 
+@pytest.mark.guarantee("Lost replicas are re-created")
 def test_repair_completes_after_a_server_kill_in_every_phase(stage: Stage) -> None:
     with stage.cluster.client(timeout_s=60) as client:
         for number, (step, moment) in enumerate(itertools.product(COPY, MOMENTS)):

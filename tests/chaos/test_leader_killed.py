@@ -97,6 +97,7 @@ def content(client: DfsClient, path: str) -> bytes:
     return b"".join(client.read(path))
 
 
+@pytest.mark.guarantee("Acknowledged writes are durable")
 def test_leader_killed_in_every_phase_of_put_and_commit(watched: Watched, client: DfsClient) -> None:
     """After a multi-chunk file is replaced, it has the complete new content and exactly one directory entry."""
     before = os.urandom(2 * CHUNK_SIZE)
@@ -114,6 +115,7 @@ def test_leader_killed_in_every_phase_of_put_and_commit(watched: Watched, client
     assert [status.path for status in client.list("/")] == ["file"]
 
 
+@pytest.mark.guarantee("Record append is exactly-once")
 def test_leader_killed_in_every_phase_of_append(watched: Watched, client: DfsClient) -> None:
     """A tail is opened, appended to and sealed by a rename. Each record is stored once, intact and in order."""
 
@@ -168,6 +170,7 @@ def retrier(watched: Watched) -> Iterator[Retrier]:
     made.close()
 
 
+@pytest.mark.guarantee("Requests are applied exactly once")
 def test_leader_killed_in_every_phase_of_rename(watched: Watched, client: DfsClient, retrier: Retrier) -> None:
     """An interrupted rename is atomic, and a retry applies it exactly once."""
 
@@ -185,6 +188,7 @@ def test_leader_killed_in_every_phase_of_rename(watched: Watched, client: DfsCli
     watched.kill_in_every_phase(rename, "Rename")
 
 
+@pytest.mark.guarantee("Requests are applied exactly once")
 def test_leader_killed_in_every_phase_of_delete(watched: Watched, client: DfsClient, retrier: Retrier) -> None:
     """After an interrupted delete the file is in place or in the trash. A retry leaves one restorable trash entry."""
 

@@ -78,6 +78,7 @@ def content(client: DfsClient, path: str) -> bytes:
     return b"".join(client.read(path))
 
 
+@pytest.mark.guarantee("Requests do not hang")
 def test_quorum_loss_rejects_requests_and_loses_no_data(tmp_path: Path) -> None:
     big = os.urandom(20 * CHUNK_SIZE)
     with (
@@ -112,6 +113,7 @@ def test_quorum_loss_rejects_requests_and_loses_no_data(tmp_path: Path) -> None:
         assert content(client, "/big") == big
 
 
+@pytest.mark.guarantee("Acknowledged writes are durable")
 def test_killed_and_wiped_masters_rejoin_under_load(tmp_path: Path) -> None:
     masters = sequential_plan("kill-all-masters", "wipe-follower", "kill-all-masters", lasts_s=0.3, pause_s=0.7)
     report = run_chaos(4, 8, directory=tmp_path, plan=masters, late_s=LATE_S)
@@ -173,6 +175,7 @@ class PinnedClient:
         self._pool.close()
 
 
+@pytest.mark.guarantee("Metadata is linearizable")
 def test_partitioned_leader_serves_no_stale_read_and_loses_no_write(tmp_path: Path, network: Namespaces) -> None:
     """A client keeps querying the deposed leader, which must reject requests instead of serving stale state."""
     names = (*MASTERS, *SERVERS)

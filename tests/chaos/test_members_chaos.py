@@ -12,6 +12,9 @@ import pytest
 from dfs.testing.cluster import WAIT_S, ClusterUnderTest, wait_until
 from tests.support.member_cluster import Masters, roles, under_load
 
+pytestmark = pytest.mark.guarantee("Masters change without an outage")
+
+
 # Runs a master that blocks at its first Raft message for as long as the file in the first argument exists.
 PAUSED = """
 import os, runpy, sys, time

@@ -58,6 +58,7 @@ def test_guarantees_hold_under_network_partitions(tmp_path: Path) -> None:
     check_clean(report, ("isolate-leader", "deafen-leader"), 2)
 
 
+@pytest.mark.guarantee("Acknowledged writes are durable")
 @pytest.mark.skipif(not small_disks.is_permitted(), reason="small disks need root, loop devices and ext4")
 def test_guarantees_hold_under_power_loss_and_disk_faults(tmp_path: Path) -> None:
     masters = sequential_plan("cut-power-leader", "fill-leader", "fail-disk-leader", "cut-power-everything")
@@ -80,6 +81,7 @@ def test_filler_removal_survives_power_loss(tmp_path: Path) -> None:
         assert not filler.exists()
 
 
+@pytest.mark.guarantee("Metadata is linearizable")
 @pytest.mark.skipif(not clocks.is_possible(), reason="clock faults require a C compiler and glibc")
 def test_guarantees_hold_under_clock_jumps(tmp_path: Path) -> None:
     masters = sequential_plan(*["jump-clock-leader"] * 3, "wrong-clock-follower", pause_s=0.3)

@@ -184,6 +184,7 @@ def vanished(before: dict[str, Entry], now: dict[str, Entry]) -> list[str]:
 # --- the tests ----------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.guarantee("Stored data stays readable")
 def test_wire_and_disk_structures_only_grow_at_the_end() -> None:
     incompatible = incompatible_changes(written(), entries())
     assert not incompatible, "\n".join([*incompatible, ADVICE])

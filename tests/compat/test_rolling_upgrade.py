@@ -31,7 +31,7 @@ from tests.compat.commands import ROOT, Commands
 from tests.compat.released_programs import check_program_works
 from tests.support.chaos.namespaces import Namespaces, is_permitted
 
-pytestmark = pytest.mark.timeout(300)
+pytestmark = [pytest.mark.guarantee("Upgrades are rolling and reversible"), pytest.mark.timeout(300)]
 FIRST, *LATER = "a39331f", "fbe14630", "b8476f0b"
 LONG = pytest.mark.skipif(os.environ.get("COMPAT") != "all", reason="long test; set COMPAT=all to run it")
 of_the_first = pytest.mark.parametrize("earlier", [FIRST], indirect=True)

@@ -37,6 +37,7 @@ def unpack(archive: Path, state: str, place: Path) -> tuple[Path, dict[str, Any]
     return place / state / "cluster.ini", json.loads((place / "expected.json").read_text())[state]
 
 
+@pytest.mark.guarantee("Stored data stays readable")
 @pytest.mark.parametrize("state", ["killed", "clean"])
 @pytest.mark.parametrize("archive", ARCHIVES, ids=lambda archive: archive.name.partition(".")[0])
 def test_archived_cluster_opens_intact_and_is_writable(archive: Path, state: str, tmp_path: Path) -> None:

@@ -177,6 +177,7 @@ def relaying(address: str, *, plays_old: bool = False) -> Iterator[tuple[str, Re
 # --- relayed handshakes
 
 
+@pytest.mark.guarantee("Handshakes cannot be relayed")
 def test_handshake_relayed_from_a_port_is_rejected(serving: Serve, ask: Ask) -> None:
     with serving(new_key()) as address, relaying(address) as (stopped, relay):
         with pytest.raises(ConnectionFailed, match="not the one at the dialled address") as caught:
@@ -186,6 +187,7 @@ def test_handshake_relayed_from_a_port_is_rejected(serving: Serve, ask: Ask) -> 
         assert ask(address, new_key()) == Pong("n1", "new", "1")
 
 
+@pytest.mark.guarantee("Handshakes cannot be relayed")
 def test_handshake_relayed_from_a_local_socket_is_rejected() -> None:
     running, stopped = new_server_id(), new_server_id()
     with serving_blocking(new_key(), LocalListener.open(running)):
@@ -202,6 +204,7 @@ def test_handshake_relayed_from_a_local_socket_is_rejected() -> None:
             relay.close()
 
 
+@pytest.mark.guarantee("Handshakes cannot be relayed")
 def test_downgrade_to_the_old_hello_fails_after_the_upgrade(serving: Serve, ask: Ask) -> None:
     served, fresh, knowing = new_key(), new_key(), new_key()
     served.hellos.is_upgraded = lambda: True

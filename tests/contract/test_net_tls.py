@@ -188,6 +188,7 @@ def test_plaintext_is_accepted_only_at_a_known_older_level(serving: Serve, level
     assert (status.encrypt, status.accepts_plaintext, status.plaintext_count) == (True, is_accepted, int(is_accepted))
 
 
+@pytest.mark.guarantee("Traffic is encrypted")
 @both_servers
 @pytest.mark.parametrize("kind", [HelloKind.PLAINTEXT, HelloKind.OLD])
 def test_a_valid_plaintext_proof_is_refused(serving: Serve, kind: HelloKind) -> None:
@@ -258,6 +259,7 @@ for encrypt in False, True:
 # --- channel binding
 
 
+@pytest.mark.guarantee("Traffic is encrypted")
 @both_clients
 @both_servers
 def test_proof_for_another_certificate_is_refused(serving: Serve, ask: Ask) -> None:
@@ -405,6 +407,7 @@ def write_secrets(path: Path, **states: int) -> Path:
     return draft.replace(path)
 
 
+@pytest.mark.guarantee("Enabling TLS and rotating the secret need no downtime")
 @both_servers
 @pytest.mark.parametrize("encrypt", [False, True])
 def test_dropping_a_secret_closes_its_connections(serving: Serve, encrypt: bool, tmp_path: Path) -> None:

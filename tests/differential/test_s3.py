@@ -17,7 +17,10 @@ from tests.support.frontends.s3 import new_credentials, running_gateway
 
 STEPS = 60
 
-pytestmark = pytest.mark.skipif(minio.PROGRAM is None, reason="minio is not on PATH (conda-forge: minio-server)")
+pytestmark = [
+    pytest.mark.guarantee("The gateway answers like MinIO, and refuses only missing features"),
+    pytest.mark.skipif(minio.PROGRAM is None, reason="minio is not on PATH (conda-forge: minio-server)"),
+]
 
 
 @pytest.fixture(scope="module")

@@ -64,6 +64,7 @@ def compacts(cluster: BackupCluster) -> bool:
     return cluster.leader.state.file("/f").extents != before
 
 
+@pytest.mark.guarantee("Compaction is invisible")
 def test_file_that_an_older_client_has_located_is_not_compacted_until_the_hold_ends(
     cluster: BackupCluster, client: DfsClient
 ) -> None:
@@ -80,6 +81,7 @@ def test_file_that_an_older_client_has_located_is_not_compacted_until_the_hold_e
     assert compacts(cluster)
 
 
+@pytest.mark.guarantee("Compaction is invisible")
 def test_hold_that_begins_during_a_pass_wins(
     cluster: BackupCluster, client: DfsClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -98,6 +100,7 @@ def test_follower_has_the_file_of_a_stale_read_held(cluster: BackupCluster, clie
     wait_until(lambda: len(cluster.leader.state.parts.holds) == 1 and not forwarded, 30, "the file is held")
 
 
+@pytest.mark.guarantee("A recent export stays readable")
 def test_upgrade_holds_existing_files_and_pins_earlier_exports(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def stay_at_level_2(self: UpgradeCoordinator, _asked_by: str) -> None:
         await self._leadership.propose_or_raise(RaiseLevel(2))
@@ -119,6 +122,7 @@ def test_upgrade_holds_existing_files_and_pins_earlier_exports(tmp_path: Path, m
         assert cluster.replica_count() == 3
 
 
+@pytest.mark.guarantee("A recent export stays readable")
 def test_export_of_a_stopped_master_is_pinned_when_it_starts(cluster: BackupCluster, tmp_path: Path) -> None:
     cluster.put("/f")
     follower, data_dir = cluster.master("m2"), tmp_path / "stopped"
@@ -132,6 +136,7 @@ def test_export_of_a_stopped_master_is_pinned_when_it_starts(cluster: BackupClus
     assert cluster.replica_count() == 0
 
 
+@pytest.mark.guarantee("A recent export stays readable")
 def test_full_cluster_keeps_the_pin_of_an_export_that_is_the_only_copy_of_the_metadata(tmp_path: Path) -> None:
     with BackupCluster(tmp_path, backup_interval_s=0.0) as cluster, cluster.client() as client:
         cluster.put("/f", 262_144)
@@ -146,6 +151,7 @@ def test_full_cluster_keeps_the_pin_of_an_export_that_is_the_only_copy_of_the_me
         assert cluster.replica_count() == 0
 
 
+@pytest.mark.guarantee("Compaction is invisible")
 def test_compaction_does_not_reduce_data_to_one_replica_while_servers_are_down(
     cluster: BackupCluster, client: DfsClient
 ) -> None:
@@ -184,6 +190,7 @@ def test_no_background_compaction_after_a_rollback(
     assert not compacts(cluster)
 
 
+@pytest.mark.guarantee("Decommissioning is safe")
 @pytest.mark.parametrize("pin", ["backup", "export", "copy of the backup"])
 def test_server_is_not_drained_while_a_backup_or_export_depends_on_it(tmp_path: Path, pin: str) -> None:
     def mode() -> str:

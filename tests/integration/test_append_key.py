@@ -63,6 +63,7 @@ def test_sync_adds_a_tree_with_its_attributes_and_hard_links(client: DfsClient) 
     assert Dfs(client)("sync", "-aHn", "-q", "src", "dfs:/backup/src") == b""
 
 
+@pytest.mark.guarantee("A key without the write right can add data and cannot destroy any")
 @pytest.mark.parametrize("options", [[], ["-c"], ["--delete"]])
 def test_sync_reports_changed_files_and_still_adds_new_ones(client: DfsClient, options: list[str]) -> None:
     Dfs(client)("sync", "src", "dfs:/backup")

@@ -18,7 +18,7 @@ from dfs.errors import DfsError
 from dfs.net.messages import BackupFile
 from dfs.testing.cluster import ClusterUnderTest, wait_until
 
-pytestmark = pytest.mark.timeout(300)
+pytestmark = [pytest.mark.guarantee("Every file of the newest backup can be restored"), pytest.mark.timeout(300)]
 
 FAST = {"garbage_grace": "0 s", "heartbeat_interval": "200 ms", "dead_after": "3 s"}
 

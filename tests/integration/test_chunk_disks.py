@@ -83,6 +83,7 @@ def check_intact(path: Path) -> None:
     assert first_bad_block(data[:length], tail.checksums) is None
 
 
+@pytest.mark.guarantee("Disk failures are isolated")
 def test_full_disk_fails_no_put_and_leaves_no_partial_chunk(cluster: ClusterUnderTest) -> None:
     disk = disk_of(cluster, "c1")
     ballast = disk / "ballast"
@@ -114,6 +115,7 @@ def test_full_disk_fails_no_put_and_leaves_no_partial_chunk(cluster: ClusterUnde
         wait_until(lambda: report_of(client, "c1").state == "ok", WAIT_S, "the disk is usable again")
 
 
+@pytest.mark.guarantee("Corruption is found without reads")
 def test_scrubber_finds_and_reports_corruption(cluster: ClusterUnderTest) -> None:
     data = os.urandom(12 * MIB)
     with cluster.client() as client:
@@ -134,6 +136,7 @@ def test_scrubber_finds_and_reports_corruption(cluster: ClusterUnderTest) -> Non
         assert b"".join(client.read("/scrubbed")) == data
 
 
+@pytest.mark.guarantee("A copied data directory never replaces its original")
 def test_copied_data_directory_is_refused_and_the_original_keeps_running(cluster: ClusterUnderTest) -> None:
     data = os.urandom(8 * MIB)
     with cluster.client() as client:
@@ -161,6 +164,7 @@ def test_copied_data_directory_is_refused_and_the_original_keeps_running(cluster
         assert b"".join(client.read("/copied")) == data
 
 
+@pytest.mark.guarantee("A copied data directory never replaces its original")
 @pytest.mark.parametrize("are_others_gone", [False, True])
 def test_stale_disk_copy_cannot_seal_a_tail(cluster: ClusterUnderTest, are_others_gone: bool) -> None:
     """After a power failure, the first server to return runs on an older copy of its disk."""

@@ -15,7 +15,7 @@ from dfs.client import DfsClient
 from dfs.testing.cluster import WAIT_S, ClusterUnderTest
 from tests.support.credentials import CREDENTIALS, both_clients, side_by_side
 
-pytestmark = pytest.mark.timeout(240)
+pytestmark = [pytest.mark.guarantee("Server failures lose no data"), pytest.mark.timeout(240)]
 SIZE = 32 << 20  # for each of two clients
 
 
@@ -114,6 +114,7 @@ def test_a_restarted_chunk_server_serves_its_chunks_again(cluster: ClusterUnderT
             assert b"".join(client.read("/restarted")) == content
 
 
+@pytest.mark.guarantee("Corrupt data is never returned")
 def test_a_flipped_byte_on_disk_is_never_served(cluster: ClusterUnderTest) -> None:
     """The replicas on one server are corrupt, and reads still return the correct data."""
     content = os.urandom(12 << 20)

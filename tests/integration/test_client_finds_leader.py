@@ -249,6 +249,7 @@ def test_no_quorum_error_reports_the_state_of_each_master(cluster: Cluster) -> N
     assert len(caught.value.message) <= 250
 
 
+@pytest.mark.guarantee("Failover is a short pause")
 def test_call_abandons_an_unresponsive_leader_after_a_new_election(cluster: Cluster) -> None:
     is_elected = threading.Event()
     paused = cluster.start(lambda _: None)
@@ -433,6 +434,7 @@ def test_mutation_refused_by_every_master_raises_no_quorum(cluster: Cluster) -> 
         make(cluster.masters(master.address), timeout_s=SHORT_S)
 
 
+@pytest.mark.guarantee("Requests are applied exactly once")
 def test_mutation_is_not_resent_after_its_session_may_have_expired(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -132,6 +132,7 @@ def test_packed_tree_shares_chunks_and_round_trips(client: DfsClient, tmp_path: 
     assert client.cluster_status().space.chunk_count == before, "a chunk is freed with its last file"
 
 
+@pytest.mark.guarantee("Files in a batch are independent")
 def test_files_of_a_pack_fail_independently(client: DfsClient, tmp_path: Path) -> None:
     directory = tmp_path / "tree"
     made = tree(directory, 20, 2)
@@ -290,6 +291,7 @@ def test_repack_reclaims_the_space_of_deleted_files(client: DfsClient, tmp_path:
     assert (again.chunk_count, again.file_count) == (0, 0), "sufficiently full chunks are not repacked"
 
 
+@pytest.mark.guarantee("Files in a batch are independent")
 def test_repack_skips_concurrently_changed_files(
     client: DfsClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

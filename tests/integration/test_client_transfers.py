@@ -446,6 +446,7 @@ def test_corrupt_replica_is_never_returned_and_is_reported(cluster: MemoryCluste
         wait_until(is_found, 30, "a corrupt replica is tried first")  # not while its server is considered slow
 
 
+@pytest.mark.guarantee("Corrupt data is never returned")
 @both_credentials
 def test_replica_with_the_content_of_another_chunk_is_never_returned(cluster: MemoryCluster, client: DfsClient) -> None:
     data = content(CHUNK)

@@ -116,6 +116,7 @@ def test_read_file_returns_the_attributes_of_the_version_that_it_read(cluster, c
     assert (status.xattrs, content) == ((("user.of", b"new"),), b"new")
 
 
+@pytest.mark.guarantee("An ETag ends with its content")
 def test_a_resumable_upload_does_not_inherit_the_etag_of_the_file_that_it_replaces(client, tmp_path):
     client.put(b"four", "/synced", attributes=BOTH)
     (source := tmp_path / "source").write_bytes(b"five")

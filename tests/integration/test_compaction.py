@@ -120,6 +120,7 @@ def test_no_process_is_started_without_work(
     assert client.cluster_status().compaction.state == "off"
 
 
+@pytest.mark.guarantee("Compaction is invisible")
 def test_writer_appender_rename_and_delete_during_a_pass(client: DfsClient, monkeypatch: pytest.MonkeyPatch) -> None:
     data = overwritten(client)
     overwritten(client, "/d/gone")
@@ -143,6 +144,7 @@ def test_writer_appender_rename_and_delete_during_a_pass(client: DfsClient, monk
     assert client.stat("/moved").extent_count <= 5
 
 
+@pytest.mark.guarantee("Compaction is invisible")
 @pytest.mark.parametrize("is_object", [False, True])
 def test_a_copy_made_during_a_pass_is_not_duplicated(
     client: DfsClient, monkeypatch: pytest.MonkeyPatch, is_object: bool
@@ -193,6 +195,7 @@ def test_damaged_data_is_not_copied_and_does_not_block_other_chunks(cluster: Mem
     assert client.cluster_status().space.chunk_stored_size == 3 * (CHUNK + 100 * KIB)
 
 
+@pytest.mark.guarantee("Dead bytes are reclaimed")
 def test_compaction_works_on_a_full_cluster(tmp_path: Path) -> None:
     with MemoryCluster(tmp_path, chunk_size=CHUNK, is_on_disk=True) as cluster, cluster.client() as client:
         check_full_cluster(cluster, client)

@@ -24,7 +24,11 @@ from dfs.net.security.auth import ClusterKey, make_secret
 from dfs.testing.cluster import ClusterUnderTest, wait_until
 from tests.support.recording_relay import RecordingRelay
 
-pytestmark = [pytest.mark.timeout(400), pytest.mark.long]
+pytestmark = [
+    pytest.mark.guarantee("Enabling TLS and rotating the secret need no downtime"),
+    pytest.mark.timeout(400),
+    pytest.mark.long,
+]
 
 WAIT_S = 120.0
 REMOTE = ReadRules(local=False)
@@ -119,6 +123,7 @@ def under_load(*clients: DfsClient) -> Iterator[Callable[[], None]]:
         job.result()
 
 
+@pytest.mark.guarantee("Traffic is encrypted")
 def test_one_rolling_restart_hides_names_and_contents_and_fails_no_call(tmp_path: Path) -> None:
     with relayed_cluster(tmp_path, {}) as relayed, relayed.cluster.client(reads=REMOTE) as client:
         cluster = relayed.cluster

@@ -101,6 +101,7 @@ def replies_of(cluster, monkeypatch):
     return sizes
 
 
+@pytest.mark.guarantee("Small reads and writes do not slow down with fragmentation")
 @pytest.mark.parametrize("count", [1_000, 100_000])
 def test_small_reads_and_writes_cost_the_same_at_any_extent_count(cluster, client, monkeypatch, count):
     content, sizes = fragmented(client, count), replies_of(cluster, monkeypatch)
@@ -125,6 +126,7 @@ def test_small_reads_and_writes_cost_the_same_at_any_extent_count(cluster, clien
         machine.end()
 
 
+@pytest.mark.guarantee("Small reads and writes do not slow down with fragmentation")
 @pytest.mark.usefixtures("short_pages")
 def test_mount_reads_although_another_client_writes_before_each_request(cluster, client, monkeypatch):
     content, machine = fragmented(client, 200), Machine(cluster)
@@ -161,6 +163,7 @@ def test_mount_reads_its_own_random_writes(cluster, client):
         machine.end()
 
 
+@pytest.mark.guarantee("A library reader sees one version")
 @pytest.mark.usefixtures("short_pages")
 @pytest.mark.parametrize("change", ["overwrite", "replace", "rename"])
 def test_reader_of_a_long_file_keeps_its_version(cluster, client, change):
@@ -178,6 +181,7 @@ def test_reader_of_a_long_file_keeps_its_version(cluster, client, change):
         assert file.read() == b"".join(map(bytes, stream)) == expected
 
 
+@pytest.mark.guarantee("A library reader sees one version")
 @pytest.mark.usefixtures("short_pages")
 @pytest.mark.parametrize("reason", ["collected", "expired", "evicted", "election"])
 def test_reader_gets_conflict_once_its_version_is_gone(cluster, client, monkeypatch, reason):
@@ -199,6 +203,7 @@ def test_reader_gets_conflict_once_its_version_is_gone(cluster, client, monkeypa
         assert file.read_at(0, 30_000) == expected[:30_000], "located extents stay readable"
 
 
+@pytest.mark.guarantee("A library reader sees one version")
 @pytest.mark.usefixtures("short_pages")
 def test_new_leader_retains_a_version_that_is_still_current(cluster, client):
     expected = appended(client, 30)
@@ -209,6 +214,7 @@ def test_new_leader_retains_a_version_that_is_still_current(cluster, client):
         assert file.read() == expected
 
 
+@pytest.mark.guarantee("A library reader sees one version")
 @pytest.mark.usefixtures("short_pages")
 @pytest.mark.parametrize("count", [1, 20])
 def test_readers_continue_after_compaction_and_garbage_collection(cluster, client, monkeypatch, tmp_path, count):
@@ -233,6 +239,7 @@ def test_readers_continue_after_compaction_and_garbage_collection(cluster, clien
         machine.end()
 
 
+@pytest.mark.guarantee("A library reader sees one version")
 def test_client_that_pages_by_index_never_mixes_two_layouts(cluster, client):
     def locate(index=0, version=0):
         return client._ask(m.Locate("/f", index, version, takes_inline=True), m.LocateReply)

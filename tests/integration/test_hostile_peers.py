@@ -21,7 +21,7 @@ from dfs.net.messages import Message, Ping
 from dfs.net.security.auth import ClusterKey
 from dfs.testing.cluster import ClusterUnderTest
 
-pytestmark = pytest.mark.timeout(240)
+pytestmark = [pytest.mark.guarantee("All peers are authenticated"), pytest.mark.timeout(240)]
 
 
 @pytest.fixture(scope="module")
@@ -90,6 +90,7 @@ def test_oversized_lengths_are_refused_before_they_are_buffered(cluster: Cluster
     assert_unharmed(cluster, "after-oversized")
 
 
+@pytest.mark.guarantee("Idle connections cannot starve other peers")
 def test_idle_connections_do_not_block_other_clients(cluster: ClusterUnderTest) -> None:
     silent = [socket.create_connection(split_address(a), timeout=5) for a in ports(cluster) for _ in range(30)]
     try:

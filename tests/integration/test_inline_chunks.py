@@ -157,6 +157,7 @@ def test_no_inline_chunks_before_the_feature_level_is_raised(tmp_path: Path) -> 
         assert held(cluster) == 0
 
 
+@pytest.mark.guarantee("Any one machine can fail")
 def test_single_master_stores_no_inline_chunks(tmp_path: Path) -> None:
     with MemoryCluster(tmp_path) as cluster, cluster.client() as client:
         cluster.run(cluster.master("m1").upgrade.raise_level("a test"))

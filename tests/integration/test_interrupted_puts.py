@@ -17,6 +17,9 @@ from dfs.master.state.commands import GiveUpWrites
 from tests.support.credentials import both_credentials
 from tests.support.in_process.cluster import MemoryCluster
 
+pytestmark = pytest.mark.guarantee("An interrupted put releases its space")
+
+
 CHUNK = 256 * 1024
 DATA = os.urandom(5 * CHUNK + 12_345)
 

@@ -106,6 +106,7 @@ SHARED = {  # chunk size, and the range of the key's file
 }
 
 
+@pytest.mark.guarantee("A key reads only its own bytes of a chunk")
 @pytest.mark.parametrize("case", SHARED)
 def test_replies_do_not_depend_on_the_other_bytes_of_a_chunk(
     cluster: MemoryCluster, admin: DfsClient, alice: DfsClient, case: str
@@ -147,6 +148,7 @@ def test_batch_read_returns_only_the_files_in_the_directory(
     assert reply == (m.ReadChunkReply(CHUNK_SIZE, block_checksums(masked), CRC_HIDDEN), masked)
 
 
+@pytest.mark.guarantee("A key reads only its own bytes of a chunk")
 @pytest.mark.parametrize("damaged", [10, 20_050, BLOCK_SIZE + 5], ids=["neighbour", "masked block", "whole block"])
 def test_partial_read_detects_corruption(
     cluster: MemoryCluster, admin: DfsClient, alice: DfsClient, damaged: int, monkeypatch: pytest.MonkeyPatch
@@ -166,6 +168,7 @@ def test_partial_read_detects_corruption(
         wait_for_error(lambda: impatient.read_file("/alice/file"), ChunkCorrupt)
 
 
+@pytest.mark.guarantee("A key reads only its own bytes of a chunk")
 def test_corrupt_block_discloses_nothing(cluster: MemoryCluster, admin: DfsClient, alice: DfsClient) -> None:
     replies = []
     for damaged in (10, 20):
@@ -176,6 +179,7 @@ def test_corrupt_block_discloses_nothing(cluster: MemoryCluster, admin: DfsClien
     assert replies[0] == replies[1]
 
 
+@pytest.mark.guarantee("A key reads only its own bytes of a chunk")
 def test_partial_read_detects_a_stale_replica(cluster: MemoryCluster, admin: DfsClient, alice: DfsClient) -> None:
     share_chunk(admin, os.urandom(50_000), {"file": (100, 200)})
     extent, server, other = located(alice, "/alice/file"), cluster.chunk_servers[0], os.urandom(50_000)
@@ -215,6 +219,7 @@ def test_another_key_cannot_use_a_token(cluster: MemoryCluster, admin: DfsClient
     assert (reply.code, data) == (TokenInvalid.code, b"")
 
 
+@pytest.mark.guarantee("Tokens and uncommitted chunks belong to one key")
 def test_another_key_cannot_commit_or_abandon_a_chunk(
     cluster: MemoryCluster, admin: DfsClient, alice: DfsClient
 ) -> None:

@@ -86,6 +86,7 @@ def check_all_reads(client: DfsClient, folder: Path) -> None:
             assert file.read(1) + file.read(BLOCK_SIZE) + file.read() == content
 
 
+@pytest.mark.guarantee("A key fails over like the cluster secret")
 @pytest.mark.parametrize("survivor", [0, 1, 2])
 def test_key_reads_packed_files_while_servers_stop(
     cluster: MemoryCluster, team: DfsClient, survivor: int, tmp_path: Path
@@ -101,6 +102,7 @@ def test_key_reads_packed_files_while_servers_stop(
     check_all_reads(team, tmp_path)
 
 
+@pytest.mark.guarantee("A key fails over like the cluster secret")
 def test_key_reads_packed_files_whose_replicas_are_each_corrupt_elsewhere(
     cluster: MemoryCluster, team: DfsClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -117,6 +119,7 @@ def issue_expired_tokens(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(key_grants, "sign_key_token", lambda *args: sign(*args[:4], 1, *args[5:]))
 
 
+@pytest.mark.guarantee("A key fails over like the cluster secret")
 def test_sequential_read_of_a_packed_file_renews_its_token(team: DfsClient) -> None:
     with pytest.MonkeyPatch.context() as patch:
         issue_expired_tokens(patch)
@@ -133,6 +136,7 @@ CHANGES: dict[str, Callable[[DfsClient], object]] = {
 }
 
 
+@pytest.mark.guarantee("A key fails over like the cluster secret")
 @pytest.mark.parametrize("change", CHANGES)
 def test_token_is_renewed_for_a_file_that_changed_while_it_was_open(team: DfsClient, change: str) -> None:
     """The tokens of a key expire within minutes, long before the masters stop retaining the version."""
@@ -178,6 +182,7 @@ def test_upload_discards_all_its_allocations_when_one_token_has_expired(
 # --- revocation and rotation
 
 
+@pytest.mark.guarantee("Revocation takes a second")
 @pytest.mark.parametrize("how", ["revoke", "rotate"])
 def test_every_call_of_an_invalid_key_raises_authentication_failed(
     cluster: MemoryCluster, admin: DfsClient, team: DfsClient, how: str
@@ -218,6 +223,7 @@ def test_every_call_of_an_invalid_key_raises_authentication_failed(
         assert name in others or isinstance(error, TokenInvalid), f"{name}: earlier releases raised this class"
 
 
+@pytest.mark.guarantee("A key fails over like the cluster secret")
 @pytest.mark.parametrize("closes", [True, False], ids=["connections closed", "connections still open"])
 def test_client_continues_as_soon_as_its_key_file_is_replaced(
     cluster: MemoryCluster, admin: DfsClient, team: DfsClient, tmp_path: Path, closes: bool
@@ -247,6 +253,7 @@ def limit_connections(patch: pytest.MonkeyPatch, server: str, own: int, total: i
     patch.setattr(port, "IDLE_MIN_S", idle_min_s)
 
 
+@pytest.mark.guarantee("One key at its limits blocks no other")
 @pytest.mark.parametrize("server", ["master", "chunk server"])
 def test_idle_clients_lock_out_neither_their_own_key_nor_another(
     admin: DfsClient, team: DfsClient, server: str, monkeypatch: pytest.MonkeyPatch
@@ -284,6 +291,7 @@ def test_busy_connections_limit_only_their_own_key_and_the_error_says_so(
         assert other.read_file("/team/b")[1] == DATA[FILES["/team/b"]]
 
 
+@pytest.mark.guarantee("One key at its limits blocks no other")
 def test_request_that_crosses_an_eviction_is_resent_without_side_effects(
     cluster: MemoryCluster, team: DfsClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:

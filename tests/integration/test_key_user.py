@@ -22,7 +22,7 @@ from dfs.net.key_file import KeyFile
 from dfs.testing.cluster import ClusterUnderTest, wait_until
 from tests.support.mount.fuse_mounts import GUARD_S, TIMEOUT_S, cut, require_permission, why_not
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.guarantee("A key file is all that a user needs"), pytest.mark.long, pytest.mark.timeout(300)]
 ALL_RIGHTS = "read,list,append,write"
 
 
@@ -138,6 +138,8 @@ def is_refused(file: DfsFile) -> bool:
     return False
 
 
+@pytest.mark.guarantee("Revocation takes a second")
+@pytest.mark.guarantee("Tokens and uncommitted chunks belong to one key")
 def test_revocation_reaches_open_connections(cluster: ClusterUnderTest, tmp_path: Path) -> None:
     user, data = User(cluster, tmp_path, "revoked"), os.urandom(500_000)
     with DfsClient.connect(key_file=user.key_file) as client, cluster.client() as admin:
@@ -230,6 +232,7 @@ def test_mount_follows_the_rights_of_the_key(cluster: ClusterUnderTest, home: Pa
     assert "lacks read" in writer.dfs("--key-file", str(writer.key_file), "mount", "-o", "log=m.log", "m", status=1)
 
 
+@pytest.mark.guarantee("A key without the write right can add data and cannot destroy any")
 def test_mount_with_an_append_key_adds_and_changes_nothing(cluster: ClusterUnderTest, home: Path) -> None:
     user = User(cluster, home, "adder", "--rights", "read,list,append")
     user.dfs("mount", "-o", f"key_file={user.key_file},log={home}/m.log", str(home / "m"))

@@ -49,6 +49,7 @@ def after_first_step(client, monkeypatch, action):
     monkeypatch.setattr(client, "_change", change_and_act)
 
 
+@pytest.mark.guarantee("A copy of a tree appears atomically")
 @pytest.mark.parametrize("source", ["/tree", "/tree/.snapshot/s"])
 def test_large_tree_is_copied_and_appears_atomically(client, monkeypatch, source):
     client.snapshots.create("/tree", "s")
@@ -65,6 +66,7 @@ def test_large_tree_is_copied_and_appears_atomically(client, monkeypatch, source
         assert content.getvalue() == name.encode()
 
 
+@pytest.mark.guarantee("A copy of a tree appears atomically")
 def test_failed_copy_of_a_large_tree_leaves_nothing(client, monkeypatch):
     client.make_directory("/out")
     with pytest.raises(AlreadyExists):

@@ -16,6 +16,7 @@ DATA = os.urandom(400_000)
 SETTINGS = {"garbage_grace": "1 s", "scrub_period": "0 s", "heartbeat_interval": "0.2 s", "replication": "2"}
 
 
+@pytest.mark.guarantee("Damaged replicas are kept and used")
 def test_damage_is_told_from_loss_and_repaired_block_by_block() -> None:
     with ClusterUnderTest(masters=1, chunk_servers=2, settings=SETTINGS) as cluster, cluster.client() as client:
         for path, places in (("/repairable", (0.1, 0.9)), ("/damaged", (0.0, 0.0))):
@@ -42,6 +43,7 @@ def test_damage_is_told_from_loss_and_repaired_block_by_block() -> None:
         assert "DAMAGED: no intact replica" in str(cluster.run_cli("explain", "/damaged").stdout)
 
 
+@pytest.mark.guarantee("Damaged replicas are kept and used")
 def test_surplus_replica_is_kept_if_the_remaining_one_is_corrupt() -> None:
     with ClusterUnderTest(masters=1, chunk_servers=2, settings=SETTINGS) as cluster, cluster.client() as client:
         client.put(DATA, "/f")
@@ -58,6 +60,7 @@ def test_surplus_replica_is_kept_if_the_remaining_one_is_corrupt() -> None:
         wait_until(is_repaired, WAIT_S, "one intact replica remains")
 
 
+@pytest.mark.guarantee("A rollback of the masters deletes nothing")
 def test_rollback_is_reported_until_it_is_accepted() -> None:
     with ClusterUnderTest(masters=1, chunk_servers=2, settings=SETTINGS) as cluster, cluster.client() as client:
         state, mark = cluster.config.masters[0].data_dir, cluster.config.chunk_servers[0].data_dirs[0] / MARK_FILE

@@ -82,6 +82,7 @@ def content(client: DfsClient, path: str) -> bytes:
 # --- short-circuit reads ------------------------------------------------------------------------------------
 
 
+@pytest.mark.guarantee("Every read path is verified")
 def test_short_circuit_read_detects_and_reports_corruption(cluster: MemoryCluster, assume_cached: None) -> None:
     for server in cluster.chunk_servers:
         server.open_local_socket()
@@ -147,6 +148,7 @@ def test_read_falls_back_to_tcp_when_no_descriptor_is_usable(
         assert (client.read_counts.local, client.read_counts.remote) == (1, 1), "the last chunk is in a volume"
 
 
+@pytest.mark.guarantee("Requests do not hang")
 def test_uncached_ranges_are_read_through_the_server(
     cluster: MemoryCluster, assume_cached: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -229,6 +231,7 @@ def opened(local: LocalServer, handle: ChunkHandle, rights: bytes | None = None)
         return channel.take_descriptor(), reply
 
 
+@pytest.mark.guarantee("Local reads grant no extra access")
 def test_passed_descriptor_is_read_only_and_has_its_own_offset(local: LocalServer) -> None:
     data = os.urandom(300_000)
     handle = put(local.server.store, data).handle
@@ -246,12 +249,14 @@ def test_passed_descriptor_is_read_only_and_has_its_own_offset(local: LocalServe
         os.close(other)
 
 
+@pytest.mark.guarantee("Local reads grant no extra access")
 def test_volume_descriptors_are_not_passed(local: LocalServer) -> None:
     handle = put(local.server.store, b"small").handle
     with pytest.raises(InvalidArgument, match="shares a volume file"):
         opened(local, handle)
 
 
+@pytest.mark.guarantee("Local reads grant no extra access")
 def test_local_socket_requires_the_secret_and_a_token(local: LocalServer) -> None:
     handle = put(local.server.store, os.urandom(300_000)).handle
     with pytest.raises(TokenInvalid):
@@ -269,6 +274,7 @@ def test_local_socket_requires_the_secret_and_a_token(local: LocalServer) -> Non
         LocalChannel.enter(new_server_id(), KEY, soon())
 
 
+@pytest.mark.guarantee("Local reads grant no extra access")
 def test_tcp_port_rejects_open_replica(local: LocalServer) -> None:
     handle = put(local.server.store, os.urandom(300_000)).handle
     with Channel.connect(local.server.address, KEY, soon()) as channel:
@@ -277,6 +283,7 @@ def test_tcp_port_rejects_open_replica(local: LocalServer) -> None:
             expect(channel.receive(soon()).message, OpenReplicaReply)
 
 
+@pytest.mark.guarantee("Requests do not hang")
 def test_unresponsive_impostor_on_the_local_socket_does_not_block_reads(
     cluster: MemoryCluster, assume_cached: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -383,6 +390,7 @@ class Stall:
         return True
 
 
+@pytest.mark.guarantee("Requests do not hang")
 @both_credentials
 def test_hedged_read_overtakes_a_slow_replica(cluster: MemoryCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(chunk_reads, "READ_STALL_S", 60.0)  # so that only a hedged read can end the wait

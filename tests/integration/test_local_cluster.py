@@ -147,6 +147,7 @@ def test_master_refuses_a_data_directory_with_foreign_files(config: ClusterConfi
     assert [path.name for path in directory.iterdir()] == ["journal"]
 
 
+@pytest.mark.guarantee("Unrelated processes are never signalled")
 def test_recycled_pid_is_never_signalled(config: ClusterConfig, unrelated: subprocess.Popen[bytes]) -> None:
     cluster = LocalCluster(config)
     mark = ProcessIdentity.of(unrelated.pid)

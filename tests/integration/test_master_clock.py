@@ -12,6 +12,8 @@ from dfs.errors import Conflict
 from dfs.master import cluster_clock
 from tests.support.in_process.cluster import MemoryCluster
 
+pytestmark = pytest.mark.guarantee("One wrong clock is harmless")
+
 
 class SteppedClock:
     """The system clock with an adjustable wall-clock offset."""

@@ -51,6 +51,7 @@ def write_pieces(path: Path) -> None:
             file.write(number.to_bytes(8, "big") + rest)
 
 
+@pytest.mark.guarantee("Acknowledged writes are durable")
 def test_leader_killed_in_the_middle_of_a_large_put_loses_nothing(cluster: ClusterUnderTest, tmp_path: Path) -> None:
     source = tmp_path / "big"
     write_pieces(source)
@@ -76,6 +77,7 @@ def test_leader_killed_in_the_middle_of_a_large_put_loses_nothing(cluster: Clust
             assert not file.read(1)
 
 
+@pytest.mark.guarantee("Requests are applied exactly once")
 def test_calls_apply_exactly_once_across_leader_crashes(cluster: ClusterUnderTest) -> None:
     """Every acknowledged call takes effect exactly once while three leaders are killed."""
     killed: list[str] = []
@@ -95,6 +97,7 @@ def test_calls_apply_exactly_once_across_leader_crashes(cluster: ClusterUnderTes
     assert sorted(names) == sorted(f"renamed-{number}" for number in range(500))
 
 
+@pytest.mark.guarantee("Failover is a short pause")
 def test_calls_resume_after_the_death_of_any_one_master(cluster: ClusterUnderTest) -> None:
     for name in ("m1", "m2", "m3"):
         cluster.kill(name)
@@ -107,6 +110,7 @@ def test_calls_resume_after_the_death_of_any_one_master(cluster: ClusterUnderTes
         assert [entry.path for entry in client.list("/alone")] == ["without-m1", "without-m2", "without-m3"]
 
 
+@pytest.mark.guarantee("Requests do not hang")
 def test_quorum_loss_gives_a_clear_error_and_recovers(cluster: ClusterUnderTest) -> None:
     with cluster.client() as client:
         client.make_directory("/before")
@@ -128,6 +132,7 @@ def test_quorum_loss_gives_a_clear_error_and_recovers(cluster: ClusterUnderTest)
             client.make_directory(f"/after-{credential}")
 
 
+@pytest.mark.guarantee("Metadata is linearizable")
 def test_a_paused_leader_is_replaced_and_its_return_is_harmless(cluster: ClusterUnderTest) -> None:
     paused = cluster.leader()
     pause = threading.Barrier(2, lambda: cluster.kill(paused, signal.SIGSTOP), 60)
@@ -144,6 +149,7 @@ def test_a_paused_leader_is_replaced_and_its_return_is_harmless(cluster: Cluster
     side_by_side(cluster, work)
 
 
+@pytest.mark.guarantee("Acknowledged writes are durable")
 def test_killing_all_nodes_loses_nothing_acknowledged(cluster: ClusterUnderTest, tmp_path: Path) -> None:
     content = os.urandom(20 << 20)
     with both_clients(cluster) as clients:
@@ -173,6 +179,7 @@ def test_namespace_survives_a_clean_restart_of_all_masters(cluster: ClusterUnder
         assert [client.stat("/a/b/c").path for client in clients.values()] == ["/a/b/c"] * 2
 
 
+@pytest.mark.guarantee("Failover is a short pause")
 def test_new_leader_is_found_within_the_timeout_of_one_call(cluster: ClusterUnderTest) -> None:
     kill = threading.Barrier(2, lambda: cluster.kill(cluster.leader()), 60)
 

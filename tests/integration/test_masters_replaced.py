@@ -91,6 +91,7 @@ def replace(cluster: ClusterUnderTest, name: str) -> None:
     wait_until(is_back, WAIT_S, f"{name} is back")
 
 
+@pytest.mark.guarantee("Replacing a master loses nothing")
 def test_wiped_master_rejoins_and_counts_toward_the_quorum(cluster: ClusterUnderTest, paths: list[str]) -> None:
     leader = cluster.leader()
     replaced, *_ = (name for name in ("m2", "m3", "m1") if name != leader)
@@ -170,6 +171,7 @@ def test_admin_checkpoint_writes_checkpoints(cluster: ClusterUnderTest) -> None:
     assert cluster.run_cli("admin", "checkpoint", "m9").returncode == 1
 
 
+@pytest.mark.guarantee("Replacing a master loses nothing")
 def test_export_and_import_round_trip(cluster: ClusterUnderTest, paths: list[str]) -> None:
     exported = cluster.folder / "state.jsonl"
     done = cluster.run_cli("admin", "export", str(exported))

@@ -17,6 +17,8 @@ from dfs.testing.cluster import WAIT_S, ClusterUnderTest, wait_until
 from tests.support.member_cluster import Masters, content_of, roles, under_load
 from tests.support.timeouts import PATIENT_ELECTIONS
 
+pytestmark = pytest.mark.guarantee("Masters change without an outage")
+
 
 def key_holder(key_file: Path) -> DfsClient:
     """Return a client of another user, who shares no stored addresses with the administrator."""

@@ -42,6 +42,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterUnderTe
         yield running
 
 
+@pytest.mark.guarantee("Names can contain any bytes")
 def test_odd_names_keep_their_bytes_through_every_kind_of_call(cluster: ClusterUnderTest) -> None:
     with cluster.client() as client:
         client.make_directory("/odd")
@@ -54,6 +55,7 @@ def test_odd_names_keep_their_bytes_through_every_kind_of_call(cluster: ClusterU
         assert len(list(client.list("/odd"))) == len(ODD_NAMES)
 
 
+@pytest.mark.guarantee("Names can contain any bytes")
 def test_odd_names_go_through_the_command_line(cluster: ClusterUnderTest, tmp_path: Path) -> None:
     source = tmp_path / "tree"
     source.mkdir()
@@ -71,6 +73,7 @@ def test_odd_names_go_through_the_command_line(cluster: ClusterUnderTest, tmp_pa
             assert dfs.do("cat", "--", f"/cli/{name}") == name.encode()
 
 
+@pytest.mark.guarantee("Names can contain any bytes")
 def test_a_path_of_4_kib_works_and_one_byte_more_is_a_clear_error(cluster: ClusterUnderTest) -> None:
     part = "p" * 240
     deep = ""
@@ -121,6 +124,7 @@ def test_10000_entries_in_one_directory_are_listed_once_each_in_order(cluster: C
         assert not client.exists("/many")
 
 
+@pytest.mark.guarantee("A put is atomic")
 def test_overwrite_is_atomic_for_readers(cluster: ClusterUnderTest) -> None:
     """A reader that opened the old file keeps reading old bytes; the next reader sees the new ones."""
     old, new = os.urandom(3 * CHUNK), os.urandom(2 * CHUNK)

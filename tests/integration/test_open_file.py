@@ -88,6 +88,7 @@ def cluster(tmp_path: Path) -> Iterator[MemoryCluster]:
         yield running
 
 
+@pytest.mark.guarantee("Every read path is verified")
 def test_any_range_reads_back_as_it_was_written(client: DfsClient, content: bytes) -> None:
     edges = [0, 1, 4096, BLOCK_SIZE - 1, BLOCK_SIZE, CHUNK - 1, CHUNK, 2 * CHUNK + 7, SIZE - 1, SIZE, SIZE + 5]
     sizes = [0, 1, 100, 4096, BLOCK_SIZE, BLOCK_SIZE + 1, CHUNK + 3, 2 * CHUNK + 1, SIZE + 1]
@@ -188,6 +189,7 @@ def test_an_open_file_costs_one_locate_and_each_small_read_one_round_trip(
             assert sent == ["ReadRanges"], "many ranges of one chunk are one request"
 
 
+@pytest.mark.guarantee("A library reader sees one version")
 def test_open_file_keeps_reading_its_version(shared: MemoryCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     old = os.urandom(3 * CHUNK)
     with shared.client() as client:
@@ -216,6 +218,7 @@ def test_cached_extent_pages_are_bounded(shared: MemoryCluster, monkeypatch: pyt
             assert len(file._table) < 20
 
 
+@pytest.mark.guarantee("A library reader sees one version")
 def test_open_tail_is_read_as_of_open(shared: MemoryCluster) -> None:
     with shared.client() as client, client.appender("/tail") as appender:
         for number in range(10):

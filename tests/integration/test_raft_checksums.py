@@ -52,6 +52,7 @@ def listing_of(raft_directory: Path) -> list[str]:
     return [entry.path for entry in state.list_directory("/", "", 100)[0]]
 
 
+@pytest.mark.guarantee("Masters hold the same state")
 @pytest.mark.parametrize("role", ["leader", "follower"])
 def test_master_that_differs_stops_serving_until_it_is_replaced(role: str, tmp_path: Path) -> None:
     async def scenario(group: StateGroup) -> None:

@@ -76,6 +76,7 @@ def test_empty_master_rejoins_from_a_checkpoint(monkeypatch: pytest.MonkeyPatch)
     run_group(scenario)
 
 
+@pytest.mark.guarantee("Replacing a master loses nothing")
 def test_an_empty_master_does_not_elect_a_leader_that_lacks_acknowledged_changes() -> None:
     """m1 and m2 acknowledged a change that m3 never saw. m2 loses its disk and m1 crashes: m3 must not be elected."""
 
@@ -101,6 +102,7 @@ def test_an_empty_master_does_not_elect_a_leader_that_lacks_acknowledged_changes
     run_group(scenario)
 
 
+@pytest.mark.guarantee("Replacing a master loses nothing")
 def test_two_empty_masters_do_not_bootstrap_over_the_third() -> None:
     async def scenario(group: RaftGroup) -> None:
         await group.start()

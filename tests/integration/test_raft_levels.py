@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from dfs.feature_level import LEVEL
 from dfs.raft.storage.records import FORMAT_FIRST, FORMAT_NEWEST, parse_head
 from tests.support.sim.raft.group import CommandList, RaftGroup, run_group
@@ -24,6 +26,7 @@ def newest_format(directory: Path) -> int:
     return head.version
 
 
+@pytest.mark.guarantee("Unknown data is never skipped")
 def test_raised_level_starts_a_segment_that_older_versions_reject() -> None:
     async def scenario(group: RaftGroup) -> None:
         group.MACHINE = Raised

@@ -23,6 +23,7 @@ async def begin(group: RaftGroup, *names: str) -> None:
     await group.check_all_have([b"before"])
 
 
+@pytest.mark.guarantee("Operator errors do not split the cluster")
 def test_master_refuses_to_start_if_its_config_omits_a_known_master() -> None:
     """Shrinking from 5 masters to 3 by rolling restart would make both m1, m2 and m3, m4, m5 a quorum."""
 
@@ -123,6 +124,7 @@ def test_unlisted_master_neither_joins_nor_disrupts() -> None:
     run_group(scenario, size=4)
 
 
+@pytest.mark.guarantee("Operator errors do not split the cluster")
 def test_old_copy_has_no_vote_before_it_has_caught_up() -> None:
     """m1 and m3 acknowledge a command that is missing from both the copy of m1 and the stopped m2."""
 

@@ -114,6 +114,7 @@ def test_leader_transfers_leadership_on_shutdown() -> None:
     run_group(scenario)
 
 
+@pytest.mark.guarantee("Metadata is linearizable")
 def test_isolated_leader_steps_down_and_serves_no_stale_read() -> None:
     async def scenario(group: RaftGroup) -> None:
         await group.start()
@@ -409,6 +410,7 @@ class SlowMachine(CommandList):
         self.load(self.loaded)
 
 
+@pytest.mark.guarantee("A large state does not cause elections")
 def test_no_election_while_the_only_follower_installs_a_checkpoint(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -562,6 +564,7 @@ def test_an_address_in_use_is_a_clear_error() -> None:
     run_group(scenario)
 
 
+@pytest.mark.guarantee("Metadata is linearizable")
 def test_one_history_through_leader_changes() -> None:
     async def scenario(group: RaftGroup) -> None:
         await group.start()

@@ -20,6 +20,7 @@ def _quick_retries(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(transport, "REFUSED_RETRY_S", 0.1)
 
 
+@pytest.mark.guarantee("Masters hold the same state")
 def test_master_with_another_export_is_excluded_until_it_is_replaced(tmp_path: Path) -> None:
     async def scenario(group: StateGroup) -> None:
         group.restore(*TUESDAY, "m1", "m2")
@@ -54,6 +55,7 @@ def test_three_different_exports_elect_no_leader(tmp_path: Path) -> None:
     run_states(tmp_path, scenario)
 
 
+@pytest.mark.guarantee("Masters hold the same state")
 @pytest.mark.parametrize("past", ["new cluster", "earlier restore", "copied directory"])
 def test_master_that_missed_the_restore_keeps_its_newer_state(past: str, tmp_path: Path) -> None:
     async def scenario(group: StateGroup) -> None:

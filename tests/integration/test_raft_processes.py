@@ -16,6 +16,8 @@ import time
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from dfs.local.ports import free_ports
 from tests.support.doubles.synced_disk import lose_power
 
@@ -141,6 +143,7 @@ class Masters:
             assert time.monotonic() < deadline
 
 
+@pytest.mark.guarantee("Acknowledged writes are durable")
 def test_sigkill_of_one_or_all_masters_loses_nothing_acknowledged() -> None:
     with tempfile.TemporaryDirectory(dir="/tmp") as directory:
         masters = Masters(Path(directory))

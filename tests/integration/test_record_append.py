@@ -133,6 +133,7 @@ def test_acknowledged_records_survive_servers_that_stop_and_restart(cluster: Mem
     assert len(check_exactly_once(content(client), acknowledged)) == len(acknowledged) == APPENDERS * RECORDS
 
 
+@pytest.mark.guarantee("Record append is exactly-once")
 @both_credentials
 def test_a_restarted_server_refuses_its_old_tails(cluster: MemoryCluster, client: DfsClient) -> None:
     with client.appender("/log") as appender:
@@ -145,6 +146,7 @@ def test_a_restarted_server_refuses_its_old_tails(cluster: MemoryCluster, client
     assert content(client) == b"onetwo"
 
 
+@pytest.mark.guarantee("Appended records stay visible")
 @both_credentials
 def test_acknowledged_records_are_readable_after_the_head_server_stops(
     cluster: MemoryCluster, client: DfsClient
@@ -162,6 +164,7 @@ def test_acknowledged_records_are_readable_after_the_head_server_stops(
             head.start()
 
 
+@pytest.mark.guarantee("Record append is exactly-once")
 @both_credentials
 def test_head_server_partitioned_from_the_masters_is_fenced(
     cluster: MemoryCluster, client: DfsClient, monkeypatch: pytest.MonkeyPatch
@@ -186,6 +189,7 @@ def test_head_server_partitioned_from_the_masters_is_fenced(
         assert content(other) == content(client) == b"before cut after late "
 
 
+@pytest.mark.guarantee("Appended records stay visible")
 def test_mutations_of_a_growing_file_include_acknowledged_records(cluster: MemoryCluster, client: DfsClient) -> None:
     client.make_directory("/d")
     with client.appender("/d/log") as first:
@@ -276,6 +280,7 @@ def test_mutation_through_a_retargeted_symlink_seals_the_new_target(cluster: Mem
         assert (content(client, "/first"), content(client, "/second")) == (b"one", b"t")
 
 
+@pytest.mark.guarantee("Appended records stay visible")
 def test_growing_file_reads_the_same_with_every_method(
     cluster: MemoryCluster, client: DfsClient, tmp_path: Path
 ) -> None:
@@ -298,6 +303,7 @@ def test_growing_file_reads_the_same_with_every_method(
             position = client.stat("/log").size
 
 
+@pytest.mark.guarantee("Appended records stay visible")
 def test_read_across_a_rollover_ends_at_its_initial_size(client: DfsClient) -> None:
     with client.appender("/log") as appender:
         first = os.urandom(CHUNK_SIZE // 4)
@@ -310,6 +316,7 @@ def test_read_across_a_rollover_ends_at_its_initial_size(client: DfsClient) -> N
         assert began + b"".join(pieces) == first * 3
 
 
+@pytest.mark.guarantee("Appended records stay visible")
 def test_follow_delivers_each_record_across_roll_overs_and_seals(cluster: MemoryCluster, client: DfsClient) -> None:
     client.put(io.BytesIO(b"start "), "/log")
     expected = b"start " + b"".join(make_record(1, number, 5000) for number in range(1, 101))
@@ -338,6 +345,7 @@ def test_follow_delivers_each_record_across_roll_overs_and_seals(cluster: Memory
     assert client.stat("/log").extent_count > 3
 
 
+@pytest.mark.guarantee("Record append is exactly-once")
 @both_credentials
 def test_appender_resumes_under_its_identity(cluster: MemoryCluster, client: DfsClient) -> None:
     first = client.appender("/log")
@@ -417,6 +425,7 @@ def test_indeterminate_record_is_never_resent_to_another_file(
     assert (content(client, "/log.1"), content(client)) == (b"once", b"of the new file")
 
 
+@pytest.mark.guarantee("Quotas are exact")
 def test_open_tails_use_a_quota_fully_and_never_exceed_it(cluster: MemoryCluster, client: DfsClient) -> None:
     """16 files grow under a quota with room for 40 records in total, and exactly 40 are accepted."""
     size, room = 1000, 40 * 1000
@@ -638,6 +647,7 @@ async def _applied(cluster: MemoryCluster, now_ms: int) -> None:
     cluster.masters[0].state.apply(now_ms, PutServer(server.server_id, server.name, server.address, server.rack))
 
 
+@pytest.mark.guarantee("Record append is exactly-once")
 def test_records_appear_exactly_once_under_repeated_kills(tmp_path: Path) -> None:
     with ClusterUnderTest(tmp_path, chunk_servers=5, chunk_size=1 << 20) as cluster:
         plan = ChaosPlan(appenders=4, records=2500, seed=5, kill_every_s=0.5, size_max=20_000)

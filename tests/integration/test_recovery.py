@@ -58,6 +58,7 @@ def cluster(tmp_path):
         yield cluster
 
 
+@pytest.mark.guarantee("A newer copy stays restorable")
 def test_a_restore_of_the_older_copy_is_refused_then_questioned_then_undone(cluster, tmp_path):
     m1, m2, m3 = cluster.config.masters
     dfs(cluster, "touch", "/old")
@@ -95,6 +96,7 @@ def test_a_restore_of_the_older_copy_is_refused_then_questioned_then_undone(clus
     assert (plan["action"], plan["out_of_reach"]) == ("none", [])
 
 
+@pytest.mark.guarantee("No identifier is issued twice")
 def test_an_older_survivor_loses_to_the_backup_and_old_conditions_fail(cluster, tmp_path):
     dfs(cluster, "touch", "/old")
     dfs(cluster, "admin", "export", tmp_path / "older")

@@ -89,6 +89,7 @@ def saved(client: DfsClient) -> list[bytes]:
     return [client.read_file(client.undelete(entry.path).path)[1] for entry in list(client.list_trash())]
 
 
+@pytest.mark.guarantee("No identifier is issued twice")
 @pytest.mark.parametrize("flags", [os.O_RDWR, APPEND], ids=["write", "append"])
 @pytest.mark.parametrize("later", [b"", b"by another client, after the restore\n"], ids=["restored", "changed"])
 def test_write_to_a_lost_version_fails_and_goes_to_the_trash(cluster, client, mount, flags, later):
@@ -260,6 +261,7 @@ def test_lost_tail_acknowledges_no_record(cluster, client, is_detected):
     assert client.read_file("/file")[1] == OLD
 
 
+@pytest.mark.guarantee("Records appended while the masters are lost are kept")
 def test_tail_of_the_copy_stays_open(cluster, client):
     with client.appender("/file") as appender:
         appender.append(b"one\n").result()

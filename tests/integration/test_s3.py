@@ -98,6 +98,7 @@ def test_an_object_is_a_file_with_the_md5_as_its_etag(s3, bucket, client, size):
     assert (entry["ETag"], entry["Size"], entry["LastModified"]) == (etag, size, head["LastModified"])
 
 
+@pytest.mark.guarantee("An ETag ends with its content")
 def test_every_change_through_the_library_changes_the_etag(s3, bucket, client):
     path, etags = f"/s3/{bucket}/f.json", set()
     for change in (
@@ -117,6 +118,7 @@ def test_every_change_through_the_library_changes_the_etag(s3, bucket, client):
         etags.add(got["ETag"])
 
 
+@pytest.mark.guarantee("Listings are in key order")
 def test_unusual_keys_round_trip_in_key_order(s3, bucket):
     keys = [
         "a-b",
@@ -163,6 +165,7 @@ def test_ranges_and_conditional_reads(s3, bucket):
     assert error_code(read, s3, "no-such-bucket", "k") == "NoSuchBucket"
 
 
+@pytest.mark.guarantee("One conditional put wins")
 @pytest.mark.parametrize("condition", ["IfNoneMatch", "IfMatch"])
 def test_one_of_100_conditional_puts_through_two_gateways_wins(cluster, credentials, s3, bucket, condition):
     value = "*" if condition == "IfNoneMatch" else s3.put_object(Bucket=bucket, Key="k", Body=b"first")["ETag"]
@@ -181,6 +184,7 @@ def test_one_of_100_conditional_puts_through_two_gateways_wins(cluster, credenti
     assert read(s3, bucket, "k") == b"%d" % outcomes.index("won")
 
 
+@pytest.mark.guarantee("A multipart upload completes atomically")
 def test_multipart_upload_and_copy_move_no_data(s3, bucket, client):
     config = TransferConfig(multipart_threshold=5 * MIB, multipart_chunksize=5 * MIB)
     s3.upload_fileobj(io.BytesIO(DATA), bucket, "d/big", {"Metadata": {"a": "b"}}, Config=config)
@@ -197,6 +201,7 @@ def test_multipart_upload_and_copy_move_no_data(s3, bucket, client):
     assert [entry.path for entry in client.list(f"/s3/{bucket}")] == ["copy", "d"]
 
 
+@pytest.mark.guarantee("A multipart upload completes atomically")
 def test_complete_is_checked_atomic_and_repeatable(s3, bucket):
     s3.put_object(Bucket=bucket, Key="k", Body=b"old")
     options = {"ChecksumAlgorithm": "CRC32", "ChecksumType": "FULL_OBJECT"}
@@ -252,6 +257,7 @@ def test_presigned_urls(gateway, credentials, s3, bucket, version):
         assert gateway.send("PUT", target("put_object", Key="other"), b"", copy)[0] == 403
 
 
+@pytest.mark.guarantee("A bad S3 request stores nothing")
 @pytest.mark.parametrize("size", [10, 2 * MIB])
 @pytest.mark.parametrize(
     ("headers", "code"),
@@ -272,6 +278,7 @@ def test_a_bad_put_stores_nothing(gateway, credentials, s3, bucket, size, header
     assert keys_in(s3, bucket) == []
 
 
+@pytest.mark.guarantee("A bad S3 request stores nothing")
 def test_an_interrupted_put_keeps_the_old_object(gateway, credentials, s3, bucket):
     s3.put_object(Bucket=bucket, Key="k", Body=b"old")
     headers = gateway.signed_headers(
@@ -286,6 +293,7 @@ def test_an_interrupted_put_keeps_the_old_object(gateway, credentials, s3, bucke
     assert read(s3, bucket, "k") == b"old"
 
 
+@pytest.mark.guarantee("A bad S3 request stores nothing")
 @pytest.mark.parametrize(
     ("method", "target", "code"),
     [
@@ -341,6 +349,7 @@ def test_only_the_checksum_of_an_empty_body_is_ignored_in_a_url(gateway, credent
     assert read(s3, bucket, "k") == b"data"
 
 
+@pytest.mark.guarantee("The gateway answers like MinIO, and refuses only missing features")
 def test_configurations_stay_in_their_initial_state(s3, bucket):
     target = {"Bucket": bucket, "Key": "k"}
     s3.put_object(**target, Body=b"data", ExpectedBucketOwner="123456789012")
@@ -408,6 +417,7 @@ def test_a_copy_computes_another_checksum(s3, bucket):
     assert base64.b64decode(head["ChecksumSHA256"]) == hashlib.sha256(b"data").digest()
 
 
+@pytest.mark.guarantee("A bad S3 request stores nothing")
 def test_a_virtual_hosted_request_does_not_reach_another_bucket(gateway, s3, bucket, client):
     confined = new_credentials(client, bucket, f"/s3/{bucket}")  # it cannot see the bucket in the host name
     for name in ("photos", "s3"):
@@ -437,6 +447,7 @@ def test_bad_credentials_are_refused(gateway, credentials, bucket):
     assert gateway.send("GET", "/", headers=old)[1] == "RequestTimeTooSkewed"
 
 
+@pytest.mark.guarantee("S3 clients have only the rights of their key")
 def test_the_masters_enforce_the_rights_of_a_key(gateway, s3, bucket, client):
     s3.put_object(Bucket=bucket, Key="private", Body=b"secret")
     team = new_credentials(client, "team", f"/s3/{bucket}/team")
@@ -465,6 +476,7 @@ def test_the_masters_enforce_the_rights_of_a_key(gateway, s3, bucket, client):
     expire_uploads(client, "/s3", 2**62)
 
 
+@pytest.mark.guarantee("S3 clients have only the rights of their key")
 @pytest.mark.parametrize("end", ["revoke", "rotate"])
 def test_a_download_ends_with_its_key(gateway, s3, bucket, client, end):
     client.put(DATA, f"/s3/{bucket}/k")
@@ -477,6 +489,7 @@ def test_a_download_ends_with_its_key(gateway, s3, bucket, client, end):
             wait_until(lambda: not body.read(MIB), 30, "the download is cut off", interval_s=0.01)
 
 
+@pytest.mark.guarantee("S3 clients have only the rights of their key")
 def test_a_download_is_the_version_that_the_key_opened(client, credentials, bucket):
     record, path = client.keys.get(bytes.fromhex(credentials.access_key)), f"/s3/{bucket}/k"
     account = Account(record, credentials.secret_key, client.as_key(record), 0.0, client)
@@ -539,6 +552,7 @@ def test_deleting_a_bucket_removes_its_uploads_and_empty_directories(gateway, s3
     assert error_code(s3.delete_bucket, Bucket=bucket) == "NoSuchBucket"
 
 
+@pytest.mark.guarantee("A refused S3 deletion deletes nothing")
 @pytest.mark.parametrize("obstacle", ["snapshot", "object", "marker", "link", "own directory"])
 def test_a_refused_bucket_deletion_changes_nothing(gateway, s3, bucket, client, obstacle):
     root, upload = f"/s3/{bucket}", upload_parts(s3, bucket, "k", [b"part"])
@@ -559,6 +573,7 @@ def test_a_refused_bucket_deletion_changes_nothing(gateway, s3, bucket, client, 
     assert read(s3, bucket, "k") == b"part"
 
 
+@pytest.mark.guarantee("A refused S3 deletion deletes nothing")
 @pytest.mark.parametrize("condition", [{}, {"ETag": "*"}])
 @pytest.mark.parametrize(
     ("key", "code"),

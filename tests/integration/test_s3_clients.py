@@ -140,6 +140,7 @@ def needs(program):
     return pytest.mark.skipif(shutil.which(program) is None, reason=f"{program} is not installed")
 
 
+@pytest.mark.guarantee("S3 requests survive a leader election")
 @needs("aws")
 def test_aws_cli_survives_the_death_of_the_leader(cluster, client, gateway, run, tmp_path):
     def aws(*arguments):
@@ -156,6 +157,7 @@ def test_aws_cli_survives_the_death_of_the_leader(cluster, client, gateway, run,
     assert not client.exists("/s3/aws")
 
 
+@pytest.mark.guarantee("S3 requests survive a leader election")
 @needs("rclone")
 def test_rclone_survives_the_death_of_the_leader(cluster, client, gateway, run, tmp_path):
     (tmp_path / "rclone.conf").write_text(
@@ -180,6 +182,7 @@ def test_rclone_survives_the_death_of_the_leader(cluster, client, gateway, run, 
     assert not client.exists("/s3/rclone")
 
 
+@pytest.mark.guarantee("S3 requests survive a leader election")
 @needs("restic")
 def test_restic_survives_the_death_of_the_leader(cluster, client, gateway, run, tmp_path):
     def restic(*arguments):
@@ -260,6 +263,7 @@ def test_the_http_client_of_java_replaces_objects_although_it_offers_an_upgrade(
     assert local_tree(tmp_path / "back") == cluster_tree(client, "/s3/java") == under_each(methods)
 
 
+@pytest.mark.guarantee("S3 requests survive a leader election")
 @pytest.mark.parametrize("library", ["boto3", "minio", "s3fs", "pyarrow", "polars", "duckdb"])
 def test_a_library_survives_the_death_of_the_leader(cluster, client, s3, run, tmp_path, library):
     for module in (library, "duckdb_extension_httpfs") if library == "duckdb" else (library,):
@@ -276,6 +280,7 @@ def test_a_library_survives_the_death_of_the_leader(cluster, client, s3, run, tm
         assert stored == digests(FILES)
 
 
+@pytest.mark.guarantee("An ETag ends with its content")
 def test_background_compaction_keeps_the_etag(client, s3):
     """Runs before the mount test: deleted files keep their chunks until the lease of that mount has expired."""
     s3.create_bucket(Bucket="compacted")
@@ -308,6 +313,7 @@ def mounted(cluster, base):
         cut(base)
 
 
+@pytest.mark.guarantee("An ETag ends with its content")
 @pytest.mark.skipif(bool(why_not()), reason=why_not())
 def test_an_object_edited_in_a_mount_has_new_bytes_and_a_new_etag(cluster, client, s3, run, tmp_path):
     edits = {

@@ -62,6 +62,7 @@ def parts(etag):
     return {"MultipartUpload": {"Parts": [{"PartNumber": 1, "ETag": etag}]}}
 
 
+@pytest.mark.guarantee("A key without the write right can add data and cannot destroy any")
 @pytest.mark.parametrize("prefix", ["", "team/"])
 @pytest.mark.parametrize("rights", ["append", "write", "read,list,append"])
 def test_a_key_can_repeat_abort_and_complete_its_uploads(gateway, client, bucket, key_with, rights, prefix):
@@ -185,6 +186,7 @@ def test_a_page_of_uploads_reads_only_its_neighbours(client, bucket, monkeypatch
     assert [key for key, _ in listed(long + "b")] == [long + "b"]
 
 
+@pytest.mark.guarantee("A key without the write right can add data and cannot destroy any")
 @pytest.mark.skipif(shutil.which("rclone") is None, reason="rclone is not installed")
 def test_rclone_makes_a_backup_that_it_cannot_destroy(gateway, client, bucket, key_with, tmp_path):
     (tmp_path / "rclone.conf").write_text(

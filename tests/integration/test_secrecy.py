@@ -20,7 +20,7 @@ from dfs.net.blocking.channel import Channel
 from dfs.net.security.auth import ClusterKey
 from dfs.testing.cluster import ClusterUnderTest
 
-pytestmark = pytest.mark.timeout(240)
+pytestmark = [pytest.mark.guarantee("Stored data and the secret are private"), pytest.mark.timeout(240)]
 PRIVATE = 0o077  # group and other permission bits
 
 

@@ -136,6 +136,7 @@ def harness(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Harness]:
         yield harness
 
 
+@pytest.mark.guarantee("Lost replicas are re-created")
 def test_dead_server_is_re_replicated_and_its_return_is_trimmed(harness: Harness) -> None:
     harness.cluster.wait_settled()
     before = harness.copy_count()
@@ -149,6 +150,7 @@ def test_dead_server_is_re_replicated_and_its_return_is_trimmed(harness: Harness
     harness.check_bytes()
 
 
+@pytest.mark.guarantee("Lost replicas are re-created")
 def test_a_second_death_during_the_repair_loses_no_byte(harness: Harness) -> None:
     harness.ensure_running("c5")
     harness.wait_surplus_deleted()
@@ -172,6 +174,7 @@ def test_a_second_death_during_the_repair_loses_no_byte(harness: Harness) -> Non
     harness.cluster.wait_settled()
 
 
+@pytest.mark.guarantee("Lost replicas are re-created")
 def test_a_wiped_server_returns_empty_under_its_old_name_and_is_filled(harness: Harness) -> None:
     harness.ensure_removed("c5")
     harness.ensure_removed("c4")  # otherwise repair might finish before the wiped server returns
@@ -203,6 +206,7 @@ def test_a_copied_data_directory_is_refused_with_the_reason(harness: Harness) ->
     harness.check_bytes()
 
 
+@pytest.mark.guarantee("Disk usage is balanced")
 def test_new_server_is_balanced_until_usage_is_even(harness: Harness) -> None:
     harness.ensure_removed("c5")
     harness.cluster.wait_settled()
@@ -225,6 +229,7 @@ def test_new_server_is_balanced_until_usage_is_even(harness: Harness) -> None:
     harness.check_bytes()
 
 
+@pytest.mark.guarantee("Disk usage is balanced")
 def test_balancing_never_exceeds_balance_rate(tmp_path: Path) -> None:
     """Compares the bytes moved with what the rate allows for the elapsed time, so a slow machine cannot fail it."""
     rate, chunk = 512 * KIB, 64 * KIB
@@ -260,6 +265,7 @@ def test_balancing_never_exceeds_balance_rate(tmp_path: Path) -> None:
         harness.check_bytes()
 
 
+@pytest.mark.guarantee("Decommissioning is safe")
 def test_a_drained_server_is_safe_to_power_off(harness: Harness) -> None:
     harness.ensure_running("c5")
     refused = harness.cluster.run_cli("admin", "remove", "c5")
@@ -291,6 +297,7 @@ def test_a_drained_server_is_safe_to_power_off(harness: Harness) -> None:
         harness.client.set_replication("/large0", 3)
 
 
+@pytest.mark.guarantee("Decommissioning is safe")
 def test_restart_in_maintenance_mode_copies_nothing(harness: Harness) -> None:
     harness.wait_surplus_deleted()
     copied = harness.copy_count()

@@ -22,6 +22,9 @@ from dfs.net import messages as m
 from dfs.testing.cluster import ClusterUnderTest, wait_until
 from tests.support.in_process.cluster import MemoryCluster
 
+pytestmark = pytest.mark.guarantee("A schedule takes one snapshot per period")
+
+
 HOUR_MS = 3_600_000
 SUNDAY_MS = int(datetime(2040, 1, 1, 22, 30, tzinfo=UTC).timestamp() * 1000)
 

@@ -78,6 +78,7 @@ def fetched(client: DfsClient, path: str) -> bytes:
 # --- ranges
 
 
+@pytest.mark.guarantee("An in-place overwrite is atomic")
 def test_overwrites_in_place_at_any_offset_read_back_whole_and_in_part(client: DfsClient) -> None:
     expected = bytearray(content(2 * CHUNK + 777))
     put(client, "/range/f", bytes(expected))
@@ -96,6 +97,7 @@ def test_overwrites_in_place_at_any_offset_read_back_whole_and_in_part(client: D
     assert fetched(client, "/range/f") == expected
 
 
+@pytest.mark.guarantee("An in-place overwrite is atomic")
 def test_overwrite_of_a_stale_version_changes_nothing(client: DfsClient) -> None:
     version = put(client, "/range/v", b"first").version
     client.write_at("/range/v", 0, b"F", version=version)
@@ -170,6 +172,7 @@ def test_status_after_compaction_excludes_concurrent_changes(
         client.write_at("/range/told", 6, b"mine", version=status.version)
 
 
+@pytest.mark.guarantee("An in-place overwrite is atomic")
 def test_compaction_yields_to_a_concurrent_write(client: DfsClient, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("dfs.client.filesystem.LEVEL_COMPACTION", LEVEL + 1)  # as in a cluster that is not upgraded
     put(client, "/range/race", b"one")
@@ -263,6 +266,7 @@ def test_a_snapshot_of_ten_thousand_files_makes_no_chunk_and_survives_their_remo
     assert client.stat("/many/3/.snapshot/s").file_count == 10_000
 
 
+@pytest.mark.guarantee("Snapshots are immutable")
 def test_a_snapshot_has_every_record_that_was_appended_before_it(client: DfsClient) -> None:
     put(client, "/records/log", b"")
     with client.appender("/records/log") as appender:
@@ -345,6 +349,7 @@ def test_large_file_over_quota_is_refused_before_the_upload(client: DfsClient, t
     assert travelled == []
 
 
+@pytest.mark.guarantee("An in-place overwrite is atomic")
 def test_interrupted_compaction_preserves_content(
     client: DfsClient, cluster: MemoryCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -51,6 +51,7 @@ def test_single_master_serves_stale_reads_until_the_bound_expires(cluster: Clust
         client.stat("/d/file")
 
 
+@pytest.mark.guarantee("Replacing a master loses nothing")
 def test_stale_reads_respect_the_staleness_bound(cluster: ClusterUnderTest) -> None:
     """Once the staleness bound has elapsed, every master's reply includes the change."""
     stale_s = 1.0

@@ -71,6 +71,7 @@ def logged_in(dashboard, key):
 # --- login
 
 
+@pytest.mark.guarantee("The dashboard grants no extra access")
 def test_api_needs_both_secrets_of_a_session_on_loopback(dashboard, operator):
     assert operator.get("session").json["is_operator"]
     for missing in ({"Cookie": None}, {"X-Dfs-Token": None}, {"X-Dfs-Token": "é"}, dict.fromkeys(operator.headers)):
@@ -80,6 +81,7 @@ def test_api_needs_both_secrets_of_a_session_on_loopback(dashboard, operator):
             assert operator.send(method, f"/api/{name}", b"x", missing, path="/new").status == 401
 
 
+@pytest.mark.guarantee("The dashboard grants no extra access")
 def test_login_link_works_once(cluster, dashboard, operator):
     visitor = Visitor(dashboard.url)
     assert visitor.log_in(code=dashboard.code).status == 401
@@ -141,6 +143,7 @@ def test_key_login_checks_the_secret_and_logs_no_secret(client, dashboard, opera
     assert not [text for text in (secret, dashboard.code, *session) if text in log]
 
 
+@pytest.mark.guarantee("The dashboard grants no extra access")
 @pytest.mark.parametrize("change", ["revoke", "rotate"])
 def test_revocation_ends_the_dashboard_session(client, dashboard, change):
     key = new_key(client)
@@ -155,6 +158,7 @@ def test_revocation_ends_the_dashboard_session(client, dashboard, change):
 # --- other sites
 
 
+@pytest.mark.guarantee("The dashboard grants no extra access")
 def test_unknown_host_is_refused(dashboard, operator):
     port = dashboard.url.rpartition(":")[2]
     for host in (f"rebound.example:{port}", "127.0.0.1.example", "localhost.example", "x@127.0.0.1", ""):
@@ -164,6 +168,7 @@ def test_unknown_host_is_refused(dashboard, operator):
         assert operator.get("session", headers={"Host": f"{host}:{port}", "Origin": None}).status == 200
 
 
+@pytest.mark.guarantee("The dashboard grants no extra access")
 def test_requests_from_other_origins_are_refused(client, dashboard, operator):
     for origin in (None, "null", "", "http://other.example", "http://127.0.0.1:1", dashboard.url.replace("p:", "ps:")):
         assert operator.send("PUT", "/api/file", b"x", {"Origin": origin}, path="/forged").status == 403
@@ -203,6 +208,7 @@ def test_every_response_has_the_security_headers(dashboard, operator):
         assert (reply.headers["X-Content-Type-Options"], reply.headers["Cache-Control"]) == ("nosniff", "no-store")
 
 
+@pytest.mark.guarantee("The dashboard grants no extra access")
 def test_stored_files_are_only_ever_attachments(client, operator):
     name = 'a"\r\nSet-Cookie: x=1; é.html'
     client.put(b"<script>alert(1)</script>", f"/{name}")
@@ -217,6 +223,7 @@ def test_stored_files_are_only_ever_attachments(client, operator):
 # --- confinement
 
 
+@pytest.mark.guarantee("The dashboard grants no extra access")
 def test_dashboard_user_is_confined_to_the_key(client, dashboard):
     key = new_key(client)
     user = logged_in(dashboard, key)

@@ -178,6 +178,7 @@ def test_dropped_files_come_back_identical_and_never_replace_silently(client, pa
     assert client.read_file("/up/résumé 1.bin")[1] == b"new"
 
 
+@pytest.mark.guarantee("The dashboard grants no extra access")
 def test_file_names_are_text_and_the_trash_restores(client, page):
     name = "<img src=x onerror=document.title=1>"
     client.put(b"x", f"/{name}/{name}", parents=True)

@@ -37,6 +37,7 @@ def world(tmp_path_factory: pytest.TempPathFactory) -> Iterator[CrashWorld]:
     made.close()
 
 
+@pytest.mark.guarantee("Interrupted operations leave no partial state")
 @pytest.mark.parametrize("name", OPERATIONS)
 def test_interrupted_operation_loses_and_leaks_nothing(world: CrashWorld, name: str) -> None:
     points = CrashPoints(world, name, OPERATIONS[name])

@@ -17,6 +17,7 @@ Mutation: TypeAlias = Callable[[pytest.MonkeyPatch], None]
 SEEDS = 8
 
 
+@pytest.mark.guarantee("Lost replicas are re-created")
 @pytest.mark.timeout(300)
 def test_every_chunk_reaches_its_goal_under_server_and_leader_failures() -> None:
     assert sum(len(run_seed(seed).files) for seed in range(SEEDS)) > 100

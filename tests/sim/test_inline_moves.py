@@ -104,6 +104,7 @@ def move(world: CrashWorld) -> None:
     world.cluster.run(InlineTask(master.inline, master.state).run_once())
 
 
+@pytest.mark.guarantee("Acknowledged writes are durable")
 def test_power_failure_at_any_step_of_a_move_loses_nothing(world: CrashWorld, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(inline, "KEPT_MAX", 0)
     power = Power(monkeypatch)

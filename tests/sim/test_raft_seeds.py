@@ -40,6 +40,7 @@ def test_seeds_keep_all_invariants_and_replay_exactly() -> None:
     assert (first.digest, first.steps, first.done) == (second.digest, second.steps, second.done)
 
 
+@pytest.mark.guarantee("Masters change without an outage")
 @pytest.mark.timeout(600)
 def test_seeds_with_membership_changes_keep_all_invariants() -> None:
     """All seeds but the first two found bugs.

@@ -114,6 +114,7 @@ def test_any_range_is_verified_by_the_checksums_of_its_blocks(size: int, where: 
     assert first_bad_range_block(memoryview(data)[offset : offset + length], offset, size, checksums, edges) is None
 
 
+@pytest.mark.guarantee("Every read path is verified")
 @given(size=sizes.filter(bool), where=st.floats(0, 1, exclude_max=True), at=st.floats(0, 1, exclude_max=True))
 def test_a_flipped_bit_in_a_range_or_in_its_edges_names_its_block(size: int, where: float, at: float) -> None:
     data = sample(size)

@@ -160,6 +160,7 @@ def test_unreachable_replicas_min_is_rejected() -> None:
     assert "can never be reached" in error_of(head.replace("# replicas_min = 2", "replicas_min = 2"))
 
 
+@pytest.mark.guarantee("Any one machine can fail")
 def test_replicas_min_defaults_to_automatic() -> None:
     assert parse_config(DEFAULT, SOURCE).replicas_min == 0
     for text, count in (("0", 0), ("1", 1), ("3", 3)):

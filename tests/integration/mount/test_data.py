@@ -45,6 +45,7 @@ def eventually(machine, condition, what):
     wait_until(lambda: machine.filesystem.commit_due() or condition(), 30, what)
 
 
+@pytest.mark.guarantee("A mount keeps the data of a failed commit")
 def test_data_is_kept_and_retried_although_close_has_reported_the_error(here, monkeypatch):
     """The close may be that of an exiting process, which cannot see its result."""
     monkeypatch.setattr("dfs.mount.data.commit.COMMIT_AFTER_S", 0.0)
@@ -264,6 +265,7 @@ def test_deleting_a_file_frees_the_data_that_could_not_be_committed(here):
     eventually(here, lambda: not here.filesystem._contents, "the file is released")
 
 
+@pytest.mark.guarantee("A mount keeps the data of a failed commit")
 def test_data_that_cannot_be_committed_does_not_exceed_the_memory_bound(cluster, monkeypatch):
     monkeypatch.setattr("dfs.mount.data.memory.OVERDRAFT_SIZE", 30_000)
     machine, refused = Machine(cluster, memory_size=20_000), []

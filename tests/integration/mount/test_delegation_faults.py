@@ -75,6 +75,7 @@ def in_transaction(folders: Folders, place: Path, name: str) -> Iterator[subproc
             process.kill()
 
 
+@pytest.mark.guarantee("Locks are cluster-wide")
 def test_sqlite_on_two_mounts_loses_no_update(folders: Folders) -> None:
     python(folders, folders.first, ADD, "shared", "1")
     with ThreadPoolExecutor(4) as threads:
@@ -84,6 +85,7 @@ def test_sqlite_on_two_mounts_loses_no_update(folders: Folders) -> None:
     assert python(folders, folders.second, CHECK, "shared") == "41"
 
 
+@pytest.mark.guarantee("A lost lock on a mount is fenced")
 def test_a_paused_mount_cannot_commit_its_transaction(folders: Folders, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(m, "RECALL_TIMEOUT_MS", 500)
     with in_transaction(folders, folders.first, "paused") as process:
@@ -104,6 +106,7 @@ def test_a_transaction_survives_a_daemon_kill(folders: Folders) -> None:
     assert python(folders, folders.second, CHECK, "restarted") == "7"
 
 
+@pytest.mark.guarantee("A lost lock on a mount is fenced")
 def test_a_dead_mount_only_delays_others(folders: Folders, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(m, "RECALL_TIMEOUT_MS", 500)
     place = folders.first.parent / "dead"

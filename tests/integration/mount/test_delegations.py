@@ -181,6 +181,7 @@ def test_the_locks_of_a_sqlite_transaction_take_two_reads_and_no_log_entry(here:
     assert here.sent == {"FollowRecalls": 5, "Stat": 5}
 
 
+@pytest.mark.guarantee("A lost lock on a mount is fenced")
 def test_an_idle_delegation_does_not_fail_a_nonblocking_lock(here: Mount, there: Mount) -> None:
     assert here.lock() == 0
     here.write(here.handle, b"newer")
@@ -190,6 +191,7 @@ def test_an_idle_delegation_does_not_fail_a_nonblocking_lock(here: Mount, there:
     assert here.lock() == errno.EAGAIN
 
 
+@pytest.mark.guarantee("Locks are cluster-wide")
 def test_recalled_locks_keep_excluding_others(here: Mount, there: Mount) -> None:
     assert here.lock(k.EXCLUSIVE, 0, 9) == here.lock(k.SHARED, 10, 19, owner=8) == 0
     assert here.lock(k.SHARED, 5, 5, owner=8) == errno.EAGAIN
@@ -271,6 +273,7 @@ def test_a_cut_off_mount_grants_no_lock(here: Mount, there: Mount, short_recall:
     assert stored(here.cluster, "/other") == b"data", "losing an idle delegation causes no error"
 
 
+@pytest.mark.guarantee("A lost lock on a mount is fenced")
 @pytest.mark.parametrize("event", ["", "restart", "early unlock"])
 def test_writes_under_a_lost_lock_are_never_committed(
     here: Mount, there: Mount, short_recall: None, event: str
@@ -387,6 +390,7 @@ def take_over(holder: Mount, there: Mount) -> None:
     assert there.unlock() == 0
 
 
+@pytest.mark.guarantee("A failed commit does not release a lock")
 @pytest.mark.parametrize(
     ("how", "outcome"),
     [("unlock", "committed"), ("unlock", "locked again"), ("downgrade", "committed"), ("close", "retried")],
@@ -424,6 +428,7 @@ def test_a_lock_is_kept_while_the_commit_of_its_file_fails(
     assert stored(holder.cluster) == b"later"
 
 
+@pytest.mark.guarantee("A lost lock on a mount is fenced")
 @pytest.mark.parametrize("first", ["fsync", "unlock", "lock", "early unlock"])
 def test_an_expired_lock_is_fenced(there: Mount, cluster: MemoryCluster, first: str) -> None:
     here = Mount(cluster)
@@ -455,6 +460,7 @@ def test_an_expired_lock_is_fenced(there: Mount, cluster: MemoryCluster, first: 
     assert (stored(cluster), stored(cluster, "/journal")) == (b"newer", b"")
 
 
+@pytest.mark.guarantee("A lost lock on a mount is fenced")
 def test_a_lock_stays_fenced_after_its_delegation_is_returned(here: Mount, there: Mount) -> None:
     assert here.lock() == 0
     assert there.lock() == errno.EAGAIN
@@ -467,6 +473,7 @@ def test_a_lock_stays_fenced_after_its_delegation_is_returned(here: Mount, there
     assert stored(here.cluster) == b"newer"
 
 
+@pytest.mark.guarantee("A lost lock on a mount is fenced")
 def test_a_lost_lock_does_not_affect_other_sessions(holder: Mount, there: Mount, unrelated_pid: int) -> None:
     holder.pid = unrelated_pid
     (_, early), (_, late) = holder.create("early"), holder.create("late")
@@ -509,6 +516,7 @@ def suspend(mount: Mount) -> None:
     mount.cluster.run(mount.cluster.master("m1").leadership.propose_or_raise(command))
 
 
+@pytest.mark.guarantee("A lost lock on a mount is fenced")
 @pytest.mark.parametrize("restart", ["before the loss", "after the loss", "from an earlier release"])
 def test_a_lost_lock_is_fenced_across_a_restart(plain: Mount, there: Mount, restart: str) -> None:
     assert plain.lock() == 0
@@ -530,6 +538,7 @@ def test_a_lost_lock_is_fenced_across_a_restart(plain: Mount, there: Mount, rest
     assert stored(plain.cluster) == b"newer"
 
 
+@pytest.mark.guarantee("A failed commit does not release a lock")
 @pytest.mark.parametrize("is_dirty", [False, True])
 def test_an_unsent_unlock_survives_a_restart(plain: Mount, there: Mount, is_dirty: bool) -> None:
     assert plain.lock() == 0
@@ -543,6 +552,7 @@ def test_an_unsent_unlock_survives_a_restart(plain: Mount, there: Mount, is_dirt
     assert stored(plain.cluster) == (b"later" if is_dirty else b"first")
 
 
+@pytest.mark.guarantee("Locks are cluster-wide")
 @pytest.mark.parametrize("is_other_lost", [False, True])
 def test_a_suspended_mount_keeps_the_lock_that_nobody_wants(
     plain: Mount, there: Mount, unrelated_pid: int, is_other_lost: bool

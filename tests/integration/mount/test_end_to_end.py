@@ -95,6 +95,7 @@ def test_appends_from_two_mounts_are_all_preserved(folders: Folders) -> None:
     assert len(found) == len(set(found)) == 160
 
 
+@pytest.mark.guarantee("Open files outlive their names")
 def test_an_open_file_outlives_its_name(folders: Folders) -> None:
     script = """
         echo one > f; exec 7<>f; rm f; echo two > f; cat <&7; echo more >&7; exec 8<f; mv f g; cat <&8; cat g

@@ -41,6 +41,7 @@ def here(cluster: MemoryCluster) -> Iterator[Machine]:
     machine.end()
 
 
+@pytest.mark.guarantee("Writes never reach another file")
 @pytest.mark.parametrize(
     ("request_", "left"),
     [
@@ -108,6 +109,7 @@ def test_a_listing_does_not_hide_a_remote_change_of_an_unreferenced_file(here: M
     assert struct.unpack_from("=Q", here.ask(k.Lookup("f")), 48) == (2,)
 
 
+@pytest.mark.guarantee("Open files outlive their names")
 def test_a_deleted_file_can_be_larger_than_the_memory_limit(here: Machine) -> None:
     _, handle = here.create("temporary")
     here.ask(k.Unlink("temporary"))

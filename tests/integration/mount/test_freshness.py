@@ -75,6 +75,7 @@ def test_an_open_does_not_start_from_a_status_that_predates_a_commit(cluster, he
         assert client.read_file(f"/{name}")[1] == expected
 
 
+@pytest.mark.guarantee("An open file follows other clients")
 @pytest.mark.parametrize("event", ["change", "gap"])
 def test_a_direct_read_returns_a_remote_overwrite(deaf, there, event):
     name = f"direct-{event}"
@@ -86,6 +87,7 @@ def test_a_direct_read_returns_a_remote_overwrite(deaf, there, event):
     assert deaf.ask(k.Read(handle, 0, 3)) == b"new"
 
 
+@pytest.mark.guarantee("An open file follows other clients")
 @pytest.mark.parametrize("event", ["change", "gap"])
 @pytest.mark.parametrize("is_dirty", [False, True])
 def test_the_pages_of_an_open_file_are_dropped_after_a_remote_overwrite(deaf, there, event, is_dirty):
@@ -151,6 +153,7 @@ def test_pages_that_may_have_raced_with_a_direct_write_are_dropped(deaf):
     wait_until(lambda: pages_dropped(deaf, node), 30, "the pages are dropped")
 
 
+@pytest.mark.guarantee("An open file follows other clients")
 @pytest.mark.parametrize("then", ["read", "stat", "truncate"])
 def test_a_successor_does_not_act_on_the_version_of_the_open(cluster, there, then):
     name, first = f"restarted-{then}", Server(cluster)

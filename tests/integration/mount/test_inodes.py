@@ -52,6 +52,7 @@ def here(cluster: MemoryCluster, other: DfsClient) -> Iterator[Machine]:
 # --- remote changes
 
 
+@pytest.mark.guarantee("Writes never reach another file")
 def test_a_write_does_not_reach_the_file_that_was_restored_under_its_name(here: Machine, other: DfsClient) -> None:
     other.put(b"old", "/d/f", parents=True)
     other.snapshots.create("/d", "s")
@@ -172,6 +173,7 @@ def test_a_mounted_snapshot_is_not_the_live_directory(
 # --- files without a name
 
 
+@pytest.mark.guarantee("Open files outlive their names")
 @pytest.mark.parametrize("how", ["unlink", "rename", "remote delete", "remote rename"])
 def test_an_open_file_outlives_its_name(here: Machine, other: DfsClient, how: str) -> None:
     node = here.put("f", b"old")

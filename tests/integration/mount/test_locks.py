@@ -86,6 +86,7 @@ def hold(folder: Path, *arguments: str) -> subprocess.Popen[bytes]:
     return process
 
 
+@pytest.mark.guarantee("Locks are cluster-wide")
 def test_a_counter_under_a_lock_is_correct_across_mounts(folders: Folders) -> None:
     with ThreadPoolExecutor(4) as threads:
         work = [threads.submit(python, folders, place, COUNT) for place in (folders.first, folders.second) * 2]
@@ -113,6 +114,7 @@ print(short)
     assert python(folders, folders.second, script, str(folders.first)) == "[]"
 
 
+@pytest.mark.guarantee("Locks are cluster-wide")
 @pytest.mark.parametrize("kind", ["flock", "lockf"])
 def test_a_lock_excludes_other_mounts_until_its_process_is_killed(folders: Folders, kind: str) -> None:
     name = f"held-{kind}"

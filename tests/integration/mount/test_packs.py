@@ -207,6 +207,7 @@ def test_a_file_over_quota_is_retried_and_its_error_is_reported(here: Server, ot
     assert contents(other)["large"] == bytes(100_000)
 
 
+@pytest.mark.guarantee("Requests are applied exactly once")
 @pytest.mark.parametrize("is_applied", [True, False])
 @pytest.mark.parametrize("is_restarted", [True, False])
 def test_a_pack_with_an_unknown_outcome_is_applied_once(
@@ -252,6 +253,7 @@ def test_changes_during_the_commit_of_a_pack_follow_it(here: Server, other: DfsC
     assert (contents(other)["a"], other.stat("/a").mode) == (b"aXaa", 0o100600)
 
 
+@pytest.mark.guarantee("Requests are applied exactly once")
 @pytest.mark.long
 def test_a_pack_is_applied_once_wherever_the_daemon_dies(
     cluster: MemoryCluster, other: DfsClient, network: Network, monkeypatch: pytest.MonkeyPatch

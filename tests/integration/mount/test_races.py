@@ -208,6 +208,7 @@ def test_open_after_a_restore_reads_the_restored_file(here: Machine) -> None:
     assert here.ask(k.Read(handle, 0, 100)) == b"new and longer"
 
 
+@pytest.mark.guarantee("A mount keeps the data of a failed commit")
 def test_a_failed_async_commit_is_retried(cluster: MemoryCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     machine = Machine(cluster, is_async=True)
     node, handle = machine.create("left")

@@ -141,6 +141,7 @@ def test_a_lock_holder_reads_remote_changes_although_another_process_writes_duri
     here.close(handle)
 
 
+@pytest.mark.guarantee("Locks are cluster-wide")
 def test_a_slow_locate_does_not_replace_the_reader_of_a_later_version(
     cluster: MemoryCluster, here: CountedMachine, monkeypatch: pytest.MonkeyPatch
 ) -> None:

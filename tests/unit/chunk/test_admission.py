@@ -84,6 +84,7 @@ def test_message_without_a_rule_is_refused(caller: Caller) -> None:
             Admission(KEY, HERE, ClusterFacts()).check(caller, sample(kind))
 
 
+@pytest.mark.guarantee("Tokens and uncommitted chunks belong to one key")
 @pytest.mark.parametrize("kind", WITH_TOKEN, ids=lambda kind: str(kind.__name__))
 def test_key_needs_its_own_token_for_exactly_this_operation(kind: type[m.Message]) -> None:
     request = request_of(kind)
@@ -218,6 +219,7 @@ def test_key_at_its_connection_limit_blocks_nobody_else(
             assert node.call(m.Ping(), soon())
 
 
+@pytest.mark.guarantee("One key at its limits blocks no other")
 def test_stalled_writes_of_a_few_keys_block_nobody_else(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(admission, "STREAMS_MAX", 8)
     monkeypatch.setattr("dfs.chunk.serving.service.STREAMS_MAX", 8)

@@ -127,6 +127,7 @@ def assert_nothing_left(servers: list[LoopbackChunkServer], handle: ChunkHandle)
 # --- successful writes -----------------------------------------------------------------------------------
 
 
+@pytest.mark.guarantee("Acknowledged writes are durable")
 @pytest.mark.parametrize("size", SIZES)
 def test_chunk_is_on_all_servers_when_acknowledged(
     servers: list[LoopbackChunkServer], channel: Channel, size: int
@@ -320,6 +321,7 @@ def test_unsupported_messages_get_an_error_reply(servers: list[LoopbackChunkServ
 # --- failures --- ------------------------------------------------------------------------------------------
 
 
+@pytest.mark.guarantee("Corrupt data is never returned")
 def test_corrupt_piece_is_refused_and_nothing_is_left(servers: list[LoopbackChunkServer], channel: Channel) -> None:
     data = bytearray(os.urandom(2 * PIECE))
     checksums = block_checksums(bytes(data[PIECE:]))
@@ -383,6 +385,7 @@ def test_full_disk_is_blamed_on_its_server(servers: list[LoopbackChunkServer], c
     write(channel, servers, b"there is room again")
 
 
+@pytest.mark.guarantee("A put is atomic")
 @pytest.mark.parametrize("sent", [0, 1, 3])
 def test_disconnected_writer_leaves_no_data(servers: list[LoopbackChunkServer], sent: int) -> None:
     handle = new_chunk_handle()
@@ -395,6 +398,7 @@ def test_disconnected_writer_leaves_no_data(servers: list[LoopbackChunkServer], 
     assert_nothing_left(servers, handle)
 
 
+@pytest.mark.guarantee("Requests do not hang")
 def test_unresponsive_server_is_named_before_the_writer_times_out(
     servers: list[LoopbackChunkServer], channel: Channel
 ) -> None:
@@ -478,6 +482,7 @@ def test_writes_beyond_the_stream_limit_are_rejected(
 # --- corruption ---------------------------------------------------------------------------------------------
 
 
+@pytest.mark.guarantee("Corrupt data is never returned")
 def test_corrupt_replica_reported_by_a_reader_is_quarantined(
     servers: list[LoopbackChunkServer], channel: Channel
 ) -> None:

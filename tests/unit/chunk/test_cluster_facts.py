@@ -44,6 +44,7 @@ class Server:
         return False
 
 
+@pytest.mark.guarantee("One wrong clock is harmless")
 @pytest.mark.parametrize("off_s", [5 * 3600.0, -5 * 3600.0, 400 * DAY_S, -400 * DAY_S])
 def test_tokens_expire_by_cluster_time(off_s: float) -> None:
     server = Server(off_s)

@@ -93,6 +93,7 @@ def breaks(disks: TwoDisks, monkeypatch: pytest.MonkeyPatch) -> Break:
     return break_call
 
 
+@pytest.mark.guarantee("Disk failures are isolated")
 @ERRORS
 @pytest.mark.parametrize("call", ["pwrite", "fdatasync", "rename", "fsync"])
 def test_write_error_fails_the_disk_and_discards_the_replica(

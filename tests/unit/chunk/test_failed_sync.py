@@ -29,6 +29,9 @@ from dfs.small_data import VOLUME_CHUNK_MAX
 from dfs.testing.replicas import put
 from tests.support.doubles.raced_lock import RacedLock
 
+pytestmark = pytest.mark.guarantee("Data is not trusted after a failed fsync")
+
+
 HANDLE = ChunkHandle(bytes(range(16)))
 RECORDS = (os.urandom(300_000), os.urandom(100_000))
 

@@ -81,6 +81,7 @@ def test_startup_reads_only_footers(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     assert sum(read) < 3 * 1000, "only the checksum list and trailer of each file"
 
 
+@pytest.mark.guarantee("A crash needs no manual repair")
 def test_startup_removes_the_temporary_file_of_a_killed_write(tmp_path: Path) -> None:
     with opened(tmp_path / "a") as store:
         writer = store.create(new_chunk_handle())

@@ -43,6 +43,7 @@ def test_permission_error_says_how_to_grant_access(
         start(tmp_path / "a")
 
 
+@pytest.mark.guarantee("A copied data directory never replaces its original")
 def test_copied_directory_is_rejected_and_the_original_still_works(tmp_path: Path) -> None:
     original, copy = tmp_path / "a", tmp_path / "b"
     server_id = start(original)

@@ -17,6 +17,9 @@ from dfs.errors import VersionMismatch
 from dfs.ids import ChunkHandle
 from dfs.testing.replicas import put, small_volumes, volumes_of
 
+pytestmark = pytest.mark.guarantee("Unknown data is never skipped")
+
+
 HANDLE = ChunkHandle(bytes(range(16)))
 
 

@@ -37,6 +37,7 @@ def reported(store: FileStore) -> dict[bytes, bool]:
     return store.changes.damage.batch(10_000)
 
 
+@pytest.mark.guarantee("Damaged replicas are kept and used")
 @BOTH
 def test_damaged_replica_is_reported_and_serves_its_good_blocks(tmp_path: Path, data: bytes) -> None:
     with small_volumes(tmp_path) as store:

@@ -90,6 +90,7 @@ def check_healthy(store: FileStore, damaged: Sequence[ChunkHandle], intact: Sequ
     assert content(store, put(store).handle) == DATA
 
 
+@pytest.mark.guarantee("Disk failures are isolated")
 @pytest.mark.parametrize("volume_chunk_max", [0, len(DATA)], ids=["file", "volume"])
 @pytest.mark.parametrize("location", ["data", "end"])
 def test_bad_sector_loses_one_replica_but_not_the_disk(

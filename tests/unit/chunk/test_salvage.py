@@ -25,6 +25,9 @@ from tests.support.in_process.chunk_server import KEY, LoopbackChunkServer, loop
 from tests.support.in_process.cluster import MemoryCluster
 from tests.support.waiting import wait_for_error
 
+pytestmark = pytest.mark.guarantee("Damaged replicas are kept and used")
+
+
 SMALL, LARGE = (random.Random(count).randbytes(count * BLOCK_SIZE + 5) for count in (3, 6))
 BOTH = pytest.mark.parametrize("data", [SMALL, LARGE], ids=["in a volume", "own file"])
 HANDLE = new_chunk_handle()

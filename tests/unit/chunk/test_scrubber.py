@@ -77,6 +77,7 @@ def cache_descriptor(store: FileStore, handle: ChunkHandle) -> None:
 # --- detection ---- ------------------------------------------------------------------------------------------
 
 
+@pytest.mark.guarantee("Corruption is found without reads")
 @pytest.mark.parametrize("is_warm", [False, True], ids=["cold", "held open"])
 @pytest.mark.parametrize(
     "harm",
@@ -187,6 +188,7 @@ def test_next_pass_starts_one_period_later_across_restarts(memory: MemoryStore, 
     assert scrubbing.scrubber.due_in_s() == 0.0
 
 
+@pytest.mark.guarantee("Corruption is found without reads")
 def test_restart_resumes_the_pass(memory: MemoryStore, tmp_path: Path) -> None:
     handles = sorted(put(memory).handle for _ in range(5))
     scrubbing = Scrubbing(memory, tmp_path)

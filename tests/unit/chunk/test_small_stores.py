@@ -75,6 +75,7 @@ def receive_ack(channel: Channel) -> WriteChunkReply:
     return expect(received.message, WriteChunkReply)
 
 
+@pytest.mark.guarantee("Acknowledged writes are durable")
 def test_no_ack_before_fsync(server: LoopbackChunkServer, channels: list[Channel], disk: SlowDisk) -> None:
     disk.free.clear()
     handles = [send(channel, b"data") for channel in channels[:4]]
@@ -87,6 +88,7 @@ def test_no_ack_before_fsync(server: LoopbackChunkServer, channels: list[Channel
         assert server.store.replica(handle) is not None
 
 
+@pytest.mark.guarantee("Requests do not hang")
 def test_hung_disk_does_not_block_unrelated_requests(
     server: LoopbackChunkServer, channels: list[Channel], disk: SlowDisk
 ) -> None:

@@ -173,6 +173,7 @@ def check_against_model(store: FileStore, model: Model, *, is_new: bool) -> None
     assert model.reported == set(found)
 
 
+@pytest.mark.guarantee("A crash needs no manual repair")
 @pytest.mark.parametrize("code", [0, errno.EMFILE, errno.ENOSPC], ids=["killed", "no descriptor", "no space"])
 @pytest.mark.parametrize("seed", range(2))
 def test_store_agrees_with_a_dictionary_through_faults(

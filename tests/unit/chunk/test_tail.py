@@ -218,6 +218,7 @@ def put_together(path: Path, data: bytes, journal: bytes) -> Path:
     return path
 
 
+@pytest.mark.guarantee("Record append is exactly-once")
 def test_journal_truncated_at_any_byte_keeps_the_complete_rounds(tmp_path: Path) -> None:
     filled(tmp_path / TAIL, 3)
     data, journal = parts_of(tmp_path / TAIL)

@@ -174,6 +174,7 @@ def test_a_small_tail_goes_into_a_volume(tmp_path: Path) -> None:
         assert not path_of(tmp_path / "d", HANDLE).exists()
 
 
+@pytest.mark.guarantee("Disk failures are isolated")
 def test_a_small_tail_is_sealed_on_a_full_disk(tmp_path: Path) -> None:
     """While the tail is open, neither its file nor any parent directory can be deleted."""
     free = [10**9]
@@ -193,6 +194,7 @@ def test_a_tail_without_records_leaves_no_replica(tmp_path: Path) -> None:
         assert server.fence().published_length == 0
 
 
+@pytest.mark.guarantee("Interrupted operations leave no partial state")
 @pytest.mark.parametrize("is_torn", [False, True])
 def test_sealing_interrupted_at_any_step_completes_after_restart(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_torn: bool

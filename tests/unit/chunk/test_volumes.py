@@ -129,6 +129,7 @@ def test_corrupt_index_is_rebuilt_by_scanning_the_volume(tmp_path: Path) -> None
 # --- torn writes and corruption ---------------------------------------------------------------------------
 
 
+@pytest.mark.guarantee("A crash needs no manual repair")
 @pytest.mark.parametrize("junk", [b"", bytes(5000), b"\xff" * 300], ids=["cut", "zeros", "junk"])
 def test_torn_write_at_any_offset_is_truncated_to_whole_records(tmp_path: Path, junk: bytes) -> None:
     data = [os.urandom(300) for _ in range(3)]
@@ -269,6 +270,7 @@ ENDS: dict[str, Callable[[bytes, bytes], bytes]] = {
 }
 
 
+@pytest.mark.guarantee("Acknowledged writes are durable")
 @pytest.mark.parametrize("fails_at", [0, 1, 7, 16, 29])
 def test_power_failure_preserves_acknowledged_writes_and_deletions(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fails_at: int
@@ -496,6 +498,7 @@ class FaultInjector:
         return called
 
 
+@pytest.mark.guarantee("A crash needs no manual repair")
 @pytest.mark.parametrize("kills", [True, False], ids=["killed", "failed"])
 @pytest.mark.parametrize("seed", range(3))
 def test_crashes_during_compaction_neither_lose_nor_resurrect_replicas(

@@ -157,6 +157,7 @@ def test_chunks_with_one_replica_are_counted(client: MemoryClient, run: Run) -> 
     assert json.loads(run("status", "--json").output)["space"]["single"] == 3
 
 
+@pytest.mark.guarantee("Lost master state is detected")
 def test_empty_metadata_with_populated_servers_is_never_healthy(client: MemoryClient, run: Run, tmp_path: Path) -> None:
     (tmp_path / "cluster.ini").write_text(DEFAULT_CONFIG.read_text("utf-8"))
     change_cluster(client, stray_count=1204, space={"file_count": 0, "chunk_count": 0})

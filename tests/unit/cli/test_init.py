@@ -38,6 +38,7 @@ def test_init_applies_its_options(tmp_path: Path) -> None:
     assert config.chunk_servers[0].data_dirs == (Path("/x"), Path("/y"))
 
 
+@pytest.mark.guarantee("Installation is repeatable")
 @pytest.mark.parametrize("name", ["cluster.ini", "cluster.secret"])
 def test_init_never_overwrites(tmp_path: Path, name: str) -> None:
     (tmp_path / name).write_text("kept")

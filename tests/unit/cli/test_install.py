@@ -74,6 +74,7 @@ def test_name_overrides_the_addresses() -> None:
         select_nodes(config, (), ())
 
 
+@pytest.mark.guarantee("Installation is repeatable")
 @pytest.mark.parametrize("text", [TEXT, WITH_DISK], ids=["default", "disk"])
 def test_install_resumes_after_any_step_and_then_does_nothing(text: str) -> None:
     steps = plan_installation(wanted(text), HAS_DISK).steps
@@ -90,6 +91,7 @@ def test_adding_a_chunk_server_elsewhere_only_replaces_the_configuration() -> No
     assert (step.path, step.action) == (CONFIG, "replace")
 
 
+@pytest.mark.guarantee("Installation is repeatable")
 def test_changed_units_are_reloaded_but_nothing_is_restarted() -> None:
     plan = plan_installation(wanted(program=["/opt/new 1%/dfs"]), installed())
     assert [step for step in plan.steps if isinstance(step, Run)] == [Run(("systemctl", "daemon-reload"))]
@@ -106,6 +108,7 @@ def test_node_without_a_section_is_reported_and_not_stopped() -> None:
     assert "systemctl disable --now dfs-master@m1" in plan.warnings[0]
 
 
+@pytest.mark.guarantee("Installation is repeatable")
 def test_different_secret_is_never_replaced() -> None:
     with pytest.raises(Conflict, match="different secret"):
         plan_installation(wanted(secret=b"t" * 64), installed())
@@ -126,6 +129,7 @@ def test_other_disks_become_writable_and_are_awaited() -> None:
     assert b"\nReadWritePaths=-/disk/dfs\n" in server
 
 
+@pytest.mark.guarantee("Installation is repeatable")
 @pytest.mark.parametrize(
     ("machine", "reason"),
     [

@@ -31,6 +31,7 @@ def described(status):
     return status.size, etag_of(status, metadata_of(status)), status.mtime_ms, status.version
 
 
+@pytest.mark.guarantee("An ETag ends with its content")
 def test_every_lookup_gives_the_same_size_and_etag(client):
     tree, seen = client.objects("/b"), []
     with client.appender("/b/d/log") as log, client.appender("/b/d/other") as other:

@@ -14,6 +14,7 @@ _LINK = re.compile(r"\]\(([^)\s]*)#([^)\s]+)\)")
 _FILE = re.compile(r"(?<![\w/])((?:dfs|tests|bench)/[\w./-]+\.py)\b")
 _MODULE = re.compile(r"\bpython -m ((?:dfs|tests|bench)(?:\.\w+)*)")
 _CODE_BLOCK = re.compile(r"^```.*?^```$", re.MULTILINE | re.DOTALL)
+_GUARANTEE = re.compile(r'pytest\.mark\.guarantee\(\s*"(.+?)"\s*\)')
 _TEST = re.compile(r"`(test_\w+)`")
 _STRING_BREAK = re.compile(r"""["']\n\s*f?["']""")  # between two parts of an implicitly concatenated string
 _SECTION = re.compile(r"'([^'\n]{3,60})' in docs/([\w/-]+\.md)")
@@ -74,11 +75,13 @@ def test_named_tests_exist(document: Path) -> None:
     assert not set(_TEST.findall(document.read_text("utf-8"))) - defined_tests()
 
 
-def test_every_guarantee_has_tests_in_the_index() -> None:
-    guarantees = first_column(read_page("reference/guarantees.md"))
-    indexed = re.findall(r"^### (.+)\n\n- `test_", read_page("internals/test-index.md"), re.MULTILINE)
+def test_every_guarantee_has_marked_tests_and_every_marker_names_a_guarantee() -> None:
+    guarantees = set(first_column(read_page("reference/guarantees.md")))
+    modules = (ROOT / "tests").rglob("test_*.py")
+    marked = {name for module in modules for name in _GUARANTEE.findall(module.read_text("utf-8"))}
     assert len(guarantees) > 50
-    assert indexed == guarantees
+    assert not guarantees - marked, "no test has these markers"
+    assert not marked - guarantees, "these are not in docs/reference/guarantees.md"
 
 
 def test_sections_cited_in_messages_exist() -> None:

@@ -46,6 +46,7 @@ def bodies(application):
     return [body for _, body in application.stored]
 
 
+@pytest.mark.guarantee("A bad S3 request stores nothing")
 @pytest.mark.parametrize("offer", [H2C, WEBSOCKET], ids=["h2c", "websocket"])
 @pytest.mark.parametrize("framing", [SIZED, CHUNKED], ids=["sized", "chunked"])
 def test_an_upgrade_offer_is_ignored(server, offer, framing):
@@ -58,6 +59,7 @@ def test_an_upgrade_offer_is_ignored(server, offer, framing):
     assert bodies(application) == [b"hello"] * 3 + [b""] * 2
 
 
+@pytest.mark.guarantee("A bad S3 request stores nothing")
 @pytest.mark.parametrize("offer", [b"", H2C], ids=["plain", "h2c"])
 @pytest.mark.parametrize("framing", [SIZED, CHUNKED], ids=["sized", "chunked"])
 def test_only_a_whole_body_is_accepted_from_a_client_that_stops_sending(server, offer, framing):
@@ -71,6 +73,7 @@ def test_only_a_whole_body_is_accepted_from_a_client_that_stops_sending(server, 
     assert bodies(application) == [b"hello"]
 
 
+@pytest.mark.guarantee("A bad S3 request stores nothing")
 @pytest.mark.parametrize("offer", [b"", H2C], ids=["plain", "h2c"])
 @pytest.mark.parametrize(
     "rest",

@@ -99,6 +99,7 @@ def test_a_download_lasts_while_the_client_reads_256_kib_per_period(path, watchd
         response.close()
 
 
+@pytest.mark.guarantee("One key at its limits blocks no other")
 def test_a_share_waits_for_its_slots_and_delays_no_other():
     with serving(requests=3, share_requests=2, share_queued=5) as (application, connect):
         connections = [connect() for _ in range(7)]

@@ -16,6 +16,9 @@ from dfs.local.backup_rehearsal import Rehearsal, rehearse
 from dfs.net import messages as m
 from tests.support.in_process.backups import BackupCluster
 
+pytestmark = pytest.mark.guarantee("A restore can be rehearsed")
+
+
 GRACE_S = 600
 
 

@@ -78,6 +78,7 @@ def test_transfer_to_an_unknown_or_unreachable_master_fails() -> None:
     run(test)
 
 
+@pytest.mark.guarantee("A rolling restart fails no request")
 def test_stopping_leader_transfers_leadership_and_redirects_clients() -> None:
     async def test(trio: MasterTrio) -> None:
         trio.group.cut_off("m2")

@@ -115,6 +115,7 @@ def test_an_older_master_gets_the_plain_mutation(world, user):
     assert sent == [m.ForwardedMutation, m.MakeDirectory, m.MakeDirectory]
 
 
+@pytest.mark.guarantee("One key at its limits blocks no other")
 def test_an_unauthenticated_flood_is_counted_and_hides_no_revoked_key(world, user, lines, monkeypatch):
     monkeypatch.setattr(audit, "UNAUTHENTICATED_PER_MINUTE_MAX", 2)
     monkeypatch.setattr(auditing, "QUEUED_MAX", 3)

@@ -27,6 +27,7 @@ def kept(cluster: BackupCluster) -> list[tuple[m.BackupFile, str]]:
     return [(it.backup, it.chunks) for it in found]
 
 
+@pytest.mark.guarantee("The metadata is backed up automatically")
 @pytest.mark.parametrize(
     ("count", "times", "left"),
     [
@@ -79,6 +80,7 @@ def test_older_backups_give_way_on_a_full_server(tmp_path: Path) -> None:
         assert (kept(cluster), cluster.leader.state.kept_copies.older) == ([(newest, "pinned")], ())
 
 
+@pytest.mark.guarantee("The metadata is backed up automatically")
 def test_damaged_newest_backup_leaves_an_older_one(tmp_path: Path) -> None:
     with BackupCluster(tmp_path) as cluster, cluster.client() as client:
         files = {"/a": cluster.put("/a")}

@@ -45,6 +45,9 @@ from tests.support.doubles.memory_log import MemoryLog
 from tests.support.in_process.backups import BackupCluster
 from tests.support.in_process.single_master import SERVERS, Master
 
+pytestmark = pytest.mark.guarantee("The metadata is backed up automatically")
+
+
 GRACE_S = 600
 
 
@@ -72,6 +75,7 @@ def test_backups_are_taken_on_schedule_and_replace_each_other(tmp_path: Path) ->
         assert [finding.level for finding in diagnose_backup(status)] == [Level.OK]
 
 
+@pytest.mark.guarantee("Every file of the newest backup can be restored")
 def test_backup_pins_its_own_chunks_until_a_newer_backup_is_durable(tmp_path: Path) -> None:
     with BackupCluster(tmp_path) as cluster:
         files = {path: cluster.put(path) for path in ("/deleted", "/replaced")}
@@ -111,6 +115,7 @@ def test_pin_covers_a_chunk_that_a_leader_with_a_fast_clock_allocated() -> None:
     assert max(allocation_times(master.state)) == future_ms
 
 
+@pytest.mark.guarantee("A full cluster recovers after a delete")
 def test_full_cluster_takes_a_backup_and_frees_pinned_space_at_once(tmp_path: Path) -> None:
     with BackupCluster(tmp_path) as cluster:
         kept = cluster.put("/kept")
@@ -125,6 +130,7 @@ def test_full_cluster_takes_a_backup_and_frees_pinned_space_at_once(tmp_path: Pa
         assert cluster.restored_files() == {"/kept": kept}
 
 
+@pytest.mark.guarantee("A recent export stays readable")
 def test_export_pins_its_chunks_until_export_keep_ends_or_the_cluster_is_full(tmp_path: Path) -> None:
     with BackupCluster(tmp_path, export_keep_s=5000.0) as cluster, cluster.client() as client:
         for path in ("/expires", "/blocks writes"):
@@ -292,6 +298,7 @@ def open_store(path: Path, free: Callable[[], int]) -> BackupStore:
     return BackupStore(new_server_id(), [disk], lambda _: False)
 
 
+@pytest.mark.guarantee("A full cluster recovers after a delete")
 def test_backups_use_the_reserve_and_then_preallocated_space(tmp_path: Path) -> None:
     free = 1 << 22
     store = open_store(tmp_path, lambda: free)

@@ -11,6 +11,8 @@ from hypothesis import strategies as st
 from dfs.ids import ServerId
 from dfs.master.healing.balance import STEPS_MAX, Filled, Flow, MoveBudget, plan_balance, spread_of
 
+pytestmark = pytest.mark.guarantee("Disk usage is balanced")
+
 
 def filled(number: int, stored: int, free: int) -> Filled:
     return Filled(ServerId(bytes([number]) * 16), stored, free)

@@ -136,6 +136,7 @@ async def run_tasks(trio: MasterTrio) -> None:
         await task.run_once()
 
 
+@pytest.mark.guarantee("One wrong clock is harmless")
 def test_a_leader_whose_clock_is_days_ahead_expires_nothing_early() -> None:
     async def test() -> None:
         trio, servers = await started()
@@ -153,6 +154,7 @@ def test_a_leader_whose_clock_is_days_ahead_expires_nothing_early() -> None:
     run(test())
 
 
+@pytest.mark.guarantee("One wrong clock is harmless")
 @pytest.mark.parametrize("wrong_s", [-2 * DAY_S, 2 * DAY_S])
 def test_tokens_from_a_leader_with_a_wrong_clock_are_valid(wrong_s: int) -> None:
     async def test() -> None:

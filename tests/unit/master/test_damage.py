@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
+
 from dfs.errors import Conflict
 from dfs.ids import new_chunk_handle
 from dfs.master.state.commands import FinishBackup, StageBackup
@@ -23,6 +25,7 @@ async def damaged_everywhere(count: int) -> tuple[ReportingScene, bytes]:
     return scene, handle
 
 
+@pytest.mark.guarantee("Damaged replicas are kept and used")
 def test_damaged_replica_is_kept_until_the_chunk_is_repaired() -> None:
     async def test() -> None:
         scene = await ReportingScene.start(3)

@@ -78,6 +78,7 @@ def test_lock_request_waits_for_the_recall(
     assert file.outcome(file.fenced_call("/data/d")) == "ok", "the token outlives a returned delegation"
 
 
+@pytest.mark.guarantee("A lost lock on a mount is fenced")
 def test_unresponsive_delegate_is_revoked_and_fenced(file: Delegated) -> None:
     second = m.Delegation(file.inode, True, 2)
     file.mount.do(m.AcquireDelegation, DELEGATE, second)
@@ -120,6 +121,7 @@ def test_expired_delegation_is_lost_only_if_it_is_wanted(file: Delegated, is_wan
     assert file.outcome(file.fenced_call("/data/d")) == ("fenced" if is_wanted else "ok")
 
 
+@pytest.mark.guarantee("A lost lock on a mount is fenced")
 @pytest.mark.parametrize("lost", [b"", DELEGATE, HOLDER])
 def test_both_ids_of_a_double_token_are_checked(file: Delegated, lost: bytes) -> None:
     file.mount.do(m.LockFile, HOLDER, replace(file.lock(), is_flock=True), True)

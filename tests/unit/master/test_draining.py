@@ -27,6 +27,7 @@ from tests.support.in_process.masters import MIB, FakeChunkServer
 # --- draining, maintenance, removal -----------------------------------------------------------------
 
 
+@pytest.mark.guarantee("Decommissioning is safe")
 def test_server_is_not_drained_while_other_holders_of_its_chunks_are_dead() -> None:
     async def test() -> None:
         scene = await Scene.begin(4)
@@ -111,6 +112,7 @@ def test_new_leader_reports_no_server_drained_before_liveness_is_known() -> None
     run(test())
 
 
+@pytest.mark.guarantee("Decommissioning is safe")
 @pytest.mark.parametrize("has_new_leader", [False, True])
 def test_no_server_is_drained_until_a_restarted_server_has_reported(has_new_leader: bool) -> None:
     async def test() -> None:
@@ -172,6 +174,7 @@ def test_a_cancelled_draining_leaves_everything_at_its_goal() -> None:
     run(test())
 
 
+@pytest.mark.guarantee("Decommissioning is safe")
 def test_draining_is_refused_when_too_few_servers_or_too_little_room_would_be_left() -> None:
     async def test() -> None:
         scene = await Scene.begin(3)
@@ -343,6 +346,7 @@ def test_balance_can_be_started_and_stopped() -> None:
     run(test())
 
 
+@pytest.mark.guarantee("Disk usage is balanced")
 def test_balance_waits_while_chunks_need_repair() -> None:
     async def test() -> None:
         scene = await Scene.begin(4, repair_rate=5, balance_rate=7)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from dfs.ids import ChunkHandle, ServerId
 from dfs.master.healing import garbage
 from dfs.master.healing.garbage import ORDERS_WAITING_MAX, RESEND_AFTER_S, SCAN_MAX, DeleteOrders, plan_garbage
@@ -91,6 +93,7 @@ def test_only_garbage_past_its_grace_is_planned_and_only_for_live_known_servers(
     assert plan_garbage(items, {}, {A, B}, collect_until_ms=30, start_at=0).orders == {}
 
 
+@pytest.mark.guarantee("A full cluster recovers after a delete")
 def test_server_under_pressure_deletes_young_garbage_oldest_first_until_its_shortfall_is_covered() -> None:
     items = [chunk(number, 10 * number, A, B) for number in range(1, 7)]
     queues = {A: DeleteOrders(), B: DeleteOrders()}

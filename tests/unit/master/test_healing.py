@@ -49,6 +49,7 @@ def test_dead_server_is_repaired_only_after_the_delay() -> None:
     run(test())
 
 
+@pytest.mark.guarantee("Lost replicas are re-created")
 @pytest.mark.parametrize(
     "how",
     [
@@ -92,6 +93,7 @@ def test_a_replica_that_was_lost_before_its_file_was_committed_is_replaced(how: 
     run(test())
 
 
+@pytest.mark.guarantee("Lost replicas are re-created")
 @pytest.mark.parametrize("lost_count", [0, 1])
 def test_chunk_from_before_a_restore_keeps_its_intact_replicas_when_it_is_committed(lost_count: int) -> None:
     async def test() -> None:
@@ -234,6 +236,7 @@ def test_no_repair_eta_while_no_server_can_accept_a_copy() -> None:
     run(test())
 
 
+@pytest.mark.guarantee("Needed replicas are never removed")
 def test_surplus_from_a_returning_server_is_deleted_after_the_grace_period() -> None:
     async def test() -> None:
         scene = await Scene.begin(4)
@@ -266,6 +269,7 @@ async def unlisted(scene: Scene) -> tuple[ChunkHandle, FakeChunkServer]:
     return handle, scene.servers[name]
 
 
+@pytest.mark.guarantee("Needed replicas are never removed")
 def test_an_unlisted_replica_is_listed_again_when_its_chunk_needs_it() -> None:
     async def test() -> None:
         scene = await Scene.begin(4, garbage_grace_s=1000.0)
@@ -278,6 +282,7 @@ def test_an_unlisted_replica_is_listed_again_when_its_chunk_needs_it() -> None:
     run(test())
 
 
+@pytest.mark.guarantee("Lost replicas are re-created")
 def test_replica_with_a_sent_delete_order_is_copied_not_relisted() -> None:
     async def test() -> None:
         scene = await Scene.begin(4)
@@ -490,6 +495,7 @@ def test_setrep_is_carried_out_in_both_directions() -> None:
     run(test())
 
 
+@pytest.mark.guarantee("Lost replicas are re-created")
 def test_new_leader_starts_no_repair_storm_before_first_heartbeats() -> None:
     async def test() -> None:
         scene = await Scene.begin(4)
@@ -507,6 +513,7 @@ def test_new_leader_starts_no_repair_storm_before_first_heartbeats() -> None:
     run(test())
 
 
+@pytest.mark.guarantee("A leader change moves no data")
 def test_new_leader_with_a_dead_server_neither_trims_nor_copies() -> None:
     """The leader presumes the dead server alive and knows nothing about its disk, so it must not balance it."""
 

@@ -14,6 +14,9 @@ from tests.support.in_process.healing import QUICK, run
 from tests.support.in_process.masters import MasterTrio
 from tests.support.in_process.reporting import ReportingScene
 
+pytestmark = pytest.mark.guarantee("No identifier is issued twice")
+
+
 DAY_S = 86400
 
 

@@ -18,6 +18,9 @@ from dfs.paths import at_inode, is_below
 from dfs.upload_names import upload_name
 from tests.support.in_process.keys import EXTENTS, User, World, content
 
+pytestmark = pytest.mark.guarantee("A key without the write right can add data and cannot destroy any")
+
+
 APPEND, READ_LIST_APPEND = m.KeyRights.APPEND, m.KeyRights.READ | m.KeyRights.LIST | m.KeyRights.APPEND
 UPLOADS = "/data/.s3-uploads"
 LOCKS = {m.LockFile, m.UnlockFile, m.KeepLocks, m.AcquireDelegation, m.ReturnDelegation}  # these change no entry

@@ -22,6 +22,9 @@ from dfs.net.security.caller import NODE
 from dfs.paths import at_inode
 from tests.support.in_process.keys import EXTENTS, User, World, content
 
+pytestmark = pytest.mark.guarantee("A key is confined to its directory")
+
+
 HOLDER, OTHER_SESSION = b"h" * 16, SessionId(b"o" * 16)
 
 

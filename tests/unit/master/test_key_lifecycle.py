@@ -103,6 +103,7 @@ def test_full_table_drops_revoked_keys_and_is_listed_in_pages(world: World, monk
 # --- revocation
 
 
+@pytest.mark.guarantee("Revocation takes a second")
 @pytest.mark.parametrize("reason", ["was revoked", "was rotated", "has expired"])
 def test_invalid_key_is_refused_at_once_and_disconnected(world: World, reason: str) -> None:
     user, bystander = world.key("k", expires_ms=world.trio.clock.wall_ms() + 5000), world.key("bystander")
@@ -146,6 +147,7 @@ def test_read_that_waits_during_a_revocation_is_refused(world: World) -> None:
     assert world.run(race()).code == "authentication_failed"
 
 
+@pytest.mark.guarantee("Revocation takes a second")
 def test_follower_neither_serves_a_key_for_long_nor_rejects_a_new_one() -> None:
     with World(("m1", "m2", "m3")) as world:
         user = world.key("k")
@@ -179,6 +181,7 @@ def test_expired_key_is_rotated_only_with_a_new_expiry(world: World) -> None:
     world.user(world.admin.do(m.RotateKey, "k", expires_ms=0).key).do(m.Stat, "/data")
 
 
+@pytest.mark.guarantee("Revocation takes a second")
 def test_import_disables_keys_and_never_reissues_a_generation(world: World) -> None:
     user = world.key("k")
     exported = list(export_lines(world.state.dump(), cluster="test", log_index=1))
@@ -232,6 +235,7 @@ def test_keys_need_feature_level_3() -> None:
 # --- one key at its limits blocks no other
 
 
+@pytest.mark.guarantee("One key at its limits blocks no other")
 def test_limit_of_sessions(world: World) -> None:
     world.state.parts.sessions._sessions_max = 30
     greedy, other = world.key("greedy"), world.key("other")
@@ -248,6 +252,7 @@ def test_limit_of_sessions(world: World) -> None:
     assert new_session(greedy, 3) == "ok"
 
 
+@pytest.mark.guarantee("One key at its limits blocks no other")
 def test_limits_of_locks_and_holders(world: World, monkeypatch) -> None:
     monkeypatch.setattr(locks, "KEY_LOCKS_MAX", 3)
     monkeypatch.setattr(locks, "KEY_HOLDERS_MAX", 2)
@@ -298,6 +303,7 @@ def test_limit_of_long_running_puts(world: World, monkeypatch) -> None:
     assert keep(other, 1) == ["ok", "ok"]
 
 
+@pytest.mark.guarantee("One key at its limits blocks no other")
 def test_quota_limits_uncommitted_data(world: World) -> None:
     greedy, other = world.key("greedy"), world.key("other", "/other")
     world.admin.do(m.SetQuota, "/", stored_size=1000)
@@ -309,6 +315,7 @@ def test_quota_limits_uncommitted_data(world: World) -> None:
     greedy.do(m.Allocate, 1)
 
 
+@pytest.mark.guarantee("One key at its limits blocks no other")
 @pytest.mark.parametrize(
     ("module", "limit"), [(access_control, "KEY_REQUESTS_MAX"), (proposals, "KEY_PENDING_SIZE_MAX")]
 )
@@ -323,6 +330,7 @@ def test_limits_of_requests_in_progress(world: World, monkeypatch, module: objec
         assert [getattr(reply, "code", "ok") for reply in world.run(burst())] == ["ok", "overloaded", "ok"]
 
 
+@pytest.mark.guarantee("One key at its limits blocks no other")
 def test_limits_of_connections(world: World, monkeypatch) -> None:
     monkeypatch.setattr(access_control, "KEY_CONNECTIONS_MAX", 2)
     monkeypatch.setattr(access_control, "KEYS_CONNECTIONS_MAX", 3)

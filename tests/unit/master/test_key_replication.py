@@ -37,6 +37,7 @@ def under_replicated(world: World) -> int:
     return world.state.space(None).under_replicated
 
 
+@pytest.mark.guarantee("One key at its limits blocks no other")
 @pytest.mark.parametrize("kind", [m.CommitFile, m.CommitMany, m.CommitTogether, m.CommitFiles, m.ComposeFile])
 def test_new_file_gets_at_most_one_replica_per_server(world: World, user: User, kind: type[m.Message]) -> None:
     if kind is m.CommitFile:
@@ -70,6 +71,7 @@ def test_setting_a_higher_factor_is_refused(world: World, user: User) -> None:
     assert under_replicated(world) == 1
 
 
+@pytest.mark.guarantee("One key at its limits blocks no other")
 @pytest.mark.parametrize("way", ["file", "tree", "steps"])
 def test_copy_does_not_keep_the_cluster_degraded(world: World, user: User, way: str) -> None:
     world.admin.do(m.CommitFile, "/data/source/inner/f", stored(world.admin), EXTENTS, 5, parents=True)

@@ -20,6 +20,9 @@ from dfs.paths import at_inode
 from tests.support.in_process.keys import EXTENTS, User, World, content
 from tests.support.sample_messages import sample
 
+pytestmark = pytest.mark.guarantee("Access keys are denied by default")
+
+
 RULES = {kind: operation.rights.needs for kind, operation in OPERATIONS.items() if operation.rights}
 FLAGS = {"r": m.KeyRights.READ, "l": m.KeyRights.LIST, "a": m.KeyRights.APPEND, "w": m.KeyRights.WRITE}
 RIGHTS = ["r", "l", "a", "aw", "rl", "ra", "raw", "la", "law", "rla", "rlaw"]  # write always comes with append
@@ -207,6 +210,7 @@ def _one_by_one(user: User, rows: list[tuple[str, m.Message]]) -> list[Any]:
     return replies
 
 
+@pytest.mark.guarantee("A key is confined to its directory")
 @pytest.mark.parametrize("directory", ["/database", "/data/out", "/data/up", "/data/dangling", "/.snapshot/s/data"])
 def test_no_request_reaches_outside_the_directory(world: World, directory: str) -> None:
     user, admin = world.key("k"), world.admin

@@ -46,6 +46,7 @@ def fill(users: list[User], take) -> None:
     assert sum(taken) <= CAPACITY - SHARE
 
 
+@pytest.mark.guarantee("One key at its limits blocks no other")
 def test_keys_never_take_the_last_share() -> None:
     used = 0
     for _ in range(10_000):

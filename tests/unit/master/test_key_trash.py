@@ -13,6 +13,8 @@ from dfs.master.state.tree import key_trash
 from dfs.net import messages as m
 from tests.support.in_process.keys import ALL, User, World
 
+pytestmark = pytest.mark.guarantee("A key that may delete can always delete")
+
 
 @pytest.fixture
 def world():

@@ -45,6 +45,7 @@ def file(request: Any) -> Iterator[File]:
         yield File(world, world.key("k") if request.param == "key" else User(world, world.admin.caller, b"u" * 16))
 
 
+@pytest.mark.guarantee("Locks are cluster-wide")
 def test_waiters_are_served_in_order_of_arrival(file: File) -> None:
     assert [file.take(name) for name in "ABC"] == [True, False, False]
     for holder, turn, other in "ABC", "BCA", "CAB":

@@ -92,6 +92,7 @@ def test_tails_that_missed_the_seal_become_replicas(scene: Scene) -> None:
     assert scene.world.content() == content
 
 
+@pytest.mark.guarantee("Needed replicas are never removed")
 def test_lost_chunk_is_recovered_from_a_tail_that_missed_the_seal(scene: Scene) -> None:
     content = scene.seal_on_the_head_alone()
     scene.head.store.delete(scene.handle)

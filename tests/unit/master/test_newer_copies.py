@@ -35,6 +35,7 @@ def accept(cluster: BackupCluster) -> tuple[m.NewerCopy, ...]:
         return client.admin.accept_older_state().newer_copies
 
 
+@pytest.mark.guarantee("A newer copy stays restorable")
 def test_copy_that_one_master_knows_keeps_earlier_chunks_until_it_is_given_up(tmp_path: Path) -> None:
     with BackupCluster(tmp_path) as cluster:
         cluster.put("/a")
@@ -76,6 +77,7 @@ def test_leader_waits_a_limited_time_for_a_master_that_has_not_started(tmp_path:
         assert cluster.replica_count() == 0
 
 
+@pytest.mark.guarantee("A newer copy stays restorable")
 @pytest.mark.parametrize("level", [3, 4])
 def test_leader_finds_a_newer_backup_and_keeps_it_restorable(tmp_path: Path, level: int) -> None:
     with BackupCluster(tmp_path) as cluster:

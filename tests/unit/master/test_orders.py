@@ -48,6 +48,7 @@ def test_urgent_orders_are_sent_first_and_each_once() -> None:
     queue.check_invariants()
 
 
+@pytest.mark.guarantee("Lost replicas are re-created")
 def test_escalated_order_is_resent_even_if_the_server_lists_it() -> None:
     queue = CopyOrders()
     for number in (1, 2):

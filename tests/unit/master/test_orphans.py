@@ -19,6 +19,9 @@ from dfs.net.messages import Allocate, AllocateReply, CommitFile, Delete, EmptyT
 from dfs.net.parts import AllocatedChunk, NewChunk, NewExtent
 from tests.support.in_process.masters import FakeChunkServer, MasterTrio
 
+pytestmark = pytest.mark.guarantee("Referenced chunks are never collected")
+
+
 GRACE_S = 1000.0
 
 
@@ -165,6 +168,7 @@ def test_leader_with_a_lagging_clock_allocates_committable_chunks() -> None:
     run(test())
 
 
+@pytest.mark.guarantee("Lost master state is detected")
 def test_masters_that_lost_their_state_delete_nothing_of_the_old_one(caplog: pytest.LogCaptureFixture) -> None:
     async def test() -> None:
         old, server = await started()
@@ -186,6 +190,7 @@ def test_masters_that_lost_their_state_delete_nothing_of_the_old_one(caplog: pyt
     run(test())
 
 
+@pytest.mark.guarantee("Lost master state is detected")
 def test_state_created_with_a_lagging_clock_keeps_replicas_of_the_old_state() -> None:
     """A machine without an RTC battery starts with an empty disk and a time far in the past, which NTP corrects."""
 

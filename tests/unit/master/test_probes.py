@@ -7,6 +7,8 @@ from collections import Counter
 from collections.abc import Collection
 from dataclasses import replace
 
+import pytest
+
 from dfs.master.healing.probes import PROBES_MAX, ProbeTask
 from dfs.master.healing.servers import PROBE_FAILURES_MIN, PROBE_INTERVAL_S, ServerSet
 from dfs.master.healing.survey import assess, choose_surplus_replica
@@ -56,6 +58,7 @@ class World:
         return {frozenset(reply.servers[index].name for index in chunk.chain) for chunk in reply.chunks}
 
 
+@pytest.mark.guarantee("Unreachable servers are reported and avoided")
 def test_server_is_marked_after_consecutive_failures_and_cleared_by_one_success() -> None:
     async def test() -> None:
         world = await World().start()
@@ -96,6 +99,7 @@ def test_server_that_stalls_is_not_unreachable() -> None:
     asyncio.run(test())
 
 
+@pytest.mark.guarantee("Unreachable servers are reported and avoided")
 def test_new_chunks_avoid_unreachable_servers_while_enough_others_remain() -> None:
     async def test() -> None:
         world = await World().start()

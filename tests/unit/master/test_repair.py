@@ -88,6 +88,7 @@ def test_missing_count_depends_on_which_servers_may_return() -> None:
         assert (found.missing_count, found.is_urgent, found.is_deferred) == (missing, urgent, deferred), availabilities
 
 
+@pytest.mark.guarantee("Needed replicas are never removed")
 def test_surplus_counts_confirmed_replicas_only() -> None:
     members = [member(number) for number in (1, 2, 3, 4)]
     unsure = ServerSnapshot(server_id(4), "c4", "r4", Availability.PRESENT, room=GIB, is_confirmed=False)
@@ -262,6 +263,7 @@ clusters = st.builds(
 )
 
 
+@pytest.mark.guarantee("Lost replicas are re-created")
 @settings(max_examples=150, deadline=None)
 @given(clusters)
 def test_planning_until_nothing_is_left_heals_any_cluster(
@@ -297,6 +299,7 @@ def test_planning_until_nothing_is_left_heals_any_cluster(
             assert len({m.rack for m in assessment.kept}) > 1, f"chunk {number} is in one rack"
 
 
+@pytest.mark.guarantee("Lost replicas are re-created")
 def test_the_most_endangered_chunks_are_copied_first() -> None:
     members = {number: member(number) for number in range(1, 6)}
     members[6], members[7] = member(6, Availability.LOST), member(7, Availability.LOST)
@@ -331,6 +334,7 @@ def test_chunks_without_a_possible_target_are_blocked_and_not_scanned_for() -> N
     assert not survey.wanted
 
 
+@pytest.mark.guarantee("Decommissioning is safe")
 @pytest.mark.parametrize("goal", [1, 2, 3])
 def test_draining_leaves_nothing_that_depends_on_the_server(goal: int) -> None:
     members = {number: member(number, rack=f"r{number % 2}") for number in range(1, 5)}

@@ -14,6 +14,8 @@ from tests.support.in_process.healing import QUICK, run
 from tests.support.in_process.masters import MasterTrio
 from tests.support.in_process.reporting import ReportingScene
 
+pytestmark = pytest.mark.guarantee("A rollback of the masters deletes nothing")
+
 
 async def restart_masters(scene: ReportingScene, entries: list[bytes]) -> None:
     """Replace all masters with ones whose disks hold this log."""

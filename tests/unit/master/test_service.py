@@ -237,6 +237,7 @@ def test_a_bad_path_is_refused_before_the_log_but_never_costs_a_client_its_sessi
     run(test())
 
 
+@pytest.mark.guarantee("Requests are applied exactly once")
 def test_a_lost_reply_is_an_unknown_outcome_and_the_resent_call_happens_once() -> None:
     async def test() -> None:
         trio, _ = await started(0)
@@ -282,6 +283,7 @@ def test_a_leader_change_in_the_middle_of_a_call_leaves_its_outcome_unknown() ->
     run(test())
 
 
+@pytest.mark.guarantee("Requests do not hang")
 def test_a_call_without_a_majority_ends_within_its_deadline() -> None:
     async def test() -> None:
         trio, _ = await started(0)
@@ -295,6 +297,7 @@ def test_a_call_without_a_majority_ends_within_its_deadline() -> None:
     run(test())
 
 
+@pytest.mark.guarantee("Metadata is linearizable")
 def test_a_new_leader_has_all_that_was_acknowledged() -> None:
     async def test() -> None:
         trio, _ = await started()
@@ -389,6 +392,7 @@ def test_a_chunk_that_lost_all_replicas_is_located_with_none() -> None:
     run(test())
 
 
+@pytest.mark.guarantee("A new leader serves immediately")
 def test_new_leader_locates_before_any_heartbeat() -> None:
     async def test() -> None:
         trio, _ = await started(3)
@@ -452,6 +456,7 @@ def test_with_fewer_servers_than_the_goal_chains_are_shorter() -> None:
     run(test())
 
 
+@pytest.mark.guarantee("Any one machine can fail")
 def test_no_single_replica_write_while_one_of_two_servers_is_down() -> None:
     async def test() -> None:
         trio, servers = await started(2, replicas_min=0)

@@ -121,6 +121,7 @@ def saved(client: DfsClient) -> dict[str, bytes]:
     return {path: bytes(client.read_file(path)[1]) for path, it in client.walk("/lost+found") if it.kind is Kind.FILE}
 
 
+@pytest.mark.guarantee("Records appended while the masters are lost are kept")
 def test_records_of_lost_tails_are_saved_as_files(cluster: BackupCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("dfs.master.admin.disks.TAILS_PER_PAGE", 2)
     lose_tails(cluster, 3)
@@ -150,6 +151,7 @@ def test_lost_tail_stays_intact_for_a_newer_copy(cluster: BackupCluster) -> None
         assert client.read_file("/log0")[1] == RECORDS
 
 
+@pytest.mark.guarantee("Records appended while the masters are lost are kept")
 @pytest.mark.parametrize("damaged", [b"before the", b"after the"], ids=["corrupt", "torn"])
 def test_lost_tail_is_not_saved_while_a_server_may_have_a_better_copy(cluster: BackupCluster, damaged: bytes) -> None:
     """After a restart, a server takes damage in its last record for an unacknowledged write."""
@@ -189,6 +191,7 @@ def test_interrupted_save_is_finished_by_the_next_leader(
         assert (list(saved(client).values()), len(leader.state.tails)) == ([RECORDS], 0)
 
 
+@pytest.mark.guarantee("Records appended while the masters are lost are kept")
 @pytest.mark.parametrize("obstacle", ["a file", "unreadable"])
 def test_lost_tail_that_cannot_be_saved_is_kept(
     cluster: BackupCluster, monkeypatch: pytest.MonkeyPatch, obstacle: str

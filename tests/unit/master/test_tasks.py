@@ -161,6 +161,7 @@ def test_idle_sessions_are_dropped() -> None:
     run(test())
 
 
+@pytest.mark.guarantee("Locks are cluster-wide")
 def test_locks_expire_only_by_time_in_which_the_masters_were_serving() -> None:
     async def test() -> None:
         trio = await MasterTrio().start()

@@ -18,6 +18,9 @@ from dfs.net.messages import Allocate, AllocateReply, Delete, MakeDirectory
 from dfs.net.parts import CallId
 from tests.support.in_process.masters import GENERAL_TASKS, FakeChunkServer, MasterTrio, tasks_of
 
+pytestmark = pytest.mark.guarantee("One wrong clock is harmless")
+
+
 AHEAD_S = 400 * 86400.0
 STEP_S = 10.0
 

@@ -111,6 +111,7 @@ def test_abandoned_put_is_deleted_immediately_and_cannot_be_committed() -> None:
     run(test())
 
 
+@pytest.mark.guarantee("An interrupted put releases its space")
 def test_only_writers_without_keepalives_expire() -> None:
     async def test() -> None:
         scene = await Scene().start()
@@ -160,6 +161,7 @@ def test_cluster_full_of_uncommitted_chunks_says_the_space_will_be_reclaimed() -
     run(test())
 
 
+@pytest.mark.guarantee("An interrupted put releases its space")
 def test_new_leader_expires_no_writer_before_a_full_timeout() -> None:
     async def test() -> None:
         scene = await Scene().start()
@@ -268,6 +270,7 @@ SOME = st.lists(st.integers(1, 3), unique=True)
 STEPS = st.lists(st.tuples(TIMES, SOME, SOME), max_size=12)
 
 
+@pytest.mark.guarantee("An interrupted put releases its space")
 @settings(max_examples=25)
 @given(STEPS)
 def test_abandoned_writes_stay_abandoned(steps: list[tuple[int, list[int], list[int]]]) -> None:

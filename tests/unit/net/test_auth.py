@@ -159,6 +159,7 @@ def test_token_of_another_chunk_or_cluster_is_refused() -> None:
         check_token(ClusterKey.from_secret(b"s" * 32, "demo2"), token, HANDLE, Rights.READ, NOW_MS)
 
 
+@pytest.mark.guarantee("All peers are authenticated")
 @given(bit=st.integers(0, TOKEN_SIZE * 8 - 1))
 def test_a_token_with_any_bit_changed_is_refused(bit: int) -> None:
     token = bytearray(sign_token(KEY, HANDLE, Rights.READ, NOW_MS + 1))

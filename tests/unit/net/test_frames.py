@@ -62,6 +62,7 @@ def test_fast_path_needs_the_header_but_not_the_payload(
     assert whole_frame(frame[:-cut]) is None
 
 
+@pytest.mark.guarantee("Corrupt data is never returned")
 def test_every_single_bit_flip_in_prefix_and_header_is_refused() -> None:
     frame = encode_frame(0x0110, b"\x91\xa5/path", request_id=77, timeout_ms=30_000)
     for position in range(len(frame) * 8):

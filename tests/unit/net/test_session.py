@@ -139,6 +139,7 @@ def test_acceptors_proof_reflected_as_the_initiators_is_refused() -> None:
             victim.receive(stolen)
 
 
+@pytest.mark.guarantee("All peers are authenticated")
 def test_recorded_initiator_cannot_be_replayed() -> None:
     first, second = initiator(), acceptor(nonce=2)
     hello = first.start()

@@ -25,6 +25,7 @@ def directory() -> Iterator[Path]:
         yield name
 
 
+@pytest.mark.guarantee("Unknown data is never skipped")
 @pytest.mark.parametrize(
     ("raised", "words"),
     [

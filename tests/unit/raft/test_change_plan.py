@@ -53,6 +53,7 @@ def test_master_with_state_of_its_own_is_not_added() -> None:
         next_step(applied(cluster(3), ADD, up(1, 2, 3)), ADD, "m1", up(1, 2, 3, 4))
 
 
+@pytest.mark.guarantee("Masters change without an outage")
 @pytest.mark.parametrize("version", [0, 5])
 def test_removal_that_would_lose_the_quorum_is_refused(version: int) -> None:
     with pytest.raises(Conflict, match=r"would lose the quorum: 2 of the 2 masters m1, m3 .* cannot reach m3"):

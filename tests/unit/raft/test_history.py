@@ -32,6 +32,7 @@ def summed(message: Append, node: Node, **changes: int) -> Append:
     return msgspec.structs.replace(message, **{"sum_start": sums.start, "sum": total, **changes})
 
 
+@pytest.mark.guarantee("Operator errors do not split the cluster")
 def test_different_entry_with_the_same_index_and_term_stops_the_follower(directory: Path) -> None:
     """A master restored from an old copy led again in a term it had forgotten; Raft compares only index and term."""
     node = Node(directory)

@@ -62,6 +62,7 @@ def test_damaged_identity_file_is_rejected_with_advice(tmp_path: Path) -> None:
         identity(tmp_path)
 
 
+@pytest.mark.guarantee("Operator errors do not split the cluster")
 def test_replaced_disk_is_rejected_even_after_a_restart(tmp_path: Path) -> None:
     first = identity(tmp_path)
     first.record_disk("m3", introduction_of("old"))

@@ -164,6 +164,7 @@ def test_unknown_and_late_replies_do_not_reduce_staleness() -> None:
 # --- copies
 
 
+@pytest.mark.guarantee("Operator errors do not split the cluster")
 def test_copies_do_not_bootstrap_and_report_the_longest_log(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     made = joining_master(tmp_path, "b", "c")
     made.log_end = (3, 70)

@@ -113,6 +113,7 @@ def test_vote_survives_a_kill_right_after_it_became_durable(directory: Path) -> 
     killed.close()
 
 
+@pytest.mark.guarantee("Acknowledged writes are durable")
 def test_nothing_is_durable_before_its_fdatasync_returned(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     journal = Journal(directory, name="m1", segment_size=SEGMENT)
     inbox = Inbox(journal)
@@ -288,6 +289,7 @@ def written(directory: Path, groups: list[list[bytes]]) -> tuple[bytes, str, lis
     return data, segment.name, logs, ends
 
 
+@pytest.mark.guarantee("A crash needs no manual repair")
 @settings(max_examples=30, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(groups=batches, where=st.floats(0, 1), zero_filled=st.booleans())
 def test_tail_torn_at_any_byte_is_truncated_to_whole_records(
@@ -312,6 +314,7 @@ def test_tail_torn_at_any_byte_is_truncated_to_whole_records(
         reopened.close()
 
 
+@pytest.mark.guarantee("Raft state is durable")
 @settings(max_examples=40, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(groups=batches, where=st.floats(0, 1, exclude_max=True), bit=st.integers(0, 7))
 def test_flipped_bit_below_the_last_mark_is_refused(groups: list[list[bytes]], where: float, bit: int) -> None:

@@ -29,6 +29,7 @@ def test_acceptor_proves_the_dialers_secret(theirs: dict[int, bytes], ours: dict
     assert first.secret_number == second.secret_number == next(iter(theirs))
 
 
+@pytest.mark.guarantee("Traffic is encrypted")
 def test_raft_proof_for_another_certificate_is_refused() -> None:
     first, second = dialer(OLD, "the relay's"), acceptor(OLD, "the master's")
     with pytest.raises(AuthenticationFailed, match="terminates TLS"):

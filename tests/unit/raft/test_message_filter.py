@@ -79,6 +79,7 @@ def test_the_installed_library_is_the_one_the_overrides_are_written_for(monkeypa
         check_library()
 
 
+@pytest.mark.guarantee("Raft state is durable")
 def test_no_second_vote_in_a_term_after_a_restart(node: Node) -> None:
     ask = RequestVote(5, 100, 4, False)
     assert node.get("b", ask) == [Vote(5)]
@@ -88,12 +89,14 @@ def test_no_second_vote_in_a_term_after_a_restart(node: Node) -> None:
     assert again.get("c", RequestVote(6, 100, 4, False)) == [Vote(6)]
 
 
+@pytest.mark.guarantee("Raft state is durable")
 def test_vote_is_sent_only_after_fsync(node: Node) -> None:
     before = node.journal.durable
     assert node.get("b", RequestVote(5, 100, 4, False)) == [Vote(5)]
     assert node.transport.needed[-1] > before == node.journal.durable
 
 
+@pytest.mark.guarantee("Raft state is durable")
 def test_resent_or_older_message_truncates_nothing(node: Node) -> None:
     filled(node)
     (reply,) = node.get("b", append(1, entries(2, 5), previous_term=0))
@@ -110,6 +113,7 @@ def test_real_conflict_is_truncated(node: Node) -> None:
     assert node.journal.entries[-1] == entry(7, 3, b"new")
 
 
+@pytest.mark.guarantee("Raft state is durable")
 def test_overwriting_a_committed_entry_stops_the_node(node: Node) -> None:
     filled(node, commit=8)
     assert node.engine.commit_index == 8
@@ -156,6 +160,7 @@ def test_one_voter_counts_once(directory: Path) -> None:
     assert node.engine.role == LEADER
 
 
+@pytest.mark.guarantee("Acknowledged writes are durable")
 def test_no_commit_before_the_leaders_own_fsync(node: Node) -> None:
     node.lead()
     outcome = node.propose(b"x")
@@ -377,6 +382,7 @@ def test_checkpoint_older_than_the_log_rolls_nothing_back(node: Node) -> None:
     assert node.checkpoints.indexes() == [500]
 
 
+@pytest.mark.guarantee("A large state does not cause elections")
 def test_follower_replies_but_ignores_entries_during_an_installation(node: Node) -> None:
     filled(node, commit=10)
     before = list(node.machine.commands)
@@ -437,6 +443,7 @@ def checkpointed(directory: Path, *at: int, last: int = 10) -> Node:
     return node
 
 
+@pytest.mark.guarantee("Raft state is durable")
 def test_damaged_checkpoint_prevents_startup_with_advice(directory: Path) -> None:
     node = checkpointed(directory, 4, 8)
     newest = node.checkpoints.path(8)

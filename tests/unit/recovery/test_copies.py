@@ -73,6 +73,7 @@ def history(seed, level=LEVEL):
     return saved
 
 
+@pytest.mark.guarantee("A newer copy stays restorable")
 @pytest.mark.parametrize("seed", range(20))
 def test_one_copy_contains_another_exactly_if_it_has_all_its_changes(seed):
     saved = history(seed)

@@ -10,6 +10,8 @@ from dfs.s3.operations import OPERATIONS, select_operation
 from dfs.s3.protocol.errors import S3Error
 from dfs.s3.protocol.request import parse_request
 
+pytestmark = pytest.mark.guarantee("The gateway answers like MinIO, and refuses only missing features")
+
 
 def selected(method, target, headers=None):
     """Return the name of the operation, or the error code."""

@@ -70,6 +70,7 @@ def test_a_body_is_decoded_however_it_is_split(encoding):
     assert received(encoding, body, size_max=len(DATA) - 1) == "EntityTooLarge"
 
 
+@pytest.mark.guarantee("A bad S3 request stores nothing")
 @pytest.mark.parametrize("encoding", ENCODINGS)
 def test_no_changed_or_missing_byte_yields_other_content(encoding):
     body = ENCODINGS[encoding][0]

@@ -30,6 +30,7 @@ def reloaded(state: MasterState) -> MasterState:
     return other
 
 
+@pytest.mark.guarantee("Masters hold the same state")
 @pytest.mark.parametrize("seed", seeds(4))
 def test_checksum_does_not_depend_on_loaded_checkpoints(seed: int, request: pytest.FixtureRequest) -> None:
     if seed % 4:

@@ -89,6 +89,7 @@ def test_state_stays_usable_during_incremental_load(monkeypatch: pytest.MonkeyPa
     state.check_invariants()
 
 
+@pytest.mark.guarantee("A large state does not cause elections")
 @pytest.mark.parametrize("cut", ["short", "bit", "middle"])
 def test_damage_found_in_any_load_step_changes_nothing(cut: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(checkpoint, "PIECE_SIZE", 500)

@@ -96,6 +96,7 @@ def test_empty_handle_is_treated_as_unknown() -> None:
     assert len(chunks) == 5
 
 
+@pytest.mark.guarantee("A large state does not cause elections")
 def test_chunks_are_not_tracked_by_gc() -> None:
     chunks, handles, _ = filled(2000)
     for handle in handles[::2]:

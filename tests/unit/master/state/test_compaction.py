@@ -129,6 +129,7 @@ def test_overwrites_are_merged_and_dead_bytes_reclaimed():
     assert (world.count("/d/f"), world.usage()) == (2, m.SpaceUsage(256 * KIB, 0, 0, 0))
 
 
+@pytest.mark.guarantee("Compaction is invisible")
 def test_holes_stay_holes():
     world = World()
     fragmented(world)
@@ -141,6 +142,7 @@ def test_holes_stay_holes():
     assert (world.count("/d/f"), world.usage()) == (8, m.SpaceUsage(240 * KIB, 0, 0, 0))
 
 
+@pytest.mark.guarantee("Compaction is invisible")
 @pytest.mark.parametrize("share", ["copy", "link", "snapshot", "trash", "late snapshot", "late write"])
 def test_shared_data_stays_shared(share):
     """The last two cases take the snapshot, or make the first change after it, between the survey and the commit."""
@@ -166,6 +168,7 @@ def test_shared_data_stays_shared(share):
     assert world.usage() == m.SpaceUsage(usage.live_stored_size, 0, usage.snapshot_stored_size, 0)
 
 
+@pytest.mark.guarantee("Dead bytes are reclaimed")
 def test_files_that_only_snapshots_or_the_trash_hold_are_repacked():
     world = World()
     files = tuple(PackedFile(f"/d/{n}", (NewExtent(0, 100 * n, 100),)) for n in range(20))
@@ -269,6 +272,7 @@ def test_a_slow_log_keeps_few_extents_at_a_logarithmic_cost():
     assert world.copied <= 4 * 300_000
 
 
+@pytest.mark.guarantee("Dead bytes are reclaimed")
 @pytest.mark.parametrize("snapshots", [0, 3])
 def test_random_writes_have_bounded_amplification_space_and_extents(snapshots):
     world, blocks, writes = World(is_checked=False, size_max=MIB), 512, 2000
@@ -290,6 +294,7 @@ def test_random_writes_have_bounded_amplification_space_and_extents(snapshots):
     assert usage.dead_stored_size <= (usage.live_stored_size + usage.snapshot_stored_size) / 4
 
 
+@pytest.mark.guarantee("Compaction is invisible")
 @pytest.mark.parametrize("seed", range(8))
 def test_compaction_between_random_commands_changes_no_file(seed, monkeypatch):
     """Jobs are planned, copied and committed with other commands in between. One run also reloads the state."""

@@ -39,6 +39,7 @@ def unchecked(monkeypatch, level=3):
     return master
 
 
+@pytest.mark.guarantee("Small reads and writes do not slow down with fragmentation")
 @pytest.mark.usefixtures("tiny_pages")
 @pytest.mark.parametrize("seed", range(6))
 def test_paged_lists_match_a_plain_model(seed):
@@ -99,6 +100,7 @@ def test_paged_lists_match_a_plain_model(seed):
     assert (len(master.state.chunks), len(master.state.chunks.pages)) == (0, 0)
 
 
+@pytest.mark.guarantee("Small reads and writes do not slow down with fragmentation")
 @pytest.mark.parametrize(("count", "levels"), [(1_000, 2), (100_000, 3)])
 def test_a_write_after_a_snapshot_costs_one_page_per_level(monkeypatch, count, levels):
     master = unchecked(monkeypatch)
@@ -160,6 +162,7 @@ def test_a_small_overwrite_of_unshared_pages_visits_no_other_extent(monkeypatch)
     assert len(touched) == 2
 
 
+@pytest.mark.guarantee("Small reads and writes do not slow down with fragmentation")
 def test_no_command_visits_all_extents_of_a_huge_file(monkeypatch):
     master = unchecked(monkeypatch)
     chunks, _ = master.content(10)

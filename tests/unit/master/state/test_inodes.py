@@ -37,6 +37,7 @@ def test_index_matches_a_dict(monkeypatch):
 # --- requests by inode
 
 
+@pytest.mark.guarantee("Writes never reach another file")
 def test_inode_request_follows_renamed_directory():
     master = Master()
     master.put("/cur/f", 1)
@@ -90,6 +91,7 @@ def test_change_feed_names_entries_and_inodes():
 # --- the unlinked list
 
 
+@pytest.mark.guarantee("Open files outlive their names")
 def test_space_is_released_immediately_without_mounts():
     master = Master()
     inode = master.put("/f").inode
@@ -99,6 +101,7 @@ def test_space_is_released_immediately_without_mounts():
         master.stat(at_inode(inode))
 
 
+@pytest.mark.guarantee("Open files outlive their names")
 @pytest.mark.parametrize("way", ["replace", "skip trash", "expunge", "tree"])
 def test_open_file_outlives_its_name_until_reports_stop(way):
     master = Master(reloads=True)
@@ -121,6 +124,7 @@ def test_open_file_outlives_its_name_until_reports_stop(way):
     assert master.error(m.Touch, at_inode(inode)) == Conflict.code
 
 
+@pytest.mark.guarantee("Open files outlive their names")
 def test_outage_does_not_end_the_lease():
     master = Master()
     master.keep_open()
@@ -131,6 +135,7 @@ def test_outage_does_not_end_the_lease():
     assert master.stat(at_inode(inode)).size == 10
 
 
+@pytest.mark.guarantee("Quotas are exact")
 def test_unlinked_file_cannot_outgrow_its_former_quota():
     master = Master()
     directory = master.do(m.MakeDirectory, "/d").inode
@@ -142,6 +147,7 @@ def test_unlinked_file_cannot_outgrow_its_former_quota():
     assert master.state.space(None).unlinked_count == 0
 
 
+@pytest.mark.guarantee("Open files outlive their names")
 def test_tail_of_deleted_file_follows_it_out_of_the_trash():
     master = Master(reloads=True)
     status, handle = master.put("/log"), ChunkHandle(b"t" * 16)
@@ -157,6 +163,7 @@ def test_tail_of_deleted_file_follows_it_out_of_the_trash():
 # --- hard links
 
 
+@pytest.mark.guarantee("Hard links share one file")
 def test_put_replaces_one_name_unless_it_expects_a_version():
     master = Master()
     first = master.put("/a", 1)
@@ -167,6 +174,7 @@ def test_put_replaces_one_name_unless_it_expects_a_version():
     assert (master.stat("/b").size, master.stat("/b").link_count) == (2, 1)
 
 
+@pytest.mark.guarantee("Quotas count every hard link")
 def test_write_checks_the_quotas_of_all_names():
     master = Master()
     master.put("/a", 10)
@@ -187,6 +195,7 @@ def test_link_limit(monkeypatch):
     assert master.send(m.Link, "/a", "/c").details == {"links": "full"}
 
 
+@pytest.mark.guarantee("Hard links share one file")
 def test_change_through_any_name_waits_for_the_tail():
     master = Master(reloads=True)
     status, handle = master.put("/a"), ChunkHandle(b"t" * 16)
@@ -242,6 +251,7 @@ def test_status_reports_holes():
     assert master.do(m.CommitFile, "/f", chunks, extents, 1).hole_size == 120
 
 
+@pytest.mark.guarantee("Names can contain any bytes")
 def test_name_limit_counts_original_bytes_from_level_3_on():
     name = "/" + decode_name(b"\xe9" * 255)
     assert Master(reloads=True).put(name).path == name
@@ -249,6 +259,7 @@ def test_name_limit_counts_original_bytes_from_level_3_on():
     assert Master().error(m.Touch, "/\U0010fec3\U0010fea9") == InvalidName.code, "these bytes are valid UTF-8"
 
 
+@pytest.mark.guarantee("No operation creates an unusable path")
 def test_undelete_refuses_to_create_an_unusable_path():
     master, deep = Master(), ("/" + "n" * 250) * 10
     master.put(f"/a/d{deep}/f")
@@ -262,6 +273,7 @@ def test_undelete_refuses_to_create_an_unusable_path():
 # --- restore and migration
 
 
+@pytest.mark.guarantee("Writes never reach another file")
 def test_write_by_inode_never_reaches_the_restored_file():
     master = Master()
     inode = master.put("/d/f", 5).inode
@@ -272,6 +284,7 @@ def test_write_by_inode_never_reaches_the_restored_file():
     assert (master.stat("/d/f").size, master.stat("/d/g").size) == (5, 6)
 
 
+@pytest.mark.guarantee("Restoring a snapshot is atomic")
 @pytest.mark.usefixtures("tiny_steps")
 def test_partly_restored_tree_is_not_visible():
     master = Master()
@@ -300,6 +313,7 @@ def test_restore_removes_links_in_displaced_directories_from_the_link_count():
     assert (master.stat("/t/a").link_count, master.stat("/t").directory_count) == (1, 0)
 
 
+@pytest.mark.guarantee("Writes never reach another file")
 def test_migration_retires_a_duplicate_inode():
     master = Master(LEVEL_ATTRIBUTES)
     inode = master.put("/d/f").inode
@@ -487,11 +501,14 @@ def run_history(seed, *, reloads):
     assert (space.chunk_count, space.inode_count) == (0, 1), "something was never released"
 
 
+@pytest.mark.guarantee("Hard links share one file")
 @pytest.mark.parametrize("seed", range(10))
 def test_random_histories_match_model(seed):
     run_history(seed, reloads=False)
 
 
+@pytest.mark.guarantee("Restoring a snapshot is atomic")
+@pytest.mark.guarantee("Stored data stays readable")
 @pytest.mark.usefixtures("tiny_steps")
 @pytest.mark.parametrize("seed", range(100, 105))
 def test_every_step_of_migration_restore_and_expiry_survives_a_restart(seed):

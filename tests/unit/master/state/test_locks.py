@@ -211,6 +211,7 @@ ASKED = [
 ]
 
 
+@pytest.mark.guarantee("Locks are cluster-wide")
 @pytest.mark.parametrize("seed", range(6))
 def test_random_histories_match_model(seed: int) -> None:
     _run(Random(seed), 200)

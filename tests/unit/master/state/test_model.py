@@ -205,6 +205,9 @@ def _run(rng: Random, count: int, *, reloads_always: bool = False) -> None:
     assert list(history.first.dump()) == list(history.second.dump())
 
 
+@pytest.mark.guarantee("Requests are applied exactly once")
+@pytest.mark.guarantee("Snapshots are immutable")
+@pytest.mark.guarantee("Needed replicas are never removed")
 @pytest.mark.parametrize("seed", range(8))
 def test_random_histories_match_model(seed: int) -> None:
     _run(Random(seed), 100)

@@ -82,6 +82,7 @@ def expected(keys, prefix, delimiter, after):
     return sorted((entry for entry in found if entry[0] > after), key=lambda entry: entry[0].encode())
 
 
+@pytest.mark.guarantee("Listings are in key order")
 @settings(max_examples=150, deadline=None)
 @given(st.lists(KEYS, max_size=25), st.data())
 def test_listing_equals_the_sorted_keys(candidates, data):
@@ -150,6 +151,7 @@ def test_deleting_all_keys_leaves_none_and_keeps_the_directories_of_other_interf
     assert master.stat("/b/tree/a/b").file_count == 0
 
 
+@pytest.mark.guarantee("Listings are in key order")
 @pytest.mark.parametrize("visited_max", [1, 2, 5000])
 def test_listings_and_lookups_agree_on_which_directories_are_keys(master, monkeypatch, visited_max):
     monkeypatch.setattr(object_listing, "VISITED_MAX", visited_max)
@@ -275,6 +277,7 @@ def test_a_refused_compose_changes_nothing(master, arguments, code):
     assert keys_of(master) == ["u/1"]
 
 
+@pytest.mark.guarantee("A multipart upload completes atomically")
 def test_compose_takes_ten_thousand_parts_and_may_replace_its_source():
     master = Master()
     master.put("/b/f", 10_000)
@@ -284,6 +287,7 @@ def test_compose_takes_ten_thousand_parts_and_may_replace_its_source():
     assert next(file_extents.extents_in(master.state.chunks, master.state.file("/b/f")))[1].chunk_offset == 9999
 
 
+@pytest.mark.guarantee("A refused S3 deletion deletes nothing")
 def test_the_root_is_deleted_only_without_objects(master, monkeypatch):
     def delete_root(*more):
         entries = m.DeletedEntry("/b", 0, True), *more

@@ -63,6 +63,7 @@ def test_packed_files_share_chunk_until_last_is_deleted() -> None:
     assert state.state.chunks.is_garbage(chunk.handle)
 
 
+@pytest.mark.guarantee("Files in a batch are independent")
 def test_failures_are_per_file_and_unused_chunks_become_garbage() -> None:
     state = State()
     first, second = state.chunk(), state.chunk()

@@ -36,6 +36,7 @@ def limits(master):
     return {path: quota.stored_size for path, quota in master.state.parts.quotas.items()}
 
 
+@pytest.mark.guarantee("Quotas are exact")
 @pytest.mark.parametrize("send", [as_key, Master.error], ids=["key", "secret"])
 @pytest.mark.parametrize("path", [LIMITED, "/team/a"])
 def test_undelete_restores_a_quota(send, path):
@@ -88,6 +89,7 @@ RECREATIONS = {
 }
 
 
+@pytest.mark.guarantee("Quotas are exact")
 @pytest.mark.parametrize("how", RECREATIONS)
 def test_a_quota_applies_to_the_successor_of_a_directory_that_a_key_removed(how):
     master = prepared()

@@ -23,6 +23,9 @@ from dfs.master.state.tree.nodes import Directory, File
 from dfs.net import messages as m
 from dfs.net.parts import CallId, NewChunk, NewExtent, PackedFile
 
+pytestmark = pytest.mark.guarantee("A snapshot costs what changed")
+
+
 SERVER = ServerId(b"c" * 16)
 
 

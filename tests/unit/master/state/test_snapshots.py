@@ -107,6 +107,7 @@ def rows_of(state: MasterState, tag: int) -> list[Any]:
 # --- snapshots
 
 
+@pytest.mark.guarantee("Snapshots are immutable")
 def test_snapshot_is_unaffected_by_later_changes(master: Master) -> None:
     kept = master.put("/d/e/f")
     master.put("/d/gone")
@@ -124,6 +125,7 @@ def test_snapshot_is_unaffected_by_later_changes(master: Master) -> None:
     assert master.extents("/d/.snapshot/s/e/f") == [Extent(kept, 0, 10)]
 
 
+@pytest.mark.guarantee("Snapshots are immutable")
 def test_chunk_is_released_with_last_file_or_snapshot(master: Master) -> None:
     handle = master.put("/d/f")
     master.ok(m.SnapshotReply, m.CreateSnapshot, "/d", "s")
@@ -153,6 +155,7 @@ def calls_during(action: Callable[[], Any]) -> int:
     return count
 
 
+@pytest.mark.guarantee("Creating a snapshot takes constant time")
 def test_create_and_restore_take_constant_work() -> None:
     def work(files: int) -> tuple[int, int]:
         master = Master()
@@ -296,6 +299,7 @@ def test_checkpoint_predating_snapshots_loads() -> None:
     assert state.list_snapshots("/", ("", ""))[0] == ()
 
 
+@pytest.mark.guarantee("Snapshots are immutable")
 def test_snapshots_are_read_only(master: Master) -> None:
     master.apply(RaiseLevel(LEVEL))
     master.put("/d/f")
@@ -338,6 +342,7 @@ def test_a_directory_with_snapshots_is_renamed_with_them_but_not_removed(master:
     master.ok(m.DeleteReply, m.Delete, "/b", recursive=True)
 
 
+@pytest.mark.guarantee("Restoring a snapshot is atomic")
 def test_full_and_partial_restore_with_safety_snapshot(master: Master) -> None:
     kept = master.put("/d/e/f")
     master.put("/d/g")
@@ -366,6 +371,7 @@ def test_the_number_of_snapshots_is_limited(master: Master, monkeypatch: pytest.
 # --- quotas
 
 
+@pytest.mark.guarantee("Quotas are exact")
 def test_name_quota_stops_every_growing_command(master: Master) -> None:
     master.apply(RaiseLevel(LEVEL))
     master.put("/x/f")
@@ -396,6 +402,7 @@ def test_name_quota_stops_every_growing_command(master: Master) -> None:
     master.ok(m.StatReply, m.Rename, "/x/f", "/q/z", True)  # nor does replacing a file
 
 
+@pytest.mark.guarantee("Quotas are exact")
 def test_space_quota_stops_every_growing_command(master: Master) -> None:
     master.put("/x/f", 10)
     master.put("/q/a", 10, replication=2)

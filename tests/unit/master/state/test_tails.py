@@ -300,6 +300,7 @@ def test_histories_without_appenders_are_bounded(master: Master, monkeypatch: py
 # --- quotas
 
 
+@pytest.mark.guarantee("Quotas are exact")
 def test_tail_reserves_space_in_all_quotas(master: Master) -> None:
     """Sealing a tail of any size exceeds no quota, because other writers cannot use the reserved space."""
     master.call(m.MakeDirectory, "/d/e", True)
