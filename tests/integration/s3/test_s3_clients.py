@@ -26,7 +26,7 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
 
 MIB = 1024 * 1024
 WAIT_S = 200
-PROGRAMS = Path(__file__).parents[1] / "support" / "s3_clients"
+PROGRAMS = Path(__file__).parents[2] / "support" / "s3_clients"
 NODE_MODULES = Path(sys.prefix, "node_modules")  # installed by `make programs`
 FILES = {  # the large file needs several parts in every client
     "empty": b"",

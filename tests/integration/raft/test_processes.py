@@ -21,7 +21,7 @@ import pytest
 from dfs.local.ports import free_ports
 from tests.support.doubles.synced_disk import lose_power
 
-ROOT = Path(__file__).resolve().parents[2]
+ROOT = Path(__file__).resolve().parents[3]
 PROGRAM = ROOT / "bench" / "scale" / "raft_process.py"
 WAIT_S = 60.0
 MIRRORED = """

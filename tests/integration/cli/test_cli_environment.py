@@ -29,7 +29,7 @@ from dfs.testing.cluster import ClusterUnderTest
 
 pytestmark = pytest.mark.timeout(240)
 LARGE = random.Random(1).randbytes(3 << 20)
-WITHOUT_LINUX = Path(__file__).parents[1] / "support" / "frontends" / "without_linux.py"
+WITHOUT_LINUX = Path(__file__).parents[2] / "support" / "frontends" / "without_linux.py"
 
 
 @pytest.fixture(scope="module")

@@ -20,7 +20,7 @@ from dfs.testing.cluster import ClusterUnderTest
 from tests.compat.commands import Commands
 
 pytestmark = pytest.mark.timeout(240)
-DOCUMENT = Path(__file__).parents[2] / "docs" / "reference" / "cli.md"
+DOCUMENT = Path(__file__).parents[3] / "docs" / "reference" / "cli.md"
 _CODE = re.compile(r"`(\w+)`")
 CHUNK = 256 << 10
 FAILED, USAGE, NOT_FOUND, UNREACHABLE, REFUSED, CONFIG = 1, 2, 3, 4, 5, 6
