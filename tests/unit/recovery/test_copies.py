@@ -10,6 +10,7 @@ from dfs.ids import new_chunk_handle, new_server_id, new_session_id
 from dfs.master.raft_state import MasterState
 from dfs.master.state.cluster import lineage
 from dfs.master.state.commands import AddMark, BeginLife, BeginTail, CommitTail, PutServer, RaiseLevel, SkipIdentifiers
+from dfs.master.state.handlers import history_commands
 from dfs.master.state.queries.lineage import summarize
 from dfs.net import messages as m
 from dfs.net.parts import CallId
@@ -92,7 +93,7 @@ def test_the_newest_copies_hold_all_changes_and_none_is_redundant(seed):
 
 @pytest.mark.parametrize("seed", range(10))
 def test_merged_gaps_never_hide_a_change(seed, monkeypatch):
-    monkeypatch.setattr(lineage, "GAPS_MAX", 1)
+    monkeypatch.setattr(history_commands, "GAPS_MAX", 1)
     saved = history(seed)
     assert all(one.names >= other.names for one in saved for other in saved if contains(one.summary, other.summary))
 
