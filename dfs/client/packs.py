@@ -28,8 +28,7 @@ from dfs.client.write.upload import Upload
 from dfs.errors import Conflict, DeadlineExceeded, DfsError, InvalidArgument, Retry
 from dfs.net import messages as m
 from dfs.net.parts import NewAttributes, PackedFile
-from dfs.small_data import PACK_SIZE as PACK_SIZE  # noqa: PLC0414
-from dfs.small_data import PACKED_FILE_SIZE_MAX
+from dfs.small_data import PACK_SIZE, PACKED_FILE_SIZE_MAX
 
 CONCURRENT_PACKS: Final = 3  # overlaps storing and committing; about 20 MiB of memory with the packs being filled
 

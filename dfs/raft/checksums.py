@@ -19,10 +19,10 @@ from dfs.raft import checksum_plan
 from dfs.raft.checksum_child import ChecksumChild
 from dfs.raft.engine import Engine
 from dfs.raft.replicated_log import CHECKSUM, ChecksumStatus, ComparableState
-from dfs.raft.storage.journal import replace_file
 from dfs.raft.storage.records import RECOVER
 from dfs.raft.transport import RaftTransport
 from dfs.raft.wire import StateChecksum
+from dfs.system.files import Sync, replace_file
 
 EXCLUDED_FILE: Final = "excluded"  # holds the reason; while it exists, the master serves nothing
 UNCONFIRMED_FILE: Final = "unconfirmed"  # exists from the receipt of a checkpoint until a round confirms the state
@@ -40,7 +40,7 @@ def load_exclusion(directory: Path) -> str:
 
 
 def save_exclusion(directory: Path, why: str, *, fsync: bool) -> None:
-    replace_file(directory / EXCLUDED_FILE, f"{why}\n".encode(), fsync=fsync)
+    replace_file(directory / EXCLUDED_FILE, f"{why}\n".encode(), Sync.full_if(fsync))
 
 
 class StateChecksums:
@@ -141,7 +141,7 @@ class StateChecksums:
     def _mark_unconfirmed(self, index: int) -> None:
         """Durably record that the state is about to become a copy of the leader's. Raise `OSError`."""
         if not self._is_unconfirmed:
-            replace_file(self._marker, b"", fsync=self._engine.checkpoints.directory.fsync)
+            replace_file(self._marker, b"", Sync.full_if(self._engine.checkpoints.directory.fsync))
         self._is_unconfirmed, self._installed_index = True, index
 
     def _confirm(self, index: int) -> None:

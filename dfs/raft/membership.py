@@ -27,8 +27,8 @@ import msgspec
 from dfs.errors import StorageCorrupt
 from dfs.log import get_logger
 from dfs.raft.configuration import EPOCH_SHIFT, Configuration
-from dfs.raft.storage.journal import replace_file, sync_directory
 from dfs.raft.storage.records import RECOVER, RECOVERY_ADVICE
+from dfs.system.files import Sync, replace_file, sync_directory
 
 MARKER = "member"
 QUERY_INTERVAL_S = 0.1
@@ -273,4 +273,4 @@ class Membership:
 
 def write_marker(directory: Path, name: str, *, fsync: bool) -> None:
     """Atomically write the file `member`, whose presence allows a master to vote."""
-    replace_file(directory / MARKER, msgspec.json.encode(_Marker(1, name)), fsync=fsync)
+    replace_file(directory / MARKER, msgspec.json.encode(_Marker(1, name)), Sync.full_if(fsync))

@@ -31,12 +31,13 @@ from dfs.raft.rounds import Round
 from dfs.raft.storage.checkpoint import CheckpointDirectory
 from dfs.raft.storage.identity import FILE as IDENTITY_FILE
 from dfs.raft.storage.identity import Identity
-from dfs.raft.storage.journal import Journal, disk_error, make_directory, sync_files
+from dfs.raft.storage.journal import Journal, disk_error
 from dfs.raft.storage.offline import read_configuration
 from dfs.raft.storage.records import RECOVER, handle_of, is_copy
 from dfs.raft.storage.superseded import keep_superseded
 from dfs.raft.transport import RaftTransport
 from dfs.raft.wire import JoinQuery, PreVote, TakeOver
+from dfs.system.files import make_directory, sync_files
 
 POLL_INTERVAL_S = 0.01
 TAKEOVER_RETRY_S = 0.03  # TakeOver is repeated, because a heartbeat that arrives right after it cancels the election

@@ -25,6 +25,11 @@ class Sync(enum.Enum):
     CONTENT = "content"  # the old or the new content: the file is fsynced before the rename
     FULL = "full"  # the new content: the directory is also fsynced after the rename
 
+    @staticmethod
+    def full_if(fsync: bool) -> Sync:
+        """Return the durability that the `fsync` setting selects."""
+        return Sync.FULL if fsync else Sync.NONE
+
 
 @contextlib.contextmanager
 def opened_fd(path: Path, flags: int, mode: int = PRIVATE_MODE) -> Iterator[int]:

@@ -16,12 +16,13 @@ from pathlib import Path
 from dfs.errors import AlreadyExists, DfsError, NotFound, StorageCorrupt
 from dfs.master.access.audit import FILE_NAME as AUDIT_FILE
 from dfs.master.raft_state import MasterState
+from dfs.raft.entry import Entry
 from dfs.raft.membership import write_marker
 from dfs.raft.storage.checkpoint import CheckpointDirectory, CheckpointHead, read_pieces, write_checkpoint
-from dfs.raft.storage.journal import Journal, disk_error, sync_directory
+from dfs.raft.storage.journal import Journal, disk_error
 from dfs.raft.storage.offline import LogEnd, read_data_dir, require_stopped
 from dfs.raft.storage.origin import Origin, digest_of, save_origin
-from dfs.raft.storage.records import Entry
+from dfs.system.files import sync_directory
 
 NOTHING = b"\x01"  # a log entry without commands
 FIRST_INDEX = 1000  # not 1, so that the log of an empty master, which starts there, cannot match this log

@@ -22,7 +22,8 @@ from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
 from dfs.net import messages as m
 from dfs.net.security.auth import ClusterKey
-from dfs.raft.storage.journal import disk_error, sync_directory
+from dfs.raft.storage.journal import disk_error
+from dfs.system.files import Sync, publish_file
 
 REQUEST_FILE: Final = Path("raft", "export.json")
 RETRY_S: Final = 0.2
@@ -46,13 +47,10 @@ def write_request(path: Path, request: object, operation: str) -> None:
     """Durably replace a JSON file in the data directory of a stopped master; raise `DfsError`."""
     try:
         (draft := path.with_suffix(".tmp")).unlink(missing_ok=True)
-        with draft.open("xb") as file:  # exclusive, so that root does not follow a symbolic link
-            os.fchmod(file.fileno(), 0o644)  # the master may run as another user
-            file.write(msgspec.json.encode(request))
-            file.flush()
-            os.fsync(file.fileno())
-        draft.replace(path)
-        sync_directory(path.parent)
+        # The master may run as another user.
+        publish_file(
+            path, msgspec.json.encode(request), Sync.FULL, set_rights=lambda fd: os.fchmod(fd, 0o644), draft=draft
+        )
     except OSError as error:
         raise disk_error(error, path, operation) from error
 

@@ -29,10 +29,10 @@ from dfs.master.state.views import Extent, RegisteredServer
 from dfs.net import messages as m
 from dfs.net import parts
 from dfs.net.security.auth import TOKEN_CACHE_SIZE, ClusterKey, Rights, sign_token
+from dfs.small_data import INLINE_SIZE_MAX
 
 LOCATE_MANY_EXTENTS_MAX = 4_000  # per LocateManyReply; takes the master about 20 ms
 INLINE_REPLY_SIZE_MAX = 512 * 1024  # a reply ends after this many bytes of inline chunks; the next page has the rest
-INLINE_SIZE_MAX = 4096  # largest chunk, in bytes, that clients are told to send inside their commits
 INLINE_OFFERED_MAX = MEMORY_MAX * 3 // 4  # above this memory use, clients are told not to send inline chunks
 COMMIT_MARGIN = 0.9  # fraction of orphan_grace offered to writers; the rest covers clock skew, retries and rounding
 KEEP_WITHIN_S = 300  # a put expires after this long without a keepalive; clients send five per period

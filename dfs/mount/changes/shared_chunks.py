@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Final
 
-from dfs.client.packs import PACK_SIZE
 from dfs.mount.changes.commit_plan import Rules
 from dfs.mount.changes.dirty_ranges import Part
 from dfs.net.parts import HOLE_NUMBER, KEPT_NUMBER, NewChunk, NewExtent
+from dfs.small_data import PACK_SIZE
 
 COPIED_SIZE_MAX: Final = 1024 * 1024  # a longer part gets chunks of its own, and is sent without being copied
 

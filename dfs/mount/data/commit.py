@@ -30,7 +30,7 @@ from typing import Final
 from msgspec import structs
 
 from dfs import paths
-from dfs.client.open_file import DfsFile
+from dfs.client.read.open_file import DfsFile
 from dfs.errors import AccessDenied, DeadlineExceeded, DfsError, LimitExceeded, NotFound, QuotaExceeded, Retry
 from dfs.log import get_logger
 from dfs.mount.cache.nodes import Node, Nodes
@@ -49,11 +49,11 @@ from dfs.mount.remote.fencing import Scope, changing
 from dfs.mount.remote.lost_versions import lost_error
 from dfs.mount.status import DIRTY_VERSION, GONE, NO_VERSION, version_of, with_mtime
 from dfs.net.parts import TIME_NOW, FileStatus, Kind, NewAttributes
+from dfs.small_data import MOUNT_PACKED_SIZE_MAX
 
 COMMIT_AFTER_S: Final = 5.0  # the age of the oldest dirty change at which a background commit starts
 BACKOFF_MAX: Final = 12  # times that age, while the cluster refuses the commit
 TOUCH_INTERVAL_S: Final = 1.0  # between mtime updates of a file that receives records
-PACKED_SIZE_MAX: Final = 256 * 1024  # a larger file gains little from sharing a chunk and a commit
 
 log = get_logger(__name__)
 
@@ -425,7 +425,7 @@ class Commit:
     def _is_packable(self) -> bool:
         """Whether the file is small, fully written and needs no fencing token."""
         dirty, nodes = self._layers.dirty, self._services.nodes
-        if dirty.kept or not 0 < dirty.written == dirty.size <= min(PACKED_SIZE_MAX, self._services.chunk_size):
+        if dirty.kept or not 0 < dirty.written == dirty.size <= min(MOUNT_PACKED_SIZE_MAX, self._services.chunk_size):
             return False
         if self.is_in_flight or self.tried_size or self.has_failed:
             return False

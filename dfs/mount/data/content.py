@@ -24,7 +24,7 @@ from typing import Final
 from msgspec import structs
 
 from dfs import acl
-from dfs.client.open_file import DfsFile, inline_bytes
+from dfs.client.read.open_file import DfsFile, inline_bytes
 from dfs.errors import Conflict, DfsError, DiskFull, LimitExceeded, NoAttribute
 from dfs.log import get_logger
 from dfs.mount.cache.freshness import NEVER, is_end_current

@@ -6,7 +6,7 @@ import threading
 from collections import OrderedDict
 from typing import Final, NamedTuple
 
-from dfs.client.open_file import DfsFile
+from dfs.client.read.open_file import DfsFile
 from dfs.mount.fuse.protocol import WRITE_SIZE_MAX
 from dfs.net.blocking.stream import BufferPool
 

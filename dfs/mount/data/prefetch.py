@@ -22,9 +22,9 @@ from msgspec.structs import replace
 
 from dfs import paths
 from dfs.checksum import crc32c
-from dfs.client.open_file import DfsFile
 from dfs.client.parallel import Cancellation
 from dfs.client.plan import located_in
+from dfs.client.read.open_file import DfsFile
 from dfs.client.unpacking import Run, UnpackItem, is_packable, plan_runs, read_run
 from dfs.errors import DfsError
 from dfs.log import get_logger

@@ -7,7 +7,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Final, Protocol
 
-from dfs.client.open_file import DfsFile
+from dfs.client.read.open_file import DfsFile
 from dfs.errors import Conflict
 from dfs.mount.changes.dirty_ranges import Range
 from dfs.mount.data.memory import Block, Memory

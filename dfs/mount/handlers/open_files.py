@@ -17,7 +17,7 @@ from typing import Final
 from msgspec import structs
 
 from dfs import errors, paths
-from dfs.client.open_file import DfsFile
+from dfs.client.read.open_file import DfsFile
 from dfs.mount.cache.freshness import NEVER, may_keep_pages, may_open_at
 from dfs.mount.cache.kernel_size import RACE_S
 from dfs.mount.cache.nodes import Node, Nodes

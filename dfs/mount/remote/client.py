@@ -16,9 +16,9 @@ from dfs.client.calls.locks import LockHolder
 from dfs.client.core import Core
 from dfs.client.keys import Keys
 from dfs.client.namespace import NamespaceCalls
-from dfs.client.open_file import DfsFile, extent_at, sealed_size_of
 from dfs.client.quotas import Quotas
 from dfs.client.read.download import is_hole
+from dfs.client.read.open_file import DfsFile, extent_at, sealed_size_of
 from dfs.client.rpc.interceptors import Interceptor
 from dfs.client.servers import room
 from dfs.client.write.upload import NO_CALL

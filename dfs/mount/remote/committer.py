@@ -12,8 +12,8 @@ from msgspec.structs import replace
 
 from dfs import errors, paths
 from dfs.client.core import Core
-from dfs.client.packs import PACK_SIZE
 from dfs.client.parallel import Cancellation
+from dfs.client.write.pack_builder import build_packs
 from dfs.client.write.sources import opened
 from dfs.client.write.upload import NO_CALL
 from dfs.clock import Deadline
@@ -37,6 +37,7 @@ from dfs.net.parts import (
     NewExtent,
     PackedFile,
 )
+from dfs.small_data import PACK_SIZE
 
 CONFLICTS_MAX: Final = 50  # retries of one commit; each conflict means that another client has made progress
 SAVED_NAME_MAX: Final = 48  # characters of a file's name in that of its superseded content, which must fit in 255 bytes
@@ -155,25 +156,16 @@ class Committer:
 
         A very small file gets its own inline chunk, so that reading it needs no chunk server.
         """
-        replication, name = files[0].base.replication, f"{files[0].base.path} and {len(files) - 1} more files"
-        inline_size_max = self._core.upload.inline_size_max(replication)
-        buffers: list[bytearray] = []  # one per chunk
-        shared: int | None = None  # the index of the buffer that is being filled
-        packed = []
-        for file in files:
-            number, size = len(buffers), len(file.data)
-            if size > inline_size_max:
-                if shared is None or len(buffers[shared]) + size > min(chunk_size, PACK_SIZE):
-                    shared = number
-                number = shared
-            if number == len(buffers):
-                buffers.append(bytearray())
-            extent = NewExtent(number, len(buffers[number]), size)
-            packed.append(PackedFile(file.path, (extent,), version=file.base.version, attributes=file.attributes))
-            buffers[number] += file.data
-        chunks = [self._core.upload.store_pack(memoryview(data), name, replication, Cancellation()) for data in buffers]
-        message = m.CommitFiles(NO_CALL, (), tuple(packed), replication, overwrite=True)
-        return self._core.upload.commit(message, tuple(chunks), m.CommitFilesReply)
+        replication, upload = files[0].base.replication, self._core.upload
+        contents = (file.data for file in files)
+        packs, placed = build_packs(contents, min(chunk_size, PACK_SIZE), upload.inline_size_max(replication))
+        packed = tuple(
+            PackedFile(file.path, extents, version=file.base.version, attributes=file.attributes)
+            for file, extents in zip(files, placed, strict=True)
+        )
+        chunks = upload.store_packs(packs, packed, replication, Cancellation())
+        message = m.CommitFiles(NO_CALL, (), packed, replication, overwrite=True)
+        return upload.commit(message, chunks, m.CommitFilesReply)
 
     def check_room(self, path: str, size: int, appended_size: int, *, unless_changed: FileStatus | None) -> None:
         """Raise `QuotaExceeded` if a file cannot grow to `size` and then take an append. The commit checks again."""

@@ -11,8 +11,8 @@ from dfs.errors import ChunkExists, InvalidArgument, LimitExceeded, TokenExpired
 from dfs.ids import ChunkHandle, ServerId
 from dfs.net.messages.base import Message, message
 from dfs.net.parts import ReplicaReport
+from dfs.small_data import STORE_SIZE_MAX as STORE_SIZE_MAX  # noqa: PLC0414 - a limit of the protocol
 
-STORE_SIZE_MAX: Final = 256 * 1024  # the largest chunk in one StoreChunk; larger chunks are no faster that way
 REQUEST_ERRORS: Final = (  # errors caused by the request, which every server would return
     ChunkExists,
     TokenExpired,

@@ -33,7 +33,8 @@ from dfs.raft.configuration import Configuration
 from dfs.raft.entry import Entry
 from dfs.raft.replicated_log import CheckedLoading, CheckpointFile, IncrementalLoader, Loading, StateMachine
 from dfs.raft.storage.forks import EXIT_NOT_OS, check_parent, fork_child, while_child_of
-from dfs.raft.storage.journal import CHECKPOINTS, make_directory, sync_directory
+from dfs.raft.storage.journal import CHECKPOINTS
+from dfs.system.files import make_directory, sync_directory
 
 MAGIC = b"DFScp\r\n\x01"  # the last byte is the format version
 FRAME_SIZE_MAX = 64 * 1024 * 1024  # bytes; a state machine must dump its state in smaller pieces

@@ -18,9 +18,9 @@ import msgspec
 
 from dfs.errors import ConfigError, StorageCorrupt
 from dfs.raft.configuration import EPOCH_SHIFT, FIRST_CHANGE, Member
-from dfs.raft.storage.journal import replace_file
 from dfs.raft.storage.records import RECOVER
 from dfs.raft.wire import Introduction, Refusal
+from dfs.system.files import Sync, replace_file
 
 FILE = "identity.json"
 _DISK_ID_SIZE = 8  # random bytes
@@ -116,7 +116,7 @@ class Identity:
                 self.others[peer] = msgspec.structs.replace(known, seen=seen)
         self._required |= self.others.keys() & self._listed
         content = _Content(1, self.disk, self.generation, self.others, sorted(self.others.keys() - self._required))
-        replace_file(self._path, msgspec.json.encode(content), fsync=self._fsync)
+        replace_file(self._path, msgspec.json.encode(content), Sync.full_if(self._fsync))
 
     def check_listed(self) -> None:
         """Raise `ConfigError` if the masters listed in cluster.ini could cause the loss of acknowledged changes."""

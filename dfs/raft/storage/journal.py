@@ -41,6 +41,7 @@ from dfs.raft.storage.records import (
     LogChecksums,
     encode_record,
 )
+from dfs.system.files import Sync, make_directory, replace_file, sync_directory
 
 SEGMENT_SIZE = 8 * 1024 * 1024  # bytes; preallocated and zero-filled, so that fdatasync need not write metadata
 _FILL_SIZE = 256 * 1024  # bytes zero-filled per fdatasync; a larger step would delay the journal's own fdatasync
@@ -81,46 +82,6 @@ class _MarkDue:
 
     It is queued after a batch that the event loop thread wrote itself.
     """
-
-
-def sync_directory(directory: Path) -> None:
-    fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        os.fsync(fd)
-    finally:
-        os.close(fd)
-
-
-def sync_files(directory: Path) -> None:
-    """Fsync a directory and its files, which may exist only in the page cache if they were just copied there."""
-    for path in directory.glob("*"):
-        fd = os.open(path, os.O_RDONLY)
-        try:
-            os.fsync(fd)
-        finally:
-            os.close(fd)
-    sync_directory(directory)
-
-
-def make_directory(directory: Path) -> None:
-    """Create a directory with mode 0700 and any missing parents, and fsync the new directory entries."""
-    missing = [path for path in (directory, *directory.parents) if not path.exists()]
-    directory.mkdir(parents=True, exist_ok=True, mode=0o700)
-    for path in missing:
-        sync_directory(path.parent)
-
-
-def replace_file(path: Path, data: bytes, *, fsync: bool) -> None:
-    """Replace a small file atomically: after a crash it has either the old or the new content."""
-    draft = path.parent / f"{path.name}.tmp"
-    with draft.open("wb") as file:
-        file.write(data)
-        file.flush()
-        if fsync:
-            os.fsync(file.fileno())
-    draft.rename(path)
-    if fsync:
-        sync_directory(path.parent)
 
 
 def write_all(fd: int, data: bytes, offset: int) -> None:
@@ -597,7 +558,7 @@ class Journal:
         replace_file(
             self.directory / records.SEGMENT_INFO_FILE,
             records.encode_segment_info(self._segment_info),
-            fsync=self._fsync,
+            Sync.full_if(self._fsync),
         )
 
     def _prepare(self) -> None:

@@ -17,9 +17,9 @@ import msgspec
 
 from dfs.errors import StorageCorrupt
 from dfs.feature_level import LEVEL_STATE_CHECKSUMS
-from dfs.raft.storage.journal import replace_file, sync_directory
 from dfs.raft.storage.records import RECOVER, RECOVERY_ADVICE
 from dfs.raft.wire import Introduction, Origin
+from dfs.system.files import Sync, replace_file, sync_directory
 
 __all__ = ["FILE", "Origin", "conflict", "digest_of", "exclusion_text", "load_origin", "merged", "save_origin"]
 
@@ -52,7 +52,7 @@ def load_origin(directory: Path) -> Origin | None:
 def save_origin(directory: Path, origin: Origin | None, *, fsync: bool) -> None:
     """Atomically record the origin in a `raft` directory, or remove the record."""
     if origin is not None:
-        replace_file(directory / FILE, msgspec.json.encode(origin), fsync=fsync)
+        replace_file(directory / FILE, msgspec.json.encode(origin), Sync.full_if(fsync))
         return
     (directory / FILE).unlink(missing_ok=True)
     if fsync:

@@ -29,7 +29,7 @@ import msgspec
 
 from dfs.checksum import crc32c
 from dfs.errors import StorageCorrupt
-from dfs.raft.entry import Entry as Entry  # noqa: PLC0414
+from dfs.raft.entry import Entry
 from dfs.system.file_handle import file_handle
 
 MAGIC = b"dRj1"

@@ -9,8 +9,8 @@ from pathlib import Path
 from typing import Final
 
 from dfs.raft.storage import origin
-from dfs.raft.storage.journal import make_directory, sync_directory, sync_files
 from dfs.raft.storage.records import SEGMENT_GLOB
+from dfs.system.files import make_directory, sync_directory, sync_files
 
 PREFIX: Final = "raft.superseded."
 _DRAFT: Final = "superseded.tmp"

@@ -367,7 +367,7 @@ class VirtualOs:
     """A replacement for the `os` module that works on virtual paths. Descriptor numbers are never reused."""
 
     O_RDONLY, O_RDWR, O_CREAT, O_TRUNC = os.O_RDONLY, os.O_RDWR, os.O_CREAT, os.O_TRUNC
-    O_DIRECTORY, O_CLOEXEC, O_EXCL = os.O_DIRECTORY, os.O_CLOEXEC, os.O_EXCL
+    O_WRONLY, O_DIRECTORY, O_CLOEXEC, O_EXCL = os.O_WRONLY, os.O_DIRECTORY, os.O_CLOEXEC, os.O_EXCL
     _descriptors: dict[int, tuple[VirtualDisk, _Inode | _Directory]] = {}  # noqa: RUF012 - one table for the process
     _next_descriptor = 1_000_000
 

@@ -33,8 +33,8 @@ THRESHOLDS: dict[tuple[str, str], tuple[float, ...]] = {
     ("dfs.net", "PACKED_FILES_MAX"): (2,),
     ("dfs.net", "GROUP_RECORDS_MAX"): (2,),
     ("dfs.net", "REPORT_PAGE_MAX"): (5,),
-    ("dfs.net", "STORE_SIZE_MAX"): (64 * 1024,),
-    ("dfs.master", "INLINE_SIZE_MAX"): (64,),
+    ("dfs.small_data", "STORE_SIZE_MAX"): (64 * 1024,),
+    ("dfs.small_data", "INLINE_SIZE_MAX"): (64,),
     ("dfs.master", "INLINE_REPLY_SIZE_MAX"): (100,),
     ("dfs.master", "PATHS_MAX"): (2, 20),  # a busier feed reports a gap
     ("dfs.master", "VISITED_MAX"): (20,),
@@ -48,7 +48,7 @@ THRESHOLDS: dict[tuple[str, str], tuple[float, ...]] = {
     (CLIENTS, "ABSENT_MAX"): (2,),
     (CLIENTS, "LISTED_MAX"): (10,),
     (CLIENTS, "BATCH_FILES_MAX"): (2,),
-    (CLIENTS, "PACKED_SIZE_MAX"): (2000,),
+    ("dfs.small_data", "MOUNT_PACKED_SIZE_MAX"): (2000,),
     (CLIENTS, "GAP_SIZE_MAX"): (4096,),
     (CLIENTS, "DENSE_COUNT_MIN"): (2,),
     (CLIENTS, "COMMIT_AFTER_S"): (0.05, 0.5),  # the background commit of a mount

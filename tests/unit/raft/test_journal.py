@@ -379,16 +379,6 @@ def test_kill_during_a_segment_roll_is_harmless(directory: Path) -> None:
     again.close()
 
 
-def test_new_directories_are_fsynced_up_to_the_first_existing_one(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    synced: list[Path] = []
-    monkeypatch.setattr(raft_journal, "sync_directory", synced.append)
-    raft_journal.make_directory(tmp_path / "data" / "raft" / "log")
-    assert sorted(synced) == [tmp_path, tmp_path / "data", tmp_path / "data" / "raft"]
-    assert (tmp_path / "data" / "raft" / "log").is_dir()
-
-
 # --- inline writes on a fast disk -----------------------------------------------------------------------------
 
 

@@ -9,8 +9,9 @@ from pathlib import Path
 import pytest
 
 from dfs.raft.storage import journal as raft_journal
-from dfs.raft.storage.journal import Journal, sync_files
+from dfs.raft.storage.journal import Journal
 from dfs.raft.storage.records import SEGMENT_INFO_FILE, handle_of, is_copy
+from dfs.system.files import Sync, sync_files
 from tests.support.sim.raft.single import journal_directory
 
 
@@ -94,9 +95,9 @@ def test_segment_handle_is_recorded_before_the_rename(directory: Path, monkeypat
     replace, known = raft_journal.replace_file, set(directory.glob("*.seg"))
     seen: list[bool] = []
 
-    def record(path: Path, data: bytes, *, fsync: bool) -> None:
+    def record(path: Path, data: bytes, sync: Sync) -> None:
         seen.append(set(directory.glob("*.seg")) == known)
-        replace(path, data, fsync=fsync)
+        replace(path, data, sync)
 
     monkeypatch.setattr(raft_journal, "replace_file", record)
     write(directory, count=1)

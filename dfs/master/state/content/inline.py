@@ -11,9 +11,6 @@ from typing import Final
 from dfs.ids import ChunkHandle, ServerId
 
 INLINE: Final = ServerId(b"")  # pseudo server ID that marks a replica set as inline; sorts before all real IDs
-CONTENT_SIZE_MAX: Final = (
-    64 * 1024
-)  # bytes per chunk; the limit advertised to clients is lower (dfs.master.files.inline)
 MEMORY_MAX: Final = 64 * 1024 * 1024  # bytes for all inline chunks on each master; further data goes to chunk servers
 OVERHEAD: Final = 256  # average bytes of memory per chunk in addition to its data (bench/scale/state_scale.py)
 

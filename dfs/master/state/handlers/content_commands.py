@@ -37,7 +37,7 @@ from dfs.master.state.content import extents as packing
 from dfs.master.state.content.chunkmap import CHUNK_LENGTH_MAX
 from dfs.master.state.content.extent_tree import PAGE_MAX, Piece
 from dfs.master.state.content.extents import Packable
-from dfs.master.state.content.inline import CONTENT_SIZE_MAX, MEMORY_MAX
+from dfs.master.state.content.inline import MEMORY_MAX
 from dfs.master.state.handlers.tree_commands import (
     check_subtree,
     existing,
@@ -73,6 +73,7 @@ from dfs.net.parts import (
     PackedFile,
 )
 from dfs.paths import is_below, shown
+from dfs.small_data import INLINE_ACCEPTED_SIZE_MAX
 
 LINKED_NAMES_MAX = 4_000  # hard links that one command updates, which takes about 0.2 s
 _EXTENTS_PER_NAME = 64  # referencing this many extents costs as much as updating a name
@@ -527,14 +528,14 @@ def _check_inline(parts: StateParts, chunks: Sequence[NewChunk]) -> None:
     """
     for chunk in chunks:
         text, size = id_text(chunk.handle), len(chunk.content)
-        if size != chunk.length or chunk.servers or size > CONTENT_SIZE_MAX:
+        if size != chunk.length or chunk.servers or size > INLINE_ACCEPTED_SIZE_MAX:
             raise InvalidArgument(
                 error_texts.BAD_INLINE_CHUNK(
                     handle=text,
                     size=size,
                     servers=len(chunk.servers),
                     chunk_length=chunk.length,
-                    limit=CONTENT_SIZE_MAX,
+                    limit=INLINE_ACCEPTED_SIZE_MAX,
                 )
             )
     if not parts.chunks.inline.has_room(len(chunks), sum(chunk.length for chunk in chunks)):

@@ -36,6 +36,7 @@ from dfs.raft.storage.journal import Journal
 from dfs.raft.storage.records import Kind
 from dfs.raft.transport import RaftTransport
 from dfs.raft.wire import Append, AppendPiece, AppendReply, Vote
+from dfs.system import files
 from tests.support.doubles.virtual_disk import VirtualOs
 from tests.support.doubles.virtual_loop import Machine
 from tests.support.sim.raft import world
@@ -92,7 +93,7 @@ def _journal_not_synced() -> list[Change]:
 
 @_mutation("fsync of directories after a rename")
 def _directories_not_synced() -> list[Change]:
-    return [(module, "sync_directory", _ignore) for module in (raft_journal, membership, checkpoint)]
+    return [(module, "sync_directory", _ignore) for module in (files, raft_journal, membership, checkpoint)]
 
 
 @_mutation("fsync of checkpoint files before their rename")

@@ -16,6 +16,7 @@ from dfs.master.state.content import inline
 from dfs.master.state.content.chunkmap import InlineRows
 from dfs.net import messages as m
 from dfs.net.parts import CallId, NewChunk, NewExtent
+from dfs.small_data import INLINE_ACCEPTED_SIZE_MAX
 
 SERVERS = tuple(ServerId(bytes([number]) * 16) for number in range(1, 5))
 DATA = b"some bytes"
@@ -152,7 +153,7 @@ def test_commit_over_memory_limit_is_refused(scene: Scene, monkeypatch: pytest.M
     scene.put("/c")
 
 
-@pytest.mark.parametrize(("content", "servers"), [(DATA, SERVERS[:1]), (bytes(inline.CONTENT_SIZE_MAX + 1), ())])
+@pytest.mark.parametrize(("content", "servers"), [(DATA, SERVERS[:1]), (bytes(INLINE_ACCEPTED_SIZE_MAX + 1), ())])
 def test_invalid_inline_chunk_is_refused(scene: Scene, content: bytes, servers: tuple[ServerId, ...]) -> None:
     with pytest.raises(InvalidArgument):
         scene.put("/a", content, *servers)
