@@ -107,16 +107,16 @@ class Outbox(Protocol):
         """Return the number of bytes queued for a peer."""
 
 
-class Node(LibraryNode):  # type: ignore[misc]  # the library has no types
+class MasterHandle(LibraryNode):  # type: ignore[misc]  # the library has no types
     """pysyncobj's handle for a master, interned so that dictionary lookups use fast identity hashing."""
 
     id = ""  # a plain attribute instead of the library's property
-    _known: ClassVar[dict[str, Node]] = {}
+    _known: ClassVar[dict[str, MasterHandle]] = {}
     __eq__ = object.__eq__
     __ne__ = object.__ne__
     __hash__ = object.__hash__
 
-    def __new__(cls, name: str) -> Node:
+    def __new__(cls, name: str) -> MasterHandle:
         return cls._known.get(name) or cls._known.setdefault(name, super().__new__(cls))
 
     def __init__(self, name: str) -> None:
@@ -198,14 +198,16 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
         self._has_new_acks = False  # an acknowledgement arrived since the last tick, so the commit index may advance
         self._installation: Installation | None = None  # a received checkpoint that is being loaded
         self._leftover: Loading | None = None  # an installed checkpoint whose previous state is being freed
-        self._nodes: dict[str, Any] = {peer: Node(peer) for peer in peers}  # other voters and learners
+        self._nodes: dict[str, Any] = {peer: MasterHandle(peer) for peer in peers}  # other voters and learners
         self.timeout_min_s, self.timeout_max_s = election_timeout_s
         if not journal.entries:
             journal.append(NOTHING, 1, 0)
         create, library.createJournal = library.createJournal, lambda _file=None: LibraryJournal(journal, self)
         try:
             conf, transport = self._configuration(heartbeat_s, directory), _Transport(self._send)
-            super().__init__(Node(name), list(self._nodes.values()), conf, nodeClass=Node, transport=transport)
+            super().__init__(
+                MasterHandle(name), list(self._nodes.values()), conf, nodeClass=MasterHandle, transport=transport
+            )
         finally:
             library.createJournal = create
         self._is_live = True
@@ -271,7 +273,7 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
         return self._own_entry_term == term
 
     def match_index(self, peer: str) -> int:
-        return int(self._SyncObj__raftMatchIndex.get(Node(peer), 0))
+        return int(self._SyncObj__raftMatchIndex.get(MasterHandle(peer), 0))
 
     # --- configuration ---------------------------------------------------------------------------------------
 
@@ -299,7 +301,7 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
         if latest is before:
             return
         self._in_use, voters, known = latest, latest.voters, self._nodes
-        self._nodes = {peer: Node(peer) for peer in latest.replicas if peer != self.name}
+        self._nodes = {peer: MasterHandle(peer) for peer in latest.replicas if peer != self.name}
         self.is_voter = self.name in voters
         self.other_voters = tuple(peer for peer in self._nodes if peer in voters)
         self.learners = tuple(peer for peer in self._nodes if peer not in voters)
@@ -397,7 +399,7 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
     def _deliver(self, peer: str, kind: str, **fields: Any) -> None:
         self._check_running()
         try:
-            self._SyncObj__onMessageReceived(self._nodes.get(peer) or Node(peer), {"type": kind, **fields})
+            self._SyncObj__onMessageReceived(self._nodes.get(peer) or MasterHandle(peer), {"type": kind, **fields})
         except MemoryError:
             self.fail(out_of_memory("handling a Raft message"))
 
@@ -463,25 +465,25 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
             self._SyncObj__raftNextIndex[self._nodes[peer]] = (match or self.journal.last_index) + 1
             self.sent_index = 0
         self._paused.discard(peer)
-        self._SyncObj__onNodeConnected(Node(peer))
+        self._SyncObj__onNodeConnected(MasterHandle(peer))
 
     def peer_lost(self, peer: str) -> None:
         self._is_preferred_current = False
         self._paused.discard(peer)
-        self._SyncObj__onNodeDisconnected(Node(peer))
+        self._SyncObj__onNodeDisconnected(MasterHandle(peer))
         self.checkpoints.cancel(peer)
 
     def _pause(self, peer: str) -> None:
         """Stop sending to a slow follower until its backlog has drained."""
         self._paused.add(peer)
-        self._SyncObj__onNodeDisconnected(Node(peer))
+        self._SyncObj__onNodeDisconnected(MasterHandle(peer))
 
     def resume_followers(self) -> None:
         """Resume sending to paused followers whose backlog has drained."""
         for peer in sorted(self._paused):
             if self._outbox.backlog(peer) < BACKLOG_LOW:
                 self._paused.discard(peer)
-                self._SyncObj__onNodeConnected(Node(peer))
+                self._SyncObj__onNodeConnected(MasterHandle(peer))
 
     def is_congested(self, peer: str) -> bool:
         return peer in self._paused or self._outbox.backlog(peer) > CHECKPOINT_BACKLOG
@@ -545,7 +547,7 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
         return float(self._SyncObj__generateRaftTimeout())
 
     def record_response(self, peer: str) -> None:
-        self._SyncObj__lastResponseTime[Node(peer)] = time.monotonic()
+        self._SyncObj__lastResponseTime[MasterHandle(peer)] = time.monotonic()
 
     def adopt_term(self, term: int) -> None:
         """Step down to follower in a higher term, without casting a vote."""

@@ -44,7 +44,7 @@ _NO_MACHINE = Context()  # for messages in transit, which belong to no machine
 # Staleness queries are numbered per process, and rely on the link to keep those of different processes apart.
 _NEVER_DUPLICATED = (Ping, AgeQuery, AgeReply)
 _LIBRARY: Any = vars(engine)["library"]  # only dfs.raft.engine imports it
-_LIBRARY_NODE: Any = engine.Node.__mro__[1]
+_LIBRARY_NODE: Any = engine.MasterHandle.__mro__[1]
 WALL_START_MS = 1_700_000_000_000
 KEY = ClusterKey.from_secret(b"a secret of thirty-two bytes, ok", "simulation")
 
@@ -276,7 +276,7 @@ class RaftWorld:
             (node, "CHECKPOINT_ENTRIES", limits.checkpoint_entries),
             (engine, "time", time),
             (raft_checkpoint, "CheckpointWriter", self._make_checkpoint_writer),
-            (engine, "Node", _Node),
+            (engine, "MasterHandle", _Node),
             (engine, "KEEP_ENTRIES", limits.keep_entries),
             (engine, "BACKLOG_HIGH", limits.backlog),
             (engine, "BACKLOG_LOW", min(engine.BACKLOG_LOW, limits.backlog // 2)),
