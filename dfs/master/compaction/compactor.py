@@ -7,6 +7,7 @@ import contextlib
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Final, TypeAlias
 
 import msgspec
@@ -17,6 +18,7 @@ from dfs.feature_level import LEVEL_COMPACTION
 from dfs.ids import ID_SIZE, ChunkHandle
 from dfs.log import get_logger
 from dfs.master.children import Child, fork_state, start_worker
+from dfs.master.compaction.copies import CopiedFiles
 from dfs.master.compaction.mover import Mover, Unreadable
 from dfs.master.compaction.plan import Job, Options, Planner
 from dfs.master.compaction.survey import Survey
@@ -44,7 +46,6 @@ PASSES_MAX: Final = 16  # of one run on request
 UNREADABLE_S: Final = 600.0  # how long a chunk that could not be read is left alone
 UNREADABLE_MAX: Final = 10_000
 HOLDS_RECHECK_MS: Final = 3_600_000  # an unchanged state is surveyed this often, because holds expire
-COPIED_PATHS_MAX: Final = 10_000  # sources of copies remembered during a pass; with more, the pass ends
 FULL_SIZE_MIN: Final = 256 * 1024  # a full cluster uses chunks of a quarter of the disk reserve, but at least this
 
 Select: TypeAlias = Callable[[Planner], list[Job]]
@@ -89,7 +90,7 @@ class Compactor:
         self._lock = asyncio.Lock()
         self._runs: dict[bytes, Run] = {}
         self._unreadable: dict[ChunkHandle, float] = {}
-        self._copied: set[str] | None = None  # during a pass: the paths whose content has got another holder
+        self._is_in_pass = False
         self._usage: SpaceUsage | None = None
         self._surveyed: object = None  # `_fingerprint` at the last survey
         self._settled: object = None  # the same, at the last background pass that found nothing to do
@@ -102,7 +103,6 @@ class Compactor:
         return Component(
             handlers={m.Compact: self.compact, m.SurveySpace: self.survey_space},
             tasks=[self],
-            on_applied=self.record_change,
         )
 
     # --- status
@@ -121,18 +121,6 @@ class Compactor:
         space, parts = space or self._state.space(None), self._state.parts
         names = space.inode_count, space.trash_count, space.snapshot_count, space.unlinked_count
         return parts.namespace.next_id, names, space.chunk_count, space.chunk_stored_size
-
-    def record_change(self, command: m.Message | None) -> None:
-        """Note copies that are made during a pass. Its plan does not repoint them, so it would duplicate their data."""
-        if self._copied is None or len(self._copied) > COPIED_PATHS_MAX:
-            return
-        match command:
-            case m.Copy(source=path) | m.RestoreSnapshot(path=path):
-                self._copied.add(path)
-            case m.Concat(sources=sources):
-                self._copied.update(sources)
-            case m.ComposeFile(ranges=ranges):
-                self._copied.update(source.path for source in ranges)
 
     # --- requests
 
@@ -245,7 +233,8 @@ class Compactor:
 
     async def _pass(self, select: Select, run: Run) -> bool:
         """Survey, plan and run the jobs; return whether work was left for another pass."""
-        self._copied = set()
+        copied = CopiedFiles(self._state)
+        self._state.on_share, self._is_in_pass = copied.record, True
         count, size = self._chunk_count, self._copied_size
         try:
             summary, jobs = await self._survey(select, is_background=run.polled_s is None)
@@ -254,13 +243,13 @@ class Compactor:
             is_complete = True
             if jobs:
                 async with start_worker(self._leadership, WORKER) as worker:
-                    is_complete = await self._run_jobs(worker, jobs, run)
+                    is_complete = await self._run_jobs(worker, jobs, run, copied)
         except DfsError as error:
             if run.polled_s is None and self._leadership.is_leader:
                 self._error = error.message
             raise
         finally:
-            self._copied, self._left_size = None, 0
+            self._state.on_share, self._is_in_pass, self._left_size = None, False, 0
             if self._chunk_count > count:
                 log.info("compacted", chunks=self._chunk_count - count, size=self._copied_size - size)
         self._error = ""
@@ -293,29 +282,34 @@ class Compactor:
             self._is_surveying, self._survey_duration_s = False, self._clock.monotonic() - began_s
         summary = msgspec.msgpack.decode(frames[0], type=Summary)
         self._survey_duration_s = summary.cpu_s
-        if self._copied is not None:
+        if self._is_in_pass:
             self._due_s = began_s + summary.cpu_s / SURVEY_DUTY
         self._usage, self._surveyed, self._surveyed_s = summary.usage, fingerprint, began_s
         return summary, frames[1:]
 
-    async def _run_jobs(self, worker: Child, jobs: list[bytes], run: Run) -> bool:
+    async def _run_jobs(self, worker: Child, jobs: list[bytes], run: Run, copied: CopiedFiles) -> bool:
         """Return whether all jobs were run."""
         is_background, is_complete = run.polled_s is None, True
         for encoded in jobs:
             if self._is_abandoned(run) or (is_background and self._has_requests()):
                 return False
             job, began_s = msgspec.msgpack.decode(encoded, type=Job), self._clock.monotonic()
-            if self._was_copied(job):
+            if copied.affects(job):
                 is_complete = False
                 continue
             try:
-                size, changed = await self._mover.run(worker, job, is_background=is_background)
+                size, changed = await self._mover.run(
+                    worker, job, partial(copied.affects, job), is_background=is_background
+                )
             except Unreadable as failure:
                 if not is_background:
                     raise failure.error from None
                 log.warning("compaction_skips_chunk", handle=failure.handle, reason=failure.error.message)
                 if len(self._unreadable) < UNREADABLE_MAX:
                     self._unreadable[failure.handle] = began_s + UNREADABLE_S
+                is_complete = False
+                continue
+            if not changed and copied.affects(job):
                 is_complete = False
                 continue
             run.size += size
@@ -334,22 +328,6 @@ class Compactor:
 
     def _has_requests(self) -> bool:
         return not all(map(_is_done, self._runs.values()))
-
-    def _was_copied(self, job: Job) -> bool:
-        """Whether a file of the job may have been copied since the survey."""
-        if not self._copied or len(self._copied) > COPIED_PATHS_MAX:
-            return bool(self._copied)
-        names_of = self._state.parts.namespace.paths_of
-        holders = {(holder.inode, holder.snapshot_path) for batch in job.batches for holder in batch}
-        names = (name for inode, path in holders for name in (path, *names_of(inode)) if name)
-        return any(not self._copied.isdisjoint(_with_ancestors(name)) for name in names)
-
-
-def _with_ancestors(path: str) -> Iterator[str]:
-    yield paths.ROOT
-    while path:
-        yield path
-        path = path.rpartition("/")[0]
 
 
 def _is_done(run: Run) -> bool:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import Final
 
 import msgspec
@@ -56,8 +56,13 @@ class Mover:
         roomy = sum(self._room(server) >= config.chunk_size for server in servers)
         return roomy < min(config.replication, len(servers))
 
-    async def run(self, worker: Child, job: Job, *, is_background: bool) -> tuple[int, list[SurveyedHolder]]:
-        """Return the number of bytes copied and the holders that were changed; raise `Unreadable` or `DfsError`."""
+    async def run(
+        self, worker: Child, job: Job, is_outdated: Callable[[], bool], *, is_background: bool
+    ) -> tuple[int, list[SurveyedHolder]]:
+        """Return the number of bytes copied and the holders that were changed; raise `Unreadable` or `DfsError`.
+
+        The new chunk stays uncommitted if the job `is_outdated` once its data is copied.
+        """
         failed: set[ServerId] = set()
         for tries_left in reversed(range(TRIES_MAX)):
             sources = tuple(source for source in job.sources if source.handle in self._state.chunks)
@@ -65,7 +70,7 @@ class Mover:
                 break
             result = await self._copy(worker, await self._order(sources, failed))
             if result.chunk is not None:
-                return result.chunk.length, await self._commit(result.chunk, sources, job, is_background)
+                return result.chunk.length, await self._commit(result.chunk, sources, job, is_outdated, is_background)
             assert result.error is not None, "the worker returned neither a chunk nor an error"
             if result.unreadable is not None and result.unreadable in self._state.chunks:
                 raise Unreadable(result.unreadable, result.error.error())
@@ -150,11 +155,18 @@ class Mover:
             raise DeadlineExceeded(f"compaction could not copy a chunk within {COPY_TIMEOUT_S:g} s") from None
 
     async def _commit(
-        self, chunk: NewChunk, sources: tuple[ChunkRange, ...], job: Job, is_background: bool
+        self,
+        chunk: NewChunk,
+        sources: tuple[ChunkRange, ...],
+        job: Job,
+        is_outdated: Callable[[], bool],
+        is_background: bool,
     ) -> list[SurveyedHolder]:
         changed: list[SurveyedHolder] = []
         if len(chunk.servers) < self._replicas_needed(self._views(sources)):
             return changed  # the old chunks gained replicas during the copy; a later pass tries again
+        if is_outdated():
+            return changed
         for holders in job.batches:
             changed += await self._relocate(RelocateExtents(chunk, not changed, sources, holders, is_background))
         return changed

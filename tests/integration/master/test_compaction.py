@@ -7,7 +7,7 @@ import json
 import os
 import signal
 import subprocess
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
 from random import Random
@@ -23,6 +23,7 @@ from dfs.client import DfsClient
 from dfs.client.objects import FileRange
 from dfs.errors import DfsError, IsADirectory, NotADirectory, NotFound, ReadOnly
 from dfs.master.compaction.compactor import Compactor
+from dfs.master.state.handlers import tree_commands, tree_steps
 from dfs.net import messages as m
 from tests.support.in_process.cluster import MemoryCluster
 from tests.support.in_process.compaction import after_copy
@@ -144,26 +145,67 @@ def test_writer_appender_rename_and_delete_during_a_pass(client: DfsClient, monk
     assert client.stat("/moved").extent_count <= 5
 
 
+def compose(client: DfsClient) -> None:
+    source = client.stat("/d/f")
+    client.objects("/").compose("e/f", [FileRange(source.path, source.version, 0, source.size)])
+
+
+def copy_and_move_the_source(client: DfsClient) -> None:
+    client.copy("/d", "/e", recursive=True)
+    client.rename("/d/f", "/moved")
+
+
+def restore(client: DfsClient) -> None:
+    client.delete("/d/f")
+    client.snapshots.restore("/d", "s", "f")
+    client.rename("/d/f", "/e/f", overwrite=True)
+
+
+COPIES: dict[str, Callable[[DfsClient], object]] = {
+    "tree": lambda client: client.copy("/d", "/e", recursive=True),
+    "tree in steps": lambda client: client.copy("/d", "/e", recursive=True),
+    "object": compose,
+    "from a snapshot": lambda client: client.copy("/d/.snapshot/s", "/e", recursive=True),
+    "restored": restore,
+    "source moved": copy_and_move_the_source,
+    "source removed": lambda client: client.concat("/e/f", ["/d/f"]),
+}
+
+
 @pytest.mark.guarantee("Compaction is invisible")
-@pytest.mark.parametrize("is_object", [False, True])
+@pytest.mark.parametrize("how", COPIES)
 def test_a_copy_made_during_a_pass_is_not_duplicated(
-    client: DfsClient, monkeypatch: pytest.MonkeyPatch, is_object: bool
+    client: DfsClient, monkeypatch: pytest.MonkeyPatch, how: str
 ) -> None:
     overwritten(client)
-    survey, source = Compactor._survey, client.stat("/d/f")
+    client.copy("/d/f", "/kept")
+    if how == "tree in steps":
+        monkeypatch.setattr(tree_commands, "SUBTREE_MAX", 0)
+        monkeypatch.setattr(tree_steps, "STEP_MAX", 1)
+    if how in ("from a snapshot", "restored"):
+        client.snapshots.create("/d", "s")
+    if how in ("source removed", "restored"):
+        client.put(b"", "/e/f", parents=True)
+    survey = Compactor._survey
 
     async def then_copy(*arguments: Any, **keywords: Any) -> Any:
         monkeypatch.setattr(Compactor, "_survey", survey)
         found = await survey(*arguments, **keywords)
-        if is_object:
-            ranges = [FileRange(source.path, source.version, 0, source.size)]
-            await asyncio.to_thread(lambda: client.objects("/").compose("e/f", ranges))
-        else:
-            await asyncio.to_thread(client.copy, "/d", "/e", recursive=True)
+        await asyncio.to_thread(COPIES[how], client)
         return found
 
     monkeypatch.setattr(Compactor, "_survey", then_copy)
-    assert client.compact("/d/f").extent_count == client.stat("/e/f").extent_count == 1
+    assert client.compact("/kept").extent_count == client.stat("/e/f").extent_count == 1
+    assert client.cluster_status().space.chunk_stored_size == 3 * CHUNK
+
+
+@pytest.mark.guarantee("Compaction is invisible")
+def test_a_copy_made_while_its_data_is_rewritten_is_not_duplicated(
+    client: DfsClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    overwritten(client)
+    after_copy(monkeypatch, lambda: client.copy("/d/f", "/copy"))
+    assert client.compact("/d/f").extent_count == client.stat("/copy").extent_count == 1
     assert client.cluster_status().space.chunk_stored_size == 3 * CHUNK
 
 

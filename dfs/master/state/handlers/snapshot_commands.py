@@ -82,6 +82,11 @@ def remove_snapshot(parts: StateParts, command: m.RemoveSnapshot) -> m.SnapshotR
     return reply
 
 
+def _restore_source(command: m.RestoreSnapshot) -> str:
+    snapshot = join(join(command.path, SNAPSHOTS), command.name)
+    return join(snapshot, command.inner) if command.inner else snapshot
+
+
 @mutation(
     m.RestoreSnapshot,
     since=LEVEL_FIRST,
@@ -89,7 +94,7 @@ def remove_snapshot(parts: StateParts, command: m.RemoveSnapshot) -> m.SnapshotR
     rights=NODE_ONLY,
     seals=True,
     changes={"path": Change.UNKNOWN},
-    shares=["path"],
+    shares=[lambda it: [_restore_source(it)]],
     is_user_change=True,
 )
 def restore_snapshot(parts: StateParts, command: m.RestoreSnapshot) -> m.StatReply:
@@ -115,8 +120,7 @@ def restore_snapshot(parts: StateParts, command: m.RestoreSnapshot) -> m.StatRep
     if command.safety_name:
         add_snapshot(parts, command.path, command.safety_name, directory)
     if parts.level >= LEVEL_INODES:
-        origin = join(join(command.path, SNAPSHOTS), command.name)
-        return _begin_restore(parts, Restore(path, join(origin, command.inner) if command.inner else origin), source)
+        return _begin_restore(parts, Restore(path, _restore_source(command)), source)
     resolved = parts.namespace.locate(path, parents=True)
     if isinstance(source, Directory) and isinstance(resolved.node, Directory):
         _exchange(parts, resolved, resolved.node, source)

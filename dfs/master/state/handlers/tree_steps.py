@@ -40,7 +40,7 @@ _EXTENTS_PER_ENTRY: Final = 16  # this many extents take as long as one entry
     rights=Rights(lambda it: [Need(READ | LIST, it.source), Need(APPEND, it.target)]),
     seals=True,
     changes={"target": Change.COPY_STEP},
-    shares=(),
+    shares=["source"],
     is_user_change=True,
 )
 def copy_step(parts: StateParts, command: m.CopyStep) -> m.TreeStepReply:

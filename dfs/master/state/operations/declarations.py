@@ -113,7 +113,8 @@ def mutation(
     - `seals`: whether the tails at and below its paths are sealed first. They must be if the command reads, moves or
       replaces the content of existing files, or changes what a tail reserves.
     - `changes`: what it does at which paths. Locks, quotas, keys and replication factors need no entry.
-    - `shares`: the paths whose content other files get without a copy of the data. Compaction keeps it shared.
+    - `shares`: the paths whose content other files get without a copy of the data. Compaction keeps it shared; it
+      finds new snapshots and hard links by itself.
     - `is_user_change`: whether the command is audited, and counts as a change when a recovery compares copies of the
       state. It is false for what idle clients send.
     """
