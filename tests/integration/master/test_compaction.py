@@ -25,6 +25,7 @@ from dfs.errors import DfsError, IsADirectory, NotADirectory, NotFound, ReadOnly
 from dfs.master.compaction.compactor import Compactor
 from dfs.master.state.handlers import tree_commands, tree_steps
 from dfs.net import messages as m
+from dfs.testing.cluster import wait_until
 from tests.support.in_process.cluster import MemoryCluster
 from tests.support.in_process.compaction import after_copy
 from tests.support.waiting import wait_for_error
@@ -87,9 +88,13 @@ def test_background_pass_is_invisible_to_an_open_reader_and_shown_by_df(
     client.put(os.urandom(10_000), "/old")
     client.delete("/old")
     before = client.stat("/d/f")
-    facts = json.loads(command(client, monkeypatch, "df", "--json"))
-    sizes = [facts[f"{use}_stored_size"] for use in ("live", "trash", "snapshot", "dead")]
-    assert sizes == [3 * CHUNK, 30_000, 0, 3 * CHUNK // 2]
+
+    def sizes() -> list[int | None]:
+        facts = json.loads(command(client, monkeypatch, "df", "--json"))
+        return [facts[f"{use}_stored_size"] for use in ("live", "trash", "snapshot", "dead")]
+
+    wait_until(lambda: None not in sizes(), 60, "a survey has finished within the deadline of `df`")
+    assert sizes() == [3 * CHUNK, 30_000, 0, 3 * CHUNK // 2]
     assert ["dead", str(3 * CHUNK // 2)] in [
         line.split()[:2] for line in command(client, monkeypatch, "df").split("\n")
     ]
