@@ -25,8 +25,7 @@ from dfs.errors import Conflict, DfsError, Unsupported
 
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer, WriteableBuffer
-
-    from dfs.fsspec.file_system import DfsFileSystem
+    from fsspec import AbstractFileSystem
 
 BUFFER_SIZE: Final = 256 * 1024  # bytes of readahead for small sequential reads
 # Modules that wrap files in text and compression layers, and whose `__exit__` does not pass the exception on.
@@ -37,7 +36,7 @@ WRAPPERS_DEPTH_MAX: Final = 8  # stack frames between such an `__exit__` and `cl
 class _Handle:
     """An open `DfsFile` that is reopened on first use in a forked child, which cannot use the parent's connections."""
 
-    def __init__(self, fs: DfsFileSystem, file: DfsFile) -> None:
+    def __init__(self, fs: AbstractFileSystem, file: DfsFile) -> None:
         self.status = file.status
         self._fs = fs
         self._file = file
@@ -62,7 +61,7 @@ class ReadFile(io.BufferedIOBase):
 
     mode = "rb"
 
-    def __init__(self, fs: DfsFileSystem, raw: DfsFile) -> None:
+    def __init__(self, fs: AbstractFileSystem, raw: DfsFile) -> None:
         super().__init__()
         self.fs = fs
         self.path = self.name = raw.name
@@ -158,7 +157,7 @@ class ReadFile(io.BufferedIOBase):
         return f"<file {self.full_name} of {self.size} bytes>"
 
 
-def _reopened(fs: DfsFileSystem, path: str, position: int) -> ReadFile:
+def _reopened(fs: AbstractFileSystem, path: str, position: int) -> ReadFile:
     file = cast(ReadFile, fs.open(path))
     file.seek(position)
     return file
@@ -167,7 +166,7 @@ def _reopened(fs: DfsFileSystem, path: str, position: int) -> ReadFile:
 class CachedFile(AbstractBufferedFile):
     """A file open for reading through one of fsspec's caches. Used when the caller passes `cache_type`."""
 
-    def __init__(self, fs: DfsFileSystem, raw: DfsFile, **options: Any) -> None:
+    def __init__(self, fs: AbstractFileSystem, raw: DfsFile, **options: Any) -> None:
         self._handle = _Handle(fs, raw)
         self._details = fs.describe(raw.status)
         super().__init__(fs, raw.name, "rb", **{**options, "size": raw.size})
@@ -186,7 +185,7 @@ class CachedFile(AbstractBufferedFile):
 class WrittenFile(StoredWhenClosed, io.BufferedIOBase):
     """A file open for writing, optionally through a compressor."""
 
-    def __init__(self, fs: DfsFileSystem, raw: DfsWriter, compress: Callable[..., Any] | None) -> None:
+    def __init__(self, fs: AbstractFileSystem, raw: DfsWriter, compress: Callable[..., Any] | None) -> None:
         super().__init__()
         self.fs = fs
         self.path = self.name = raw.name

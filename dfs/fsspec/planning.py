@@ -21,26 +21,26 @@ from dfs import paths
 from dfs.fsspec.urls import has_directory_suffix, to_path
 
 if TYPE_CHECKING:
-    from dfs.fsspec.file_system import DfsFileSystem
+    from fsspec import AbstractFileSystem
 
 Pairs: TypeAlias = list[tuple[str, str]]
 
 
-def plan_copy(fs: DfsFileSystem, source: Any, target: Any, *, recursive: bool, maxdepth: int | None) -> Pairs:
+def plan_copy(fs: AbstractFileSystem, source: Any, target: Any, *, recursive: bool, maxdepth: int | None) -> Pairs:
     source, target = _operands(source, target)
     recorder = _Recorder(fs, source)
     AbstractFileSystem.copy(recorder, recorder.source, _each(_remote, target), recursive, maxdepth)
     return [(_stored(one), _stored(other)) for one, other in recorder.pairs]
 
 
-def plan_get(fs: DfsFileSystem, source: Any, target: Any, *, recursive: bool, maxdepth: int | None) -> Pairs:
+def plan_get(fs: AbstractFileSystem, source: Any, target: Any, *, recursive: bool, maxdepth: int | None) -> Pairs:
     source, target = _operands(source, target)
     recorder = _Recorder(fs, source)
     AbstractFileSystem.get(recorder, recorder.source, target, recursive=recursive, maxdepth=maxdepth)
     return [(_stored(remote), make_path_posix(local)) for remote, local in recorder.pairs]
 
 
-def plan_put(fs: DfsFileSystem, source: Any, target: Any, *, recursive: bool, maxdepth: int | None) -> Pairs:
+def plan_put(fs: AbstractFileSystem, source: Any, target: Any, *, recursive: bool, maxdepth: int | None) -> Pairs:
     source, target = _operands(source, target)
     if recursive and maxdepth is None and (pairs := _plan_tree(fs, source, target)):
         return pairs
@@ -49,7 +49,7 @@ def plan_put(fs: DfsFileSystem, source: Any, target: Any, *, recursive: bool, ma
     return [(make_path_posix(local), _stored(remote)) for local, remote in recorder.pairs]
 
 
-def _plan_tree(fs: DfsFileSystem, lpath: Any, rpath: Any) -> Pairs | None:
+def _plan_tree(fs: AbstractFileSystem, lpath: Any, rpath: Any) -> Pairs | None:
     """Fast path of `plan_put` for a single local directory. Return None for any other source."""
     if not isinstance(lpath, str) or not isinstance(rpath, str) or has_magic(lpath):
         return None
@@ -107,7 +107,7 @@ def _stored(path: str) -> str:
 class _Recorder:
     """A stub file system that records the transfers that fsspec requests."""
 
-    def __init__(self, fs: DfsFileSystem, source: Any = ()) -> None:
+    def __init__(self, fs: AbstractFileSystem, source: Any = ()) -> None:
         self.pairs: Pairs = []
         self._fs = fs
         self._source = source
