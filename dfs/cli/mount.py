@@ -135,9 +135,9 @@ def _log_file(mount_point: Path) -> Path:
 
 def _show(found: list[Mount], *, as_json: bool) -> None:
     if as_json:
-        output.print_json_array({"folder": str(item.folder), "source": item.source} for item in found)
+        output.print_json_array({"folder": str(item.mount_point), "source": item.source} for item in found)
     elif found:
-        rows = [("SOURCE", "FOLDER"), *((output.display(i.source), output.display(str(i.folder))) for i in found)]
+        rows = [("SOURCE", "FOLDER"), *((output.display(i.source), output.display(str(i.mount_point))) for i in found)]
         output.lines(output.table(rows))
     else:
         output.line("nothing is mounted; `dfs mount MOUNTPOINT` mounts the cluster")

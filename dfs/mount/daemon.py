@@ -54,37 +54,39 @@ _TRANSIENT: Final = (ConnectionFailed, DeadlineExceeded, NoQuorum, NotLeader, Ov
 log = get_logger(__name__)
 
 
-def check_mount_point(folder: Path, *, is_fake: bool = False) -> Path:
+def check_mount_point(mount_point: Path, *, is_fake: bool = False) -> Path:
     """Validate a mount point and return its resolved path.
 
     Unless `is_fake` is set, create the directory if it is missing, and detach a mount whose daemon has died.
     """
-    folder = Path(os.path.realpath(folder))
-    if folder == ROOT:
+    mount_point = Path(os.path.realpath(mount_point))
+    if mount_point == ROOT:
         raise InvalidArgument("cannot mount on '/': that would hide this machine's root file system")
-    if any(found.folder == folder for found in mounts()):
-        if not _is_dead(folder):
-            raise AlreadyExists(f"{str(folder)!r} is already mounted; use `dfs umount` to unmount it")
+    if any(found.mount_point == mount_point for found in mounts()):
+        if not _is_dead(mount_point):
+            raise AlreadyExists(f"{str(mount_point)!r} is already mounted; use `dfs umount` to unmount it")
         if is_fake:
-            return folder
-        detach(folder)
+            return mount_point
+        detach(mount_point)
     try:
         if not is_fake:
-            folder.mkdir(exist_ok=True)
-        mode = (folder if os.path.lexists(folder) else folder.parent).stat().st_mode
+            mount_point.mkdir(exist_ok=True)
+        mode = (mount_point if os.path.lexists(mount_point) else mount_point.parent).stat().st_mode
     except FileNotFoundError:
-        raise NotFound(f"cannot create mount point {folder.name!r}: {str(folder.parent)!r} does not exist") from None
+        raise NotFound(
+            f"cannot create mount point {mount_point.name!r}: {str(mount_point.parent)!r} does not exist"
+        ) from None
     except FileExistsError:
         mode = 0
     if not stat.S_ISDIR(mode):
-        raise NotADirectory(f"mount point {str(folder)!r} is not a directory")
-    return folder
+        raise NotADirectory(f"mount point {str(mount_point)!r} is not a directory")
+    return mount_point
 
 
-def _is_dead(folder: Path) -> bool:
+def _is_dead(mount_point: Path) -> bool:
     """Return whether the daemon of a mount has exited. An unreachable cluster does not count."""
     try:
-        folder.stat()
+        mount_point.stat()
     except OSError as error:  # "Transport endpoint is not connected"
         return error.errno == errno.ENOTCONN
     return False
@@ -95,7 +97,7 @@ class Task(NamedTuple):
 
     access: ClusterAccess
     path: str
-    folder: Path
+    mount_point: Path
     options: MountOptions
     log_file: Path | None
     source: str = ""  # for the mount table, instead of CLUSTER:PATH
@@ -117,7 +119,7 @@ class Task(NamedTuple):
         log_file = None if self.log_file is None else str(self.log_file)
         given = asdict(self.options).items() - asdict(MountOptions()).items()  # an older release may lack a default
         options = {name: value for name, value in sorted(given) if name not in _NOT_HANDED_OVER}
-        known = {"path": self.path, "folder": str(self.folder), "options": options, "log": log_file}
+        known = {"path": self.path, "folder": str(self.mount_point), "options": options, "log": log_file}
         return json.dumps({"access": access, "held": kept, **known})
 
     @classmethod
@@ -145,9 +147,9 @@ class Task(NamedTuple):
 def _check_hidden_files(task: Task) -> None:
     """Refuse a mount point that contains files which a restarted daemon must read: it would deadlock on itself."""
     for path in (Path(sys.prefix), task.access.secret_file, task.access.key_file, task.log_file):
-        if path is not None and Path(os.path.realpath(path)).is_relative_to(task.folder):
+        if path is not None and Path(os.path.realpath(path)).is_relative_to(task.mount_point):
             raise InvalidArgument(
-                f"cannot mount on {str(task.folder)!r}: that would hide {str(path)!r}, which dfs needs"
+                f"cannot mount on {str(task.mount_point)!r}: that would hide {str(path)!r}, which dfs needs"
             )
 
 
@@ -164,7 +166,7 @@ def serve(
     supervisor calls `leave` after it has forked the first daemon. SIGINT and SIGTERM unmount and commit dirty data.
     """
     _check_hidden_files(task)
-    configure("mount", str(task.folder), "info", task.log_file)
+    configure("mount", str(task.mount_point), "info", task.log_file)
     if task.access.secret_file is not None:  # the working directory changes; the path of a key file is absolute
         task = task._replace(access=replace(task.access, secret_file=task.access.secret_file.absolute()))
     return _supervise(task, new_held(), ready, leave, waiting)
@@ -214,7 +216,12 @@ def _wait_for_cluster(client: MountClient, *, is_patient: bool, waiting: Callabl
 def _serve(task: Task, held: Held, ready: Callable[[], None], waiting: Callable[[DfsError], None]) -> None:
     """Run one daemon: the first one, which mounts, or a successor, which takes over."""
     gc.disable()  # restoring the handover state creates no garbage, and collections would dominate its time
-    handover, options, folder, supervisor = HandoverState(held.memory), task.options, task.folder, os.getppid()
+    handover, options, mount_point, supervisor = (
+        HandoverState(held.memory),
+        task.options,
+        task.mount_point,
+        os.getppid(),
+    )
 
     def restart() -> None:
         """Ask the supervisor for a restart. The next daemon replies to the request that caused it."""
@@ -227,7 +234,7 @@ def _serve(task: Task, held: Held, ready: Callable[[], None], waiting: Callable[
             _wait_for_cluster(client, is_patient=options.is_patient, waiting=waiting)
             if task.access.uses_key:
                 options = options_for(client.keys.own(), options, client.cluster_status().level)
-            fd = mount(folder, task.source or f"{task.access.cluster}:{task.path}", options)
+            fd = mount(mount_point, task.source or f"{task.access.cluster}:{task.path}", options)
         else:
             fd = held.device
         locks = k.LOCKS if options.has_locks else k.NOTHING
@@ -250,13 +257,13 @@ def _serve(task: Task, held: Held, ready: Callable[[], None], waiting: Callable[
             gc.freeze()
             gc.enable()
             if held.is_first:
-                set_readahead(folder)
+                set_readahead(mount_point)
                 held.hand_over(fd, can_resend=can_resend)
         except BaseException:
             if held.is_first:
-                detach(folder)
+                detach(mount_point)
             raise
-        log.info("mounted", folder=folder, path=task.path, holder_pid=supervisor, pid=os.getpid())
+        log.info("mounted", folder=mount_point, path=task.path, holder_pid=supervisor, pid=os.getpid())
         if held.is_first and not can_resend:
             log.warning("mount_has_one_server", effect="a daemon crash requires mounting again")
         for number in (signal.SIGTERM, signal.SIGINT):
@@ -271,9 +278,9 @@ def _serve(task: Task, held: Held, ready: Callable[[], None], waiting: Callable[
             server.run()
         except SystemExit:
             with contextlib.suppress(OSError):
-                detach(folder)
+                detach(mount_point)
             server.run(UNMOUNT_WAIT_S)
-        log.info("unmounted", folder=folder)  # keep the device open: threads still use its descriptor number
+        log.info("unmounted", folder=mount_point)  # keep the device open: threads still use its descriptor number
 
 
 def _stop(_number: int, _frame: object) -> NoReturn:
@@ -336,7 +343,7 @@ def _forwarding_signals(pid: int) -> Iterator[None]:
 def main() -> int:
     """Continue as the supervisor after an upgrade has executed this program in its place."""
     task, held = Task.from_text(sys.argv[1])
-    configure("mount", str(task.folder), "info", task.log_file)
+    configure("mount", str(task.mount_point), "info", task.log_file)
     if sys.argv[2:] == [TRIAL]:
         pinned(task.access, task.key_id).load_key()  # each daemon will need it
         return 0

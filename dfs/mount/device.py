@@ -58,7 +58,7 @@ _USER: Final = re.compile(r"\buser_id=(\d+)")
 class Mount:
     """An entry of the mount table. `number` is the minor device number, and `user` the UID that mounted it."""
 
-    folder: Path
+    mount_point: Path
     source: str
     number: str
     options: str
@@ -85,11 +85,11 @@ def mounts() -> list[Mount]:
         fields, _, rest = line.partition(" - ")
         kind, source, words = rest.split(" ", 2)
         if kind == FILE_SYSTEM_TYPE:
-            _, _, device, _, folder, options = fields.split(" ")[:6]
+            _, _, device, _, mount_point, options = fields.split(" ")[:6]
             number = device.partition(":")[2]
             user = _USER.search(words)
             found.append(
-                Mount(Path(_unescaped(folder)), _unescaped(source), number, options, int(user[1]) if user else 0)
+                Mount(Path(_unescaped(mount_point)), _unescaped(source), number, options, int(user[1]) if user else 0)
             )
     return found
 
@@ -107,20 +107,20 @@ def _unescaped(text: str) -> str:
     return _ESCAPED.sub(lambda match: chr(int(match[1], 8)), text)
 
 
-def mounted_at(folder: Path) -> Path:
+def mounted_at(mount_point: Path) -> Path:
     """Resolve the path of a mount point without accessing the mount itself, which may hang."""
-    known = {found.folder for found in mounts()}
+    known = {found.mount_point for found in mounts()}
     for _ in range(LINKS_MAX):
-        folder = Path(os.path.realpath(folder.parent)) / folder.name
-        if folder in known or not folder.is_symlink():
+        mount_point = Path(os.path.realpath(mount_point.parent)) / mount_point.name
+        if mount_point in known or not mount_point.is_symlink():
             break
-        folder = folder.parent / folder.readlink()
-    return folder
+        mount_point = mount_point.parent / mount_point.readlink()
+    return mount_point
 
 
-def restart(folder: Path) -> str:
+def restart(mount_point: Path) -> str:
     """Replace the daemon of a mount by the installed version of dfs. Return the new version and PID as text."""
-    resolved = mounted_at(folder.absolute())
+    resolved = mounted_at(mount_point.absolute())
     _require_mount(resolved)
     try:
         return "{} (process {})".format(*os.getxattr(resolved, RESTART).decode().split())
@@ -133,13 +133,13 @@ def restart(folder: Path) -> str:
         raise _error(error.errno or 0, "restart the daemon of", resolved) from None
 
 
-def _require_mount(folder: Path) -> None:
+def _require_mount(mount_point: Path) -> None:
     """Raise `InvalidArgument` unless the path is a dfs mount point."""
-    if not any(found.folder == folder for found in mounts()):
-        raise InvalidArgument(f"{str(folder)!r} is not a dfs mount point; `dfs mount` lists them")
+    if not any(found.mount_point == mount_point for found in mounts()):
+        raise InvalidArgument(f"{str(mount_point)!r} is not a dfs mount point; `dfs mount` lists them")
 
 
-def mount(folder: Path, source: str, options: MountOptions = DEFAULTS) -> int:
+def mount(mount_point: Path, source: str, options: MountOptions = DEFAULTS) -> int:
     """Mount a FUSE file system and return the descriptor from which its requests are read."""
     if not DEVICE.exists():
         raise ConfigError(
@@ -157,13 +157,13 @@ def mount(folder: Path, source: str, options: MountOptions = DEFAULTS) -> int:
     words = ["default_permissions", *(["allow_other"] if is_shared else []), *options.selinux]
     if os.geteuid():
         os.close(fd)
-        return _mount_by_helper(folder, source, [*words, *_flags(options)])
+        return _mount_by_helper(mount_point, source, [*words, *_flags(options)])
     data = ",".join([f"fd={fd},rootmode=40000,user_id={os.getuid()},group_id={os.getgid()}", *words])
     libc = ctypes.CDLL(None, use_errno=True)
-    arguments = (os.fsencode(text) for text in (source, folder, FILE_SYSTEM_TYPE))
+    arguments = (os.fsencode(text) for text in (source, mount_point, FILE_SYSTEM_TYPE))
     if libc.mount(*arguments, ctypes.c_ulong(sum(_flags(options).values())), os.fsencode(data)):
         os.close(fd)
-        raise _error(ctypes.get_errno(), "mount", folder)
+        raise _error(ctypes.get_errno(), "mount", mount_point)
     return fd
 
 
@@ -177,9 +177,9 @@ def _flags(options: MountOptions) -> dict[str, int]:
     )
 
 
-def remount(folder: Path, options: MountOptions, *, is_fake: bool = False) -> None:
+def remount(mount_point: Path, options: MountOptions, *, is_fake: bool = False) -> None:
     """Replace the kernel's flags of a mount. Dirty data is committed before the mount becomes read-only."""
-    resolved = mounted_at(folder.absolute())
+    resolved = mounted_at(mount_point.absolute())
     _require_mount(resolved)
     if os.geteuid():
         raise LocalFileError(f"cannot remount {str(resolved)!r}: only root can; unmount it and mount it again instead")
@@ -199,7 +199,7 @@ def enter_namespace(namespace: str) -> None:
             raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
 
 
-def _mount_by_helper(folder: Path, source: str, words: list[str]) -> int:
+def _mount_by_helper(mount_point: Path, source: str, words: list[str]) -> int:
     program = shutil.which(HELPER)
     if program is None:
         raise ConfigError(f"{HELPER} is not installed; install the package fuse3, or mount as root")
@@ -207,7 +207,7 @@ def _mount_by_helper(folder: Path, source: str, words: list[str]) -> int:
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_STREAM)
     with ours, theirs:
         environ = {**os.environ, "_FUSE_COMMFD": str(theirs.fileno())}
-        command = [program, "-o", options, "--", str(folder)]
+        command = [program, "-o", options, "--", str(mount_point)]
         done = subprocess.run(  # noqa: S603 - a system program from PATH
             command,
             env=environ,
@@ -223,35 +223,36 @@ def _mount_by_helper(folder: Path, source: str, words: list[str]) -> int:
                     f"; AppArmor may restrict where {HELPER} can mount: use a mount point in your home directory, /mnt"
                     f" or /media, or allow this one in {APPARMOR.parent}/local/{APPARMOR.name}"
                 )
-            raise LocalFileError(f"cannot mount {str(folder)!r}: {reason}")
+            raise LocalFileError(f"cannot mount {str(mount_point)!r}: {reason}")
         _, descriptors, _, _ = socket.recv_fds(ours, 1, 1)
     os.set_inheritable(descriptors[0], False)
     return descriptors[0]
 
 
-def unmount(folder: Path, *, is_lazy: bool = False, wait_s: float = UNMOUNT_WAIT_S) -> None:
+def unmount(mount_point: Path, *, is_lazy: bool = False, wait_s: float = UNMOUNT_WAIT_S) -> None:
     """Commit all dirty data and unmount. Fail if the mount stays busy for `wait_s`. With `is_lazy`, only `detach`."""
-    _require_mount(folder)
+    _require_mount(mount_point)
     if is_lazy:
-        detach(folder)
+        detach(mount_point)
         return
-    _wait_until_stored(folder)
+    _wait_until_stored(mount_point)
     deadline_s = time.monotonic() + wait_s
     while True:
-        number = _unmount(folder)
+        number = _unmount(mount_point)
         if not number:
             return
         if number != errno.EBUSY:
-            raise _error(number, "unmount", folder)
+            raise _error(number, "unmount", mount_point)
         if time.monotonic() >= deadline_s:
             raise LocalFileError(
-                f"{str(folder)!r} is in use by {_users(folder) or 'another process'}; stop it, or detach the mount"
+                f"{str(mount_point)!r} is in use by {_users(mount_point) or 'another process'}; "
+                "stop it, or detach the mount"
                 " with: dfs umount --lazy"
             )
         time.sleep(0.1)
 
 
-def _wait_until_stored(folder: Path) -> None:
+def _wait_until_stored(mount_point: Path) -> None:
     """Wait until the dirty data of a mount is committed. Raise `LocalFileError` if the commit fails.
 
     The system call runs in a thread, because a signal cannot interrupt it.
@@ -260,7 +261,7 @@ def _wait_until_stored(folder: Path) -> None:
 
     def ask() -> None:
         try:
-            os.getxattr(folder, STORED)
+            os.getxattr(mount_point, STORED)
         except OSError as error:
             errors.append(error)
 
@@ -270,33 +271,34 @@ def _wait_until_stored(folder: Path) -> None:
     for error in errors:
         if error.errno not in _CANNOT_ASK:
             raise LocalFileError(
-                f"{str(folder)!r} is still mounted: cannot commit its dirty data ({error.strerror}){_unstored(folder)}."
+                f"{str(mount_point)!r} is still mounted: "
+                f"cannot commit its dirty data ({error.strerror}){_unstored(mount_point)}."
                 " Remove the cause and try again, or risk losing that data with: dfs umount --lazy"
             )
 
 
-def _unstored(folder: Path) -> str:
+def _unstored(mount_point: Path) -> str:
     try:
-        return f" of {os.getxattr(folder, UNSTORED).decode(errors='replace')}"
+        return f" of {os.getxattr(mount_point, UNSTORED).decode(errors='replace')}"
     except OSError:  # a daemon of an earlier release
         return ""
 
 
-def detach(folder: Path) -> None:
+def detach(mount_point: Path) -> None:
     """Unmount lazily: the mount point is free immediately, and open files keep working until they are closed."""
-    number = _unmount(folder, MNT_DETACH)
+    number = _unmount(mount_point, MNT_DETACH)
     if number:
-        raise _error(number, "unmount", folder)
+        raise _error(number, "unmount", mount_point)
 
 
-def _unmount(folder: Path, flags: int = 0) -> int:
+def _unmount(mount_point: Path, flags: int = 0) -> int:
     """Try to unmount once. Return the error number, or 0 on success."""
-    if folder == ROOT:
+    if mount_point == ROOT:
         return errno.EINVAL  # never detach the root file system
     if os.geteuid():
         if shutil.which(HELPER) is None:
             return errno.EPERM
-        command = [HELPER, "-u", *(["-z"] if flags & MNT_DETACH else []), "--", str(folder)]
+        command = [HELPER, "-u", *(["-z"] if flags & MNT_DETACH else []), "--", str(mount_point)]
         done = subprocess.run(  # noqa: S603 - a system program from PATH
             command, stderr=subprocess.PIPE, timeout=HELPER_TIMEOUT_S, check=False
         )
@@ -304,26 +306,26 @@ def _unmount(folder: Path, flags: int = 0) -> int:
             return 0
         if b"busy" in done.stderr:
             return errno.EBUSY
-        raise LocalFileError(f"cannot unmount {str(folder)!r}: {done.stderr.decode(errors='replace').strip()}")
+        raise LocalFileError(f"cannot unmount {str(mount_point)!r}: {done.stderr.decode(errors='replace').strip()}")
     libc = ctypes.CDLL(None, use_errno=True)
-    return ctypes.get_errno() if libc.umount2(os.fsencode(folder), flags) else 0
+    return ctypes.get_errno() if libc.umount2(os.fsencode(mount_point), flags) else 0
 
 
-def set_readahead(folder: Path) -> None:
+def set_readahead(mount_point: Path) -> None:
     """Increase the kernel's readahead. This is best effort: only root can, and it affects only speed."""
     for found in mounts():
-        if found.folder == folder:
+        if found.mount_point == mount_point:
             setting = Path(f"/sys/class/bdi/0:{found.number}/read_ahead_kb")
             with contextlib.suppress(OSError):
                 setting.write_text(str(READAHEAD_KIB), encoding="ascii")
 
 
-def _users(folder: Path) -> str:
+def _users(mount_point: Path) -> str:
     """Name up to three processes that use a mount, among those that this user can inspect."""
-    return ", ".join(f"{name} ({pid})" for pid, name in _using(str(folder)))
+    return ", ".join(f"{name} ({pid})" for pid, name in _using(str(mount_point)))
 
 
-def _using(folder: str) -> Iterator[tuple[str, str]]:
+def _using(mount_point: str) -> Iterator[tuple[str, str]]:
     count = 0
     for process in Path("/proc").iterdir():
         if not process.name.isdecimal():
@@ -331,13 +333,13 @@ def _using(folder: str) -> Iterator[tuple[str, str]]:
         with contextlib.suppress(OSError):
             links = [process / "cwd", process / "root", *(process / "fd").iterdir()]
             used = (str(link.readlink()) for link in links)
-            if any(path == folder or path.startswith(folder + "/") for path in used):
+            if any(path == mount_point or path.startswith(mount_point + "/") for path in used):
                 yield process.name, (process / "comm").read_text(encoding="utf-8", errors="replace").strip()
                 count += 1
                 if count >= 3:
                     return
 
 
-def _error(number: int, doing: str, folder: Path) -> LocalFileError:
+def _error(number: int, doing: str, mount_point: Path) -> LocalFileError:
     hint = "; this requires CAP_SYS_ADMIN, or fusermount3 for a user other than root" if number == errno.EPERM else ""
-    return LocalFileError(f"cannot {doing} {str(folder)!r}: {os.strerror(number)}{hint}")
+    return LocalFileError(f"cannot {doing} {str(mount_point)!r}: {os.strerror(number)}{hint}")

@@ -24,7 +24,7 @@ from dfs.mount.handlers.locks import LockRequests
 from dfs.mount.handlers.names import Handler, Names
 from dfs.mount.handlers.open_directories import OpenDirectories
 from dfs.mount.handlers.open_files import Notify, OpenFiles
-from dfs.mount.handover.state import FolderNote, HandoverState
+from dfs.mount.handover.state import HandoverState, MountNote
 from dfs.mount.options import CACHED_INODES
 from dfs.mount.remote.client import MountClient
 from dfs.mount.remote.delegations import DelegatingHolder
@@ -236,7 +236,7 @@ def _followed(handler: Handler, after: Callable[[], None]) -> Handler:
     return handle
 
 
-def _describe(client: MountClient, path: str, features: k.Feature) -> FolderNote:
+def _describe(client: MountClient, path: str, features: k.Feature) -> MountNote:
     """Ask the cluster for what a new mount needs to know."""
     try:
         root = client.lookup(path)
@@ -250,4 +250,4 @@ def _describe(client: MountClient, path: str, features: k.Feature) -> FolderNote
         owners = OwnerMap.for_key(key, client.lookup(key.root))
         is_append_only = not key.rights & KeyRights.WRITE
     chunk_size = client.cluster_status().chunk_size
-    return FolderNote(root, chunk_size, features.value, owners=owners, is_append_only=is_append_only)
+    return MountNote(root, chunk_size, features.value, owners=owners, is_append_only=is_append_only)

@@ -18,14 +18,14 @@ from dfs.testing.cluster import ClusterUnderTest, wait_until
 from tests.differential.differences import intended, seeds
 from tests.differential.mount_runner import MOUNTS, WAIT_S, Runner
 from tests.differential.mount_steps import ALICE, CHUNK_SIZE, PROGRAMS, STAFF, Case, generate
-from tests.support.mount.fuse_mounts import cut, require_permission, why_not
+from tests.support.mount.fuse_mounts import cut, require_permission, why_not_mountable
 
 TMPFS = Path("/dev/shm")
 SETUPS = [("sync",), ("async",), ("low-memory",), ("sync", "low-memory"), ("async", "sync")]
 
 pytestmark = [
     pytest.mark.skipif(os.geteuid() != 0, reason="changing users and owners requires root"),
-    pytest.mark.skipif(bool(why_not()), reason=why_not() or "FUSE is available"),
+    pytest.mark.skipif(bool(why_not_mountable()), reason=why_not_mountable() or "FUSE is available"),
     pytest.mark.timeout(600),
 ]
 

@@ -176,6 +176,6 @@ def down_command(cli: Cli, grace_s: float) -> None:
         output.line(f"cluster {config.name!r} is not running on this machine{f'; {hint}' if hint else ''}")
     for found in mounts():
         if found.may_belong_to(config.name) and os.geteuid() in (0, found.user):
-            directory = str(found.folder)
+            directory = str(found.mount_point)
             hint = f"dfs umount {shell_quote(directory)}"
             output.line(f"still mounted: {output.display(directory)} (to unmount: {hint})")

@@ -45,15 +45,15 @@ def _own_mounts(cli: Cli, resolved: Path, *, with_unresponsive: bool = False) ->
 
     own = []
     for mount in mounts():
-        if resolved.is_relative_to(mount.folder) or mount.folder.is_relative_to(resolved):
+        if resolved.is_relative_to(mount.mount_point) or mount.mount_point.is_relative_to(resolved):
             try:
                 is_own = mount.may_belong_to(cli.access()[0].cluster) and is_mount_of(
-                    cli.client, mount.folder, mount.path
+                    cli.client, mount.mount_point, mount.path
                 )
             except (DfsError, OSError):  # an upload reports the error when it reaches the mount point
                 is_own = with_unresponsive
             if is_own:
-                own.append((mount.folder, mount.path))
+                own.append((mount.mount_point, mount.path))
     return own
 
 

@@ -27,7 +27,7 @@ from dfs.net.messages import Delegation
 from dfs.net.parts import FileLock, FileStatus, Kind, NewAttributes
 
 # Record kinds; 1, 2 and 13 belong to the call journal. The key is a node ID or a handle.
-FOLDER: Final = 3
+MOUNT: Final = 3
 NODE: Final = 4  # extra: the kernel's lookup count
 HANDLE: Final = 5  # extra: the request that opened it
 STATE: Final = 6  # of an open file; extra: changes with a lower sequence number are committed
@@ -54,7 +54,7 @@ WASTE_MAX: Final = 4 * 1024 * 1024  # a file's records are compacted beyond this
 _encode: Final = msgspec.msgpack.Encoder().encode
 
 
-class FolderNote(msgspec.Struct, array_like=True):
+class MountNote(msgspec.Struct, array_like=True):
     """What the first daemon learned from the cluster, and the features negotiated with the kernel."""
 
     root: FileStatus
@@ -332,13 +332,13 @@ class HandoverState:
 
     # --- the mount and its nodes ------------------------------------------------------------------------------
 
-    def mount_info(self) -> FolderNote | None:
+    def mount_info(self) -> MountNote | None:
         """Return what the previous daemon recorded about the mount, or None in the first daemon."""
-        return next((_decode_folder(record.body) for record in self.latest(FOLDER)), None)
+        return next((_decode_mount(record.body) for record in self.latest(MOUNT)), None)
 
-    def save_mount_info(self, info: FolderNote) -> None:
+    def save_mount_info(self, info: MountNote) -> None:
         """Record the mount's description. The latest record counts."""
-        self.records.put(FOLDER, 0, 0, _encode(info))
+        self.records.put(MOUNT, 0, 0, _encode(info))
 
     def lock_holder(self) -> bytes | None:
         """Return the lock holder ID of the previous daemon, if it had one."""
@@ -514,7 +514,7 @@ def _whole(base_size: int, record: Record) -> DirtyRanges:
     return changes
 
 
-_decode_folder: Final = msgspec.msgpack.Decoder(FolderNote).decode
+_decode_mount: Final = msgspec.msgpack.Decoder(MountNote).decode
 _decode_node: Final = msgspec.msgpack.Decoder(NodeNote).decode
 _decode_handle: Final = msgspec.msgpack.Decoder(HandleNote).decode
 _decode_lock_owner: Final = msgspec.msgpack.Decoder(LockOwnerNote).decode

@@ -15,7 +15,7 @@ from dfs.net.parts import CONTENT_XATTRS
 from dfs.sync.large_files import time_ms, upload_large
 from dfs.sync.plan import Entry, Type
 from tests.support.in_process.cluster import MemoryCluster
-from tests.support.mount.fuse_mounts import Folders
+from tests.support.mount.fuse_mounts import MountPair
 
 MIB = 1024 * 1024
 DIGEST, NOTE = (CONTENT_XATTRS + "digest", b"1"), ("user.note", b"2")
@@ -140,7 +140,7 @@ def test_key_create_prints_s3_credentials_for_a_shell_and_as_json(cluster, clien
         (key,) = (client.keys.key_file(record).key for record in client.keys.list() if record.name == name)
         return [key.id.hex().upper(), key.secret.hex()]
 
-    programs, options = Folders(cluster, tmp_path), ("--path", "/", "--rights", "read")
+    programs, options = MountPair(cluster, tmp_path), ("--path", "/", "--rights", "read")
     script = programs.dfs("key", "create", "shell", *options, "--env")
     exported = programs.shell(script + "printenv AWS_ACCESS_KEY_ID AWS_SECRET_ACCESS_KEY", tmp_path)
     assert exported.split() == expected("shell")

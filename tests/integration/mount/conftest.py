@@ -1,4 +1,4 @@
-"""Fixtures for the tests of the mount. `here` and `there` are two mounts in process; `folders` are two real ones."""
+"""Fixtures for the tests of the mount. `here` and `there` are two mounts in process; `pair` are two real ones."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 from dfs.client import DfsClient
 from tests.support.in_process.cluster import MemoryCluster
 from tests.support.mount.counting import FEED_TIMEOUT_S, CountedMachine
-from tests.support.mount.fuse_mounts import Folders, mounted_folders
+from tests.support.mount.fuse_mounts import MountPair, mounted_pair
 from tests.support.mount.machine import CHUNK, Machine
 
 
@@ -54,6 +54,6 @@ def other(cluster: MemoryCluster) -> Iterator[DfsClient]:
 
 
 @pytest.fixture(scope="module")
-def folders(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Folders]:
-    with mounted_folders(tmp_path_factory.mktemp("mount").resolve()) as found:
+def pair(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MountPair]:
+    with mounted_pair(tmp_path_factory.mktemp("mount").resolve()) as found:
         yield found

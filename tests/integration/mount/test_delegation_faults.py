@@ -15,9 +15,12 @@ import pytest
 
 from dfs.net import messages as m
 from dfs.net.lock_ranges import LockKey
-from tests.support.mount.fuse_mounts import Folders, end_server, python, servers, why_not
+from tests.support.mount.fuse_mounts import MountPair, end_server, python, servers, why_not_mountable
 
-pytestmark = [pytest.mark.skipif(bool(why_not()), reason=why_not() or "it can be mounted"), pytest.mark.long]
+pytestmark = [
+    pytest.mark.skipif(bool(why_not_mountable()), reason=why_not_mountable() or "it can be mounted"),
+    pytest.mark.long,
+]
 
 OPEN = """
 import sqlite3, sys
@@ -53,13 +56,13 @@ except sqlite3.OperationalError as error:
 )
 
 
-def is_delegated(folders: Folders, name: str) -> bool:
-    state = folders.cluster.master("m1").state
+def is_delegated(pair: MountPair, name: str) -> bool:
+    state = pair.cluster.master("m1").state
     return state.parts.locks.delegation(LockKey(state.stat(f"/{name}").inode, False)) is not None
 
 
 @contextmanager
-def in_transaction(folders: Folders, place: Path, name: str) -> Iterator[subprocess.Popen[str]]:
+def in_transaction(pair: MountPair, place: Path, name: str) -> Iterator[subprocess.Popen[str]]:
     """Stop a mount's daemon while a transaction is open under a delegation. It commits after a line of input."""
     command, daemon = [sys.executable, "-c", INTERRUPTED, name], servers(place)[-1]
     with subprocess.Popen(command, cwd=place, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
@@ -67,7 +70,7 @@ def in_transaction(folders: Folders, place: Path, name: str) -> Iterator[subproc
             assert process.stdout is not None
             assert process.stdout.readline() == "ready\n"
             os.kill(daemon, signal.SIGSTOP)
-            assert is_delegated(folders, name)
+            assert is_delegated(pair, name)
             yield process
         finally:
             if Path(f"/proc/{daemon}").exists():
@@ -76,43 +79,43 @@ def in_transaction(folders: Folders, place: Path, name: str) -> Iterator[subproc
 
 
 @pytest.mark.guarantee("Locks are cluster-wide")
-def test_sqlite_on_two_mounts_loses_no_update(folders: Folders) -> None:
-    python(folders, folders.first, ADD, "shared", "1")
+def test_sqlite_on_two_mounts_loses_no_update(pair: MountPair) -> None:
+    python(pair, pair.first, ADD, "shared", "1")
     with ThreadPoolExecutor(4) as threads:
-        places = (folders.first, folders.second) * 2
-        for done in [threads.submit(python, folders, place, ADD, "shared", "10") for place in places]:
+        places = (pair.first, pair.second) * 2
+        for done in [threads.submit(python, pair, place, ADD, "shared", "10") for place in places]:
             done.result()
-    assert python(folders, folders.second, CHECK, "shared") == "41"
+    assert python(pair, pair.second, CHECK, "shared") == "41"
 
 
 @pytest.mark.guarantee("A lost lock on a mount is fenced")
-def test_a_paused_mount_cannot_commit_its_transaction(folders: Folders, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_paused_mount_cannot_commit_its_transaction(pair: MountPair, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(m, "RECALL_TIMEOUT_MS", 500)
-    with in_transaction(folders, folders.first, "paused") as process:
-        python(folders, folders.second, ADD, "paused", "2")
-        os.kill(servers(folders.first)[-1], signal.SIGCONT)
-        assert process.communicate("\n", folders.timeout_s)[0] == "disk I/O error\n"
+    with in_transaction(pair, pair.first, "paused") as process:
+        python(pair, pair.second, ADD, "paused", "2")
+        os.kill(servers(pair.first)[-1], signal.SIGCONT)
+        assert process.communicate("\n", pair.timeout_s)[0] == "disk I/O error\n"
     monkeypatch.undo()
-    python(folders, folders.first, ADD, "paused", "1")
-    assert python(folders, folders.second, CHECK, "paused") == "8"
+    python(pair, pair.first, ADD, "paused", "1")
+    assert python(pair, pair.second, CHECK, "paused") == "8"
 
 
-def test_a_transaction_survives_a_daemon_kill(folders: Folders) -> None:
-    with in_transaction(folders, folders.first, "restarted") as process, ThreadPoolExecutor(1) as thread:
-        end_server(folders.first)
-        waiting = thread.submit(python, folders, folders.second, ADD, "restarted", "1")
-        assert process.communicate("\n", folders.timeout_s)[0] == "committed\n"
+def test_a_transaction_survives_a_daemon_kill(pair: MountPair) -> None:
+    with in_transaction(pair, pair.first, "restarted") as process, ThreadPoolExecutor(1) as thread:
+        end_server(pair.first)
+        waiting = thread.submit(python, pair, pair.second, ADD, "restarted", "1")
+        assert process.communicate("\n", pair.timeout_s)[0] == "committed\n"
         waiting.result()
-    assert python(folders, folders.second, CHECK, "restarted") == "7"
+    assert python(pair, pair.second, CHECK, "restarted") == "7"
 
 
 @pytest.mark.guarantee("A lost lock on a mount is fenced")
-def test_a_dead_mount_only_delays_others(folders: Folders, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_dead_mount_only_delays_others(pair: MountPair, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(m, "RECALL_TIMEOUT_MS", 500)
-    place = folders.first.parent / "dead"
-    folders.mount(place)
-    with in_transaction(folders, place, "orphaned"):
+    place = pair.first.parent / "dead"
+    pair.mount(place)
+    with in_transaction(pair, place, "orphaned"):
         for pid in servers(place):
             os.kill(pid, signal.SIGKILL)
-        python(folders, folders.second, ADD.replace("timeout=50", "timeout=0"), "orphaned", "1")
-    assert python(folders, folders.second, CHECK, "orphaned") == "6"
+        python(pair, pair.second, ADD.replace("timeout=50", "timeout=0"), "orphaned", "1")
+    assert python(pair, pair.second, CHECK, "orphaned") == "6"

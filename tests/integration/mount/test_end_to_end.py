@@ -17,14 +17,14 @@ import pytest
 
 from dfs.mount.device import mounts
 from tests.support.in_process.cluster import MemoryCluster
-from tests.support.mount.fuse_mounts import TIMEOUT_S, Folders, end_server, servers, why_not
+from tests.support.mount.fuse_mounts import TIMEOUT_S, MountPair, end_server, servers, why_not_mountable
 
 CALL_TIMEOUT_S = 3  # of the mount whose masters are paused
 
-pytestmark = pytest.mark.skipif(bool(why_not()), reason=why_not() or "it can be mounted")
+pytestmark = pytest.mark.skipif(bool(why_not_mountable()), reason=why_not_mountable() or "it can be mounted")
 
 
-def test_an_ordinary_session_works(folders: Folders) -> None:
+def test_an_ordinary_session_works(pair: MountPair) -> None:
     script = """
         mkdir -p a/b; echo one > a/f; echo two >> a/f; cp a/f a/b/g; mv a/b a/c; cat a/c/g
         sed -i s/one/three/ a/f; cat a/f; truncate -s 3 a/f; cat a/f; echo
@@ -32,47 +32,47 @@ def test_an_ordinary_session_works(folders: Folders) -> None:
         head -c 1500000 /dev/urandom > big; cp big copy; cmp big copy; tail -c 5 big | cmp - <(tail -c 5 copy)
         : > copy; stat -c %s copy; rm -r a t big copy; ls
     """
-    assert folders.shell(script) == "one\ntwo\nthree\ntwo\nthr\n0\n"
+    assert pair.shell(script) == "one\ntwo\nthree\ntwo\nthr\n0\n"
 
 
-def test_moving_a_file_from_the_mount_onto_itself_keeps_it(folders: Folders) -> None:
-    (folders.first / "only").write_text("copy")
+def test_moving_a_file_from_the_mount_onto_itself_keeps_it(pair: MountPair) -> None:
+    (pair.first / "only").write_text("copy")
     with pytest.raises(AssertionError, match="'/only' are the same file, accessed through a mount"):
-        folders.dfs("moveFromLocal", "-f", str(folders.first / "only"), "/only")
-    assert folders.dfs("cat", "/only") == "copy"
-    folders.dfs("moveFromLocal", str(folders.first / "only"), "/moved")
-    assert folders.shell("ls; cat moved; rm moved") == "moved\ncopy"
+        pair.dfs("moveFromLocal", "-f", str(pair.first / "only"), "/only")
+    assert pair.dfs("cat", "/only") == "copy"
+    pair.dfs("moveFromLocal", str(pair.first / "only"), "/moved")
+    assert pair.shell("ls; cat moved; rm moved") == "moved\ncopy"
 
 
-def test_open_sees_all_data_of_a_remote_close(folders: Folders) -> None:
-    folders.shell(
-        f"touch {folders.second}/shared; until [ -e shared ]; do sleep 0.1; done"
+def test_open_sees_all_data_of_a_remote_close(pair: MountPair) -> None:
+    pair.shell(
+        f"touch {pair.second}/shared; until [ -e shared ]; do sleep 0.1; done"
     )  # a new name can take a second to appear
     program = f"""
 for number in range(40):
     text = "x" * (number * 37 % 100) + str(number)
-    here, there = ({str(folders.first)!r}, {str(folders.second)!r})[:: 1 if number % 2 else -1]
+    here, there = ({str(pair.first)!r}, {str(pair.second)!r})[:: 1 if number % 2 else -1]
     with open(here + "/shared", "w") as file:
         file.write(text)
     with open(there + "/shared") as file:
         found = file.read()
     assert found == text, (number, found, text)
 """
-    assert folders.run(sys.executable, "-c", program) == ""
-    folders.shell("rm shared")
+    assert pair.run(sys.executable, "-c", program) == ""
+    pair.shell("rm shared")
 
 
 @pytest.mark.parametrize(
     "call", ["copy_file_range(source, target, 1 << 20)", "sendfile(target, source, None, 1 << 20)"]
 )
-def test_copy_by_the_kernel_has_all_data_of_a_remote_close(folders: Folders, call: str) -> None:
+def test_copy_by_the_kernel_has_all_data_of_a_remote_close(pair: MountPair, call: str) -> None:
     """These calls stop at the size that the kernel has cached, and the program does not refresh it with `fstat`."""
-    folders.shell(f"touch {folders.second}/grown; until [ -e grown ]; do sleep 0.1; done")
+    pair.shell(f"touch {pair.second}/grown; until [ -e grown ]; do sleep 0.1; done")
     program = f"""
 import os
 for size in range(1, 41):
     os.stat("grown")
-    with open("{folders.second}/grown", "r+") as file:
+    with open("{pair.second}/grown", "r+") as file:
         file.write("x" * size)
     source, target = os.open("grown", os.O_RDONLY), os.open("copy", os.O_WRONLY | os.O_CREAT | os.O_TRUNC)
     while os.{call}:
@@ -80,23 +80,21 @@ for size in range(1, 41):
     assert os.fstat(target).st_size == size, size
     os.close(source), os.close(target)
 """
-    assert folders.run(sys.executable, "-c", program) == ""
-    folders.shell("rm grown copy")
+    assert pair.run(sys.executable, "-c", program) == ""
+    pair.shell("rm grown copy")
 
 
-def test_appends_from_two_mounts_are_all_preserved(folders: Folders) -> None:
+def test_appends_from_two_mounts_are_all_preserved(pair: MountPair) -> None:
     line = 'for i in $(seq 40); do echo "$0 $i" >> {}/log; done'
-    commands = [
-        ["bash", "-ec", line.format(folder), name] for folder in (folders.first, folders.second) for name in "ab"
-    ]
+    commands = [["bash", "-ec", line.format(folder), name] for folder in (pair.first, pair.second) for name in "ab"]
     running = [subprocess.Popen([*command[:3], f"{n}{command[3]}"]) for n, command in enumerate(commands)]
     assert [program.wait(TIMEOUT_S) for program in running] == [0] * 4
-    found = folders.shell("cat log; rm log").splitlines()
+    found = pair.shell("cat log; rm log").splitlines()
     assert len(found) == len(set(found)) == 160
 
 
 @pytest.mark.guarantee("Open files outlive their names")
-def test_an_open_file_outlives_its_name(folders: Folders) -> None:
+def test_an_open_file_outlives_its_name(pair: MountPair) -> None:
     script = """
         echo one > f; exec 7<>f; rm f; echo two > f; cat <&7; echo more >&7; exec 8<f; mv f g; cat <&8; cat g
         exec 9>h; mv h i; echo late >&9; exec 9>&-; cat i
@@ -105,10 +103,10 @@ def test_an_open_file_outlives_its_name(folders: Folders) -> None:
         for i in $(seq 25); do echo $i >> log; done; exec 7<log; mv log old; read x <&7; echo $x
         echo 26 >> old; exec 8<old; rm old; tail -n 1 <&8
     """
-    assert folders.shell(script) == "one\ntwo\ntwo\nlate\nmoved\n1\n26\n"
+    assert pair.shell(script) == "one\ntwo\ntwo\nlate\nmoved\n1\n26\n"
 
 
-def test_only_one_process_can_create_a_lock_file(folders: Folders) -> None:
+def test_only_one_process_can_create_a_lock_file(pair: MountPair) -> None:
     program = f"""
 import os, threading
 won = []
@@ -119,18 +117,18 @@ def take(folder):
     except FileExistsError:
         pass
 for _ in range(20):
-    threads = [threading.Thread(target=take, args=(f,)) for f in ({str(folders.first)!r}, {str(folders.second)!r}) * 2]
+    threads = [threading.Thread(target=take, args=(f,)) for f in ({str(pair.first)!r}, {str(pair.second)!r}) * 2]
     [thread.start() for thread in threads]
     [thread.join() for thread in threads]
     assert len(won) == 1, won
     os.unlink(won.pop() + "/lock")
 """
-    assert folders.run(sys.executable, "-c", program) == ""
+    assert pair.run(sys.executable, "-c", program) == ""
 
 
-def test_close_reports_an_exceeded_quota(folders: Folders) -> None:
-    folders.shell("mkdir small")
-    with folders.cluster.client() as client:
+def test_close_reports_an_exceeded_quota(pair: MountPair) -> None:
+    pair.shell("mkdir small")
+    with pair.cluster.client() as client:
         client.quotas.set("/small", stored_size=300_000)
     program = """
 import errno, os
@@ -141,13 +139,13 @@ try:
 except OSError as error:
     print(errno.errorcode[error.errno])
 """
-    assert folders.run(sys.executable, "-c", program) == "EDQUOT\n"
-    assert folders.shell("stat -f -c %b small; rm -r small") == "24\n"
+    assert pair.run(sys.executable, "-c", program) == "EDQUOT\n"
+    assert pair.shell("stat -f -c %b small; rm -r small") == "24\n"
 
 
-def test_snapshots_are_readable_and_immutable(folders: Folders) -> None:
-    folders.shell("mkdir kept; echo old > kept/f")
-    with folders.cluster.client() as client:
+def test_snapshots_are_readable_and_immutable(pair: MountPair) -> None:
+    pair.shell("mkdir kept; echo old > kept/f")
+    with pair.cluster.client() as client:
         client.snapshots.create("/kept", "before")
     script = """
         echo new > kept/f; cat kept/.snapshot/before/f kept/f; ls -A kept; ls kept/.snapshot
@@ -155,21 +153,21 @@ def test_snapshots_are_readable_and_immutable(folders: Folders) -> None:
         cp kept/.snapshot/before/f kept/f; cat kept/f
     """
     try:
-        assert folders.shell(script) == "old\nnew\nf\nbefore\nrefused\nold\n"
+        assert pair.shell(script) == "old\nnew\nf\nbefore\nrefused\nold\n"
     finally:
-        with folders.cluster.client() as client:
+        with pair.cluster.client() as client:
             client.snapshots.remove("/kept", "before")
-    folders.shell("rm -r kept")
+    pair.shell("rm -r kept")
 
 
-def test_mounts_are_listed(folders: Folders) -> None:
-    listed = json.loads(folders.dfs("mount", "--json"))
-    assert {"folder": str(folders.first), "source": "memory:/"} in listed
+def test_mounts_are_listed(pair: MountPair) -> None:
+    listed = json.loads(pair.dfs("mount", "--json"))
+    assert {"folder": str(pair.first), "source": "memory:/"} in listed
 
 
-def test_programs_continue_when_the_daemon_is_killed(folders: Folders) -> None:
-    place = folders.first.parent / "successors"
-    folders.mount(place)
+def test_programs_continue_when_the_daemon_is_killed(pair: MountPair) -> None:
+    place = pair.first.parent / "successors"
+    pair.mount(place)
     script = """
         mkdir a; exec 7<>a/f 8>>a/log; echo one >&7; echo line >&8; rm a/f
         random=../random; head -c 3000000 /dev/urandom > $random; n=0
@@ -182,64 +180,62 @@ def test_programs_continue_when_the_daemon_is_killed(folders: Folders) -> None:
     program = subprocess.Popen(
         ["bash", "-euc", script], cwd=place, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
     )
-    folders.shell("until [ -e a/copy ]; do sleep 0.1; done", folder=place)
+    pair.shell("until [ -e a/copy ]; do sleep 0.1; done", cwd=place)
     for _ in range(4):
         time.sleep(0.3)  # only varies the moment of the kill
         end_server(place)
-    folders.shell("touch stop", folder=place)
+    pair.shell("touch stop", cwd=place)
     assert program.communicate(timeout=TIMEOUT_S)[0] == "one\ntwo\nline\nlast\ncopy\ncount\nlog\n"
-    folders.dfs("umount", str(place))
+    pair.dfs("umount", str(place))
 
 
-def test_restart_hands_a_mount_over_to_the_installed_version(folders: Folders) -> None:
-    place = folders.first.parent / "upgraded"
-    folders.mount(place)
+def test_restart_hands_a_mount_over_to_the_installed_version(pair: MountPair) -> None:
+    place = pair.first.parent / "upgraded"
+    pair.mount(place)
     script = "exec 7>f; echo one >&7; touch ready; until [ -e go ]; do sleep 0.1; done; echo two >&7; exec 7>&-; cat f"
     program = subprocess.Popen(["bash", "-euc", script], cwd=place, stdout=subprocess.PIPE, text=True)
-    folders.shell("until [ -e ready ]; do sleep 0.1; done", folder=place)
-    assert f"{place} is served by dfs" in folders.dfs("mount", "--restart", str(place))
+    pair.shell("until [ -e ready ]; do sleep 0.1; done", cwd=place)
+    assert f"{place} is served by dfs" in pair.dfs("mount", "--restart", str(place))
     assert len(servers(place)) == 3
-    folders.shell("touch go", folder=place)
+    pair.shell("touch go", cwd=place)
     assert program.communicate(timeout=TIMEOUT_S)[0] == "one\ntwo\n"
-    folders.dfs("umount", str(place))
+    pair.dfs("umount", str(place))
 
 
-def test_a_dead_mount_can_be_mounted_again(folders: Folders) -> None:
-    place = folders.first.parent / "killed"
-    folders.mount(place)
+def test_a_dead_mount_can_be_mounted_again(pair: MountPair) -> None:
+    place = pair.first.parent / "killed"
+    pair.mount(place)
     for pid in servers(place):
         os.kill(pid, signal.SIGKILL)
-    folders.shell(f"until ! stat {place}; do sleep 0.1; done 2>&1")
-    folders.mount(place)
-    folders.shell(f"echo again > {place}/f; cat f; rm f")
+    pair.shell(f"until ! stat {place}; do sleep 0.1; done 2>&1")
+    pair.mount(place)
+    pair.shell(f"echo again > {place}/f; cat f; rm f")
     link = place.with_name("link")
     link.symlink_to(place)
-    folders.dfs("umount", str(link))
-    assert place not in [found.folder for found in mounts()]
+    pair.dfs("umount", str(link))
+    assert place not in [found.mount_point for found in mounts()]
 
 
-def test_a_foreground_mount_reports_readiness_and_exits_cleanly_on_a_signal(folders: Folders) -> None:
-    place = folders.first.parent / "foreground"
+def test_a_foreground_mount_reports_readiness_and_exits_cleanly_on_a_signal(pair: MountPair) -> None:
+    place = pair.first.parent / "foreground"
     command = [sys.executable, "-P", "-m", "dfs", "mount", "--foreground", "-o", f"log={place}.log", str(place)]
     with subprocess.Popen(
-        command, cwd=folders.first.parent, env=folders.environ, stdout=subprocess.PIPE, text=True
+        command, cwd=pair.first.parent, env=pair.environ, stdout=subprocess.PIPE, text=True
     ) as mounting:
         assert mounting.stdout is not None
         assert mounting.stdout.readline() == f"{place} is mounted\n"
-        folders.shell("echo here > f; rm f", folder=place)
+        pair.shell("echo here > f; rm f", cwd=place)
         mounting.terminate()
         assert mounting.stdout.read() == ""
     assert mounting.returncode == 0
 
 
-def test_a_waiting_mount_works_as_soon_as_the_cluster_responds(folders: Folders) -> None:
-    place = folders.first.parent / "patient"
+def test_a_waiting_mount_works_as_soon_as_the_cluster_responds(pair: MountPair) -> None:
+    place = pair.first.parent / "patient"
     options = f"wait,timeout=1s,log={place}.log"
     command = [sys.executable, "-P", "-m", "dfs", "mount", "-o", options, str(place)]
-    with stopped(folders.cluster):
-        mounting = subprocess.Popen(
-            command, cwd=folders.first.parent, env=folders.environ, stderr=subprocess.PIPE, text=True
-        )
+    with stopped(pair.cluster):
+        mounting = subprocess.Popen(command, cwd=pair.first.parent, env=pair.environ, stderr=subprocess.PIPE, text=True)
         assert mounting.stderr is not None
         said = ""
         while "waiting until the cluster answers" not in said:
@@ -248,16 +244,16 @@ def test_a_waiting_mount_works_as_soon_as_the_cluster_responds(folders: Folders)
             said += line
     assert mounting.communicate(timeout=TIMEOUT_S) == (None, "")
     assert mounting.returncode == 0
-    folders.shell(f"echo late > {place}/f; cat f; rm f")
-    folders.dfs("umount", str(place))
+    pair.shell(f"echo late > {place}/f; cat f; rm f")
+    pair.dfs("umount", str(place))
 
 
 @pytest.mark.long
-def test_nothing_hangs_while_the_masters_are_unresponsive(folders: Folders) -> None:
+def test_nothing_hangs_while_the_masters_are_unresponsive(pair: MountPair) -> None:
     """Must run last, because it leaves the masters paused."""
-    place = folders.first.parent / "third"
-    folders.mount(place, CALL_TIMEOUT_S)
-    with stopped(folders.cluster):
+    place = pair.first.parent / "third"
+    pair.mount(place, CALL_TIMEOUT_S)
+    with stopped(pair.cluster):
         waiting = subprocess.Popen(["cat", str(place / "nothing")], stderr=subprocess.PIPE, text=True)
         killed = subprocess.Popen(
             ["bash", "-c", 'echo; read < "$0"', str(place / "nothing too")], stdout=subprocess.PIPE
@@ -273,8 +269,8 @@ def test_nothing_hangs_while_the_masters_are_unresponsive(folders: Folders) -> N
         assert time.monotonic() - began_s < CALL_TIMEOUT_S
         said = waiting.communicate(timeout=TIMEOUT_S)[1]
         assert "timed out" in said
-        folders.dfs("umount", str(place))
-    assert place not in [found.folder for found in mounts()]
+        pair.dfs("umount", str(place))
+    assert place not in [found.mount_point for found in mounts()]
 
 
 def is_asleep(pid: int) -> bool:

@@ -18,7 +18,7 @@ from dfs.mount.remote.client import MountClient
 from dfs.mount.server import Server, begin, notify
 from dfs.testing.cluster import wait_until
 from tests.support.in_process.cluster import MemoryCluster
-from tests.support.mount.fuse_mounts import TIMEOUT_S, require_permission, why_not
+from tests.support.mount.fuse_mounts import TIMEOUT_S, require_permission, why_not_mountable
 
 LIMIT = 100
 PROGRAM = """
@@ -37,7 +37,7 @@ subprocess.run(["umount", "covered"], check=True)
 """
 
 
-@pytest.mark.skipif(bool(why_not()) or os.geteuid() != 0, reason="requires root and FUSE")
+@pytest.mark.skipif(bool(why_not_mountable()) or os.geteuid() != 0, reason="requires root and FUSE")
 @pytest.mark.parametrize("can_prune", [True, False], ids=["this kernel", "before Linux 6.18"])
 def test_unused_entries_are_evicted(tmp_path: Path, can_prune: bool) -> None:
     def send(notification: Notification) -> None:

@@ -10,7 +10,7 @@ import pytest
 
 from dfs.mount.feed import ChangeFeed
 from dfs.mount.fuse import protocol as k
-from dfs.mount.handover.state import FolderNote
+from dfs.mount.handover.state import MountNote
 from tests.support.in_process.cluster import MemoryCluster
 from tests.support.mount.daemon import Server, copy
 from tests.support.mount.machine import Machine
@@ -53,5 +53,5 @@ def test_a_new_mount_has_no_gap_in_the_change_feed_after_its_first_request(
 
 def test_handover_state_without_features_implies_those_of_a_kernel_that_can_resend(cluster: MemoryCluster) -> None:
     with cluster.client() as client:
-        note = msgspec.msgpack.decode(msgspec.msgpack.encode([client.stat("/"), 1 << 20]), type=FolderNote)
+        note = msgspec.msgpack.decode(msgspec.msgpack.encode([client.stat("/"), 1 << 20]), type=MountNote)
     assert k.Feature.DIRECT_IO_ALLOW_MMAP | k.Feature.HAS_EXPIRE_ONLY in k.Feature(note.features)

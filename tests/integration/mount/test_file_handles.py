@@ -16,7 +16,7 @@ from dfs.client import DfsClient
 from dfs.mount.fuse import protocol as k
 from tests.support.in_process.cluster import MemoryCluster
 from tests.support.mount.daemon import Server
-from tests.support.mount.fuse_mounts import mounted_folders
+from tests.support.mount.fuse_mounts import mounted_pair
 from tests.support.mount.machine import Machine
 
 PROGRAM = """
@@ -58,11 +58,11 @@ def node_at(mount: Machine | Server, path: str) -> int:
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="open_by_handle_at requires root")
 def test_handles_work_on_a_mount_that_has_not_seen_their_files(tmp_path: Path) -> None:
-    with mounted_folders(tmp_path.resolve()) as folders:
-        folders.shell("mkdir -p a/b/c; echo -n kept > a/kept; echo -n old > a/replaced")
-        handles = folders.run(sys.executable, "-c", PROGRAM, "encode", "a/kept", "a/replaced", "a/b/c").split()
-        folders.shell("mv a z; echo -n new > new; mv new z/replaced")
-        found = folders.run(sys.executable, "-c", PROGRAM, "open", *handles, folder=folders.second)
+    with mounted_pair(tmp_path.resolve()) as pair:
+        pair.shell("mkdir -p a/b/c; echo -n kept > a/kept; echo -n old > a/replaced")
+        handles = pair.run(sys.executable, "-c", PROGRAM, "encode", "a/kept", "a/replaced", "a/b/c").split()
+        pair.shell("mv a z; echo -n new > new; mv new z/replaced")
+        found = pair.run(sys.executable, "-c", PROGRAM, "open", *handles, cwd=pair.second)
         assert found.split() == ["kept", "ESTALE", "z/b/c"]
 
 

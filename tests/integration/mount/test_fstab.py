@@ -18,7 +18,7 @@ import pytest
 
 from dfs.net.parts import NewAttributes
 from tests.support.in_process.cluster import MemoryCluster
-from tests.support.mount.fuse_mounts import TIMEOUT_S, Folders, cut, require_permission, why_not
+from tests.support.mount.fuse_mounts import TIMEOUT_S, MountPair, cut, require_permission, why_not_mountable
 
 Script = Callable[..., subprocess.CompletedProcess[str]]
 MISSING = [program for program in ("mount", "unshare", "nsenter", "findmnt", "setpriv") if not shutil.which(program)]
@@ -31,7 +31,7 @@ PRELUDE = """
 
 pytestmark = [
     pytest.mark.skipif(os.geteuid() != 0, reason="a mount namespace requires root"),
-    pytest.mark.skipif(bool(why_not()), reason=why_not() or "FUSE is available"),
+    pytest.mark.skipif(bool(why_not_mountable()), reason=why_not_mountable() or "FUSE is available"),
     pytest.mark.skipif(bool(MISSING), reason=f"not installed: {MISSING}"),
 ]
 
@@ -52,7 +52,7 @@ def environ(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, str]
             client.make_directory("/projects")
             client.put(b"text\n", "/projects/file", attributes=NewAttributes(mode=0o644))
         assert cluster.access().cluster != "dfs", "the source of an entry must differ from CLUSTER:PATH"
-        yield Folders(cluster, base).environ | {"SBIN": str(helper.parent), "PYTHON": sys.executable}
+        yield MountPair(cluster, base).environ | {"SBIN": str(helper.parent), "PYTHON": sys.executable}
 
 
 @pytest.fixture

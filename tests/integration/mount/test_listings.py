@@ -14,7 +14,7 @@ from dfs.mount.fuse import protocol as k
 from dfs.mount.handover.state import HandleNote
 from tests.support.in_process.cluster import MemoryCluster
 from tests.support.mount.daemon import Server, begin
-from tests.support.mount.fuse_mounts import mounted_folders
+from tests.support.mount.fuse_mounts import mounted_pair
 
 pytestmark = pytest.mark.guarantee("A listing on a mount is complete")
 
@@ -138,7 +138,7 @@ for size in 40, 126, 254, 1100:
         seen += more
     assert seen == wanted, (size, len(seen))
 """
-    with mounted_folders(tmp_path.resolve()) as folders, folders.cluster.client() as client:
+    with mounted_pair(tmp_path.resolve()) as pair, pair.cluster.client() as client:
         files = {f"/{size}/{number:04}": b"" for size in (40, 126, 254, 1100) for number in range(size + 1)}
         client.put_many(files, parents=True)
-        assert folders.run(sys.executable, "-c", program) == ""
+        assert pair.run(sys.executable, "-c", program) == ""

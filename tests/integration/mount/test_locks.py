@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.mount.fuse_mounts import TIMEOUT_S, Folders, end_server, python, why_not
+from tests.support.mount.fuse_mounts import TIMEOUT_S, MountPair, end_server, python, why_not_mountable
 
-pytestmark = pytest.mark.skipif(bool(why_not()), reason=why_not() or "it can be mounted")
+pytestmark = pytest.mark.skipif(bool(why_not_mountable()), reason=why_not_mountable() or "it can be mounted")
 
 COUNT = """
 import fcntl, os
@@ -87,15 +87,15 @@ def hold(folder: Path, *arguments: str) -> subprocess.Popen[bytes]:
 
 
 @pytest.mark.guarantee("Locks are cluster-wide")
-def test_a_counter_under_a_lock_is_correct_across_mounts(folders: Folders) -> None:
+def test_a_counter_under_a_lock_is_correct_across_mounts(pair: MountPair) -> None:
     with ThreadPoolExecutor(4) as threads:
-        work = [threads.submit(python, folders, place, COUNT) for place in (folders.first, folders.second) * 2]
+        work = [threads.submit(python, pair, place, COUNT) for place in (pair.first, pair.second) * 2]
         for done in work:
             done.result()
-    assert (folders.second / "count").read_bytes().split() == [b"24", b"24"]
+    assert (pair.second / "count").read_bytes().split() == [b"24", b"24"]
 
 
-def test_a_lock_holder_reads_all_remote_growth(folders: Folders) -> None:
+def test_a_lock_holder_reads_all_remote_growth(pair: MountPair) -> None:
     script = """
 import fcntl, os, sys
 short = []
@@ -111,47 +111,47 @@ for turn in range(30):
         fcntl.flock(here, fcntl.LOCK_UN)
 print(short)
 """
-    assert python(folders, folders.second, script, str(folders.first)) == "[]"
+    assert python(pair, pair.second, script, str(pair.first)) == "[]"
 
 
 @pytest.mark.guarantee("Locks are cluster-wide")
 @pytest.mark.parametrize("kind", ["flock", "lockf"])
-def test_a_lock_excludes_other_mounts_until_its_process_is_killed(folders: Folders, kind: str) -> None:
+def test_a_lock_excludes_other_mounts_until_its_process_is_killed(pair: MountPair, kind: str) -> None:
     name = f"held-{kind}"
-    with hold(folders.first, name, kind) as holder, ThreadPoolExecutor(1) as thread:
+    with hold(pair.first, name, kind) as holder, ThreadPoolExecutor(1) as thread:
         try:
-            for place in (folders.first, folders.second):
-                assert python(folders, place, TRY, name, kind) == "EAGAIN"
-            assert python(folders, folders.second, ALARM, name, kind) == "late", "who waits can give up"
-            waiting = thread.submit(python, folders, folders.second, WAIT, name, kind)
+            for place in (pair.first, pair.second):
+                assert python(pair, place, TRY, name, kind) == "EAGAIN"
+            assert python(pair, pair.second, ALARM, name, kind) == "late", "who waits can give up"
+            waiting = thread.submit(python, pair, pair.second, WAIT, name, kind)
         finally:
             holder.kill()
         assert waiting.result(TIMEOUT_S) == "free"
 
 
 @pytest.mark.parametrize("kind", ["flock", "lockf"])
-def test_locks_survive_a_daemon_kill(folders: Folders, kind: str) -> None:
-    place, name = folders.first.parent / f"locked-{kind}", f"kept-{kind}"
-    folders.mount(place)
+def test_locks_survive_a_daemon_kill(pair: MountPair, kind: str) -> None:
+    place, name = pair.first.parent / f"locked-{kind}", f"kept-{kind}"
+    pair.mount(place)
     with hold(place, name, kind) as holder, ThreadPoolExecutor(1) as thread:
         try:
-            waiting = thread.submit(python, folders, place, WAIT, name, kind)
+            waiting = thread.submit(python, pair, place, WAIT, name, kind)
             for _ in range(2):
                 end_server(place)
-                assert python(folders, folders.second, TRY, name, kind) == "EAGAIN"
+                assert python(pair, pair.second, TRY, name, kind) == "EAGAIN"
             assert not waiting.done()
         finally:
             holder.kill()
         assert waiting.result(TIMEOUT_S) == "free"
-    assert python(folders, folders.second, TRY, name, kind) == "free"
-    folders.dfs("umount", str(place))
+    assert python(pair, pair.second, TRY, name, kind) == "free"
+    pair.dfs("umount", str(place))
 
 
-def test_a_local_deadlock_is_reported(folders: Folders) -> None:
-    assert python(folders, folders.first, CROSS) == "1"
+def test_a_local_deadlock_is_reported(pair: MountPair) -> None:
+    assert python(pair, pair.first, CROSS) == "1"
 
 
-def test_sqlite_works_across_mounts(folders: Folders) -> None:
+def test_sqlite_works_across_mounts(pair: MountPair) -> None:
     script = """
 import sqlite3
 for turn in range(5):
@@ -161,14 +161,14 @@ for turn in range(5):
         database.execute("insert into t values (?)", (turn,))
 """
     with ThreadPoolExecutor(2) as threads:
-        for done in [threads.submit(python, folders, place, script) for place in (folders.first, folders.second)]:
+        for done in [threads.submit(python, pair, place, script) for place in (pair.first, pair.second)]:
             done.result()
     count = "import sqlite3; print(*sqlite3.connect('both.db').execute('select count(*), sum(a) from t').fetchone())"
-    assert python(folders, folders.first, count) == "10 20"
+    assert python(pair, pair.first, count) == "10 20"
 
 
 @pytest.mark.parametrize("change", ["mv job/file job/other", "mv job done", "rm job/file", "rm -r job"])
-def test_a_process_continues_after_a_remote_rename_or_delete(folders: Folders, change: str) -> None:
+def test_a_process_continues_after_a_remote_rename_or_delete(pair: MountPair, change: str) -> None:
     script = """
 import os, subprocess, sys
 os.makedirs("job", exist_ok=True)
@@ -181,12 +181,12 @@ with open("job/file", "w") as file, open("job/log", "a") as log:
     print("two", file=file)
     print("two", file=log)
 """
-    python(folders, folders.first, script, change, str(folders.second))
-    found = folders.shell("cat */file */other 2>/dev/null || true; rm -rf job done", folder=folders.second)
+    python(pair, pair.first, script, change, str(pair.second))
+    found = pair.shell("cat */file */other 2>/dev/null || true; rm -rf job done", cwd=pair.second)
     assert found == ("" if change.startswith("rm") else "one\ntwo\n")
 
 
-def test_appends_do_not_reach_the_file_that_took_the_name(folders: Folders) -> None:
+def test_appends_do_not_reach_the_file_that_took_the_name(pair: MountPair) -> None:
     script = """
 import subprocess, sys
 with open("log", "a") as log:
@@ -195,5 +195,5 @@ with open("log", "a") as log:
     subprocess.run(change, shell=True, check=True, cwd=sys.argv[1])
     print("two", file=log)
 """
-    python(folders, folders.first, script, str(folders.second))
-    assert folders.shell("cat log log.1", folder=folders.second) == "new\none\ntwo\n"
+    python(pair, pair.first, script, str(pair.second))
+    assert pair.shell("cat log log.1", cwd=pair.second) == "new\none\ntwo\n"

@@ -60,9 +60,9 @@ def test_the_size_of_a_growing_file_is_not_cached_from_a_listing(
         directory = int.from_bytes(here.ask(k.OpenDirectory(0))[:8], "little")
         assert dict(names(here.ask(k.ReadDirectory(directory, 0, 1 << 20, True))))["listed-log"] == 0
         appender.append(b"line\n").result()
-        told = here.ask(k.Lookup("listed-log"))
-        assert int.from_bytes(told[48:56], "little") == 10
-        assert int.from_bytes(told[16:24], "little") == 0, "the attribute timeout in seconds"
+        reported = here.ask(k.Lookup("listed-log"))
+        assert int.from_bytes(reported[48:56], "little") == 10
+        assert int.from_bytes(reported[16:24], "little") == 0, "the attribute timeout in seconds"
 
 
 def test_a_log_reader_bypasses_the_page_cache(here: Machine, there: Machine) -> None:

@@ -17,7 +17,7 @@ from dfs.mount.handlers.names import RENAME_NOREPLACE, RENAME_WHITEOUT
 from dfs.mount.remote.client import MountClient
 from dfs.net.parts import NewAttributes
 from tests.support.in_process.commands import cluster_at_level
-from tests.support.mount.fuse_mounts import Folders, mounted_folders
+from tests.support.mount.fuse_mounts import MountPair, mounted_pair
 
 LOWER = """
     mkdir -p lower/{deleted,opaque,replaced,kept/sub,redirected} merged
@@ -50,34 +50,34 @@ print(ctypes.get_errno() if failed else 0, os.stat("a").st_mode, os.stat("a").st
 
 
 @pytest.fixture(scope="module")
-def folders(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Folders]:
-    with mounted_folders(tmp_path_factory.mktemp("overlay")) as found:
+def pair(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MountPair]:
+    with mounted_pair(tmp_path_factory.mktemp("overlay")) as found:
         yield found
 
 
 @pytest.mark.parametrize("options", ["redirect_dir=on", "redirect_dir=on,metacopy=on", "userxattr"])
-def test_upper_directory_behaves_like_a_local_one(folders: Folders, tmp_path: Path, options: str) -> None:
+def test_upper_directory_behaves_like_a_local_one(pair: MountPair, tmp_path: Path, options: str) -> None:
     def run(base: Path) -> str:
         script = f"BASE={base} OPTIONS={options}; {WORKLOAD}"
-        return folders.run("unshare", "--mount", "bash", "-euc", script, folder=tmp_path)
+        return pair.run("unshare", "--mount", "bash", "-euc", script, cwd=tmp_path)
 
-    folders.shell(LOWER, tmp_path)
+    pair.shell(LOWER, tmp_path)
     probe = f"mkdir u w; unshare --mount mount -t overlay o -o lowerdir=lower,upperdir=u,workdir=w,{options} merged"
     if subprocess.run(["bash", "-ec", probe], cwd=tmp_path, capture_output=True, check=False).returncode:
         pytest.skip("overlayfs cannot be mounted with a local upper directory here")
     expected = run(tmp_path / "local")
     assert "deleted c 0 0" in expected, "the workload left no whiteout"
-    assert run(folders.first / tmp_path.name) == expected
+    assert run(pair.first / tmp_path.name) == expected
 
 
 @pytest.mark.parametrize(
     ("flags", "setup", "number"),
     [(0, "", 0), (0, "b", 0), (RENAME_NOREPLACE, "", 0), (RENAME_NOREPLACE, "b", errno.EEXIST)],
 )
-def test_whiteout_is_visible_immediately(folders: Folders, flags: int, setup: str, number: int) -> None:
-    directory = Path(folders.shell(f"cd $(mktemp -dp $PWD); touch a {setup}; chmod 600 a; ls -l >&2; pwd").strip())
+def test_whiteout_is_visible_immediately(pair: MountPair, flags: int, setup: str, number: int) -> None:
+    directory = Path(pair.shell(f"cd $(mktemp -dp $PWD); touch a {setup}; chmod 600 a; ls -l >&2; pwd").strip())
     mode = stat.S_IFREG | 0o600 if number else stat.S_IFCHR
-    found = folders.run(sys.executable, "-c", RENAME, str(flags | RENAME_WHITEOUT), folder=directory)
+    found = pair.run(sys.executable, "-c", RENAME, str(flags | RENAME_WHITEOUT), cwd=directory)
     assert found.split() == [str(number), str(mode), "0", "a", "b"]
 
 

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.mount.fuse_mounts import TIMEOUT_S, Folders, mounted_folders
+from tests.support.mount.fuse_mounts import TIMEOUT_S, MountPair, mounted_pair
 
 IS_LONG = os.environ.get("MOUNT") == "all"
 LONG_S = 3600.0
@@ -81,34 +81,34 @@ PROGRAMS = {  # name: script, expected output, default size and size with MOUNT=
 
 
 @pytest.fixture(scope="module")
-def folders(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Folders]:
+def pair(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MountPair]:
     base = tmp_path_factory.mktemp("programs").resolve()
-    with mounted_folders(base, *([LONG_S] if IS_LONG else [])) as found:
+    with mounted_pair(base, *([LONG_S] if IS_LONG else [])) as found:
         found.timeout_s = LONG_S if IS_LONG else TIMEOUT_S
         yield found
 
 
 @pytest.mark.parametrize("name", PROGRAMS)
-def test_a_program_works_on_a_mount(folders: Folders, name: str) -> None:
+def test_a_program_works_on_a_mount(pair: MountPair, name: str) -> None:
     script, expected, short, long = PROGRAMS[name]
     size = long if IS_LONG else short
     if not size:
         pytest.skip("the long variant; MOUNT=all runs it")
     if name != "sqlite3" and shutil.which(name) is None:  # sqlite3 is part of Python
         pytest.skip(f"{name} is not installed")
-    place = folders.first / name
+    place = pair.first / name
     place.mkdir()
-    assert folders.shell(f"SIZE={size}\n{script}", place) == expected
-    folders.shell(f"rm -r {name}")
+    assert pair.shell(f"SIZE={size}\n{script}", place) == expected
+    pair.shell(f"rm -r {name}")
 
 
-def test_random_operations_preserve_every_byte(folders: Folders) -> None:
+def test_random_operations_preserve_every_byte(pair: MountPair) -> None:
     program = Path(__file__).parents[2] / "support" / "models" / "random_file_operations.py"
     count = "2000" if IS_LONG else "200"  # each commit costs this process a descriptor
     commands = [
         [sys.executable, str(program), str(place), count, str(seed)]
-        for seed, place in enumerate((folders.first, folders.second))
+        for seed, place in enumerate((pair.first, pair.second))
     ]
     running = [subprocess.Popen(command, stderr=subprocess.PIPE, text=True) for command in commands]
-    said = [program.communicate(timeout=folders.timeout_s)[1] for program in running]
+    said = [program.communicate(timeout=pair.timeout_s)[1] for program in running]
     assert [program.returncode for program in running] == [0, 0], said

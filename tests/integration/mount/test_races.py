@@ -70,9 +70,9 @@ def test_mode_and_times_of_a_deleted_open_file_can_be_set(here: Machine) -> None
     handle = here.open(node)
     here.ask(k.Unlink("nameless"))
     here.ask(k.SetAttributes(k.SET_MODE | k.SET_MTIME, handle, 0, 0, 7 * 10**9, 0o600, 0, 0), node)
-    told = here.ask(k.GetAttributes(0, 0), node)
-    assert int.from_bytes(told[16 + 60 : 16 + 64], "little") == 0o100600
-    assert int.from_bytes(told[16 + 32 : 16 + 40], "little") == 7
+    reported = here.ask(k.GetAttributes(0, 0), node)
+    assert int.from_bytes(reported[16 + 60 : 16 + 64], "little") == 0o100600
+    assert int.from_bytes(reported[16 + 32 : 16 + 40], "little") == 7
 
 
 def test_o_creat_does_not_bypass_the_permission_check(here: Machine) -> None:

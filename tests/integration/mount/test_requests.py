@@ -293,9 +293,9 @@ def test_creating_a_file_needs_no_read_request(counted: CountedMachine, monkeypa
             counted.ask(k.GetXattr("security.capability", 0), node)
         counted.write(handle, b"x")
         counted.close(handle)
-    told = counted.ask(k.GetAttributes(0, 0), directory_node)
+    reported = counted.ask(k.GetAttributes(0, 0), directory_node)
     monkeypatch.undo()
-    seconds, rest_ns = struct.unpack_from("<Q", told, 48)[0], struct.unpack_from("<I", told, 68)[0]
+    seconds, rest_ns = struct.unpack_from("<Q", reported, 48)[0], struct.unpack_from("<I", reported, 68)[0]
     assert counted.client.lookup("/made").mtime_us == seconds * 10**6 + rest_ns // 1000
 
 
@@ -367,8 +367,8 @@ def test_remote_changes_invalidate_the_kernel_caches(cluster: MemoryCluster, the
         assert int.from_bytes(found[16:24], "little") > 1, "a long entry timeout"
         there.ask(k.SetAttributes(k.SET_MODE, 0, 0, 0, 0, 0o600, 0, 0), int.from_bytes(made[:8], "little"))
         poll()
-        told = here.ask(k.GetAttributes(0, 0), int.from_bytes(found[:8], "little"))
-        assert int.from_bytes(told[76:80], "little") == 0o100600
+        reported = here.ask(k.GetAttributes(0, 0), int.from_bytes(found[:8], "little"))
+        assert int.from_bytes(reported[76:80], "little") == 0o100600
     finally:
         here.end()
 
@@ -397,17 +397,17 @@ def test_ftruncate_removes_data_that_was_appended_remotely(here: Machine, there:
 def test_a_device_node_keeps_its_number(here: Machine, there: Machine) -> None:
     number = os.makedev(8, 300)
     here.ask(k.MakeNode("disk", 0o060640, number, 0o022))
-    told = there.ask(k.Lookup("disk"))
-    assert struct.unpack_from("<I", told, 40 + 60) == (0o060640,)
-    assert struct.unpack_from("<I", told, 40 + 76) == (number,)
+    reported = there.ask(k.Lookup("disk"))
+    assert struct.unpack_from("<I", reported, 40 + 60) == (0o060640,)
+    assert struct.unpack_from("<I", reported, 40 + 76) == (number,)
     here.ask(k.Unlink("disk"))
 
 
 def test_an_explicit_atime_is_reported(here: Machine) -> None:
     node = here.put("read", b"")
     here.ask(k.SetAttributes(k.SET_ATIME, 0, 0, 7 * 10**9 + 5, 0, 0, 0, 0), node)
-    told = here.ask(k.GetAttributes(0, 0), node)
-    assert struct.unpack_from("<Q16xI", told, 16 + 24) == (7, 5)
+    reported = here.ask(k.GetAttributes(0, 0), node)
+    assert struct.unpack_from("<Q16xI", reported, 16 + 24) == (7, 5)
 
 
 def test_an_overlong_path_gives_enametoolong(here: Machine) -> None:
@@ -475,19 +475,19 @@ def test_copy_file_range_of_a_whole_file_shares_its_chunks(here: Machine, monkey
 
 
 def test_local_changes_update_the_cached_attributes(here: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
-    def told(node: int) -> tuple[int, int]:
+    def reported(node: int) -> tuple[int, int]:
         answer = here.ask(k.GetAttributes(0, 0), node)
         return struct.unpack_from("<Q", answer, 16 + 8)[0], struct.unpack_from("<I", answer, 16 + 60)[0] & 0o7777
 
     source, (node, handle) = here.open(here.put("from", b"12345"), os.O_RDONLY), here.create("to")
     monkeypatch.setattr(Freshness, "is_current", lambda _nodes, asked_s: asked_s > 0)
-    assert told(node) == (0, 0o644)
+    assert reported(node) == (0, 0o644)
     here.ask(k.CopyRange(source, 0, node, handle, 0, 1 << 30, 0))
-    assert told(node) == (5, 0o644)
+    assert reported(node) == (5, 0o644)
     here.ask(k.SetAttributes(k.SET_MODE, 0, 0, 0, 0, 0o4755, 0, 0), node)
     here.ask(k.Write(handle, 0, memoryview(b"x"), k.WRITE_KILL_SUIDGID, 0))
     here.close(handle)
-    assert told(node) == (5, 0o755)
+    assert reported(node) == (5, 0o755)
 
 
 def test_acquiring_a_lock_revalidates_the_file(here: Machine, there: Machine, monkeypatch: pytest.MonkeyPatch) -> None:

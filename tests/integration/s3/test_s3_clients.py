@@ -20,7 +20,7 @@ import pytest
 from dfs.testing.cluster import ClusterUnderTest, wait_until
 from tests.support.frontends.certificate import write_certificate
 from tests.support.frontends.s3 import new_credentials, running_gateway
-from tests.support.mount.fuse_mounts import cut, require_permission, why_not
+from tests.support.mount.fuse_mounts import cut, require_permission, why_not_mountable
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
 
@@ -314,7 +314,7 @@ def mounted(cluster, base):
 
 
 @pytest.mark.guarantee("An ETag ends with its content")
-@pytest.mark.skipif(bool(why_not()), reason=why_not())
+@pytest.mark.skipif(bool(why_not_mountable()), reason=why_not_mountable())
 def test_an_object_edited_in_a_mount_has_new_bytes_and_a_new_etag(cluster, client, s3, run, tmp_path):
     edits = {
         "printf X | dd of={} bs=1 seek=1 conv=notrunc": b"fXur",

@@ -108,7 +108,7 @@ class SyncedDisk:
         names: dict[str, str] = {}
         with os.scandir(directory) as entries:
             for entry in entries:
-                kind = "folder" if entry.is_dir() else (self._identity(entry.inode()) or "never synced")
+                kind = "directory" if entry.is_dir() else (self._identity(entry.inode()) or "never synced")
                 names[entry.name] = kind
         inside = directory.relative_to(self._directory)
         _replace(_listing(self._mirror, "" if inside == Path() else str(inside)), json.dumps(names).encode())
@@ -155,7 +155,7 @@ def _restore(directory: Path, inside: str, mirror: Path, files: dict[str, Path])
     if not listing.exists():
         return
     for name, kind in json.loads(listing.read_bytes()).items():
-        if kind == "folder":
+        if kind == "directory":
             _restore(directory, f"{inside}/{name}".lstrip("/"), mirror, files)
             continue
         if kind in files:

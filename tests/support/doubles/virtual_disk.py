@@ -136,19 +136,19 @@ class VirtualDisk:
 
     @property
     def used(self) -> int:
-        inodes = {id(one): one for folder in self._directories.values() for one in folder.live.values()}
+        inodes = {id(one): one for directory in self._directories.values() for one in directory.live.values()}
         return sum(len(inode.live) for inode in inodes.values())
 
     def lose_power(self) -> None:
         """Keep the fsynced data and a random part of the rest."""
         survival = self._rng.choice((0.0, 1.0, 0.5, self._rng.random()))
         seen: set[int] = set()
-        for folder in self._directories.values():
-            for inode in [*folder.live.values(), *folder.durable.values(), *(c[1] for c in folder.pending)]:
+        for directory in self._directories.values():
+            for inode in [*directory.live.values(), *directory.durable.values(), *(c[1] for c in directory.pending)]:
                 if inode is not None and id(inode) not in seen:
                     seen.add(id(inode))
                     inode.lose_power(self._rng, survival)
-            folder.lose_power(self._rng)
+            directory.lose_power(self._rng)
         self.operations_left = _NEVER
 
     def copy_files(self) -> Files:
@@ -165,8 +165,8 @@ class VirtualDisk:
     def set_back(self, files: Files) -> None:
         """Roll all files back to this content, like a disk snapshot. Existing files keep their handles."""
         for path, contents in files.items():
-            folder = self._directories[path]
-            names = {name: folder.live.get(name) or self._make_inode() for name in contents}
+            directory = self._directories[path]
+            names = {name: directory.live.get(name) or self._make_inode() for name in contents}
             for name, inode in names.items():
                 inode.live, inode.durable = bytearray(contents[name]), contents[name]
                 inode.pending.clear()
@@ -201,20 +201,20 @@ class VirtualDisk:
         return path in self._directories
 
     def inode(self, path: VirtualPath) -> _Inode:
-        inode = self.directory(path.folder).live.get(path.name)
+        inode = self.directory(path.dirname).live.get(path.name)
         if inode is None:
             raise _error(errno.ENOENT, str(path))
         return inode
 
     def open(self, path: VirtualPath, *, create: bool, truncate: bool) -> _Inode:
-        folder = self.directory(path.folder)
-        inode = folder.live.get(path.name)
+        directory = self.directory(path.dirname)
+        inode = directory.live.get(path.name)
         if inode is None:
             if not create:
                 raise _error(errno.ENOENT, str(path))
             self.operate()
             inode = self._make_inode()
-            folder.change(path.name, inode)
+            directory.change(path.name, inode)
         elif truncate and inode.live:
             self.operate()
             inode.truncate(0)
@@ -249,10 +249,10 @@ class VirtualPath:
 
     def __init__(self, disk: VirtualDisk, path: str) -> None:
         self.disk = disk
-        self.folder, _, self.name = path.rpartition("/")
+        self.dirname, _, self.name = path.rpartition("/")
 
     def __str__(self) -> str:
-        return f"{self.folder}/{self.name}"
+        return f"{self.dirname}/{self.name}"
 
     def __truediv__(self, name: str) -> VirtualPath:
         return VirtualPath(self.disk, f"{self}/{name}")
@@ -264,11 +264,11 @@ class VirtualPath:
     @property
     def parent(self) -> VirtualPath:
         """The parent directory; a top-level directory is its own parent."""
-        return VirtualPath(self.disk, self.folder) if self.folder else self
+        return VirtualPath(self.disk, self.dirname) if self.dirname else self
 
     @property
     def parents(self) -> tuple[VirtualPath, ...]:
-        return (self.parent, *self.parent.parents) if self.folder else ()
+        return (self.parent, *self.parent.parents) if self.dirname else ()
 
     def mkdir(self, mode: int = 0o777, parents: bool = False, exist_ok: bool = False) -> None:
         del mode, parents, exist_ok
@@ -277,7 +277,7 @@ class VirtualPath:
 
     def exists(self) -> bool:
         return self.disk.is_directory(str(self)) or (
-            self.disk.is_directory(self.folder) and self.name in self.disk.directory(self.folder).live
+            self.disk.is_directory(self.dirname) and self.name in self.disk.directory(self.dirname).live
         )
 
     def glob(self, pattern: str) -> Iterator[VirtualPath]:
@@ -294,18 +294,18 @@ class VirtualPath:
         return VirtualFile(self, self.disk.open(self, create="w" in mode, truncate="w" in mode))
 
     def unlink(self, missing_ok: bool = False) -> None:
-        folder = self.disk.directory(self.folder)
-        if self.name in folder.live:
+        directory = self.disk.directory(self.dirname)
+        if self.name in directory.live:
             self.disk.operate()
-            folder.change(self.name, None)
+            directory.change(self.name, None)
         elif not missing_ok:
             raise _error(errno.ENOENT, str(self))
 
     def rename(self, target: VirtualPath) -> None:
-        assert target.folder == self.folder, "moving between directories is not modelled"
+        assert target.dirname == self.dirname, "moving between directories is not modelled"
         inode = self.disk.inode(self)
         self.disk.operate()
-        self.disk.directory(self.folder).change(target.name, inode, self.name)
+        self.disk.directory(self.dirname).change(target.name, inode, self.name)
 
 
 class VirtualFile:

@@ -17,11 +17,11 @@ PROGRAM = shutil.which("minio")
 
 
 @contextmanager
-def running_minio(folder):
+def running_minio(directory):
     """Yield the address and the credentials of a server with one drive. It inherits no environment."""
     address, credentials = f"127.0.0.1:{free_ports(1)[0]}", Credentials("reference", secrets.token_hex(16))
     environment = {
-        "HOME": str(folder),
+        "HOME": str(directory),
         "MINIO_ROOT_USER": credentials.access_key,
         "MINIO_ROOT_PASSWORD": credentials.secret_key,
         "MINIO_UPDATE": "off",
@@ -29,14 +29,22 @@ def running_minio(folder):
         "MINIO_BROWSER": "off",
         "MINIO_CI_CD": "on",  # small buffers, and a directory of the root file system may be a drive
     }
-    command = [PROGRAM, "server", "--address", address, "--certs-dir", str(folder / "certs"), str(folder / "drive")]
+    command = [
+        PROGRAM,
+        "server",
+        "--address",
+        address,
+        "--certs-dir",
+        str(directory / "certs"),
+        str(directory / "drive"),
+    ]
     with (
-        (folder / "minio.log").open("wb") as log,
+        (directory / "minio.log").open("wb") as log,
         subprocess.Popen(command, env=environment, stdin=subprocess.DEVNULL, stdout=log, stderr=log) as process,
     ):
         try:
             wait_until(lambda: process.poll() is not None or _is_ready(address), 120, "MinIO is ready")
-            assert process.poll() is None, (folder / "minio.log").read_text()
+            assert process.poll() is None, (directory / "minio.log").read_text()
             yield address, credentials
         finally:
             process.kill()

@@ -92,8 +92,8 @@ def running_dashboard(cluster, *arguments):
 
 
 @contextmanager
-def chromium(folder):
-    """Yield a Selenium driver that saves downloads in `folder`/downloads. Nothing is ever downloaded to start it."""
+def chromium(directory):
+    """Yield a Selenium driver that saves downloads in `directory`/downloads. Nothing is ever downloaded to start it."""
     program, driver = shutil.which("chromium") or shutil.which("chromium-browser"), shutil.which("chromedriver")
     if not (program and driver):
         pytest.skip("needs chromium and chromedriver on PATH; on Debian: apt install chromium chromium-driver")
@@ -102,13 +102,13 @@ def chromium(folder):
     options = webdriver.ChromeOptions()
     options.binary_location = program
     only_loopback = "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1"
-    for flag in (*CHROMIUM_FLAGS, only_loopback, f"--user-data-dir={folder / 'profile'}", "--window-size=1280,900"):
+    for flag in (*CHROMIUM_FLAGS, only_loopback, f"--user-data-dir={directory / 'profile'}", "--window-size=1280,900"):
         options.add_argument(flag)
     if os.geteuid() == 0:
         options.add_argument("--no-sandbox")  # Chromium does not start as root without it
-    options.add_experimental_option("prefs", {"download.default_directory": str(folder / "downloads")})
+    options.add_experimental_option("prefs", {"download.default_directory": str(directory / "downloads")})
     options.set_capability("goog:loggingPrefs", {"browser": "ALL", "performance": "ALL"})
-    environ = {**os.environ, "HOME": str(folder)}
+    environ = {**os.environ, "HOME": str(directory)}
     with pytest.MonkeyPatch.context() as patch:
         for name in [name for name in os.environ if name.lower().endswith("_proxy")]:
             patch.delenv(name)

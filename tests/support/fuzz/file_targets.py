@@ -57,9 +57,9 @@ SERVER_ID = "73" * 16
 def _directory() -> Path:
     """Return a temporary directory, in memory if possible, that is removed at exit."""
     shared = Path("/dev/shm")
-    folder = Path(tempfile.mkdtemp(prefix="dfs-fuzz-", dir=shared if shared.is_dir() else None))
-    atexit.register(shutil.rmtree, folder, ignore_errors=True)
-    return folder
+    directory = Path(tempfile.mkdtemp(prefix="dfs-fuzz-", dir=shared if shared.is_dir() else None))
+    atexit.register(shutil.rmtree, directory, ignore_errors=True)
+    return directory
 
 
 def _file(name: str, data: bytes) -> Path:
@@ -139,8 +139,8 @@ def identity(data: bytes) -> None:
 
 def scrub_position(data: bytes) -> None:
     """Load the scrubber's position, which must never raise."""
-    folder = _file(f"scrub/{POSITION_FILE}", data).parent
-    position = PositionFiles(lambda: [folder]).load()
+    directory = _file(f"scrub/{POSITION_FILE}", data).parent
+    position = PositionFiles(lambda: [directory]).load()
     bytes.fromhex(position.verified)
 
 
@@ -190,8 +190,8 @@ def chaos_report(data: bytes) -> None:
 
 
 def _undo_sample() -> bytes:
-    with tempfile.TemporaryDirectory() as folder:
-        journal = Journal.begin(Path(folder), Head("run", CLUSTER, ("h:1",), "/c/cluster.ini", 7))
+    with tempfile.TemporaryDirectory() as directory:
+        journal = Journal.begin(Path(directory), Head("run", CLUSTER, ("h:1",), "/c/cluster.ini", 7))
         done = journal.add(RunCommand("m1", ("systemctl", "start", "dfs-master@m1")))
         journal.add(StartNode("c1", "/c/cluster.ini"))
         journal.done(done)
@@ -209,15 +209,15 @@ def _report_sample() -> bytes:
 
 
 def _seal_sample() -> bytes:
-    with tempfile.TemporaryDirectory() as folder:
-        path = Path(folder) / "seal"
+    with tempfile.TemporaryDirectory() as directory:
+        path = Path(directory) / "seal"
         write_seal(path, HANDLE, Seal(5, 7, (), (b"a" * 16,)))
         return path.read_bytes()
 
 
 def _checkpoint_sample() -> bytes:
-    with tempfile.TemporaryDirectory() as folder:
-        path = Path(folder) / "checkpoint"
+    with tempfile.TemporaryDirectory() as directory:
+        path = Path(directory) / "checkpoint"
         head = CheckpointHead((b"", 6, 1), (b"", 7, 1))
         write_checkpoint(path, head, MasterState().dump(), fsync=False)
         return path.read_bytes()

@@ -82,10 +82,10 @@ class LoopbackChunkServer:
 
 
 @contextlib.contextmanager
-def loopback_servers(folder: Path, *names: str) -> Iterator[list[LoopbackChunkServer]]:
-    """Run one server per name, each in its own subdirectory of `folder`."""
+def loopback_servers(directory: Path, *names: str) -> Iterator[list[LoopbackChunkServer]]:
+    """Run one server per name, each in its own subdirectory of `directory`."""
     with contextlib.ExitStack() as stack:
-        yield [stack.enter_context(contextlib.closing(LoopbackChunkServer(folder / name))) for name in names]
+        yield [stack.enter_context(contextlib.closing(LoopbackChunkServer(directory / name))) for name in names]
 
 
 def soon(seconds: float = 20.0) -> Deadline:

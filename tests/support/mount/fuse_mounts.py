@@ -34,7 +34,7 @@ GUARD_S = 240.0  # watchdog timeout for all of them; about ten times the usual d
 subprocess._USE_VFORK = False  # type: ignore[attr-defined]
 
 
-def why_not() -> str:
+def why_not_mountable() -> str:
     """Return why FUSE mounts are unavailable here, or "" if they are available."""
     if not DEVICE.exists():
         return f"{DEVICE} is missing: the kernel has no FUSE, or the container was started without --device {DEVICE}"
@@ -45,7 +45,7 @@ def why_not() -> str:
     return ""
 
 
-class Folders:
+class MountPair:
     """An in-process cluster and two mounts of it, each with its own daemon."""
 
     def __init__(self, cluster: MemoryCluster, base: Path) -> None:
@@ -58,18 +58,18 @@ class Folders:
         settings = {"masters": access.masters, "cluster": access.cluster, "secret_file": str(access.secret_file)}
         (base / "settings.json").write_text(json.dumps(settings), encoding="utf-8")
 
-    def mount(self, folder: Path, timeout_s: int = 30) -> None:
+    def mount(self, mount_point: Path, timeout_s: int = 30) -> None:
         with contextlib.suppress(FileExistsError):
-            folder.mkdir()
-        self.dfs("mount", "-o", f"timeout={timeout_s}s,log={folder}.log", str(folder))
+            mount_point.mkdir()
+        self.dfs("mount", "-o", f"timeout={timeout_s}s,log={mount_point}.log", str(mount_point))
 
     def dfs(self, *arguments: str) -> str:
-        return self.run(sys.executable, "-P", "-m", "dfs", *arguments, folder=self.first.parent)
+        return self.run(sys.executable, "-P", "-m", "dfs", *arguments, cwd=self.first.parent)
 
-    def run(self, *command: str, folder: Path | None = None) -> str:
+    def run(self, *command: str, cwd: Path | None = None) -> str:
         done = subprocess.run(
             command,
-            cwd=folder or self.first,
+            cwd=cwd or self.first,
             env=self.environ,
             capture_output=True,
             text=True,
@@ -79,21 +79,21 @@ class Folders:
         assert done.returncode == 0, f"{command}: {done.stdout}{done.stderr}"
         return done.stdout
 
-    def shell(self, script: str, folder: Path | None = None) -> str:
-        return self.run("bash", "-euc", script, folder=folder)
+    def shell(self, script: str, cwd: Path | None = None) -> str:
+        return self.run("bash", "-euc", script, cwd=cwd)
 
 
-def require_permission(folder: Path) -> None:
+def require_permission(mount_point: Path) -> None:
     """Skip the test if the kernel does not permit mounting, as in a container without CAP_SYS_ADMIN."""
-    folder.mkdir()
+    mount_point.mkdir()
     try:
-        fd = mount(folder, "a try")
+        fd = mount(mount_point, "a try")
     except OSError as error:
         if any(os.strerror(number) in str(error) for number in (errno.EPERM, errno.EACCES)):
             pytest.skip(f"mounting is not permitted here: {error}")
         raise
     os.close(fd)  # close first, because no daemon serves this mount
-    detach(folder)
+    detach(mount_point)
 
 
 def cut(base: Path) -> None:
@@ -104,24 +104,24 @@ def cut(base: Path) -> None:
                 if os.fsencode(base) in (Path("/proc") / pid / "cmdline").read_bytes():  # otherwise the PID was reused
                     os.kill(int(pid), signal.SIGKILL)
     for found in mounts():
-        if found.folder.is_relative_to(base):
+        if found.mount_point.is_relative_to(base):
             with contextlib.suppress(OSError):
-                detach(found.folder)
+                detach(found.mount_point)
 
 
 @contextlib.contextmanager
-def mounted_folders(base: Path, guard_s: float = GUARD_S) -> Iterator[Folders]:
+def mounted_pair(base: Path, guard_s: float = GUARD_S) -> Iterator[MountPair]:
     """Mount a new cluster twice below `base`; skip the test if mounting is not possible.
 
     After `guard_s` seconds, a watchdog kills both mounts.
     """
-    if reason := why_not():
+    if reason := why_not_mountable():
         pytest.skip(reason)
     require_permission(base / "try")
     with MemoryCluster(base, chunk_size=256 * 1024) as cluster:
         with cluster.client() as client:
             client.set_attributes("/", NewAttributes(uid=os.geteuid(), gid=os.getegid()))
-        found = Folders(cluster, base)
+        found = MountPair(cluster, base)
         guard = threading.Timer(guard_s, cut, (base,))
         guard.daemon = True
         guard.start()
@@ -149,5 +149,5 @@ def end_server(place: Path) -> None:
     wait_until(lambda: len(servers(place)) > len(known), TIMEOUT_S, "a new daemon has started")
 
 
-def python(folders: Folders, folder: Path, script: str, *arguments: str) -> str:
-    return folders.run(sys.executable, "-c", script, *arguments, folder=folder).strip()
+def python(pair: MountPair, cwd: Path, script: str, *arguments: str) -> str:
+    return pair.run(sys.executable, "-c", script, *arguments, cwd=cwd).strip()

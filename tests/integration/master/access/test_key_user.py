@@ -20,7 +20,7 @@ from dfs.client import DfsClient, DfsFile
 from dfs.mount.device import mounts
 from dfs.net.key_file import KeyFile
 from dfs.testing.cluster import ClusterUnderTest, wait_until
-from tests.support.mount.fuse_mounts import GUARD_S, TIMEOUT_S, cut, require_permission, why_not
+from tests.support.mount.fuse_mounts import GUARD_S, TIMEOUT_S, cut, require_permission, why_not_mountable
 
 pytestmark = [pytest.mark.guarantee("A key file is all that a user needs"), pytest.mark.long, pytest.mark.timeout(300)]
 ALL_RIGHTS = "read,list,append,write"
@@ -172,7 +172,7 @@ def test_running_client_continues_with_a_rotated_key_file(cluster: ClusterUnderT
 @pytest.fixture
 def home(tmp_path: Path) -> Iterator[Path]:
     """Yield a directory for mounts, and remove those that remain."""
-    if reason := why_not():
+    if reason := why_not_mountable():
         pytest.skip(reason)
     require_permission(tmp_path / "try")
     guard = threading.Timer(GUARD_S, cut, (tmp_path.resolve(),))
@@ -193,7 +193,7 @@ def test_mount_with_a_key(cluster: ClusterUnderTest, home: Path) -> None:
     user = User(cluster, home, "mount", "--rights", ALL_RIGHTS, "--owner", "4321:8765")
     user.dfs("login", str(user.key_file))
     user.dfs("mount", "-o", f"log={home}/m.log", str(home / "m"))
-    assert [found.path for found in mounts() if found.folder == home / "m"] == [user.root]
+    assert [found.path for found in mounts() if found.mount_point == home / "m"] == [user.root]
     assert "allow_other" not in mount_options(home / "m")
     user.shell("""
         head -c 1500000 /dev/urandom > data; mkdir m/d; cp -p data m/d/a; ln m/d/a m/b; mv m/b m/c; cmp data m/c
