@@ -62,7 +62,7 @@ LONG = (
     "tests/integration/mount/",
     "tests/integration/net/test_late_network.py",
     "tests/integration/raft/",
-    "tests/integration/test_benchmarks.py",
+    "bench/tests/test_benchmarks.py",
     "tests/integration/test_document_examples.py",
     "tests/integration/test_memory_use.py",
     "tests/integration/test_secrecy.py",

@@ -48,6 +48,11 @@ def test_no_module_imports_a_test_module() -> None:
     assert not [f"{shown(path)}: {name}" for path in ALL for name in imports_of(path) if ".test_" in name]
 
 
+def test_tests_do_not_import_the_benchmarks() -> None:
+    """The benchmarks import tests/support. Their own tests are in bench/tests."""
+    assert not [f"{shown(path)}: {name}" for path in TESTS for name in imports_of(path) if name.startswith("bench.")]
+
+
 def test_no_source_directory_has_too_many_modules() -> None:
     counts = Counter(shown(path.parent) for path in ALL if path.relative_to(ROOT).parts[0] in ("dfs", "bench"))
     assert not {directory: count for directory, count in counts.items() if count > MODULES_MAX}

@@ -32,9 +32,7 @@ def changed_modules(base: str) -> list[str]:
         ["ls-files", "-o", "--exclude-standard"],
     )
     listed = (subprocess.check_output(["git", *words], cwd=ROOT, text=True).splitlines() for words in commands)
-    return sorted(
-        path for paths in listed for path in paths if path.startswith("tests/") and Path(path).match("test_*.py")
-    )
+    return sorted(path for paths in listed for path in paths if Path(path).match("test_*.py"))
 
 
 def reap(pytest_pid: int, wait_s: float) -> int | None:

@@ -10,13 +10,13 @@ from typing import Any
 
 import pytest
 
-import bench.scale.linear
-from bench.scale.linear import WORKS, Filled
 from dfs.ids import ChunkHandle
 from dfs.master.healing import monitor
 from dfs.master.state.tree.attributes import FILE_MODE, plain
 from dfs.master.state.tree.nodes import File
 from dfs.master.state.tree.trash import Trash, Trashed
+from tests.support.in_process import master_workloads
+from tests.support.in_process.master_workloads import WORKS, Filled
 
 FEW, MANY = 300, 2_400
 RATIO_MAX = 1.25  # eight times as many files; anything quadratic would be near 8
@@ -43,8 +43,8 @@ class Calls:
 @pytest.fixture(scope="module", autouse=True)
 def small_directories() -> Iterable[None]:
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(bench.scale.linear, "PER_DIRECTORY", 100)
-        patch.setattr(bench.scale.linear, "PUT_FILES", 1_000)
+        patch.setattr(master_workloads, "PER_DIRECTORY", 100)
+        patch.setattr(master_workloads, "PUT_FILES", 1_000)
         yield
 
 

@@ -6,11 +6,11 @@ import asyncio
 
 import pytest
 
-from bench.scale.linear import CRC, SIZE, Filled
 from dfs.ids import ChunkHandle
 from dfs.master.healing import monitor
 from dfs.master.healing.survey import Work
 from dfs.master.state.commands import ChangeReplicas, ReplicaChange
+from tests.support.in_process.master_workloads import CRC, SIZE, Filled
 
 KEPT = 10
 

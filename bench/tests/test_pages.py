@@ -64,7 +64,7 @@ def test_chart_is_linked_and_reproducible(tmp_path: Path) -> None:
 
 
 def test_regeneration_keeps_the_hand_written_sections_of_the_real_page(tmp_path: Path) -> None:
-    published = (Path(__file__).parents[3] / "docs/reference/performance.md").read_text(encoding="utf-8")
+    published = (Path(__file__).parents[2] / "docs/reference/performance.md").read_text(encoding="utf-8")
     hand_written = published[published.index(page.HAND_WRITTEN) :]
     path = tmp_path / "page.md"
     path.write_text(published, encoding="utf-8")
