@@ -22,29 +22,13 @@ from dfs.master.state.table import Table, hex_field, hex_list_field, require
 from dfs.master.state.tree.detached import detached_name, is_detached
 from dfs.master.state.tree.nodes import File
 from dfs.net import messages as m
-from dfs.net.parts import TIME_NOW, AppenderState
+from dfs.net.parts import AppenderState
 from dfs.paths import INODE_MARK, ROOT, is_below, parent, shown
 
 OPEN_TAILS_MAX = 10_000  # files being appended to concurrently
 VERSIONS_MAX = 64  # prefix versions kept per file; a reader of one of them can continue during appends
 APPENDERS_MAX = 200_000  # appenders across all files
 IDLE_HISTORIES_MAX = 10_000  # files without appenders whose prefix versions are still kept for readers
-
-# These commands do not read, move or replace an existing file's content, or change what a tail reserves.
-_NO_SEAL_NEEDED = (
-    m.CreateFile,
-    m.CreateKey,
-    m.CreateTemporary,
-    m.EmptyTrash,
-    m.MakeDirectory,
-    m.PutDirectory,
-    m.RemoveDirectory,
-    m.RemoveSnapshot,
-    m.SetQuota,
-    m.SetSchedule,
-    m.Touch,
-    m.Undelete,
-)
 
 
 class TailRecord(NamedTuple):
@@ -124,10 +108,8 @@ class TailTable:
 
     def check_sealed(self, command: m.Mutation) -> None:
         """Raise `TailOpen` if a record-append chunk at or below one of the command's paths must be sealed first."""
-        if not self._open or isinstance(command, _NO_SEAL_NEEDED):
+        if not self._open:
             return
-        if isinstance(command, m.SetAttributes) and command.attributes.mtime_us in (None, TIME_NOW):
-            return  # only an explicit mtime has to wait, because the seal would overwrite it
         # Tails without a reservation come from older log entries, and SetReplication did not wait for those.
         waiting = self._reserved if isinstance(command, m.SetReplication) else self._above
         for path in named_paths(command):
