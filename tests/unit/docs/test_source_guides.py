@@ -1,0 +1,48 @@
+"""The functions in docs/internals/write-path.md and the paths in the tables of the source layout exist."""
+
+from __future__ import annotations
+
+import ast
+import re
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).parents[3]
+_NAME = re.compile(r"`([\w./]+)`")
+
+
+def table_rows(page: str, heading: str) -> list[list[str]]:
+    """Return the cells of the rows of all tables whose first column has this heading."""
+    blocks = (ROOT / "docs/internals" / page).read_text("utf-8").split("\n\n")
+    tables = [block.splitlines()[2:] for block in blocks if block.startswith(f"| {heading} |")]
+    assert tables, f"{page} has no table {heading!r}"
+    return [row.split("|")[1:-1] for table in tables for row in table]
+
+
+def functions(path: Path) -> set[str]:
+    """Return the functions of a module, and its methods as `Class.method`."""
+    module = ast.parse(path.read_text("utf-8"))
+    scopes = [("", module), *((f"{node.name}.", node) for node in module.body if isinstance(node, ast.ClassDef))]
+    kinds = (ast.FunctionDef, ast.AsyncFunctionDef)
+    return {prefix + node.name for prefix, scope in scopes for node in scope.body if isinstance(node, kinds)}
+
+
+def test_functions_of_the_write_path_are_in_the_named_files() -> None:
+    rows = table_rows("write-path.md", "File")
+    named = [(file.strip(" `"), name) for file, names, _ in rows for name in _NAME.findall(names)]
+    assert len(named) >= len(rows)
+    assert not [(file, name) for file, name in named if name not in functions(ROOT / file)]
+
+
+def test_layout_lists_every_package_and_only_existing_subpackages() -> None:
+    rows = table_rows("architecture.md", "Package")
+    listed = {ROOT / package.strip(" `"): _NAME.findall(subpackages) for package, _, subpackages in rows}
+    assert set(listed) == {path.parent for path in ROOT.glob("dfs/*/__init__.py")}
+    assert not [package / name for package, names in listed.items() for name in names if not (package / name).is_dir()]
+
+
+@pytest.mark.parametrize(("page", "package"), [("architecture.md", "dfs/master"), ("mount.md", "dfs/mount")])
+def test_listed_modules_exist(page: str, package: str) -> None:
+    names = [name for paths, _ in table_rows(page, f"Path in `{package}`") for name in _NAME.findall(paths)]
+    assert not [name for name in names if not (ROOT / package / name).exists()]
