@@ -245,7 +245,7 @@ def _error(number: int, what: str) -> OSError:
 class VirtualPath:
     """The subset of `pathlib.Path` that code running on a virtual disk may use."""
 
-    __slots__ = ("disk", "folder", "name")
+    __slots__ = ("dirname", "disk", "name")
 
     def __init__(self, disk: VirtualDisk, path: str) -> None:
         self.disk = disk
