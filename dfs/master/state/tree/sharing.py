@@ -7,7 +7,8 @@ entry table, once, however many tables contain it. At lower levels the new table
 
 Only `Namespace.locate`, for the nodes on a path, and `Sharing.unshare_subtree` unshare nodes, and only nodes reached
 through them may be modified. Checkpoints preserve which tables and nodes are shared
-(dfs.master.state.checkpoint.shared_runs). No result depends on which blocks are shared. See docs/guide/snapshots.md.
+(dfs.master.state.checkpoint.shared_runs). No result depends on which blocks are shared. See
+docs/internals/snapshots.md.
 """
 
 from __future__ import annotations
