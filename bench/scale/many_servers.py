@@ -17,6 +17,7 @@ from typing import TypeVar
 from dfs.ids import ServerId
 from dfs.log import configure
 from dfs.master.daemon import settle_memory
+from dfs.master.state.queries.space import space_status
 from dfs.net import messages as m
 from dfs.net.parts import NewChunk, NewExtent
 from tests.support.in_process.masters import GENERAL_TASKS, HEALING_TASKS, MIB, FakeChunkServer, MasterTrio, tasks_of
@@ -94,7 +95,7 @@ class Cluster:
         await self.master.ask(m.CommitFile(self.master.call(), path, tuple(chunks), extents, 0))
 
     def is_healed(self) -> bool:
-        return not self.master.leader.state.space(self.servers.keys()).under_replicated_live
+        return not space_status(self.master.leader.state.parts, self.servers.keys()).under_replicated_live
 
 
 async def measure(count: int = 1000, chunks_per_server: int = 100) -> None:

@@ -33,6 +33,8 @@ from dfs.master.healing.chunk_report import HandleColumn
 from dfs.master.healing.garbage import DeleteOrders, plan_garbage
 from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import ChangeReplicas, PutServer, RaiseLevel, ReplicaChange, encode_command
+from dfs.master.state.queries.listings import list_directory
+from dfs.master.state.queries.space import space_status
 from dfs.net.messages import (
     COMMIT_CHUNKS_MAX,
     LIST_LIMIT_MAX,
@@ -199,7 +201,7 @@ def measure_inline(size: int) -> None:
     load, count = Load(), 0
     gc.collect()
     before = resident_bytes()
-    while load.state.inline.has_room(1, size):
+    while load.state.parts.chunks.inline.has_room(1, size):
         content = load.rng.randbytes(size)
         chunk = structs.replace(load.chunk(size), servers=(), content=content)
         file = CommitFile(NO_CALL, f"/{count}", (chunk,), (NewExtent(0, 0, size),), 3)
@@ -263,7 +265,7 @@ def measure_restart(path: Path) -> MasterState:
     spent_s = time.perf_counter() - began_s
     print_result("restart from the checkpoint", f"{spent_s:.1f} s", "15 s")
     grown = resident_bytes() - before
-    print_result("resident after it", f"{grown / state.space(None).file_count:.0f} B per file", "400")
+    print_result("resident after it", f"{grown / space_status(state.parts, None).file_count:.0f} B per file", "400")
     return state
 
 
@@ -298,7 +300,7 @@ def measure_commands(load: Load) -> None:
     run("setrep -R of them", lambda call: SetReplication(call, "/subtree-copy", 2, recursive=True))
     run("rm -r of all files", lambda call: Delete(call, "/data", recursive=True, skip_trash=True))
     longest_s, count = 0.0, 0
-    while load.state.next_trash_expiry_ms() is not None:
+    while load.state.parts.next_trash_expiry_ms() is not None:
         longest_s = max(longest_s, load.apply(lambda call, n=count: MakeDirectory(call, f"/x-{n}")))  # type: ignore[misc]
         count += 1
     print_result(f"releasing them, slowest of {count} commands", ms(longest_s), "50 ms")
@@ -308,30 +310,30 @@ def measure_walks(load: Load) -> None:
     """Measure the scans of the leader's background tasks."""
     state, server = load.state, load.servers[0]
     column = HandleColumn()
-    column.extend(sorted(handle for handles in state.chunks.handles_on(server) for handle in handles))
+    column.extend(sorted(handle for handles in state.parts.chunks.handles_on(server) for handle in handles))
 
     def compare() -> Iterator[int]:
-        for handles in state.chunks.handles_on(server):
+        for handles in state.parts.chunks.handles_on(server):
             yield sum(handle not in column for handle in handles)
 
     longest_s, spent_s = slowest(compare())
     print_result("comparing a full report with the map, slowest piece", ms(longest_s), "50 ms")
     print_result("comparing a full report with the map, all", ms(spent_s))
     with measured("space, all servers alive", "50 ms"):
-        state.space(set(load.servers))
+        space_status(state.parts, set(load.servers))
     with measured("list, a full page", "50 ms"):
-        state.list_directory("/data/set-00000", "", LIST_LIMIT_MAX)
+        list_directory(state.parts, "/data/set-00000", "", LIST_LIMIT_MAX)
 
 
 def measure_garbage(load: Load) -> None:
     books = {server: DeleteOrders() for server in load.servers}
-    count = load.state.space(None).garbage_count
+    count = space_status(load.state.parts, None).garbage_count
     with measured(f"planning garbage, the first of {count}", "50 ms"):
-        plan_garbage(load.state.chunks.garbage(), books, load.servers, collect_until_ms=1 << 60, start_at=0)
+        plan_garbage(load.state.parts.chunks.garbage(), books, load.servers, collect_until_ms=1 << 60, start_at=0)
     start_at = max(0, count - 1000)
     with measured("planning garbage, the last of them", "50 ms"):
         plan_garbage(
-            load.state.chunks.garbage(start_at), books, load.servers, collect_until_ms=1 << 60, start_at=start_at
+            load.state.parts.chunks.garbage(start_at), books, load.servers, collect_until_ms=1 << 60, start_at=start_at
         )
 
 
@@ -346,7 +348,7 @@ def measure_replica_sets(files: int) -> None:
         f"resident, 100 servers, {files} files", f"{(resident_bytes() - before) / files:.0f} B per file", "600"
     )
     with measured("space, 100 servers, one of them dead", "50 ms"):
-        load.state.space(set(load.servers[1:]))
+        space_status(load.state.parts, set(load.servers[1:]))
 
 
 async def measure_reports() -> None:
@@ -366,7 +368,7 @@ async def measure_reports() -> None:
         )
         extents = tuple(NewExtent(number, 0, 100) for number in range(10_000))
         await trio.ask(CommitFile(trio.call(), f"/f{start}", chunks, extents, PAGE_SERVERS))
-    handles = sorted(handle for handle, _ in state.chunks.chunks())
+    handles = sorted(handle for handle, _ in state.parts.chunks.chunks())
     for server in servers:
         server.replicas = {handle: ReplicaReport(handle, 100, 7) for handle in handles}
     unknown = servers[-1]

@@ -26,6 +26,8 @@ from dfs.master.raft_state import MasterState
 from dfs.master.state.content import extents
 from dfs.master.state.content.extent_tree import extents_from
 from dfs.master.state.content.inline import is_inline
+from dfs.master.state.queries.files import regular_file
+from dfs.master.state.queries.space import space_status
 from dfs.master.state.tree.nodes import File, Node
 from dfs.net import messages as m
 from dfs.net.blocking.channel import expect
@@ -101,7 +103,7 @@ def rehearse_backup(
 
 def rehearse(state: MasterState, config: ClusterConfig, key: ClusterKey) -> Rehearsal:
     """Look for every chunk and open tail of `state` on the chunk servers that it or cluster.ini lists."""
-    addresses = {server.name: server.address for server in state.servers()}
+    addresses = {server.name: server.address for server in state.parts.servers.all()}
     addresses |= {server.name: server.address for server in config.chunk_servers}
     groups = _by_placement(state)
     with ThreadPoolExecutor(SEARCH_THREADS, "dfs-verify") as pool:
@@ -113,7 +115,7 @@ def rehearse(state: MasterState, config: ClusterConfig, key: ClusterKey) -> Rehe
         if files[problem].count <= PATHS_MAX:
             files[problem].paths.append(path)
     chunk_count = sum(map(len, groups.values()))
-    file_count = state.space(None).file_count
+    file_count = space_status(state.parts, None).file_count
     return Rehearsal(
         file_count, chunk_count, files[UNREADABLE], files[UNKNOWN], files[UNDER_REPLICATED], servers.unsearched
     )
@@ -170,10 +172,10 @@ class _Servers:
 def _by_placement(state: MasterState) -> _Groups:
     """Group the open tails and the chunks that are not inline by their listed servers and replication factor."""
     groups: _Groups = defaultdict(list)
-    for handle, chunk in state.chunks.chunks():
+    for handle, chunk in state.parts.chunks.chunks():
         if not is_inline(chunk.replicas.servers):
             groups[chunk.replicas.servers, chunk.replicas.goal].append(ReplicaReport(handle, chunk.length, chunk.crc))
-    for tail in state.tails.all():
+    for tail in state.parts.tails.all():
         groups[tail.servers, len(tail.servers)].append(ReplicaReport(tail.handle, 0, 0))
     return groups
 
@@ -209,8 +211,8 @@ def _file_problems(state: MasterState, problems: Mapping[ChunkHandle, int]) -> I
             paged[file.extents] = max((problems.get(extent.handle, 0) for _, extent in found), default=0)
         return paged[file.extents]
 
-    tails = {tail.path: problems[tail.handle] for tail in state.tails.all() if tail.handle in problems}
-    yield from ((path, max(problem, problem_of(state.file(path)))) for path, problem in tails.items())
+    tails = {tail.path: problems[tail.handle] for tail in state.parts.tails.all() if tail.handle in problems}
+    yield from ((path, max(problem, problem_of(regular_file(state.parts, path)))) for path, problem in tails.items())
     roots: list[tuple[str, Node]] = [(ROOT, parts.namespace.root)]
     roots += ((join(join(path, SNAPSHOTS), name), root) for path, name, _, root in parts.snapshots.roots())
     roots += ((f"trash:{entry.path}", entry.node) for _, entry in parts.trash.items())

@@ -118,7 +118,7 @@ def choose(found: Search, wanted_id: str | None) -> m.BackupFile:
 def load(found: Search, backup: m.BackupFile, key: ClusterKey, scratch: Path) -> MasterState:
     """Return the state in a backup as a new incarnation that keeps the backup pinned; raise like `read`."""
     state = read(found, backup, key, scratch)
-    table, pin = state.backups, Pin(backup.taken_ms, max(allocation_times(state)))
+    table, pin = state.parts.backups, Pin(backup.taken_ms, max(allocation_times(state)))
     state.replace_backups(Backups(backup, pin, None, table.retired, table.export_pins))
     state.begin_new_incarnation()
     return state

@@ -63,6 +63,7 @@ from dfs.master.observers import Observers
 from dfs.master.proposals import ProposalQueue, ReadIndexQueue
 from dfs.master.raft_state import MasterState
 from dfs.master.service import MasterService
+from dfs.master.state.access.authorization import authorize_caller
 from dfs.master.tasks import TaskRunner, run_periodically
 from dfs.net.security.auth import ClusterKey
 from dfs.raft.replicated_log import ReplicatedLog
@@ -164,7 +165,9 @@ class Master:
         # The request path
         proposals = ProposalQueue(leadership, self.tails, state, self.meter)
         self.mutations = Mutations(state, leadership, proposals, self.lock_queues, self.inline)
-        reads = ReadIndexQueue(leadership, self.meter, state.authorize)
+        reads = ReadIndexQueue(
+            leadership, self.meter, lambda message, caller: authorize_caller(state.parts, message, caller)
+        )
         self.dispatcher = Dispatcher(state, reads, self.mutations.handle, self.meter)
         self.key_limits = KeyLimits(state, reports.unclaimed, self.writers, clock)
         self.access_control = AccessControl(

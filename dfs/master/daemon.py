@@ -96,7 +96,9 @@ def _open_log(
 ) -> RaftLog:
     """Return the unstarted Raft log, and let all handshakes of this process follow the feature level of `state`."""
     key.hellos.is_upgraded = lambda: state.level >= LEVEL_BOUND_HELLO and not config.old_clients
-    key.hellos.known_level = lambda: LEVEL_UNKNOWN if state.level == LEVEL_FIRST and state.is_untouched else state.level
+    key.hellos.known_level = lambda: (
+        LEVEL_UNKNOWN if state.level == LEVEL_FIRST and state.parts.is_untouched else state.level
+    )
     return RaftLog(
         name=own.name,
         peers={other.name: other.raft_address for other in config.masters},

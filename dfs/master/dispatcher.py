@@ -64,7 +64,7 @@ class Dispatcher:
         def serve(message: m.Message, context: RequestContext) -> Awaitable[m.Message]:
             caller, chosen = context.caller, read
             if key_read is not None and caller.key_id:
-                key = self._state.keys.get(caller.key_id)
+                key = self._state.parts.keys.get(caller.key_id)
                 assert key is not None, "the request was not admitted"
                 chosen = partial(key_read, key)
             return self._reads.wait(message, chosen, context.deadline, caller)

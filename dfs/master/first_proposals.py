@@ -35,14 +35,14 @@ class FirstProposals:
         if self._has_skipped and type(command) is not RecordRollback:  # a resumed VM snapshot keeps its processes
             return
         state = self._state
-        if state.born_ms == TIME_MAX_MS and self._leadership.is_time_withheld:
+        if state.parts.incarnation_start_ms == TIME_MAX_MS and self._leadership.is_time_withheld:
             # The first timestamp separates this incarnation from the history marks and chunks of the lost one.
             raise NoQuorum(
                 f"master {self._leadership.name} is comparing its clock with those of the other nodes; retry"
             )
         if state.level < LEVEL_ID_SKIPS or type(command) is SkipIdentifiers:
             return
-        if state.is_untouched:
+        if state.parts.is_untouched:
             if not isinstance(command, m.Mutation | AsKey | BeginTail):
                 return
             if self._guard.are_servers_new and self._leadership.is_within(math.inf):

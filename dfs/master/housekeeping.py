@@ -52,7 +52,7 @@ class OptionsTask:
 
     async def run_once(self) -> None:
         state, wanted = self._state, self._wanted
-        if SetOptions(state.trash_keep_ms, state.replication, state.orphan_grace_ms) != wanted:
+        if SetOptions(state.parts.trash_keep_ms, state.parts.replication, state.parts.orphan_grace_ms) != wanted:
             await self._leadership.propose_or_raise(wanted)
             log.info("options_set", **{field: getattr(wanted, field) for field in wanted.__struct_fields__})
         elif self._leadership.now_ms() - state.clock_ms > self._clock_late_max_ms:
@@ -70,15 +70,15 @@ class TrashTask:
         self._state, self._leadership, self._clock = state, leadership, clock
 
     async def run_once(self) -> None:
-        before = self._state.trash_count
+        before = len(self._state.parts.trash)
         for _ in range(TRASH_ROUNDS_MAX):
-            due_ms = self._state.next_trash_expiry_ms()
-            if due_ms is None or due_ms > self._state.clock_at(self._clock.wall_ms()):
+            due_ms = self._state.parts.next_trash_expiry_ms()
+            if due_ms is None or due_ms > self._state.parts.clock_at(self._clock.wall_ms()):
                 break
             await self._leadership.propose_or_raise(ExpireTrash(TRASH_BATCH))
-        while self._state.is_blocked:  # each command advances the work that requests are waiting for
+        while self._state.parts.is_blocked:  # each command advances the work that requests are waiting for
             await self._leadership.propose_or_raise(ExpireTrash(TRASH_BATCH))
-        expired = before - self._state.trash_count
+        expired = before - len(self._state.parts.trash)
         if expired > 0:
             log.info("trash_expired", entries=expired)
 
@@ -94,7 +94,7 @@ class SessionsTask:
         self._state, self._leadership = state, leadership
 
     async def run_once(self) -> None:
-        if self._state.has_idle_sessions(self._idle_ms):
+        if self._state.parts.has_idle_sessions(self._idle_ms):
             await self._leadership.propose_or_raise(ExpireSessions(self._idle_ms, SESSIONS_BATCH))
 
 
@@ -111,7 +111,7 @@ class LocksTask:
     async def run_once(self) -> None:
         last_term, last_s = self._last
         term, now_s = self._last = self._leadership.status().term, self._leadership.clock.monotonic()
-        if term == last_term and (self._state.lock_holder_count or self._state.has_unlinked_lease):
+        if term == last_term and (self._state.parts.locks.holder_count or self._state.parts.unlinked.is_in_use):
             passed_ms = round(1000 * min(now_s - last_s, LOCKS_STEP_MAX_S))
             idle_ms = RETENTION_MS if self._state.level >= LEVEL_LOCK_RETENTION else HOLDER_LEASE_MS
             await self._leadership.propose_or_raise(ExpireLocks(idle_ms, passed_ms, HOLDERS_BATCH))

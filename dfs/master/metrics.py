@@ -19,6 +19,7 @@ from dfs.health.observation import Observation
 from dfs.health.selections import LEADER_EXPORTS, MASTER_EXPORTS
 from dfs.log import unexpected
 from dfs.master.assembly import Master
+from dfs.master.state.queries.space import space_status
 from dfs.net.messages import BackupStatus, CompactionStatus, GetClusterStatusReply
 from dfs.net.metrics_port import Family, counter, gauge, histogram
 from dfs.net.parts import HealingStatus
@@ -112,10 +113,10 @@ class MasterMetrics:
             "dfs_master_connections", "Open connections of clients and chunk servers.", self._connection_count()
         )
         yield histogram("dfs_master_loop_lag_seconds", "Event loop lag.", meter.loop_lag.snapshot())
-        yield gauge("dfs_master_sessions", "Client sessions in the replicated state.", self._state.session_count)
+        yield gauge("dfs_master_sessions", "Client sessions in the replicated state.", len(self._state.parts.sessions))
 
     def _files(self) -> Iterator[Family]:
-        space = self._state.space(None)
+        space = space_status(self._state.parts, None)
         yield gauge("dfs_files", "Number of files.", space.file_count)
         yield gauge("dfs_directories", "Number of directories.", space.directory_count)
         yield gauge("dfs_live_bytes", "Size of all files, before replication.", space.live_size)
@@ -132,7 +133,7 @@ class MasterMetrics:
 
     def _servers(self, view: GetClusterStatusReply) -> Iterator[Family]:
         live = {server.info.server_id for server in view.servers if server.state != "dead"}
-        counts = enumerate(self._state.live_replica_counts(live, REPLICAS_LABEL_MAX))
+        counts = enumerate(self._state.parts.chunks.live_replica_counts(live, REPLICAS_LABEL_MAX))
         by_replicas = {f"{count}{'+' if count == REPLICAS_LABEL_MAX else ''}": chunks for count, chunks in counts}
         yield gauge(
             "dfs_chunks_by_live_replicas",

@@ -23,9 +23,11 @@ from dfs.master.files.tails import TailCoordinator, is_tail_open
 from dfs.master.leadership import BARRIER_TIMEOUT_S, PROPOSE_TIMEOUT_S, Leadership
 from dfs.master.meter import MasterMeter
 from dfs.master.raft_state import MasterState
+from dfs.master.state.access.authorization import authorize_caller
 from dfs.master.state.clients.keys import is_crowded
 from dfs.master.state.commands import AsKey, as_caller
 from dfs.master.state.handlers.table import COMMANDS
+from dfs.master.state.operations.levels import require_level
 from dfs.net.aio.server import DirectFuture, FastPath, internal_error
 from dfs.net.messages import ErrorReply, Message, Mutation, Touch
 from dfs.net.security.caller import NODE, Caller
@@ -77,7 +79,7 @@ class ProposalQueue:
         """Submit `command`, and return a future for the state machine's reply."""
         change = Pending(command, deadline, caller, self._meter.begin(type(command).__name__), self._ended)
         try:
-            self._state.require_level(command)
+            require_level(self._state.level, command)
             if command.call.sequence > 1:  # a session's first call creates it, so it must be logged even if invalid
                 for field, lookup in COMMANDS[type(command)].paths.items():
                     if isinstance(path := getattr(command, field), str) and not lookup.is_optional:
@@ -138,7 +140,7 @@ class ProposalQueue:
         """
         if isinstance(command, Touch) and command.mtime_ms:
             with contextlib.suppress(DfsError):  # the state machine will return the same error
-                return self._state.tails.at(self._state.authorize(command, caller).path) is not None
+                return self._state.parts.tails.at(authorize_caller(self._state.parts, command, caller).path) is not None
         return False
 
     def _seal_soon(self, change: Pending) -> None:

@@ -48,6 +48,6 @@ class MasterService:
                 refused = DirectFuture()
                 refused.fail(error)
                 return refused
-        if context.caller.key_id or self._state.keys or type(message) is m.CreateKey:
+        if context.caller.key_id or self._state.parts.keys or type(message) is m.CreateKey:
             return self._access_control.handle(message, context)
         return self._dispatcher.dispatch(message, context)

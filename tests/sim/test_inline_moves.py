@@ -114,7 +114,7 @@ def test_power_failure_at_any_step_of_a_move_loses_nothing(world: CrashWorld, mo
             steps = MoveSteps(patch)
             move(world)
         assert steps.count == 3 + 3 + 1, "one message and one command per server, and the final command"
-        assert not len(world.leader.state.inline)
+        assert not len(world.leader.state.parts.chunks.inline)
         for step in range(steps.count):
             for is_after in (False, True):
                 directory = f"/{step}-{is_after}"
@@ -132,10 +132,10 @@ def test_power_failure_at_any_step_of_a_move_loses_nothing(world: CrashWorld, mo
                 check(client, directory)
                 for _ in range(MOVES_MAX):
                     move(world)
-                    if not len(world.leader.state.inline):
+                    if not len(world.leader.state.parts.chunks.inline):
                         break
                     world.lead_other()  # triggers full reports
-                assert not len(world.leader.state.inline), "later leaders finish the move"
+                assert not len(world.leader.state.parts.chunks.inline), "later leaders finish the move"
                 check(client, directory)
         world.collect()
         for step in range(steps.count):

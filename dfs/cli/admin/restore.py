@@ -73,14 +73,14 @@ def admin_restore(cli: Cli, /, is_list: bool, backup_id: str | None, as_json: bo
             f" taken {output.utc_time(backup.taken_ms)})"
         )
     state, newer = dialog.installation.restore(found, backup, key)
-    restored, file_count = [master.name for master in dialog.masters], state.space(None).file_count
+    restored, file_count = [master.name for master in dialog.masters], state.parts.namespace.root.file_count
     if as_json:
         output.print_json(
             {
                 "backup": backup_file_json(backup, found.servers_of(backup)),
                 "masters": restored,
                 "file_count": file_count,
-                "disabled_keys": disabled_keys(state.keys),
+                "disabled_keys": disabled_keys(state.parts.keys),
                 "newer_copies": [copy.name for copy in newer],
             }
         )
@@ -127,8 +127,8 @@ def admin_import(cli: Cli, /, file: Path, is_verify: bool, **options: Any) -> No
     for master in dialog.masters:
         size = sum(path.stat().st_size for path in master.data_dir.glob("raft/checkpoints/*"))
         output.line(f"{master.name}: {output.size_text(size)} in {output.display(str(master.data_dir))}")
-    files = output.count_text(state.space(None).file_count, "file")
-    output.line(f"imported the state of {output.utc_time(state.calendar_ms)} ({files})")
+    files = output.count_text(state.parts.namespace.root.file_count, "file")
+    output.line(f"imported the state of {output.utc_time(state.parts.calendar_ms)} ({files})")
     path, write = shell_quote(str(file.absolute())), dialog.write
     commands = write.import_file(write.own_host, path, summarize(state.parts), dialog.others, dialog.repeated_options)
     dialog.print_next(state, "import the same file", commands)
@@ -190,7 +190,7 @@ class _Dialog:
     def print_next(self, state: MasterState, task: str, commands: Sequence[MachineCommand]) -> None:
         from dfs.cli.cluster.key import disabled_keys_notice
 
-        output.lines(disabled_keys_notice(state.keys))
+        output.lines(disabled_keys_notice(state.parts.keys))
         if self.others:
             names = ", ".join(master.name for master in self.others)
             output.line(f"{task} for {names} before starting any master, if you have not yet:")

@@ -113,16 +113,18 @@ class AccessControl:
         """Return the record of a key; raise `AuthenticationFailed` if it is not valid now."""
         wall_ms = self._clock.wall_ms()
         try:
-            return valid_key(self._state.keys, caller, self._state.calendar_at(wall_ms))
+            return valid_key(self._state.parts.keys, caller, self._state.parts.calendar_at(wall_ms))
         except AuthenticationFailed:
-            key = valid_key(self._state.keys, caller, wall_ms)  # raises unless only the cluster time has expired it
+            key = valid_key(
+                self._state.parts.keys, caller, wall_ms
+            )  # raises unless only the cluster time has expired it
             if hint := self._offset_hint(key.expires_ms):
                 raise AuthenticationFailed(f"access key {key.name!r} counts as expired, because {hint}") from None
             raise
 
     def _offset_hint(self, expires_ms: int) -> str:
         """Return an explanation if an expiry time has passed only because the cluster time is ahead, or else ""."""
-        wall_ms, calendar_ms = self._clock.wall_ms(), self._state.calendar_ms
+        wall_ms, calendar_ms = self._clock.wall_ms(), self._state.parts.calendar_ms
         is_cause = wall_ms < expires_ms <= calendar_ms and calendar_ms - wall_ms > calendar.TOLERANCE_MS
         return calendar.offset_hint(calendar_ms - wall_ms) if is_cause else ""
 
@@ -130,7 +132,7 @@ class AccessControl:
         """Add the reason to the refusal of an expiry time. The replicated state does not know the wall-clock time."""
         if not isinstance(request, m.CreateKey | m.RotateKey) or not isinstance(reply, m.ErrorReply):
             return reply
-        expires_ms, keys = request.expires_ms, self._state.keys
+        expires_ms, keys = request.expires_ms, self._state.parts.keys
         if expires_ms is None and keys.has_name(request.name):
             expires_ms = keys.named(request.name).expires_ms
         hint = self._offset_hint(expires_ms or 0) if reply.code == InvalidArgument.code else ""
@@ -149,7 +151,7 @@ class AccessControl:
     def _refusal(self, caller: Caller) -> AuthenticationFailed | None:
         """Return why a key may not be connected. A key that is newer than this master's state may be."""
         try:
-            if is_known(self._state.keys, caller):
+            if is_known(self._state.parts.keys, caller):
                 self.valid_key(caller)
         except AuthenticationFailed as error:
             return error
@@ -178,7 +180,7 @@ class AccessControl:
             self._expect(request)
             answer = self._dispatch(request, context)
             return _then(answer, lambda reply: self._audited(request, context, self._explained(request, reply)))
-        if not is_known(self._state.keys, context.caller):
+        if not is_known(self._state.parts.keys, context.caller):
             return self._handle_after_barrier(request, context)
         return self._handle_key(request, context)
 
@@ -253,8 +255,8 @@ class AccessControl:
     async def record_denials(self, report: m.ReportDenials, context: RequestContext) -> m.Message:
         """Record what a gateway has denied. A cluster without access keys has no audit log."""
         self._leadership.require()
-        for denial in report.denials if self._state.keys else ():
-            key = self._state.keys.get(denial.key_id)
+        for denial in report.denials if self._state.parts.keys else ():
+            key = self._state.parts.keys.get(denial.key_id)
             self._audit.record_reported(denial, None if key is None else key.name, context.peer)
         return m.Done()
 
@@ -272,7 +274,7 @@ class AccessControl:
     def _record(
         self, caller: Caller, peer: str, request: m.Message | None, reply: m.Message, origin: HttpOrigin | None = None
     ) -> None:
-        key = self._state.keys.get(caller.key_id)
+        key = self._state.parts.keys.get(caller.key_id)
         self._audit.record(caller, None if key is None else key.name, peer, request, reply, origin)
 
 

@@ -17,6 +17,7 @@ from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
 from dfs.master.state.handlers.table import COMMANDS
 from dfs.master.state.operations.declarations import Change
+from dfs.master.state.queries.confinement import places_of
 from dfs.net import messages as m
 from dfs.paths import INODE_MARK, ROOT, is_below, parent
 
@@ -68,7 +69,9 @@ class KeyFeeds:
 
     def record_inodes(self, session: bytes, changes: list[tuple[int, str, int]]) -> None:
         """Record changed entries in the feeds of their directory, and changed inodes in those of all their names."""
-        places = {inode: self._state.places_of(inode) for inode in {change[0] or change[2] for change in changes}}
+        places = {
+            inode: list(places_of(self._state.parts, inode)) for inode in {change[0] or change[2] for change in changes}
+        }
         self._distribute(session, ((change, places[change[0] or change[2]]) for change in changes))
 
     def _distribute(self, session: bytes, changes: Iterable[tuple[FeedItem, Iterable[str]]]) -> None:

@@ -8,6 +8,7 @@ from dfs.master.access.control import AccessControl
 from dfs.master.component import Component
 from dfs.master.files.recent_changes import RecentChanges
 from dfs.master.raft_state import MasterState
+from dfs.master.state.access.authorization import authorize_caller
 from dfs.master.state.operations import identities
 from dfs.master.state.operations.declarations import read, request
 from dfs.master.state.operations.rights import ANY, LIST, NODE_ONLY, Need, Rights, on_root
@@ -36,21 +37,23 @@ class KeyRequests:
     def _get_key(self, query: m.GetKey) -> m.Message:
         if not query.key_id:
             raise NotFound("this client uses the cluster secret, not an access key")
-        if (key := self._state.keys.get(query.key_id)) is None:
+        if (key := self._state.parts.keys.get(query.key_id)) is None:
             raise NotFound(f"there is no access key with the ID {query.key_id.hex()[:64]}")
         return m.KeyReply(key)
 
     @read(m.ListKeys, paths={}, rights=NODE_ONLY, is_counted=True)
     def _list_keys(self, query: m.ListKeys) -> m.Message:
-        return m.ListKeysReply(*self._state.keys.page(query.after), self._state.calendar_at(self._clock.wall_ms()))
+        return m.ListKeysReply(
+            *self._state.parts.keys.page(query.after), self._state.parts.calendar_at(self._clock.wall_ms())
+        )
 
     @request(m.FollowChanges, paths={}, rights=on_root(LIST), is_audited=False, is_counted=False)
     async def _follow_changes(self, message: m.FollowChanges, context: RequestContext) -> m.Message:
         if context.caller.is_node:
             return await self._changes.follow(message, context.deadline)
-        key = self._state.keys.get(context.caller.key_id)
+        key = self._state.parts.keys.get(context.caller.key_id)
         assert key is not None, "the request was not admitted"
         reply = await self._access_control.feeds.follow(key.root, message, context.deadline)
         self._access_control.valid_key(context.caller)  # it may have expired during the wait
-        self._state.authorize(message, context.caller)
+        authorize_caller(self._state.parts, message, context.caller)
         return reply

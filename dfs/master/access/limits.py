@@ -19,6 +19,7 @@ from dfs.master.healing.garbage import Unclaimed
 from dfs.master.raft_state import MasterState
 from dfs.master.state.clients.keys import KEY_SHARE, is_crowded
 from dfs.master.state.clients.sessions import WRITERS_MAX
+from dfs.master.state.queries.confinement import Subtree
 from dfs.master.state.tree.key_trash import EarlyExpiry
 from dfs.master.state.tree.tails import APPENDERS_MAX
 from dfs.net import messages as m
@@ -59,9 +60,9 @@ class KeyLimits:
         """Raise an error if a request would exceed one of the key's limits."""
         match request:
             case m.KeepWrites():
-                self._keep_put(key, self._state.writer_of(request.first))
+                self._keep_put(key, self._state.parts.writers.writer_of(request.first))
             case m.AbandonWrites():
-                self._usage[key.key_id].puts.pop(self._state.writer_of(request.first) or 0, None)
+                self._usage[key.key_id].puts.pop(self._state.parts.writers.writer_of(request.first) or 0, None)
             case m.Allocate():
                 self._check_uncommitted(key)
             case m.OpenTail():
@@ -70,7 +71,7 @@ class KeyLimits:
     def record(self, key: m.KeyRecord, reply: m.Message) -> None:
         """Count what a successful request has used."""
         match reply:
-            case m.AllocateReply() if self._state.subtree(key.root).space_quota():
+            case m.AllocateReply() if Subtree(self._state.parts, key.root).space_quota():
                 self._usage[key.key_id].uncommitted.extend((chunk.handle, 0) for chunk in reply.chunks)
             case m.OpenTailReply():
                 self._usage[key.key_id].appended.add(reply.inode)
@@ -85,7 +86,7 @@ class KeyLimits:
         """Log one line for each key whose trash entries have expired early since the last call."""
         while self._expired:
             key_id, (_, entries, size, last_id, last_path) = self._expired.popitem()
-            name = key.name if (key := self._state.keys.get(key_id)) is not None else key_id.hex()
+            name = key.name if (key := self._state.parts.keys.get(key_id)) is not None else key_id.hex()
             log.info("trash_expired_early", key=name, entries=entries, size=size, last_id=last_id, last_path=last_path)
 
     def _keep_put(self, key: m.KeyRecord, writer: int | None) -> None:
@@ -100,7 +101,7 @@ class KeyLimits:
         puts[writer] = now_s
 
     def _check_appenders(self, key: m.KeyRecord) -> None:
-        usage, tails = self._usage[key.key_id], self._state.tails
+        usage, tails = self._usage[key.key_id], self._state.parts.tails
         if tails.appender_count < KEY_APPENDERS_MAX and len(usage.appended) < 2 * KEY_APPENDERS_MAX:
             return
         counts = {inode: len(history.appenders) for inode in usage.appended if (history := tails.histories.get(inode))}
@@ -114,7 +115,7 @@ class KeyLimits:
 
     def _check_uncommitted(self, key: m.KeyRecord) -> None:
         """Keep a key from filling the disks with chunks that it never commits, which no quota would count."""
-        usage, quota = self._usage[key.key_id], self._state.subtree(key.root).space_quota()
+        usage, quota = self._usage[key.key_id], Subtree(self._state.parts, key.root).space_quota()
         self._recheck(usage, RECHECKED_MAX)
         if 0 < UNCOMMITTED_QUOTAS * quota < usage.uncommitted_size:
             self._recheck(usage, 16 * RECHECKED_MAX)
@@ -130,13 +131,13 @@ class KeyLimits:
 
     def _recheck(self, usage: _Usage, limit: int) -> None:
         """Update the sizes of up to `limit` of a key's uncommitted chunks, in rotation."""
-        state, unused_before_ms = self._state, self._state.clock_at(self._clock.wall_ms()) - UNUSED_AFTER_MS
+        state, unused_before_ms = self._state, self._state.parts.clock_at(self._clock.wall_ms()) - UNUSED_AFTER_MS
         for _ in range(min(limit, len(usage.uncommitted))):
             handle, size = usage.uncommitted.popleft()
             usage.uncommitted_size -= size
-            if handle in state.chunks or state.chunks.is_garbage(handle):
+            if handle in state.parts.chunks or state.parts.chunks.is_garbage(handle):
                 continue
-            size = 0 if state.is_given_up(handle) else self._unclaimed.stored_size(handle)
+            size = 0 if state.parts.is_given_up(handle) else self._unclaimed.stored_size(handle)
             if size or allocated_ms(handle) >= unused_before_ms:
                 usage.uncommitted.append((handle, size))
                 usage.uncommitted_size += size

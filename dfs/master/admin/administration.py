@@ -103,7 +103,7 @@ class ServerAdministration:
     def _to_copy(self, server_id: ServerId, server_set: ServerSet) -> tuple[int, int]:
         """Return the number and total size of the chunks that would be under-replicated without this server."""
         count = size = 0
-        for row in self._state.chunks.sets_on(server_id):
+        for row in self._state.parts.chunks.sets_on(server_id):
             others = [member for member in server_set.members_of(row.servers) if member.server_id != server_id]
             if sum(member.availability is Availability.PRESENT for member in others) < row.goal:
                 count, size = count + row.count, size + row.size
@@ -112,7 +112,7 @@ class ServerAdministration:
     def _check_enough_servers(self, server: RegisteredServer, left: int) -> None:
         """Raise `Conflict` if draining `server` would leave too few servers for a replication factor now met."""
         present = left + 1
-        goals = [row.goal for row in self._state.chunks.sets_on(server.server_id) if row.goal <= present]
+        goals = [row.goal for row in self._state.parts.chunks.sets_on(server.server_id) if row.goal <= present]
         goal = max([*goals, min(self._config.replication, present)])
         if left < goal:
             raise Conflict(
@@ -144,7 +144,7 @@ class ServerAdministration:
         log.info("maintenance_set", server=server.name, until_ms=until_ms, asked_by=context.peer)
         server_set = self._monitor.server_set()
         single = 0
-        for row in self._state.chunks.sets_on(server.server_id):
+        for row in self._state.parts.chunks.sets_on(server.server_id):
             others = [member for member in server_set.members_of(row.servers) if member.server_id != server.server_id]
             single += 0 if any(member.availability.is_live for member in others) else row.count
         return m.SetMaintenanceReply(server.name, until_ms and until_ms - self._state.clock_offset_ms, single)
@@ -205,7 +205,9 @@ class ServerAdministration:
         return m.BalanceServersReply(status, moves, eta_s)
 
     def _named(self, name: str) -> list[RegisteredServer]:
-        return [server for server in self._state.servers() if name in (server.name, id_text(server.server_id))]
+        return [
+            server for server in self._state.parts.servers.all() if name in (server.name, id_text(server.server_id))
+        ]
 
     def find(self, name: str) -> RegisteredServer:
         """Return the server with this name or ID. If several share the name, prefer the one that is not dead."""
@@ -218,15 +220,15 @@ class ServerAdministration:
         if found:
             listed = ", ".join(f"{id_text(server.server_id)} at {server.address}" for server in found)
             raise InvalidArgument(f"{len(found)} chunk servers are named {name!r}; specify one by its ID: {listed}")
-        known = ", ".join(sorted({server.name for server in self._state.servers()})[:20])
+        known = ", ".join(sorted({server.name for server in self._state.parts.servers.all()})[:20])
         raise NotFound(f"no chunk server is named {name!r}; known names: {known or 'none'}")
 
     def _name(self, server_id: ServerId) -> str:
-        server = self._state.server(server_id)
+        server = self._state.parts.servers.get(server_id)
         return id_text(server_id) if server is None else server.name
 
     def _wall_ms(self) -> int:
-        return self._state.clock_at(self._clock.wall_ms())
+        return self._state.parts.clock_at(self._clock.wall_ms())
 
 
 class MasterAdmin:

@@ -19,6 +19,8 @@ from dfs.master.healing.status import healing_status, server_mode
 from dfs.master.raft_state import MasterState
 from dfs.master.state.operations.declarations import read
 from dfs.master.state.operations.rights import EVERY_KEY
+from dfs.master.state.queries.confinement import Subtree
+from dfs.master.state.queries.space import space_status
 from dfs.master.state.views import RegisteredServer
 from dfs.net import messages as m
 from dfs.net.parts import ServerStatus
@@ -52,16 +54,18 @@ class ClusterStatusReporter:
         return self.current()
 
     def _get_status_for_key(self, key: m.KeyRecord, _query: m.GetClusterStatus) -> m.Message:
-        return cluster_status(key, self._state.subtree(key.root).directory(), self.current())
+        return cluster_status(key, Subtree(self._state.parts, key.root).directory(), self.current())
 
     def current(self) -> m.GetClusterStatusReply:
         """Return this master's current view of the cluster. It is only meaningful on the leader."""
         state, now_s = self._state, self._clock.monotonic()
-        servers = state.servers()
+        servers = state.parts.servers.all()
         live = self._view.offered((server.server_id for server in servers), now_s)
         replaced = replaced_servers(servers, self._view)  # hidden, because the same daemon now runs with new disks
-        unclaimed, stored_size = self._reports.unclaimed.space(lambda handle: state.chunk(handle) is not None)
-        space = replace(state.space(live), unclaimed_count=unclaimed, unclaimed_stored_size=stored_size)
+        unclaimed, stored_size = self._reports.unclaimed.space(
+            lambda handle: state.parts.chunks.view(handle) is not None
+        )
+        space = replace(space_status(state.parts, live), unclaimed_count=unclaimed, unclaimed_stored_size=stored_size)
         statuses = tuple(self._server_status(one, now_s) for one in servers if one.server_id not in replaced)
         return m.GetClusterStatusReply(
             statuses,
@@ -69,13 +73,13 @@ class ClusterStatusReporter:
             self._config.replication,
             self._config.chunk_size,
             healing_status(state, self._monitor),
-            LEVEL if state.is_untouched else state.level,  # a new cluster has no upgrade to finish
+            LEVEL if state.parts.is_untouched else state.level,  # a new cluster has no upgrade to finish
             self._reports.stray_count,
-            state.is_imported,
+            state.parts.writers.is_imported,
             backup=self._backups.status(),
             compaction=self._compactor.status(space),
             rollback=self._reports.history.rollback,
-            time_ahead_ms=max(0, state.calendar_ms - self._clock.wall_ms()),
+            time_ahead_ms=max(0, state.parts.calendar_ms - self._clock.wall_ms()),
             lost_tail_count=len(self._tails.lost_tails()),
         )
 
@@ -88,7 +92,7 @@ class ClusterStatusReporter:
         info = server_info(server, is_alive=liveness is not Liveness.DEAD)
         seen = self._view.get(server.server_id) or ServerView(server.server_id, b"", server.address, now_s, 0)
         age_s = self._view.age_s(server.server_id, now_s)
-        survey, wall_ms = self._monitor.survey, self._state.clock_at(self._clock.wall_ms())
+        survey, wall_ms = self._monitor.survey, self._state.parts.clock_at(self._clock.wall_ms())
         mode = server_mode(self._state, server, survey, wall_ms, self.depends_on)
         left_count, left_size = survey.left.get(server.server_id, (0, 0)) if survey is not None else (0, 0)
         is_slow = liveness is Liveness.ALIVE and self._view.is_slow(server.server_id)

@@ -75,7 +75,7 @@ def needs_restore(state: MasterState, data_dir: Path, name: str, *, replaces: bo
             end = read_data_dir(data_dir, present)
             if end == LogEnd(LAST[2], LAST[1]) and all(a == b for a, b in zip_longest(present.dump(), state.dump())):
                 return False
-            replaces |= present.is_untouched
+            replaces |= present.parts.is_untouched
         if replaces:
             return True
     check_empty(data_dir, name)

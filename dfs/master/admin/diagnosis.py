@@ -18,10 +18,12 @@ from dfs.master.healing.reports import Reports
 from dfs.master.healing.servers import ClusterView
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
+from dfs.master.state.access.authorization import authorize_caller
 from dfs.master.state.content.extents import HOLE
 from dfs.master.state.operations.declarations import request
 from dfs.master.state.operations.lookups import follow
 from dfs.master.state.operations.rights import LIST, NODE_ONLY, on_path
+from dfs.master.state.queries.files import walk_files
 from dfs.master.state.tree.file_walk import FoundFile
 from dfs.master.state.tree.tails import TailRecord
 from dfs.net import messages as m
@@ -68,8 +70,8 @@ class Diagnosis:
                 f"got {message.limit} and {message.extents_told}"
             )
         await self._leadership.barrier(context.deadline)
-        message = self._state.authorize(message, context.caller)
-        page = self._state.walk_page(message.path, message.after, message.extents_told, message.limit)
+        message = authorize_caller(self._state.parts, message, context.caller)
+        page = walk_files(self._state.parts, message.path, message.after, message.extents_told, message.limit)
         table = ServerTable(self._state, self._view, self._clock.monotonic())
         expires_ms = self._clock.wall_ms() + round(self._config.token_lifetime_s * 1000)
 
@@ -89,7 +91,7 @@ class Diagnosis:
         """Return a file's unsealed record-append chunk, if any, when this page reaches the end of its extent list."""
         if found.first_extent + len(found.extents) < found.extent_count:
             return None
-        return self._state.tails.at(paths.join(root, found.path) if found.path else root)
+        return self._state.parts.tails.at(paths.join(root, found.path) if found.path else root)
 
     @request(m.GetReport, paths={}, rights=NODE_ONLY, is_audited=False, is_counted=False)
     async def report(self, _message: m.GetReport, context: RequestContext) -> m.Message:
@@ -97,7 +99,7 @@ class Diagnosis:
         await self._leadership.barrier(context.deadline)
         config, now_s = self._config, self._clock.monotonic()
         waiting = {server_id: len(queue) for server_id, queue in self._reports.delete_queues().items()}
-        views = [(server.server_id, self._view.get(server.server_id)) for server in self._state.servers()]
+        views = [(server.server_id, self._view.get(server.server_id)) for server in self._state.parts.servers.all()]
         loads = tuple(
             ServerLoad(
                 server_id,
@@ -115,7 +117,7 @@ class Diagnosis:
             config.dead_after_s,
             config.repair_after_s,
             config.garbage_grace_s,
-            self._state.trash_keep_ms / 1000,
+            self._state.parts.trash_keep_ms / 1000,
         )
         return m.GetReportReply(self._clock.wall_ms(), max(0.0, now_s - self._view.began_s), rules, loads)
 
@@ -139,7 +141,7 @@ class _ChunkTable:
         return index
 
     def _row(self, handle: ChunkHandle) -> SurveyedChunk:
-        chunk, token = self._state.chunk(handle), self._token(handle)
+        chunk, token = self._state.parts.chunks.view(handle), self._token(handle)
         if chunk is None:  # violates a state invariant; report a chunk without replicas
             return SurveyedChunk(handle, 0, 0, 1, (), token)
         replicas = self._servers.indexes(chunk.servers)

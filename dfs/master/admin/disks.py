@@ -108,7 +108,7 @@ class DiskAdministration:
         server_set = self._servers.known_servers()
         source = server_set[server.server_id]
         movable, targets = 0, set()
-        for row in self._state.chunks.sets_on(server.server_id):
+        for row in self._state.parts.chunks.sets_on(server.server_id):
             able = {it for it in server_set.eligible_servers if may_move(row.servers, source, it, server_set)}
             movable += row.size if able else 0
             targets |= able
@@ -128,19 +128,19 @@ class DiskAdministration:
             self._leadership.require()
             await self._backups.newer.find_excluded()
         await self._check_deletable(message, context.deadline)
-        server, born_ms = self._servers.find(message.name), self._state.born_ms
+        server, born_ms = self._servers.find(message.name), self._state.parts.incarnation_start_ms
         if self._view.liveness(server.server_id, self._clock.monotonic()) is Liveness.DEAD:
             return m.DeleteStraysReply(born_ms, failure="it is not running")
         try:
             page = await self._call(server, m.ListStored(self._token(), message.after), m.ListStoredReply)
         except _NOT_REACHED as error:
             return m.DeleteStraysReply(born_ms, failure=error.message)
-        if not message.is_plan and self._state.horizon_ms < born_ms:
+        if not message.is_plan and self._state.parts.horizon_ms < born_ms:
             # A client that outlived the restore could otherwise commit a chunk after its replicas were deleted.
             await self._leadership.propose_or_raise(FenceStrays())
         await self._check_deletable(message, context.deadline)
         found = [chunk for chunk in page.chunks if self._reports.is_stray(server.server_id, chunk.handle)]
-        if found and self._state.is_untouched:  # `stray_count` includes neither tails nor damaged replicas
+        if found and self._state.parts.is_untouched:  # `stray_count` includes neither tails nor damaged replicas
             raise errors.Conflict(STATE_MISSING)
         if found and not self._backups.knows_all_backups():
             raise errors.Conflict(BACKUPS_UNKNOWN)
@@ -152,7 +152,7 @@ class DiskAdministration:
         found, lost_tails = [it for it in found if it.handle not in saved], tuple(saved.values())
         strays = [chunk for chunk in found if not self._is_pinned(server, chunk)]
         if strays and not message.is_plan:
-            handles = tuple(it.handle for it in strays if allocated_ms(it.handle) < self._state.horizon_ms)
+            handles = tuple(it.handle for it in strays if allocated_ms(it.handle) < self._state.parts.horizon_ms)
             try:
                 request = m.DeleteStored(self._token(), handles)
                 kept = (await self._call(server, request, m.DeleteStoredReply, DELETE_TIMEOUT_S)).kept
@@ -190,13 +190,13 @@ class DiskAdministration:
         if status.is_state_missing or has_lost_state:
             raise errors.Conflict(STATE_MISSING)
         now_s = self._clock.monotonic()
-        running = self._view.offered((server.server_id for server in self._state.servers()), now_s)
+        running = self._view.offered((server.server_id for server in self._state.parts.servers.all()), now_s)
         if status.rollback is None and not (self._view.may_delete() and all(map(self._reports.has_reported, running))):
             raise errors.Overloaded("the leader is waiting for the reports of the chunk servers; retry shortly")
         if why := self._backups.newer.objection():
             raise errors.Conflict(f"strays cannot be deleted: {why}")
         self._check_level("strays cannot be deleted")
-        if not message.is_plan and message.born_ms != self._state.born_ms:
+        if not message.is_plan and message.born_ms != self._state.parts.incarnation_start_ms:
             raise errors.Conflict(
                 "strays cannot be deleted: the masters' state was replaced after they were counted; run "
                 "`dfs admin recover` to check that it is the right one, then run this command again"

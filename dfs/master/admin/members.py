@@ -44,7 +44,7 @@ class MemberAdministration:
         """Start or resume a change. The request is idempotent."""
         change = _parsed(message)
         await self._leadership.barrier(context.deadline)
-        if self._state.level < LEVEL_MEMBERS and self._state.is_untouched:
+        if self._state.level < LEVEL_MEMBERS and self._state.parts.is_untouched:
             return m.ChangeMembersReply("the new cluster is setting its feature level", self._leadership.member_list())
         if self._state.level < LEVEL_MEMBERS:
             raise Unsupported(

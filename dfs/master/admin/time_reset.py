@@ -15,6 +15,7 @@ from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import SetCalendar
 from dfs.master.state.handlers.calendar import plan_reset
 from dfs.master.state.operations.declarations import request
+from dfs.master.state.operations.levels import require_level
 from dfs.master.state.operations.rights import NODE_ONLY
 from dfs.net import messages as m
 from dfs.net.aio.server import RequestContext
@@ -49,7 +50,7 @@ class TimeReset:
         if not plan.ahead_ms:
             return plan
         command = SetCalendar(plan.time_ms)
-        self._state.require_level(command)
+        require_level(self._state.level, command)
         if message.is_plan:
             return plan
         reply = await self._leadership.propose_or_raise(command)
@@ -68,7 +69,7 @@ class TimeReset:
 
         await asyncio.gather(*(ask(it.name, it.address) for it in self._leadership.masters if it.name != name))
         now_s = clock.monotonic()
-        for server in self._state.servers():
+        for server in self._state.parts.servers.all():
             if self._view.liveness(server.server_id, now_s) is Liveness.ALIVE:
                 offsets_ms[f"chunk server {server.name}"] = clock.ahead_of_own_ms(server.server_id)
         wrong = [f"{node} by {ms / 1000:+.0f} s" for node, ms in sorted(offsets_ms.items()) if abs(ms) > TOLERANCE_MS]

@@ -56,7 +56,7 @@ class UpgradeCoordinator:
 
     def missing(self) -> list[str]:
         """Return the nodes that run an older version or have not contacted this leader."""
-        servers = self._state.servers()
+        servers = self._state.parts.servers.all()
         return [
             *self._masters_below(self._log.levels),
             *(f"chunk server {server.name}" for server in servers if self._is_missing(server)),
@@ -70,7 +70,7 @@ class UpgradeCoordinator:
         if seen is not None and (seen.is_replaced or seen.level >= LEVEL):
             return False
         # A drained server may be off.
-        return not server.is_leaving or bool(self._state.chunks.sets_on(server.server_id))
+        return not server.is_leaving or bool(self._state.parts.chunks.sets_on(server.server_id))
 
     @request(m.FinishUpgrade, paths={}, rights=NODE_ONLY, is_audited=True, is_counted=True)
     async def finish(self, message: m.FinishUpgrade, context: RequestContext) -> m.Message:
@@ -97,10 +97,12 @@ class UpgradeCoordinator:
     async def raise_level(self, asked_by: str) -> None:
         """Raise the feature level to the newest that this version supports. No node can be rolled back afterwards."""
         if self._state.level < LEVEL:
-            periods_ms = (0, 0) if self._state.is_untouched else (round(1000 * self._config.export_keep_s), HOLD_MS)
+            periods_ms = (
+                (0, 0) if self._state.parts.is_untouched else (round(1000 * self._config.export_keep_s), HOLD_MS)
+            )
             await self._leadership.propose_or_raise(RaiseLevel(LEVEL, *periods_ms))
             log.info("level_raised", level=LEVEL, asked_by=asked_by)
-        if not self._state.life:
+        if not self._state.parts.writers.life:
             await self._leadership.propose_or_raise(BeginLife(new_nonzero_id()))
 
     async def _wait_for_disks(self, deadline: Deadline) -> None:
@@ -121,7 +123,7 @@ class NewClusterTask:
     @property
     def interval_s(self) -> float:
         """The task's interval: short in a new cluster, to raise the feature level before the first file; then long."""
-        return 0.2 if self._state.is_untouched and self._state.level < LEVEL else 60.0
+        return 0.2 if self._state.parts.is_untouched and self._state.level < LEVEL else 60.0
 
     async def run_once(self) -> None:
         if self._is_new():
@@ -130,4 +132,4 @@ class NewClusterTask:
                 await self._upgrade.raise_level("a new cluster")
 
     def _is_new(self) -> bool:
-        return self._state.level < LEVEL and self._state.is_untouched and not self._upgrade.missing()
+        return self._state.level < LEVEL and self._state.parts.is_untouched and not self._upgrade.missing()

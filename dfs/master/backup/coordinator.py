@@ -108,11 +108,11 @@ class BackupCoordinator:
             raise Unsupported("metadata backups need feature level 3; run `dfs admin finish-upgrade`")
         if not self._config.backup_interval_s:
             raise Conflict("metadata backups are disabled; set backup_interval in cluster.ini and restart the masters")
-        if self._state.is_untouched:
+        if self._state.parts.is_untouched:
             raise Conflict("there is nothing to back up: no file has been created")
         if self._history.is_held:
             raise Conflict("backups are suspended because the masters went back in time; see `dfs status`")
-        if not (self._state.life and self._have_all_servers_reported() and self._history.may_delete):
+        if not (self._state.parts.writers.life and self._have_all_servers_reported() and self._history.may_delete):
             raise Overloaded("the new leader is not ready to take a backup; try again in a moment")
         async with self._lock:
             try:
@@ -131,7 +131,7 @@ class BackupCoordinator:
             await self._search_newer_copies()
             if not self._is_inventory_complete(self._servers()):
                 raise Overloaded("the new leader has not listed the backups yet; try again in a moment")
-            known = (*self._copies.known_backups(), *self._state.kept_copies.discarded)
+            known = (*self._copies.known_backups(), *self._state.parts.kept_copies.discarded)
             backups = {backup for backup in known if backup.id == message.backup_id}
             if not backups:
                 raise NotFound(
@@ -147,12 +147,12 @@ class BackupCoordinator:
 
     def _why_kept(self, backup: m.BackupFile, *, is_forced: bool) -> str:
         state = self._state
-        if backup in (state.backups.newest, state.backups.staged):
+        if backup in (state.parts.backups.newest, state.parts.backups.staged):
             return "it is the newest backup; take another with `dfs admin backup` first"
-        is_foreign = backup.incarnation != state.life
+        is_foreign = backup.incarnation != state.parts.writers.life
         if (is_foreign or not self._history.may_delete) and (why := self.newer.objection()):
             return why
-        if is_foreign and not state.is_imported and not is_forced:
+        if is_foreign and not state.parts.writers.is_imported and not is_forced:
             return (
                 "the masters started with an empty namespace, so it may be the last copy of the one before; see "
                 "`dfs admin recover`, or add --force to give up its files"
@@ -187,7 +187,7 @@ class BackupCoordinator:
         if (
             self._state.level >= LEVEL_BACKUPS
             and until_ms > self._now_ms()
-            and pin not in self._state.backups.export_pins
+            and pin not in self._state.parts.backups.export_pins
         ):
             await self._leadership.propose_or_raise(PinExport(pin))
         return m.Done()
@@ -198,7 +198,7 @@ class BackupCoordinator:
         Backups, garbage and strays are not re-replicated, so the server waits for the next backup, for the end of the
         pin, or until the newer copy is given up.
         """
-        table, usage, servers, earlier = self._state.backups, self._usage, self._servers(), self._pins.earlier()
+        table, usage, servers, earlier = self._state.parts.backups, self._usage, self._servers(), self._pins.earlier()
         holds_newer_backup = any(map(self.newer.is_newer, self._copies.on(server_id)))
         if holds_newer_backup or (self.newer.copies and self._reports.stray_count):
             return True
@@ -211,7 +211,7 @@ class BackupCoordinator:
                 return True
         if usage.staying != staying:
             usage = GarbageUsage()  # the last count does not apply
-        uncounted = list(islice(self._state.chunks.garbage_since(usage.measured_ms), SLICE_SIZE))
+        uncounted = list(islice(self._state.parts.chunks.garbage_since(usage.measured_ms), SLICE_SIZE))
         recent = GarbageUsage(staying=staying)
         recent.add(uncounted, table, earlier, 0)
         return len(uncounted) == SLICE_SIZE or server_id in usage.needed | recent.needed
@@ -223,12 +223,12 @@ class BackupCoordinator:
 
     def status(self) -> m.BackupStatus:
         state, config, servers = self._state, self._config, self._servers()
-        newest, holders = state.backups.newest, self._copies.holders(state.backups.newest)
+        newest, holders = state.parts.backups.newest, self._copies.holders(state.parts.backups.newest)
         if newest is not None:
             age_s = max(0.0, (self._now_ms() - newest.taken_ms) / 1000)
         else:
             age_s = 0.0 if self._waiting_since_s is None else self._clock.monotonic() - self._waiting_since_s
-        if state.is_untouched:
+        if state.parts.is_untouched:
             summary = "empty"
         elif state.level < LEVEL_BACKUPS:
             summary = ""
@@ -238,7 +238,9 @@ class BackupCoordinator:
             summary = "overdue"
         else:
             summary = "waiting" if newest is None else "ok"
-        others = (it for it in self._copies.known_backups() if it.incarnation != state.life and it != newest)
+        others = (
+            it for it in self._copies.known_backups() if it.incarnation != state.parts.writers.life and it != newest
+        )
         return m.BackupStatus(
             summary,
             newest,
@@ -246,7 +248,7 @@ class BackupCoordinator:
             config.backup_interval_s,
             tuple(sorted(server.name for server in servers if server.is_live and server.server_id in holders)),
             schedule.copies_wanted(servers, config.replication) if self._is_inventory_complete(servers) else 0,
-            min(self._usage.pinned_size, state.chunks.garbage_stored_size),
+            min(self._usage.pinned_size, state.parts.chunks.garbage_stored_size),
             self._error,
             max(others, key=lambda backup: backup.taken_ms, default=None),
             self.newer.copies,
@@ -255,13 +257,17 @@ class BackupCoordinator:
 
     def _kept_backups(self, servers: Sequence[Server]) -> tuple[m.KeptBackup, ...]:
         state, names = self._state, dict[m.BackupFile, list[str]]()
-        table, intact = state.backups, self._copies.holders(state.backups.newest)
+        table, intact = state.parts.backups, self._copies.holders(state.parts.backups.newest)
         for server in sorted((server for server in servers if server.is_live), key=lambda server: server.name):
             for backup in set(self._copies.on(server.server_id)):
                 if backup != table.newest or server.server_id in intact:
                     names.setdefault(backup, []).append(server.name)
         return tuple(
-            m.KeptBackup(it, tuple(names[it]), retention.chunks_state(it, table, state.kept_copies, state.life))
+            m.KeptBackup(
+                it,
+                tuple(names[it]),
+                retention.chunks_state(it, table, state.parts.kept_copies, state.parts.writers.life),
+            )
             for it in sorted(names, key=lambda backup: -backup.taken_ms)[:KEPT_LISTED_MAX]
         )
 
@@ -280,7 +286,7 @@ class BackupCoordinator:
             full = schedule.blocking_servers(servers, config.replication, config.chunk_size) if is_known else []
             await self._unpin_exports(full)
             if not config.backup_interval_s:
-                if self._state.backups.pin is not None:
+                if self._state.parts.backups.pin is not None:
                     await self._leadership.propose_or_raise(DropBackup())
             elif is_known and (reason := self._reason(servers, full)) is not None and self._may_start(reason):
                 await self._take(reason)
@@ -288,14 +294,14 @@ class BackupCoordinator:
 
     def _reason(self, servers: Sequence[Server], full: Sequence[Server]) -> Reason | None:
         state, config, now_s = self._state, self._config, self._clock.monotonic()
-        newest = state.backups.newest
-        if state.is_untouched or not state.life:
+        newest = state.parts.backups.newest
+        if state.parts.is_untouched or not state.parts.writers.life:
             return None
-        if state.backups.staged is not None:
+        if state.parts.backups.staged is not None:
             return Reason("the last backup was interrupted", is_urgent=True)
         if self._exports_block_since_s is not None and not self._is_newer_than_exports():
             return Reason("the cluster is full and an export pins space", is_urgent=True)
-        if newest is None or newest.incarnation != state.life:
+        if newest is None or newest.incarnation != state.parts.writers.life:
             self._waiting_since_s = now_s if self._waiting_since_s is None else self._waiting_since_s
             if now_s - self._waiting_since_s >= min(schedule.FIRST_DELAY_S, config.backup_interval_s):
                 return Reason("first backup", is_urgent=True)
@@ -321,7 +327,7 @@ class BackupCoordinator:
     async def _check_copies(self) -> None:
         views = {server: self._view.get(server.server_id) for server in self._servers() if server.is_reachable}
         processes = {server: seen.incarnation for server, seen in views.items() if seen is not None}
-        table, kept, is_durable = self._state.backups, self._state.kept_copies, self._is_newest_durable()
+        table, kept, is_durable = self._state.parts.backups, self._state.parts.kept_copies, self._is_newest_durable()
 
         def is_obsolete(server: Server, backup: m.BackupFile) -> bool:
             if not self._history.may_delete or self.newer.is_newer(backup):
@@ -332,17 +338,17 @@ class BackupCoordinator:
 
     def _is_newest_durable(self) -> bool:
         """Whether enough live servers have an intact copy of the newest backup that older ones are not needed."""
-        servers, holders = self._servers(), self._copies.holders(self._state.backups.newest)
+        servers, holders = self._servers(), self._copies.holders(self._state.parts.backups.newest)
         needed = min(schedule.copies_wanted(servers, self._config.replication), schedule.COPIES_DURABLE)
         return sum(server.is_live and server.server_id in holders for server in servers) >= needed
 
     async def _discard_surplus(self) -> None:
         """Discard the older backups beyond `backup_count`, and forget those that no server has any more."""
         state, config, servers = self._state, self._config, self._servers()
-        newest = state.backups.newest
-        older = [it.backup for it in state.kept_copies.older if it.backup != newest]
+        newest = state.parts.backups.newest
+        older = [it.backup for it in state.parts.kept_copies.older if it.backup != newest]
         if self._pins.earlier() is not None:  # the administrator may still return to a state from before the restore
-            older = [backup for backup in older if backup.incarnation == state.life]
+            older = [backup for backup in older if backup.incarnation == state.parts.writers.life]
         if newest is None or not older or not (self._is_inventory_complete(servers) and self._is_newest_durable()):
             return
         stored = set(self._copies.known_backups())
@@ -372,11 +378,11 @@ class BackupCoordinator:
 
     async def _measure_garbage(self) -> None:
         """Recount the garbage on each server, unless that would take too large a share of the leader's time."""
-        begun_s, table, usage = self._clock.monotonic(), self._state.backups, GarbageUsage()
+        begun_s, table, usage = self._clock.monotonic(), self._state.parts.backups, GarbageUsage()
         if begun_s < self._usage_due_s:
             return
         if (earlier := self._pins.earlier()) is not None or any(table.pins()):
-            chunks, until_ms = self._state.chunks, self._now_ms() - round(1000 * self._config.garbage_grace_s)
+            chunks, until_ms = self._state.parts.chunks, self._now_ms() - round(1000 * self._config.garbage_grace_s)
             handles = iter(chunks.garbage_handles())
             usage.staying, usage.measured_ms = _staying(self._servers()), self._state.clock_ms
             while batch := list(islice(handles, SLICE_SIZE)):
@@ -390,7 +396,7 @@ class BackupCoordinator:
 
         An export keeps its pin while it is the newest copy of the metadata.
         """
-        pins, now_s = self._state.backups.export_pins, self._clock.monotonic()
+        pins, now_s = self._state.parts.backups.export_pins, self._clock.monotonic()
         if not pins or not schedule.exports_block_writes(self._usage, full, self._config.chunk_size):
             self._exports_block_since_s = None
         elif self._exports_block_since_s is None:
@@ -411,7 +417,7 @@ class BackupCoordinator:
 
     def _is_newer_than_exports(self) -> bool:
         """Whether a durable backup is newer than every pinned export."""
-        table = self._state.backups
+        table = self._state.parts.backups
         return table.newest is not None and all(pin.since_ms < table.newest.taken_ms for pin in table.export_pins)
 
     # --- taking a backup ------------------------------------------------------------------------------
@@ -438,7 +444,7 @@ class BackupCoordinator:
         needed = min(wanted, schedule.COPIES_DURABLE)
         _require_copies([server for server in servers if server.accepts_backups], needed, errors)
         async with self._holding() as (taken_ms, propose):
-            life, is_imported = state.life, state.is_imported
+            life, is_imported = state.parts.writers.life, state.parts.writers.is_imported
             checkpoint = await self._log.write_checkpoint(WRITE_TIMEOUT_S)
             with contextlib.ExitStack() as stack:
                 try:
@@ -461,7 +467,7 @@ class BackupCoordinator:
 
     async def _write_drafts(self, backup: m.BackupFile, fd: int, wanted: int, errors: list[str]) -> list[Server]:
         """Write the backup to `wanted` servers, replacing those that fail; return the servers that have it."""
-        untried, holders = self._servers(), self._copies.holders(self._state.backups.newest)
+        untried, holders = self._servers(), self._copies.holders(self._state.parts.backups.newest)
         written: list[Server] = []
         while len(errors) < SERVERS_TRIED_MAX and (
             targets := schedule.choose_targets(untried, holders, written, wanted - len(written))
@@ -497,7 +503,7 @@ class BackupCoordinator:
     # --- the servers ----------------------------------------------------------------------------------
 
     def _servers(self) -> list[Server]:
-        view, now_s, registered = self._view, self._clock.monotonic(), self._state.servers()
+        view, now_s, registered = self._view, self._clock.monotonic(), self._state.parts.servers.all()
         replaced, servers = replaced_servers(registered, view), []
         for server in registered:
             seen, liveness = view.get(server.server_id), view.liveness(server.server_id, now_s)
@@ -521,7 +527,7 @@ class BackupCoordinator:
 
     def _have_all_servers_reported(self) -> bool:
         """Whether every server has sent this leader a heartbeat, or has had the time to."""
-        views = (self._view.get(server.server_id) for server in self._state.servers())
+        views = (self._view.get(server.server_id) for server in self._state.parts.servers.all())
         is_new = self._view.is_new_leader(self._clock.monotonic())
         return not is_new or all(seen is not None and seen.has_heartbeat for seen in views)
 
@@ -530,7 +536,7 @@ class BackupCoordinator:
         return is_listed and self._have_all_servers_reported()
 
     def _now_ms(self) -> int:
-        return self._state.clock_at(self._clock.wall_ms())
+        return self._state.parts.clock_at(self._clock.wall_ms())
 
 
 def _staying(servers: Sequence[Server]) -> frozenset[ServerId]:

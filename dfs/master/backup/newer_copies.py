@@ -93,7 +93,7 @@ class NewerCopies:
     @property
     def copies(self) -> tuple[m.NewerCopy, ...]:
         """The newer copies that no administrator has given up, newest first."""
-        recorded = self._state.kept_copies.newer
+        recorded = self._state.parts.kept_copies.newer
         return merge_copies(recorded, self._unaccepted(self._found)) if self._found else recorded
 
     def objection(self) -> str:
@@ -114,26 +114,28 @@ class NewerCopies:
 
     def is_newer(self, backup: m.BackupFile) -> bool:
         """Whether a backup is a newer copy that no administrator has given up."""
-        return backup.incarnation != self._state.life and any(it.time_ms == backup.taken_ms for it in self.copies)
+        return backup.incarnation != self._state.parts.writers.life and any(
+            it.time_ms == backup.taken_ms for it in self.copies
+        )
 
     @property
     def _may_be_restored(self) -> bool:
         state = self._state
-        return state.is_imported or (state.level < LEVEL_IMPORTS and not state.is_untouched)
+        return state.parts.writers.is_imported or (state.level < LEVEL_IMPORTS and not state.parts.is_untouched)
 
     @property
     def _is_searching(self) -> bool:
         """A state below `LEVEL_IMPORTS` does not record a restore, so only `garbage_grace` covers its search."""
-        return not self._has_searched and self._state.is_imported
+        return not self._has_searched and self._state.parts.writers.is_imported
 
     def _keeps_earlier(self) -> bool:
         if self._excluded and self._may_be_restored and not self._excluded.items() <= self._compared.items():
             return True
-        return bool(self._state.kept_copies.newer or self._is_searching or self._unaccepted(self._found[:1]))
+        return bool(self._state.parts.kept_copies.newer or self._is_searching or self._unaccepted(self._found[:1]))
 
     def _unaccepted(self, copies: Iterable[m.NewerCopy]) -> list[m.NewerCopy]:
         """Drop the copies that were given up, and those that are no newer than one that was."""
-        accepted_ms = max(self._state.kept_copies.accepted_ms, self._state.history.floor_ms)
+        accepted_ms = max(self._state.parts.kept_copies.accepted_ms, self._state.parts.history.floor_ms)
         return [copy for copy in copies if copy.time_ms > accepted_ms]
 
     # --- requests -------------------------------------------------------------------------------------
@@ -145,7 +147,9 @@ class NewerCopies:
     def _requested(self) -> m.ListNewerCopiesReply:
         name = self._leadership.name
         path = self._leadership.config.master(name).data_dir / REQUEST_FILE
-        unknown = m.NewerCopy(f"a copy that the unreadable file {path} of master {name} names", self._state.born_ms)
+        unknown = m.NewerCopy(
+            f"a copy that the unreadable file {path} of master {name} names", self._state.parts.incarnation_start_ms
+        )
         return _read(path) or m.ListNewerCopiesReply((unknown,))
 
     @request(m.AcceptRollback, paths={}, rights=NODE_ONLY, is_audited=True, is_counted=True)
@@ -230,7 +234,11 @@ class NewerCopies:
             log.warning("master_state_unknown", master=name, reason=error.message)
             return
         is_newer = other.changed_ms > max(_restored_ms(state), state.parts.lineage.base_ms)
-        if is_newer and other.incarnation != state.life and all(it.time_ms != other.changed_ms for it in self.copies):
+        if (
+            is_newer
+            and other.incarnation != state.parts.writers.life
+            and all(it.time_ms != other.changed_ms for it in self.copies)
+        ):
             self._add([m.NewerCopy(f"the state that master {name} returned with", other.changed_ms)])
         self._compared[name] = why
 
@@ -239,17 +247,17 @@ class NewerCopies:
 
         `are_backups_hidden` means that enough chunk servers are absent to hold all copies of a backup.
         """
-        state, kept = self._state, self._state.kept_copies
+        state, kept = self._state, self._state.parts.kept_copies
         examined = merge_examined(kept.examined, self._examined)
-        if state.is_imported and not self._history.is_held:
+        if state.parts.writers.is_imported and not self._history.is_held:
             listed = {copy.time_ms for copy in self.copies}
-            others = {it for it in self._inventory.known_backups() if it.incarnation != state.life}
+            others = {it for it in self._inventory.known_backups() if it.incarnation != state.parts.writers.life}
             others.difference_update(examined)
             restored_ms = _restored_ms(state) if others else 0
             self._add(it.as_newer_copy() for it in others if it.taken_ms > restored_ms and it.taken_ms not in listed)
         if is_inventory_complete and self._leadership.name in self._answered:
             is_absent = are_backups_hidden or any(it.name not in self._answered for it in self._leadership.masters)
-            age_ms = state.clock_at(self._clock.wall_ms()) - state.born_ms
+            age_ms = state.parts.clock_at(self._clock.wall_ms()) - state.parts.incarnation_start_ms
             self._has_searched |= not is_absent or age_ms >= ABSENT_WAIT_MS
         if state.level >= LEVEL_KEPT_COPIES and (self.copies, examined) != (kept.newer, kept.examined):
             await self._leadership.propose_or_raise(KeepNewerCopies(self.copies, examined))
@@ -264,14 +272,16 @@ class NewerCopies:
 
 def _is_ancestor(copy: m.NewerCopy, state: MasterState) -> bool:
     """Whether the state descends from a copy. A master that was restored from an older one takes that for newer."""
-    backups = filter(None, (state.backups.newest, *(it.backup for it in state.kept_copies.older)))
+    backups = filter(None, (state.parts.backups.newest, *(it.backup for it in state.parts.kept_copies.older)))
     is_backup = any(copy.description.startswith(backup.as_newer_copy().description) for backup in backups)
     return is_backup or copy.time_ms == state.parts.lineage.base_ms
 
 
 def _restored_ms(state: MasterState) -> int:
     """Return the time of the state that this incarnation began with: that of its last history mark or backup."""
-    table = state.backups
-    inherited = (it for it in (table.newest, table.staged, table.retired) if it and it.incarnation != state.life)
-    marks = (row.time_ms for row in state.history.rows() if row.time_ms <= state.born_ms)
+    table = state.parts.backups
+    inherited = (
+        it for it in (table.newest, table.staged, table.retired) if it and it.incarnation != state.parts.writers.life
+    )
+    marks = (row.time_ms for row in state.parts.history.rows() if row.time_ms <= state.parts.incarnation_start_ms)
     return max((0, *marks, *(backup.taken_ms for backup in inherited)))

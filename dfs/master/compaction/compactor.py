@@ -25,9 +25,12 @@ from dfs.master.compaction.survey import Survey
 from dfs.master.component import Component
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
+from dfs.master.state.access.authorization import authorize_caller
 from dfs.master.state.operations.declarations import request
 from dfs.master.state.operations.lookups import follow
 from dfs.master.state.operations.rights import ANY, WRITE, on_path, on_root
+from dfs.master.state.queries.files import regular_file
+from dfs.master.state.queries.space import space_status
 from dfs.master.state.tree.nodes import File
 from dfs.net import messages as m
 from dfs.net.aio.server import RequestContext
@@ -113,12 +116,12 @@ class Compactor:
         mode = "running" if self._left_size else "idle" if self._config.compaction else "off"
         age_s = -1.0 if self._usage is None else self._clock.monotonic() - self._surveyed_s
         is_stale = self._surveyed != self._fingerprint(space)
-        totals = self._left_size, self._copied_size, self._chunk_count, self._state.chunks.pages.extent_count
+        totals = self._left_size, self._copied_size, self._chunk_count, self._state.parts.chunks.pages.extent_count
         return CompactionStatus(mode, self._usage, age_s, is_stale, *totals, self._error)
 
     def _fingerprint(self, space: SpaceStatus | None = None) -> object:
         """Return a value that changes whenever the result of a survey may."""
-        space, parts = space or self._state.space(None), self._state.parts
+        space, parts = space or space_status(self._state.parts, None), self._state.parts
         names = space.inode_count, space.trash_count, space.snapshot_count, space.unlinked_count
         return parts.namespace.next_id, names, space.chunk_count, space.chunk_stored_size
 
@@ -182,13 +185,13 @@ class Compactor:
 
     def _select(self, message: m.Compact, caller: Caller) -> Select | None:
         """Return what to plan for a request, or None if there is clearly nothing to do."""
-        path = self._state.authorize(message, caller).path
+        path = authorize_caller(self._state.parts, message, caller).path
         if message.is_repack:
             tree = self._state.parts.find(path)
             if isinstance(tree, File):
                 raise NotADirectory(f"{paths.shown(path)} is a file")
             return lambda planner: planner.repack(tree)
-        file = self._state.file(path)
+        file = regular_file(self._state.parts, path)
         if self._state.parts.namespace.split_snapshot(path) is not None:
             raise ReadOnly(f"{paths.shown(path)} is in a snapshot and is read-only; compact the live file instead")
         return None if len(file.extents) in (0, ID_SIZE) else lambda planner: planner.compact(file)
@@ -215,9 +218,14 @@ class Compactor:
     async def run_once(self) -> None:
         """Run a background pass if the state has changed and the surveys' duty cycle allows it."""
         state, now_s = self._state, self._clock.monotonic()
-        if state.level < LEVEL_COMPACTION or state.is_blocked or not len(state.chunks) or self._lock.locked():
+        if (
+            state.level < LEVEL_COMPACTION
+            or state.parts.is_blocked
+            or not len(state.parts.chunks)
+            or self._lock.locked()
+        ):
             return
-        if state.history.rollback is not None or state.kept_copies.newer:
+        if state.parts.history.rollback is not None or state.parts.kept_copies.newer:
             return  # the chunks of a newer state are not deleted, so every copy would only use more space
         self._unreadable = {handle: until_s for handle, until_s in self._unreadable.items() if until_s > now_s}
         hour = state.clock_ms // HOLDS_RECHECK_MS if state.parts.holds else 0

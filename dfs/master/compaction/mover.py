@@ -47,7 +47,7 @@ class Mover:
         self._clock = leadership.clock
 
     def live_servers(self) -> frozenset[ServerId]:
-        server_ids = [server.server_id for server in self._state.servers()]
+        server_ids = [server.server_id for server in self._state.parts.servers.all()]
         return frozenset(self._view.offered(server_ids, self._clock.monotonic()))
 
     def is_full(self) -> bool:
@@ -65,14 +65,14 @@ class Mover:
         """
         failed: set[ServerId] = set()
         for tries_left in reversed(range(TRIES_MAX)):
-            sources = tuple(source for source in job.sources if source.handle in self._state.chunks)
+            sources = tuple(source for source in job.sources if source.handle in self._state.parts.chunks)
             if not sources:
                 break
             result = await self._copy(worker, await self._order(sources, failed))
             if result.chunk is not None:
                 return result.chunk.length, await self._commit(result.chunk, sources, job, is_outdated, is_background)
             assert result.error is not None, "the worker returned neither a chunk nor an error"
-            if result.unreadable is not None and result.unreadable in self._state.chunks:
+            if result.unreadable is not None and result.unreadable in self._state.parts.chunks:
                 raise Unreadable(result.unreadable, result.error.error())
             failed.update(server.server_id for server in result.failed)
             if not tries_left:
@@ -97,7 +97,9 @@ class Mover:
         return CopyOrder(ranges, tuple(chunks), table.infos(), handle, token, servers)
 
     def _views(self, sources: Sequence[ChunkRange]) -> list[ChunkView]:
-        return list(filter(None, map(self._state.chunk, dict.fromkeys(source.handle for source in sources))))
+        return list(
+            filter(None, map(self._state.parts.chunks.view, dict.fromkeys(source.handle for source in sources)))
+        )
 
     def _replicas_needed(self, sources: Sequence[ChunkView]) -> int:
         """Return the minimum number of replicas for a copy of these chunks.
@@ -105,7 +107,11 @@ class Mover:
         That is as many as any of them has on live servers. A server that is down may return, so data that has several
         replicas is never reduced to one.
         """
-        live, everywhere, needed = self.live_servers(), [server.server_id for server in self._state.servers()], 1
+        live, everywhere, needed = (
+            self.live_servers(),
+            [server.server_id for server in self._state.parts.servers.all()],
+            1,
+        )
         for view in sources:
             servers = everywhere if view.is_inline else view.servers
             count = max(len(live.intersection(servers)), min(REPLICAS_MIN, len(servers)))
@@ -135,8 +141,8 @@ class Mover:
 
     def _writable(self, failed: Collection[ServerId]) -> list[RegisteredServer]:
         """Return the servers that could store a chunk if they had the space."""
-        now_s, wall_ms = self._clock.monotonic(), self._state.clock_at(self._clock.wall_ms())
-        servers = (server for server in self._state.servers() if server.server_id not in failed)
+        now_s, wall_ms = self._clock.monotonic(), self._state.parts.clock_at(self._clock.wall_ms())
+        servers = (server for server in self._state.parts.servers.all() if server.server_id not in failed)
         return [server for server in servers if not why_ineligible(server, self._view, now_s, wall_ms, 0)]
 
     def _room(self, server: RegisteredServer) -> int:

@@ -23,6 +23,8 @@ from dfs.master.healing.servers import ClusterView, Liveness, replaced_servers, 
 from dfs.master.raft_state import MasterState
 from dfs.master.state.content.extents import HOLE
 from dfs.master.state.content.inline import MEMORY_MAX
+from dfs.master.state.queries.files import content_below, contents_of
+from dfs.master.state.queries.listings import stat_path
 from dfs.master.state.tree.nodes import Directory, Node
 from dfs.master.state.tree.tails import TailRecord
 from dfs.master.state.views import Extent, RegisteredServer
@@ -59,7 +61,7 @@ class ServerTable:
 
     def index(self, server_id: ServerId) -> int | None:
         index = self._indexes.get(server_id)
-        if index is None and (server := self._state.server(server_id)) is not None:
+        if index is None and (server := self._state.parts.servers.get(server_id)) is not None:
             liveness = Liveness.ALIVE if self._view is None else self._view.liveness(server_id, self._now_s)
             index = self._indexes[server_id] = len(self._infos)
             is_slow = self._view is not None and self._view.is_slow(server_id)
@@ -186,7 +188,7 @@ class ChunkLocator:
             )
             extents.append(located)
             inline_size += len(chunk.content)
-        tail = self._state.tails.at(message.path)
+        tail = self._state.parts.tails.at(message.path)
         tails = () if tail is None else (self.located_tail(tail, table, Rights.READ, expires_ms),)
         has_more = found.has_more or len(extents) < len(found.extents)
         return m.LocateReply(
@@ -195,13 +197,15 @@ class ChunkLocator:
 
     def located_tail(self, tail: TailRecord, table: ServerTable, rights: Rights, expires_ms: int) -> parts.LocatedTail:
         token = sign_token(self._key, tail.handle, rights, expires_ms)
-        return parts.LocatedTail(tail.handle, self._state.stat(tail.path).size, token, table.indexes(tail.servers))
+        return parts.LocatedTail(
+            tail.handle, stat_path(self._state.parts, tail.path).size, token, table.indexes(tail.servers)
+        )
 
     def locate_many(self, message: m.LocateMany, *, has_heartbeats: bool = True) -> m.LocateManyReply:
         """Return one page of the files below a directory. A chunk shared by several files is listed once."""
         if not 1 <= message.limit <= m.LOCATE_FILES_MAX:
             raise InvalidArgument(f"limit must be between 1 and {m.LOCATE_FILES_MAX} files, got {message.limit}")
-        found = self._state.content_below(message.path, message.after)
+        found = content_below(self._state.parts, message.path, message.after)
         return self._located(found, message.limit, has_heartbeats=has_heartbeats)
 
     def locate_files(self, message: m.LocateFiles, *, has_heartbeats: bool = True) -> m.LocateManyReply:
@@ -210,7 +214,7 @@ class ChunkLocator:
             raise InvalidArgument(
                 f"a request must name between 1 and {m.LOCATE_FILES_MAX} files, got {len(message.paths)}"
             )
-        found = self._state.contents(message.paths)
+        found = contents_of(self._state.parts, message.paths)
         return self._located(found, m.LOCATE_FILES_MAX, has_heartbeats=has_heartbeats)
 
     def _located(
@@ -237,7 +241,7 @@ class ChunkLocator:
 
     def located_chunk(self, handle: ChunkHandle, table: ServerTable, expires_ms: int) -> parts.LocatedChunk:
         """Return the replicas and a READ token of a chunk. A chunk that does not exist has the length 0."""
-        if handle not in self._state.chunks:
+        if handle not in self._state.parts.chunks:
             return parts.LocatedChunk(handle, 0, 0, b"", ())
         return self._located_chunk(handle, table, expires_ms)
 
@@ -269,7 +273,7 @@ class ChunkLocator:
         chains = self._chains(message.count, replication, message.exclude)
         table = ServerTable(self._state, self._view, self._clock.monotonic())
         expires_ms = self._expiry_ms()
-        now_ms = self._state.clock_at(self._clock.wall_ms())  # not before the horizon, even if the clock lags
+        now_ms = self._state.parts.clock_at(self._clock.wall_ms())  # not before the horizon, even if the clock lags
         chunks = []
         for chain in chains:
             handle = self._new_handle(message, now_ms)
@@ -297,17 +301,17 @@ class ChunkLocator:
         The masters must have memory for it, and a quorum of masters must be at least as large as the required number of
         replicas.
         """
-        if self._state.level < LEVEL_INLINE or self._state.inline.memory_size >= INLINE_OFFERED_MAX:
+        if self._state.level < LEVEL_INLINE or self._state.parts.chunks.inline.memory_size >= INLINE_OFFERED_MAX:
             return False
         return len(self._masters()) // 2 + 1 >= self._needed(replication)
 
     def new_handle(self) -> ChunkHandle:
         """Return a handle for a chunk that is committed immediately."""
-        return self._new_handle(_ONE_CHUNK, self._state.clock_at(self._clock.wall_ms()))
+        return self._new_handle(_ONE_CHUNK, self._state.parts.clock_at(self._clock.wall_ms()))
 
     def chain(self, replication: int, exclude: Collection[ServerId] = ()) -> tuple[RegisteredServer, ...]:
         """Choose the servers on which to store a chunk; raise `NotEnoughServers`."""
-        servers = (self._state.server(server_id) for server_id in self._chains(1, replication, exclude)[0])
+        servers = (self._state.parts.servers.get(server_id) for server_id in self._chains(1, replication, exclude)[0])
         return tuple(server for server in servers if server is not None)
 
     def _chains(self, count: int, replication: int, exclude: Collection[ServerId]) -> list[tuple[ServerId, ...]]:
@@ -335,14 +339,14 @@ class ChunkLocator:
         """
         if not message.is_kept or self._state.level < LEVEL_WRITERS:
             return False
-        return not message.first or self._state.writer_of(message.first) is not None
+        return not message.first or self._state.parts.writers.writer_of(message.first) is not None
 
     def _new_handle(self, message: m.Allocate, now_ms: int) -> ChunkHandle:
         if not self._uses_writer_id(message):
             return new_chunk_handle(now_ms)
-        writer = self._state.writer_of(message.first) or new_nonzero_id()
+        writer = self._state.parts.writers.writer_of(message.first) or new_nonzero_id()
         self._number += 1
-        return new_writers_handle(now_ms, writer, self._state.life, self._number)
+        return new_writers_handle(now_ms, writer, self._state.parts.writers.life, self._number)
 
     def _needed(self, replication: int) -> int:
         """Return the minimum number of servers that must store a new chunk, given the size of the cluster.
@@ -351,7 +355,7 @@ class ChunkLocator:
         """
         if (eligible := self._sampler.index()).is_large:
             return replicas_needed(self._config.replicas_min, replication, len(eligible))
-        servers = self._state.servers()
+        servers = self._state.parts.servers.all()
         replaced = replaced_servers(servers, self._view)
         count = sum(not server.is_leaving and server.server_id not in replaced for server in servers)
         return replicas_needed(self._config.replicas_min, replication, count)
@@ -363,14 +367,14 @@ class ChunkLocator:
         """
         if not self._view.is_new_leader(self._clock.monotonic()):
             return False
-        seen = (self._view.get(server.server_id) for server in self._state.servers())
+        seen = (self._view.get(server.server_id) for server in self._state.parts.servers.all())
         return not all(server is not None and server.has_heartbeat for server in seen)
 
     def _candidates(self, exclude: Collection[ServerId]) -> tuple[list[Candidate], list[str]]:
         """Return the servers that can accept a chunk, and the reason why each other server cannot."""
-        now_s, wall_ms = self._clock.monotonic(), self._state.clock_at(self._clock.wall_ms())
+        now_s, wall_ms = self._clock.monotonic(), self._state.parts.clock_at(self._clock.wall_ms())
         candidates, refused = [], []
-        for server in self._state.servers():
+        for server in self._state.parts.servers.all():
             seen = self._view.get(server.server_id)
             reason = why_ineligible(server, self._view, now_s, wall_ms, self._config.chunk_size)
             if not reason and server.server_id in exclude:
@@ -396,10 +400,10 @@ class ChunkLocator:
 
     def _full_count(self) -> int:
         """Return how many servers could accept a chunk if space were freed. A failed disk is not a full one."""
-        now_s, wall_ms = self._clock.monotonic(), self._state.clock_at(self._clock.wall_ms())
+        now_s, wall_ms = self._clock.monotonic(), self._state.parts.clock_at(self._clock.wall_ms())
         return sum(
             room_of(seen) < self._config.chunk_size and any(disk.state != "failed" for disk in seen.disks)
-            for server in self._state.servers()
+            for server in self._state.parts.servers.all()
             if (seen := self._view.get(server.server_id)) is not None
             and not why_ineligible(server, self._view, now_s, wall_ms, size=0)
         )
@@ -408,7 +412,7 @@ class ChunkLocator:
         """Return a hint that deleted files still use space. Access keys see it too, so it names no file."""
         if size := self._state.parts.trash.size:
             held = f"The trash holds {size_text(size)}, which an administrator can free"
-        elif self._state.trash_keep_ms:
+        elif self._state.parts.trash_keep_ms:
             held = "The trash holds no data, but deleted files use space until an administrator frees it"
         else:
             return ""
@@ -421,7 +425,7 @@ class ChunkLocator:
 
     def _uncommitted_hint(self) -> str:
         """Return a hint about the space held by uncommitted chunks, which can fill a cluster that has no files."""
-        count, size = self._view.unclaimed.space(lambda handle: self._state.chunk(handle) is not None)
+        count, size = self._view.unclaimed.space(lambda handle: self._state.parts.chunks.view(handle) is not None)
         if not count:
             return ""
         return (

@@ -20,6 +20,7 @@ from dfs.ids import ChunkHandle, allocated_ms
 from dfs.master.raft_state import MasterState
 from dfs.master.state.content import extent_tree, extents
 from dfs.master.state.content.extent_tree import PAGE_MAX, Page
+from dfs.master.state.queries.files import extent_window, regular_file
 from dfs.master.state.queries.statuses import status_of
 from dfs.master.state.views import ChunkView, ExtentsView
 from dfs.net import messages as m
@@ -68,8 +69,8 @@ class FileVersions:
         if self._retained or self._renewable:
             self._trim()
         try:
-            file = self._state.file(message.path)
-            if message.version and not self._state.tails.is_prefix(file, message.version):
+            file = regular_file(self._state.parts, message.path)
+            if message.version and not self._state.parts.tails.is_prefix(file, message.version):
                 raise _changed(message, file.version)
         except (Conflict, NotFound, NotADirectory, IsADirectory):
             key = message.path, message.version
@@ -78,7 +79,7 @@ class FileVersions:
                 raise
             self._retain(message, known.status, known.root)
             return self._readable(message, _window(message, known.status, known.root))
-        root = self._state.chunks.pages.root(file.extents, file.size)
+        root = self._state.parts.chunks.pages.root(file.extents, file.size)
         found = _window(message, status_of(message.path, file), root)
         if message.retain and _may_ask_again(message, found):
             self._newest_ms = self._state.clock_ms
@@ -91,12 +92,12 @@ class FileVersions:
         Compaction changes the indexes within a version, so such a client gets the layout version as the file's version.
         """
         state, version = self._state, message.version
-        file = state.file(message.path)
+        file = regular_file(state.parts, message.path)
         layout_version = extents.layout_version(file.extents)
         if 0 < version < layout_version:
             raise _changed(message, max(file.version, layout_version))
         expected = 0 if version == layout_version else version
-        found = state.extents(message.path, message.first_extent, m.LOCATE_EXTENTS_MAX, expected)
+        found = extent_window(state.parts, message.path, message.first_extent, m.LOCATE_EXTENTS_MAX, expected)
         if layout_version > file.version:
             return found._replace(status=replace(found.status, version=layout_version))
         return found
@@ -115,16 +116,16 @@ class FileVersions:
 
     def chunk(self, handle: ChunkHandle) -> ChunkView | None:
         """Return a chunk of the chunk map, or a released chunk that can still be read."""
-        chunk = self._state.chunk(handle)
+        chunk = self._state.parts.chunks.view(handle)
         if chunk is not None or (released := self._released.get(handle)) is None:
             return chunk
-        servers = self._state.chunks.garbage_servers(handle)
+        servers = self._state.parts.chunks.garbage_servers(handle)
         return released.chunk._replace(servers=servers) if servers or released.content else None
 
     def inline_content(self, handle: ChunkHandle) -> bytes:
         """Return the data of a chunk for which `chunk` reports `is_inline`."""
         released = self._released.get(handle)
-        return self._state.inline.get(handle) if released is None else released.content
+        return self._state.parts.chunks.inline.get(handle) if released is None else released.content
 
     def _retain(self, message: m.Locate, status: FileStatus, root: Page) -> None:
         key = message.path, message.version or status.version
@@ -137,13 +138,13 @@ class FileVersions:
                 self._extent_count -= known.root.count
             self._retained[key] = entry
             self._extent_count += root.count
-        self._state.chunks.on_release = self._remember
+        self._state.parts.chunks.on_release = self._remember
         self._trim()
 
     def _remember(self, handle: ChunkHandle) -> None:
         """Keep what a reader needs to know about a chunk that is about to leave the chunk map."""
-        if allocated_ms(handle) <= self._newest_ms and (chunk := self._state.chunk(handle)) is not None:
-            content = self._state.inline.get(handle) if chunk.is_inline else b""
+        if allocated_ms(handle) <= self._newest_ms and (chunk := self._state.parts.chunks.view(handle)) is not None:
+            content = self._state.parts.chunks.inline.get(handle) if chunk.is_inline else b""
             self._released[handle] = _Released(chunk, content, self._clock.monotonic() + RETAIN_S)
             self._released_size += _RELEASED_ENTRY_SIZE + len(content)
             self._trim()
@@ -160,7 +161,7 @@ class FileVersions:
         while renewable and (len(renewable) > RENEWABLE_MAX or next(iter(renewable.values())).until_s <= now_s):
             renewable.popitem(last=False)
         if not retained and not renewable:
-            self._state.chunks.on_release, self._released_size = None, 0
+            self._state.parts.chunks.on_release, self._released_size = None, 0
             released.clear()
         while released and (self._released_size > RELEASED_SIZE_MAX or next(iter(released.values())).until_s <= now_s):
             self._released_size -= _RELEASED_ENTRY_SIZE + len(released.popitem(last=False)[1].content)

@@ -117,7 +117,7 @@ class InlineChunks:
         failed: set[ServerId] = set()
         for _ in range(TRIES_MAX):
             await self.move(handles, failed)
-            if not any(handle in self._state.inline for handle in handles):
+            if not any(handle in self._state.parts.chunks.inline for handle in handles):
                 return
         raise Overloaded("some small files could not be stored on chunk servers yet; try again in a moment")
 
@@ -145,7 +145,7 @@ class InlineChunks:
     def _by_goal(self, handles: Iterable[ChunkHandle]) -> dict[int, list[ChunkHandle]]:
         groups: dict[int, list[ChunkHandle]] = defaultdict(list)
         for handle in handles:
-            chunk = self._state.chunk(handle)
+            chunk = self._state.parts.chunks.view(handle)
             if chunk is not None and chunk.is_inline:
                 groups[chunk.goal].append(handle)
         return groups
@@ -174,13 +174,13 @@ class InlineChunks:
         )
         if moves:
             await self._leadership.propose_or_raise(MoveInline(moves))
-        count = sum(handle not in self._state.inline for handle in handles)
+        count = sum(handle not in self._state.parts.chunks.inline for handle in handles)
         log.info("inline_chunks_moved", count=count, of=len(handles), servers=[server.name for server in chain])
         return count
 
     def _is_on(self, handle: ChunkHandle, servers: Iterable[ServerId]) -> bool:
         """Return whether the chunk map lists all of `servers` for the chunk."""
-        chunk = self._state.chunk(handle)
+        chunk = self._state.parts.chunks.view(handle)
         return chunk is not None and all(server in chunk.servers for server in servers)
 
     async def _store(
@@ -194,7 +194,7 @@ class InlineChunks:
         stored: list[ReplicaReport] = []
         missing: list[ChunkHandle] = []
         for handle in handles:
-            chunk = self._state.chunk(handle)
+            chunk = self._state.parts.chunks.view(handle)
             if is_confirmed and chunk is not None and server.server_id in chunk.servers:
                 stored.append(ReplicaReport(handle, chunk.length, chunk.crc))
             else:
@@ -217,7 +217,7 @@ class InlineChunks:
         contents: list[bytes] = []
         size = 0
         for handle in handles:
-            chunk, content = self._state.chunk(handle), self._state.inline.get(handle)
+            chunk, content = self._state.parts.chunks.view(handle), self._state.parts.chunks.inline.get(handle)
             if chunk is None or not content:
                 continue  # deleted or moved in the meantime
             if size + len(content) > STORE_MANY_SIZE_MAX:
@@ -268,7 +268,7 @@ class InlineTask:
         self._chunks, self._state = chunks, state
 
     async def run_once(self) -> None:
-        while self._state.inline.memory_size > KEPT_MAX:
-            oldest = [handle for handle, _ in islice(self._state.inline.items(), MOVE_BATCH)]
+        while self._state.parts.chunks.inline.memory_size > KEPT_MAX:
+            oldest = [handle for handle, _ in islice(self._state.parts.chunks.inline.items(), MOVE_BATCH)]
             if not await self._chunks.move(oldest):
                 return  # the next run tries other servers

@@ -32,8 +32,9 @@ from dfs.ids import ID_SIZE
 from dfs.master.component import Component
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
+from dfs.master.state.access.authorization import authorize_caller
 from dfs.master.state.clients.keys import KEY_SHARE
-from dfs.master.state.handlers.lock_commands import checked, live_blocker, to_file_lock
+from dfs.master.state.handlers.lock_commands import checked, get_lock, live_blocker, to_file_lock
 from dfs.master.state.operations import identities
 from dfs.master.state.operations.declarations import read, request
 from dfs.master.state.operations.rights import ANY, Need, Rights, needs_to_lock, on_root
@@ -99,7 +100,7 @@ class LockQueues:
         if not self._queues:
             return message
         try:
-            scoped = self._state.authorize(message, caller)
+            scoped = authorize_caller(self._state.parts, message, caller)
             key, wanted = checked(self._state.parts, scoped.holder, scoped.lock)
         except DfsError:
             return message  # the request fails in the usual way
@@ -120,7 +121,7 @@ class LockQueues:
     )
     def get_lock(self, query: m.GetLock) -> m.LockReply:
         """Answer a test for a lock, which may be the poll of a waiter."""
-        reply = self._state.get_lock(query)
+        reply = get_lock(self._state.parts, query)
         key, wanted = checked(self._state.parts, query.holder, query.lock)
         if query.waits is False:
             self._leave(key, wanted)
@@ -138,7 +139,7 @@ class LockQueues:
         self._leadership.require()
         if self._state.level < LEVEL_LOCK_QUEUES:
             raise Unsupported("locks have no queues until `dfs admin finish-upgrade` has raised the feature level")
-        holder = self._state.authorize(message, context.caller).holder
+        holder = authorize_caller(self._state.parts, message, context.caller).holder
         if holder not in self._unannounced and message.wait_ms > 0:
             announced = self._followers[holder] = asyncio.Event()
             try:

@@ -17,6 +17,7 @@ from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import ReopenTail
 from dfs.master.state.parts import TIME_MAX_MS
+from dfs.master.state.queries.listings import stat_path
 from dfs.net import messages as m
 
 log = get_logger(__name__)
@@ -55,7 +56,7 @@ class LostTails:
 
     def _exists(self, path: str) -> bool:
         try:
-            self._state.stat(path)
+            stat_path(self._state.parts, path)
         except errors.DfsError:  # `ReopenTail` reports any other problem with the path
             return False
         return True

@@ -7,9 +7,11 @@ from dfs.ids import ID_SIZE
 from dfs.master.component import Component
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
+from dfs.master.state.access.authorization import authorize_caller
 from dfs.master.state.operations import identities
 from dfs.master.state.operations.declarations import request
 from dfs.master.state.operations.rights import LIST, on_root
+from dfs.master.state.queries.open_files import plan_pins
 from dfs.net import messages as m
 from dfs.net.aio.server import RequestContext
 
@@ -36,9 +38,9 @@ class OpenInodes:
         if len(message.holder) not in (0, ID_SIZE):
             raise InvalidArgument(f"the ID of a mount must be {ID_SIZE} bytes, got {len(message.holder)}")
         await self._leadership.barrier(context.deadline)
-        if not self._state.is_indexed:
+        if not self._state.parts.is_indexed:
             raise Unsupported("inodes cannot be addressed until `dfs admin finish-upgrade` has built the inode index")
-        message = self._state.authorize(message, context.caller)
-        if (command := self._state.plan_pins(message.inodes, message.holder)) is not None:
+        message = authorize_caller(self._state.parts, message, context.caller)
+        if (command := plan_pins(self._state.parts, message.inodes, message.holder)) is not None:
             await self._leadership.propose_or_raise(command)
         return m.Done()

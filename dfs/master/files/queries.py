@@ -8,11 +8,24 @@ from dfs.errors import InvalidArgument
 from dfs.master.component import Component
 from dfs.master.files.tails import TailCoordinator
 from dfs.master.raft_state import MasterState
+from dfs.master.state.handlers.lock_commands import list_locks
 from dfs.master.state.handlers.put_checks import check_put
 from dfs.master.state.operations import identities
 from dfs.master.state.operations.declarations import read
 from dfs.master.state.operations.lookups import LITERAL, follow
 from dfs.master.state.operations.rights import ANY, LIST, READ, WRITE, Need, Rights, on_path, on_root
+from dfs.master.state.queries.confinement import Subtree
+from dfs.master.state.queries.listings import (
+    list_directories,
+    list_directory,
+    list_quotas,
+    list_snapshots,
+    list_trash,
+    list_tree,
+    stat_path,
+)
+from dfs.master.state.queries.object_listing import list_objects
+from dfs.master.state.queries.open_files import check_version, find_files
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus
 
@@ -40,8 +53,8 @@ class NamespaceQueries:
                 m.CheckVersion: self._check_version,
             },
             key_reads={
-                m.ListTrash: lambda key, query: self._state.subtree(key.root).list_trash(query),
-                m.FindFiles: lambda key, query: self._state.subtree(key.root).find_files(query),
+                m.ListTrash: lambda key, query: Subtree(self._state.parts, key.root).list_trash(query),
+                m.FindFiles: lambda key, query: Subtree(self._state.parts, key.root).find_files(query),
             },
         )
 
@@ -52,8 +65,8 @@ class NamespaceQueries:
         is_counted=True,
     )
     def _stat(self, query: m.Stat) -> m.Message:
-        status = self._state.stat(query.path, with_xattrs=query.with_xattrs)
-        return m.StatReply(status, is_open=self._state.tails.at(query.path) is not None)
+        status = stat_path(self._state.parts, query.path, with_xattrs=query.with_xattrs)
+        return m.StatReply(status, is_open=self._state.parts.tails.at(query.path) is not None)
 
     @read(
         m.ListDirectory,
@@ -64,23 +77,23 @@ class NamespaceQueries:
     def _list_directory(self, query: m.ListDirectory) -> m.Message:
         if not 1 <= query.limit <= m.LIST_LIMIT_MAX:
             raise InvalidArgument(f"listing limit must be between 1 and {m.LIST_LIMIT_MAX} entries, got {query.limit}")
-        page = self._state.list_directory(query.path, query.after, query.limit, with_xattrs=query.with_xattrs)
+        page = list_directory(self._state.parts, query.path, query.after, query.limit, with_xattrs=query.with_xattrs)
         return self._listing(query.path, *page)
 
     @read(m.ListTree, paths={"path": follow()}, rights=on_path(LIST), is_counted=True)
     def _list_tree(self, query: m.ListTree) -> m.Message:
-        return self._listing(query.path, *self._state.list_tree(query.path, query.after, query.limit))
+        return self._listing(query.path, *list_tree(self._state.parts, query.path, query.after, query.limit))
 
     def _listing(self, path: str, entries: tuple[FileStatus, ...], has_more: bool) -> m.Message:
         return m.ListDirectoryReply(self._tails.with_tail_sizes(path, entries), has_more)
 
     @read(m.ListDirectories, paths={"path": follow()}, rights=on_path(LIST), is_counted=True)
     def _list_directories(self, query: m.ListDirectories) -> m.Message:
-        return m.ListDirectoriesReply(*self._state.list_directories(query.path, query.start))
+        return m.ListDirectoriesReply(*list_directories(self._state.parts, query.path, query.start))
 
     @read(m.ListObjects, paths={"path": LITERAL}, rights=on_path(LIST), is_counted=True)
     def _list_objects(self, query: m.ListObjects) -> m.Message:
-        page = self._state.list_objects(query)
+        page = list_objects(self._state.parts, query)
         if query.with_tails:
             return page
         return replace(page, entries=self._tails.with_tail_sizes(query.path, page.entries))
@@ -94,12 +107,14 @@ class NamespaceQueries:
     )
     def _list_trash(self, query: m.ListTrash) -> m.Message:
         if query.newest_of:
-            return self._state.subtree("/").list_trash(query)
-        return m.ListTrashReply(*self._state.list_trash(query.after, m.LIST_LIMIT_MAX))
+            return Subtree(self._state.parts, "/").list_trash(query)
+        return m.ListTrashReply(*list_trash(self._state.parts, query.after, m.LIST_LIMIT_MAX))
 
     @read(m.ListSnapshots, paths={"path": follow()}, rights=on_path(LIST), is_counted=True)
     def _list_snapshots(self, query: m.ListSnapshots) -> m.Message:
-        return m.ListSnapshotsReply(*self._state.list_snapshots(query.path, (query.after_directory, query.after_name)))
+        return m.ListSnapshotsReply(
+            *list_snapshots(self._state.parts, query.path, (query.after_directory, query.after_name))
+        )
 
     @read(
         m.ListQuotas,
@@ -108,19 +123,21 @@ class NamespaceQueries:
         is_counted=True,
     )
     def _list_quotas(self, query: m.ListQuotas) -> m.Message:
-        return m.ListQuotasReply(*self._state.list_quotas(query.path, query.after, is_effective=query.is_effective))
+        return m.ListQuotasReply(
+            *list_quotas(self._state.parts, query.path, query.after, is_effective=query.is_effective)
+        )
 
     @read(m.ListLocks, paths={}, rights=on_root(ANY, confine=identities.own_holder), is_counted=True)
     def _list_locks(self, query: m.ListLocks) -> m.Message:
-        return self._state.list_locks(query)
+        return list_locks(self._state.parts, query)
 
     @read(m.FindFiles, paths={}, rights=on_root(LIST), is_counted=True)
     def _find_files(self, query: m.FindFiles) -> m.Message:
-        return self._state.find_files(query)
+        return find_files(self._state.parts, query)
 
     def _check_put(self, query: m.CheckPut) -> m.Message:
         return check_put(self._state.parts, query)
 
     @read(m.CheckVersion, paths={}, rights=on_root(READ), is_counted=True)
     def _check_version(self, query: m.CheckVersion) -> m.Message:
-        return self._state.check_version(query)
+        return check_version(self._state.parts, query)

@@ -20,6 +20,7 @@ from dfs.log import get_logger
 from dfs.master.component import Component, Handler, Interceptor
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
+from dfs.master.state.access.authorization import authorize_caller
 from dfs.master.state.commands import RevokeDelegations
 from dfs.master.state.handlers.delegations import require_delegate
 from dfs.master.state.handlers.lock_commands import live_delegation, require_undelegated
@@ -89,7 +90,7 @@ class Recalls:
         """Recall the delegation that blocks a request, and wait for it. Raise `Overloaded` if the client must retry."""
         await self._leadership.barrier(context.deadline)
         try:
-            self._state.authorize(message, context.caller)
+            authorize_caller(self._state.parts, message, context.caller)
         except DfsError:
             return  # the request fails in the usual way
         key = _key(message)
@@ -114,7 +115,7 @@ class Recalls:
         delegate = context.caller.key_id + message.delegate
         await self._wait(lambda: bool(self._of(delegate)), min(message.wait_ms / 1000, WAIT_MAX_S), context.deadline)
         await self._leadership.barrier(context.deadline)
-        require_delegate(self._state.parts, self._state.authorize(message, context.caller).delegate)
+        require_delegate(self._state.parts, authorize_caller(self._state.parts, message, context.caller).delegate)
         if self._state.parts.locks.is_expired(delegate):  # another client could now evict them without a recall
             held = self._state.parts.locks.held_by(delegate)
             return m.FollowRecallsReply(tuple(m.Delegation(*key, lock.owner) for key, lock in held)[:RECALLED_MAX])

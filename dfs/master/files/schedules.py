@@ -14,7 +14,7 @@ from dfs.master.component import Component
 from dfs.master.files.tails import TailCoordinator
 from dfs.master.leadership import TASK_TIMEOUT_S, Leadership
 from dfs.master.raft_state import MasterState
-from dfs.master.state.handlers.schedule_commands import RunSchedule
+from dfs.master.state.handlers.schedule_commands import RunSchedule, due_schedules, list_schedules
 from dfs.master.state.operations.declarations import read
 from dfs.master.state.operations.lookups import follow
 from dfs.master.state.operations.rights import LIST, on_path
@@ -50,7 +50,7 @@ class ScheduleTask:
         return Component(reads={m.ListSchedules: self.list_schedules}, tasks=[self])
 
     async def run_once(self) -> None:
-        due = {(one.inode, one.period): one for one in self._state.due_schedules(self._leadership.now_ms())}
+        due = {(one.inode, one.period): one for one in due_schedules(self._state.parts, self._leadership.now_ms())}
         failures = self._failures = {key: failure for key, failure in self._failures.items() if key in due}
         now_s = self._leadership.clock.monotonic()
         ready = [key for key in due if key not in failures or failures[key].retry_s <= now_s]
@@ -83,7 +83,7 @@ class ScheduleTask:
     @read(m.ListSchedules, paths={"path": follow()}, rights=on_path(LIST), is_counted=True)
     def list_schedules(self, query: m.ListSchedules) -> m.ListSchedulesReply:
         """Return a page of schedules, each with its failure."""
-        found, has_more = self._state.list_schedules(query)
+        found, has_more = list_schedules(self._state.parts, query)
         entries = (
             replace(status, error=failure.reason) if (failure := self._failures.get((inode, status.period))) else status
             for inode, status in found

@@ -28,12 +28,16 @@ from dfs.master.files.sealing import plan_seal
 from dfs.master.healing.servers import ClusterView, Liveness
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
+from dfs.master.state.access.authorization import authorize_caller
 from dfs.master.state.access.key_attributes import is_privileged
 from dfs.master.state.commands import BeginTail, ChangeReplicas, CommitTail, ForgetAppenders, ReplicaChange, as_caller
 from dfs.master.state.operations import identities
 from dfs.master.state.operations.declarations import request
 from dfs.master.state.operations.lookups import follow
+from dfs.master.state.operations.request_paths import followed
 from dfs.master.state.operations.rights import ANY, APPEND, NODE_ONLY, on_path
+from dfs.master.state.queries.files import names_of
+from dfs.master.state.queries.listings import stat_path
 from dfs.master.state.tree.tails import TailRecord, named_paths
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus, HeldTail, Kind
@@ -118,10 +122,12 @@ class TailCoordinator:
         for _ in range(CREATE_TRIES_MAX):
             async with self._locked(request, deadline, caller) as message:
                 self._check_identity(message)
-                tail = self._state.tails.at(message.path)
+                tail = self._state.parts.tails.at(message.path)
                 if tail is not None and (tail.handle == message.broken or not self._is_usable(tail, caller)):
                     await self._seal(tail)
-                    if self._state.authorize(request, caller) != message:  # a rename was waiting for the seal
+                    if (
+                        authorize_caller(self._state.parts, request, caller) != message
+                    ):  # a rename was waiting for the seal
                         continue
                     self._check_identity(message)
                     tail = None
@@ -129,7 +135,7 @@ class TailCoordinator:
                     tail = tail or await self._begin(message, excluded, caller)
                 except (errors.NotFound, errors.NotADirectory, errors.IsADirectory):
                     if (
-                        self._state.authorize(request, caller) == message
+                        authorize_caller(self._state.parts, request, caller) == message
                     ):  # otherwise the file has moved in the meantime
                         raise
                 if tail is not None:
@@ -143,10 +149,10 @@ class TailCoordinator:
         """Lock the file of a request and yield the resolved request. The file may be renamed during the wait."""
         await self._leadership.barrier(deadline)
         while True:
-            message = self._state.authorize(request, caller)
+            message = authorize_caller(self._state.parts, request, caller)
             await self._wait_free(message.path, deadline)
             async with self._file_lock(message.path):
-                if self._state.authorize(request, caller) == message:
+                if authorize_caller(self._state.parts, request, caller) == message:
                     yield message
                     return
             deadline.check("waiting for a file that is being renamed")
@@ -162,22 +168,24 @@ class TailCoordinator:
     async def close(self, message: m.CloseTail, deadline: Deadline, caller: Caller) -> m.Done:
         """Seal the given record-append chunk, unless it is no longer the open last chunk of its file."""
         await self._leadership.barrier(deadline)
-        await self.seal(self._state.authorize(message, caller).path, message.handle)
+        await self.seal(authorize_caller(self._state.parts, message, caller).path, message.handle)
         return m.Done()
 
     @request(m.EndTail, paths={"path": follow(on_deleted=True)}, rights=NODE_ONLY, is_audited=True, is_counted=True)
     async def end(self, message: m.EndTail, deadline: Deadline, *, asked_by: str) -> m.EndTailReply:
         """Seal a file's record-append chunk for an administrator, or discard it on request if no server can seal it."""
         await self._leadership.barrier(deadline)
-        message = self._state.followed(message)
+        message = followed(self._state.parts, message)
         async with self._file_lock(message.path):
-            size = self._state.stat(message.path).size
-            tail = self._state.tails.at(message.path)
+            size = stat_path(self._state.parts, message.path).size
+            tail = self._state.parts.tails.at(message.path)
             if tail is None:
                 return m.EndTailReply("none", 0, 0, ())
             self._searched.pop(tail.handle, None)
             reported, _ = self._seen.get(tail.handle, (0, 0.0))
-            names = tuple(server.name for known in tail.servers if (server := self._state.server(known)) is not None)
+            names = tuple(
+                server.name for known in tail.servers if (server := self._state.parts.servers.get(known)) is not None
+            )
             is_discarded = False
             try:
                 await self._seal(tail)
@@ -188,7 +196,7 @@ class TailCoordinator:
                     ) from None
                 if not message.is_forced or not await self._seal_copies(tail):
                     is_discarded = await self._discard(tail, max(0, reported), asked_by, is_forced=message.is_forced)
-            added = self._state.stat(message.path).size - size
+            added = stat_path(self._state.parts, message.path).size - size
             return m.EndTailReply("given_up" if is_discarded else "sealed", added, max(0, reported), names)
 
     async def _discard(self, tail: TailRecord, reported: int, asked_by: str, *, is_forced: bool) -> bool:
@@ -225,7 +233,7 @@ class TailCoordinator:
 
     async def _why_may_have_tail(self, tail: TailRecord, server_id: ServerId, *, ignores_corrupt: bool = False) -> str:
         """Return why this server may still have the unsealed chunk, or "" if it confirms that it does not."""
-        server = self._state.server(server_id)
+        server = self._state.parts.servers.get(server_id)
         if server is None:
             return ""
         try:
@@ -244,7 +252,7 @@ class TailCoordinator:
     async def seal(self, path: str, handle: ChunkHandle) -> None:
         """Seal a record-append chunk if it is still open; raise `NotEnoughServers` if its servers are unavailable."""
         async with self._file_lock(path):
-            tail = self._state.tails.at(path)
+            tail = self._state.parts.tails.at(path)
             if tail is not None and tail.handle == handle:
                 await self._seal(tail)
 
@@ -258,7 +266,7 @@ class TailCoordinator:
         held = message.tails[: m.TAIL_REPORT_MAX]
         now_s = self._clock.monotonic()
         for tail in held:
-            known = self._state.tails.of_handle(tail.handle)
+            known = self._state.parts.tails.of_handle(tail.handle)
             if known is not None and (message.server_id == known.servers[0] or tail.length < 0):
                 before, _ = self._seen.get(tail.handle, (None, 0.0))
                 is_restarted = before is not None and before < 0  # sticky: later reports from the head do not clear it
@@ -294,10 +302,12 @@ class TailCoordinator:
 
     def _is_unknown(self, handle: ChunkHandle) -> bool:
         state = self._state
-        return not (state.tails.of_handle(handle) or handle in state.chunks or state.chunks.is_garbage(handle))
+        return not (
+            state.parts.tails.of_handle(handle) or handle in state.parts.chunks or state.parts.chunks.is_garbage(handle)
+        )
 
     def _is_lost(self, handle: ChunkHandle) -> bool:
-        return allocated_ms(handle) < self._state.born_ms and self._is_unknown(handle)
+        return allocated_ms(handle) < self._state.parts.incarnation_start_ms and self._is_unknown(handle)
 
     def lost_tails(self) -> dict[ChunkHandle, set[ServerId]]:
         """Return the reported lost tails that may hold records, each with the servers that have it."""
@@ -310,9 +320,9 @@ class TailCoordinator:
 
     def depends_on(self, server_id: ServerId) -> bool:
         """Return whether a draining server has a lost tail that no staying server has, or may yet report one."""
-        if self._state.is_imported and self._clock.monotonic() - self._view.began_s < LOST_REPORT_S:
+        if self._state.parts.writers.is_imported and self._clock.monotonic() - self._view.began_s < LOST_REPORT_S:
             return True
-        staying = {server.server_id for server in self._state.servers() if not server.is_leaving}
+        staying = {server.server_id for server in self._state.parts.servers.all() if not server.is_leaving}
         return any(server_id in servers and not servers & staying for servers in self.lost_tails().values())
 
     async def fence_everywhere(
@@ -322,7 +332,7 @@ class TailCoordinator:
 
         A length of 0 means that server `holder` may delete it. Raise `NotEnoughServers` if the length is unknown.
         """
-        servers = tuple(server.server_id for server in self._state.servers())
+        servers = tuple(server.server_id for server in self._state.parts.servers.all())
         others = list(self._view.offered((it for it in servers if it != holder), self._clock.monotonic()))
         fence, reasons = m.FenceTail(handle, self._seal_token(handle)), list[str]()
         own, rest = await asyncio.gather(
@@ -349,7 +359,8 @@ class TailCoordinator:
         Unlike the size from `stat`, the result may lag by seconds.
         """
         reported = {
-            name: self._seen.get(tail.handle, (0, 0.0))[0] for name, tail in self._state.tails.names_below(directory)
+            name: self._seen.get(tail.handle, (0, 0.0))[0]
+            for name, tail in self._state.parts.tails.names_below(directory)
         }
         if not any(length > 0 for length in reported.values()):
             return entries
@@ -363,7 +374,7 @@ class TailCoordinator:
         """Return the open record-append chunks that should be sealed now, each with the reason."""
         now_s = self._clock.monotonic()
         found = []
-        for tail in self._state.tails.all():
+        for tail in self._state.parts.tails.all():
             length, changed_s = self._seen.get(tail.handle, (0, now_s))
             if not self._is_chain_healthy(tail):
                 found.append((tail, "a server in its chain is dead, draining or in maintenance"))
@@ -373,16 +384,18 @@ class TailCoordinator:
                 found.append((tail, "it was reopened by an import"))
             elif now_s - changed_s >= IDLE_S:
                 found.append((tail, "nothing was appended for a while"))
-        self._seen = {handle: seen for handle, seen in self._seen.items() if self._state.tails.of_handle(handle)}
+        self._seen = {handle: seen for handle, seen in self._seen.items() if self._state.parts.tails.of_handle(handle)}
         return found
 
     def _is_finished(self, handle: ChunkHandle, server_id: ServerId) -> bool:
         state = self._state
-        if state.tails.of_handle(handle) is not None:
+        if state.parts.tails.of_handle(handle) is not None:
             return False
-        if state.chunk(handle) is not None or state.chunks.is_garbage(handle):
+        if state.parts.chunks.view(handle) is not None or state.parts.chunks.is_garbage(handle):
             return True
-        return state.born_ms <= allocated_ms(handle) < state.horizon_ms and not self._is_pinned(server_id, handle)
+        return state.parts.incarnation_start_ms <= allocated_ms(
+            handle
+        ) < state.parts.horizon_ms and not self._is_pinned(server_id, handle)
 
     def _is_needed(self, handle: ChunkHandle, server_id: ServerId) -> bool:
         """Return whether a server must keep its unsealed copy of a chunk that has too few live sealed replicas.
@@ -390,7 +403,7 @@ class TailCoordinator:
         A server that is unreachable for two seconds is left out when the chunk is sealed. After a power failure, that
         can be all servers but one.
         """
-        chunk, now_s = self._state.chunk(handle), self._clock.monotonic()
+        chunk, now_s = self._state.parts.chunks.view(handle), self._clock.monotonic()
         if chunk is None or server_id in chunk.servers:
             return False
         registered = (
@@ -408,7 +421,7 @@ class TailCoordinator:
         await asyncio.gather(*(self._recover_missed_seal(*item) for item in due))
 
     async def _recover_missed_seal(self, handle: ChunkHandle, server_id: ServerId) -> None:
-        chunk = self._state.chunk(handle)
+        chunk = self._state.parts.chunks.view(handle)
         if chunk is None:
             return
         publish = m.PublishTail(handle, self._seal_token(handle), chunk.length)
@@ -427,10 +440,12 @@ class TailCoordinator:
         `entry` is what to log for the command of an access key.
         """
         while True:
-            paths = list(named_paths(self._state.authorize(command, caller)))  # again: a symlink may have changed
+            paths = list(
+                named_paths(authorize_caller(self._state.parts, command, caller))
+            )  # again: a symlink may have changed
             self._held.update(paths)
             try:
-                for tail in [tail for path in paths for tail in self._state.tails.below(path)]:
+                for tail in [tail for path in paths for tail in self._state.parts.tails.below(path)]:
                     await self.seal(tail.path, tail.handle)
                 reply = await self._leadership.propose(entry or as_caller(caller, command), deadline)
             finally:
@@ -440,7 +455,9 @@ class TailCoordinator:
 
     async def _wait_free(self, path: str, deadline: Deadline) -> None:
         """Wait while a pending mutation needs the file's last chunk sealed; opening another chunk would starve it."""
-        while self._held and any(is_below(name, held) for name in self._state.names_of(path) for held in self._held):
+        while self._held and any(
+            is_below(name, held) for name in names_of(self._state.parts, path) for held in self._held
+        ):
             deadline.check("waiting for a pending change to the file")
             await asyncio.sleep(HELD_PAUSE_S)
 
@@ -463,7 +480,9 @@ class TailCoordinator:
     async def _begin(self, message: m.OpenTail, excluded: set[ServerId], caller: Caller) -> TailRecord | None:
         """Create a record-append chunk on its servers and log it; return None if the caller should retry."""
         inode, version, base, replication = self._file(message)
-        seeds = self._state.tails.seeds(inode)  # `BeginTail` verifies that these and the version are still current
+        seeds = self._state.parts.tails.seeds(
+            inode
+        )  # `BeginTail` verifies that these and the version are still current
         try:
             allocation = self._access.allocate(m.Allocate(1, replication, tuple(excluded)))
         except errors.NotEnoughServers:
@@ -498,12 +517,12 @@ class TailCoordinator:
         except errors.Conflict:
             return None  # the file changed in the meantime
         except errors.QuotaExceeded:
-            left, where = self._state.room_at(message.path)
+            left, where = self._state.parts.room_at(message.path)
             if not where or left >= size_max * allocation.replication:
                 raise  # the quota on the number of entries is exceeded
             return None  # another writer used the space in the meantime
         log.info("tail_opened", path=message.path, handle=handle, base=base, servers=len(chain))
-        return self._state.tails.of_handle(handle)
+        return self._state.parts.tails.of_handle(handle)
 
     async def _allowed_size(self, message: m.OpenTail, replication: int, chunk_size: int) -> int:
         """Return the maximum size that quotas allow for a new record-append chunk; raise `QuotaExceeded`.
@@ -512,9 +531,9 @@ class TailCoordinator:
         sealed to release their unused reservations.
         """
         wanted, tried = max(1, message.room) * replication, set[ChunkHandle]()
-        left, where = self._state.room_at(message.path)
+        left, where = self._state.parts.room_at(message.path)
         while where and left < wanted:
-            tail = next((tail for tail in self._state.tails.below(where) if tail.handle not in tried), None)
+            tail = next((tail for tail in self._state.parts.tails.below(where) if tail.handle not in tried), None)
             if tail is None:
                 raise errors.QuotaExceeded(
                     f"the quota on {shown(where)} has {left} bytes left, but appending to {shown(message.path)} needs "
@@ -525,12 +544,12 @@ class TailCoordinator:
             tried.add(tail.handle)
             with contextlib.suppress(errors.NotEnoughServers):  # an unreachable tail just keeps its reservation
                 await self._seal(tail)
-            left, where = self._state.room_at(message.path)
+            left, where = self._state.parts.room_at(message.path)
         return min(chunk_size, left // replication) if where else chunk_size
 
     def _check_identity(self, message: m.OpenTail) -> None:
         """Raise `Conflict` or `NotFound` if the file that the caller was appending to is no longer at this path."""
-        if message.inode and self._state.stat(message.path).inode != message.inode:
+        if message.inode and stat_path(self._state.parts, message.path).inode != message.inode:
             raise errors.Conflict(
                 f"{shown(message.path)} was replaced: the file that was being appended to was moved or removed; check "
                 "that file for the last records, then open a new appender"
@@ -539,7 +558,7 @@ class TailCoordinator:
     def _file(self, message: m.OpenTail) -> tuple[int, int, int, int]:
         """Return the file's inode, version, size and replication, or zeros if the file is to be created."""
         try:
-            status = self._state.stat(message.path)
+            status = stat_path(self._state.parts, message.path)
         except errors.NotFound:
             if not message.create:
                 raise
@@ -552,18 +571,18 @@ class TailCoordinator:
         table = ServerTable(self._state, self._view, self._clock.monotonic())
         expires_ms = self._clock.wall_ms() + round(self._config.token_lifetime_s * 1000)
         located = self._access.located_tail(tail, table, Rights.APPEND, expires_ms)
-        inode = self._state.stat(tail.path).inode
+        inode = stat_path(self._state.parts, tail.path).inode
         record_size_max = self._config.chunk_size // m.RECORDS_PER_CHUNK_MIN
         return m.OpenTailReply(located, table.infos(), record_size_max, inode, tail.serial)
 
     def _server_ids(self, addresses: Iterable[str]) -> set[ServerId]:
         wanted = set(addresses)
-        return {server.server_id for server in self._state.servers() if server.address in wanted}
+        return {server.server_id for server in self._state.parts.servers.all() if server.address in wanted}
 
     def _is_usable(self, tail: TailRecord, caller: Caller) -> bool:
         """Return whether a caller may join an open chunk. Only opening a new one clears setuid for an access key."""
         if not caller.is_node:
-            status = self._state.stat(tail.path, with_xattrs=True)
+            status = stat_path(self._state.parts, tail.path, with_xattrs=True)
             if is_privileged(status.mode, status.xattrs):
                 return False
         return self._is_chain_healthy(tail)
@@ -573,9 +592,9 @@ class TailCoordinator:
 
         Without this check, the last chunk of a slowly growing file could keep a draining server in use for months.
         """
-        now_s, now_ms = self._clock.monotonic(), self._state.clock_at(self._clock.wall_ms())
+        now_s, now_ms = self._clock.monotonic(), self._state.parts.clock_at(self._clock.wall_ms())
         for server_id in tail.servers:
-            server = self._state.server(server_id)
+            server = self._state.parts.servers.get(server_id)
             if server is None or server.is_leaving or now_ms < server.maintenance_until_ms:
                 return False
             if self._view.liveness(server_id, now_s) is Liveness.DEAD:
@@ -661,7 +680,9 @@ class TailCoordinator:
         others = [server_id for server_id in tail.servers if server_id not in copies]
         unsure = [why for why in await asyncio.gather(*(self._why_may_have_tail(tail, one) for one in others)) if why]
         if unsure:
-            names = ", ".join(server.name for known in copies if (server := self._state.server(known)) is not None)
+            names = ", ".join(
+                server.name for known in copies if (server := self._state.parts.servers.get(known)) is not None
+            )
             raise errors.NotEnoughServers(
                 f"cannot seal the records recently appended to {shown(tail.path)}: the disk of {names} was copied and "
                 f"may lack the last records. Repair or start one of the other servers: {'; '.join(unsure)}",
@@ -687,10 +708,10 @@ class TailCoordinator:
         return self._is_imported(tail) and now_s - searched_s >= SEARCH_EVERY_S
 
     def _is_imported(self, tail: TailRecord) -> bool:
-        return allocated_ms(tail.handle) < self._state.born_ms
+        return allocated_ms(tail.handle) < self._state.parts.incarnation_start_ms
 
     def _outside(self, tail: TailRecord) -> list[ServerId]:
-        return [server.server_id for server in self._state.servers() if server.server_id not in tail.servers]
+        return [server.server_id for server in self._state.parts.servers.all() if server.server_id not in tail.servers]
 
     def _unreachable(self, tail: TailRecord, reasons: list[str]) -> errors.NotEnoughServers:
         return errors.NotEnoughServers(
@@ -713,7 +734,7 @@ class TailCoordinator:
         """
 
         async def ask(server_id: ServerId) -> S | None:
-            server = self._state.server(server_id)
+            server = self._state.parts.servers.get(server_id)
             if server is None:
                 return None
             try:
@@ -775,7 +796,7 @@ class TailTask:
                 log.warning("tail_not_sealed", path=tail.path, reason=error.message)
         await self._tails.recover_missed_seals()
         self._run_count += 1
-        if self._run_count % FORGET_EVERY == 0 and self._state.tails.has_idle_appenders(
+        if self._run_count % FORGET_EVERY == 0 and self._state.parts.tails.has_idle_appenders(
             APPENDER_IDLE_MS, self._state.clock_ms
         ):
             await self._leadership.propose_or_raise(ForgetAppenders(APPENDER_IDLE_MS, FORGET_BATCH))

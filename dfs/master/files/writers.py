@@ -57,14 +57,14 @@ class OpenWrites:
     async def keep(self, message: m.KeepWrites, context: RequestContext) -> m.Message:
         """Record a keepalive for a put. The read barrier keeps a deposed leader from acknowledging it."""
         self._leadership.require()
-        writer = self._state.writer_of(message.first)
+        writer = self._state.parts.writers.writer_of(message.first)
         if writer is not None:
             if writer not in self._last_keepalive_s and len(self._last_keepalive_s) >= WRITERS_MAX:
                 raise Overloaded(f"too many long-running puts (the limit is {WRITERS_MAX}); try again later")
             self._last_keepalive_s[writer] = self._clock.monotonic()
         await self._leadership.barrier(context.deadline)
-        is_known = writer is None or self._state.chunk(message.first) is not None
-        if not is_known and self._state.is_given_up(message.first):
+        is_known = writer is None or self._state.parts.chunks.view(message.first) is not None
+        if not is_known and self._state.parts.is_given_up(message.first):
             raise Conflict(
                 "this put has expired because the client sent no keepalive for several minutes; write the data again",
                 given_up="yes",
@@ -74,7 +74,7 @@ class OpenWrites:
     @request(m.AbandonWrites, paths={}, rights=on_root(APPEND), is_audited=False, is_counted=True)
     async def abandon(self, message: m.AbandonWrites, _context: RequestContext) -> m.Message:
         """Abandon a put at its client's request."""
-        writer = self._state.writer_of(message.first)
+        writer = self._state.parts.writers.writer_of(message.first)
         if writer is not None and self._state.level >= LEVEL_WRITERS:
             await self._leadership.propose_or_raise(GiveUpWrites((writer,)))
             await self._reports.recheck_unclaimed()
@@ -106,10 +106,12 @@ class WritersTask:
         horizon_ms, active_writers = self._horizon_ms(now_s), frozenset(self._writes.active_writers(now_s))
         if state.level < LEVEL_WRITERS:
             return
-        if not state.life:  # after an import, or if the leader failed right after raising the feature level
+        if (
+            not state.parts.writers.life
+        ):  # after an import, or if the leader failed right after raising the feature level
             await self._leadership.propose_or_raise(BeginLife(new_nonzero_id()))
         expired, is_waiting = await self._count_expired(horizon_ms, active_writers)
-        if expired or state.writers.has_stale(horizon_ms, active_writers):
+        if expired or state.parts.writers.has_stale(horizon_ms, active_writers):
             await self._leadership.propose_or_raise(GiveUpWrites((), horizon_ms, tuple(sorted(active_writers))))
             if expired:
                 log.warning("silent_writers_given_up", chunks=expired, silent_s=KEEP_WITHIN_S)
@@ -141,9 +143,11 @@ class WritersTask:
         expired, is_waiting = 0, False
         for handles in self._reports.unclaimed.slices(CLASSIFIED_PER_SLICE):
             for handle in handles:
-                writer = self._state.writer_of(handle)
-                is_held = bool(self._reports.unclaimed.servers_of(handle)) and self._state.chunk(handle) is None
-                if writer is None or writer in active_writers or self._state.is_given_up(handle) or not is_held:
+                writer = self._state.parts.writers.writer_of(handle)
+                is_held = (
+                    bool(self._reports.unclaimed.servers_of(handle)) and self._state.parts.chunks.view(handle) is None
+                )
+                if writer is None or writer in active_writers or self._state.parts.is_given_up(handle) or not is_held:
                     continue
                 is_old = allocated_ms(handle) < horizon_ms
                 expired += is_old

@@ -45,7 +45,7 @@ class EvictionTask:
                         await asyncio.sleep(0)
 
     def _evict(self, source: ServerId, handle: ChunkHandle, server_set: ServerSet, load: CopyLoad) -> None:
-        chunk, server, now_s = self._state.chunk(handle), server_set.get(source), self._clock.monotonic()
+        chunk, server, now_s = self._state.parts.chunks.view(handle), server_set.get(source), self._clock.monotonic()
         copies = self._healing.copies
         if chunk is None or server is None or source not in chunk.servers:
             return

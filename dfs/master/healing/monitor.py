@@ -52,14 +52,16 @@ class ReplicationMonitor:
         self._next_piece = 0  # the chunk map batch at which the next scan starts
 
     def server_set(self) -> ServerSet:
-        now_s, wall_ms = self.clock.monotonic(), self._state.clock_at(self.clock.wall_ms())
+        now_s, wall_ms = self.clock.monotonic(), self._state.parts.clock_at(self.clock.wall_ms())
         reports, repair_after_s = self._reports, self.config.repair_after_s
         report_state = reports.confirmed(), reports.unverified()
-        return make_server_set(self._state.servers(), self._view, now_s, wall_ms, repair_after_s, *report_state)
+        return make_server_set(
+            self._state.parts.servers.all(), self._view, now_s, wall_ms, repair_after_s, *report_state
+        )
 
     def threshold(self) -> float | None:
         """Return the tolerated difference in disk utilization between servers, or None if balancing is off."""
-        mode, threshold_ppm = self._state.balance
+        mode, threshold_ppm = self._state.parts.balance
         if mode == BALANCE_ASKED:
             return threshold_ppm / 1_000_000
         return THRESHOLD_DEFAULT if self.config.balance and mode != BALANCE_STOPPED else None
@@ -73,7 +75,7 @@ class ReplicationMonitor:
             shifted[order.plan.target] += order.plan.chunk.length
             shifted[order.plan.move_source] -= order.plan.chunk.length
         for handle, server_id in self.healing.move_sources.items():
-            chunk = self._state.chunk(handle)
+            chunk = self._state.parts.chunks.view(handle)
             shifted[server_id] -= chunk.length if chunk else 0
         fills = []
         for server in server_set or self.server_set():
@@ -92,7 +94,7 @@ class ReplicationMonitor:
             return self.survey
         survey = Survey(self.server_set(), self.flows)
         busy_s = 0.0
-        for rows in self._state.chunks.sets_to_heal():
+        for rows in self._state.parts.chunks.sets_to_heal():
             begun_s = self.clock.monotonic()
             for row in rows:
                 survey.take(row)
@@ -109,7 +111,9 @@ class ReplicationMonitor:
         """Keep a server from counting as drained while a chunk has nothing better than its damaged replica."""
         for server in survey.server_set if self._view.damaged else ():
             for handle in () if server.is_staying else self._view.damaged.handles_on(server.server_id):
-                if (chunk := self._state.chunk(handle)) is not None and not (chunk.servers or chunk.is_inline):
+                if (chunk := self._state.parts.chunks.view(handle)) is not None and not (
+                    chunk.servers or chunk.is_inline
+                ):
                     left = survey.left.setdefault(server.server_id, [0, 0])
                     left[0] += 1
                     left[1] += chunk.length
@@ -120,7 +124,7 @@ class ReplicationMonitor:
         short = [bucket for bucket, count in survey.counts.items() if self._left(bucket) < min(count, LOW_WATER)]
         if not short:
             return False
-        in_flight = Counter(bucket for _, bucket in self._state.chunks.select(in_progress, survey.wanted))
+        in_flight = Counter(bucket for _, bucket in self._state.parts.chunks.select(in_progress, survey.wanted))
         return any(self._known(bucket) + in_flight[bucket] < survey.counts[bucket] for bucket in short)
 
     def _left(self, bucket: Bucket) -> int:
@@ -139,7 +143,7 @@ class ReplicationMonitor:
         busy_s = 0.0
         for number, handles in self._pieces():
             begun_s = self.clock.monotonic()
-            for handle, bucket in self._state.chunks.select(handles, survey.wanted):
+            for handle, bucket in self._state.parts.chunks.select(handles, survey.wanted):
                 found = backlog[bucket]
                 if len(found) < _kept_max(bucket):
                     found[handle] = None
@@ -165,7 +169,7 @@ class ReplicationMonitor:
         ]
         for start in range(0, len(known), KNOWN_PER_PIECE):
             yield self._next_piece, known[start : start + KNOWN_PER_PIECE]
-        yield from enumerate(self._state.chunks.handles(self._next_piece), self._next_piece)
+        yield from enumerate(self._state.parts.chunks.handles(self._next_piece), self._next_piece)
 
     def waiting(self, *works: Work) -> list[Bucket]:
         """Return the keys of the non-empty chunk queues for these kinds of healing work, highest priority first."""

@@ -26,18 +26,18 @@ class Pins:
 
     def earlier(self) -> Pin | None:
         """Return the pin for newer copies of the metadata: all chunks allocated before this incarnation began."""
-        return Pin(0, self._state.born_ms) if self.keeps_earlier() else None
+        return Pin(0, self._state.parts.incarnation_start_ms) if self.keeps_earlier() else None
 
     def covers(self, handle: ChunkHandle, released_ms: int) -> bool:
         """Whether a garbage chunk that lost its last reference at `released_ms` must be kept."""
         if self._holds_ms and released_ms >= min(self._holds_ms):
             return True
-        if allocated_ms(handle) <= self._state.born_ms and self.keeps_earlier():
+        if allocated_ms(handle) <= self._state.parts.incarnation_start_ms and self.keeps_earlier():
             return True
-        return any(pin.covers(handle, released_ms) for pin in self._state.backups.pins())
+        return any(pin.covers(handle, released_ms) for pin in self._state.parts.backups.pins())
 
     def is_pinned(self, handle: ChunkHandle) -> bool:
-        item = self._state.chunks.garbage_of(handle)
+        item = self._state.parts.chunks.garbage_of(handle)
         return item is not None and self.covers(handle, item.since_ms)
 
     @contextlib.contextmanager
@@ -57,10 +57,10 @@ def allocation_times(state: MasterState) -> Iterator[int]:
     A clock cannot replace this scan, because a leader with a fast clock may have allocated the handles. A handle only
     moves from tail to chunk to garbage, which is the order of the scan, so a held chunk cannot be missed.
     """
-    yield max((allocated_ms(tail.handle) for tail in state.tails.all()), default=0)
-    for handles in state.chunks.handles():
+    yield max((allocated_ms(tail.handle) for tail in state.parts.tails.all()), default=0)
+    for handles in state.parts.chunks.handles():
         yield from _latest(handles)
-    yield from _latest(state.chunks.garbage_handles())
+    yield from _latest(state.parts.chunks.garbage_handles())
 
 
 def _latest(handles: list[ChunkHandle]) -> Iterator[int]:

@@ -51,7 +51,7 @@ class ProbeTask:
         now_s = self._clock.monotonic()
         due = [
             (server.name, seen)
-            for server in self._state.servers()
+            for server in self._state.parts.servers.all()
             if (seen := self._view.get(server.server_id)) is not None
             and seen.probes.due_s <= now_s
             and self._view.liveness(server.server_id, now_s) is Liveness.ALIVE

@@ -201,7 +201,7 @@ class Reports:
 
     def is_lost_and_pinned(self, server_id: ServerId, handle: ChunkHandle) -> bool:
         """Return whether an unknown chunk had lost its last replica, and a backup or an export may refer to it."""
-        return self._state.kept_copies.may_be_lost(handle) and self.may_be_pinned(server_id, handle)
+        return self._state.parts.kept_copies.may_be_lost(handle) and self.may_be_pinned(server_id, handle)
 
     def has_reported(self, server_id: ServerId) -> bool:
         session = self._sessions.get(server_id)
@@ -219,7 +219,7 @@ class Reports:
         self._leadership.require()
         _check_registration(message)
         self._reject_duplicate_id(message)
-        known = self._state.server(message.server_id)
+        known = self._state.parts.servers.get(message.server_id)
         wanted = (message.name, message.address, message.rack)
         if known is None or (known.name, known.address, known.rack) != wanted:
             await self._leadership.barrier(deadline)  # a deposed leader must not answer from a stale registry
@@ -269,7 +269,7 @@ class Reports:
         server_id, now_s = message.server_id, self._clock.monotonic()
         self._clock.record(server_id, message.clock_ms)
         session = self._sessions.get(server_id)
-        is_forgotten = self._state.server(server_id) is None  # it may have reconnected while being removed
+        is_forgotten = self._state.parts.servers.get(server_id) is None  # it may have reconnected while being removed
         if session is None or is_forgotten or not self._view.record_heartbeat(message, now_s):
             return m.HeartbeatReply(
                 must_register=True,
@@ -277,7 +277,7 @@ class Reports:
                 masters=self._leadership.changed_addresses,
                 level=self._state.level,
                 clock_ms=self._clock.wall_ms(),
-                revoked=self._state.keys.revocations(),
+                revoked=self._state.parts.keys.revocations(),
             )
         session.recent.record((replica.handle for replica in message.added), now_s, is_held=True)
         session.recent.record(message.removed, now_s, is_held=False)
@@ -300,7 +300,7 @@ class Reports:
         return m.HeartbeatReply(
             must_register=False,
             must_report=session.must_report(now_s),
-            revoked=self._state.keys.revocations(),
+            revoked=self._state.parts.keys.revocations(),
             orders=self._orders(server_id, session),
             copies=copies,
             copy_rate_max=rate_max,
@@ -321,7 +321,7 @@ class Reports:
         except BaseException:
             missing.extendleft(reversed(gone))  # retry with the next heartbeat
             raise
-        garbage = [handle for handle in message.removed if self._state.chunks.is_garbage(handle)]
+        garbage = [handle for handle in message.removed if self._state.parts.chunks.is_garbage(handle)]
         for batch in batches(garbage):
             await self._leadership.propose_or_raise(ForgetGarbage(server_id, tuple(batch)))
         session.queue.confirm(message.removed)
@@ -348,7 +348,12 @@ class Reports:
                 self._order_deletion(session, replica, verdict)
                 changes += self._removals(server_id, [replica.handle])  # a stale replica stops counting immediately
         if foreign := verdicts.count(Verdict.FOREIGN):
-            log.error("foreign_replicas_kept", server_id=server_id, count=foreign, born_ms=self._state.born_ms)
+            log.error(
+                "foreign_replicas_kept",
+                server_id=server_id,
+                count=foreign,
+                born_ms=self._state.parts.incarnation_start_ms,
+            )
         return changes
 
     def _is_unlisted(self, server_id: ServerId, handle: ChunkHandle) -> bool:
@@ -356,7 +361,7 @@ class Reports:
         return self._healing.trims.holds(server_id, handle) and not self._healing.copies.is_for(server_id, handle)
 
     def _removals(self, server_id: ServerId, handles: Iterable[ChunkHandle]) -> list[ReplicaChange]:
-        chunks = ((handle, self._state.chunk(handle)) for handle in handles)
+        chunks = ((handle, self._state.parts.chunks.view(handle)) for handle in handles)
         return [
             ReplicaChange(handle, False) for handle, chunk in chunks if chunk is not None and server_id in chunk.servers
         ]
@@ -398,16 +403,16 @@ class Reports:
     # --- classification and delete orders -------------------------------------------------------------
 
     def _classify(self, server_id: ServerId, replica: ReplicaReport) -> Verdict:
-        if self._state.tails.of_handle(replica.handle) is not None:
+        if self._state.parts.tails.of_handle(replica.handle) is not None:
             return Verdict.YOUNG  # published from a tail that is being sealed; the commit is pending
         return classify(
             replica,
             server_id,
-            self._state.chunk(replica.handle),
-            is_garbage=self._state.chunks.is_garbage(replica.handle),
-            born_ms=self._state.born_ms,
-            horizon_ms=self._state.horizon_ms,
-            is_given_up=self._state.is_given_up(replica.handle),
+            self._state.parts.chunks.view(replica.handle),
+            is_garbage=self._state.parts.chunks.is_garbage(replica.handle),
+            born_ms=self._state.parts.incarnation_start_ms,
+            horizon_ms=self._state.parts.horizon_ms,
+            is_given_up=self._state.parts.is_given_up(replica.handle),
         )
 
     def _order_deletion(self, session: ServerSession, replica: ReplicaReport, verdict: Verdict) -> None:
@@ -423,10 +428,10 @@ class Reports:
         found_by_s = now_s - HEARTBEATS_AWAITED * self._config.heartbeat_interval_s
         if self._is_new_leader:
             verified = self._sessions.keys() - self.unverified()
-            self._is_new_leader = not all(server.server_id in verified for server in self._state.servers())
+            self._is_new_leader = not all(server.server_id in verified for server in self._state.parts.servers.all())
         for handles in self.unclaimed.slices(CLASSIFIED_PER_SLICE):
             for handle in handles:
-                if (chunk := self._state.chunk(handle)) is not None:
+                if (chunk := self._state.parts.chunks.view(handle)) is not None:
                     since_s = self._claimed.get(handle, now_s)
                     if since_s <= found_by_s:  # all of its servers should have reported it by now
                         self._expect_unreported(handle, chunk.servers)
@@ -434,9 +439,9 @@ class Reports:
                     else:
                         claimed[handle] = since_s
                     continue
-                holders, is_given_up = self.unclaimed.servers_of(handle), self._state.is_given_up(handle)
-                is_over = is_given_up or allocated_ms(handle) < self._state.horizon_ms
-                if self._state.chunks.is_garbage(handle) or (is_over and not holders):
+                holders, is_given_up = self.unclaimed.servers_of(handle), self._state.parts.is_given_up(handle)
+                is_over = is_given_up or allocated_ms(handle) < self._state.parts.horizon_ms
+                if self._state.parts.chunks.is_garbage(handle) or (is_over and not holders):
                     self.unclaimed.drop(handle)
                     continue
                 replica = ReplicaReport(handle, 0, 0)
@@ -448,7 +453,7 @@ class Reports:
         self._claimed = claimed
 
     def _is_unknown(self, handle: ChunkHandle) -> bool:
-        return self._state.chunk(handle) is None and not self._state.chunks.is_garbage(handle)
+        return self._state.parts.chunks.view(handle) is None and not self._state.parts.chunks.is_garbage(handle)
 
     def _expect_unreported(self, handle: ChunkHandle, servers: Iterable[ServerId]) -> None:
         """Expect a committed chunk from the servers that are not known to have reported it.
@@ -486,16 +491,20 @@ class Reports:
 
     def _delete_order(self, server_id: ServerId, handle: ChunkHandle) -> DeleteReplica:
         """Return the order to delete a replica. A remaining replica is verified first: all of them may be corrupt."""
-        chunk = self._state.chunk(handle)
+        chunk = self._state.parts.chunks.view(handle)
         if chunk is None or not self._healing.trims.holds(server_id, handle):
             return DeleteReplica(handle)
         return DeleteReplica(handle, *self._surviving_replica(handle))
 
     def _surviving_replica(self, handle: ChunkHandle) -> tuple[str, bytes]:
         """Return the address of the last-heard server with a chunk, preferably not a draining one, and a READ token."""
-        chunk = self._state.chunk(handle)
+        chunk = self._state.parts.chunks.view(handle)
         assert chunk is not None, "the caller has found enough other replicas"
-        staying = {it for it in chunk.servers if (known := self._state.server(it)) is not None and not known.is_leaving}
+        staying = {
+            it
+            for it in chunk.servers
+            if (known := self._state.parts.servers.get(it)) is not None and not known.is_leaving
+        }
         seen = filter(None, map(self._view.get, chunk.servers))
         source = max(seen, key=lambda server: (server.server_id in staying, server.last_seen_s))
         expires_ms = self._clock.wall_ms() + round(self._config.token_lifetime_s * 1000)
@@ -520,7 +529,7 @@ class Reports:
 
     def _is_live(self, handle: ChunkHandle, *, but: ServerId) -> bool:
         """Return whether a live server other than `but` has a valid replica of the chunk."""
-        chunk, now_s = self._state.chunk(handle), self._clock.monotonic()
+        chunk, now_s = self._state.parts.chunks.view(handle), self._clock.monotonic()
         others = () if chunk is None else (it for it in chunk.servers if it != but)
         return any(self._view.liveness(it, now_s) is Liveness.ALIVE for it in others)
 
@@ -534,12 +543,12 @@ class Reports:
 
         Only servers whose liveness is in `accepted` count.
         """
-        chunk, now_s = self._state.chunk(handle), self._clock.monotonic()
+        chunk, now_s = self._state.parts.chunks.view(handle), self._clock.monotonic()
         if chunk is None:
             return False  # garbage or never committed: other rules apply
         good = 0
         for other in chunk.servers:
-            server = self._state.server(other)
+            server = self._state.parts.servers.get(other)
             is_kept = server is not None and not server.is_leaving and other != server_id and self.is_confirmed(other)
             good += is_kept and self._view.liveness(other, now_s) in accepted
         return good >= chunk.goal
@@ -552,7 +561,7 @@ class Reports:
         The heartbeat's changes must already be in the chunk map.
         """
         healing, server_id, now_s = self._healing, message.server_id, self._clock.monotonic()
-        server = self._state.server(server_id)
+        server = self._state.parts.servers.get(server_id)
         name = "?" if server is None else server.name
         finished = healing.copies.finish(server_id, (replica.handle for replica in message.added))
         for order in finished:
@@ -579,7 +588,7 @@ class Reports:
         due = []
         for plan in (order.plan for order in self._healing.copies.take_due(server_id)):
             damaged = self._view.damaged.servers_of(plan.handle)  # for the blocks that no listed replica has intact
-            sources = map(self._state.server, dict.fromkeys((*plan.sources, *damaged)))
+            sources = map(self._state.parts.servers.get, dict.fromkeys((*plan.sources, *damaged)))
             addresses = tuple(server.address for server in sources if server is not None)
             token = sign_token(self._key, plan.handle, Rights.READ, expires_ms)
             due.append(CopyReplica(plan.handle, plan.chunk.length, plan.chunk.crc, addresses, token, plan.is_urgent))
@@ -634,7 +643,9 @@ class Reports:
             return False
         missing: dict[ServerId, deque[ChunkHandle]] = {server_id: deque() for server_id in complete}
         pause_at = self._clock.monotonic() + SLICE_S
-        for replicas in self._state.chunks.replicas_on(complete.keys()):  # about 2 ms per batch at a million chunks
+        for replicas in self._state.parts.chunks.replicas_on(
+            complete.keys()
+        ):  # about 2 ms per batch at a million chunks
             for start in range(0, len(replicas) or 1, SLICE_STEPS):
                 for server_id, handle in replicas[start : start + SLICE_STEPS]:
                     if handle not in complete[server_id][1].handles:

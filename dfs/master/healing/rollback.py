@@ -54,7 +54,7 @@ class RollbackGuard:
 
     @property
     def rollback(self) -> m.RollbackStatus | None:
-        return self._state.history.rollback or self._found
+        return self._state.parts.history.rollback or self._found
 
     @property
     def is_held(self) -> bool:
@@ -64,7 +64,7 @@ class RollbackGuard:
     @property
     def may_delete(self) -> bool:
         """Whether stored data may be deleted. A new leader first checks the mark of every server that is not dead."""
-        return not self.is_held and (self._has_checked_all or self._state.history.last is None)
+        return not self.is_held and (self._has_checked_all or self._state.parts.history.last is None)
 
     @property
     def are_servers_new(self) -> bool:
@@ -78,24 +78,24 @@ class RollbackGuard:
     async def check(self, server_id: ServerId, mark: m.HistoryMark | None) -> None:
         """Check the mark in a heartbeat. Raise like `Leadership.barrier` if this master is no longer the leader."""
         self._has_seen_mark |= mark is not None
-        is_known = mark is None or mark in self._state.history or self.is_held
+        is_known = mark is None or mark in self._state.parts.history or self.is_held
         if mark is not None and not is_known and (self._is_lost(mark) or not self._is_caught_up):
             # A deposed leader, or a new one that is still applying its log, also lacks the mark.
             await self._leadership.barrier(Deadline.after(BARRIER_TIMEOUT_S))
             self._is_caught_up = True
             if self._is_lost(mark) and not self.is_held:
-                server = self._state.server(server_id)
+                server = self._state.parts.servers.get(server_id)
                 name = id_text(server_id) if server is None else server.name
-                self._found = m.RollbackStatus(name, mark.time_ms, self._state.clock_at(self._clock.wall_ms()))
+                self._found = m.RollbackStatus(name, mark.time_ms, self._state.parts.clock_at(self._clock.wall_ms()))
                 log.error("masters_rolled_back", server=name, lost_ms=mark.time_ms, action="see `dfs status`")
                 await self._record()
-        if self._state.server(server_id) is not None:
+        if self._state.parts.servers.get(server_id) is not None:
             self._checked.add(server_id)
 
     def _is_lost(self, mark: m.HistoryMark) -> bool:
         """Return whether the history should contain a mark but does not. One from before an import does not count."""
-        history = self._state.history
-        return mark not in history and mark.time_ms > max(self._state.born_ms, history.floor_ms)
+        history = self._state.parts.history
+        return mark not in history and mark.time_ms > max(self._state.parts.incarnation_start_ms, history.floor_ms)
 
     async def _record(self) -> None:
         if self._found is not None and self._state.level >= LEVEL_HISTORY:
@@ -111,18 +111,20 @@ class RollbackGuard:
         if self.is_held:
             return None
         self._holders.add(server_id)
-        return self._state.history.last
+        return self._state.parts.history.last
 
     async def run_once(self) -> None:
         await self._record()
         now_s, state = self._clock.monotonic(), self._state
         if not self._has_checked_all:
             await self._leadership.barrier(Deadline.after(BARRIER_TIMEOUT_S))
-            unchecked = (server.server_id for server in state.servers() if server.server_id not in self._checked)
+            unchecked = (
+                server.server_id for server in state.parts.servers.all() if server.server_id not in self._checked
+            )
             self._has_checked_all = not self._view.offered(unchecked, now_s)
         # The leader issues no marks until a file or directory has been created. The masters may have started empty
         # because their disks are not mounted, and their real state would take such a mark as evidence of a rollback.
-        if state.level < LEVEL_HISTORY or state.is_untouched or self.is_held:
+        if state.level < LEVEL_HISTORY or state.parts.is_untouched or self.is_held:
             return
         # A leader resumed from a VM snapshot continues its epoch, and must not count past an absent server's mark.
         is_old = now_s - self._epoch_s >= EPOCH_MIN_S

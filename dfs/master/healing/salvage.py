@@ -39,7 +39,7 @@ class SalvageTask:
             for number, handle in enumerate(handles, 1):
                 if number % EXAMINED_PER_SLICE == 0:
                     await asyncio.sleep(0)
-                chunk = self._state.chunk(handle)
+                chunk = self._state.parts.chunks.view(handle)
                 if chunk is None or chunk.is_inline:
                     continue
                 intact = _live(server_set.members_of(chunk.servers))

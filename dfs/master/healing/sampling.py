@@ -33,7 +33,7 @@ class ChainSampler:
         now_s = self._clock.monotonic()
         if self._built_s is None or now_s - self._built_s >= self._config.heartbeat_interval_s:
             wall_ms = self._wall_ms()
-            found = (self._candidate(server.server_id, now_s, wall_ms) for server in self._state.servers())
+            found = (self._candidate(server.server_id, now_s, wall_ms) for server in self._state.parts.servers.all())
             self._index = RackIndex((candidate.server_id, candidate.rack) for candidate in found if candidate)
             self._built_s = now_s
         return self._index
@@ -67,11 +67,11 @@ class ChainSampler:
         return chains
 
     def _wall_ms(self) -> int:
-        return self._state.clock_at(self._clock.wall_ms())
+        return self._state.parts.clock_at(self._clock.wall_ms())
 
     def _candidate(self, server_id: ServerId, now_s: float, wall_ms: int) -> Candidate | None:
         """Return a server as a candidate, or None if it is slow, is unreachable or cannot accept a chunk."""
-        server, seen = self._state.server(server_id), self._view.get(server_id)
+        server, seen = self._state.parts.servers.get(server_id), self._view.get(server_id)
         if server is None or seen is None or self._view.is_slow(server_id) or self._view.is_unreachable(server_id):
             return None
         if why_ineligible(server, self._view, now_s, wall_ms, self._config.chunk_size):

@@ -12,6 +12,7 @@ from dfs.master.healing.garbage import Pressure, plan_garbage, shortened_grace_m
 from dfs.master.healing.reports import Reports
 from dfs.master.healing.servers import ClusterView, Liveness, Transition, room_of
 from dfs.master.raft_state import MasterState
+from dfs.master.state.queries.space import space_status
 from dfs.net.parts import ReplicaReport, SpaceStatus
 
 PAUSE_DETECTION_RUNS = 3  # missed liveness runs after which the master assumes that it was itself paused
@@ -37,18 +38,20 @@ class LivenessTask:
         if pause_s > PAUSE_DETECTION_RUNS * self.interval_s:
             log.warning("master_stood_still", seconds=pause_s)
             self._view.discount_pause(pause_s, now_s)
-        server_ids = [server.server_id for server in self._state.servers()]
-        space = cache(lambda: self._state.space(self._view.offered(server_ids, now_s)))  # a whole rack can die at once
+        server_ids = [server.server_id for server in self._state.parts.servers.all()]
+        space = cache(
+            lambda: space_status(self._state.parts, self._view.offered(server_ids, now_s))
+        )  # a whole rack can die at once
         for transition in self._view.transitions(server_ids, now_s):
             self._log_transition(transition, now_s, space)
         slower, recovered = self._view.update_slow_servers(now_s)
         for event, changed in (("server_slow", slower), ("server_prompt_again", recovered)):
             for server_id in changed:
-                if (server := self._state.server(server_id)) is not None:
+                if (server := self._state.parts.servers.get(server_id)) is not None:
                     log.warning(event, server=server.name, address=server.address)
 
     def _log_transition(self, transition: Transition, now_s: float, get_space: Callable[[], SpaceStatus]) -> None:
-        server = self._state.server(transition.server_id)
+        server = self._state.parts.servers.get(transition.server_id)
         if server is None:
             return
         fields = {"server": server.name, "address": server.address}
@@ -88,7 +91,7 @@ class GarbageTask:
     async def run_once(self) -> None:
         now_s = self._clock.monotonic()
         delete_queues = self._reports.delete_queues()
-        live, now_ms = self._view.offered(delete_queues, now_s), self._state.clock_at(self._clock.wall_ms())
+        live, now_ms = self._view.offered(delete_queues, now_s), self._state.parts.clock_at(self._clock.wall_ms())
         spaces = {
             server_id: (seen.capacity, seen.free, room_of(seen), self._chunk_size)
             for server_id in live
@@ -99,7 +102,7 @@ class GarbageTask:
             {server_id: now_ms - shortened_grace_ms(self._grace_ms, *space) for server_id, space in spaces.items()},
         )
         plan = plan_garbage(
-            self._state.chunks.garbage(self._resume_at),
+            self._state.parts.chunks.garbage(self._resume_at),
             delete_queues,
             live,
             collect_until_ms=now_ms - self._grace_ms,

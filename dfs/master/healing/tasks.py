@@ -88,7 +88,7 @@ class CopyScheduler:
         """Yield the chunks whose copy can be scheduled now, and append those that must wait to `postponed`."""
         copies = self._healing.copies
         for handle in handles:
-            chunk = self._state.chunk(handle)
+            chunk = self._state.parts.chunks.view(handle)
             if chunk is None or handle in copies:
                 continue  # deleted or already being copied; the next scan finds any remaining work
             is_too_much = bucket.work is Work.MOVE and not (
@@ -155,7 +155,7 @@ class RepairTask:
         server_set = self._monitor.server_set()
         for number, order in enumerate(list(copies), 1):
             plan = order.plan
-            chunk, target = self._state.chunk(plan.handle), server_set.get(plan.target)
+            chunk, target = self._state.parts.chunks.view(plan.handle), server_set.get(plan.target)
             is_able = target is not None and target.availability is Availability.PRESENT
             if chunk is None or not is_able or plan.target in chunk.servers:
                 copies.drop(order)
@@ -202,7 +202,7 @@ class SurplusTask:
         fills = {item.server_id: item.fill for item in self._monitor.fills(server_set)}
         for bucket in self._monitor.waiting(Work.TRIM):
             for handle in self._monitor.take(bucket, TRIMS_PER_RUN):
-                chunk = self._state.chunk(handle)
+                chunk = self._state.parts.chunks.view(handle)
                 if chunk is None or handle in self._healing.copies:
                     continue
                 move_source = self._healing.move_sources.get(handle)
@@ -219,7 +219,7 @@ class SurplusTask:
             await self._leadership.propose_or_raise(c.TrimReplicas(server_id, tuple(handles)))
             due_s = self._clock.monotonic() + self._wait_s
             for handle in handles:
-                chunk = self._state.chunk(handle)
+                chunk = self._state.parts.chunks.view(handle)
                 if chunk is not None and server_id not in chunk.servers:
                     self._healing.trims.add(server_id, handle, due_s)
             log.info("surplus_unlisted", server=server_set[server_id].name, count=len(handles))
@@ -249,7 +249,7 @@ class SurplusTask:
                 continue  # checked when the server returns
             if queue is not None and not (is_short or queue.room or handle in queue):
                 continue  # the server's delete queue is full, so this one can wait
-            chunk = self._state.chunk(handle)
+            chunk = self._state.parts.chunks.view(handle)
             if chunk is None or server_id in chunk.servers:
                 trims.drop(server_id, handle)
             elif self._reports.is_spare(server_id, handle):
@@ -312,7 +312,7 @@ class BalanceTask:
 
     async def _end(self, has_flows: bool) -> None:
         """End manually started balancing when nothing is left to move or nothing can be moved."""
-        mode, _ = self._state.balance
+        mode, _ = self._state.parts.balance
         if mode == c.BALANCE_ASKED and not self._is_moving() and (not has_flows or self._healing.is_settled):
             await self._leadership.propose_or_raise(c.SetBalance(c.BALANCE_AUTOMATIC))
             log.info("balance_done", is_even=not has_flows)
@@ -323,7 +323,7 @@ class BalanceTask:
     def _prune_move_sources(self, server_set: ServerSet) -> None:
         """Stop tracking balancing moves whose source server no longer has a surplus replica to remove."""
         for handle, server_id in list(self._healing.move_sources.items()):
-            chunk = self._state.chunk(handle)
+            chunk = self._state.parts.chunks.view(handle)
             is_open = chunk and server_id in chunk.servers and assess(chunk.servers, chunk.goal, server_set).surplus
             if not is_open:
                 del self._healing.move_sources[handle]
@@ -344,10 +344,10 @@ class ReplacedServersTask:
         now_s = self._clock.monotonic()
         alive = {
             server.address
-            for server in self._state.servers()
+            for server in self._state.parts.servers.all()
             if self._view.liveness(server.server_id, now_s) is Liveness.ALIVE
         }
-        for server in self._state.servers():
+        for server in self._state.parts.servers.all():
             is_dead = self._view.liveness(server.server_id, now_s) is Liveness.DEAD
             if is_dead and server.address in alive:
                 try:
@@ -369,9 +369,9 @@ class Removal:
 
     def sole_replica_count(self, server_id: ServerId) -> int:
         """Count the chunks that have their only registered replica on this server, or a damaged one and no other."""
-        chunks = map(self._state.chunk, self._damaged.handles_on(server_id))
+        chunks = map(self._state.parts.chunks.view, self._damaged.handles_on(server_id))
         damaged = sum(chunk is not None and not (chunk.servers or chunk.is_inline) for chunk in chunks)
-        return damaged + sum(row.count for row in self._state.chunks.sets_on(server_id) if len(row.servers) == 1)
+        return damaged + sum(row.count for row in self._state.parts.chunks.sets_on(server_id) if len(row.servers) == 1)
 
     async def forget(self, server_id: ServerId, *, is_forced: bool) -> tuple[int, int]:
         """Remove a chunk server; return (replicas dropped from the chunk map, sealed and unsealed chunks lost).
@@ -398,10 +398,10 @@ class Removal:
         return count, lost
 
     async def _drop_replicas(self, server_id: ServerId, *, is_forced: bool) -> int:
-        if not self._state.chunks.sets_on(server_id):
+        if not self._state.parts.chunks.sets_on(server_id):
             return 0
         found: list[ChunkHandle] = []
-        for handles in self._state.chunks.handles_on(server_id):
+        for handles in self._state.parts.chunks.handles_on(server_id):
             found += handles
             await asyncio.sleep(0)
         for batch in batches(found):
@@ -416,7 +416,7 @@ class Removal:
 
         Unless the removal of its server is forced, that replica stays in the chunk map and makes the removal fail.
         """
-        chunk = self._state.chunk(handle)
+        chunk = self._state.parts.chunks.view(handle)
         return chunk is not None and len(chunk.servers) == 1 and not chunk.is_inline
 
     async def _leave_chains(self, server_id: ServerId) -> int:
@@ -425,8 +425,8 @@ class Removal:
         The leader seals the server's other unsealed chunks shortly; until then, the server cannot be removed.
         """
         stuck = []
-        for tail in self._state.tails.all():
-            chain = [self._state.server(known) for known in tail.servers if known != server_id]
+        for tail in self._state.parts.tails.all():
+            chain = [self._state.parts.servers.get(known) for known in tail.servers if known != server_id]
             if server_id in tail.servers and all(server is None or self._is_dead(server) for server in chain):
                 stuck.append(tail)
         for batch in batches(stuck):
@@ -438,11 +438,11 @@ class Removal:
         return len(lost)
 
     async def _drop_garbage(self, server_id: ServerId) -> int:
-        if not self._state.chunks.garbage_count_of(server_id):
+        if not self._state.parts.chunks.garbage_count_of(server_id):
             return 0
         found: list[ChunkHandle] = []
-        for handles in batches(self._state.chunks.garbage_handles()):
-            found += [handle for handle in handles if self._state.chunks.is_garbage_on(handle, server_id)]
+        for handles in batches(self._state.parts.chunks.garbage_handles()):
+            found += [handle for handle in handles if self._state.parts.chunks.is_garbage_on(handle, server_id)]
             await asyncio.sleep(0)
         for handles in batches(found):
             await self._leadership.propose_or_raise(c.ForgetGarbage(server_id, tuple(handles)))

@@ -17,6 +17,7 @@ from dfs.master.leader_calls import call_leader
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import HoldFile
+from dfs.master.state.queries.files import regular_file
 from dfs.net import messages as m
 from dfs.net.aio.server import RequestContext
 from dfs.net.security.auth import ClusterKey
@@ -67,12 +68,12 @@ class ReleasedReaders:
 
     def _missing_hold(self, path: str) -> HoldFile | None:
         try:
-            file = self._state.file(path)
+            file = regular_file(self._state.parts, path)
         except DfsError:
             return None
-        if len(file.extents) in (0, ID_SIZE) and self._state.tails.at(path) is None:
+        if len(file.extents) in (0, ID_SIZE) and self._state.parts.tails.at(path) is None:
             return None  # compaction has no reason to move a whole chunk
-        until_ms = self._state.clock_at(self._leadership.clock.wall_ms()) + HOLD_MS
+        until_ms = self._state.parts.clock_at(self._leadership.clock.wall_ms()) + HOLD_MS
         if self._state.parts.holds.until_ms(file.inode, file.version) >= until_ms:
             return None
         return HoldFile(file.inode, file.version, until_ms + RENEW_MS)

@@ -28,6 +28,7 @@ from dfs.errors import (
     NotFound,
 )
 from dfs.ids import ChunkHandle
+from dfs.master.state.queries.files import extent_window
 from dfs.net.blocking import channel as blocking
 from dfs.net.blocking.channel import Channel
 from dfs.net.messages import Locate, LocateReply, Message, encode
@@ -112,8 +113,8 @@ def located(cluster: MemoryCluster, path: str) -> list[tuple[ChunkHandle, list[M
     """Return each chunk of a file with the servers that the chunk map lists for it."""
     state = cluster.masters[0].state
     found = []
-    for extent in state.extents(path, 0, 1000, 0).extents:
-        chunk = state.chunk(extent.handle)
+    for extent in extent_window(state.parts, path, 0, 1000, 0).extents:
+        chunk = state.parts.chunks.view(extent.handle)
         assert chunk is not None
         servers = [server for server in cluster.chunk_servers if server.store.server_id in chunk.servers]
         found.append((extent.handle, servers))

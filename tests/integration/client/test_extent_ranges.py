@@ -16,6 +16,7 @@ from dfs.master.files import file_versions
 from dfs.master.state.commands import ForgetGarbage
 from dfs.master.state.file_extents import extents_in
 from dfs.master.state.handlers.relocation import ChunkRange, RelocateExtents, SurveyedHolder
+from dfs.master.state.queries.files import regular_file
 from dfs.mount.fuse import protocol as k
 from dfs.net import messages as m
 from dfs.net.parts import NewExtent
@@ -64,7 +65,7 @@ def propose(cluster, command):
 
 def collect_garbage(cluster):
     (server,) = cluster.chunk_servers
-    handles = tuple(cluster.masters[0].state.chunks.garbage_handles())
+    handles = tuple(cluster.masters[0].state.parts.chunks.garbage_handles())
     assert handles
     for handle in handles:
         server.store.delete(handle)
@@ -74,8 +75,8 @@ def collect_garbage(cluster):
 def compact(cluster, client, path="/f"):
     """Move a file into a new chunk as the compactor does; then delete the old chunks."""
     state = cluster.masters[0].state
-    file, data = state.file(path), b"".join(map(bytes, client.read(path)))
-    sources = tuple(ChunkRange(*extent) for _, extent in extents_in(state.chunks, file))
+    file, data = regular_file(state.parts, path), b"".join(map(bytes, client.read(path)))
+    sources = tuple(ChunkRange(*extent) for _, extent in extents_in(state.parts.chunks, file))
     holder = SurveyedHolder(file.inode, "", file.ctime_us, ((0, file.size),))
     propose(cluster, RelocateExtents(store(client, data), True, sources, (holder,)))
     collect_garbage(cluster)

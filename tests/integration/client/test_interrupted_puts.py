@@ -72,7 +72,7 @@ def test_interrupted_put_releases_its_chunks(
         client.put(source if is_file else io.BytesIO(DATA), "/interrupted", progress=fail)
     left = stored(cluster)
     assert left
-    assert all(state.is_given_up(handle) for handle in left)
+    assert all(state.parts.is_given_up(handle) for handle in left)
     assert client.put(io.BytesIO(DATA), "/interrupted").size == len(DATA), "the client is still usable"
 
 
@@ -85,7 +85,7 @@ def test_expired_put_is_retried_or_fails_atomically(cluster: MemoryCluster, clie
     def sleep(_: int) -> None:
         if not gone and (found := stored(cluster)):
             gone.update(found)
-            writers = {writer for handle in found if (writer := state.writer_of(handle)) is not None}
+            writers = {writer for handle in found if (writer := state.parts.writers.writer_of(handle)) is not None}
             cluster.run(leadership.propose_or_raise(GiveUpWrites(tuple(writers))))
 
     counted: list[int] = []

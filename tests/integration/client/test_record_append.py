@@ -75,7 +75,7 @@ def test_closing_an_appender_does_not_recreate_its_file(client: DfsClient, what:
 
 
 def tail_of(cluster: MemoryCluster, path: str = "/log") -> TailRecord:
-    tail = cluster.masters[0].state.tails.at(path)
+    tail = cluster.masters[0].state.parts.tails.at(path)
     assert tail is not None, f"{path} has no open tail"
     return tail
 
@@ -117,9 +117,9 @@ def test_records_of_concurrent_appenders_roll_over_without_padding(cluster: Memo
 def test_acknowledged_records_survive_servers_that_stop_and_restart(cluster: MemoryCluster, client: DfsClient) -> None:
     acknowledged: list[Acknowledged] = []
     threads = in_threads(*((client, number, acknowledged) for number in range(1, APPENDERS + 1)))
-    wait_until(lambda: cluster.masters[0].state.tails.at("/log") is not None, 30, "a tail is open")
+    wait_until(lambda: cluster.masters[0].state.parts.tails.at("/log") is not None, 30, "a tail is open")
     for position in (0, 1, 2, 0):
-        tail = cluster.masters[0].state.tails.at("/log")
+        tail = cluster.masters[0].state.parts.tails.at("/log")
         server_id = cluster.chunk_servers[position].store.server_id if tail is None else tail.servers[position]
         victim = next(server for server in cluster.chunk_servers if server.store.server_id == server_id)
         victim.stop()
@@ -159,7 +159,7 @@ def test_acknowledged_records_are_readable_after_the_head_server_stops(
         try:
             assert client.stat("/log").size == 13
             assert content(client) == b"acknowledged!"
-            assert cluster.masters[0].state.tails.at("/log") is None, "the read triggered a seal"
+            assert cluster.masters[0].state.parts.tails.at("/log") is None, "the read triggered a seal"
         finally:
             head.start()
 
@@ -485,7 +485,7 @@ def test_lost_tail_is_discarded_only_on_request(cluster: MemoryCluster, client: 
         server_of(cluster, position).service.tails.drop(tail.handle)
     with pytest.raises(Conflict, match=r"/log.*there is no tail.*--discard"):
         client.servers.end_tail("/log")
-    assert cluster.masters[0].state.tails.at("/log") == tail
+    assert cluster.masters[0].state.parts.tails.at("/log") == tail
     ended = client.servers.end_tail("/log", gives_up=True)
     assert (ended.outcome, ended.length, len(ended.servers)) == ("given_up", 0, 3)
     client.append_record("/log", b"two")
@@ -502,7 +502,7 @@ def test_discarding_a_tail_with_an_unresponsive_server_requires_force(
         server_of(cluster, position).service.tails.drop(tail.handle)
     with pytest.raises(Conflict, match=rf"{silent.name} \({silent.address}\)"):
         client.servers.end_tail("/log", gives_up=True)
-    assert cluster.masters[0].state.tails.at("/log") == tail
+    assert cluster.masters[0].state.parts.tails.at("/log") == tail
     silent.start()
     assert client.servers.end_tail("/log", gives_up=True).outcome == "sealed", (
         "a recoverable tail is sealed, not discarded"
@@ -567,7 +567,7 @@ def test_seal_records_only_the_server_that_has_the_replica(cluster: MemoryCluste
     cluster.run(master.leadership.propose_or_raise(PutServer(gone.store.server_id, gone.name, has_it.address, "")))
     cluster.run(_simulate_import(cluster))
     assert client.servers.end_tail("/log").outcome == "sealed"
-    chunk = state.chunk(tail.handle)
+    chunk = state.parts.chunks.view(tail.handle)
     assert chunk is not None
     assert chunk.servers == (has_it.store.server_id,)
     gone.start()
@@ -586,8 +586,8 @@ def test_an_imported_tail_is_sealed_where_its_replica_was_moved_after_the_export
         client.servers.end_tail("/log")  # without an import, that replica cannot belong to this tail
     cluster.run(_simulate_import(cluster))
     cluster.run(TailTask(master.tails, state, master.leadership).run_once())
-    assert state.tails.at("/log") is None
-    chunk = state.chunk(tail.handle)
+    assert state.parts.tails.at("/log") is None
+    chunk = state.parts.chunks.view(tail.handle)
     assert chunk is not None
     assert chunk.servers == (elsewhere.store.server_id,)
     assert content(client) == b"one"
@@ -625,7 +625,7 @@ def test_tail_moves_off_a_draining_server(cluster: MemoryCluster, client: DfsCli
     cluster.run(master.leadership.propose_or_raise(SetServerMode(before.servers[2], True, 0)))
     assert [tail for tail, _ in master.tails.due()] == [before]
     cluster.run(TailTask(master.tails, state, master.leadership).run_once())
-    assert state.tails.at("/log") is None
+    assert state.parts.tails.at("/log") is None
     client.append_record("/log", b"two")
     assert before.servers[2] not in tail_of(cluster).servers
     assert content(client) == b"onetwo"
@@ -635,7 +635,7 @@ def test_sealed_tail_replica_is_not_an_orphan_before_its_commit(cluster: MemoryC
     client.append_record("/log", b"one")
     state, reports = cluster.masters[0].state, cluster.masters[0].reports
     tail = tail_of(cluster)
-    late_ms = state.clock_ms + 10 * state.orphan_grace_ms
+    late_ms = state.clock_ms + 10 * state.parts.orphan_grace_ms
     cluster.run(_applied(cluster, late_ms))
     assert reports._classify(tail.servers[0], ReplicaReport(tail.handle, 3, 7)) is Verdict.YOUNG
     other = ChunkHandle(b"?" * 10 + tail.handle[10:])
@@ -643,7 +643,7 @@ def test_sealed_tail_replica_is_not_an_orphan_before_its_commit(cluster: MemoryC
 
 
 async def _applied(cluster: MemoryCluster, now_ms: int) -> None:
-    server = cluster.masters[0].state.servers()[0]
+    server = cluster.masters[0].state.parts.servers.all()[0]
     cluster.masters[0].state.apply(now_ms, PutServer(server.server_id, server.name, server.address, server.rack))
 
 

@@ -17,6 +17,7 @@ from dfs.master.backup.offline_exports import REQUEST_FILE, request_pin, send_re
 from dfs.master.compaction.compactor import Compactor
 from dfs.master.legacy.released_readers import HOLD_MS, RENEW_MS
 from dfs.master.state.commands import ChangeReplicas, KeepNewerCopies, RaiseLevel, RecordRollback, ReplicaChange
+from dfs.master.state.queries.files import extent_window, regular_file
 from dfs.net import messages as m
 from dfs.net.blocking.channel import Channel
 from dfs.testing.cluster import wait_until
@@ -59,9 +60,9 @@ def compactor(cluster: BackupCluster) -> Compactor:
 
 def compacts(cluster: BackupCluster) -> bool:
     """Run a background pass; return whether it moved `/f`."""
-    before = cluster.leader.state.file("/f").extents
+    before = regular_file(cluster.leader.state.parts, "/f").extents
     cluster.run(compactor(cluster).run_once())
-    return cluster.leader.state.file("/f").extents != before
+    return regular_file(cluster.leader.state.parts, "/f").extents != before
 
 
 @pytest.mark.guarantee("Compaction is invisible")
@@ -167,13 +168,13 @@ def test_compaction_does_not_undo_replication_that_was_raised_during_the_copy(
 ) -> None:
     mostly_dead(client, replication=1)
     state = cluster.leader.state
-    (old,) = state.extents("/f", 0, 1, 0).extents
+    (old,) = extent_window(state.parts, "/f", 0, 1, 0).extents
 
     def replicate() -> None:
         client.set_replication("/f", 3)
-        chunk = state.chunk(old.handle)
+        chunk = state.parts.chunks.view(old.handle)
         assert chunk is not None
-        for server in state.servers():
+        for server in state.parts.servers.all():
             change = ReplicaChange(old.handle, True, chunk.length, chunk.crc)
             cluster.run(cluster.leader.leadership.propose_or_raise(ChangeReplicas(server.server_id, (change,))))
 

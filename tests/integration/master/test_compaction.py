@@ -24,6 +24,7 @@ from dfs.client.objects import FileRange
 from dfs.errors import DfsError, IsADirectory, NotADirectory, NotFound, ReadOnly
 from dfs.master.compaction.compactor import Compactor
 from dfs.master.state.handlers import tree_commands, tree_steps
+from dfs.master.state.queries.files import extent_window
 from dfs.net import messages as m
 from dfs.testing.cluster import wait_until
 from tests.support.in_process.cluster import MemoryCluster
@@ -102,7 +103,7 @@ def test_background_pass_is_invisible_to_an_open_reader_and_shown_by_df(
     with client.open("/d/f") as reader:
         after_copy(monkeypatch, lambda: shown.append(command(client, pytest.MonkeyPatch(), "status")))
         cluster.run(compactor_of(cluster).run_once())
-        for handle in cluster.masters[0].state.chunks.garbage_handles():
+        for handle in cluster.masters[0].state.parts.chunks.garbage_handles():
             for server in cluster.chunk_servers:
                 server.store.delete(handle)
         assert reader.read() == data
@@ -233,12 +234,12 @@ def test_damaged_data_is_not_copied_and_does_not_block_other_chunks(cluster: Mem
         client.put(os.urandom(CHUNK), path)
         client.truncate(path, 100 * KIB)
     state = cluster.masters[0].state
-    bad = state.extents("/bad", 0, 1, 0).extents[0].handle
+    bad = extent_window(state.parts, "/bad", 0, 1, 0).extents[0].handle
     for server in cluster.chunk_servers:
         server.damage(bad)
     for _ in range(2):
         cluster.run(compactor_of(cluster).run_once())
-    assert bad in state.chunks
+    assert bad in state.parts.chunks
     assert client.cluster_status().space.chunk_stored_size == 3 * (CHUNK + 100 * KIB)
 
 

@@ -89,8 +89,8 @@ def test_corrupt_inline_chunk_is_never_served(
 ) -> None:
     put(client, "/a", SMALL)
     state = cluster.master("m1").state
-    (handle, content), *_ = state.inline.items()
-    monkeypatch.setitem(state.inline._contents, handle, content[:-1] + b"?")
+    (handle, content), *_ = state.parts.chunks.inline.items()
+    monkeypatch.setitem(state.parts.chunks.inline._contents, handle, content[:-1] + b"?")
     with pytest.raises(ChunkCorrupt):
         read(client, "/a")
     assert cluster.run(cluster.master("m1").inline.move([handle])) == 0, "nor is it moved to a chunk server"
@@ -115,7 +115,7 @@ def test_replica_lost_during_a_move_is_not_counted(
         losers.add(server.server_id)
         return stored
 
-    handles = [handle for handle, _ in master.state.inline.items()]
+    handles = [handle for handle, _ in master.state.parts.chunks.inline.items()]
     with monkeypatch.context() as patch:
         patch.setattr(InlineChunks, "_store", store_and_lose)
         assert cluster.run(master.inline.move(handles)) == 0
@@ -130,8 +130,8 @@ def test_unconfirmed_replica_is_not_counted(
 ) -> None:
     client.put(io.BytesIO(SMALL), "/a", replication=1)
     master = cluster.master("m1")
-    (handle,) = (handle for handle, _ in master.state.inline.items())
-    chunk = master.state.chunk(handle)
+    (handle,) = (handle for handle, _ in master.state.parts.chunks.inline.items())
+    chunk = master.state.parts.chunks.view(handle)
     assert chunk is not None
     for server in cluster.chunk_servers:  # as after an interrupted move: listed in the map, but never reported
         change = ReplicaChange(handle, True, chunk.length, chunk.crc)

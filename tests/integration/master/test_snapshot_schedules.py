@@ -18,6 +18,7 @@ from dfs.health.observation import Observation
 from dfs.master.admin.export import export_lines, load_export
 from dfs.master.files import schedules
 from dfs.master.state.handlers import schedule_commands, snapshot_commands
+from dfs.master.state.handlers.schedule_commands import due_schedules, list_schedules
 from dfs.net import messages as m
 from dfs.testing.cluster import ClusterUnderTest, wait_until
 from tests.support.in_process.cluster import MemoryCluster
@@ -84,7 +85,7 @@ def test_schedules_take_one_snapshot_per_period_and_keep_the_newest(world):
 
 def test_schedule_runs_once_per_period_through_leader_changes_and_outages(world):
     world.snapshots.set_schedule("/d", hourly=3)
-    (command,) = world.cluster.master("m1").state.due_schedules(world.now_ms)
+    (command,) = due_schedules(world.cluster.master("m1").state.parts, world.now_ms)
     world.run()
     world.cluster.lead("m2")
     world.leader = "m2"
@@ -96,7 +97,7 @@ def test_schedule_runs_once_per_period_through_leader_changes_and_outages(world)
     assert world.names() == ["hourly-20400101-2230", "hourly-20400212-1436"], "an outage expires and repeats nothing"
     state = world.cluster.master("m2").state
     imported = load_export(export_lines(state.dump(), cluster="c", log_index=1), "the export")
-    assert imported.list_schedules(m.ListSchedules("/")) == state.list_schedules(m.ListSchedules("/"))
+    assert list_schedules(imported.parts, m.ListSchedules("/")) == list_schedules(state.parts, m.ListSchedules("/"))
     imported.check_invariants()
 
 

@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from dfs.master.state.queries.listings import stat_path
 from dfs.net import messages as m
 from dfs.net.lock_ranges import LockKey
 from tests.support.mount.fuse_mounts import MountPair, end_server, python, servers, why_not_mountable
@@ -58,7 +59,7 @@ except sqlite3.OperationalError as error:
 
 def is_delegated(pair: MountPair, name: str) -> bool:
     state = pair.cluster.master("m1").state
-    return state.parts.locks.delegation(LockKey(state.stat(f"/{name}").inode, False)) is not None
+    return state.parts.locks.delegation(LockKey(stat_path(state.parts, f"/{name}").inode, False)) is not None
 
 
 @contextmanager

@@ -18,6 +18,7 @@ import pytest
 
 from dfs import errors
 from dfs.master.state.commands import ExpireLocks
+from dfs.master.state.queries.listings import stat_path
 from dfs.mount.filesystem import Filesystem
 from dfs.mount.fuse import protocol as k
 from dfs.mount.fuse.error_numbers import error_number
@@ -120,7 +121,7 @@ class Mount(Machine):
     @property
     def is_delegate(self) -> bool:
         state = self.cluster.master("m1").state
-        entry = state.parts.locks.delegation(LockKey(state.stat("/db").inode, False))
+        entry = state.parts.locks.delegation(LockKey(stat_path(state.parts, "/db").inode, False))
         return entry is not None and entry.holder == self.filesystem._holder._delegate
 
     def become_delegate(self) -> None:

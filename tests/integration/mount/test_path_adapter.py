@@ -49,7 +49,7 @@ def here(cluster: MemoryCluster) -> Iterator[Machine]:
 def finish_upgrade(cluster: MemoryCluster) -> None:
     master = cluster.masters[0]
     cluster.run(master.upgrade.raise_level("a test"))
-    while not master.state.is_indexed:
+    while not master.state.parts.is_indexed:
         cluster.run(master.leadership.propose_or_raise(ExpireTrash(0)))
 
 

@@ -12,6 +12,7 @@ from dfs.errors import Unsupported
 from dfs.feature_level import LEVEL
 from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import AddMark, RaiseLevel, encode_command
+from dfs.master.state.queries.listings import list_directory
 from dfs.raft import checksum_plan, engine
 from dfs.raft.storage.offline import read_data_dir
 from tests.support.sim.raft.restored import StateGroup, run_states
@@ -49,7 +50,7 @@ def listing_of(raft_directory: Path) -> list[str]:
     state, data_dir = MasterState(), raft_directory.parent.parent / os.urandom(8).hex()
     shutil.copytree(raft_directory, data_dir / "raft")
     read_data_dir(data_dir, state)
-    return [entry.path for entry in state.list_directory("/", "", 100)[0]]
+    return [entry.path for entry in list_directory(state.parts, "/", "", 100)[0]]
 
 
 @pytest.mark.guarantee("Masters hold the same state")

@@ -296,7 +296,7 @@ def test_masters_that_started_empty_do_not_make_a_descriptor_stale(cluster, clie
     handle, restore = mount.open(mount.look("file"), os.O_RDWR), take_copy(cluster)
     empty = MasterState()
     empty.apply(1, RaiseLevel(LEVEL))
-    for server in cluster.masters[0].state.servers():
+    for server in cluster.masters[0].state.parts.servers.all():
         empty.apply(1, PutServer(server.server_id, server.name, server.address, server.rack))
 
     async def lose_the_disks() -> None:
@@ -305,7 +305,7 @@ def test_masters_that_started_empty_do_not_make_a_descriptor_stale(cluster, clie
     cluster.run(lose_the_disks())
     with pytest.raises(errors.DfsError):
         commit(mount, handle, b"AT")
-    assert cluster.masters[0].state.is_untouched
+    assert cluster.masters[0].state.parts.is_untouched
     restore()
     mount.ask(k.Fsync(handle))
     assert client.read_file("/file")[1] == b"AT" + OLD[2:]

@@ -18,6 +18,8 @@ from dfs.ids import ChunkHandle
 from dfs.local import backup_restore
 from dfs.master.assembly import Master
 from dfs.master.raft_state import MasterState
+from dfs.master.state.queries.files import extent_window
+from dfs.master.state.queries.listings import list_directory
 from dfs.master.tasks import run_and_log_errors
 from dfs.net import messages as m
 from dfs.net.parts import DeleteReplica, DiskReport, ReplicaReport
@@ -150,13 +152,14 @@ class BackupCluster(MemoryCluster):
     def restored_files(self, backup: m.BackupFile | None = None) -> dict[str, bytes]:
         """Return the content of every file in the root directory of `restored_state`, read from the servers' stores."""
         state = self.restored_state(backup)
-        paths = ["/" + entry.path for entry in state.list_directory("/", "", 1000)[0]]
+        paths = ["/" + entry.path for entry in list_directory(state.parts, "/", "", 1000)[0]]
         return {
-            path: b"".join(self._read(state, *it) for it in state.extents(path, 0, 100, 0).extents) for path in paths
+            path: b"".join(self._read(state, *it) for it in extent_window(state.parts, path, 0, 100, 0).extents)
+            for path in paths
         }
 
     def _read(self, state: MasterState, handle: ChunkHandle, offset: int, length: int) -> bytes:
-        if content := state.inline.get(handle):
+        if content := state.parts.chunks.inline.get(handle):
             return content[offset : offset + length]
         stores = [server.store for server in self.chunk_servers if server.store.replica(handle)]
         assert stores, "a chunk of the backup was deleted"

@@ -11,4 +11,4 @@ def stored_count(cluster: MemoryCluster) -> int:
 
 def held(cluster: MemoryCluster) -> int:
     """Return the number of inline chunks in the leader's state."""
-    return len(cluster.master(cluster.group.leader or "").state.inline)
+    return len(cluster.master(cluster.group.leader or "").state.parts.chunks.inline)

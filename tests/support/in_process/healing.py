@@ -49,7 +49,7 @@ class Scene:
     async def store(self, path: str, count: int = 1, replication: int = 0) -> list[ChunkHandle]:
         handles = await self.trio.store(path, count * MIB, replication=replication)
         for handle in handles:
-            chunk = self.trio.leader.state.chunk(handle)
+            chunk = self.trio.leader.state.parts.chunks.view(handle)
             assert chunk is not None
             for server in self.servers.values():
                 if server.server_id in chunk.servers:
@@ -72,7 +72,7 @@ class Scene:
         self.trio.check_invariants()
 
     def holders(self, handle: ChunkHandle) -> set[str]:
-        chunk = self.trio.leader.state.chunk(handle)
+        chunk = self.trio.leader.state.parts.chunks.view(handle)
         assert chunk is not None
         names = {server.server_id: name for name, server in self.servers.items()}
         return {names.get(server, "?") for server in chunk.servers}

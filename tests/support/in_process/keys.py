@@ -10,6 +10,7 @@ from dfs.checksum import crc32c
 from dfs.clock import Deadline
 from dfs.errors import DfsError
 from dfs.ids import ChunkHandle, SessionId
+from dfs.master.state.queries.listings import list_quotas, list_snapshots, list_trash, list_tree
 from dfs.net import messages as m
 from dfs.net.aio.server import RequestContext
 from dfs.net.parts import CallId, NewChunk, NewExtent
@@ -94,6 +95,17 @@ class World:
     def files(self) -> object:
         """Return everything that a denied request must leave unchanged."""
         state = self.state
-        trees = state.list_tree("/", "", 1000), state.list_trash(0, 1000), state.list_snapshots("/", ("", ""))
-        quotas = state.list_quotas("/", "", is_effective=False)
-        return trees, quotas, list(state.keys), state.lock_holder_count, len(state.tails), len(state.chunks)
+        trees = (
+            list_tree(state.parts, "/", "", 1000),
+            list_trash(state.parts, 0, 1000),
+            list_snapshots(state.parts, "/", ("", "")),
+        )
+        quotas = list_quotas(state.parts, "/", "", is_effective=False)
+        return (
+            trees,
+            quotas,
+            list(state.parts.keys),
+            state.parts.locks.holder_count,
+            len(state.parts.tails),
+            len(state.parts.chunks),
+        )

@@ -8,6 +8,9 @@ from dfs.ids import ChunkHandle, ServerId, SessionId
 from dfs.master.admin.export import export_lines, import_pieces
 from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import ExpireLocks, ExpireTrash, PutServer, RaiseLevel
+from dfs.master.state.operations.request_paths import followed
+from dfs.master.state.queries.listings import stat_path
+from dfs.master.state.queries.open_files import plan_pins
 from dfs.net import messages as m
 from dfs.net.parts import CallId, NewChunk, NewExtent
 
@@ -63,12 +66,12 @@ class Master:
     def stat(self, path):
         while True:
             try:
-                return self.state.stat(self.state.followed(m.Stat(path, is_itself=True)).path)
+                return stat_path(self.state.parts, followed(self.state.parts, m.Stat(path, is_itself=True)).path)
             except Overloaded:
                 self.apply(ExpireTrash(0))
 
     def keep_open(self, *numbers):
-        if (command := self.state.plan_pins(numbers)) is not None:
+        if (command := plan_pins(self.state.parts, numbers)) is not None:
             assert self.apply(command) == m.Done()
 
     def serve(self, seconds):

@@ -11,7 +11,8 @@ from dfs.ids import ChunkHandle
 from dfs.master.raft_state import MasterState
 from dfs.master.state.content.extents import HOLE
 from dfs.master.state.handlers.relocation import ChunkRange, RelocatedExtents, RelocateExtents, SurveyedHolder
-from dfs.master.state.handlers.schedule_commands import RunSchedule
+from dfs.master.state.handlers.schedule_commands import RunSchedule, due_schedules
+from dfs.master.state.queries.listings import stat_path
 from dfs.net import messages as m
 from dfs.net import parts
 from dfs.net.security.caller import NODE, Caller
@@ -44,7 +45,7 @@ class FeatureChooser:
 
     def caller(self) -> Caller:
         """Return the node, or an access key, which may be revoked or have an old generation."""
-        keys = [key for key in self.state.keys if key.state is m.KeyState.ACTIVE or self.rng.random() < 0.05]
+        keys = [key for key in self.state.parts.keys if key.state is m.KeyState.ACTIVE or self.rng.random() < 0.05]
         if not keys or self.rng.random() < 0.85:
             return NODE
         key = self.rng.choice(keys)
@@ -166,7 +167,7 @@ class FeatureChooser:
         rng, holders = self.rng, []
         for path, file in self._files().items():
             if rng.random() < 0.8:
-                status, middle = self.state.stat(path), rng.randrange(file.size)
+                status, middle = stat_path(self.state.parts, path), rng.randrange(file.size)
                 ranges = rng.choice([((0, file.size),), ((0, middle), (middle, file.size)), ((middle, file.size + 1),)])
                 holders.append(
                     SurveyedHolder(status.inode, path if "/.snapshot/" in path else "", status.ctime_us, ranges)
@@ -175,7 +176,7 @@ class FeatureChooser:
 
     def schedule(self) -> Make:
         rng, path = self.rng, self._directory()
-        due = list(self.state.due_schedules(self.state.parts.clock_ms + HOUR_MS))
+        due = list(due_schedules(self.state.parts, self.state.parts.clock_ms + HOUR_MS))
         if due and rng.random() < 0.75:
             return rng.choice(due) if rng.random() < 0.9 else RunSchedule(rng.choice(due).inode, "hourly", path)
         keeps = rng.choice([1, 1, 2, 0]), rng.choice([-1, -1, 0, 1]), rng.choice([-1] * 9 + [-2])
@@ -186,6 +187,6 @@ class FeatureChooser:
         path = rng.choice(["/", "/", self._directory(), self._fresh()])
         rights = rng.choice([sum(m.KeyRights)] * 3 + [rng.randrange(16)])
         key_id, owner = rng.randbytes(16), rng.choice([None, (5, 6)])
-        if not self.state.keys.has_name(name):
+        if not self.state.parts.keys.has_name(name):
             return lambda call: m.CreateKey(call, key_id, name, path, rights, owner=owner)
         return rng.choice([lambda call: m.RotateKey(call, name)] * 2 + [lambda call: m.RevokeKey(call, name)])

@@ -20,6 +20,8 @@ from dfs.master.state.commands import (
     PinInodes,
 )
 from dfs.master.state.handlers.schedule_commands import RunSchedule
+from dfs.master.state.operations.request_paths import followed
+from dfs.master.state.queries.listings import list_snapshots, list_trash, list_tree, stat_path
 from dfs.net import messages as m
 from dfs.net import parts
 from dfs.paths import at_inode, join
@@ -37,15 +39,15 @@ from tests.support.models.state_commands import (
 def model_view(state: MasterState) -> Any:
     """Return a stand-in for the reference model, with the fields that a `Chooser` reads."""
     snapshots: dict[str, dict[str, Any]] = {}
-    for item in state.list_snapshots("/", ("", ""))[0]:
+    for item in list_snapshots(state.parts, "/", ("", ""))[0]:
         tree = _nodes(state, join(join(item.directory, ".snapshot"), item.name))
         snapshot_dir = snapshots.setdefault(item.directory, {})
         snapshot_dir[item.name] = SimpleNamespace(
             tree={"" if path == "/" else path: node for path, node in tree.items()}
         )
-    trash = {entry.trash_id: entry for entry in state.list_trash(0, 1000)[0]}
-    chunks = {handle: state.chunk(handle) for handle, _ in state.chunks.chunks()}
-    servers = {server.server_id: server for server in state.servers()}
+    trash = {entry.trash_id: entry for entry in list_trash(state.parts, 0, 1000)[0]}
+    chunks = {handle: state.parts.chunks.view(handle) for handle, _ in state.parts.chunks.chunks()}
+    servers = {server.server_id: server for server in state.parts.servers.all()}
     return SimpleNamespace(
         tree=_nodes(state), snapshots=snapshots, trash=trash, chunks=chunks, servers=servers, level=state.level
     )
@@ -70,7 +72,7 @@ class StateChooser(Chooser):
     def mixed(self) -> tuple[Callable[[parts.CallId], m.Message] | m.Message, SessionId, int, str]:
         """Like `step`, with all kinds of commands."""
         self.model = model_view(self.state)
-        seen = [status.inode for status in self.state.list_tree("/", "", 1000)[0]]
+        seen = [status.inode for status in list_tree(self.state.parts, "/", "", 1000)[0]]
         self.inodes = list(dict.fromkeys(self.inodes + seen))
         what, session, passed_ms, extra = self.step()
         choice = self.rng.random()
@@ -113,7 +115,7 @@ class StateChooser(Chooser):
         )
 
     def tail(self) -> m.Message:
-        rng, opened = self.rng, self.state.tails.all()
+        rng, opened = self.rng, self.state.parts.tails.all()
         what = rng.randrange(12)
         if what == 0:
             return ForgetAppenders(rng.choice([0, 1, 900, 5_000]), rng.choice([0, 1, 9]))
@@ -126,8 +128,8 @@ class StateChooser(Chooser):
     def begin(self) -> BeginTail:
         rng, path = self.rng, self.path(fresh=self.rng.random() < 0.3)
         try:
-            path = self.state.followed(m.OpenTail(path)).path
-            status = self.state.stat(path)
+            path = followed(self.state.parts, m.OpenTail(path)).path
+            status = stat_path(self.state.parts, path)
             inode, version = status.inode, status.version
         except DfsError:
             path, inode, version = path.replace("\0", ""), 0, 0  # the leader proposes only resolved paths
@@ -146,7 +148,7 @@ class StateChooser(Chooser):
 
     def seal(self, path: str, *, is_valid: bool = True) -> CommitTail:
         """Return a valid seal of an open tail, or one with a random handle unless `is_valid`."""
-        rng, tail = self.rng, self.state.tails.at(path)
+        rng, tail = self.rng, self.state.parts.tails.at(path)
         assert tail is not None
         length = rng.choice([0, 1, 5, 9])
         servers = tail.servers[rng.randrange(len(tail.servers)) :] if length else ()

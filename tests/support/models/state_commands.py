@@ -28,6 +28,9 @@ from dfs.master.state.commands import (
     SetServerMode,
     TrimReplicas,
 )
+from dfs.master.state.operations.request_paths import followed
+from dfs.master.state.queries.files import extent_window
+from dfs.master.state.queries.listings import list_directory, stat_path
 from dfs.net import messages as m
 from dfs.net import parts
 from dfs.paths import join
@@ -354,7 +357,7 @@ class Chooser:
 def with_present(state: MasterState, command: m.Message) -> m.Message:
     """Return `command` with each `PRESENT` placeholder replaced by the actual inode or version."""
     try:
-        found: Any = state.followed(command)
+        found: Any = followed(state.parts, command)
     except DfsError:
         return command
     changes: dict[str, Any] = {}
@@ -376,21 +379,23 @@ def with_present(state: MasterState, command: m.Message) -> m.Message:
 
 def _present(state: MasterState, path: str, field: str) -> int:
     try:
-        return getattr(state.stat(path), field) or PRESENT  # no file has this inode or version
+        return getattr(stat_path(state.parts, path), field) or PRESENT  # no file has this inode or version
     except DfsError:
         return PRESENT
 
 
 def tree_of(state: MasterState, root: str = "") -> dict[str, object]:
     """Read a whole tree through the public queries, in small pages; return it by path relative to `root`."""
-    top = state.stat(root or "/", with_xattrs=True)
+    top = stat_path(state.parts, root or "/", with_xattrs=True)
     found: dict[str, object] = {"/": (top.mtime_ms, _attributes(top))}
     todo = ["/"]
     while todo:
         directory = todo.pop()
         after, has_more = "", True
         while has_more:
-            entries, has_more = state.list_directory((root + directory).rstrip("/") or "/", after, 2, with_xattrs=True)
+            entries, has_more = list_directory(
+                state.parts, (root + directory).rstrip("/") or "/", after, 2, with_xattrs=True
+            )
             for entry in entries:
                 after, path = entry.path, f"{directory.rstrip('/')}/{entry.path}"
                 if entry.kind is parts.Kind.DIRECTORY:
@@ -410,7 +415,7 @@ def _extents_of(state: MasterState, path: str, entry: parts.FileStatus) -> list[
     found: list[tuple[ChunkHandle, int, int]] = []
     offset, has_more = 0, True
     while has_more:
-        view = state.extents(path, len(found), 2, entry.version)
+        view = extent_window(state.parts, path, len(found), 2, entry.version)
         assert view.first_offset == offset
         found += [(extent.handle, extent.chunk_offset, extent.length) for extent in view.extents]
         offset += sum(extent.length for extent in view.extents)

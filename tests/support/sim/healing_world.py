@@ -233,7 +233,7 @@ class HealingWorld:
                 server.lose(handle)
 
     def _may_lose(self, server: LateServer, handle: ChunkHandle) -> bool:
-        chunk = self.trio.leader.state.chunk(handle)
+        chunk = self.trio.leader.state.parts.chunks.view(handle)
         return self._is_left_without(server, handle) and (chunk is None or chunk.goal > 1)
 
     def _is_left_without(self, server: LateServer, *handles: ChunkHandle) -> bool:
@@ -248,7 +248,7 @@ class HealingWorld:
 
     def check_left(self, handle: ChunkHandle, name: str) -> None:
         """Assert that a server did not just delete the last replica of a referenced chunk."""
-        if self.trio.leader.state.chunk(handle) is not None:
+        if self.trio.leader.state.parts.chunks.view(handle) is not None:
             assert any(handle in server.replicas for server in self.servers), f"{name} deleted the last {handle.hex()}"
 
     async def heal(self) -> None:
@@ -258,7 +258,7 @@ class HealingWorld:
         await self._end_puts(self._step + STEPS)
         for _ in range(QUIET_STEPS_MAX):
             await self.step()
-            for server in self.trio.leader.state.servers():
+            for server in self.trio.leader.state.parts.servers.all():
                 with contextlib.suppress(DfsError):  # a new leader rejects it at first
                     await self.trio.ask(DecommissionServer(server.name, is_cancel=True))
             if not (wrong := self._wrong()):
@@ -269,7 +269,7 @@ class HealingWorld:
     def _wrong(self) -> str:
         for path, handles in self.files.items():
             for handle in handles:
-                chunk = self.trio.leader.state.chunk(handle)
+                chunk = self.trio.leader.state.parts.chunks.view(handle)
                 held = {server.server_id for server in self.servers if handle in server.replicas}
                 if chunk is None or len(chunk.servers) != chunk.goal or not held.issuperset(chunk.servers):
                     return f"{path}: {handle.hex()} is on {held}, the masters say {chunk}"

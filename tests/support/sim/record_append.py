@@ -36,6 +36,8 @@ from dfs.master.healing.servers import ClusterView
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import PutServer
+from dfs.master.state.queries.files import extent_window
+from dfs.master.state.queries.listings import stat_path
 from dfs.net.messages import (
     Allocate,
     AllocateReply,
@@ -201,7 +203,7 @@ class SimAccess:
 
     def located_tail(self, tail: Any, table: Any, _rights: Any, _expires_ms: int) -> LocatedTail:
         chain = tuple(table.index(server_id) for server_id in tail.servers)
-        return LocatedTail(tail.handle, self._world.state.stat(tail.path).size, b"", chain)
+        return LocatedTail(tail.handle, stat_path(self._world.state.parts, tail.path).size, b"", chain)
 
 
 class _Config:
@@ -354,7 +356,7 @@ class TailWorld:
             return
         self._is_interleaved = True
         try:
-            tail = self.state.tails.at(PATH)
+            tail = self.state.parts.tails.at(PATH)
             if self._is_sealing:
                 self.rng.choice(self.appenders).step()
             elif tail is not None and self.rng.random() < 0.7:
@@ -406,7 +408,7 @@ class TailWorld:
             names = ["client", "m1", "m2", *self.servers]
             self.faults.cut = {tuple(self.rng.sample(names, 2)) for _ in range(self.rng.randrange(4))}  # type: ignore[misc]
         elif choice < 0.96:
-            tail = self.state.tails.at(PATH)
+            tail = self.state.parts.tails.at(PATH)
             if tail is not None:
                 self.open(tail.handle)  # a client wrongly reports a healthy tail as broken
         elif choice < 0.98:
@@ -432,7 +434,7 @@ class TailWorld:
     def read(self) -> None:
         """Read the sealed extents and then the tail, like a client. Data that was read once must never change."""
         content = self.content()
-        tail = self.state.tails.at(PATH)
+        tail = self.state.parts.tails.at(PATH)
         if tail is not None:
             head = next(name for name, server in self.servers.items() if server.server_id == tail.servers[0])
             base = len(content)
@@ -454,17 +456,17 @@ class TailWorld:
     @property
     def sealed_count(self) -> int:
         """The number of sealed tails in the file."""
-        return self.state.stat(PATH).extent_count
+        return stat_path(self.state.parts, PATH).extent_count
 
     def content(self) -> bytes:
         """Return the sealed content, asserting that all replicas of each chunk are identical."""
         try:
-            view = self.state.extents(PATH, 0, 1000, 0)
+            view = extent_window(self.state.parts, PATH, 0, 1000, 0)
         except DfsError:
             return b""
         pieces = []
         for extent in view.extents:
-            chunk = self.state.chunk(extent.handle)
+            chunk = self.state.parts.chunks.view(extent.handle)
             assert chunk is not None
             copies = set()
             for server in self.servers.values():
@@ -494,10 +496,10 @@ class TailWorld:
                 steps += 1
                 assert steps < STEPS_TO_SETTLE, f"appender {appender.number} makes no progress without faults"
         self.read()
-        tail = self.state.tails.at(PATH)
+        tail = self.state.parts.tails.at(PATH)
         if tail is not None:
             self.seal(tail.handle)
-        assert self.state.tails.at(PATH) is None, "a tail cannot be sealed although nothing fails"
+        assert self.state.parts.tails.at(PATH) is None, "a tail cannot be sealed although nothing fails"
         self.state.check_invariants()
         content = self.content()
         assert content[: len(self.seen)] == self.seen, "what a reader saw is not in the file"

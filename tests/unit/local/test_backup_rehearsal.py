@@ -13,6 +13,7 @@ from dfs.cli.admin.backup_inspection import list_backups, verify_backups
 from dfs.cli.context import Cli
 from dfs.ids import ChunkHandle
 from dfs.local.backup_rehearsal import Rehearsal, rehearse
+from dfs.master.state.queries.files import extent_window
 from dfs.net import messages as m
 from tests.support.in_process.backups import BackupCluster
 
@@ -23,7 +24,7 @@ GRACE_S = 600
 
 
 def handle_of(cluster: BackupCluster, path: str) -> ChunkHandle:
-    return cluster.leader.state.extents(path, 0, 1, 0).extents[0].handle
+    return extent_window(cluster.leader.state.parts, path, 0, 1, 0).extents[0].handle
 
 
 def problems(result: Rehearsal) -> tuple[list[str], ...]:
@@ -71,7 +72,7 @@ def test_rehearsal_finds_replicas_that_moved_since_the_backup(tmp_path: Path) ->
         cluster.take_backup()
         state = cluster.restored_state()
         for server in cluster.chunk_servers:
-            state.chunks.drop_replica(handle_of(cluster, "/a"), server.store.server_id)
+            state.parts.chunks.drop_replica(handle_of(cluster, "/a"), server.store.server_id)
         assert problems(rehearse(state, cluster.config, cluster.key)) == ([], [], [])
 
 
@@ -81,7 +82,7 @@ def test_rehearsal_checks_open_tails(tmp_path: Path) -> None:
             appender.append(b"record").result()
             cluster.take_backup()
             state = cluster.restored_state()
-            (tail,) = state.tails.all()
+            (tail,) = state.parts.tails.all()
             assert problems(rehearse(state, cluster.config, cluster.key)) == ([], [], [])
         cluster.run(cluster.leader.tails.seal("/log", tail.handle))
         for server in cluster.chunk_servers:

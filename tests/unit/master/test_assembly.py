@@ -75,11 +75,11 @@ def test_a_started_runner_proposes_the_options_at_an_election_and_stops_cleanly(
         trio = await MasterTrio(replication=2).start()
         await trio.leader.upgrade.raise_level("a test")
         master, others = trio.masters["m2"], asyncio.all_tasks()
-        assert (master.state.level, master.state.replication) == (LEVEL, 3), "no task runs before `start`"
+        assert (master.state.level, master.state.parts.replication) == (LEVEL, 3), "no task runs before `start`"
         master.runner.start()
         trio.group.elect("m2")
         await trio.ask(m.MakeDirectory(trio.call(), "/d"))
-        assert master.state.replication == 2
+        assert master.state.parts.replication == 2
         await master.runner.close()
         assert asyncio.all_tasks() <= others
 

@@ -146,7 +146,7 @@ def test_a_leader_whose_clock_is_days_ahead_expires_nothing_early() -> None:
         true_ms = trio.clock.wall_ms()
         trio.clock.step_wall(10 * DAY_S)
         await run_tasks(trio)
-        assert trio.leader.state.trash_count == 1
+        assert len(trio.leader.state.parts.trash) == 1
         assert trio.leader.state.clock_ms <= true_ms + 2 * TOLERANCE_MS
         reply = await beat(servers[0], true_ms)
         assert abs(reply.clock_ms - true_ms) <= TOLERANCE_MS

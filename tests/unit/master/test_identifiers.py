@@ -9,6 +9,7 @@ from dfs.master.admin.export import export_lines, load_export
 from dfs.master.cluster_clock import ALONE_AFTER_S
 from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import RaiseLevel, decode_command
+from dfs.master.state.queries.listings import list_trash, stat_path
 from dfs.net import messages as m
 from tests.support.in_process.healing import QUICK, run
 from tests.support.in_process.masters import MasterTrio
@@ -38,9 +39,13 @@ async def issue(scene, path):
     """Return the identifiers of a new file and of its trash entry. No heartbeat precedes them."""
     trio = scene.trio
     await trio.ask(m.Touch(trio.call(), path))
-    status = trio.leader.state.stat(path)
+    status = stat_path(trio.leader.state.parts, path)
     await trio.ask(m.Delete(trio.call(), path, False, False))
-    return {("id", status.inode), ("id", status.version), ("trash", trio.leader.state.list_trash(0, 9)[0][-1].trash_id)}
+    return {
+        ("id", status.inode),
+        ("id", status.version),
+        ("trash", list_trash(trio.leader.state.parts, 0, 9)[0][-1].trash_id),
+    }
 
 
 async def used_cluster():
@@ -60,7 +65,7 @@ def test_the_same_event_repeated_issues_new_identifiers(event):
         scene = await used_cluster()
         log = list(scene.trio.group.entries)
         copy = {"import": {"export": export_of(scene.trio.leader.state)}, "rollback": {"entries": log}}.get(event, {})
-        seen = {("id", scene.trio.leader.state.stat("/old").inode), *await issue(scene, "/lost")}
+        seen = {("id", stat_path(scene.trio.leader.state.parts, "/old").inode), *await issue(scene, "/lost")}
         for _ in range(3):
             await restart(scene, **copy)
             await scene.trio.leader.upgrade.raise_level("a new cluster")
@@ -106,14 +111,14 @@ def test_a_resumed_leader_skips_when_it_detects_the_rollback():
 def test_a_new_cluster_counts_from_the_start_and_empty_masters_stay_untouched():
     async def test():
         scene = await used_cluster()
-        assert scene.trio.leader.state.stat("/old").inode == 2
+        assert stat_path(scene.trio.leader.state.parts, "/old").inode == 2
         await restart(scene)
         await scene.trio.leader.upgrade.raise_level("a new cluster")
         await scene.pass_time(2)
         await scene.trio.refused(m.Delete(scene.trio.call(), "/old", False, False))
         copy = MasterState()
         copy.load(scene.trio.leader.state.dump())
-        assert copy.is_untouched
+        assert copy.parts.is_untouched
         assert copy.parts.namespace.next_id > 2**32
 
     run(test())
@@ -127,7 +132,7 @@ def test_an_import_below_level_4_skips_without_a_new_command():
     first, second = (load_export(export_of(state), "the export") for _ in range(2))
     assert list(first.dump()) == list(second.dump())
     first.apply(2000, m.Touch(call(), "/new"))
-    assert first.stat("/new").inode > 2**32
+    assert stat_path(first.parts, "/new").inode > 2**32
 
 
 def test_the_import_of_an_old_export_is_not_a_rollback():

@@ -69,7 +69,7 @@ def test_repair_with_many_scans_examines_each_chunk_only_a_few_times(monkeypatch
     async def looked_at(count: int) -> float:
         filled = await Filled.fill(count)
         state, seen = filled.trio.leader.state, 0
-        select = state.chunks.select
+        select = state.parts.chunks.select
 
         def counted(handles: Iterable[ChunkHandle], wanted: Mapping[Any, Any]) -> list[tuple[ChunkHandle, Any]]:
             nonlocal seen
@@ -77,7 +77,7 @@ def test_repair_with_many_scans_examines_each_chunk_only_a_few_times(monkeypatch
             seen += len(listed)
             return select(listed, wanted)
 
-        monkeypatch.setattr(state.chunks, "select", counted)
+        monkeypatch.setattr(state.parts.chunks, "select", counted)
         repaired = await WORKS["repair of a lost server"](filled)
         assert repaired > 2 * monitor.BUCKET_MAX, "the repair must need several scans"
         return seen / count

@@ -483,7 +483,7 @@ def test_single_server_cluster_needs_one_replica_even_after_disk_replacement() -
         newer = FakeChunkServer(trio, 2)
         newer.address = server.address
         await newer.join()
-        assert len(trio.leader.state.servers()) == 2
+        assert len(trio.leader.state.parts.servers.all()) == 2
         assert len((await trio.expect(AllocateReply, Allocate(1))).chunks[0].chain) == 1
 
     run(test())

@@ -14,6 +14,7 @@ from dfs.feature_level import LEVEL
 from dfs.master.healing.server_tasks import LivenessTask, ReportsTask
 from dfs.master.housekeeping import LocksTask, OptionsTask, SessionsTask, TrashTask
 from dfs.master.state.commands import RaiseLevel
+from dfs.master.state.queries.space import space_status
 from dfs.master.tasks import run_periodically
 from dfs.net.messages import Delete, LockFile, MakeDirectory, Touch
 from dfs.net.parts import LOCK_END, FileLock
@@ -105,7 +106,7 @@ def test_the_options_follow_the_configuration_of_the_leader() -> None:
         await task.run_once()
         assert len(trio.group.entries) == 1, "proposed once"
         state = trio.masters["m3"].state
-        assert (state.trash_keep_ms, state.replication) == (60_000, 2)
+        assert (state.parts.trash_keep_ms, state.parts.replication) == (60_000, 2)
 
     run(test())
 
@@ -122,7 +123,7 @@ def test_trash_is_released_when_it_expires() -> None:
         assert len(trio.group.entries) == entries, "nothing is proposed before"
         trio.clock.advance(2)
         await task.run_once()
-        space = trio.leader.state.space(None)
+        space = space_status(trio.leader.state.parts, None)
         assert (space.trash_count, space.chunk_count, space.garbage_count) == (0, 0, 1)
         trio.check_invariants()
 
@@ -138,7 +139,7 @@ def test_large_released_tree_is_freed_without_other_commands() -> None:
                 await trio.ask(Touch(trio.call(), f"/d/{number}/{name}"))
         await trio.ask(Delete(trio.call(), "/d", recursive=True, skip_trash=True))
         await TrashTask(trio.leader.state, trio.leader.leadership, trio.clock).run_once()
-        assert trio.leader.state.next_trash_expiry_ms() is None
+        assert trio.leader.state.parts.next_trash_expiry_ms() is None
         trio.check_invariants()
 
     run(test())
@@ -156,7 +157,7 @@ def test_idle_sessions_are_dropped() -> None:
         await trio.ask(MakeDirectory(other.call(), "/b"))  # another session moves the state clock
         await task.run_once()
         assert len(trio.group.entries) == 3
-        assert not trio.leader.state.has_idle_sessions(100_000)
+        assert not trio.leader.state.parts.has_idle_sessions(100_000)
 
     run(test())
 

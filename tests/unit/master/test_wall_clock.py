@@ -98,7 +98,7 @@ def test_sessions_expire_after_the_clock_was_ahead(
             for _ in range(round(2 * sessions.IDLE_KEPT_MS / 1000 / STEP_S)):
                 await scene.tick()
             await scene.trio.ask(MakeDirectory(CallId(new_session_id(), 1, 1), f"/{number}"))
-            assert scene.trio.leader.state.session_count <= sessions.SESSIONS_MAX
+            assert len(scene.trio.leader.state.parts.sessions) <= sessions.SESSIONS_MAX
 
     monkeypatch.setattr(sessions.SessionTable.__init__, "__defaults__", (2,))
     monkeypatch.setattr(sessions, "SESSIONS_MAX", 2)

@@ -12,6 +12,7 @@ from dfs.master.state.cluster import lineage
 from dfs.master.state.commands import AddMark, BeginLife, BeginTail, CommitTail, PutServer, RaiseLevel, SkipIdentifiers
 from dfs.master.state.handlers import history_commands
 from dfs.master.state.queries.lineage import summarize
+from dfs.master.state.queries.listings import list_directory
 from dfs.net import messages as m
 from dfs.net.parts import CallId
 from dfs.recovery.copies import CopyKind, MetadataCopy, contains, newest_copies
@@ -49,7 +50,7 @@ class World:
         self.apply(m.Touch(CallId(new_session_id(), 1, 1), f"/{self.now_ms}"))
 
     def save(self):
-        names = frozenset(status.path for status in self.state.list_directory("/", "", 1000)[0])
+        names = frozenset(status.path for status in list_directory(self.state.parts, "/", "", 1000)[0])
         return Saved(list(self.state.dump()), summarize(self.state.parts), names)
 
     def restore(self, saved):

@@ -179,3 +179,10 @@ def _outside(key: m.KeyRecord, need: Need) -> AccessDenied:
 
 def _own_directory(key: m.KeyRecord, need: Need) -> AccessDenied:
     return _denied(key, need.rights, need.path or "", "a key cannot remove, rename or replace its own directory")
+
+
+def authorize_caller(parts: StateParts, message: MessageT, caller: Caller) -> MessageT:
+    """Return a caller's request with its paths resolved; check it with `authorize` unless it is a node's."""
+    if caller.is_node:
+        return followed(parts, message)
+    return authorize(parts, valid_key(parts.keys, caller, parts.calendar_ms), message)

@@ -8,7 +8,6 @@ from __future__ import annotations
 import msgspec
 
 from dfs.master.state.commands import BALANCE_AUTOMATIC, ORPHAN_GRACE_MS
-from dfs.master.state.legacy.holds import HoldRow as HoldRow  # noqa: PLC0414
 
 
 class Start(msgspec.Struct, frozen=True, array_like=True, tag=0):

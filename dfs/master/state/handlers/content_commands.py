@@ -42,7 +42,6 @@ from dfs.master.state.handlers.tree_commands import (
     check_subtree,
     existing,
     modification_us,
-    require_content,
     require_expected,
     rest_ns,
     stat_reply,
@@ -55,6 +54,7 @@ from dfs.master.state.operations.lookups import follow
 from dfs.master.state.operations.rights import APPEND, READ, WRITE, Need, Rights, need_to_put, on_path, write_or_append
 from dfs.master.state.parts import TIME_MAX_MS, StateParts
 from dfs.master.state.queries import lineage
+from dfs.master.state.queries.files import require_content
 from dfs.master.state.tree.attributes import Attributes, changed, new_file, with_replication, without_content_xattrs
 from dfs.master.state.tree.detached import is_detached
 from dfs.master.state.tree.namespace import ResolvedPath, files_below

@@ -22,19 +22,14 @@ from dfs.master.state.handlers.content_commands import (
     put_file,
     resolve_file,
 )
-from dfs.master.state.handlers.tree_commands import (
-    existing,
-    modification_us,
-    require_content,
-    require_expected,
-    rest_ns,
-)
+from dfs.master.state.handlers.tree_commands import existing, modification_us, require_expected, rest_ns
 from dfs.master.state.implicit_directories import Pruner, is_key, mark_implicit, require_root, with_implicit
 from dfs.master.state.operations import effects
 from dfs.master.state.operations.declarations import Change, mutation
 from dfs.master.state.operations.lookups import LITERAL, LITERAL_OR_EMPTY
 from dfs.master.state.operations.rights import READ, WRITE, Need, Rights, need_to_put, need_unless_upload
 from dfs.master.state.parts import SUBTREE_MAX, StateParts
+from dfs.master.state.queries.files import require_content
 from dfs.master.state.tree.attributes import changed
 from dfs.master.state.tree.file_walk import entries_in
 from dfs.master.state.tree.namespace import ResolvedPath

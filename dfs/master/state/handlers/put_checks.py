@@ -5,13 +5,14 @@ from __future__ import annotations
 from dfs.errors import AlreadyExists, InvalidArgument, IsADirectory
 from dfs.master.state import error_texts
 from dfs.master.state.handlers.content_commands import check_replication
-from dfs.master.state.handlers.tree_commands import require_content, require_expected
+from dfs.master.state.handlers.tree_commands import require_expected
 from dfs.master.state.implicit_directories import require_root
 from dfs.master.state.operations import effects
 from dfs.master.state.operations.declarations import read
 from dfs.master.state.operations.lookups import LITERAL
 from dfs.master.state.operations.rights import Rights, need_to_put
 from dfs.master.state.parts import StateParts
+from dfs.master.state.queries.files import require_content
 from dfs.master.state.tree.nodes import Directory, stored_size_of
 from dfs.net import messages as m
 from dfs.paths import shown

@@ -111,7 +111,7 @@ def _free_name(parts: StateParts, path: str, name: str) -> str:
 def due_schedules(parts: StateParts, now_ms: int) -> Iterator[RunSchedule]:
     """Yield a command for each schedule that is due. The schedules of a directory in the trash are suspended."""
     for schedule in parts.schedules:
-        if schedule.due_ms <= now_ms:
+        if schedule.due_ms <= now_ms - parts.clock_offset_ms:
             path = parts.namespace.path_of(schedule.inode) or ""
             if not is_detached(path):
                 yield RunSchedule(schedule.inode, schedule.period, path)

@@ -15,9 +15,9 @@ from dfs.master.state.commands import BeginTail, CommitTail, ForgetAppenders, Re
 from dfs.master.state.content import extents
 from dfs.master.state.content.chunkmap import CHUNK_LENGTH_MAX
 from dfs.master.state.handlers.backup_commands import record_empty_seal
-from dfs.master.state.handlers.tree_commands import require_content
 from dfs.master.state.operations.declarations import Change, leader_command
 from dfs.master.state.parts import StateParts
+from dfs.master.state.queries.files import require_content
 from dfs.master.state.tree.attributes import new_file
 from dfs.master.state.tree.nodes import Directory, File
 from dfs.master.state.tree.tails import TailRecord

@@ -429,14 +429,6 @@ def check_replaceable(target: ResolvedPath, node: Node, overwrite: bool) -> None
         raise errors.AlreadyExists(error_texts.NEEDS_OVERWRITE(path=shown(target.path)))
 
 
-def require_content(path: str, file: File) -> None:
-    """Raise `InvalidArgument` for a symbolic link, FIFO, socket or device, none of which has content."""
-    if not file.attributes.is_regular:
-        raise errors.InvalidArgument(
-            f"{shown(path)} is a symbolic link, FIFO, socket or device; only regular files have content"
-        )
-
-
 def stat_reply(resolved: ResolvedPath) -> m.StatReply:
     assert resolved.node is not None, "the path does not exist"
     return m.StatReply(status_of(resolved.path, resolved.node))

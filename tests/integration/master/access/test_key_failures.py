@@ -64,7 +64,7 @@ def team(admin: DfsClient, tmp_path: Path) -> Iterator[DfsClient]:
 
 def send_revocations(cluster: MemoryCluster) -> None:
     """Give the chunk servers the heartbeat reply that lists the revoked and rotated keys."""
-    reply = m.HeartbeatReply(False, False, revoked=cluster.masters[0].state.keys.revocations())
+    reply = m.HeartbeatReply(False, False, revoked=cluster.masters[0].state.parts.keys.revocations())
     for server in cluster.chunk_servers:
         facts = server.service._admission._cluster
         facts.update(reply, facts.request_time_s())

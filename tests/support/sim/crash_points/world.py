@@ -24,6 +24,7 @@ from dfs.client.rpc.connections import ChannelPool
 from dfs.clock import SYSTEM_CLOCK, Clock, Deadline
 from dfs.errors import ConnectionFailed, DfsError
 from dfs.master.raft_state import MasterState
+from dfs.master.state.queries.space import space_status
 from dfs.net.blocking.channel import Channel
 from dfs.net.messages import Message
 from dfs.net.parts import Kind, ScrubStatus
@@ -278,7 +279,7 @@ class CrashWorld:
     async def _check_space_usage(self, state: MasterState) -> None:
         """Assert that the usage reported by `dfs df` matches what the chunk servers store."""
         state.check_invariants()
-        space = state.space(None)
+        space = space_status(state.parts, None)
         held = [
             server.store.replica(handle) for server in self.cluster.chunk_servers for handle in server.store.handles()
         ]
@@ -289,13 +290,13 @@ class CrashWorld:
     def leaks(self) -> list[str]:
         """Describe the chunks and tails that still exist although no file, snapshot or trash entry needs them."""
         state, found = self.leader.state, []
-        if state.chunks.garbage_handles():
-            found.append(f"{len(state.chunks.garbage_handles())} chunks are garbage")
-        if state.tails.all():
-            found.append(f"{len(state.tails.all())} tails are open")
+        if state.parts.chunks.garbage_handles():
+            found.append(f"{len(state.parts.chunks.garbage_handles())} chunks are garbage")
+        if state.parts.tails.all():
+            found.append(f"{len(state.parts.tails.all())} tails are open")
         for server in self.cluster.chunk_servers:
             for handle in server.store.handles():
-                chunk = state.chunk(handle)
+                chunk = state.parts.chunks.view(handle)
                 if chunk is None or server.store.server_id not in chunk.servers:
                     found.append(f"{server.name} holds chunk {handle.hex()}, which no file references")
             found += [f"{server.name} holds tail {tail.handle.hex()}" for tail in server.service.tails.held()]

@@ -11,6 +11,7 @@ from typing import Any
 from dfs.chaos.linearizability import UNKNOWN, Call, Model
 from dfs.errors import DfsError, NotFound, NotLeader
 from dfs.master.state.commands import encode_command
+from dfs.master.state.queries.listings import stat_path
 from dfs.net.messages import Delete, ErrorReply, MakeDirectory, Message, Mutation, RemoveDirectory, Touch
 from dfs.net.parts import CallId
 from tests.support.sim.raft.invariants import InvariantViolation
@@ -170,7 +171,7 @@ class Client:
         async def read(process: Incarnation) -> Any:
             await process.log.read_barrier(2.0)
             try:
-                status = process.state.stat(key)
+                status = stat_path(process.state.parts, key)
             except NotFound:
                 return None
             return status.mtime_ms if int(key[2:]) % 3 != 2 else "directory"

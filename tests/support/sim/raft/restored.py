@@ -11,6 +11,7 @@ from typing import Any
 from dfs.master.admin.data_directory import install
 from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import encode_command
+from dfs.master.state.queries.listings import list_directory
 from dfs.net import messages as m
 from dfs.net.parts import CallId
 from tests.support.sim.raft.group import RaftGroup
@@ -51,7 +52,7 @@ class StateGroup(RaftGroup):
         await self.propose(encode_command(day * DAY_MS, make_directory(path)))
 
     def listing(self, name: str) -> list[str]:
-        return [entry.path for entry in self.machines[name].list_directory("/", "", 100)[0]]
+        return [entry.path for entry in list_directory(self.machines[name].parts, "/", "", 100)[0]]
 
     async def until_listed(self, wanted: list[str], *names: str) -> None:
         await until(lambda: all(self.listing(name) == wanted for name in names or self.logs), f"{names} list {wanted}")

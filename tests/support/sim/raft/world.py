@@ -23,6 +23,7 @@ from typing import Any
 from dfs.errors import DfsError
 from dfs.master.raft_state import MasterState
 from dfs.master.state.checkpoint import checkpoint
+from dfs.master.state.clients import sessions
 from dfs.net.security.auth import ClusterKey
 from dfs.raft import checksums, engine, link, membership, message_filter, node, reconfiguration, transport
 from dfs.raft import log as raft_log
@@ -299,6 +300,7 @@ class RaftWorld:
             (raft_checkpoint, "time", time),
             (raft_checkpoint, "PIECE_SIZE", limits.piece_size),
             (checkpoint, "PIECE_SIZE", limits.piece_size),  # small pieces make a load take many turns
+            (sessions, "SESSION_ROW_SIZE", limits.piece_size),
         ]
 
     def _monotonic(self) -> float:

@@ -12,6 +12,8 @@ import pytest
 
 from dfs.master.state.handlers.table import MUTATIONS
 from dfs.master.state.operations.declarations import OPERATIONS
+from dfs.master.state.queries.files import extent_window
+from dfs.master.state.queries.listings import list_trash, list_tree, stat_path
 from dfs.net import messages as m
 from dfs.net.parts import CONTENT_XATTRS, TIME_NOW, Kind, NewAttributes, PackedFile
 from dfs.paths import at_inode, is_below
@@ -45,12 +47,12 @@ def begin_upload(user: User) -> str:
 def entries(world: World) -> dict[str, tuple[Any, list[tuple[bytes, int]]]]:
     """Return the status of each entry, and where each of its bytes is stored."""
     found = {}
-    for entry in world.state.list_tree("/", "", 1000)[0]:
+    for entry in list_tree(world.state.parts, "/", "", 1000)[0]:
         path = f"/{entry.path}"
         has_content = entry.kind is Kind.FILE and entry.extent_count
-        extents = world.state.extents(path, 0, 100, 0).extents if has_content else ()
+        extents = extent_window(world.state.parts, path, 0, 100, 0).extents if has_content else ()
         places = [(handle, offset + at if any(handle) else 0) for handle, offset, size in extents for at in range(size)]
-        found[path] = world.state.stat(path, with_xattrs=True), places
+        found[path] = stat_path(world.state.parts, path, with_xattrs=True), places
     return found
 
 
@@ -82,7 +84,7 @@ class Requests:
 
     def _node(self) -> Any:
         try:
-            return self._world.state.stat(self._last)
+            return stat_path(self._world.state.parts, self._last)
         except (OSError, ValueError):
             return None
 
@@ -104,7 +106,7 @@ class Requests:
             "extents": lambda: EXTENTS,
             "version": lambda: rng.choice([0, m.ABSENT, *[getattr(self._node(), "version", 0)] * 4]),
             "attributes": lambda: NewAttributes(**rng.choice([*changes, {"xattrs": (("user.a", b"other"),)}])),
-            "replication": lambda: rng.choice([2, *[self._world.state.replication] * 3]),
+            "replication": lambda: rng.choice([2, *[self._world.state.parts.replication] * 3]),
             "root_depth": lambda: rng.choice([0, 1, 1, 3]),
             **dict.fromkeys(("offset", "size"), lambda: getattr(self._node(), "size", 1) + rng.choice([-1, -1, 0, 1])),
             "mtime_ms": lambda: 1000,
@@ -143,7 +145,11 @@ def test_no_sequence_of_requests_destroys_replaces_or_hides_anything() -> None:
         with World() as world:
             user = world.key("k", rights=READ_LIST_APPEND)
             paths, foreign = populate(world, user)
-            requests, before, trash = Requests(world, user, paths, seed), entries(world), world.state.list_trash(0, 9)
+            requests, before, trash = (
+                Requests(world, user, paths, seed),
+                entries(world),
+                list_trash(world.state.parts, 0, 9),
+            )
             for kind in random.Random(seed).sample(kinds * 10, len(kinds) * 10):
                 request = requests.draw(kind)
                 if isinstance(world.run(user.request(request)), m.ErrorReply):
@@ -155,7 +161,7 @@ def test_no_sequence_of_requests_destroys_replaces_or_hides_anything() -> None:
                         check_kept(before[path], after.get(path), (seed, path, request))
                 for path in after:
                     assert not is_below(path, foreign) or after[path] == before.get(path), (seed, request)
-                assert world.state.list_trash(0, 9) == trash, (seed, request)
+                assert list_trash(world.state.parts, 0, 9) == trash, (seed, request)
                 before = after
     never = {m.Rename, m.Exchange, m.Undelete, m.RemoveDirectory, m.SetReplication, m.SetReplicationStep}
     assert set(kinds) - never - {m.Delete, m.DeleteMany} <= set(accepted) <= set(kinds) - never
@@ -203,14 +209,14 @@ def test_only_the_existing_files_of_a_batch_are_denied(world: World, kind: type[
     files = tuple(PackedFile(f"/data/{name}", EXTENTS) for name in ("f", "new", "new", "alias", "last"))
     failures = user.do(kind, content()[0], files, 1, overwrite=True).failures
     assert [(failure.index, failure.code) for failure in failures] == [(n, "access_denied") for n in (0, 2, 3)]
-    assert world.state.stat("/data/f") == old
-    assert world.state.stat("/data/last").size == 4
+    assert stat_path(world.state.parts, "/data/f") == old
+    assert stat_path(world.state.parts, "/data/last").size == 4
 
 
 def test_an_empty_file_can_be_filled_once_and_keeps_its_attributes(world: World) -> None:
     user = world.key("k", rights=APPEND)
     version = user.do(m.CreateFile, "/data/f").version
-    fill = m.CommitFile, "/data/f", *content(), world.state.replication, True
+    fill = m.CommitFile, "/data/f", *content(), world.state.parts.replication, True
     assert user.code(*fill, version=version, attributes=NewAttributes(mode=0o777)) == "access_denied"
     version = user.do(*fill, version=version).version
     assert user.code(*fill, version=version) == "access_denied"

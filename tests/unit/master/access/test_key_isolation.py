@@ -13,8 +13,10 @@ from dfs import acl, errors
 from dfs.errors import ConnectionFailed
 from dfs.ids import SessionId
 from dfs.master.access.replies import redacted
+from dfs.master.state.access.authorization import authorize_caller
 from dfs.master.state.commands import BeginTail, as_caller
 from dfs.master.state.queries import confinement
+from dfs.master.state.queries.listings import list_tree, stat_path
 from dfs.master.state.tree import restore
 from dfs.net import messages as m
 from dfs.net.parts import LOCK_END, FileFailure, FileLock, NewAttributes, PackedFile
@@ -174,7 +176,7 @@ def test_key_cannot_tell_clusters_apart_that_differ_only_outside(seed: int) -> N
                 seen.append((comparable(reply), twin.feed.poll()))
             assert seen[0] == seen[1], request
             codes.add(getattr(reply, "code", "ok"))
-        assert first.state.list_tree("/", "", 1000) != second.state.list_tree("/", "", 1000)
+        assert list_tree(first.state.parts, "/", "", 1000) != list_tree(second.state.parts, "/", "", 1000)
     assert codes >= {"ok", "access_denied", "not_found", "conflict"}
     assert "internal" not in codes
 
@@ -304,8 +306,8 @@ def test_deleted_open_file_stays_with_its_key(world: World) -> None:
         assert user.do(m.FindFiles, (m.SeenFile("/data/f", (inode,)),)).paths == ("",)
         assert other.send(m.Link, at_inode(inode), "/other/stolen").details == {"stale": "yes"}
         assert other.do(m.FindFiles, (m.SeenFile("/data/f", (inode,)),)).paths == (None,)
-    assert world.state.authorize(m.KeepOpen(inodes), other.caller).inodes == ()
-    assert world.state.authorize(m.KeepOpen(inodes), user.caller).inodes == inodes
+    assert authorize_caller(world.state.parts, m.KeepOpen(inodes), other.caller).inodes == ()
+    assert authorize_caller(world.state.parts, m.KeepOpen(inodes), user.caller).inodes == inodes
 
 
 def test_trash_is_filtered_across_pages(world: World, monkeypatch) -> None:
@@ -451,12 +453,12 @@ def test_change_by_a_key_clears_setuid_and_capabilities(world: World, request_: 
     world.admin.put("/data/g")
     world.admin.do(m.CreateSnapshot, "/data", "s")
     reply = user.do(*request_)
-    status = world.state.stat("/data/f", with_xattrs=True)
+    status = stat_path(world.state.parts, "/data/f", with_xattrs=True)
     assert not status.mode & 0o6000
     assert getattr(reply, "mode", status.mode) == status.mode
     assert all(one.mode == status.mode for one in getattr(reply, "statuses", ()))
     assert CAPABILITY not in status.xattrs
-    assert world.state.stat("/data/.snapshot/s/f").mode & 0o6000 == 0o6000
+    assert stat_path(world.state.parts, "/data/.snapshot/s/f").mode & 0o6000 == 0o6000
 
 
 def test_record_append_by_a_key_is_authorized_and_clears_setuid(world: World) -> None:
@@ -467,9 +469,9 @@ def test_record_append_by_a_key_is_authorized_and_clears_setuid(world: World) ->
         begin = BeginTail(path, status.inode, status.version, handle, (world.server.server_id,), 100, True)
         reply = world.state.apply(world.state.clock_ms, as_caller(user.caller, begin))
         assert getattr(reply, "code", "ok") == expected
-    assert stat.S_IMODE(world.state.stat("/data/f").mode) == 0o755
+    assert stat.S_IMODE(stat_path(world.state.parts, "/data/f").mode) == 0o755
     world.admin.do(m.SetAttributes, "/data/f", NewAttributes(mode=0o4755))
-    assert not world.master.tails._is_usable(world.state.tails.at("/data/f"), user.caller)
+    assert not world.master.tails._is_usable(world.state.parts.tails.at("/data/f"), user.caller)
 
 
 def test_key_creates_no_setuid_files_devices_or_privileged_attributes(world: World) -> None:
@@ -496,7 +498,7 @@ def test_key_neither_sees_nor_drops_trusted_attributes(world: World) -> None:
     (listed,) = user.do(m.ListDirectory, "/data", "", 10, with_xattrs=True).entries
     assert user.do(m.Stat, "/data/f", with_xattrs=True).xattrs == listed.xattrs == (CAPABILITY, ("user.y", b"2"))
     user.do(m.SetAttributes, "/data/f", NewAttributes(drops_xattrs=True))
-    assert world.state.stat("/data/f", with_xattrs=True).xattrs == (CAPABILITY, ("trusted.x", b"1"))
+    assert stat_path(world.state.parts, "/data/f", with_xattrs=True).xattrs == (CAPABILITY, ("trusted.x", b"1"))
 
 
 def test_key_with_an_owner_creates_everything_as_that_user(world: World) -> None:
@@ -507,9 +509,12 @@ def test_key_with_an_owner_creates_everything_as_that_user(world: World) -> None
     user.do(m.CommitMany, (), (PackedFile("/data/new/packed", ()),), 1)
     user.do(m.Copy, "/data/tree", "/data/new/copy", True)
     user.do(m.CopyStep, "/data/tree", "/data/new/steps", 0)
-    entries, _ = world.state.list_tree("/data/new", "", 100)
+    entries, _ = list_tree(world.state.parts, "/data/new", "", 100)
     assert len(entries) == 10
     assert {(entry.uid, entry.gid, entry.mode & 0o6000) for entry in entries} == {(1000, 100, 0)}
-    assert world.state.authorize(m.OpenTail("/data/log", creator=(0, 0)), user.caller).creator == (1000, 100)
+    assert authorize_caller(world.state.parts, m.OpenTail("/data/log", creator=(0, 0)), user.caller).creator == (
+        1000,
+        100,
+    )
     assert user.code(m.SetAttributes, "/data/new/d", NewAttributes(uid=0)) == "access_denied"
     assert user.do(m.SetAttributes, "/data/tree", NewAttributes(uid=1000)).uid == 1000

@@ -20,8 +20,11 @@ from dfs.master.admin.data_directory import check_empty
 from dfs.master.admin.export import export_lines, import_pieces, load_export
 from dfs.master.raft_state import MasterState
 from dfs.master.state.access import authorization
+from dfs.master.state.access.authorization import authorize_caller
 from dfs.master.state.clients import keys, locks, sessions
 from dfs.master.state.commands import BeginTail, CommitTail, RaiseLevel, RecordRollback, as_caller
+from dfs.master.state.operations.levels import require_level
+from dfs.master.state.queries.listings import stat_path
 from dfs.net import messages as m
 from dfs.net.parts import AppenderState, CallId, FileLock
 from dfs.net.security.caller import Caller
@@ -55,7 +58,7 @@ def test_create_resolves_and_makes_the_directory(world: World) -> None:
     world.admin.symlink("/real", "/link")
     key = world.key("k", "/link/team", m.KeyRights.WRITE, owner=(5, 6)).do(m.GetKey).key
     assert (key.root, m.KeyRights(key.rights).names) == ("/real/team", ["append", "write"])
-    assert world.state.stat("/real/team").uid == 5
+    assert stat_path(world.state.parts, "/real/team").uid == 5
 
 
 @pytest.mark.parametrize(
@@ -169,7 +172,7 @@ def test_revocation_releases_locks_and_the_name_but_rotation_keeps_them(world: W
     assert world.user(world.admin.do(m.RotateKey, "k").key).do(m.ListLocks, HOLDER).locks == (wanted,)
     world.admin.do(m.RevokeKey, "k")
     assert world.admin.do(m.GetLock, HOLDER, wanted).blocker is None
-    assert world.state.session_count == 1
+    assert len(world.state.parts.sessions) == 1
     assert world.admin.code(m.RotateKey, "k") == "not_found"
     world.admin.do(m.CreateKey, b"n" * 16, "k", "/data", ALL)
 
@@ -188,10 +191,10 @@ def test_import_disables_keys_and_never_reissues_a_generation(world: World) -> N
     leaked = world.admin.do(m.RotateKey, "k").key
     state = load_export(exported, "the export")
     with pytest.raises(AuthenticationFailed, match="disabled when the cluster's metadata was imported"):
-        state.authorize(m.Stat("/data"), user.caller)
+        authorize_caller(state.parts, m.Stat("/data"), user.caller)
     key = state.apply(state.clock_ms, m.RotateKey(CallId(SessionId(b"n" * 16), 1, 1), "k")).key
     assert key.generation > leaked.generation
-    state.authorize(m.Stat("/data"), Caller(key.key_id, key.generation))
+    authorize_caller(state.parts, m.Stat("/data"), Caller(key.key_id, key.generation))
 
 
 def test_rollback_disables_keys_and_never_reissues_a_generation(world: World) -> None:
@@ -201,7 +204,7 @@ def test_rollback_disables_keys_and_never_reissues_a_generation(world: World) ->
     world.admin.do(m.RevokeKey, "k")
     state.apply(state.clock_ms, RecordRollback("c1", state.clock_ms + 1, 9))
     with pytest.raises(AuthenticationFailed, match="rolled back"):
-        state.authorize(m.Stat("/data"), user.caller)
+        authorize_caller(state.parts, m.Stat("/data"), user.caller)
     key = state.apply(state.clock_ms, m.RotateKey(CallId(SessionId(b"n" * 16), 1, 1), "k")).key
     assert key.generation > leaked.generation
 
@@ -229,7 +232,7 @@ def test_keys_need_feature_level_3() -> None:
     state = MasterState()
     state.apply(1, RaiseLevel(2))
     with pytest.raises(Unsupported, match="finish-upgrade"):
-        state.require_level(m.CreateKey(CallId(SessionId(HOLDER), 1, 1), HOLDER, "k", "/", ALL))
+        require_level(state.level, m.CreateKey(CallId(SessionId(HOLDER), 1, 1), HOLDER, "k", "/", ALL))
 
 
 # --- one key at its limits blocks no other

@@ -6,6 +6,8 @@ import pytest
 
 from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import PutServer, RaiseLevel, SetOptions, as_caller
+from dfs.master.state.queries.listings import stat_path
+from dfs.master.state.queries.space import space_status
 from dfs.net import messages as m
 from dfs.net.parts import NewChunk, PackedFile
 from tests.support.in_process.keys import ALL, EXTENTS, User, World
@@ -17,7 +19,9 @@ def world():
     """Two chunk servers, and a default of one replica."""
     with World() as made:
         made.run(FakeChunkServer(made.trio, 2).join())
-        made.state.apply(made.state.clock_ms, SetOptions(made.state.trash_keep_ms, 1, made.state.orphan_grace_ms))
+        made.state.apply(
+            made.state.clock_ms, SetOptions(made.state.parts.trash_keep_ms, 1, made.state.parts.orphan_grace_ms)
+        )
         yield made
 
 
@@ -29,12 +33,12 @@ def user(world: World) -> User:
 def stored(user: User) -> tuple[NewChunk, ...]:
     """Return a new chunk of four bytes that is on both servers."""
     (chunk,) = user.do(m.Allocate, 1, 5).chunks
-    servers = tuple(server.server_id for server in user.world.state.servers())
+    servers = tuple(server.server_id for server in user.world.state.parts.servers.all())
     return (NewChunk(chunk.handle, 4, 7, servers, receipt=chunk.receipt),)
 
 
 def under_replicated(world: World) -> int:
-    return world.state.space(None).under_replicated
+    return space_status(world.state.parts, None).under_replicated
 
 
 @pytest.mark.guarantee("One key at its limits blocks no other")
@@ -54,7 +58,7 @@ def test_new_file_gets_at_most_one_replica_per_server(world: World, user: User, 
     else:
         assert not user.do(kind, chunks=stored(user), files=(PackedFile("/data/f", EXTENTS),), replication=5).failures
     user.do(m.AppendExtents, "/data/f", stored(user), EXTENTS)
-    assert (world.state.stat("/data/f").replication, under_replicated(world)) == (2, 0)
+    assert (stat_path(world.state.parts, "/data/f").replication, under_replicated(world)) == (2, 0)
 
 
 def test_invalid_factor_is_still_refused(user: User) -> None:
@@ -82,7 +86,7 @@ def test_copy_does_not_keep_the_cluster_degraded(world: World, user: User, way: 
     else:
         user.do(m.CopyStep, "/data/source", "/data/copy", inode=0, after="")
     world.admin.do(m.SetReplication, "/data/source/inner/f", 2)
-    assert (world.state.stat("/").stored_size, under_replicated(world)) == (16, 0)
+    assert (stat_path(world.state.parts, "/").stored_size, under_replicated(world)) == (16, 0)
 
 
 def test_rewritten_file_keeps_the_factor_of_an_administrator(world: World, user: User) -> None:
@@ -90,7 +94,7 @@ def test_rewritten_file_keeps_the_factor_of_an_administrator(world: World, user:
     assert user.do(m.CommitFile, "/data/f", stored(user), EXTENTS, 5, overwrite=True).replication == 4
     files = PackedFile("/data/f", EXTENTS), PackedFile("/data/new", EXTENTS)
     user.do(m.CommitMany, chunks=stored(user), files=files, replication=4, overwrite=True)
-    assert world.state.stat("/data/new").replication == 2
+    assert stat_path(world.state.parts, "/data/new").replication == 2
 
 
 @pytest.mark.parametrize(("level", "codes"), [(3, ["ok", "ok"]), (4, ["ok", "invalid_argument"])])

@@ -12,6 +12,7 @@ import pytest
 from dfs.errors import NotEnoughServers
 from dfs.ids import ChunkHandle
 from dfs.master.state.operations.declarations import OPERATIONS
+from dfs.master.state.queries.listings import stat_path
 from dfs.net import messages as m
 from dfs.net.messages import base
 from dfs.net.parts import LOCK_END, CallId, FileLock, NewAttributes, PackedFile
@@ -179,7 +180,7 @@ def test_every_request_against_every_right(world: World, route: str, is_pipeline
             world.admin.symlink(f"../data/{rights}", f"{directory}.link")
             directory += ".link"
         elif route == "inode":
-            directory = at_inode(world.state.stat(directory).inode)
+            directory = at_inode(stat_path(world.state.parts, directory).inode)
         rows = [
             (needed + "l" * (route == "inode" and has_path(request)), request)
             for needed, request in cases(user, directory, inode)
@@ -203,10 +204,12 @@ def _pipelined(user: User, rows: list[tuple[str, m.Message]]) -> list[Any]:
 def _one_by_one(user: User, rows: list[tuple[str, m.Message]]) -> list[Any]:
     replies = []
     for needed, request in rows:
-        is_permitted = all(FLAGS[right] & user.world.state.keys.get(user.caller.key_id).rights for right in needed)
-        before = None if is_permitted or not isinstance(request, m.Mutation) else user.world.state.stat("/")
+        is_permitted = all(
+            FLAGS[right] & user.world.state.parts.keys.get(user.caller.key_id).rights for right in needed
+        )
+        before = None if is_permitted or not isinstance(request, m.Mutation) else stat_path(user.world.state.parts, "/")
         replies.append(user.world.run(user.request(request)))
-        assert before is None or user.world.state.stat("/") == before
+        assert before is None or stat_path(user.world.state.parts, "/") == before
     return replies
 
 

@@ -9,6 +9,7 @@ import pytest
 from dfs.master.admin.export import export_lines, import_pieces
 from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import AsKey, ExpireTrash, RaiseLevel, as_caller, encode_command
+from dfs.master.state.queries.listings import list_trash
 from dfs.master.state.tree import key_trash
 from dfs.net import messages as m
 from tests.support.in_process.keys import ALL, User, World
@@ -37,7 +38,7 @@ def discard(user: User, *names: str, data: bytes = b"data") -> None:
 
 
 def trashed(state: MasterState) -> str:
-    return " ".join(entry.path.rpartition("/")[2] for entry in state.list_trash(0, 1000)[0])
+    return " ".join(entry.path.rpartition("/")[2] for entry in list_trash(state.parts, 0, 1000)[0])
 
 
 def test_oldest_entries_expire_at_the_limit(world: World, team: User) -> None:
@@ -83,7 +84,7 @@ def test_entries_that_left_the_trash_do_not_count(world: World, team: User, way:
 
 def test_expired_entries_do_not_count(world: World, team: User) -> None:
     discard(team, *"abc")
-    world.state.apply(world.state.clock_ms + world.state.trash_keep_ms, ExpireTrash(10))
+    world.state.apply(world.state.clock_ms + world.state.parts.trash_keep_ms, ExpireTrash(10))
     discard(team, *"def")
     assert trashed(world.state) == "d e f"
 
@@ -108,7 +109,7 @@ def test_expiry_continues_in_bounded_steps_after_a_checkpoint_or_export(world: W
     for state in (world.state, loaded, imported):
         assert list(state.dump()) == dump
         for left in ("c large", "large"):
-            assert state.next_trash_expiry_ms() == state.clock_ms
+            assert state.parts.next_trash_expiry_ms() == state.clock_ms
             state.apply(state.clock_ms, ExpireTrash(10))
             assert trashed(state) == left
         state.check_invariants()

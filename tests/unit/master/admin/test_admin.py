@@ -18,6 +18,7 @@ from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import RaiseLevel, SetServerMode, encode_command
 from dfs.master.state.handlers.table import COMMANDS
 from dfs.master.state.operations.declarations import Since
+from dfs.master.state.queries.listings import stat_path
 from dfs.net import messages
 from dfs.net.messages import (
     FinishUpgrade,
@@ -123,7 +124,7 @@ def test_any_master_writes_a_checkpoint_and_serves_it_in_pieces(
         assert copy.stat().st_size == written.size
         state = MasterState()
         state.load(read_pieces(copy))
-        assert state.stat("/a").path == "/a"
+        assert stat_path(state.parts, "/a").path == "/a"
         status = (await trio.expect(GetMasterStatusReply, GetMasterStatus(), to="m2")).master
         assert (status.checkpoint_index, status.checkpoint_size) == (written.index, written.size)
 
@@ -267,9 +268,9 @@ def test_next_leader_completes_an_interrupted_finish_upgrade() -> None:
     async def test(trio: MasterTrio) -> None:
         await trio.leader.leadership.propose_or_raise(RaiseLevel(LEVEL))
         trio.group.elect("m2")
-        assert not trio.leader.state.life
+        assert not trio.leader.state.parts.writers.life
         assert (await trio.expect(FinishUpgradeReply, FinishUpgrade())).missing == ()
-        assert trio.leader.state.life, "chunk handles can embed writer IDs"
+        assert trio.leader.state.parts.writers.life, "chunk handles can embed writer IDs"
 
     run(test)
 
@@ -322,7 +323,7 @@ def test_leader_with_unapplied_log_does_not_treat_an_old_cluster_as_new() -> Non
         leader = trio.leader
         applies_late(trio, MakeDirectory(trio.call(), "/d"))
         await NewClusterTask(leader.upgrade, leader.state).run_once()
-        assert leader.state.stat("/d").inode
+        assert stat_path(leader.state.parts, "/d").inode
         assert leader.state.level == LEVEL_FIRST, "rollback must stay possible"
 
     run(test)

@@ -61,7 +61,7 @@ def test_drain_without_room_is_refused_unless_another_server_can_take_the_chunks
         cluster.free["c2"] = 0
         cluster.pass_time(0)
         cluster.put("/not on c2")
-        assert len(cluster.leader.state.chunks.sets_on(server_id)) == 2
+        assert len(cluster.leader.state.parts.chunks.sets_on(server_id)) == 2
         cluster.free.clear()
         cluster.pass_time(0)
         assert b"the rest to other servers" in dfs(*command)

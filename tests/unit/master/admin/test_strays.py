@@ -81,7 +81,7 @@ def test_stray_tail_is_deleted_and_an_imported_one_is_kept(cluster: BackupCluste
         cluster.install(state)
         lead(cluster, "m1")
         assert [it.count for it in client.servers.delete_strays(client.servers.count_strays())] == [3] * 3
-        tail = cluster.leader.state.tails.at("/imported")
+        tail = cluster.leader.state.parts.tails.at("/imported")
         assert tail is not None
         assert [list(server.service.tails.paths()) for server in cluster.chunk_servers] == [[tail.handle]] * 3
 
@@ -188,7 +188,7 @@ def test_interrupted_save_is_finished_by_the_next_leader(
         Dfs(client)("admin", "delete-strays", "--yes")
         leader = cluster.leader
         cluster.run(TailTask(leader.tails, leader.state, leader.leadership).run_once())
-        assert (list(saved(client).values()), len(leader.state.tails)) == ([RECORDS], 0)
+        assert (list(saved(client).values()), len(leader.state.parts.tails)) == ([RECORDS], 0)
 
 
 @pytest.mark.guarantee("Records appended while the masters are lost are kept")
@@ -227,7 +227,7 @@ def test_last_server_with_a_lost_tail_is_needed(cluster: BackupCluster) -> None:
 
 def test_deleted_stray_cannot_be_committed_by_a_client_that_outlived_the_import(cluster: BackupCluster) -> None:
     store, state = cluster.chunk_servers[0].store, cluster.leader.state
-    stray = store.replica(next(handle for handle in store.handles() if state.chunk(handle) is None))
+    stray = store.replica(next(handle for handle in store.handles() if state.parts.chunks.view(handle) is None))
     assert stray is not None
     with cluster.client() as client:
         client.servers.delete_strays(client.servers.count_strays())
@@ -347,7 +347,7 @@ def test_chunk_of_a_backup_is_kept_when_its_removed_server_returns(
 def test_list_of_lost_chunks_is_bounded_and_survives_an_export(cluster: BackupCluster) -> None:
     *handles, later = (new_chunk_handle(time_ms) for time_ms in range(1, LOST_MAX + 7))
     cluster.leader.state.parts.kept_copies = KeptCopies().losing(handles[:3]).losing(handles[3:])
-    kept = exported(cluster).kept_copies
+    kept = exported(cluster).parts.kept_copies
     assert (len(kept.lost), all(map(kept.may_be_lost, handles)), kept.may_be_lost(later)) == (LOST_MAX, True, False)
 
 
@@ -369,7 +369,7 @@ def test_tail_of_a_backup_is_kept_when_its_removed_server_returns(tmp_path: Path
         cluster.lead("m2")
         cluster.run(cluster.leader.history.run_once())
         report_tails(cluster)
-        assert (len(cluster.leader.state.tails), tail_count(cluster)) == (0, 1)
+        assert (len(cluster.leader.state.parts.tails), tail_count(cluster)) == (0, 1)
         cluster.take_backup()
         report_tails(cluster)
         assert tail_count(cluster) == 0, "the next backup does not need it"

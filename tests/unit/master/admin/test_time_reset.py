@@ -22,6 +22,7 @@ from dfs.master.cluster_clock import ALONE_AFTER_S
 from dfs.master.housekeeping import OptionsTask, TrashTask
 from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import RaiseLevel, SetCalendar
+from dfs.master.state.operations.levels import require_level
 from dfs.net import messages as m
 from dfs.net.aio.server import RequestContext
 from dfs.net.parts import NewChunk, NewExtent
@@ -67,7 +68,7 @@ def jump(cluster: BackupCluster) -> None:
     with cluster.client() as client:
         client.touch("/future")
     step_clocks(cluster, -YEAR_S)
-    assert cluster.leader.state.calendar_ms == cluster.clock.wall_ms() + 1000 * YEAR_S
+    assert cluster.leader.state.parts.calendar_ms == cluster.clock.wall_ms() + 1000 * YEAR_S
 
 
 def admin(client: DfsClient, tmp_path: Path, *words: str) -> str:
@@ -108,14 +109,14 @@ def test_repeated_command_resets_once(cluster: BackupCluster) -> None:
     jump(cluster)
     for _ in range(2):
         cluster.run(cluster.leader.leadership.propose_or_raise(SetCalendar(cluster.clock.wall_ms())))
-    assert cluster.leader.state.calendar_ms == cluster.clock.wall_ms()
+    assert cluster.leader.state.parts.calendar_ms == cluster.clock.wall_ms()
 
 
 def test_reset_needs_its_feature_level() -> None:
     state = MasterState()
     state.apply(1, RaiseLevel(LEVEL_CLOCK_RESET - 1))
     with pytest.raises(Unsupported, match="finish-upgrade"):
-        state.require_level(SetCalendar(1))
+        require_level(state.level, SetCalendar(1))
 
 
 def test_reset_is_refused_while_a_clock_disagrees(
@@ -160,11 +161,11 @@ def test_orphans_stay_orphans_and_chunks_in_flight_can_be_committed() -> None:
         world.trio.clock.step_wall(-YEAR_S)
         world.run(server.beat())
         in_flight = allocate()
-        assert allocated_ms(orphan.handle) < world.state.horizon_ms
+        assert allocated_ms(orphan.handle) < world.state.parts.horizon_ms
         assert world.admin.do(m.ResetTime).ahead_ms
         new, late = allocate(), allocate()
         assert [commit("/a", orphan), commit("/b", in_flight), commit("/c", new)] == ["conflict", "ok", "ok"]
-        world.trio.clock.advance(world.state.orphan_grace_ms / 1000 + 1)
+        world.trio.clock.advance(world.state.parts.orphan_grace_ms / 1000 + 1)
         assert commit("/d", late) == "conflict"
 
 
@@ -183,7 +184,7 @@ def test_trash_and_garbage_keep_the_time_that_they_have_left(tmp_path: Path) -> 
         for seconds in (cluster.config.garbage_grace_s - 20, 40, keep_s - cluster.config.garbage_grace_s - 40, 40):
             cluster.pass_time(seconds)
             cluster.run(TrashTask(leader.state, leader.leadership, cluster.clock).run_once())
-            found.append((cluster.replica_count(), leader.state.trash_count))
+            found.append((cluster.replica_count(), len(leader.state.parts.trash)))
         assert found == [(6, 1), (3, 1), (3, 1), (3, 0)]
 
 
@@ -358,11 +359,11 @@ def test_backups_and_the_pins_of_exports_follow_their_intervals(cluster: BackupC
     state, request = cluster.leader.state, m.KeepExport(0, 0, cluster.clock.wall_ms())
     cluster.run(cluster.leader.service.handle(request, RequestContext("test:1", 1, Deadline.after(30), NODE)))
     cluster.pass_time(cluster.config.backup_interval_s - 60)
-    assert (state.backups.newest, len(state.backups.export_pins)) == (first, 1)
+    assert (state.parts.backups.newest, len(state.parts.backups.export_pins)) == (first, 1)
     cluster.pass_time(120)
-    assert state.backups.newest != first
+    assert state.parts.backups.newest != first
     cluster.pass_time(cluster.config.export_keep_s)
-    assert not state.backups.export_pins
+    assert not state.parts.backups.export_pins
 
 
 def test_maintenance_ends_on_time(cluster: BackupCluster, client: DfsClient) -> None:

@@ -77,7 +77,7 @@ def test_older_backups_give_way_on_a_full_server(tmp_path: Path) -> None:
         assert kept(cluster) == [(newest, "pinned"), (older, "complete")]
         cluster.free.update(c2=0, c3=0)
         cluster.pass_time(1)
-        assert (kept(cluster), cluster.leader.state.kept_copies.older) == ([(newest, "pinned")], ())
+        assert (kept(cluster), cluster.leader.state.parts.kept_copies.older) == ([(newest, "pinned")], ())
 
 
 @pytest.mark.guarantee("The metadata is backed up automatically")
@@ -158,7 +158,7 @@ def test_older_backup_is_kept_while_its_servers_are_dead(tmp_path: Path) -> None
         cluster.pass_time(60)
         cluster.run(cluster.leader.history.run_once())
         cluster.pass_time(1)
-        assert cluster.leader.state.backups.newest != older
+        assert cluster.leader.state.parts.backups.newest != older
         for name in cluster.down:
             cluster.chunk_server(name).start()
         cluster.down.clear()

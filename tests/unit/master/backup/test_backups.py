@@ -103,7 +103,7 @@ def test_little_pinned_garbage_waits_for_the_scheduled_backup(tmp_path: Path) ->
         backup = cluster.take_backup()
         cluster.delete("/small")
         cluster.pass_time(GRACE_S + 1)
-        assert (cluster.leader.state.backups.newest, cluster.replica_count()) == (backup, 3)
+        assert (cluster.leader.state.parts.backups.newest, cluster.replica_count()) == (backup, 3)
         cluster.pass_time(3600)
         assert cluster.replica_count() == 0
 
@@ -139,7 +139,7 @@ def test_export_pins_its_chunks_until_export_keep_ends_or_the_cluster_is_full(tm
             cluster.delete(path)
             cluster.take_backup()
             cluster.pass_time(4900)
-            assert (cluster.replica_count(), cluster.leader.state.chunks.garbage_count) == (3, 1)
+            assert (cluster.replica_count(), cluster.leader.state.parts.chunks.garbage_count) == (3, 1)
             if path == "/blocks writes":
                 cluster.free = dict.fromkeys(("c1", "c2", "c3"), 0)
             cluster.pass_time(1)
@@ -267,14 +267,16 @@ def test_backup_table_survives_checkpoint_and_export_and_rejects_a_deposed_leade
     first, second = m.BackupFile(500, 7, 1, 1), m.BackupFile(600, 7, 1, 1)
     master.apply(StageBackup(first, 400))
     master.apply(StageBackup(second, 550))
-    assert master.state.backups.pin == Pin(500, 550), "either backup may be published"
+    assert master.state.parts.backups.pin == Pin(500, 550), "either backup may be published"
     for stale in (FinishBackup(first, 400), StageBackup(first, 400), StageBackup(m.BackupFile(700, 8, 1, 1), 0)):
         assert master.apply(stale).code == "conflict"
     master.apply(FinishBackup(second, 550))
     for number in range(EXPORT_PINS_MAX + 2):
         master.apply(PinExport(Pin(number, number, number)))
-    assert master.state.backups.pin == Pin(600, 550)
-    assert master.state.backups.export_pins[-1] == Pin(EXPORT_PINS_MAX - 1, EXPORT_PINS_MAX + 1, EXPORT_PINS_MAX + 1)
+    assert master.state.parts.backups.pin == Pin(600, 550)
+    assert master.state.parts.backups.export_pins[-1] == Pin(
+        EXPORT_PINS_MAX - 1, EXPORT_PINS_MAX + 1, EXPORT_PINS_MAX + 1
+    )
 
 
 # --- the chunk server's store

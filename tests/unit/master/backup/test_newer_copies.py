@@ -56,7 +56,7 @@ def test_copy_that_one_master_knows_keeps_earlier_chunks_until_it_is_given_up(tm
         assert (newer_copies(cluster), cluster.replica_count()) == ((copy,), 3)
         assert cluster.leader.backups.status().pinned_size == 3 * 100_000
         assert copy.description in cluster.leader.backups.newer.objection()
-        assert cluster.restored_state().kept_copies.newer == (copy,), "a second restore does not give it up"
+        assert cluster.restored_state().parts.kept_copies.newer == (copy,), "a second restore does not give it up"
         assert accept(cluster) == (copy,)
         request_keep(tmp_path / "m1", [copy])
         cluster.lead("m1")
@@ -99,7 +99,7 @@ def test_leader_finds_a_newer_backup_and_keeps_it_restorable(tmp_path: Path, lev
         with cluster.client() as client, pytest.raises(errors.Conflict, match="newer than the restored state"):
             client.admin.delete_backup(newer.id, force=True)
         if level == 3:
-            assert cluster.leader.state.kept_copies == KeptCopies(), "the previous release cannot read this table"
+            assert cluster.leader.state.parts.kept_copies == KeptCopies(), "the previous release cannot read this table"
             with pytest.raises(errors.Conflict, match="finish-upgrade"):
                 accept(cluster)
             cluster.run(cluster.leader.upgrade.raise_level("a test"))
@@ -164,11 +164,11 @@ def test_table_is_bounded_and_survives_checkpoint_and_export() -> None:
     master = Master(reloads=True)
     copies = tuple(m.NewerCopy("x", time_ms) for time_ms in range(NEWER_COPIES_MAX + 5, 0, -1))
     master.apply(KeepNewerCopies(copies))
-    assert master.state.kept_copies.newer == copies[:NEWER_COPIES_MAX]
+    assert master.state.parts.kept_copies.newer == copies[:NEWER_COPIES_MAX]
     master.apply(AcceptNewerCopies(copies[1].time_ms))
     master.apply(KeepNewerCopies(copies))
-    assert master.state.kept_copies.newer == imported(master.state).kept_copies.newer == copies[:1]
-    assert imported(master.state).kept_copies.accepted_ms == 0, "each restore needs its own decision"
+    assert master.state.parts.kept_copies.newer == imported(master.state).parts.kept_copies.newer == copies[:1]
+    assert imported(master.state).parts.kept_copies.accepted_ms == 0, "each restore needs its own decision"
 
 
 @pytest.mark.parametrize("is_newer", [True, False])

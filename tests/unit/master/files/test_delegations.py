@@ -14,6 +14,7 @@ from dfs.master.admin.export import export_lines, import_pieces
 from dfs.master.files import recalls
 from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import ExpireLocks, RaiseLevel, RevokeDelegations
+from dfs.master.state.operations.levels import require_level
 from dfs.net import messages as m
 from dfs.net.lock_ranges import LockKey
 from dfs.net.parts import LOCK_END, CallId, FileLock
@@ -181,4 +182,4 @@ def test_delegations_need_level_3() -> None:
         m.MakeDirectory(replace(call, fence=DELEGATE), "/d"),
     ):
         with pytest.raises(Unsupported):
-            state.require_level(command)
+            require_level(state.level, command)

@@ -29,7 +29,7 @@ class Scene:
         self.task = TailTask(self.leader, world.state, self.leader._leadership)
         for _ in range(3):
             world.appenders[0].step()
-        tail = world.state.tails.at(PATH)
+        tail = world.state.parts.tails.at(PATH)
         assert tail is not None
         self.handle = tail.handle
         by_id = {server.server_id: server for server in world.servers.values()}
@@ -58,13 +58,13 @@ class Scene:
         asyncio.run(test())
 
     def holders(self) -> set[str]:
-        chunk = self.world.state.chunk(self.handle)
+        chunk = self.world.state.parts.chunks.view(self.handle)
         assert chunk is not None
         return {name for name, server in self.world.servers.items() if server.server_id in chunk.servers}
 
     def change(self, server: SimServer, *, is_added: bool) -> None:
         """Add or remove the server's replica of the chunk in the chunk map."""
-        chunk = self.world.state.chunk(self.handle)
+        chunk = self.world.state.parts.chunks.view(self.handle)
         assert chunk is not None
         change = ReplicaChange(self.handle, is_added, chunk.length, chunk.crc)
         self.world.state.apply(TIME_MS, ChangeReplicas(server.server_id, (change,)))

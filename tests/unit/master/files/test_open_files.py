@@ -82,7 +82,7 @@ async def test_one_run_of_the_trash_task_finishes_a_restore(monkeypatch):
     await cluster.do(m.CreateSnapshot, "/", "s")
     await cluster.do(m.Delete, "/d", True)
     await cluster.do(m.RestoreSnapshot, "/", "s")
-    assert cluster.state.is_blocked
+    assert cluster.state.parts.is_blocked
     await TrashTask(cluster.state, cluster.leader.leadership, cluster.trio.clock).run_once()
     assert (await cluster.stat("/")).directory_count == 50
 
@@ -122,7 +122,7 @@ async def test_reported_file_survives_leader_change_and_is_released_after_last_r
     assert (await cluster.stat(at_inode(opened))).link_count == 0
     await serve(3)
     assert isinstance(await trio.refused(m.Stat(at_inode(opened))), Conflict)
-    assert not trio.leader.state.has_unlinked_lease, "an idle cluster stops logging the lease clock"
+    assert not trio.leader.state.parts.unlinked.is_in_use, "an idle cluster stops logging the lease clock"
 
 
 @in_loop
@@ -154,7 +154,7 @@ async def test_open_tail_follows_file_renamed_while_tail_is_created(is_replaced)
 
     cluster.before_answer[m.CreateTail] = rotate
     assert (await cluster.trio.ask(m.OpenTail(at_inode(inode)))).inode == inode
-    assert [tail.path for tail in cluster.state.tails.all()] == ["/log.1"]
+    assert [tail.path for tail in cluster.state.parts.tails.all()] == ["/log.1"]
 
 
 @in_loop
@@ -171,7 +171,7 @@ async def test_open_tail_follows_file_renamed_right_after_broken_tail_is_sealed(
 
     cluster.leader.tails._seal = seal_and_rotate
     assert (await cluster.trio.ask(m.OpenTail(at_inode(inode), broken=broken))).inode == inode
-    assert [tail.path for tail in cluster.state.tails.all()] == ["/log.1"]
+    assert [tail.path for tail in cluster.state.parts.tails.all()] == ["/log.1"]
 
 
 @in_loop

@@ -215,7 +215,9 @@ def test_chunks_without_a_writer_keep_the_old_grace(level: int, is_kept: bool) -
         await scene.wait(2 * KEEP_WITHIN_S)
         assert await scene.ordered_deletions() == set()
         (second,) = await scene.written(first=first)
-        assert scene.trio.leader.state.writer_of(second) is None, "all chunks of a put use the same kind of handle"
+        assert scene.trio.leader.state.parts.writers.writer_of(second) is None, (
+            "all chunks of a put use the same kind of handle"
+        )
         await scene.trio.ask(scene.commit(first, second))
 
     run(test())
@@ -238,9 +240,9 @@ def test_many_abandoned_chunks_are_deleted_but_foreign_ones_are_kept() -> None:
     async def test() -> None:
         scene = await Scene().start()
         state, mine = scene.trio.leader.state, []
-        now_ms, writer, other_life = scene.trio.clock.wall_ms(), new_nonzero_id(), state.life ^ 1
+        now_ms, writer, other_life = scene.trio.clock.wall_ms(), new_nonzero_id(), state.parts.writers.life ^ 1
         for number in range(2 * ORPHANS_MAX):
-            mine.append(new_writers_handle(now_ms, writer, state.life, number))
+            mine.append(new_writers_handle(now_ms, writer, state.parts.writers.life, number))
             scene.server.put(mine[-1], 1000, 7)
             scene.server.put(new_writers_handle(now_ms, writer, other_life, number), 1000, 7)
         await scene.server.join()
@@ -298,7 +300,7 @@ def test_writers_survive_a_dump() -> None:
     for writer, allocated_ms in ((5, 1000), (8, 1), (9, 949), (9, 950)):
         handle = new_writers_handle(allocated_ms, writer, 7, 0)
         assert (
-            loaded.is_given_up(handle)
-            is state.is_given_up(handle)
+            loaded.parts.is_given_up(handle)
+            is state.parts.is_given_up(handle)
             is ((writer, allocated_ms) not in {(8, 1), (9, 950)})
         )

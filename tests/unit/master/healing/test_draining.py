@@ -288,7 +288,7 @@ def test_wiped_server_is_refilled_and_its_old_id_removed() -> None:
         scene.servers["c1"] = new
         await scene.pass_time(25)
         assert len(new.replicas) == len(handles)
-        assert [server.name for server in scene.trio.leader.state.servers()] == ["c2", "c3", "c1"]
+        assert [server.name for server in scene.trio.leader.state.parts.servers.all()] == ["c2", "c3", "c1"]
 
     run(test())
 

@@ -98,7 +98,10 @@ def test_a_replica_that_was_lost_before_its_file_was_committed_is_replaced(how: 
 def test_chunk_from_before_a_restore_keeps_its_intact_replicas_when_it_is_committed(lost_count: int) -> None:
     async def test() -> None:
         scene = await Scene.begin(3, dead_after_s=20.0)
-        handle, servers = new_chunk_handle(scene.trio.leader.state.born_ms - 1), list(scene.servers.values())
+        handle, servers = (
+            new_chunk_handle(scene.trio.leader.state.parts.incarnation_start_ms - 1),
+            list(scene.servers.values()),
+        )
         scene.trio.group.elect("m2")
         for server in servers[lost_count:]:
             server.put(handle, MIB, 7)

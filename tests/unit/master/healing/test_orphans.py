@@ -101,7 +101,7 @@ def test_deposed_leader_does_not_delete_what_its_successor_may_have_committed() 
         handle = await written(trio, server)
         old = trio.leader.state
         trio.clock.advance(10 * GRACE_S)  # no command was applied, so the state clock has not advanced
-        assert allocated_ms(handle) >= old.horizon_ms
+        assert allocated_ms(handle) >= old.parts.horizon_ms
         assert await ordered_deletions(server) == set()
         await trio.ask(commit_of(trio, server, new_chunk_handle(trio.clock.wall_ms())))
         assert await ordered_deletions(server) == {handle}, "a command has advanced the state clock"
@@ -146,12 +146,12 @@ def test_longer_grace_period_does_not_revive_orphans() -> None:
         handle = await written(trio, server)
         trio.clock.advance(GRACE_S + 1)
         await update_options(trio)
-        before = trio.leader.state.horizon_ms
+        before = trio.leader.state.parts.horizon_ms
         assert await ordered_deletions(server) == {handle}
         longer = MasterTrio(orphan_grace_s=100 * GRACE_S)
         await OptionsTask(longer.config, trio.leader.state, trio.leader.leadership).run_once()
-        assert trio.leader.state.orphan_grace_ms == 100_000 * GRACE_S
-        assert trio.leader.state.horizon_ms == before
+        assert trio.leader.state.parts.orphan_grace_ms == 100_000 * GRACE_S
+        assert trio.leader.state.parts.horizon_ms == before
         assert isinstance(await trio.refused(commit_of(trio, server, handle)), Conflict)
 
     run(test())
@@ -205,7 +205,11 @@ def test_state_created_with_a_lagging_clock_keeps_replicas_of_the_old_state() ->
         await server.join()
         trio.clock.advance(1000 * GRACE_S)
         await update_options(trio)
-        assert trio.leader.state.born_ms < true_ms - 6_000 * GRACE_S < trio.leader.state.horizon_ms
+        assert (
+            trio.leader.state.parts.incarnation_start_ms
+            < true_ms - 6_000 * GRACE_S
+            < trio.leader.state.parts.horizon_ms
+        )
         await server.beat()
         await trio.store("/new")
         assert await ordered_deletions(server) == set()
@@ -237,9 +241,12 @@ def test_creation_time_and_horizon_survive_a_checkpoint() -> None:
         await update_options(trio)
         state, loaded = trio.leader.state, MasterState()
         loaded.load(list(state.dump()))
-        assert 0 < state.born_ms < state.horizon_ms
-        assert (loaded.born_ms, loaded.horizon_ms) == (state.born_ms, state.horizon_ms)
-        assert loaded.orphan_grace_ms == state.orphan_grace_ms == GRACE_S * 1000
+        assert 0 < state.parts.incarnation_start_ms < state.parts.horizon_ms
+        assert (loaded.parts.incarnation_start_ms, loaded.parts.horizon_ms) == (
+            state.parts.incarnation_start_ms,
+            state.parts.horizon_ms,
+        )
+        assert loaded.parts.orphan_grace_ms == state.parts.orphan_grace_ms == GRACE_S * 1000
 
     run(test())
 

@@ -9,6 +9,7 @@ import pytest
 from dfs.errors import Conflict
 from dfs.ids import ServerId, new_chunk_handle
 from dfs.master.state.commands import BeginTail, SetServerMode
+from dfs.master.state.queries.listings import stat_path
 from tests.support.in_process.masters import MIB, FakeChunkServer, MasterTrio
 
 
@@ -28,7 +29,7 @@ def test_concurrent_removals_do_not_drop_both_replicas_of_a_chunk() -> None:
         removals = (removal.forget(server.server_id, is_forced=False) for server in servers)
         found = await asyncio.gather(*removals, return_exceptions=True)
         assert [item for item in found if not isinstance(item, Conflict)] == [(3, 0)], "one of them was refused"
-        assert all((chunk := state.chunk(handle)) and len(chunk.servers) == 1 for handle in handles)
+        assert all((chunk := state.parts.chunks.view(handle)) and len(chunk.servers) == 1 for handle in handles)
 
     asyncio.run(test())
 
@@ -43,7 +44,7 @@ def test_a_replica_that_became_the_last_during_a_removal_stays(monkeypatch: pyte
         monkeypatch.setattr(removal, "sole_replica_count", lambda _server_id: counted)
         with pytest.raises(Conflict):
             await removal.forget(one.server_id, is_forced=False)
-        assert [len(chunk.servers) for handle in handles if (chunk := state.chunk(handle))] == [1, 1, 1]
+        assert [len(chunk.servers) for handle in handles if (chunk := state.parts.chunks.view(handle))] == [1, 1, 1]
         assert await removal.forget(one.server_id, is_forced=True) == (1, counted)
 
     asyncio.run(test())
@@ -78,13 +79,13 @@ def test_forced_removal_discards_only_tails_that_no_server_can_seal() -> None:
             await removal.forget(one.server_id, is_forced=True)
         trio.clock.advance(trio.config.dead_after_s + 1)
         assert await removal.forget(one.server_id, is_forced=True) == (0, 0)
-        (tail,) = state.tails.all()
+        (tail,) = state.parts.tails.all()
         assert tail.servers == (two.server_id,), "it holds all that was acknowledged, and may come back"
         with pytest.raises(Conflict):
             await removal.forget(two.server_id, is_forced=False)
         assert await removal.forget(two.server_id, is_forced=True) == (0, 1)
-        assert state.tails.all() == []
-        assert (state.stat("/log").size, state.servers()) == (0, ())
+        assert state.parts.tails.all() == []
+        assert (stat_path(state.parts, "/log").size, state.parts.servers.all()) == (0, ())
         trio.check_invariants()
 
     asyncio.run(test())

@@ -16,6 +16,7 @@ from dfs.master.healing.garbage import RESEND_AFTER_S
 from dfs.master.healing.server_tasks import GarbageTask
 from dfs.master.housekeeping import OptionsTask
 from dfs.master.state.commands import ForgetServer
+from dfs.master.state.queries.space import space_status
 from dfs.net import messages
 from dfs.net.messages import (
     ORDERS_MAX,
@@ -55,7 +56,7 @@ async def stored(trio: MasterTrio, servers: list[FakeChunkServer], path: str, si
     """Store a file and add its replicas to the fake servers."""
     handles = await trio.store(path, size)
     for handle in handles:
-        chunk = trio.leader.state.chunk(handle)
+        chunk = trio.leader.state.parts.chunks.view(handle)
         assert chunk is not None
         for server in servers:
             if server.server_id in chunk.servers:
@@ -69,7 +70,7 @@ def settled(trio: MasterTrio, *, must_report: bool = False) -> HeartbeatReply:
 
 
 def holders(trio: MasterTrio, handle: ChunkHandle) -> set[str]:
-    chunk = trio.leader.state.chunk(handle)
+    chunk = trio.leader.state.parts.chunks.view(handle)
     assert chunk is not None
     return {f"c{server_id[0]}" for server_id in chunk.servers}
 
@@ -86,7 +87,7 @@ def test_a_server_is_put_into_the_registry_once_and_again_only_when_it_changed()
         server.rack = "elsewhere"
         await server.register()
         assert len(trio.group.entries) == entries + 1
-        known = trio.masters["m3"].state.server(server.server_id)
+        known = trio.masters["m3"].state.parts.servers.get(server.server_id)
         assert known is not None
         assert (known.name, known.address, known.rack) == ("c1", "10.0.1.1:7500", "elsewhere")
 
@@ -112,7 +113,7 @@ def test_server_that_returns_during_its_removal_registers_again() -> None:
         await trio.leader.leadership.propose_or_raise(ForgetServer(server.server_id))
         assert (await server.beat()).must_register
         await server.join()
-        assert trio.leader.state.server(server.server_id) is not None
+        assert trio.leader.state.parts.servers.get(server.server_id) is not None
 
     run(test())
 
@@ -151,7 +152,7 @@ def test_copied_data_directory_is_rejected_while_the_original_is_alive() -> None
         trio.clock.advance(1.5)
         with pytest.raises(InvalidArgument, match=r"live server at 10\.0\.1\.1:7500.*copied"):
             await duplicate.register()
-        known = trio.leader.state.server(server.server_id)
+        known = trio.leader.state.parts.servers.get(server.server_id)
         assert known is not None
         assert known.address == server.address, "the registry still sends clients to the first one"
         assert not (await server.beat()).must_register, "the first one is left alone"
@@ -174,7 +175,7 @@ def test_copy_that_reaches_a_new_leader_first_does_not_displace_the_original() -
         assert isinstance(refusal, InvalidArgument)
         assert "copied" in refusal.message
         assert nothing is None
-        known = trio.leader.state.server(server.server_id)
+        known = trio.leader.state.parts.servers.get(server.server_id)
         assert known is not None
         assert known.address == server.address, "clients are sent there"
 
@@ -197,7 +198,7 @@ def test_invalid_registration_is_rejected(nonsense: RegisterServer) -> None:
     async def test() -> None:
         trio = await MasterTrio().start()
         assert isinstance(await trio.refused(nonsense), InvalidArgument)
-        assert trio.leader.state.servers() == ()
+        assert trio.leader.state.parts.servers.all() == ()
 
     run(test())
 
@@ -364,7 +365,7 @@ def test_garbage_deletion_is_ordered_after_the_grace_period_until_confirmed() ->
         assert (await servers[0].beat()).orders == (DeleteReplica(handle),), "resent because it was not confirmed"
         for server in servers:
             await server.beat(removed=[handle])
-        assert trio.leader.state.space(None).garbage_count == 0
+        assert space_status(trio.leader.state.parts, None).garbage_count == 0
         trio.clock.advance(RESEND_AFTER_S)
         assert (await servers[0].beat()).orders == ()
         trio.check_invariants()
@@ -557,7 +558,7 @@ def test_many_lost_replicas_are_settled_in_bounded_steps(monkeypatch: pytest.Mon
             await server.beat()
             left.append(sum("c1" in holders(trio, handle) for handle in handles))
         assert left == [5, 2, 0]
-        assert trio.leader.state.space(None).missing == 8
+        assert space_status(trio.leader.state.parts, None).missing == 8
         trio.check_invariants()
 
     run(test())

@@ -130,7 +130,7 @@ def test_elections_restarts_and_a_deposed_leader_raise_no_alarm() -> None:
         trio.group.cut_off("m1")
         trio.group.elect("m2")
         await scene.pass_time(4)
-        assert server.mark not in deposed.state.history
+        assert server.mark not in deposed.state.parts.history
         with pytest.raises((NotLeader, NoQuorum)):
             await deposed.history.check(server.server_id, server.mark)
         assert not deposed.history.is_held
@@ -176,9 +176,9 @@ def test_history_and_rollback_survive_an_export() -> None:
         await scene.pass_time(3)
         state, copy = scene.trio.leader.state, MasterState()
         copy.load(import_pieces(export_lines(state.dump(), cluster="test", log_index=1)))
-        assert copy.history.rollback is not None
-        assert copy.history.last is not None
-        assert list(copy.history.rows()) == list(state.history.rows())
+        assert copy.parts.history.rollback is not None
+        assert copy.parts.history.last is not None
+        assert list(copy.parts.history.rows()) == list(state.parts.history.rows())
 
     run(test())
 

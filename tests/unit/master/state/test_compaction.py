@@ -15,6 +15,8 @@ from dfs.master.state.content import extents
 from dfs.master.state.file_extents import extents_in
 from dfs.master.state.handlers import hold_commands
 from dfs.master.state.handlers.relocation import RelocateExtents
+from dfs.master.state.queries.files import regular_file
+from dfs.master.state.queries.listings import list_tree
 from dfs.net import messages as m
 from dfs.net.parts import HOLE_NUMBER, NewChunk, NewExtent, PackedFile
 from tests.support.in_process.single_master import SERVERS, Master
@@ -47,7 +49,7 @@ class World(Master):
         return self.do(m.WriteRange, path, offset, *self.content(size))
 
     def read(self, path):
-        found = extents_in(self.state.chunks, self.state.file(path))
+        found = extents_in(self.state.parts.chunks, regular_file(self.state.parts, path))
         return b"".join(bytes(n) if h == extents.HOLE else self.data[h][at : at + n] for _, (h, at, n) in found)
 
     def files(self):
@@ -56,7 +58,7 @@ class World(Master):
             "",
             *(f"{path.rstrip('/')}/.snapshot/{name}" for path, name, _, _ in self.state.parts.snapshots.roots()),
         ]
-        entries = [(root, entry) for root in roots for entry in self.state.list_tree(root or "/", "", 1000)[0]]
+        entries = [(root, entry) for root in roots for entry in list_tree(self.state.parts, root or "/", "", 1000)[0]]
         return {
             f"{root}/{e.path}": (self.read(f"{root}/{e.path}"), e.version, e.mtime_ns, e.ctime_us, e.hole_size)
             for root, e in entries
@@ -136,7 +138,7 @@ def test_holes_stay_holes():
     for block in (5, 20, 21, 40):
         world.do(m.WriteRange, "/d/f", block * 4 * KIB, (), (NewExtent(HOLE_NUMBER, 0, 4 * KIB),))
     before = world.files()
-    world.run(world.plan(lambda planner: planner.compact(world.state.file("/d/f"))))
+    world.run(world.plan(lambda planner: planner.compact(regular_file(world.state.parts, "/d/f"))))
     world.settle_all()
     assert world.files() == before
     assert (world.count("/d/f"), world.usage()) == (8, m.SpaceUsage(240 * KIB, 0, 0, 0))
@@ -204,7 +206,7 @@ def test_a_copy_that_no_file_needs_is_not_committed():
     world.put("/d/f", 256 * KIB)
     world.run(jobs)
     world.settle()
-    assert len(world.state.chunks) == 1
+    assert len(world.state.parts.chunks) == 1
 
 
 def test_a_released_chunk_is_not_used_again(monkeypatch):
@@ -215,12 +217,12 @@ def test_a_released_chunk_is_not_used_again(monkeypatch):
     world.do(m.Truncate, "/a", 100)
     world.do(m.Copy, "/a", "/b", False, False)
     (job,) = world.plan()
-    steps, before = world.commands(job), world.state.file("/b").extents
+    steps, before = world.commands(job), regular_file(world.state.parts, "/b").extents
     next(steps), next(steps)
     world.do(m.Delete, "/a", False, True)
-    world.apply(ForgetGarbage(SERVERS[0], tuple(world.state.chunks.garbage_handles())))
+    world.apply(ForgetGarbage(SERVERS[0], tuple(world.state.parts.chunks.garbage_handles())))
     list(steps)
-    assert world.state.file("/b").extents == before
+    assert regular_file(world.state.parts, "/b").extents == before
 
 
 def test_hold_covers_record_appends_and_shared_chunks_but_not_a_changed_file(monkeypatch):

@@ -95,22 +95,22 @@ def test_chunk_written_after_export_is_foreign_not_orphan(
     stored_ms, imported_ms = 10_000_000, 900_000_000  # days later
     server = ServerId(bytes([1]) * 16)
     other = load_export(exported(state), "file")
-    assert other.chunk(ChunkHandle(bytes(16))) is None
+    assert other.parts.chunks.view(ChunkHandle(bytes(16))) is None
 
     def verdict(allocated_ms: int) -> Verdict:
         handle = new_chunk_handle(allocated_ms)
         return classify(
             ReplicaReport(handle, 10, 5),
             server,
-            other.chunk(handle),
+            other.parts.chunks.view(handle),
             is_garbage=False,
-            born_ms=other.born_ms,
-            horizon_ms=other.horizon_ms,
+            born_ms=other.parts.incarnation_start_ms,
+            horizon_ms=other.parts.horizon_ms,
         )
 
     assert not verdict(stored_ms).is_delete, "a leader may receive reports before its first command"
     other.apply(imported_ms, PutServer(server, "c1", "host:2", "r"))
-    assert other.horizon_ms > stored_ms, "without the import, the chunk would be an orphan"
+    assert other.parts.horizon_ms > stored_ms, "without the import, the chunk would be an orphan"
     assert verdict(stored_ms) is Verdict.FOREIGN
     assert verdict(imported_ms + 1) is Verdict.YOUNG
 
@@ -121,12 +121,19 @@ def test_foreign_chunk_stays_foreign_after_second_import(state: MasterState) -> 
     stored_ms = first.clock_ms + 1
     server = ServerId(bytes([1]) * 16)
     first.apply(first.clock_ms + 1000, PutServer(server, "c1", "host:1", "r"))
-    first.apply(first.clock_ms + 2 * first.orphan_grace_ms, PutServer(server, "c1", "host:2", "r"))
-    assert stored_ms < first.born_ms < first.horizon_ms
+    first.apply(first.clock_ms + 2 * first.parts.orphan_grace_ms, PutServer(server, "c1", "host:2", "r"))
+    assert stored_ms < first.parts.incarnation_start_ms < first.parts.horizon_ms
     second = load_export(exported(first), "file")
     report = ReplicaReport(new_chunk_handle(stored_ms), 10, 5)
     for known in (first, second):
-        found = classify(report, server, None, is_garbage=False, born_ms=known.born_ms, horizon_ms=known.horizon_ms)
+        found = classify(
+            report,
+            server,
+            None,
+            is_garbage=False,
+            born_ms=known.parts.incarnation_start_ms,
+            horizon_ms=known.parts.horizon_ms,
+        )
         assert found is Verdict.FOREIGN
 
 

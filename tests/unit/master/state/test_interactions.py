@@ -16,6 +16,7 @@ from dfs.ids import ChunkHandle, ServerId, SessionId
 from dfs.master.admin.export import export_lines, import_pieces
 from dfs.master.raft_state import MasterState
 from dfs.master.state import file_extents
+from dfs.master.state.access.authorization import authorize_caller
 from dfs.master.state.commands import (
     BeginTail,
     CommitTail,
@@ -31,6 +32,7 @@ from dfs.master.state.handlers import content_commands, tree_steps
 from dfs.master.state.handlers.relocation import RelocateExtents
 from dfs.master.state.handlers.schedule_commands import RunSchedule
 from dfs.master.state.parts import SIZE_TOTAL_MAX
+from dfs.master.state.queries.listings import stat_path
 from dfs.master.state.tree import sharing, tails
 from dfs.master.state.tree.namespace import walk
 from dfs.master.state.tree.nodes import File
@@ -88,7 +90,7 @@ def test_commit_cannot_reuse_handle_of_open_tail() -> None:
         assert isinstance(reply, m.ErrorReply)
         assert reply.code == "chunk_exists"
     assert master.apply(CommitTail("/log", item.handle, 5, 9, SERVERS, (), ())) == m.Done()
-    view = master.state.chunk(item.handle)
+    view = master.state.parts.chunks.view(item.handle)
     assert view is not None
     assert (view.length, view.crc, view.reference_count) == (5, 9, 1)
 
@@ -105,7 +107,7 @@ def test_pack_waits_for_copy_of_directory_shared_by_live_trees(monkeypatch: pyte
     assert rename.target == "/moved"
     assert isinstance(master.apply(m.RestoreSnapshot(master.call(), "/d", "s", "sub")), m.StatReply)
     master.apply(m.RemoveSnapshot(master.call(), "/d", "s"))
-    while master.state.next_trash_expiry_ms() is not None:
+    while master.state.parts.next_trash_expiry_ms() is not None:
         master.apply(ExpireTrash(1))
     pack = m.CommitMany(master.call(), (chunk(1),), (parts.PackedFile("/moved/f", whole()),), 3)
     codes = []
@@ -114,7 +116,7 @@ def test_pack_waits_for_copy_of_directory_shared_by_live_trees(monkeypatch: pyte
         assert len(codes) < 10
     assert set(codes) == {"overloaded"}
     assert reply == m.CommitManyReply(())
-    assert master.state.stat("/moved/f").size == 10
+    assert stat_path(master.state.parts, "/moved/f").size == 10
 
 
 @pytest.mark.parametrize("path", ["/log/", "/d//", "/d/../log"])
@@ -137,7 +139,7 @@ def test_atomic_commit_checks_net_quota_growth() -> None:
     master.apply(m.SetQuota(master.call(), "/d", -1, 40))
     files = parts.PackedFile("/d/a", whole(30)), parts.PackedFile("/d/b", whole(10))
     assert master.apply(m.CommitTogether(master.call(), (chunk(3, 30),), files, 1, True)) == m.CommitManyReply(())
-    assert [master.state.stat(path).size for path in ("/d/a", "/d/b")] == [30, 10]
+    assert [stat_path(master.state.parts, path).size for path in ("/d/a", "/d/b")] == [30, 10]
 
 
 def test_oversized_holes_are_refused_and_state_still_loads() -> None:
@@ -179,7 +181,7 @@ def test_broken_symlink_fails_only_its_own_file_in_pack() -> None:
     reply = master.apply(m.CommitMany(master.call(), (chunk(1),), files, 1, True))
     assert isinstance(reply, m.CommitManyReply)
     assert [failure.index for failure in reply.failures] == [0, 2, 3]
-    assert master.state.stat("/f").size == 10
+    assert stat_path(master.state.parts, "/f").size == 10
     together = master.apply(m.CommitTogether(master.call(), (chunk(2),), files[:2], 1, True))
     assert isinstance(together, m.ErrorReply)
     assert together.code == "link_loop"
@@ -189,14 +191,14 @@ def test_repack_keeps_concurrent_attribute_changes() -> None:
     master = Master()
     master.apply(RaiseLevel(LEVEL))
     master.apply(m.CommitFile(master.call(), "/f", (chunk(1),), whole(), 1, mtime_ms=5000))
-    read = master.state.stat("/f")
+    read = stat_path(master.state.parts, "/f")
     master.apply(m.SetReplication(master.call(), "/f", 3))
     master.apply(m.SetAttributes(master.call(), "/f", parts.NewAttributes(mtime_us=9_000_001)))
     packed = parts.PackedFile("/f", whole(), read.mtime_ms, read.version)
     assert master.apply(m.CommitMany(master.call(), (chunk(2),), (packed,), 1, True)) == m.CommitManyReply(())
-    found = master.state.stat("/f")
+    found = stat_path(master.state.parts, "/f")
     assert (found.replication, found.mtime_us, found.version > read.version) == (3, 9_000_001, True)
-    view = master.state.chunk(chunk(2).handle)
+    view = master.state.parts.chunks.view(chunk(2).handle)
     assert view is not None
     assert view.goal == 3
 
@@ -221,7 +223,7 @@ class Contents:
         trees += [entry.node for table in (tables.trash, tables.unlinked) for _, entry in table.items()]
         for file in {id(node): node for tree in trees for node in walk(tree) if isinstance(node, File)}.values():
             content: list[object] = []
-            for _, (handle, offset, length) in file_extents.extents_in(state.chunks, file):
+            for _, (handle, offset, length) in file_extents.extents_in(state.parts.chunks, file):
                 places = [(handle, 0 if handle == extents.HOLE else offset + n) for n in range(length)]
                 content += [self.origins.get(place, place) for place in places]
             known = self.versions.setdefault((file.inode, file.version), content)
@@ -300,13 +302,13 @@ class Mixture:
 
     def reset_time(self) -> None:
         """Set the calendar back, as after clocks that were ahead since an earlier command."""
-        first, time_ms = self.first, self.rng.randint(1, max(1, self.first.calendar_ms))
-        horizon_ms = first.horizon_ms
+        first, time_ms = self.first, self.rng.randint(1, max(1, self.first.parts.calendar_ms))
+        horizon_ms = first.parts.horizon_ms
         reply = self.apply_once(SetCalendar(time_ms))
         assert isinstance(reply, m.ResetTimeReply)
-        assert not reply.ahead_ms or first.calendar_ms == time_ms
+        assert not reply.ahead_ms or first.parts.calendar_ms == time_ms
         assert first.clock_ms >= self.now_ms
-        assert first.horizon_ms >= horizon_ms
+        assert first.parts.horizon_ms >= horizon_ms
 
     waits = 0
 
@@ -319,9 +321,9 @@ class Mixture:
             if code == "tail_open":
                 assert isinstance(command, m.Mutation | RunSchedule)
                 is_schedule = isinstance(command, RunSchedule)
-                paths = [command.path] if is_schedule else named_paths(first.authorize(command, caller))
-                for tail in [tail for path in paths for tail in first.tails.below(path)]:
-                    if first.tails.at(tail.path) == tail:
+                paths = [command.path] if is_schedule else named_paths(authorize_caller(first.parts, command, caller))
+                for tail in [tail for path in paths for tail in first.parts.tails.below(path)]:
+                    if first.parts.tails.at(tail.path) == tail:
                         assert self.apply(self.chooser.seal(tail.path)) == m.Done(), "a seal was refused"
             elif code != "overloaded":
                 return reply

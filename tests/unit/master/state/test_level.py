@@ -25,6 +25,8 @@ from dfs.master.state.clients.sessions import SessionTable
 from dfs.master.state.commands import Envelope, PutServer, RaiseLevel, SetBalance, decode_command, encode_command
 from dfs.master.state.handlers.table import COMMANDS
 from dfs.master.state.operations.declarations import Since
+from dfs.master.state.operations.levels import require_level
+from dfs.master.state.queries.listings import list_tree
 from dfs.net import messages as m
 from dfs.net.parts import CallId, FileFailure, NewAttributes, PackedFile
 
@@ -137,18 +139,18 @@ def test_import_flag_is_checkpointed_from_level_2() -> None:
         state.apply(2_000, RaiseLevel(level))
         imported, loaded = load_export(export_lines(state.dump(), cluster="c", log_index=1), "it"), MasterState()
         loaded.load(imported.dump())
-        assert loaded.is_imported == (level >= LEVEL_IMPORTS), "feature level 1 has no such flag"
-        assert not state.is_imported
+        assert loaded.parts.writers.is_imported == (level >= LEVEL_IMPORTS), "feature level 1 has no such flag"
+        assert not state.parts.writers.is_imported
 
 
 def test_new_command_is_refused_until_its_level(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(COMMANDS, m.Touch, dataclasses.replace(COMMANDS[m.Touch], since=Since(LEVEL)))
     state = _filled()
-    state.require_level(m.MakeDirectory(_call(3), "/b"))
+    require_level(state.level, m.MakeDirectory(_call(3), "/b"))
     with pytest.raises(Unsupported, match="dfs admin finish-upgrade"):
-        state.require_level(m.Touch(_call(3), "/b"))
+        require_level(state.level, m.Touch(_call(3), "/b"))
     state.apply(2_000, RaiseLevel(LEVEL))
-    state.require_level(m.Touch(_call(3), "/b"))
+    require_level(state.level, m.Touch(_call(3), "/b"))
 
 
 @pytest.mark.parametrize("name", [acl.ACCESS, acl.DEFAULT])
@@ -166,11 +168,14 @@ def test_acl_with_multiple_masks_is_not_logged(masks: int, name: str) -> None:
         state.apply(2_000, RaiseLevel(LEVEL))
         if masks > 1:
             with pytest.raises(InvalidArgument, match="mask"):
-                state.require_level(command)
+                require_level(state.level, command)
         else:
-            state.require_level(command)
+            require_level(state.level, command)
             state.apply(2_000, command)
-            assert {stat.S_IFMT(entry.mode) for entry in state.list_tree("/", "", 9)[0]} <= {stat.S_IFDIR, stat.S_IFREG}
+            assert {stat.S_IFMT(entry.mode) for entry in list_tree(state.parts, "/", "", 9)[0]} <= {
+                stat.S_IFDIR,
+                stat.S_IFREG,
+            }
 
 
 def test_invalid_default_acl_is_not_logged() -> None:
@@ -178,7 +183,7 @@ def test_invalid_default_acl_is_not_logged() -> None:
     state.apply(2_000, RaiseLevel(LEVEL))
     for value in (b"garbage", acl.VERSION, acl.VERSION + struct.pack("<HHI", acl.OWNER, 7, 0)):
         with pytest.raises(InvalidArgument, match="access control list"):
-            state.require_level(m.SetAttributes(_call(3), "/a", NewAttributes(xattrs=((acl.DEFAULT, value),))))
+            require_level(state.level, m.SetAttributes(_call(3), "/a", NewAttributes(xattrs=((acl.DEFAULT, value),))))
 
 
 def test_backpressure_is_independent_of_error_text(monkeypatch: pytest.MonkeyPatch) -> None:

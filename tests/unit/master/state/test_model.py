@@ -20,6 +20,8 @@ from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import PutServer, RaiseLevel, encode_command
 from dfs.master.state.content.chunkmap import ChunkMap
 from dfs.master.state.content.inline import on_servers
+from dfs.master.state.queries.listings import list_quotas, list_snapshots, list_trash
+from dfs.master.state.queries.space import space_status
 from dfs.master.state.tree import sharing
 from dfs.net import messages as m
 from dfs.net import parts
@@ -111,27 +113,29 @@ class History:
         state, model = self.first, self.model
         tree = tree_of(state)
         assert tree == {path: _shape(node) for path, node in model.tree.items()}
-        entries, _ = state.list_trash(0, 1000)
+        entries, _ = list_trash(state.parts, 0, 1000)
         assert [(e.trash_id, e.path, e.size, e.deleted_ms, e.expires_ms) for e in entries] == [
             (number, e.path, model.size_of(e.tree), e.deleted_ms, e.deleted_ms + model.trash_keep_ms)
             for number, e in model.trash.items()
         ]
         used = model.references()
-        assert dict(state.chunks.chunks()).keys() == model.chunks.keys()
+        assert dict(state.parts.chunks.chunks()).keys() == model.chunks.keys()
         for handle, chunk in model.chunks.items():
-            view = state.chunk(handle)
+            view = state.parts.chunks.view(handle)
             assert view is not None
             assert (view.length, view.crc, view.servers) == (chunk.length, chunk.crc, tuple(sorted(chunk.servers)))
-            assert (view.is_inline, state.inline.get(handle)) == (bool(chunk.content), chunk.content)
+            assert (view.is_inline, state.parts.chunks.inline.get(handle)) == (bool(chunk.content), chunk.content)
             assert view.goal == max(used[handle])
             if model.snapshots:  # a file that is shared between trees holds only one reference
                 assert 1 <= view.reference_count <= len(used[handle])
             else:
                 assert view.reference_count == len(used[handle])
-        assert {item.handle: set(item.servers) for item in state.chunks.garbage()} == model.garbage
-        modes = {server.server_id: (server.is_leaving, server.maintenance_until_ms) for server in state.servers()}
+        assert {item.handle: set(item.servers) for item in state.parts.chunks.garbage()} == model.garbage
+        modes = {
+            server.server_id: (server.is_leaving, server.maintenance_until_ms) for server in state.parts.servers.all()
+        }
         assert modes == {server_id: model.modes.get(server_id, (False, 0)) for server_id in model.servers}
-        assert state.balance == model.balance
+        assert state.parts.balance == model.balance
         tallies: dict[tuple[tuple[ServerId, ...], int], list[int]] = {}
         for handle, chunk in model.chunks.items():
             if chunk.content:
@@ -139,7 +143,7 @@ class History:
             tally = tallies.setdefault((tuple(sorted(chunk.servers)), max(used[handle])), [0, 0])
             tally[0] += 1
             tally[1] += chunk.length
-        rows = [row for piece in state.chunks.sets_to_heal() for row in piece]
+        rows = [row for piece in state.parts.chunks.sets_to_heal() for row in piece]
         assert {(row.servers, row.goal): [row.count, row.size] for row in rows} == tallies
         self.compare_space()
         self.compare_snapshots()
@@ -150,13 +154,13 @@ class History:
             for name, snapshot in snapshot_dir.items():
                 expected = {known or "/": _shape(node) for known, node in snapshot.tree.items()}
                 assert tree_of(state, join(join(path, ".snapshot"), name)) == expected
-        listed, _ = state.list_snapshots("/", ("", ""))
+        listed, _ = list_snapshots(state.parts, "/", ("", ""))
         assert [(item.directory, item.name, item.created_ms, item.size) for item in listed] == [
             (path, name, snapshot.created_ms, model.size_of(snapshot.tree))
             for path, snapshot_dir in sorted(model.snapshots.items())
             for name, snapshot in sorted(snapshot_dir.items())
         ]
-        quotas, _ = state.list_quotas("/", "", is_effective=False)
+        quotas, _ = list_quotas(state.parts, "/", "", is_effective=False)
         assert [(q.path, q.names, q.stored_size, (q.names_used, q.stored_size_used)) for q in quotas] == [
             (path, quota.names, quota.stored_size, model.used(path)) for path, quota in sorted(model.quotas.items())
         ]
@@ -164,7 +168,7 @@ class History:
     def compare_space(self) -> None:
         model = self.model
         live = set(SERVERS[:2])
-        space = self.first.space(live)
+        space = space_status(self.first.parts, live)
         files = [node for node in model.tree.values() if isinstance(node, NaiveFile)]
         used = model.references()
         on_servers = {handle: chunk for handle, chunk in model.chunks.items() if not chunk.content}

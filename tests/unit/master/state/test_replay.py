@@ -31,6 +31,7 @@ from dfs.master.state.cluster.backups import Pin
 from dfs.master.state.handlers.relocation import ChunkRange, RelocateExtents, SurveyedHolder
 from dfs.master.state.handlers.schedule_commands import RunSchedule
 from dfs.master.state.handlers.table import COMMANDS
+from dfs.master.state.queries.listings import stat_path
 from dfs.net import messages as m
 from dfs.net import parts
 from dfs.net.parts import AppenderState, CallId
@@ -234,7 +235,7 @@ def _about_compaction(state: MasterState, calls: Iterator[CallId]) -> Iterator[m
     yield m.WriteRange(next(calls), path, 5, (_chunk(4, 2),), written)
     sources = tuple(ChunkRange(_chunk(1, 200).handle, 2 * number, 1) for number in range(100))
     for is_new, found in ((True, path), (False, old)):
-        status = state.stat(found)
+        status = stat_path(state.parts, found)
         holder = SurveyedHolder(status.inode, "" if is_new else old, status.ctime_us, ((0, status.size),))
         yield RelocateExtents(_chunk(3, 100), is_new, sources, (holder,))
 
@@ -245,7 +246,7 @@ def _about_trees(state: MasterState, calls: Iterator[CallId]) -> Iterator[m.Mess
     yield m.SetReplicationStep(next(calls), "/copied", 1, 0)
     yield m.SetSchedule(next(calls), "/copied", 2, 1, 1)
     for period in ("hourly", "daily", "weekly", "hourly", "hourly"):
-        yield RunSchedule(state.stat("/copied").inode, period, "/copied")
+        yield RunSchedule(stat_path(state.parts, "/copied").inode, period, "/copied")
 
 
 def _about_recovery(state: MasterState) -> Iterator[m.Message]:

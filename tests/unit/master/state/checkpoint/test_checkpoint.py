@@ -18,6 +18,8 @@ from dfs.master.state.checkpoint import checkpoint
 from dfs.master.state.clients import sessions
 from dfs.master.state.commands import BALANCE_ASKED, PutServer, RaiseLevel, SetBalance, SetServerMode
 from dfs.master.state.content.chunkmap import Chunks
+from dfs.master.state.queries.listings import list_trash, stat_path
+from dfs.master.state.queries.space import space_status
 from dfs.master.state.tree import sharing
 from dfs.master.state.tree.namespace import walk
 from dfs.master.state.tree.nodes import Directory
@@ -59,13 +61,13 @@ def test_loaded_state_equals_dumped_state() -> None:
     other.load(state.dump())
     other.check_invariants()
     assert list(other.dump()) == list(state.dump())
-    assert other.space(None) == state.space(None)
-    assert other.list_trash(0, 100) == state.list_trash(0, 100)
-    assert list(other.chunks.garbage()) == list(state.chunks.garbage())
-    assert list(other.chunks.chunks()) == list(state.chunks.chunks())
-    assert (other.clock_ms, other.servers()) == (state.clock_ms, state.servers())
-    assert other.balance == state.balance == (BALANCE_ASKED, 50_000)
-    assert [server.is_leaving for server in other.servers()] == [False, True, False, False]
+    assert space_status(other.parts, None) == space_status(state.parts, None)
+    assert list_trash(other.parts, 0, 100) == list_trash(state.parts, 0, 100)
+    assert list(other.parts.chunks.garbage()) == list(state.parts.chunks.garbage())
+    assert list(other.parts.chunks.chunks()) == list(state.parts.chunks.chunks())
+    assert (other.clock_ms, other.parts.servers.all()) == (state.clock_ms, state.parts.servers.all())
+    assert other.parts.balance == state.parts.balance == (BALANCE_ASKED, 50_000)
+    assert [server.is_leaving for server in other.parts.servers.all()] == [False, True, False, False]
 
 
 def test_state_stays_usable_during_incremental_load(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -78,8 +80,8 @@ def test_state_stays_usable_during_incremental_load(monkeypatch: pytest.MonkeyPa
     while not loading.step():
         steps += 1
         state.apply(steps, PutServer(server_id, f"name-{steps}", "h:1", "r"))
-        assert [server.name for server in state.servers()] == [f"name-{steps}"]
-        assert state.space(None).file_count == 0
+        assert [server.name for server in state.parts.servers.all()] == [f"name-{steps}"]
+        assert space_status(state.parts, None).file_count == 0
     assert steps == len(pieces), "each step loads one piece"
     loading.install()
     assert list(state.dump()) == pieces
@@ -192,15 +194,15 @@ def test_checkpoint_with_chunks_in_commit_order_loads() -> None:
     other = MasterState()
     other.load(pieces)
     other.check_invariants()
-    assert other.space(None) == state.space(None)
-    assert dict(other.chunks.chunks()) == dict(state.chunks.chunks())
+    assert space_status(other.parts, None) == space_status(state.parts, None)
+    assert dict(other.parts.chunks.chunks()) == dict(state.parts.chunks.chunks())
 
 
 def test_empty_checkpoint_replaces_a_full_state() -> None:
     empty, other = MasterState(trash_keep_ms=5, replication=2), _filled()
     other.load(empty.dump())
     assert list(other.dump()) == list(empty.dump())
-    assert (other.trash_keep_ms, other.replication) == (5, 2)
+    assert (other.parts.trash_keep_ms, other.parts.replication) == (5, 2)
 
 
 def test_pieces_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -223,7 +225,7 @@ def test_the_results_of_a_session_may_span_pieces(monkeypatch: pytest.MonkeyPatc
     assert sum(isinstance(checkpoint.read_piece(piece), sessions.Sessions) for piece in state.dump()) > 1
     other.load(state.dump())
     assert list(other.dump()) == list(state.dump())
-    assert other.apply(1_000, m.Touch(parts.CallId(SESSION, 7, 1), "/7")) == m.StatReply(state.stat("/7"))
+    assert other.apply(1_000, m.Touch(parts.CallId(SESSION, 7, 1), "/7")) == m.StatReply(stat_path(state.parts, "/7"))
 
 
 @pytest.mark.parametrize(
@@ -278,5 +280,5 @@ def test_checkpoint_without_balance_fields_loads() -> None:
     pieces = list(state.dump())
     start = msgspec.msgpack.decode(pieces[0])
     other.load([msgspec.msgpack.encode(start[:10]), *pieces[1:]])
-    assert other.servers() == state.servers()
-    assert other.balance == (0, 0)
+    assert other.parts.servers.all() == state.parts.servers.all()
+    assert other.parts.balance == (0, 0)

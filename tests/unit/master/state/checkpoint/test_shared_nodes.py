@@ -17,6 +17,7 @@ from dfs.master.state.checkpoint import rows as checkpoint_rows
 from dfs.master.state.checkpoint.checkpoint import read_piece
 from dfs.master.state.commands import ExpireTrash, PutServer, RaiseLevel
 from dfs.master.state.legacy import index_build
+from dfs.master.state.queries.listings import list_tree
 from dfs.master.state.tree import nodes, sharing, trash
 from dfs.master.state.tree.namespace import walk
 from dfs.master.state.tree.nodes import Directory, File
@@ -85,7 +86,7 @@ def node_rows(pieces):
 
 
 def listing(state, path):
-    entries, has_more = state.list_tree(path, "", 1000)
+    entries, has_more = list_tree(state.parts, path, "", 1000)
     assert not has_more
     return entries
 

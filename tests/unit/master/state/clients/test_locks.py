@@ -23,6 +23,7 @@ from dfs.master.raft_state import MasterState
 from dfs.master.state.clients import locks
 from dfs.master.state.clients.locks import LockTable
 from dfs.master.state.commands import ExpireLocks, RaiseLevel, encode_command
+from dfs.master.state.handlers.lock_commands import get_lock
 from dfs.net import messages as m
 from dfs.net.parts import LOCK_END, CallId, FileLock
 
@@ -200,7 +201,7 @@ def _run(rng: Random, count: int) -> None:
         found = "blocked" if isinstance(reply, m.LockReply) and reply.blocker is not None else found
         assert found == model.apply(command), command
         for wanted in ASKED:
-            is_free = master.state.get_lock(m.GetLock(HOLDERS[0], wanted)).blocker is None
+            is_free = get_lock(master.state.parts, m.GetLock(HOLDERS[0], wanted)).blocker is None
             assert is_free == model.is_free(HOLDERS[0], wanted), wanted
 
 

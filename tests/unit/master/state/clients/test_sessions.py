@@ -10,6 +10,8 @@ from dfs.master.raft_state import MasterState
 from dfs.master.state.clients import sessions
 from dfs.master.state.clients.sessions import IDLE_KEPT_MS, SessionTable
 from dfs.master.state.commands import ExpireSessions
+from dfs.master.state.queries.listings import stat_path
+from dfs.master.state.queries.space import space_status
 from dfs.net.messages import OUTSTANDING_CALLS_MAX, Done, ErrorReply, MakeDirectory, Message, RemoveDirectory
 from dfs.net.parts import CallId
 
@@ -32,7 +34,7 @@ def test_retry_returns_original_result_after_later_changes() -> None:
     assert _code(first) == ""
     state.apply(9, RemoveDirectory(CallId(TWO, 1, 1), "/a"))
     assert _make(state, "/a", 1, now=10) == first
-    assert state.space(None).directory_count == 0, "the resent call was applied again"
+    assert space_status(state.parts, None).directory_count == 0, "the resent call was applied again"
 
 
 def test_errors_are_stored_as_results() -> None:
@@ -66,7 +68,7 @@ def test_a_late_call_with_an_older_acknowledgement_is_still_applied() -> None:
     for sequence in (1, 2, 4):
         _make(state, f"/{sequence}", sequence, acked=min(sequence, 3))
     assert _code(_make(state, "/3", 3, acked=1)) == ""
-    assert state.stat("/3").path == "/3"
+    assert stat_path(state.parts, "/3").path == "/3"
 
 
 def test_retry_of_acknowledged_call_is_refused() -> None:
@@ -107,8 +109,8 @@ def test_idle_sessions_expire_by_command_oldest_first() -> None:
     _make(state, "/a", 1, session=ONE, now=1_000)
     _make(state, "/b", 1, session=TWO, now=2_000)
     _make(state, "/c", 2, session=ONE, now=3_000)
-    assert not state.has_idle_sessions(1_001)
-    assert state.has_idle_sessions(1_000)
+    assert not state.parts.has_idle_sessions(1_001)
+    assert state.parts.has_idle_sessions(1_000)
     assert state.apply(3_000, ExpireSessions(1_000, 10)) == Done()
     assert _code(_make(state, "/d", 2, session=TWO, now=3_000)) == "session_expired"
     assert _code(_make(state, "/d", 3, session=ONE, now=3_000)) == ""
@@ -119,9 +121,9 @@ def test_expiry_is_bounded_by_its_limit() -> None:
     for number in range(5):
         _make(state, f"/{number}", 1, session=SessionId(bytes([number]) * 16))
     state.apply(10_000, ExpireSessions(1, 3))
-    assert state.has_idle_sessions(1)
+    assert state.parts.has_idle_sessions(1)
     state.apply(10_000, ExpireSessions(1, 2))
-    assert not state.has_idle_sessions(1)
+    assert not state.parts.has_idle_sessions(1)
 
 
 def test_a_full_table_refuses_new_sessions_and_serves_old_ones() -> None:

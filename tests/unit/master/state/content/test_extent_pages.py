@@ -10,6 +10,7 @@ from dfs.ids import ChunkHandle
 from dfs.master.state import file_extents
 from dfs.master.state.commands import ExpireTrash, RaiseLevel
 from dfs.master.state.content import extent_pages, extent_tree, extents
+from dfs.master.state.queries.files import regular_file
 from dfs.net import messages as m
 from dfs.net.parts import HOLE_NUMBER, NewChunk, NewExtent
 from tests.support.in_process.single_master import SERVERS, Master
@@ -28,7 +29,9 @@ def bytes_of(pieces):
 
 
 def stored(master, path, start=0, stop=None):
-    found = list(file_extents.extents_in(master.state.chunks, master.state.file(path), start, stop))
+    found = list(
+        file_extents.extents_in(master.state.parts.chunks, regular_file(master.state.parts, path), start, stop)
+    )
     assert [offset for offset, _ in found] == [start + sum(e.length for _, e in found[:n]) for n in range(len(found))]
     return bytes_of(extent for _, extent in found)
 
@@ -91,13 +94,13 @@ def test_paged_lists_match_a_plain_model(seed):
                 assert stored(master, name) == expected
                 assert stored(master, name, start, start + 25) == expected[start : start + 25]
                 assert master.stat(name).hole_size == expected.count(hole)
-        heights |= {page.height for page in master.state.chunks.pages.values()}
+        heights |= {page.height for page in master.state.parts.chunks.pages.values()}
     assert max(heights) >= 2
     for name in {path.split("/")[3] for path in model if ".snapshot" in path}:
         master.do(m.RemoveSnapshot, "/d", name)
     master.do(m.Delete, "/d", recursive=True, skip_trash=True)
     master.serve(3600)
-    assert (len(master.state.chunks), len(master.state.chunks.pages)) == (0, 0)
+    assert (len(master.state.parts.chunks), len(master.state.parts.chunks.pages)) == (0, 0)
 
 
 @pytest.mark.guarantee("Small reads and writes do not slow down with fragmentation")
@@ -108,7 +111,7 @@ def test_a_write_after_a_snapshot_costs_one_page_per_level(monkeypatch, count, l
     while master.stat("/d/f").extent_count < count:
         chunks, _ = master.content(10)
         master.do(m.AppendExtents, "/d/f", chunks, (NewExtent(0, 0, 10),) * 33_000)
-    chunks, touched = master.state.chunks, []
+    chunks, touched = master.state.parts.chunks, []
     master.do(m.CreateSnapshot, "/d", "s")
     pages, size = len(chunks.pages), sum(map(len, master.state.dump()))
     monkeypatch.setattr(chunks, "_recount", lambda *args, real=chunks._recount: touched.append(real(*args)))
@@ -137,8 +140,8 @@ def test_small_overwrites_change_no_other_version(seed):
             master.do(m.SetReplication, "/d/f", 2)
         elif step == 90:
             master.do(m.Link, "/d/f", "/link")
-        file = master.state.file("/d/f")
-        roots.append((master.state.chunks.pages.root(file.extents, file.size), model))
+        file = regular_file(master.state.parts, "/d/f")
+        roots.append((master.state.parts.chunks.pages.root(file.extents, file.size), model))
         chunks, length = scattered(master, 1)[0], rng.choice([3, 10])
         offset = rng.choice([rng.randrange(len(model) - 10), 10 * rng.randrange(8)])
         handle = extents.HOLE if step % 7 == 0 else chunks[0].handle
@@ -156,7 +159,7 @@ def test_small_overwrites_change_no_other_version(seed):
 def test_a_small_overwrite_of_unshared_pages_visits_no_other_extent(monkeypatch):
     master = unchecked(monkeypatch)
     master.do(m.CommitFile, "/f", *scattered(master, 1000), 1)
-    chunks, touched = master.state.chunks, []
+    chunks, touched = master.state.parts.chunks, []
     monkeypatch.setattr(chunks, "_recount", lambda *args, real=chunks._recount: touched.append(real(*args)))
     master.do(m.WriteRange, "/f", 5010, *master.content(10))
     assert len(touched) == 2
@@ -167,7 +170,7 @@ def test_no_command_visits_all_extents_of_a_huge_file(monkeypatch):
     master = unchecked(monkeypatch)
     chunks, _ = master.content(10)
     master.do(m.CommitFile, "/f", chunks, (NewExtent(0, 0, 10),) * 20_000, 1)
-    table, touched = master.state.chunks, []
+    table, touched = master.state.parts.chunks, []
     monkeypatch.setattr(table, "_recount", lambda *args, real=table._recount: touched.append(real(*args)))
 
     def do(*arguments, **keywords):
@@ -196,10 +199,10 @@ def test_earlier_levels_keep_flat_lists_and_their_limit(monkeypatch):
     master = Master(2)
     master.do(m.CommitFile, "/f", *scattered(master, 100), 1)
     assert master.error(m.WriteRange, "/f", 1, *master.content(1)) == "limit_exceeded"
-    assert not master.state.chunks.pages
+    assert not master.state.parts.chunks.pages
     master.apply(RaiseLevel(3))
     assert master.do(m.WriteRange, "/f", 1, *master.content(1)).extent_count == 102
-    assert extents.is_paged(master.state.file("/f").extents)
+    assert extents.is_paged(regular_file(master.state.parts, "/f").extents)
 
 
 def test_cluster_wide_limit_refuses_growth_but_not_shrinking(monkeypatch):

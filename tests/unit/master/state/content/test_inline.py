@@ -14,6 +14,7 @@ from dfs.master.state.checkpoint.checkpoint import read_piece
 from dfs.master.state.commands import ChangeReplicas, ForgetServer, InlineMove, MoveInline, PutServer, ReplicaChange
 from dfs.master.state.content import inline
 from dfs.master.state.content.chunkmap import InlineRows
+from dfs.master.state.queries.space import space_status
 from dfs.net import messages as m
 from dfs.net.parts import CallId, NewChunk, NewExtent
 from dfs.small_data import INLINE_ACCEPTED_SIZE_MAX
@@ -50,7 +51,7 @@ class Scene:
 
     def store(self, handle: ChunkHandle, *servers: ServerId) -> None:
         """Register replicas of a chunk on these servers."""
-        change = ReplicaChange(handle, True, len(self.state.inline.get(handle)), 7)
+        change = ReplicaChange(handle, True, len(self.state.parts.chunks.inline.get(handle)), 7)
         for server_id in servers:
             self.apply(ChangeReplicas(server_id, (change,)))
 
@@ -60,7 +61,7 @@ class Scene:
         self.apply(MoveInline((InlineMove(handle, servers),)))
 
     def held(self) -> dict[ChunkHandle, bytes]:
-        return dict(self.state.inline.items())
+        return dict(self.state.parts.chunks.inline.items())
 
 
 @pytest.fixture
@@ -79,28 +80,30 @@ def test_inline_data_stays_until_last_reference_is_dropped(scene: Scene) -> None
     assert scene.held() == {handle: DATA}
     scene.apply(m.RemoveSnapshot(scene.call(), "/", "s"))
     assert scene.held() == {}
-    assert scene.state.inline.memory_size == 0
-    assert not scene.state.chunks.garbage_handles(), "no server has to delete it"
+    assert scene.state.parts.chunks.inline.memory_size == 0
+    assert not scene.state.parts.chunks.garbage_handles(), "no server has to delete it"
 
 
 def test_inline_chunk_is_not_under_replicated(scene: Scene) -> None:
     scene.put("/a")
-    space = scene.state.space(set(SERVERS))
+    space = space_status(scene.state.parts, set(SERVERS))
     assert (space.missing, space.single, space.under_replicated, space.under_replicated_live) == (0, 0, 0, 0)
     assert (space.chunk_count, space.chunk_stored_size, space.inline_count, space.inline_size) == (1, 0, 1, len(DATA))
-    assert scene.state.live_replica_counts(set(SERVERS), 4) == [0, 0, 0, 1, 0], "it counts as fully replicated"
-    assert not [row for rows in scene.state.chunks.sets_to_heal() for row in rows], "it needs no re-replication"
+    assert scene.state.parts.chunks.live_replica_counts(set(SERVERS), 4) == [0, 0, 0, 1, 0], (
+        "it counts as fully replicated"
+    )
+    assert not [row for rows in scene.state.parts.chunks.sets_to_heal() for row in rows], "it needs no re-replication"
 
 
 def test_move_drops_inline_data_and_keeps_all_replicas(scene: Scene) -> None:
     handle = scene.put("/a")
     scene.store(handle, SERVERS[3])
-    chunk = scene.state.chunk(handle)
+    chunk = scene.state.parts.chunks.view(handle)
     assert chunk is not None
     assert (chunk.is_inline, chunk.servers) == (True, SERVERS[3:])
-    assert scene.state.space(None).chunk_stored_size == len(DATA)
+    assert space_status(scene.state.parts, None).chunk_stored_size == len(DATA)
     scene.move(handle, *SERVERS[:2])
-    chunk = scene.state.chunk(handle)
+    chunk = scene.state.parts.chunks.view(handle)
     assert chunk is not None
     assert (chunk.is_inline, chunk.servers) == (False, (*SERVERS[:2], SERVERS[3]))
     assert scene.held() == {}
@@ -139,7 +142,7 @@ def test_replicas_of_deleted_inline_chunk_become_garbage(scene: Scene) -> None:
     with pytest.raises(DfsError):
         scene.apply(ForgetServer(SERVERS[1]))
     scene.apply(m.Delete(scene.call(), "/a", skip_trash=True))
-    assert [(item.handle, item.servers) for item in scene.state.chunks.garbage()] == [(handle, (SERVERS[1],))]
+    assert [(item.handle, item.servers) for item in scene.state.parts.chunks.garbage()] == [(handle, (SERVERS[1],))]
 
 
 def test_commit_over_memory_limit_is_refused(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -167,7 +170,9 @@ def test_checkpoint_and_export_preserve_inline_data(scene: Scene) -> None:
     other = MasterState()
     other.load(pieces)
     other.check_invariants()
-    assert list(other.inline.items()) == list(scene.state.inline.items()), "loading preserves the order"
+    assert list(other.parts.chunks.inline.items()) == list(scene.state.parts.chunks.inline.items()), (
+        "loading preserves the order"
+    )
     assert list(other.dump()) == pieces
     for handle in handles:
         scene.move(handle, *SERVERS[:3])

@@ -23,6 +23,9 @@ from dfs.master.state.commands import (
     SetOptions,
 )
 from dfs.master.state.content import extents as packing
+from dfs.master.state.queries.files import extent_window
+from dfs.master.state.queries.listings import list_directory, list_quotas, list_trash, stat_path
+from dfs.master.state.queries.space import space_status
 from dfs.master.state.tree.trash import RELEASE_STEP_MAX
 from dfs.net import messages as m
 from dfs.net import parts
@@ -75,7 +78,7 @@ class Master:
         return chunk.handle
 
     def names(self, path: str = "/") -> list[str]:
-        return [entry.path for entry in self.state.list_directory(path, "", 1000)[0]]
+        return [entry.path for entry in list_directory(self.state.parts, path, "", 1000)[0]]
 
 
 @pytest.fixture
@@ -86,20 +89,20 @@ def master() -> Master:
 def test_put_creates_parents_only_on_request(master: Master) -> None:
     assert master.refused(m.CommitFile, "/a/b/f", (), (), 3) == "not_found"
     assert master.ok(m.StatReply, m.CommitFile, "/a/b/f", (), (), 3, parents=True).status.size == 0
-    assert master.state.stat("/a").directory_count == 1
+    assert stat_path(master.state.parts, "/a").directory_count == 1
 
 
 def test_overwrite_releases_old_content_and_keeps_inode(master: Master) -> None:
     first = master.put("/f", 10)
-    before = master.state.stat("/f")
+    before = stat_path(master.state.parts, "/f")
     assert master.refused(m.CommitFile, "/f", (), (), 3) == "already_exists"
     second = master.put("/f", 20, overwrite=True)
-    after = master.state.stat("/f")
+    after = stat_path(master.state.parts, "/f")
     assert (after.inode, after.size, after.stored_size) == (before.inode, 20, 60)
     assert after.version > before.version
-    assert (master.state.chunk(first), master.state.chunks.is_garbage(first)) == (None, True)
-    assert master.state.chunk(second) is not None
-    assert master.state.list_trash(0, 10) == ((), False)
+    assert (master.state.parts.chunks.view(first), master.state.parts.chunks.is_garbage(first)) == (None, True)
+    assert master.state.parts.chunks.view(second) is not None
+    assert list_trash(master.state.parts, 0, 10) == ((), False)
 
 
 def test_a_path_never_shows_two_contents_under_one_version(master: Master) -> None:
@@ -113,29 +116,29 @@ def test_a_path_never_shows_two_contents_under_one_version(master: Master) -> No
             master.ok(m.StatReply, m.Rename, "/g", "/f", True)
         else:
             master.put("/f", overwrite=True)
-        seen.add(master.state.stat("/f").version)
+        seen.add(stat_path(master.state.parts, "/f").version)
     assert len(seen) == 4
     with pytest.raises(Conflict, match="changed"):
-        master.state.extents("/f", 0, 10, min(seen))
+        extent_window(master.state.parts, "/f", 0, 10, min(seen))
 
 
 def test_append_adds_to_the_end_and_changes_the_version(master: Master) -> None:
     first = master.put("/f", 10)
-    version = master.state.stat("/f").version
+    version = stat_path(master.state.parts, "/f").version
     chunk = master.chunk(8)
     extents = (parts.NewExtent(0, 4, 4), parts.NewExtent(0, 0, 2))
     master.ok(m.StatReply, m.AppendExtents, "/f", (chunk,), extents)
-    view = master.state.extents("/f", 0, 10, 0)
+    view = extent_window(master.state.parts, "/f", 0, 10, 0)
     assert view.extents == ((first, 0, 10), (chunk.handle, 4, 4), (chunk.handle, 0, 2))
     assert view.status.size == 16
     assert view.status.version > version
-    assert master.state.extents("/f", 2, 1, 0).first_offset == 14
+    assert extent_window(master.state.parts, "/f", 2, 1, 0).first_offset == 14
 
 
 def test_append_of_nothing_changes_nothing(master: Master) -> None:
     master.apply_internal(RaiseLevel(LEVEL))
     master.put("/f")
-    before = master.state.stat("/f")
+    before = stat_path(master.state.parts, "/f")
     master.now_ms += 50
     assert master.ok(m.StatReply, m.AppendExtents, "/f", (), ()).status == before
 
@@ -206,7 +209,7 @@ def test_directory_cannot_be_moved_or_copied_into_itself(master: Master) -> None
 def test_rename_onto_itself_changes_nothing(master: Master) -> None:
     master.apply_internal(RaiseLevel(LEVEL))
     master.put("/f")
-    before = master.state.stat("/f")
+    before = stat_path(master.state.parts, "/f")
     master.now_ms += 9
     assert master.ok(m.StatReply, m.Rename, "/f", "/f").status == before
 
@@ -222,10 +225,10 @@ def test_rename_replaces_empty_directory_from_level_2(master: Master) -> None:
     master.ok(m.SnapshotReply, m.CreateSnapshot, "/old/inner", "s")
     assert master.refused(m.Rename, "/new", "/old/inner", True) == "has_snapshots"
     master.ok(m.SnapshotReply, m.RemoveSnapshot, "/old/inner", "s")
-    inode = master.state.stat("/new").inode
+    inode = stat_path(master.state.parts, "/new").inode
     assert master.ok(m.StatReply, m.Rename, "/new", "/old/inner", True).status.inode == inode
-    assert master.state.stat("/").directory_count == 2
-    assert master.state.list_quotas("/", "", is_effective=False) == ((), False), "the target's quota is dropped"
+    assert stat_path(master.state.parts, "/").directory_count == 2
+    assert list_quotas(master.state.parts, "/", "", is_effective=False) == ((), False), "the target's quota is dropped"
 
 
 def test_rename_never_replaces_a_directory_at_level_1(master: Master) -> None:
@@ -240,27 +243,27 @@ def test_rename_moves_subtree_and_totals(master: Master) -> None:
     master.put("/a/b/c/f", 10, 2, parents=True)
     master.ok(m.StatReply, m.MakeDirectory, "/z")
     master.ok(m.StatReply, m.Rename, "/a/b", "/z/y")
-    status = master.state.stat("/z")
+    status = stat_path(master.state.parts, "/z")
     assert (status.file_count, status.directory_count, status.size, status.stored_size) == (1, 2, 10, 20)
-    assert master.state.stat("/a").file_count == 0
-    assert master.state.stat("/z/y/c/f").size == 10
+    assert stat_path(master.state.parts, "/a").file_count == 0
+    assert stat_path(master.state.parts, "/z/y/c/f").size == 10
 
 
 def test_copy_shares_chunks_until_last_reference_is_dropped(master: Master) -> None:
     handle = master.put("/f")
     copied = master.ok(m.StatReply, m.Copy, "/f", "/g").status
-    assert copied.inode != master.state.stat("/f").inode
+    assert copied.inode != stat_path(master.state.parts, "/f").inode
     master.ok(m.DeleteReply, m.Delete, "/f", skip_trash=True)
-    assert master.state.chunk(handle) is not None
+    assert master.state.parts.chunks.view(handle) is not None
     master.ok(m.DeleteReply, m.Delete, "/g", skip_trash=True)
-    assert master.state.chunks.is_garbage(handle)
+    assert master.state.parts.chunks.is_garbage(handle)
 
 
 def test_a_copy_over_a_file_that_shares_the_chunk_keeps_it(master: Master) -> None:
     handle = master.put("/f")
     master.ok(m.StatReply, m.Copy, "/f", "/g")
     master.ok(m.StatReply, m.Copy, "/f", "/g", overwrite=True)
-    view = master.state.chunk(handle)
+    view = master.state.parts.chunks.view(handle)
     assert view is not None
     assert view.reference_count == 2
     assert master.refused(m.Copy, "/f", "/f", overwrite=True) == "invalid_argument"
@@ -271,8 +274,8 @@ def test_a_recursive_copy_is_independent_of_its_source(master: Master) -> None:
     assert master.refused(m.Copy, "/a", "/c") == "is_a_directory"
     master.ok(m.StatReply, m.Copy, "/a", "/c", recursive=True)
     master.ok(m.DeleteReply, m.Delete, "/a", recursive=True, skip_trash=True)
-    assert master.state.stat("/c/b/f").size == 10
-    assert master.state.stat("/").file_count == 1
+    assert stat_path(master.state.parts, "/c/b/f").size == 10
+    assert stat_path(master.state.parts, "/").file_count == 1
 
 
 @pytest.mark.parametrize("command", [m.Copy, m.SetReplication])
@@ -308,7 +311,7 @@ def test_shared_chunk_goal_is_highest_replication_factor(master: Master) -> None
     master.ok(m.StatReply, m.Copy, "/f", "/g")
 
     def goal() -> int:
-        view = master.state.chunk(handle)
+        view = master.state.parts.chunks.view(handle)
         assert view is not None
         return view.goal
 
@@ -327,18 +330,18 @@ def test_setrep_of_a_tree_counts_files_and_stored_bytes(master: Master) -> None:
     master.put("/a/b/g", 10, 1, parents=True)
     assert master.refused(m.SetReplication, "/a", 2) == "is_a_directory"
     assert master.ok(m.SetReplicationReply, m.SetReplication, "/a", 2, recursive=True).file_count == 2
-    assert [master.state.stat(path).stored_size for path in ("/", "/a", "/a/b")] == [40, 40, 20]
+    assert [stat_path(master.state.parts, path).stored_size for path in ("/", "/a", "/a/b")] == [40, 40, 20]
 
 
 def test_undelete_restores_deleted_tree_unchanged(master: Master) -> None:
     master.put("/a/b/f", parents=True)
-    before = master.state.stat("/a/b/f")
+    before = stat_path(master.state.parts, "/a/b/f")
     reply = master.ok(m.DeleteReply, m.Delete, "/a/b", recursive=True)
-    assert (reply.file_count, reply.size, reply.expires_ms) == (1, 10, master.now_ms + master.state.trash_keep_ms)
+    assert (reply.file_count, reply.size, reply.expires_ms) == (1, 10, master.now_ms + master.state.parts.trash_keep_ms)
     master.ok(m.Done, m.RemoveDirectory, "/a")
     master.ok(m.StatReply, m.Undelete, "/a/b")
-    assert master.state.stat("/a/b/f") == before
-    assert master.state.list_trash(0, 10) == ((), False)
+    assert stat_path(master.state.parts, "/a/b/f") == before
+    assert list_trash(master.state.parts, 0, 10) == ((), False)
 
 
 def test_undelete_defaults_to_newest_entry(master: Master) -> None:
@@ -358,9 +361,9 @@ def test_trash_is_listed_in_pages_oldest_first(master: Master) -> None:
     for name in "abc":
         master.put(f"/{name}")
         master.ok(m.DeleteReply, m.Delete, f"/{name}")
-    first, has_more = master.state.list_trash(0, 2)
+    first, has_more = list_trash(master.state.parts, 0, 2)
     assert ([entry.path for entry in first], has_more) == (["/a", "/b"], True)
-    assert [entry.path for entry in master.state.list_trash(first[-1].trash_id, 2)[0]] == ["/c"]
+    assert [entry.path for entry in list_trash(master.state.parts, first[-1].trash_id, 2)[0]] == ["/c"]
 
 
 def test_trash_expires_by_state_clock_in_bounded_batches(master: Master) -> None:
@@ -369,13 +372,13 @@ def test_trash_expires_by_state_clock_in_bounded_batches(master: Master) -> None
         master.put(f"/{name}")
         master.ok(m.DeleteReply, m.Delete, f"/{name}")
         master.now_ms += 100
-    assert master.state.next_trash_expiry_ms() == 2_000
+    assert master.state.parts.next_trash_expiry_ms() == 2_000
     master.now_ms = 1_999
     assert master.apply_internal(ExpireTrash(10)) == m.EmptyTrashReply(0, 0, False)
     master.now_ms = 2_199
     assert master.apply_internal(ExpireTrash(1)) == m.EmptyTrashReply(1, 10, True)
     assert master.apply_internal(ExpireTrash(10)) == m.EmptyTrashReply(1, 10, False)
-    assert master.state.next_trash_expiry_ms() == 2_200
+    assert master.state.parts.next_trash_expiry_ms() == 2_200
 
 
 def test_state_clock_never_decreases(master: Master) -> None:
@@ -383,7 +386,7 @@ def test_state_clock_never_decreases(master: Master) -> None:
     master.now_ms = 5
     master.put("/b")
     assert master.state.clock_ms == 1_000
-    assert master.state.stat("/b").mtime_ms == 1_000
+    assert stat_path(master.state.parts, "/b").mtime_ms == 1_000
 
 
 @pytest.mark.parametrize("now_ms", [-1, 1 << 62])
@@ -398,13 +401,13 @@ def test_zero_retention_disables_trash(master: Master) -> None:
     master.apply_internal(SetOptions(0, 3))
     handle = master.put("/f")
     assert master.ok(m.DeleteReply, m.Delete, "/f").trash_id == 0
-    assert master.state.chunks.is_garbage(handle)
+    assert master.state.parts.chunks.is_garbage(handle)
 
 
 @pytest.mark.parametrize("options", [SetOptions(-1, 3), SetOptions(5, 0), SetOptions(5, 17)])
 def test_invalid_options_are_refused(master: Master, options: SetOptions) -> None:
     assert isinstance(master.apply_internal(options), m.ErrorReply)
-    assert (master.state.replication, master.state.trash_keep_ms) == (3, 3 * 86_400_000)
+    assert (master.state.parts.replication, master.state.parts.trash_keep_ms) == (3, 3 * 86_400_000)
 
 
 def test_a_large_release_is_spread_over_the_next_commands(master: Master) -> None:
@@ -415,19 +418,19 @@ def test_a_large_release_is_spread_over_the_next_commands(master: Master) -> Non
     master.put("/d/g")
     master.ok(m.DeleteReply, m.Delete, "/d", recursive=True, skip_trash=True)
     assert master.names() == []
-    assert master.state.stat("/").size == 0
+    assert stat_path(master.state.parts, "/").size == 0
     left = []
-    while (view := master.state.chunk(chunk.handle)) is not None:
+    while (view := master.state.parts.chunks.view(chunk.handle)) is not None:
         left.append(view.reference_count)
-        assert master.state.next_trash_expiry_ms() == master.now_ms, "the leader must see that work is pending"
+        assert master.state.parts.next_trash_expiry_ms() == master.now_ms, "the leader must see that work is pending"
         other = MasterState()
         other.load(master.state.dump())
         other.check_invariants()
         master.apply_internal(ExpireTrash(1))
     assert len(left) == 2
     assert left == sorted(left, reverse=True)
-    assert master.state.next_trash_expiry_ms() is None
-    assert master.state.chunks.is_garbage(chunk.handle)
+    assert master.state.parts.next_trash_expiry_ms() is None
+    assert master.state.parts.chunks.is_garbage(chunk.handle)
 
 
 def test_empty_trash_is_bounded_and_reports_more(master: Master, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -443,40 +446,40 @@ def test_empty_trash_is_bounded_and_reports_more(master: Master, monkeypatch: py
 def test_a_released_chunk_is_garbage_until_every_server_has_confirmed(master: Master) -> None:
     handle = master.put("/f", 10)
     master.ok(m.DeleteReply, m.Delete, "/f", skip_trash=True)
-    assert master.state.space(None).garbage_stored_size == 30
+    assert space_status(master.state.parts, None).garbage_stored_size == 30
     master.apply_internal(ForgetGarbage(SERVERS[0], (handle, handle)))
     master.apply_internal(ForgetGarbage(SERVERS[3], (handle,)))
-    assert next(master.state.chunks.garbage()) == (handle, 10, (SERVERS[1], SERVERS[2]), master.now_ms)
+    assert next(master.state.parts.chunks.garbage()) == (handle, 10, (SERVERS[1], SERVERS[2]), master.now_ms)
     master.apply_internal(ForgetGarbage(SERVERS[1], (handle,)))
     master.apply_internal(ChangeReplicas(SERVERS[2], (ReplicaChange(handle, False),)))
-    assert not master.state.chunks.is_garbage(handle)
-    assert master.state.space(None).garbage_stored_size == 0
+    assert not master.state.parts.chunks.is_garbage(handle)
+    assert space_status(master.state.parts, None).garbage_stored_size == 0
 
 
 def test_replicas_are_added_only_with_the_right_content(master: Master) -> None:
     handle = master.put("/f", 10)
     for change in (ReplicaChange(handle, True, 9, 7), ReplicaChange(handle, True, 10, 8)):
         master.apply_internal(ChangeReplicas(SERVERS[3], (change,)))
-        view = master.state.chunk(handle)
+        view = master.state.parts.chunks.view(handle)
         assert view is not None
         assert view.servers == tuple(SERVERS[:3])
     master.apply_internal(ChangeReplicas(SERVERS[3], (ReplicaChange(handle, True, 10, 7),)))
     master.apply_internal(ChangeReplicas(SERVERS[0], (ReplicaChange(handle, False),)))
     master.apply_internal(ChangeReplicas(ServerId(b"?" * 16), (ReplicaChange(handle, True, 10, 7),)))
-    view = master.state.chunk(handle)
+    view = master.state.parts.chunks.view(handle)
     assert view is not None
     assert view.servers == tuple(SERVERS[1:])
 
 
 def test_space_counts_under_replicated_and_missing_chunks(master: Master) -> None:
     handle = master.put("/f", 10)
-    assert master.state.space(None).under_replicated == 0
-    space = master.state.space([SERVERS[2]])
+    assert space_status(master.state.parts, None).under_replicated == 0
+    space = space_status(master.state.parts, [SERVERS[2]])
     assert (space.under_replicated, space.under_replicated_live, space.missing) == (0, 1, 0)
-    assert master.state.space([SERVERS[3]]).missing == 1
+    assert space_status(master.state.parts, [SERVERS[3]]).missing == 1
     for server_id in SERVERS[:3]:
         master.apply_internal(ChangeReplicas(server_id, (ReplicaChange(handle, False),)))
-    space = master.state.space(None)
+    space = space_status(master.state.parts, None)
     assert (space.under_replicated, space.missing, space.chunk_stored_size) == (1, 1, 0)
     assert space.live_size == 10
 
@@ -486,16 +489,16 @@ def test_a_chunk_without_replicas_leaves_no_garbage(master: Master) -> None:
     for server_id in SERVERS[:3]:
         master.apply_internal(ChangeReplicas(server_id, (ReplicaChange(handle, False),)))
     master.ok(m.DeleteReply, m.Delete, "/f", skip_trash=True)
-    assert not master.state.chunks.is_garbage(handle)
-    assert not len(master.state.chunks)
+    assert not master.state.parts.chunks.is_garbage(handle)
+    assert not len(master.state.parts.chunks)
 
 
 def test_server_labels_can_change_and_are_validated(master: Master) -> None:
     master.apply_internal(PutServer(SERVERS[0], "renamed", "other:1", ""))
-    server = master.state.server(SERVERS[0])
+    server = master.state.parts.servers.get(SERVERS[0])
     assert server is not None
     assert (server.name, server.address, server.rack) == ("renamed", "other:1", "")
-    assert [known.server_id for known in master.state.servers()] == SERVERS
+    assert [known.server_id for known in master.state.parts.servers.all()] == SERVERS
     bad = [
         PutServer(ServerId(b"x"), "n", "a", ""),
         PutServer(SERVERS[0], "", "a", ""),
@@ -509,18 +512,18 @@ def test_listings_are_paged_in_code_point_order(master: Master) -> None:
     for name in ("b", "a", "ä", "B", "\U0001f600", "\uffff"):
         master.ok(m.StatReply, m.Touch, f"/{name}")
     assert master.names() == ["B", "a", "b", "ä", "\uffff", "\U0001f600"]
-    page, has_more = master.state.list_directory("/", "a", 2)
+    page, has_more = list_directory(master.state.parts, "/", "a", 2)
     assert ([entry.path for entry in page], has_more) == (["b", "ä"], True)
 
 
 def test_invalid_queries_raise_specific_errors(master: Master) -> None:
     with pytest.raises(NotFound, match="does not exist"):
-        master.state.stat("/nothing")
+        stat_path(master.state.parts, "/nothing")
     with pytest.raises(IsADirectory, match="is a directory"):
-        master.state.extents("/", 0, 1, 0)
+        extent_window(master.state.parts, "/", 0, 1, 0)
     for limit in (0, m.LIST_LIMIT_MAX + 1):
         with pytest.raises(ValueError, match="page size"):
-            master.state.list_directory("/", "", limit)
+            list_directory(master.state.parts, "/", "", limit)
 
 
 def test_handler_bug_returns_internal_error_and_records_traceback(
@@ -549,7 +552,7 @@ def test_very_deep_trees_need_no_recursion(master: Master) -> None:
         master.sequence += 1
         call = parts.CallId(SessionId(b"s" * 16), master.sequence, master.sequence)
         master.state.apply(5, m.Rename(call, f"/t{number}", "/d"))
-    assert master.state.stat("/").directory_count > 1_500
+    assert stat_path(master.state.parts, "/").directory_count > 1_500
     other = MasterState()
     other.load(master.state.dump())
     assert list(other.dump()) == list(master.state.dump())
@@ -557,12 +560,12 @@ def test_very_deep_trees_need_no_recursion(master: Master) -> None:
     master.ok(m.DeleteReply, m.Delete, "/d", recursive=True, skip_trash=True)
     for _ in range(4):
         master.apply_internal(ExpireTrash(1))
-    assert master.state.next_trash_expiry_ms() is None
+    assert master.state.parts.next_trash_expiry_ms() is None
 
 
 def test_path_of_maximum_length_works(master: Master) -> None:
     path = "/" + "/".join(["x" * 255] * 16)
     assert len(path) == PATH_SIZE_MAX
     master.put(path, parents=True)
-    assert master.state.stat(path).size == 10
+    assert stat_path(master.state.parts, path).size == 10
     assert master.refused(m.Touch, path + "x") == "invalid_name"

@@ -15,6 +15,8 @@ import pytest
 from dfs import acl
 from dfs.ids import ChunkHandle
 from dfs.master.state.commands import BeginTail
+from dfs.master.state.queries.files import regular_file
+from dfs.master.state.queries.listings import stat_path
 from dfs.net import messages as m
 from dfs.net.parts import NewAttributes, PackedFile
 from tests.support.in_process.keys import World
@@ -148,7 +150,9 @@ def test_an_access_key_with_an_owner_inherits_the_group():
         user.do(m.Copy, "/d/source", "/d/atomic", recursive=True)
         user.do(m.CopyStep, "/d/source", "/d/steps", 0, "")
         paths = [f"/d/{name}{inner}" for name in ("put", "atomic", "steps") for inner in ("", "/f")]
-        assert {(status.uid, status.gid) for status in map(world.state.stat, paths)} == {(7, GROUP)}
+        assert {(status.uid, status.gid) for status in (stat_path(world.state.parts, path) for path in paths)} == {
+            (7, GROUP)
+        }
 
 
 @pytest.mark.parametrize("level", [3, 4])
@@ -157,7 +161,7 @@ def test_a_copy_step_into_the_root_directory_gets_the_owner_of_the_key(level):
         user = world.key("team", "/", owner=(7, 8))
         world.admin.put("/source/program", attributes=NewAttributes(mode=0o4755))
         user.do(m.CopyStep, "/source", "/", 0, "a")
-        status = world.state.stat("/program")
+        status = stat_path(world.state.parts, "/program")
         assert (status.mode, status.uid, status.gid) == (0o100755, 7, 8)
 
 
@@ -171,4 +175,4 @@ def test_files_with_an_inherited_acl_share_their_attributes():
     master = shared(Master())
     for name in "ab":
         master.put(f"/d/{name}", attributes=CREATOR)
-    assert master.state.file("/d/a").attributes is master.state.file("/d/b").attributes
+    assert regular_file(master.state.parts, "/d/a").attributes is regular_file(master.state.parts, "/d/b").attributes

@@ -11,7 +11,11 @@ from hypothesis import strategies as st
 from dfs import errors
 from dfs.client.objects import ObjectTree
 from dfs.master.state import file_extents
+from dfs.master.state.operations.levels import require_level
 from dfs.master.state.queries import object_listing
+from dfs.master.state.queries.files import regular_file
+from dfs.master.state.queries.listings import list_directory
+from dfs.master.state.queries.object_listing import list_objects
 from dfs.net import messages as m
 from dfs.net.parts import CONTENT_XATTRS, CallId, NewAttributes
 from tests.support.in_process.single_master import SESSION, Master
@@ -48,7 +52,7 @@ def tree_of(master):
     def look(request, _):
         if isinstance(request, m.Stat):
             return m.StatReply(master.stat(request.path))
-        return master.state.list_objects(m.decode(request.type_code, m.encode(request)))
+        return list_objects(master.state.parts, m.decode(request.type_code, m.encode(request)))
 
     core.look = look
     return ObjectTree(SimpleNamespace(_core=core), "/b")
@@ -70,7 +74,7 @@ def keys_of(master):
 
 
 def names_in(master):
-    return [entry.path for entry in master.state.list_directory("/b", "", 100)[0]]
+    return [entry.path for entry in list_directory(master.state.parts, "/b", "", 100)[0]]
 
 
 def expected(keys, prefix, delimiter, after):
@@ -244,7 +248,7 @@ def test_level_2_keeps_its_behaviour():
     master.put("/f")
     assert TAG in dict(master.append("/f", 1).xattrs)
     with pytest.raises(errors.Unsupported):
-        master.state.require_level(m.CommitFile(CallId(SESSION, 1, 1), "/f", (), (), 1, root_depth=0))
+        require_level(master.state.level, m.CommitFile(CallId(SESSION, 1, 1), "/f", (), (), 1, root_depth=0))
 
 
 def test_compose_counts_the_removed_parts_against_the_quota(master):
@@ -254,7 +258,7 @@ def test_compose_counts_the_removed_parts_against_the_quota(master):
     assert master.error(m.ComposeFile, "/b/d/f", 1, ranges) == "quota_exceeded"
     assert master.do(m.ComposeFile, "/b/d/f", 1, ranges, removed="/b/u/id").size == 25
     master.settle()
-    found = file_extents.extents_in(master.state.chunks, master.state.file("/b/d/f"))
+    found = file_extents.extents_in(master.state.parts.chunks, regular_file(master.state.parts, "/b/d/f"))
     assert [(offset, extent.chunk_offset, extent.length) for offset, extent in found] == [(0, 5, 15), (15, 0, 10)]
     assert keys_of(master) == ["d/f"]
 
@@ -284,7 +288,12 @@ def test_compose_takes_ten_thousand_parts_and_may_replace_its_source():
     ranges = tuple(m.FileRange("/b/f", 0, offset, 1) for offset in reversed(range(10_000)))
     assert master.do(m.ComposeFile, "/b/f", 1, ranges, overwrite=True).extent_count == 10_000
     master.settle()
-    assert next(file_extents.extents_in(master.state.chunks, master.state.file("/b/f")))[1].chunk_offset == 9999
+    assert (
+        next(file_extents.extents_in(master.state.parts.chunks, regular_file(master.state.parts, "/b/f")))[
+            1
+        ].chunk_offset
+        == 9999
+    )
 
 
 @pytest.mark.guarantee("A refused S3 deletion deletes nothing")

@@ -10,6 +10,8 @@ from dfs.errors import LimitExceeded, NotADirectory
 from dfs.ids import ChunkHandle, ServerId, SessionId
 from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import PutServer
+from dfs.master.state.queries.files import content_below
+from dfs.master.state.queries.listings import stat_path
 from dfs.net import messages as m
 from dfs.net.parts import CallId, NewChunk, NewExtent, PackedFile
 
@@ -50,17 +52,17 @@ def test_packed_files_share_chunk_until_last_is_deleted() -> None:
     chunk = state.chunk()
     files = [PackedFile(f"/d/{n}", (NewExtent(0, n * 10, 10),)) for n in range(10)]
     assert state.pack([chunk], [*files, PackedFile("/d/empty", ())], parents=True) == []
-    view = state.state.chunk(chunk.handle)
+    view = state.state.parts.chunks.view(chunk.handle)
     assert view is not None
     assert view.reference_count == 10
-    assert state.state.stat("/d").file_count == 11
-    assert state.state.stat("/d").size == 100
+    assert stat_path(state.state.parts, "/d").file_count == 11
+    assert stat_path(state.state.parts, "/d").size == 100
     for n in range(9):
         state.apply(m.Delete(state.call(), f"/d/{n}", skip_trash=True))
-    assert state.state.chunk(chunk.handle) is not None
+    assert state.state.parts.chunks.view(chunk.handle) is not None
     state.apply(m.Delete(state.call(), "/d/9", skip_trash=True))
-    assert state.state.chunk(chunk.handle) is None
-    assert state.state.chunks.is_garbage(chunk.handle)
+    assert state.state.parts.chunks.view(chunk.handle) is None
+    assert state.state.parts.chunks.is_garbage(chunk.handle)
 
 
 @pytest.mark.guarantee("Files in a batch are independent")
@@ -77,9 +79,9 @@ def test_failures_are_per_file_and_unused_chunks_become_garbage() -> None:
     ]
     failures = state.pack([first, second], files)
     assert failures == [(0, "already_exists"), (2, "not_found"), (3, "not_a_directory"), (4, "is_a_directory")]
-    assert state.state.stat("/new").size == 50
-    assert state.state.chunks.is_garbage(second.handle)
-    assert not state.state.chunks.is_garbage(first.handle)
+    assert stat_path(state.state.parts, "/new").size == 50
+    assert state.state.parts.chunks.is_garbage(second.handle)
+    assert not state.state.parts.chunks.is_garbage(first.handle)
 
 
 def test_later_file_of_a_call_replaces_an_earlier_one_of_the_same_name() -> None:
@@ -87,8 +89,8 @@ def test_later_file_of_a_call_replaces_an_earlier_one_of_the_same_name() -> None
     chunk = state.chunk()
     files = [PackedFile("/f", (NewExtent(0, 0, 30),)), PackedFile("/f", (NewExtent(0, 30, 70),))]
     assert state.pack([chunk], files, overwrite=True) == []
-    assert state.state.stat("/f").size == 70
-    view = state.state.chunk(chunk.handle)
+    assert stat_path(state.state.parts, "/f").size == 70
+    view = state.state.parts.chunks.view(chunk.handle)
     assert view is not None
     assert view.reference_count == 1
 
@@ -96,11 +98,11 @@ def test_later_file_of_a_call_replaces_an_earlier_one_of_the_same_name() -> None
 def test_version_precondition_detects_concurrent_write() -> None:
     state = State()
     state.pack([], [PackedFile("/f", ())])
-    version = state.state.stat("/f").version
+    version = stat_path(state.state.parts, "/f").version
     assert state.pack([state.chunk()], [PackedFile("/f", (NewExtent(0, 0, 5),), 0, version)]) == []
     assert state.pack([state.chunk()], [PackedFile("/f", (NewExtent(0, 0, 6),), 0, version)]) == [(0, "conflict")]
     assert state.pack([], [PackedFile("/gone", (), 0, version)]) == [(0, "conflict")]
-    assert state.state.stat("/f").size == 5
+    assert stat_path(state.state.parts, "/f").size == 5
 
 
 def test_commit_many_is_idempotent() -> None:
@@ -109,9 +111,9 @@ def test_commit_many_is_idempotent() -> None:
     files = (PackedFile("/taken", ()), PackedFile("/f", (NewExtent(0, 0, 9),)))
     command = m.CommitMany(state.call(), (state.chunk(),), files, 1)
     reply = state.apply(command)
-    inode = state.state.stat("/f").inode
+    inode = stat_path(state.state.parts, "/f").inode
     assert state.apply(command) == reply
-    assert state.state.stat("/f").inode == inode
+    assert stat_path(state.state.parts, "/f").inode == inode
 
 
 def test_call_with_too_many_files_is_refused_as_a_whole() -> None:
@@ -120,7 +122,7 @@ def test_call_with_too_many_files_is_refused_as_a_whole() -> None:
     reply = state.apply(m.CommitMany(state.call(), (), files, 1))
     assert isinstance(reply, m.ErrorReply)
     assert isinstance(reply.error(), LimitExceeded)
-    assert state.state.stat("/").file_count == 0
+    assert stat_path(state.state.parts, "/").file_count == 0
 
 
 # --- paged listing
@@ -141,7 +143,7 @@ def grown(seed: int) -> tuple[State, random.Random]:
 
 
 def names_after(state: State, after: str) -> list[str]:
-    return [path for path, _, _ in state.state.content_below("/", after)]
+    return [path for path, _, _ in content_below(state.state.parts, "/", after)]
 
 
 @pytest.mark.parametrize("seed", range(3))
@@ -174,7 +176,7 @@ def test_content_below_requires_a_directory() -> None:
     state = State()
     state.pack([], [PackedFile("/f", ())])
     with pytest.raises(NotADirectory):
-        state.state.content_below("/f", "")
+        content_below(state.state.parts, "/f", "")
 
 
 # --- atomic commits
@@ -191,8 +193,8 @@ def test_commit_together_is_atomic() -> None:
     state = State()
     whole = (NewExtent(0, 0, 100),)
     assert together(state, [PackedFile("/d/a", whole), PackedFile("/d/e/b", whole)], parents=True) == ""
-    version = state.state.stat("/d/a").version
-    before = state.state.stat("/")
+    version = stat_path(state.state.parts, "/d/a").version
+    before = stat_path(state.state.parts, "/")
     for files, code in [
         ([PackedFile("/d/new", whole), PackedFile("/d/a", whole)], "already_exists"),
         ([PackedFile("/d/new", whole), PackedFile("/d", whole)], "is_a_directory"),
@@ -202,7 +204,7 @@ def test_commit_together_is_atomic() -> None:
         ([PackedFile("/d/new", whole), PackedFile("/d/other", whole, -1)], "invalid_argument"),
     ]:
         assert together(state, files) == code
-        assert state.state.stat("/") == before
+        assert stat_path(state.state.parts, "/") == before
     assert together(state, [PackedFile("/d/a", whole, 0, version), PackedFile("/d/new", ())]) == ""
 
 

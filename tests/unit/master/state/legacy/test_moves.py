@@ -11,6 +11,9 @@ from dfs.ids import SessionId
 from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import RaiseLevel
 from dfs.master.state.legacy import moves
+from dfs.master.state.operations.request_paths import followed
+from dfs.master.state.queries.listings import list_directory
+from dfs.master.state.queries.open_files import find_files
 from dfs.net import messages as m
 from dfs.net.parts import CallId, Kind
 
@@ -34,7 +37,7 @@ class Tree:
         found, stack = {}, ["/"]
         while stack:
             above = stack.pop()
-            for entry in self.state.list_directory(above, "", 100)[0]:
+            for entry in list_directory(self.state.parts, above, "", 100)[0]:
                 path = f"{above.rstrip('/')}/{entry.path}"
                 found[path] = entry.inode
                 if entry.kind is Kind.DIRECTORY:
@@ -70,7 +73,7 @@ def test_a_file_is_found_wherever_it_was_moved(seed: int) -> None:
             tree.change()
         now = {inode: path for path, inode in tree.inodes().items()}
         files = [seen(before, path) for path in before]
-        reply = tree.state.find_files(m.FindFiles(tuple(files)))
+        reply = find_files(tree.state.parts, m.FindFiles(tuple(files)))
         assert reply.paths == tuple(now.get(file.inodes[0], "") for file in files)
 
 
@@ -82,9 +85,9 @@ def test_file_is_found_without_ancestor_inodes() -> None:
         tree.apply(m.Rename, source, target)
     tree.apply(m.MakeDirectory, "/a/b")
     tree.apply(m.Touch, "/a/b/f")
-    assert tree.state.find_files(m.FindFiles((file,))).paths == ("/moved/b/f",)
+    assert find_files(tree.state.parts, m.FindFiles((file,))).paths == ("/moved/b/f",)
     tree.apply(m.Delete, "/moved", True)
-    assert tree.state.find_files(m.FindFiles((file,))).paths == (None,)
+    assert find_files(tree.state.parts, m.FindFiles((file,))).paths == (None,)
 
 
 def test_evicted_move_is_not_reported_as_deletion(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -92,9 +95,9 @@ def test_evicted_move_is_not_reported_as_deletion(monkeypatch: pytest.MonkeyPatc
     tree = Tree(Random(1))
     file = seen(tree.inodes(), "/a/b/f")
     tree.apply(m.Rename, "/a/b", "/moved")
-    assert tree.state.find_files(m.FindFiles((file,))).paths == ("/moved/f",)
+    assert find_files(tree.state.parts, m.FindFiles((file,))).paths == ("/moved/f",)
     tree.apply(m.Delete, "/d", True)
-    assert tree.state.find_files(m.FindFiles((file,))).paths == (None,)
+    assert find_files(tree.state.parts, m.FindFiles((file,))).paths == (None,)
 
 
 def test_file_moved_out_of_deleted_directory_is_not_reported_deleted(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -103,15 +106,15 @@ def test_file_moved_out_of_deleted_directory_is_not_reported_deleted(monkeypatch
         tree = Tree(Random(1))
         tree.state.apply(1_000, RaiseLevel(LEVEL_ATTRIBUTES))
         file = seen(tree.inodes(), "/a/b/f")
-        before = tree.state.find_files(m.FindFiles((file,))).as_of_us
+        before = find_files(tree.state.parts, m.FindFiles((file,))).as_of_us
         tree.apply(m.Rename, "/a/b/f", "/f")
-        after = tree.state.find_files(m.FindFiles((file,))).as_of_us
+        after = find_files(tree.state.parts, m.FindFiles((file,))).as_of_us
         if is_loaded:
             tree.state.load(list(tree.state.dump()))
         tree.apply(m.Delete, "/a/b", True)
-        assert tree.state.find_files(m.FindFiles((file,), before)).paths == (None,)
+        assert find_files(tree.state.parts, m.FindFiles((file,), before)).paths == (None,)
         another = m.SeenFile("/a/b/g", (1 << 40, *file.inodes[1:]))
-        assert tree.state.find_files(m.FindFiles((another,), after)).paths == ("",)
+        assert find_files(tree.state.parts, m.FindFiles((another,), after)).paths == ("",)
 
 
 def test_file_in_undeleted_directory_is_found() -> None:
@@ -120,9 +123,9 @@ def test_file_in_undeleted_directory_is_found() -> None:
     tree.apply(m.Rename, "/a/b", "/d/b")
     deleted = tree.apply(m.Delete, "/d", True)
     assert isinstance(deleted, m.DeleteReply)
-    assert tree.state.find_files(m.FindFiles((file,))).paths == ("",)
+    assert find_files(tree.state.parts, m.FindFiles((file,))).paths == ("",)
     tree.apply(m.Undelete, "/d", deleted.trash_id)
-    assert tree.state.find_files(m.FindFiles((file,))).paths == ("/d/b/f",)
+    assert find_files(tree.state.parts, m.FindFiles((file,))).paths == ("/d/b/f",)
 
 
 def test_file_in_snapshot_is_not_reported_moved() -> None:
@@ -131,7 +134,7 @@ def test_file_in_snapshot_is_not_reported_moved() -> None:
     tree.apply(m.CreateSnapshot, "/a", "kept")
     tree.apply(m.Delete, "/a/b/f")
     kept = m.SeenFile("/a/.snapshot/kept/b/f", inodes)
-    assert tree.state.find_files(m.FindFiles((kept,))).paths == (None,)
+    assert find_files(tree.state.parts, m.FindFiles((kept,))).paths == (None,)
 
 
 def test_restored_file_is_not_reported_deleted() -> None:
@@ -141,7 +144,7 @@ def test_restored_file_is_not_reported_deleted() -> None:
     tree.apply(m.RestoreSnapshot, "/a", "kept", "b/f")
     file = seen(tree.inodes(), "/a/b/f")
     tree.apply(m.Rename, "/a/b", "/moved")
-    assert tree.state.find_files(m.FindFiles((file,))).paths == ("/moved/f",)
+    assert find_files(tree.state.parts, m.FindFiles((file,))).paths == ("/moved/f",)
 
 
 @pytest.mark.parametrize("is_loaded", [False, True])
@@ -157,12 +160,12 @@ def test_files_with_same_inode_are_not_confused(others_fate: str, is_loaded: boo
     found = tree.inodes()
     files = seen(found, "/a/b/f"), seen(found, "/original")
     assert files[0].inodes[0] == files[1].inodes[0]
-    before = tree.state.find_files(m.FindFiles(files)).as_of_us
+    before = find_files(tree.state.parts, m.FindFiles(files)).as_of_us
     tree.apply(*((m.Rename, "/original", others_fate) if others_fate else (m.Delete, "/original")))
     tree.apply(m.Rename, "/a/b", "/moved")
-    assert tree.state.find_files(m.FindFiles(files, before)).paths == ("/moved/f", others_fate)
+    assert find_files(tree.state.parts, m.FindFiles(files, before)).paths == ("/moved/f", others_fate)
     tree.apply(m.Delete, "/moved", True)
-    assert tree.state.find_files(m.FindFiles(files, before)).paths == (None, others_fate)
+    assert find_files(tree.state.parts, m.FindFiles(files, before)).paths == (None, others_fate)
 
 
 def test_a_file_that_was_moved_twice_is_found_after_a_load() -> None:
@@ -171,7 +174,7 @@ def test_a_file_that_was_moved_twice_is_found_after_a_load() -> None:
     file = seen(tree.inodes(), "/a/b/f")
     for source, target in (("/a/b/f", "/g"), ("/g", "/d/g"), ("/d", "/moved")):
         tree.apply(m.Rename, source, target)
-    assert tree.state.find_files(m.FindFiles((file,))).paths == ("/moved/g",)
+    assert find_files(tree.state.parts, m.FindFiles((file,))).paths == ("/moved/g",)
 
 
 def test_file_is_found_when_symlink_replaces_old_path() -> None:
@@ -183,6 +186,6 @@ def test_file_is_found_when_symlink_replaces_old_path() -> None:
     tree.apply(m.CreateFile, "/a/b/c/f", None, True, False, b"/elsewhere/g")
     tree.apply(m.Rename, "/d/e", "/e")
     tree.apply(m.CreateFile, "/d/e", None, True, False, b"/e")
-    assert tree.state.find_files(tree.state.followed(m.FindFiles(files))).paths == ("/moved/c/f", "/e/f")
+    assert find_files(tree.state.parts, followed(tree.state.parts, m.FindFiles(files))).paths == ("/moved/c/f", "/e/f")
     tree.state.load(list(tree.state.dump()))  # clears the move log; the link still leads to the file
-    assert tree.state.find_files(tree.state.followed(m.FindFiles(files))).paths == (None, "/e/f")
+    assert find_files(tree.state.parts, followed(tree.state.parts, m.FindFiles(files))).paths == (None, "/e/f")

@@ -13,6 +13,10 @@ from dfs.master.state.content import extents
 from dfs.master.state.content.extent_tree import PAGE_MAX
 from dfs.master.state.handlers import content_commands
 from dfs.master.state.legacy import index_build
+from dfs.master.state.operations.request_paths import followed
+from dfs.master.state.queries.listings import list_directory
+from dfs.master.state.queries.open_files import plan_pins
+from dfs.master.state.queries.space import space_status
 from dfs.master.state.tree import restore, sharing
 from dfs.master.state.tree.inodes import InodeIndex
 from dfs.net import messages as m
@@ -96,8 +100,8 @@ def test_quota_listing_waits_for_restore():
     slow_restore(master)
     master.do(m.RestoreSnapshot, "/d", "s")
     with pytest.raises(Overloaded):
-        master.state.followed(m.ListQuotas("/"))
-    master.state.followed(m.ListQuotas("/", is_effective=True))
+        followed(master.state.parts, m.ListQuotas("/"))
+    followed(master.state.parts, m.ListQuotas("/", is_effective=True))
 
 
 def test_restore_recreates_name_that_is_no_longer_accepted():
@@ -158,7 +162,9 @@ def test_batch_defers_link_counts_beyond_its_budget(kind, monkeypatch):
     assert {(master.stat(path).size, master.stat(path).link_count) for path in paths} == {(0, 1)}
     master.reloads = True
     master.serve(60)
-    assert {(entry.size, entry.link_count) for entry in master.state.list_directory("/links", "", 99)[0]} == {(10, 4)}
+    assert {(entry.size, entry.link_count) for entry in list_directory(master.state.parts, "/links", "", 99)[0]} == {
+        (10, 4)
+    }
 
 
 def test_commands_that_update_too_many_links_are_refused(monkeypatch):
@@ -214,7 +220,7 @@ def test_migration_step_counts_the_entries_of_renumbered_directories(monkeypatch
     monkeypatch.setattr(master.state, "check_invariants", lambda: None)
     lookups = count_calls(monkeypatch, InodeIndex, "has")
     master.apply(RaiseLevel(LEVEL))
-    while not master.state.is_indexed:
+    while not master.state.parts.is_indexed:
         assert len(lookups) < 500
         lookups.clear()
         master.apply(ExpireTrash(0))
@@ -227,7 +233,7 @@ def test_keep_open_and_stat_by_inode_do_not_resolve_every_link(monkeypatch):
     link_many(master, "/d/f", 40)
     master.keep_open()
     lookups = count_calls(monkeypatch, InodeIndex, "entries")
-    assert master.state.plan_pins([inode]) is None
+    assert plan_pins(master.state.parts, [inode]) is None
     assert master.stat(at_inode(inode)).path == "/d/f"
     assert len(lookups) < 10
 
@@ -268,7 +274,7 @@ def test_tail_of_linked_file_does_not_keep_deleted_tree():
     assert begin_tail(master, "/log") == m.Done()
     master.do(m.EmptyTrash)
     master.serve(60)
-    assert master.state.space(None).unlinked_size <= 1
+    assert space_status(master.state.parts, None).unlinked_size <= 1
     assert master.apply(CommitTail("/log", TAIL, 5, 9, SERVERS, (), ())) == m.Done()
     master.serve(60)
     assert (master.stat("/log").size, master.stat("/log").link_count) == (6, 1)
@@ -281,7 +287,7 @@ def test_tail_of_deleted_file_does_not_block_commands_on_root():
     master.do(m.Delete, "/log")
     assert begin_tail(master, at_inode(inode)) == m.Done()
     assert master.error(m.CreateSnapshot, "/", "s") is None
-    assert master.state.tails.below("/") == []
+    assert master.state.parts.tails.below("/") == []
 
 
 @pytest.mark.parametrize("way", ["other name", "two names", "deleted"])
@@ -295,7 +301,7 @@ def test_room_for_tail_is_what_begin_tail_accepts(way):
         path = "/outside" if way == "other name" else "/q/g"
         master.do(m.Link, "/q/f", path)
     master.do(m.SetQuota, "/q", stored_size=50)
-    left, where = master.state.room_at(master.stat(path).path)
+    left, where = master.state.parts.room_at(master.stat(path).path)
     assert where == "/q"
     assert begin_tail(master, path, left + 1).code == "quota_exceeded"
     assert begin_tail(master, path, left) == m.Done()

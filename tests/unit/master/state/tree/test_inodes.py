@@ -15,6 +15,11 @@ from dfs.errors import Conflict, InvalidName, NotFound, Overloaded
 from dfs.feature_level import LEVEL, LEVEL_ATTRIBUTES
 from dfs.ids import ChunkHandle
 from dfs.master.state.commands import BeginTail, CommitTail, ExpireLocks, ExpireTrash, RaiseLevel
+from dfs.master.state.operations.request_paths import followed
+from dfs.master.state.queries.files import contents_of
+from dfs.master.state.queries.listings import list_quotas, list_tree
+from dfs.master.state.queries.open_files import find_files
+from dfs.master.state.queries.space import space_status
 from dfs.master.state.tree import inodes
 from dfs.net import messages as m
 from dfs.net.parts import HOLE_NUMBER, Kind, NewAttributes, NewExtent, PackedFile
@@ -53,8 +58,8 @@ def test_bare_inode_of_symlink_is_not_followed():
     master = Master()
     master.put("/f")
     link = master.do(m.CreateFile, "/l", link=b"f")
-    assert master.state.followed(m.Stat(at_inode(link.inode))).path == "/l"
-    assert master.state.followed(m.Stat(at_inode(1, "l"))).path == "/f"
+    assert followed(master.state.parts, m.Stat(at_inode(link.inode))).path == "/l"
+    assert followed(master.state.parts, m.Stat(at_inode(1, "l"))).path == "/f"
 
 
 @pytest.mark.parametrize("path", ["/\0", "/\0t1", "/\0t1/f", "/\0u1", "/\x000", "/\x002/../f", "/\x002/"])
@@ -65,7 +70,7 @@ def test_request_cannot_name_internal_paths(path):
     assert master.error(m.Touch, path) == InvalidName.code
     assert master.error(m.CommitMany, (), (PackedFile(path, ()),), 1, True) == InvalidName.code
     with pytest.raises(InvalidName):
-        list(master.state.contents([path]))
+        list(contents_of(master.state.parts, [path]))
 
 
 def test_level_2_refuses_inode_paths():
@@ -96,7 +101,7 @@ def test_space_is_released_immediately_without_mounts():
     master = Master()
     inode = master.put("/f").inode
     master.do(m.Delete, "/f", skip_trash=True)
-    assert master.state.space(None).garbage_count == 1
+    assert space_status(master.state.parts, None).garbage_count == 1
     with pytest.raises(Conflict):
         master.stat(at_inode(inode))
 
@@ -118,9 +123,9 @@ def test_open_file_outlives_its_name_until_reports_stop(way):
         master.keep_open(inode)
     status = master.append(at_inode(inode), 3)
     assert (status.size, status.link_count) == (8, 0)
-    assert master.state.space(None).unlinked_size == 8, "the rest of a deleted tree is released"
+    assert space_status(master.state.parts, None).unlinked_size == 8, "the rest of a deleted tree is released"
     master.serve(60)
-    assert master.state.space(None).unlinked_count == 0
+    assert space_status(master.state.parts, None).unlinked_count == 0
     assert master.error(m.Touch, at_inode(inode)) == Conflict.code
 
 
@@ -144,7 +149,7 @@ def test_unlinked_file_cannot_outgrow_its_former_quota():
     master.append(path, 10)
     assert master.error(m.AppendExtents, path, *master.content(10)) == "quota_exceeded"
     assert master.do(m.Link, path, "/d/f").link_count == 1
-    assert master.state.space(None).unlinked_count == 0
+    assert space_status(master.state.parts, None).unlinked_count == 0
 
 
 @pytest.mark.guarantee("Open files outlive their names")
@@ -152,7 +157,7 @@ def test_tail_of_deleted_file_follows_it_out_of_the_trash():
     master = Master(reloads=True)
     status, handle = master.put("/log"), ChunkHandle(b"t" * 16)
     master.do(m.Delete, "/log")
-    path = master.state.followed(m.OpenTail(at_inode(status.inode))).path
+    path = followed(master.state.parts, m.OpenTail(at_inode(status.inode))).path
     assert master.apply(BeginTail(path, status.inode, status.version, handle, SERVERS, 100)) == m.Done()
     master.do(m.EmptyTrash)
     master.serve(100)
@@ -216,7 +221,7 @@ def test_exchange_swaps_quotas_and_snapshots_with_their_directories():
     master.do(m.Exchange, "/a", "/b")
     assert master.stat("/a").kind is Kind.FILE
     assert master.stat("/b/.snapshot/s/f").size == 10
-    assert [quota.path for quota in master.state.list_quotas("/", "", is_effective=False)[0]] == ["/b"]
+    assert [quota.path for quota in list_quotas(master.state.parts, "/", "", is_effective=False)[0]] == ["/b"]
     assert master.error(m.Exchange, "/b", "/b/f") == "invalid_argument"
 
 
@@ -295,8 +300,8 @@ def test_partly_restored_tree_is_not_visible():
     assert master.do(m.RestoreSnapshot, "/d", "s").file_count == 3
     for request in (m.Stat("/d/sub/c"), m.ListDirectory("/d", "", 10), m.ListTree("/", "", 10)):
         with pytest.raises(Overloaded):
-            master.state.followed(request)
-    assert master.state.followed(m.Stat("/other")).path == "/other"
+            followed(master.state.parts, request)
+    assert followed(master.state.parts, m.Stat("/other")).path == "/other"
     assert master.stat("/d").file_count == 3
 
 
@@ -323,7 +328,7 @@ def test_migration_retires_a_duplicate_inode():
     master.apply(RaiseLevel(LEVEL))
     assert len({inode, master.stat("/d/f").inode, master.stat("/d/g").inode}) == 3
     assert master.error(m.Truncate, at_inode(inode), 0) == Conflict.code
-    assert master.state.find_files(m.FindFiles((m.SeenFile("/d/g", (inode,)),))).paths == (None,)
+    assert find_files(master.state.parts, m.FindFiles((m.SeenFile("/d/g", (inode,)),))).paths == (None,)
 
 
 OPERATIONS = (
@@ -370,7 +375,7 @@ class Model:
         master, path, other = self.master, self.pick(), self.pick()
         (entries, name), (other_entries, other_name) = self.slot(path), self.slot(other)
         node, target = entries.get(name), other_entries.get(other_name)
-        is_file, is_indexed = node is not None and node.entries is None, master.state.is_indexed
+        is_file, is_indexed = node is not None and node.entries is None, master.state.parts.is_indexed
         is_nested = f"{other}/".startswith(f"{path}/") or f"{path}/".startswith(f"{other}/")
         can_replace = target is None or (is_file and target.entries is None)
         match self.rng.choice(OPERATIONS):
@@ -453,13 +458,13 @@ class Model:
         while self.master.state._parts.restore is not None:
             self.master.apply(ExpireTrash(0))
         for prefix, root in [("/", self.root), *((f"/.snapshot/{k}", tree) for k, tree in self.snapshots.items())]:
-            found = {f"/{status.path}": status for status in self.master.state.list_tree(prefix, "", 1000)[0]}
+            found = {f"/{status.path}": status for status in list_tree(self.master.state.parts, prefix, "", 1000)[0]}
             expected = dict(self.walk(root))
             assert found.keys() == expected.keys()
             files = {path: node for path, node in expected.items() if node.entries is None}
             for path, node in files.items():
                 assert (found[path].size, found[path].mode & 0o777) == (node.size, node.mode), path
-            if root is self.root and self.master.state.is_indexed:
+            if root is self.root and self.master.state.parts.is_indexed:
                 pairs = {(found[path].inode, node) for path, node in files.items()}
                 assert len(pairs) == len({inode for inode, _ in pairs}) == len(set(files.values()))
 
@@ -497,7 +502,7 @@ def run_history(seed, *, reloads):
         model.master.do(m.Delete, f"/{name}", True)
     model.master.do(m.EmptyTrash)
     model.master.serve(60)
-    space = model.master.state.space(None)
+    space = space_status(model.master.state.parts, None)
     assert (space.chunk_count, space.inode_count) == (0, 1), "something was never released"
 
 

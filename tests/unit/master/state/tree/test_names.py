@@ -13,6 +13,7 @@ from dfs.feature_level import LEVEL
 from dfs.ids import SessionId
 from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import RaiseLevel
+from dfs.master.state.queries.listings import stat_path
 from dfs.master.state.tree import path_bounds
 from dfs.master.state.tree.nodes import Directory
 from dfs.net import messages as m
@@ -62,7 +63,7 @@ def test_move_or_copy_exceeding_path_depth_is_refused(deep: Tree, verb: tuple[ty
     kind, *options = verb
     assert deep.is_refused(kind, "/a", "/1/2/3/4/5/6/7/8/9/10/a", *options)
     assert not deep.is_refused(kind, "/a", "/1/2/3/4/5/6/7/8/9/a", *options), "one component fewer fits"
-    assert deep.state.stat(f"/1/2/3/4/5/6/7/8/9/a{DEEP}/f").size == 0
+    assert stat_path(deep.state.parts, f"/1/2/3/4/5/6/7/8/9/a{DEEP}/f").size == 0
     deep.state.check_invariants()
 
 

@@ -19,6 +19,8 @@ from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import ExpireTrash, PutServer, RaiseLevel
 from dfs.master.state.content import extents as packing
 from dfs.master.state.handlers import snapshot_commands
+from dfs.master.state.queries.files import extent_window
+from dfs.master.state.queries.listings import list_directory, list_quotas, list_snapshots, stat_path
 from dfs.master.state.tree import quotas, sharing
 from dfs.master.state.views import Extent
 from dfs.net import messages as m
@@ -88,10 +90,10 @@ class Master:
         return self.ok(m.StatReply, m.WriteRange, path, offset, (chunk,), (extent,), **kwargs).status
 
     def names(self, path: str = "/") -> list[str]:
-        return [entry.path for entry in self.state.list_directory(path, "", 1000)[0]]
+        return [entry.path for entry in list_directory(self.state.parts, path, "", 1000)[0]]
 
     def extents(self, path: str) -> list[Extent]:
-        return list(self.state.extents(path, 0, 1000, 0).extents)
+        return list(extent_window(self.state.parts, path, 0, 1000, 0).extents)
 
 
 @pytest.fixture
@@ -120,7 +122,7 @@ def test_snapshot_is_unaffected_by_later_changes(master: Master) -> None:
     assert master.names("/d") == []
     assert master.names("/d/.snapshot") == ["s"]
     assert master.names("/d/.snapshot/s") == ["e", "gone"]
-    status = master.state.stat("/d/.snapshot/s/e/f")
+    status = stat_path(master.state.parts, "/d/.snapshot/s/e/f")
     assert (status.size, status.replication, status.mtime_ms) == (10, 3, 1_000)
     assert master.extents("/d/.snapshot/s/e/f") == [Extent(kept, 0, 10)]
 
@@ -130,13 +132,13 @@ def test_chunk_is_released_with_last_file_or_snapshot(master: Master) -> None:
     handle = master.put("/d/f")
     master.ok(m.SnapshotReply, m.CreateSnapshot, "/d", "s")
     master.ok(m.DeleteReply, m.Delete, "/d/f", skip_trash=True)
-    assert master.state.chunk(handle) is not None
+    assert master.state.parts.chunks.view(handle) is not None
     master.ok(m.StatReply, m.Copy, "/d/.snapshot/s/f", "/copy")
     master.ok(m.SnapshotReply, m.RemoveSnapshot, "/d", "s")
-    assert master.state.chunk(handle) is not None
+    assert master.state.parts.chunks.view(handle) is not None
     master.ok(m.DeleteReply, m.Delete, "/copy", skip_trash=True)
-    assert master.state.chunk(handle) is None
-    assert master.state.chunks.is_garbage(handle)
+    assert master.state.parts.chunks.view(handle) is None
+    assert master.state.parts.chunks.is_garbage(handle)
 
 
 def calls_during(action: Callable[[], Any]) -> int:
@@ -205,8 +207,8 @@ def test_large_directory_is_copied_incrementally_and_retry_succeeds(large: Maste
     ]
     assert all(reply.code == "overloaded" for reply in replies if isinstance(reply, m.ErrorReply))
     assert large.apply(touch) == replies[-1], "the final result is stored in the session"
-    assert large.state.stat("/d/5").mtime_ms == 77
-    assert large.state.stat("/d/.snapshot/s/5").mtime_ms == 1_000
+    assert stat_path(large.state.parts, "/d/5").mtime_ms == 77
+    assert stat_path(large.state.parts, "/d/.snapshot/s/5").mtime_ms == 1_000
 
 
 def test_commit_many_waits_as_a_whole_for_incremental_copy(large: Master) -> None:
@@ -223,12 +225,12 @@ def test_commit_many_waits_as_a_whole_for_incremental_copy(large: Master) -> Non
 
 
 def test_any_command_advances_incremental_copy(large: Master) -> None:
-    assert large.state.next_trash_expiry_ms() is None
+    assert large.state.parts.next_trash_expiry_ms() is None
     assert large.refused(m.Touch, "/d/5").code == "overloaded"
-    assert large.state.next_trash_expiry_ms() == large.state.clock_ms
+    assert large.state.parts.next_trash_expiry_ms() == large.state.clock_ms
     large.ok(m.StatReply, m.Touch, "/other/f")
     large.apply(ExpireTrash(1))
-    assert large.state.next_trash_expiry_ms() is None
+    assert large.state.parts.next_trash_expiry_ms() is None
     large.ok(m.StatReply, m.Touch, "/d/5")
 
 
@@ -244,7 +246,7 @@ def test_incremental_copy_resumes_from_checkpoint(large: Master) -> None:
     for _ in range(4):
         assert large.call(m.Touch, "/d/5", 77) == other.call(m.Touch, "/d/5", 77)
         assert list(large.state.dump()) == list(other.state.dump())
-    assert other.state.stat("/d/5").mtime_ms == 77
+    assert stat_path(other.state.parts, "/d/5").mtime_ms == 77
 
 
 @pytest.mark.parametrize("steps", [0, 1, 5])
@@ -255,9 +257,9 @@ def test_unneeded_incremental_copy_is_discarded(large: Master, steps: int) -> No
     large.ok(m.SnapshotReply, m.RemoveSnapshot, "/d", "s")
     handle = large.extents("/d/5")[0].handle
     large.ok(m.DeleteReply, m.Delete, "/d/5", skip_trash=True)
-    assert large.state.chunk(handle) is None
+    assert large.state.parts.chunks.view(handle) is None
     large.ok(m.DeleteReply, m.Delete, "/d", recursive=True, skip_trash=True)
-    assert len(large.state.chunks) == 1
+    assert len(large.state.parts.chunks) == 1
 
 
 def test_partial_restore_in_large_directory_needs_manual_safety_snapshot(large: Master) -> None:
@@ -295,8 +297,8 @@ def test_checkpoint_predating_snapshots_loads() -> None:
     state = MasterState()
     state.load(pieces)
     state.check_invariants()
-    assert [entry.path for entry in state.list_directory("/d", "", 9)[0]] == ["e", "f"]
-    assert state.list_snapshots("/", ("", ""))[0] == ()
+    assert [entry.path for entry in list_directory(state.parts, "/d", "", 9)[0]] == ["e", "f"]
+    assert list_snapshots(state.parts, "/", ("", ""))[0] == ()
 
 
 @pytest.mark.guarantee("Snapshots are immutable")
@@ -442,11 +444,11 @@ def test_quota_follows_rename_and_is_dropped_on_delete(master: Master) -> None:
     master.put("/a/q/f")
     master.ok(m.QuotaReply, m.SetQuota, "/a/q", 1)
     master.ok(m.StatReply, m.Rename, "/a", "/b")
-    assert [quota.path for quota in master.state.list_quotas("/", "", is_effective=False)[0]] == ["/b/q"]
+    assert [quota.path for quota in list_quotas(master.state.parts, "/", "", is_effective=False)[0]] == ["/b/q"]
     assert master.refused(m.Touch, "/b/q/new").code == "quota_exceeded"
-    assert [q.path for q in master.state.list_quotas("/b/q/f", "", is_effective=True)[0]] == ["/b/q"]
+    assert [q.path for q in list_quotas(master.state.parts, "/b/q/f", "", is_effective=True)[0]] == ["/b/q"]
     master.ok(m.DeleteReply, m.Delete, "/b", recursive=True)
-    assert master.state.list_quotas("/", "", is_effective=False)[0] == ()
+    assert list_quotas(master.state.parts, "/", "", is_effective=False)[0] == ()
 
 
 def test_trash_and_snapshots_do_not_count_towards_quota(master: Master) -> None:
@@ -455,7 +457,7 @@ def test_trash_and_snapshots_do_not_count_towards_quota(master: Master) -> None:
     master.ok(m.SnapshotReply, m.CreateSnapshot, "/q", "s")
     master.ok(m.DeleteReply, m.Delete, "/q/a")
     master.put("/q/b")
-    quota = master.state.list_quotas("/q", "", is_effective=False)[0][0]
+    quota = list_quotas(master.state.parts, "/q", "", is_effective=False)[0][0]
     assert (quota.names_used, quota.stored_size_used) == (1, 30)
 
 
@@ -493,13 +495,13 @@ def test_overwrite_splits_extent_and_frees_covered_chunks(master: Master) -> Non
     ]
     assert (status.size, status.extent_count) == (10, 3)
     master.write("/f", 0, 12)
-    assert master.state.chunk(old) is None
+    assert master.state.parts.chunks.view(old) is None
     assert [extent.length for extent in master.extents("/f")] == [12]
 
 
 def test_overwrite_of_stale_version_or_past_end_is_refused_at_level_1(master: Master) -> None:
     master.put("/f", 10)
-    version = master.state.stat("/f").version
+    version = stat_path(master.state.parts, "/f").version
     master.write("/f", 0, 5, version=version)
     chunk, extent = master.chunk(5), parts.NewExtent(0, 0, 5)
     assert master.refused(m.WriteRange, "/f", 0, (chunk,), (extent,), version).code == "conflict"
@@ -510,7 +512,7 @@ def test_overwrite_of_stale_version_or_past_end_is_refused_at_level_1(master: Ma
 def test_merging_extents_keeps_mtime_and_requires_version(master: Master) -> None:
     master.put("/f", 10)
     master.ok(m.StatReply, m.Touch, "/f", 77)
-    status = master.write("/f", 0, 10, version=master.state.stat("/f").version, is_same_content=True)
+    status = master.write("/f", 0, 10, version=stat_path(master.state.parts, "/f").version, is_same_content=True)
     assert (status.mtime_ms, status.extent_count) == (77, 1)
     chunk, extent = master.chunk(5), parts.NewExtent(0, 0, 5)
     for version, offset in ((0, 0), (status.version, 6)):
@@ -528,9 +530,9 @@ def test_truncate_shortens_but_cannot_extend_at_level_1(master: Master) -> None:
     assert master.ok(m.StatReply, m.Truncate, "/f", 13).status.size == 13
     assert master.extents("/f") == [Extent(first, 0, 10), Extent(second, 0, 3)]
     master.ok(m.StatReply, m.Truncate, "/f", 10)
-    assert master.state.chunk(second) is None
+    assert master.state.parts.chunks.view(second) is None
     assert master.ok(m.StatReply, m.Truncate, "/f", 0).status.extent_count == 0
-    assert master.state.chunk(first) is None
+    assert master.state.parts.chunks.view(first) is None
 
 
 def test_concat_appends_in_order_and_optionally_keeps_sources(master: Master) -> None:

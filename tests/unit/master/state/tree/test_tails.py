@@ -13,6 +13,8 @@ from dfs.ids import ChunkHandle, ServerId, SessionId
 from dfs.master.admin.export import export_lines, load_export
 from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import BeginTail, ChangeReplicas, CommitTail, ForgetAppenders, PutServer, ReplicaChange
+from dfs.master.state.queries.files import content_below, extent_window
+from dfs.master.state.queries.listings import list_directories, stat_path
 from dfs.master.state.tree import tails as limits
 from dfs.net import messages as m
 from dfs.net import parts
@@ -50,13 +52,13 @@ class Master:
         return ChunkHandle(b"%010d" % next(self._handles) + self.now_ms.to_bytes(6, "big"))
 
     def begin(self, path: str = "/log", **changed: Any) -> m.Message:
-        status = self.state.stat(path) if self.exists(path) else None
+        status = stat_path(self.state.parts, path) if self.exists(path) else None
         inode, version = (status.inode, status.version) if status is not None else (0, 0)
         fields = {"path": path, "inode": inode, "version": version, "handle": self.handle(), "servers": SERVERS}
         return self.apply(BeginTail(**{**fields, "size_max": 100, "reserves": True, **changed}))
 
     def commit(self, length: int, *appenders: AppenderState, path: str = "/log", **changed: Any) -> m.Message:
-        tail = self.state.tails.at(path)
+        tail = self.state.parts.tails.at(path)
         handle = tail.handle if tail is not None else self.handle()
         fields = {"path": path, "handle": handle, "length": length, "crc": 7 if length else 0}
         fields |= {"servers": SERVERS if length else (), "appenders": appenders, "closed": ()}
@@ -64,7 +66,7 @@ class Master:
 
     def exists(self, path: str) -> bool:
         try:
-            self.state.stat(path)
+            stat_path(self.state.parts, path)
         except NotFound:
             return False
         return True
@@ -85,35 +87,35 @@ def test_sealed_tail_is_appended_to_its_file(master: Master) -> None:
     assert master.commit(60) == m.Done()
     assert master.begin() == m.Done()
     assert master.commit(40) == m.Done()
-    view = master.state.extents("/log", 0, 10, 0)
+    view = extent_window(master.state.parts, "/log", 0, 10, 0)
     assert [extent.length for extent in view.extents] == [60, 40]
     assert (view.status.size, view.status.extent_count) == (100, 2)
 
 
 def test_empty_tail_leaves_file_unchanged(master: Master) -> None:
     master.begin()
-    before = master.state.stat("/log")
+    before = stat_path(master.state.parts, "/log")
     assert master.commit(0) == m.Done()
-    assert master.state.stat("/log") == before
-    assert master.state.tails.at("/log") is None
+    assert stat_path(master.state.parts, "/log") == before
+    assert master.state.parts.tails.at("/log") is None
 
 
 def test_a_file_has_one_tail_and_a_tail_is_sealed_once(master: Master) -> None:
     master.begin()
     assert refusal(master.begin()) == Conflict.code
-    tail = master.state.tails.at("/log")
+    tail = master.state.parts.tails.at("/log")
     assert tail is not None
     master.commit(10)
     assert refusal(master.commit(20, handle=tail.handle)) == Conflict.code
     master.begin()
     assert refusal(master.commit(20, handle=tail.handle)) == Conflict.code, "a stale seal must not close the next tail"
-    assert master.state.stat("/log").size == 10
+    assert stat_path(master.state.parts, "/log").size == 10
 
 
 def test_begin_tail_requires_expected_inode_and_version(master: Master) -> None:
     master.begin()
     master.commit(10)
-    status = master.state.stat("/log")
+    status = stat_path(master.state.parts, "/log")
     assert refusal(master.begin(version=status.version - 1)) == Conflict.code
     assert refusal(master.begin(inode=0, version=0)) == Conflict.code
     assert refusal(master.begin(path="/other", inode=status.inode, version=status.version)) == Conflict.code
@@ -133,13 +135,13 @@ def test_invalid_tails_and_seals_are_refused(master: Master) -> None:
 def test_only_a_tail_from_before_an_import_is_sealed_outside_its_chain(master: Master) -> None:
     master.begin(servers=SERVERS[:2])
     assert refusal(master.commit(10, servers=SERVERS[2:])) == InvalidArgument.code
-    tail = master.state.tails.at("/log")
+    tail = master.state.parts.tails.at("/log")
     assert tail is not None
     imported = Master()
     imported.state = load_export(export_lines(master.state.dump(), cluster="demo", log_index=7), "file")
     imported.now_ms = NOW_MS + 1
     assert imported.commit(10, servers=SERVERS[2:]) == m.Done()
-    chunk = imported.state.chunk(tail.handle)
+    chunk = imported.state.parts.chunks.view(tail.handle)
     assert chunk is not None
     assert chunk.servers == SERVERS[2:]
 
@@ -190,7 +192,7 @@ def test_bulk_locate_omits_extents_of_file_with_open_tail(master: Master) -> Non
     master.call(m.Touch, "/d/still")
     master.begin("/d/log")
     for path, above in (("/d", ""), ("/", "d/")):
-        located = {name: extents for name, _, extents in master.state.content_below(path, "")}
+        located = {name: extents for name, _, extents in content_below(master.state.parts, path, "")}
         assert located.pop("d", ()) == ()
         assert located == {f"{above}log": None, f"{above}still": ()}
 
@@ -211,25 +213,25 @@ def test_unrelated_commands_do_not_wait_for_seal(master: Master) -> None:
 def test_appenders_survive_seal_rename_and_overwrite(master: Master) -> None:
     master.begin()
     master.commit(10, AppenderState(A, 3, (4, 8)), AppenderState(B, 1, (0,)))
-    inode = master.state.stat("/log").inode
+    inode = stat_path(master.state.parts, "/log").inode
     master.call(m.Rename, "/log", "/moved")
     master.begin("/moved")
     master.commit(10, AppenderState(A, 5, (18,)), path="/moved", closed=(B,))
     master.call(m.CommitFile, "/moved", (), (), 3, True)
-    assert master.state.tails.seeds(inode) == (AppenderState(A, 5, (18,)),)
+    assert master.state.parts.tails.seeds(inode) == (AppenderState(A, 5, (18,)),)
 
 
 def test_only_idle_appenders_expire(master: Master) -> None:
     master.begin()
     master.commit(10, AppenderState(A, 3, ()))
-    inode = master.state.stat("/log").inode
+    inode = stat_path(master.state.parts, "/log").inode
     master.now_ms += DAY_MS // 2
     master.begin()
     master.commit(10, AppenderState(B, 1, ()))
     master.now_ms += DAY_MS // 2
     master.apply(ForgetAppenders(DAY_MS, 10))
-    assert master.state.tails.seeds(inode) == (AppenderState(B, 1, ()),)
-    assert not master.state.tails.has_idle_appenders(DAY_MS, master.state.clock_ms)
+    assert master.state.parts.tails.seeds(inode) == (AppenderState(B, 1, ()),)
+    assert not master.state.parts.tails.has_idle_appenders(DAY_MS, master.state.clock_ms)
 
 
 def test_tail_and_appender_limits_are_enforced(master: Master, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -245,19 +247,19 @@ def test_tail_and_appender_limits_are_enforced(master: Master, monkeypatch: pyte
 def test_reader_of_prefix_version_continues_during_appends(master: Master) -> None:
     master.begin()
     master.commit(10)
-    version = master.state.stat("/log").version
+    version = stat_path(master.state.parts, "/log").version
     master.begin()
     master.commit(10)
     master.begin()
     master.commit(10)
-    assert len(master.state.extents("/log", 0, 10, version).extents) == 3
+    assert len(extent_window(master.state.parts, "/log", 0, 10, version).extents) == 3
     master.call(m.CommitFile, "/log", (), (), 3, True)
-    replaced = master.state.stat("/log").version
+    replaced = stat_path(master.state.parts, "/log").version
     master.begin()
     master.commit(10)
     with pytest.raises(Conflict):
-        master.state.extents("/log", 0, 10, version)
-    assert len(master.state.extents("/log", 0, 10, replaced).extents) == 1
+        extent_window(master.state.parts, "/log", 0, 10, version)
+    assert len(extent_window(master.state.parts, "/log", 0, 10, replaced).extents) == 1
 
 
 def test_dumps_and_exports_keep_tails_and_appenders(master: Master) -> None:
@@ -272,8 +274,10 @@ def test_dumps_and_exports_keep_tails_and_appenders(master: Master) -> None:
     for other in (loaded, imported):
         other.check_invariants()
         assert list(other.dump())[1:] == list(master.state.dump())[1:], "only the header's creation time may differ"
-        assert other.tails.all() == master.state.tails.all()
-        assert other.tails.seeds(other.stat("/a").inode) == master.state.tails.seeds(master.state.stat("/a").inode)
+        assert other.parts.tails.all() == master.state.parts.tails.all()
+        assert other.parts.tails.seeds(stat_path(other.parts, "/a").inode) == master.state.parts.tails.seeds(
+            stat_path(master.state.parts, "/a").inode
+        )
 
 
 def test_histories_without_appenders_are_bounded(master: Master, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -282,7 +286,7 @@ def test_histories_without_appenders_are_bounded(master: Master, monkeypatch: py
     for path in ("/a", "/b", "/c", "/d", "/e"):
         master.begin(path)
         master.commit(5, path=path)
-        before[path] = master.state.stat(path).version
+        before[path] = stat_path(master.state.parts, path).version
         if path == "/d":
             loaded = MasterState()
             loaded.load(master.state.dump())
@@ -292,8 +296,12 @@ def test_histories_without_appenders_are_bounded(master: Master, monkeypatch: py
             master.commit(5, AppenderState(A, 1, (5,)), path="/a")
             master.begin("/a")
             master.commit(5, path="/a", closed=(A,))
-    assert list(master.state.tails.histories) == [master.state.stat(path).inode for path in ("/a", "/d", "/e")]
-    assert master.state.extents("/a", 0, 10, before["/a"]).extents, "a reader of an earlier version can continue"
+    assert list(master.state.parts.tails.histories) == [
+        stat_path(master.state.parts, path).inode for path in ("/a", "/d", "/e")
+    ]
+    assert extent_window(master.state.parts, "/a", 0, 10, before["/a"]).extents, (
+        "a reader of an earlier version can continue"
+    )
     assert master.state.fault is None
 
 
@@ -308,14 +316,14 @@ def test_tail_reserves_space_in_all_quotas(master: Master) -> None:
     master.call(m.SetQuota, "/d/e", 0, 900)
     assert refusal(master.begin("/d/e/log", size_max=301)) == QuotaExceeded.code
     assert master.begin("/d/e/log", size_max=300) == m.Done()
-    assert (master.state.room_at("/d/e/x"), master.state.room_at("/d/x")) == ((0, "/d/e"), (100, "/d"))
-    assert master.state.room_at("/x") == (0, "")
+    assert (master.state.parts.room_at("/d/e/x"), master.state.parts.room_at("/d/x")) == ((0, "/d/e"), (100, "/d"))
+    assert master.state.parts.room_at("/x") == (0, "")
     assert refusal(master.begin("/d/other", size_max=34)) == QuotaExceeded.code
     assert master.begin("/d/other", size_max=33) == m.Done()
     master.commit(10, path="/d/other")
-    assert master.state.room_at("/d/x") == (70, "/d")
+    assert master.state.parts.room_at("/d/x") == (70, "/d")
     master.commit(300, path="/d/e/log")
-    assert master.state.room_at("/d/e/x") == (0, "/d/e")
+    assert master.state.parts.room_at("/d/e/x") == (0, "/d/e")
     assert refusal(master.begin("/d/e/log", size_max=1)) == QuotaExceeded.code
 
 
@@ -325,7 +333,7 @@ def test_old_begin_tail_entry_reserves_nothing(master: Master) -> None:
     master.call(m.SetQuota, "/d", 0, 200)
     assert refusal(master.begin("/d/log")) == QuotaExceeded.code
     assert master.begin("/d/log", reserves=False) == m.Done()
-    assert master.state.room_at("/d/x") == (200, "/d")
+    assert master.state.parts.room_at("/d/x") == (200, "/d")
     assert master.commit(100, path="/d/log") == m.Done()
 
 
@@ -336,7 +344,7 @@ def test_setrep_on_unreserved_tail_replays_without_waiting(
     master.begin("/d/log", reserves=False)
     assert master.call(m.SetReplication, "/d/log", 2) == m.SetReplicationReply(1)
     master.commit(10, path="/d/log")
-    assert master.state.stat("/d/log").replication == 2
+    assert stat_path(master.state.parts, "/d/log").replication == 2
 
 
 def test_reservations_survive_checkpoint_and_export(master: Master) -> None:
@@ -348,19 +356,19 @@ def test_reservations_survive_checkpoint_and_export(master: Master) -> None:
     imported = load_export(export_lines(master.state.dump(), cluster="demo", log_index=7), "file")
     for other in (loaded, imported):
         other.check_invariants()
-        assert other.room_at("/d/x") == (100, "/d")
+        assert other.parts.room_at("/d/x") == (100, "/d")
 
 
 def test_reservation_is_released_when_chain_loses_last_server(master: Master) -> None:
     master.call(m.MakeDirectory, "/d")
     master.call(m.SetQuota, "/d", 0, 1000)
     master.begin("/d/log", size_max=300)
-    tail = master.state.tails.at("/d/log")
+    tail = master.state.parts.tails.at("/d/log")
     assert tail is not None
     for server_id in SERVERS:
-        assert master.state.room_at("/d/x") == (100, "/d")
+        assert master.state.parts.room_at("/d/x") == (100, "/d")
         master.apply(ChangeReplicas(server_id, (ReplicaChange(tail.handle, is_added=False),)))
-    assert master.state.room_at("/d/x") == (1000, "/d")
+    assert master.state.parts.room_at("/d/x") == (1000, "/d")
 
 
 # --- attributes
@@ -377,7 +385,7 @@ def test_only_explicit_mtime_change_waits_for_seal(master: Master) -> None:
     assert made.is_open
     assert refusal(master.call(m.SetAttributes, "/log", parts.NewAttributes(mtime_us=5_000))) == TailOpen.code
     master.commit(10)
-    status = master.state.stat("/log")
+    status = stat_path(master.state.parts, "/log")
     assert (status.size, status.mode & 0o777, status.uid) == (10, 0o600, 7)
     closed = master.call(m.SetAttributes, "/log", parts.NewAttributes(mtime_us=5_000), again=True)
     assert isinstance(closed, m.StatReply)
@@ -386,7 +394,7 @@ def test_only_explicit_mtime_change_waits_for_seal(master: Master) -> None:
 
 def test_directory_with_open_tail_needs_separate_listing(master: Master) -> None:
     def long_ones(path: str) -> list[str]:
-        return [listed.path for listed in master.state.list_directories(path, "")[0] if listed.is_long]
+        return [listed.path for listed in list_directories(master.state.parts, path, "")[0] if listed.is_long]
 
     master.call(m.MakeDirectory, "/t/logs", True)
     master.begin("/t/logs/a")

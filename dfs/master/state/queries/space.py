@@ -1,0 +1,44 @@
+"""The space usage and replication counters of the cluster."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+from dfs.ids import ServerId
+from dfs.master.state.parts import NODES_MAX, StateParts
+from dfs.net.parts import SpaceStatus
+
+
+def space_status(parts: StateParts, live: Collection[ServerId] | None) -> SpaceStatus:
+    """Return space usage and replication counters in O(replica sets). `live=None` treats all servers as live."""
+    root = parts.namespace.root
+    stored = under = under_live = missing = single = 0
+    for registered, alive, goal, count, size in parts.chunks.tallies(live):
+        stored += registered * size
+        under += count if registered < goal else 0
+        under_live += count if alive < goal else 0
+        missing += 0 if alive else count
+        single += count if alive == 1 < goal else 0
+    return SpaceStatus(
+        file_count=root.file_count,
+        directory_count=root.directory_count,
+        live_size=root.size,
+        trash_size=parts.trash.size,
+        trash_count=len(parts.trash),
+        chunk_count=len(parts.chunks),
+        chunk_stored_size=stored,
+        garbage_count=parts.chunks.garbage_count,
+        garbage_stored_size=parts.chunks.garbage_stored_size,
+        under_replicated=under,
+        under_replicated_live=under_live,
+        missing=missing,
+        snapshot_count=parts.snapshots.count,
+        snapshot_size=parts.snapshots.size,
+        single=single,
+        inline_count=len(parts.chunks.inline),
+        inline_size=parts.chunks.inline.size,
+        unlinked_count=parts.unlinked.totals.file_count,
+        unlinked_size=parts.unlinked.totals.size,
+        inode_count=parts.node_count + 1,
+        inode_limit=NODES_MAX,
+    )
