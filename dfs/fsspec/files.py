@@ -75,7 +75,7 @@ class ReadFile(io.BufferedIOBase):
 
     @property
     def details(self) -> dict[str, Any]:
-        return self.fs.describe(self._handle.status)
+        return cast(dict[str, Any], self.fs.describe(self._handle.status))
 
     def info(self) -> dict[str, Any]:
         return self.details

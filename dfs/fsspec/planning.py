@@ -120,7 +120,7 @@ class _Recorder:
         return [paths.to_local(path) for path in self._fs.expand_path(self._source, **options)]
 
     def isdir(self, path: str) -> bool:
-        return self._fs.isdir(_stored(path))
+        return bool(self._fs.isdir(_stored(path)))
 
     def _strip_protocol(self, path: str) -> str:
         return path
