@@ -12,7 +12,10 @@ from dfs.raft import membership
 from dfs.raft.storage import checkpoint
 from dfs.raft.storage import journal as raft_journal
 from dfs.raft.storage.journal import Journal
+from dfs.system import files
 from tests.support.doubles.synced_disk import SyncedDisk, install, lose_power
+
+MODULES = [raft_journal, checkpoint, membership, files]  # through which a journal writes
 
 
 @pytest.fixture
@@ -30,7 +33,7 @@ def mirror(tmp_path: Path) -> Path:
 @pytest.fixture
 def restored() -> Iterator[None]:
     yield
-    for module in (raft_journal, checkpoint, membership):
+    for module in MODULES:
         vars(module)["os"] = os
 
 
@@ -76,7 +79,7 @@ def test_a_rename_that_was_not_synced_did_not_happen(directory: Path, mirror: Pa
 @pytest.mark.usefixtures("restored")
 @pytest.mark.parametrize("fsync", [True, False])
 def test_a_journal_loses_its_entries_exactly_when_it_does_not_sync(fsync: bool, directory: Path, mirror: Path) -> None:
-    install(directory, mirror, [raft_journal, checkpoint, membership])
+    install(directory, mirror, MODULES)
     for life in range(3):
         journal = Journal(directory / "log", name="m1", fsync=fsync, segment_size=64 * 1024)
         assert journal.last_index == (5 * life if fsync else 0)
@@ -86,4 +89,4 @@ def test_a_journal_loses_its_entries_exactly_when_it_does_not_sync(fsync: bool, 
             journal.append(b"x" * 10_000, number if fsync else number - 5 * life, 1)
         journal.close()
         lose_power(directory, mirror)
-        install(directory, mirror, [raft_journal, checkpoint, membership])
+        install(directory, mirror, MODULES)
