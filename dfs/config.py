@@ -180,7 +180,7 @@ class ClusterConfig:
         return _named(self.source, "chunk", self.chunk_servers, name)
 
 
-def folder_reason(error: OSError) -> str:
+def directory_reason(error: OSError) -> str:
     """Describe why a daemon cannot use one of its directories, with a hint for common causes."""
     reason = error.strerror or str(error)
     if error.errno == errno.EROFS:

@@ -37,7 +37,7 @@ class StrayCount(msgspec.Struct, frozen=True):
 
     name: str
     server_id: str
-    born_ms: int  # identifies the state of the masters to which they are strays
+    began_ms: int  # identifies the state of the masters to which they are strays
     count: int = 0
     size: int = 0
     kept_count: int = 0  # strays that cannot be deleted now
@@ -94,7 +94,7 @@ class ServerAdmin(Caller):
         Records that were appended to a stray tail are first saved as a file in /lost+found.
         """
         return [
-            self._scan_strays(StrayCount(it.name, it.server_id, it.born_ms), is_plan=False)
+            self._scan_strays(StrayCount(it.name, it.server_id, it.began_ms), is_plan=False)
             if it.count or it.lost_tails
             else it
             for it in counted
@@ -103,10 +103,10 @@ class ServerAdmin(Caller):
     def _scan_strays(self, total: StrayCount, *, is_plan: bool) -> StrayCount:
         after = b""
         while True:
-            page = self._ask(m.DeleteStrays(total.server_id, after, total.born_ms, is_plan), m.DeleteStraysReply)
+            page = self._ask(m.DeleteStrays(total.server_id, after, total.began_ms, is_plan), m.DeleteStraysReply)
             sums = total.count + page.count, total.size + page.size, total.kept_count + page.kept_count
-            born_ms, tails = total.born_ms or page.born_ms, total.lost_tails + page.lost_tails
-            total = StrayCount(total.name, total.server_id, born_ms, *sums, page.failure, tails)
+            began_ms, tails = total.began_ms or page.began_ms, total.lost_tails + page.lost_tails
+            total = StrayCount(total.name, total.server_id, began_ms, *sums, page.failure, tails)
             if not (after := page.after):
                 return total
 

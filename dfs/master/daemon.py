@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from dfs.clock import Deadline
-from dfs.config import ClusterConfig, MasterConfig, folder_reason
+from dfs.config import ClusterConfig, MasterConfig, directory_reason
 from dfs.errors import ConfigError, DfsError
 from dfs.feature_level import LEVEL_BOUND_HELLO, LEVEL_FIRST
 from dfs.log import configure, get_logger
@@ -150,14 +150,14 @@ def _open_metrics(stack: contextlib.AsyncExitStack, address: str, master: Master
 
 async def _start_log(raft: ReplicatedLog, master: MasterConfig) -> None:
     try:
-        _check_folder(master)
+        _check_directory(master)
         await raft.start()
     except OSError as error:
         if isinstance(error, DfsError):
             raise
         raise ConfigError(
             f"master {master.name} cannot use its data directory {master.data_dir} or bind {master.raft_address}: "
-            f"{folder_reason(error)}; check [master:{master.name}]"
+            f"{directory_reason(error)}; check [master:{master.name}]"
         ) from error
 
 
@@ -169,7 +169,7 @@ def _names_in(directory: Path) -> set[str]:
         return set()
 
 
-def _check_folder(master: MasterConfig) -> None:
+def _check_directory(master: MasterConfig) -> None:
     """Raise `ConfigError` if the data directory holds unrelated data, or `OSError` if it is unreadable.
 
     In either case the master would otherwise start with an empty namespace.

@@ -274,7 +274,7 @@ class MasterState:
         The next command sets the creation time. Unknown chunks older than that are kept, not deleted as orphans.
         """
         history_commands.begin_restored(self._parts)
-        self._parts.born_ms = self._parts.writers.life = 0
+        self._parts.began_ms = self._parts.writers.incarnation = 0
         self._parts.writers.is_imported = self.level >= LEVEL_IMPORTS
         self._parts.keys.disable_all(self._parts.calendar_ms)
         self._parts.kept_copies = self._parts.kept_copies.inherited()

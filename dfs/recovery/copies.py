@@ -66,11 +66,11 @@ def is_same_incarnation(one: StateSummary, other: StateSummary) -> bool:
     """Return whether masters with these states can form a cluster. Before its first leader, a state has no ID."""
     if one.incarnation and other.incarnation:
         return one.incarnation == other.incarnation
-    return one.gaps[-1][0] == other.gaps[-1][0] and (one.born_ms == other.born_ms or not _have_run(one, other))
+    return one.gaps[-1][0] == other.gaps[-1][0] and (one.began_ms == other.began_ms or not _have_run(one, other))
 
 
 def _have_run(*states: StateSummary) -> bool:
-    return all(state.born_ms <= state.clock_ms for state in states)
+    return all(state.began_ms <= state.clock_ms for state in states)
 
 
 def contains(one: StateSummary, other: StateSummary) -> bool:
@@ -81,17 +81,17 @@ def contains(one: StateSummary, other: StateSummary) -> bool:
         return False  # the masters started twice from the same state, as after a rollback that was not detected
     if one.incarnation and one.incarnation == other.incarnation and one.change_count and other.change_count:
         return one.change_count >= other.change_count  # exact, even if the cluster time was reset
-    if one.born_ms != other.born_ms and other.changed_ms >= max(one.born_ms, other.born_ms):
+    if one.began_ms != other.began_ms and other.changed_ms >= max(one.began_ms, other.began_ms):
         return False  # both incarnations ran at the same time
     is_lost = any(after_ms < other.changed_ms < until_ms for after_ms, until_ms in one.gaps)
     return other.changed_ms <= one.changed_ms and not is_lost
 
 
-def is_given_up(copy: MetadataCopy, copies: Sequence[MetadataCopy]) -> bool:
+def is_abandoned(copy: MetadataCopy, copies: Sequence[MetadataCopy]) -> bool:
     """Return whether `dfs admin accept-rollback` has chosen a later incarnation in `copies` over a stored copy."""
     state = copy.summary
     return copy.kind is not CopyKind.RUNNING and any(
-        state.born_ms < other.born_ms and state.changed_ms <= other.accepted_ms and not contains(other, state)
+        state.began_ms < other.began_ms and state.changed_ms <= other.accepted_ms and not contains(other, state)
         for other in (it.summary for it in copies)
     )
 
@@ -101,7 +101,7 @@ def newest_copies(copies: Sequence[MetadataCopy]) -> list[MetadataCopy]:
 
     That is the one with the most changes, except that a namespace which began after another copy comes last.
     """
-    copies = [copy for copy in copies if not is_empty(copy.summary) and not is_given_up(copy, copies)]
+    copies = [copy for copy in copies if not is_empty(copy.summary) and not is_abandoned(copy, copies)]
     earliest_ms = min((copy.summary.changed_ms for copy in copies), default=0)
 
     are_counted = all(copy.summary.change_count for copy in copies)  # from feature level 4 on
@@ -110,8 +110,8 @@ def newest_copies(copies: Sequence[MetadataCopy]) -> list[MetadataCopy]:
         state = copy.summary
         began_empty = state.gaps[0][0] == 0 and state.gaps[0][1] > earliest_ms
         count = state.change_count + (0 if are_counted else state.issued_count)
-        born_ms = 0 if state.change_count else state.born_ms  # a restored copy has a later date without any change
-        return began_empty, -count, born_ms, -state.changed_ms, list(CopyKind).index(copy.kind), -state.clock_ms
+        began_ms = 0 if state.change_count else state.began_ms  # a restored copy has a later date without any change
+        return began_empty, -count, began_ms, -state.changed_ms, list(CopyKind).index(copy.kind), -state.clock_ms
 
     found: list[MetadataCopy] = []
     for copy in sorted(copies, key=rank):

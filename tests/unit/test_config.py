@@ -250,7 +250,7 @@ def test_master_does_not_treat_an_unreadable_directory_as_empty(
 
     monkeypatch.setattr(Path, "iterdir", iterdir)
     with pytest.raises(OSError, match="Input/output error"):
-        master_daemon._check_folder(master)
+        master_daemon._check_directory(master)
 
 
 def test_risky_settings_are_accepted_with_warnings() -> None:

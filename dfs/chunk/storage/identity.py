@@ -23,7 +23,7 @@ from pathlib import Path
 import msgspec
 
 from dfs.chunk.storage.descriptors import path_exists
-from dfs.config import folder_reason
+from dfs.config import directory_reason
 from dfs.errors import ConfigError, DiskFailed
 from dfs.formatting import shell_quote
 from dfs.ids import ID_SIZE, ServerId, id_text, new_server_id
@@ -203,7 +203,7 @@ def _touch_command(path: Path, marker: str) -> str:
 
 def _reason(path: Path, error: OSError) -> str:
     advice = f"; run as root: chown -R {':'.join(_owner())} {shell_quote(str(path))}"
-    return folder_reason(error) + (advice if error.errno == errno.EACCES else "")
+    return directory_reason(error) + (advice if error.errno == errno.EACCES else "")
 
 
 def _lock(found: DataDirectory) -> None:
@@ -324,7 +324,7 @@ def _check_new_directory(found: DataDirectory, known: set[str], *, is_new_server
             advice = (
                 f"; mount its disk, then run as root: {_install_command(path)}" if error.errno == errno.EACCES else ""
             )
-            found.fail(f"data directory {path} cannot be created: {folder_reason(error)}{advice}")
+            found.fail(f"data directory {path} cannot be created: {directory_reason(error)}{advice}")
     elif str(path) in known and not found.is_declared_new:
         found.is_unmounted = True
         found.fail(

@@ -122,7 +122,7 @@ def delete_strays(cli: Cli, is_plan: bool, yes: bool, as_json: bool) -> None:
     tails = _lost_tails(counts)
     is_complete = not any(it.failure or it.kept_count for it in counts) and not any(it.failure for it in tails)
     if as_json:
-        names = "name server_id born_ms count size kept_count"
+        names = "name server_id began_ms count size kept_count"
         rows = [{**output.fields(server, names), "failure": server.failure or None} for server in counts]
         saved = [{**asdict(tail), "failure": tail.failure or None} for tail in tails]
         count, size = sum(server.count for server in counts), sum(server.size for server in counts)

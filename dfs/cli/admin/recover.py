@@ -110,11 +110,11 @@ def _named(found: Inventory, name: str) -> MetadataCopy:
 
 def _standing(copy: MetadataCopy, found: Inventory, newest: Sequence[MetadataCopy]) -> str:
     """Return how a copy compares: newest, diverged (it has changes that the newest lacks), given up, older or empty."""
-    from dfs.recovery.copies import contains, is_empty, is_given_up
+    from dfs.recovery.copies import contains, is_abandoned, is_empty
 
     if is_empty(copy.summary):
         return "empty"
-    if is_given_up(copy, found.copies):
+    if is_abandoned(copy, found.copies):
         return "given up"
     if contains(copy.summary, newest[0].summary):
         return "newest"

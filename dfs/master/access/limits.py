@@ -137,7 +137,7 @@ class KeyLimits:
             usage.uncommitted_size -= size
             if handle in state.parts.chunks or state.parts.chunks.is_garbage(handle):
                 continue
-            size = 0 if state.parts.is_given_up(handle) else self._unclaimed.stored_size(handle)
+            size = 0 if state.parts.is_abandoned(handle) else self._unclaimed.stored_size(handle)
             if size or allocated_ms(handle) >= unused_before_ms:
                 usage.uncommitted.append((handle, size))
                 usage.uncommitted_size += size

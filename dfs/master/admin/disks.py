@@ -128,14 +128,14 @@ class DiskAdministration:
             self._leadership.require()
             await self._backups.newer.find_excluded()
         await self._check_deletable(message, context.deadline)
-        server, born_ms = self._servers.find(message.name), self._state.parts.incarnation_start_ms
+        server, began_ms = self._servers.find(message.name), self._state.parts.incarnation_start_ms
         if self._view.liveness(server.server_id, self._clock.monotonic()) is Liveness.DEAD:
-            return m.DeleteStraysReply(born_ms, failure="it is not running")
+            return m.DeleteStraysReply(began_ms, failure="it is not running")
         try:
             page = await self._call(server, m.ListStored(self._token(), message.after), m.ListStoredReply)
         except _NOT_REACHED as error:
-            return m.DeleteStraysReply(born_ms, failure=error.message)
-        if not message.is_plan and self._state.parts.horizon_ms < born_ms:
+            return m.DeleteStraysReply(began_ms, failure=error.message)
+        if not message.is_plan and self._state.parts.horizon_ms < began_ms:
             # A client that outlived the restore could otherwise commit a chunk after its replicas were deleted.
             await self._leadership.propose_or_raise(FenceStrays())
         await self._check_deletable(message, context.deadline)
@@ -157,14 +157,14 @@ class DiskAdministration:
                 request = m.DeleteStored(self._token(), handles)
                 kept = (await self._call(server, request, m.DeleteStoredReply, DELETE_TIMEOUT_S)).kept
             except _NOT_REACHED as error:
-                return m.DeleteStraysReply(born_ms, failure=error.message, lost_tails=lost_tails)
+                return m.DeleteStraysReply(began_ms, failure=error.message, lost_tails=lost_tails)
             deleted = set(handles).difference(kept)
             strays = [chunk for chunk in strays if chunk.handle in deleted]
             log.warning("strays_deleted", server=server.name, count=len(strays), asked_by=context.peer)
         if not (message.is_plan or after):
             self._reports.recount_strays(server.server_id)
         size = sum(chunk.size for chunk in strays)
-        return m.DeleteStraysReply(born_ms, len(strays), size, len(found) - len(strays), after, "", lost_tails)
+        return m.DeleteStraysReply(began_ms, len(strays), size, len(found) - len(strays), after, "", lost_tails)
 
     async def _save_tails(
         self, message: m.DeleteStrays, server: RegisteredServer, handles: list[ChunkHandle], deadline: Deadline
@@ -196,7 +196,7 @@ class DiskAdministration:
         if why := self._backups.newer.objection():
             raise errors.Conflict(f"strays cannot be deleted: {why}")
         self._check_level("strays cannot be deleted")
-        if not message.is_plan and message.born_ms != self._state.parts.incarnation_start_ms:
+        if not message.is_plan and message.began_ms != self._state.parts.incarnation_start_ms:
             raise errors.Conflict(
                 "strays cannot be deleted: the masters' state was replaced after they were counted; run "
                 "`dfs admin recover` to check that it is the right one, then run this command again"

@@ -22,7 +22,7 @@ from dfs.master.healing.servers import ClusterView
 from dfs.master.leadership import Leadership
 from dfs.master.legacy.released_readers import HOLD_MS
 from dfs.master.raft_state import MasterState
-from dfs.master.state.commands import BeginLife, RaiseLevel
+from dfs.master.state.commands import BeginIncarnation, RaiseLevel
 from dfs.master.state.operations.declarations import request
 from dfs.master.state.operations.rights import NODE_ONLY
 from dfs.master.state.views import RegisteredServer
@@ -102,8 +102,8 @@ class UpgradeCoordinator:
             )
             await self._leadership.propose_or_raise(RaiseLevel(LEVEL, *periods_ms))
             log.info("level_raised", level=LEVEL, asked_by=asked_by)
-        if not self._state.parts.writers.life:
-            await self._leadership.propose_or_raise(BeginLife(new_nonzero_id()))
+        if not self._state.parts.writers.incarnation:
+            await self._leadership.propose_or_raise(BeginIncarnation(new_nonzero_id()))
 
     async def _wait_for_disks(self, deadline: Deadline) -> None:
         until = deadline.no_later_than(RAISE_WAIT_S)

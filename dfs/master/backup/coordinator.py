@@ -112,7 +112,9 @@ class BackupCoordinator:
             raise Conflict("there is nothing to back up: no file has been created")
         if self._history.is_held:
             raise Conflict("backups are suspended because the masters went back in time; see `dfs status`")
-        if not (self._state.parts.writers.life and self._have_all_servers_reported() and self._history.may_delete):
+        if not (
+            self._state.parts.writers.incarnation and self._have_all_servers_reported() and self._history.may_delete
+        ):
             raise Overloaded("the new leader is not ready to take a backup; try again in a moment")
         async with self._lock:
             try:
@@ -149,7 +151,7 @@ class BackupCoordinator:
         state = self._state
         if backup in (state.parts.backups.newest, state.parts.backups.staged):
             return "it is the newest backup; take another with `dfs admin backup` first"
-        is_foreign = backup.incarnation != state.parts.writers.life
+        is_foreign = backup.incarnation != state.parts.writers.incarnation
         if (is_foreign or not self._history.may_delete) and (why := self.newer.objection()):
             return why
         if is_foreign and not state.parts.writers.is_imported and not is_forced:
@@ -239,7 +241,9 @@ class BackupCoordinator:
         else:
             summary = "waiting" if newest is None else "ok"
         others = (
-            it for it in self._copies.known_backups() if it.incarnation != state.parts.writers.life and it != newest
+            it
+            for it in self._copies.known_backups()
+            if it.incarnation != state.parts.writers.incarnation and it != newest
         )
         return m.BackupStatus(
             summary,
@@ -266,7 +270,7 @@ class BackupCoordinator:
             m.KeptBackup(
                 it,
                 tuple(names[it]),
-                retention.chunks_state(it, table, state.parts.kept_copies, state.parts.writers.life),
+                retention.chunks_state(it, table, state.parts.kept_copies, state.parts.writers.incarnation),
             )
             for it in sorted(names, key=lambda backup: -backup.taken_ms)[:KEPT_LISTED_MAX]
         )
@@ -295,13 +299,13 @@ class BackupCoordinator:
     def _reason(self, servers: Sequence[Server], full: Sequence[Server]) -> Reason | None:
         state, config, now_s = self._state, self._config, self._clock.monotonic()
         newest = state.parts.backups.newest
-        if state.parts.is_untouched or not state.parts.writers.life:
+        if state.parts.is_untouched or not state.parts.writers.incarnation:
             return None
         if state.parts.backups.staged is not None:
             return Reason("the last backup was interrupted", is_urgent=True)
         if self._exports_block_since_s is not None and not self._is_newer_than_exports():
             return Reason("the cluster is full and an export pins space", is_urgent=True)
-        if newest is None or newest.incarnation != state.parts.writers.life:
+        if newest is None or newest.incarnation != state.parts.writers.incarnation:
             self._waiting_since_s = now_s if self._waiting_since_s is None else self._waiting_since_s
             if now_s - self._waiting_since_s >= min(schedule.FIRST_DELAY_S, config.backup_interval_s):
                 return Reason("first backup", is_urgent=True)
@@ -348,7 +352,7 @@ class BackupCoordinator:
         newest = state.parts.backups.newest
         older = [it.backup for it in state.parts.kept_copies.older if it.backup != newest]
         if self._pins.earlier() is not None:  # the administrator may still return to a state from before the restore
-            older = [backup for backup in older if backup.incarnation == state.parts.writers.life]
+            older = [backup for backup in older if backup.incarnation == state.parts.writers.incarnation]
         if newest is None or not older or not (self._is_inventory_complete(servers) and self._is_newest_durable()):
             return
         stored = set(self._copies.known_backups())
@@ -444,7 +448,7 @@ class BackupCoordinator:
         needed = min(wanted, schedule.COPIES_DURABLE)
         _require_copies([server for server in servers if server.accepts_backups], needed, errors)
         async with self._holding() as (taken_ms, propose):
-            life, is_imported = state.parts.writers.life, state.parts.writers.is_imported
+            incarnation, is_imported = state.parts.writers.incarnation, state.parts.writers.is_imported
             checkpoint = await self._log.write_checkpoint(WRITE_TIMEOUT_S)
             with contextlib.ExitStack() as stack:
                 try:
@@ -456,7 +460,7 @@ class BackupCoordinator:
                         raise
                     raise DiskFailed(f"the leader cannot read {checkpoint.path}: {error.strerror}") from None
                 crc = await asyncio.to_thread(file_crc, fd)
-                backup = m.BackupFile(taken_ms, life, checkpoint.size, crc, is_imported)
+                backup = m.BackupFile(taken_ms, incarnation, checkpoint.size, crc, is_imported)
                 written = await self._write_drafts(backup, fd, wanted, errors)
             _require_copies(written, needed, errors)
             await propose(StageBackup(backup, allocated_max_ms))

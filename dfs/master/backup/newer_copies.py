@@ -114,7 +114,7 @@ class NewerCopies:
 
     def is_newer(self, backup: m.BackupFile) -> bool:
         """Whether a backup is a newer copy that no administrator has given up."""
-        return backup.incarnation != self._state.parts.writers.life and any(
+        return backup.incarnation != self._state.parts.writers.incarnation and any(
             it.time_ms == backup.taken_ms for it in self.copies
         )
 
@@ -236,7 +236,7 @@ class NewerCopies:
         is_newer = other.changed_ms > max(_restored_ms(state), state.parts.lineage.base_ms)
         if (
             is_newer
-            and other.incarnation != state.parts.writers.life
+            and other.incarnation != state.parts.writers.incarnation
             and all(it.time_ms != other.changed_ms for it in self.copies)
         ):
             self._add([m.NewerCopy(f"the state that master {name} returned with", other.changed_ms)])
@@ -251,7 +251,7 @@ class NewerCopies:
         examined = merge_examined(kept.examined, self._examined)
         if state.parts.writers.is_imported and not self._history.is_held:
             listed = {copy.time_ms for copy in self.copies}
-            others = {it for it in self._inventory.known_backups() if it.incarnation != state.parts.writers.life}
+            others = {it for it in self._inventory.known_backups() if it.incarnation != state.parts.writers.incarnation}
             others.difference_update(examined)
             restored_ms = _restored_ms(state) if others else 0
             self._add(it.as_newer_copy() for it in others if it.taken_ms > restored_ms and it.taken_ms not in listed)
@@ -281,7 +281,9 @@ def _restored_ms(state: MasterState) -> int:
     """Return the time of the state that this incarnation began with: that of its last history mark or backup."""
     table = state.parts.backups
     inherited = (
-        it for it in (table.newest, table.staged, table.retired) if it and it.incarnation != state.parts.writers.life
+        it
+        for it in (table.newest, table.staged, table.retired)
+        if it and it.incarnation != state.parts.writers.incarnation
     )
     marks = (row.time_ms for row in state.parts.history.rows() if row.time_ms <= state.parts.incarnation_start_ms)
     return max((0, *marks, *(backup.taken_ms for backup in inherited)))

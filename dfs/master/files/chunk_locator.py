@@ -346,7 +346,7 @@ class ChunkLocator:
             return new_chunk_handle(now_ms)
         writer = self._state.parts.writers.writer_of(message.first) or new_nonzero_id()
         self._number += 1
-        return new_writers_handle(now_ms, writer, self._state.parts.writers.life, self._number)
+        return new_writers_handle(now_ms, writer, self._state.parts.writers.incarnation, self._number)
 
     def _needed(self, replication: int) -> int:
         """Return the minimum number of servers that must store a new chunk, given the size of the cluster.

@@ -21,7 +21,7 @@ from dfs.master.healing.reports import CLASSIFIED_PER_SLICE, Reports
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
 from dfs.master.state.clients.sessions import WRITERS_MAX
-from dfs.master.state.commands import BeginLife, GiveUpWrites
+from dfs.master.state.commands import BeginIncarnation, FenceWriters
 from dfs.master.state.operations.declarations import request
 from dfs.master.state.operations.rights import APPEND, on_root
 from dfs.net import messages as m
@@ -64,7 +64,7 @@ class OpenWrites:
             self._last_keepalive_s[writer] = self._clock.monotonic()
         await self._leadership.barrier(context.deadline)
         is_known = writer is None or self._state.parts.chunks.view(message.first) is not None
-        if not is_known and self._state.parts.is_given_up(message.first):
+        if not is_known and self._state.parts.is_abandoned(message.first):
             raise Conflict(
                 "this put has expired because the client sent no keepalive for several minutes; write the data again",
                 given_up="yes",
@@ -76,7 +76,7 @@ class OpenWrites:
         """Abandon a put at its client's request."""
         writer = self._state.parts.writers.writer_of(message.first)
         if writer is not None and self._state.level >= LEVEL_WRITERS:
-            await self._leadership.propose_or_raise(GiveUpWrites((writer,)))
+            await self._leadership.propose_or_raise(FenceWriters((writer,)))
             await self._reports.recheck_unclaimed()
         return m.Done()
 
@@ -107,17 +107,17 @@ class WritersTask:
         if state.level < LEVEL_WRITERS:
             return
         if (
-            not state.parts.writers.life
+            not state.parts.writers.incarnation
         ):  # after an import, or if the leader failed right after raising the feature level
-            await self._leadership.propose_or_raise(BeginLife(new_nonzero_id()))
+            await self._leadership.propose_or_raise(BeginIncarnation(new_nonzero_id()))
         expired, is_waiting = await self._count_expired(horizon_ms, active_writers)
         if expired or state.parts.writers.has_stale(horizon_ms, active_writers):
-            await self._leadership.propose_or_raise(GiveUpWrites((), horizon_ms, tuple(sorted(active_writers))))
+            await self._leadership.propose_or_raise(FenceWriters((), horizon_ms, tuple(sorted(active_writers))))
             if expired:
                 log.warning("silent_writers_given_up", chunks=expired, silent_s=KEEP_WITHIN_S)
                 await self._reports.recheck_unclaimed()
         elif is_waiting and self._leadership.now_ms() - state.clock_ms > CLOCK_LATE_MAX_MS:
-            await self._leadership.propose_or_raise(GiveUpWrites(()))  # any command advances the state clock
+            await self._leadership.propose_or_raise(FenceWriters(()))  # any command advances the state clock
 
     def _horizon_ms(self, now_s: float) -> int:
         """Return the allocation time before which the chunks of uploads without keepalives expire.
@@ -147,7 +147,7 @@ class WritersTask:
                 is_held = (
                     bool(self._reports.unclaimed.servers_of(handle)) and self._state.parts.chunks.view(handle) is None
                 )
-                if writer is None or writer in active_writers or self._state.parts.is_given_up(handle) or not is_held:
+                if writer is None or writer in active_writers or self._state.parts.is_abandoned(handle) or not is_held:
                     continue
                 is_old = allocated_ms(handle) < horizon_ms
                 expired += is_old

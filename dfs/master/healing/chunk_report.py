@@ -52,17 +52,17 @@ def classify(
     chunk: ChunkView | None,
     *,
     is_garbage: bool,
-    born_ms: int,
+    began_ms: int,
     horizon_ms: int,
-    is_given_up: bool = False,
+    is_abandoned: bool = False,
 ) -> Verdict:
     """Classify a replica held by `server_id`; `chunk` is the chunk map's entry for the same handle.
 
-    A replica length of 0 means that only the handle is known. `is_given_up` means that the replicated state records the
-    chunk's upload as abandoned. That is true only of handles that this state allocated, so any number of such replicas
-    may be deleted.
+    A replica length of 0 means that only the handle is known. `is_abandoned` means that the replicated state records
+    the chunk's upload as abandoned. That is true only of handles that this state allocated, so any number of such
+    replicas may be deleted.
 
-    An unknown replica is kept if it was allocated before `born_ms`, the creation time of the replicated state.
+    An unknown replica is kept if it was allocated before `began_ms`, the creation time of the replicated state.
     Otherwise it is an orphan if it was allocated before `horizon_ms`, the cutoff time for commits. Both times come from
     the replicated state: a chunk server's clock never determines a replica's age.
     """
@@ -72,9 +72,9 @@ def classify(
         return Verdict.KEEP if server_id in chunk.servers else Verdict.LIST
     if is_garbage:
         return Verdict.GARBAGE
-    if is_given_up:
+    if is_abandoned:
         return Verdict.GIVEN_UP
-    if allocated_ms(replica.handle) < born_ms:
+    if allocated_ms(replica.handle) < began_ms:
         return Verdict.FOREIGN
     return Verdict.ORPHAN if allocated_ms(replica.handle) < horizon_ms else Verdict.YOUNG
 

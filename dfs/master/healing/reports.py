@@ -410,9 +410,9 @@ class Reports:
             server_id,
             self._state.parts.chunks.view(replica.handle),
             is_garbage=self._state.parts.chunks.is_garbage(replica.handle),
-            born_ms=self._state.parts.incarnation_start_ms,
+            began_ms=self._state.parts.incarnation_start_ms,
             horizon_ms=self._state.parts.horizon_ms,
-            is_given_up=self._state.parts.is_given_up(replica.handle),
+            is_abandoned=self._state.parts.is_abandoned(replica.handle),
         )
 
     def _order_deletion(self, session: ServerSession, replica: ReplicaReport, verdict: Verdict) -> None:
@@ -439,13 +439,13 @@ class Reports:
                     else:
                         claimed[handle] = since_s
                     continue
-                holders, is_given_up = self.unclaimed.servers_of(handle), self._state.parts.is_given_up(handle)
-                is_over = is_given_up or allocated_ms(handle) < self._state.parts.horizon_ms
+                holders, is_abandoned = self.unclaimed.servers_of(handle), self._state.parts.is_abandoned(handle)
+                is_over = is_abandoned or allocated_ms(handle) < self._state.parts.horizon_ms
                 if self._state.parts.chunks.is_garbage(handle) or (is_over and not holders):
                     self.unclaimed.drop(handle)
                     continue
                 replica = ReplicaReport(handle, 0, 0)
-                if is_given_up:  # orphans are left to full reports, which can detect mass orphaning (ReportTally)
+                if is_abandoned:  # orphans are left to full reports, which can detect mass orphaning (ReportTally)
                     for server_id in holders:
                         if (session := self._sessions.get(server_id)) is not None:
                             self._order_deletion(session, replica, Verdict.GIVEN_UP)

@@ -148,14 +148,14 @@ class RaiseLevel(m.Message, frozen=True, array_like=True):
 
 
 @m.message(0x080C)
-class BeginLife(m.Message, frozen=True, array_like=True):
+class BeginIncarnation(m.Message, frozen=True, array_like=True):
     """Assign the ID of this incarnation of the replicated state, unless it has one. New chunk handles encode it."""
 
-    life: int
+    incarnation: int
 
 
 @m.message(0x080B)
-class GiveUpWrites(m.Message, frozen=True, array_like=True):
+class FenceWriters(m.Message, frozen=True, array_like=True):
     """Abandon the uncommitted chunks of uploads, so that they can never be committed. Reply: Done.
 
     This covers all chunks allocated so far to the uploads in `writers`, and chunks allocated before `horizon_ms` to any
@@ -249,12 +249,12 @@ class AddMark(m.Message, frozen=True, array_like=True):
 class RecordRollback(m.Message, frozen=True, array_like=True):
     """Record that chunk server `server` has a mark from `lost_ms` that the history lacks. Reply: Done.
 
-    As after an import, the state starts a new incarnation, `life`, so that unknown chunks are foreign and are kept.
+    As after an import, the state starts a new incarnation, so that unknown chunks are foreign and are kept.
     """
 
     server: str
     lost_ms: int
-    life: int
+    incarnation: int
 
 
 @m.message(0x08D2)

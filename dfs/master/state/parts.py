@@ -110,7 +110,7 @@ HEADER_FIELDS: Final = (  # stored in the first record of a checkpoint
     "clock_ms",
     "trash_keep_ms",
     "replication",
-    "born_ms",
+    "began_ms",
     "horizon_ms",
     "orphan_grace_ms",
     "balance_mode",
@@ -127,7 +127,7 @@ class StateParts:
         self.clock_ms = 0  # the state clock: the highest leader timestamp seen; never decreases
         self.clock_offset_ms = 0  # how far it is ahead of the calendar time (dfs.master.state.handlers.calendar)
         self.now_us = 0  # the timestamp that the current command gives to files; unique from LEVEL_ATTRIBUTES on
-        self.born_ms = 0  # creation time: the state clock at the first command of this incarnation
+        self.began_ms = 0  # creation time: the state clock at the first command of this incarnation
         self.horizon_ms = 0  # chunks allocated before this time can no longer be committed; never decreases
         self.orphan_grace_ms = ORPHAN_GRACE_MS
         self.trash_keep_ms = trash_keep_ms
@@ -176,7 +176,7 @@ class StateParts:
         was allocated before the cutoff in the state that it has applied, and no later command can commit such a chunk.
         """
         self.clock_ms = max(self.clock_ms, now_ms)
-        self.born_ms = self.born_ms or self.clock_ms
+        self.began_ms = self.began_ms or self.clock_ms
         self.horizon_ms = max(self.horizon_ms, self.clock_ms - self.orphan_grace_ms)
 
     @property
@@ -198,7 +198,7 @@ class StateParts:
 
         A chunk allocated earlier belongs to an earlier incarnation of the cluster.
         """
-        return self.born_ms or TIME_MAX_MS
+        return self.began_ms or TIME_MAX_MS
 
     @property
     def is_untouched(self) -> bool:
@@ -226,9 +226,9 @@ class StateParts:
         """Return the ctime for a node that is changed now. Feature level 1 has no ctime and uses `mtime_us`."""
         return self.now_us if self.level >= LEVEL_ATTRIBUTES else mtime_us
 
-    def is_given_up(self, handle: ChunkHandle) -> bool:
+    def is_abandoned(self, handle: ChunkHandle) -> bool:
         """Whether an uncommitted chunk was abandoned and can never be committed. Once true, this stays true."""
-        return self.level >= LEVEL_WRITERS and self.writers.is_given_up(handle)
+        return self.level >= LEVEL_WRITERS and self.writers.is_abandoned(handle)
 
     def raise_level(self, level: int) -> None:
         """Enable the behaviour of a feature level. A lower level than the current one is ignored."""

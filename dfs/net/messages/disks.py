@@ -52,13 +52,13 @@ class SetDiskMode(Message, frozen=True, array_like=True):
 class DeleteStrays(Message, frozen=True, array_like=True):
     """Delete the stray replicas among the next page of chunks on chunk server `name`. `is_plan` only counts them.
 
-    `after` comes from the previous page. `born_ms` comes from a plan, so that a confirmation does not apply to a state
+    `after` comes from the previous page. `began_ms` comes from a plan, so that a confirmation does not apply to a state
     that was restored since. Fails with `Conflict` while the strays may belong to a state that is still wanted.
     """
 
     name: str
     after: bytes = b""
-    born_ms: int = 0
+    began_ms: int = 0
     is_plan: bool = False
 
 
@@ -72,7 +72,7 @@ class LostTail(Part, frozen=True, array_like=True, gc=False):
 
 @message(0x0A65)
 class DeleteStraysReply(Message, frozen=True, array_like=True):
-    born_ms: int  # identifies the incarnation of the masters' state
+    began_ms: int  # identifies the incarnation of the masters' state
     count: int = 0
     size: int = 0
     kept_count: int = 0  # strays that a backup may need, or that the server could not delete

@@ -13,7 +13,7 @@ class StateSummary(Part, frozen=True, array_like=True):
     """
 
     incarnation: int  # 0 until a restored state has had a leader
-    born_ms: int  # when this incarnation began; far in the future until its first command
+    began_ms: int  # when this incarnation began; far in the future until its first command
     clock_ms: int
     changed_ms: int  # the last change by a user; 0 if no file or directory was ever created
     change_count: int

@@ -13,7 +13,7 @@ from dfs.client import DfsClient
 from dfs.errors import Conflict
 from dfs.ids import ChunkHandle
 from dfs.master.raft_state import MasterState
-from dfs.master.state.commands import GiveUpWrites
+from dfs.master.state.commands import FenceWriters
 from tests.support.credentials import both_credentials
 from tests.support.in_process.cluster import MemoryCluster
 
@@ -72,7 +72,7 @@ def test_interrupted_put_releases_its_chunks(
         client.put(source if is_file else io.BytesIO(DATA), "/interrupted", progress=fail)
     left = stored(cluster)
     assert left
-    assert all(state.parts.is_given_up(handle) for handle in left)
+    assert all(state.parts.is_abandoned(handle) for handle in left)
     assert client.put(io.BytesIO(DATA), "/interrupted").size == len(DATA), "the client is still usable"
 
 
@@ -86,7 +86,7 @@ def test_expired_put_is_retried_or_fails_atomically(cluster: MemoryCluster, clie
         if not gone and (found := stored(cluster)):
             gone.update(found)
             writers = {writer for handle in found if (writer := state.parts.writers.writer_of(handle)) is not None}
-            cluster.run(leadership.propose_or_raise(GiveUpWrites(tuple(writers))))
+            cluster.run(leadership.propose_or_raise(FenceWriters(tuple(writers))))
 
     counted: list[int] = []
 

@@ -614,7 +614,7 @@ def test_imported_tail_is_not_discarded_while_any_server_is_unresponsive(
 async def _simulate_import(cluster: MemoryCluster) -> None:
     """Make all existing chunks appear to predate an import."""
     state = cluster.masters[0].state
-    state._parts.born_ms = state.clock_ms + 1
+    state._parts.began_ms = state.clock_ms + 1
 
 
 @both_credentials

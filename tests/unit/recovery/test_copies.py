@@ -9,7 +9,15 @@ from dfs.feature_level import LEVEL
 from dfs.ids import new_chunk_handle, new_server_id, new_session_id
 from dfs.master.raft_state import MasterState
 from dfs.master.state.cluster import lineage
-from dfs.master.state.commands import AddMark, BeginLife, BeginTail, CommitTail, PutServer, RaiseLevel, SkipIdentifiers
+from dfs.master.state.commands import (
+    AddMark,
+    BeginIncarnation,
+    BeginTail,
+    CommitTail,
+    PutServer,
+    RaiseLevel,
+    SkipIdentifiers,
+)
 from dfs.master.state.handlers import history_commands
 from dfs.master.state.queries.lineage import summarize
 from dfs.master.state.queries.listings import list_directory
@@ -42,7 +50,7 @@ class World:
         self.maintain()
 
     def maintain(self):
-        self.apply(BeginLife(self.now_ms))
+        self.apply(BeginIncarnation(self.now_ms))
         self.apply(AddMark(self.now_ms))
 
     def change(self):

@@ -57,7 +57,7 @@ def dump(parts: StateParts) -> Iterator[bytes]:
         parts.replication,
         parts.namespace.next_id,
         parts.trash.next_id,
-        parts.born_ms,
+        parts.began_ms,
         parts.horizon_ms,
         parts.orphan_grace_ms,
         parts.balance_mode,
@@ -193,7 +193,7 @@ class Loader:
         parts = self.parts
         parts.raise_level(start.version)
         parts.clock_ms, parts.trash_keep_ms, parts.replication = start.clock_ms, start.trash_keep_ms, start.replication
-        parts.born_ms, parts.horizon_ms = start.born_ms, start.horizon_ms
+        parts.began_ms, parts.horizon_ms = start.born_ms, start.horizon_ms
         parts.orphan_grace_ms = start.orphan_grace_ms
         parts.balance_mode, parts.balance_threshold_ppm = start.balance_mode, start.balance_threshold_ppm
         parts.namespace.next_id, parts.trash.next_id = start.next_id, start.next_trash_id

@@ -19,7 +19,7 @@ class Start(msgspec.Struct, frozen=True, array_like=True, tag=0):
     replication: int
     next_id: int
     next_trash_id: int
-    born_ms: int = 0
+    born_ms: int = 0  # `StateParts.began_ms`; the name is a key of the export
     horizon_ms: int = 0
     orphan_grace_ms: int = ORPHAN_GRACE_MS
     balance_mode: int = BALANCE_AUTOMATIC

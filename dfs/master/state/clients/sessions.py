@@ -4,7 +4,7 @@ A session stores the result of each call until the client acknowledges it. A ret
 The session IDs of an access key are prefixed with the key's ID, so no other caller can reach its sessions.
 
 A chunk handle encodes the ID of its upload (its *writer*) and the incarnation of the replicated state that allocated it
-(`life`; see dfs.ids). Masters that lost their disks or started from an import have a new incarnation, and never abandon
+(see dfs.ids). Masters that lost their disks or started from an import have a new incarnation, and never abandon
 chunks of an earlier one.
 
 Each upload has a cutoff time (`floor_ms`). Chunks allocated to it before that time can never be committed, so their
@@ -247,7 +247,7 @@ class WriterTable:
     """Fences abandoned uploads: chunks allocated to an upload before its cutoff time (Unix ms) cannot be committed."""
 
     def __init__(self) -> None:
-        self.life = 0  # incarnation ID, assigned by the first leader at LEVEL_WRITERS; 0: handles have no writer ID yet
+        self.incarnation = 0  # assigned by the first leader at LEVEL_WRITERS; 0: handles have no writer ID yet
         self.is_imported = False  # whether this incarnation started from an import
         self.horizon_ms = 0
         self._floors_ms: dict[int, int] = {}
@@ -260,14 +260,14 @@ class WriterTable:
 
         Return None if the handle has no such ID, or was allocated by another incarnation of the replicated state.
         """
-        return writer_of(handle, self.life) if len(handle) == ID_SIZE else None
+        return writer_of(handle, self.incarnation) if len(handle) == ID_SIZE else None
 
-    def is_given_up(self, handle: ChunkHandle) -> bool:
+    def is_abandoned(self, handle: ChunkHandle) -> bool:
         """Whether the chunk belongs to an upload that was abandoned after the chunk was allocated."""
-        writer = writer_of(handle, self.life)
+        writer = writer_of(handle, self.incarnation)
         return writer is not None and allocated_ms(handle) < self._floors_ms.get(writer, self.horizon_ms)
 
-    def give_up(self, writers: Iterable[int], now_ms: int) -> None:
+    def abandon(self, writers: Iterable[int], now_ms: int) -> None:
         """Abandon all chunks allocated to these uploads so far.
 
         An upload that would exceed `WRITERS_MAX` entries is skipped; `advance` abandons its chunks later.
@@ -291,8 +291,8 @@ class WriterTable:
 
     def rows(self) -> Iterator[tuple[int, WriterRow]]:
         """Yield the uploads' cutoff times for a checkpoint, the default cutoff first, or nothing if never used."""
-        if self.life or self.horizon_ms or self.is_imported:
-            yield 16, WriterRow(ALL_WRITERS, self.horizon_ms, self.life, self.is_imported)
+        if self.incarnation or self.horizon_ms or self.is_imported:
+            yield 16, WriterRow(ALL_WRITERS, self.horizon_ms, self.incarnation, self.is_imported)
             yield from ((16, WriterRow(writer, floor_ms, 0)) for writer, floor_ms in self._floors_ms.items())
 
     def restore(self, row: WriterRow) -> None:
@@ -301,12 +301,12 @@ class WriterTable:
             "invalid writer row",
         )
         if row.writer == ALL_WRITERS:
-            self.horizon_ms, self.life, self.is_imported = row.floor_ms, row.life, row.is_imported
+            self.horizon_ms, self.incarnation, self.is_imported = row.floor_ms, row.life, row.is_imported
         else:
             self._floors_ms[row.writer] = row.floor_ms
 
     def check_invariants(self) -> None:
-        assert 0 <= self.life <= WRITER_ID_MAX, f"incarnation ID {self.life} is out of range"
+        assert 0 <= self.incarnation <= WRITER_ID_MAX, f"incarnation ID {self.incarnation} is out of range"
         assert ALL_WRITERS not in self._floors_ms, "an upload has the reserved writer ID"
 
 
@@ -331,7 +331,7 @@ class WriterRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     writer: int
     floor_ms: int
-    life: int  # the incarnation ID; set only in the row of writer 0
+    life: int  # the incarnation ID, only in the row of writer 0; the name is a key of the export
     is_imported: bool = False  # whether the state was imported; set only in the row of writer 0
 
 

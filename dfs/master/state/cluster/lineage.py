@@ -34,7 +34,7 @@ class Lineage:
         self.change_count = row.change_count  # of changes by users
         self.changed_ms = row.changed_ms  # the state clock at the last of them
         self.base_ms = row.base_ms  # `changed_ms` of the older copy that this incarnation began with
-        self.gaps = row.gaps  # (base_ms, born_ms) of each earlier incarnation, oldest first
+        self.gaps = row.gaps  # (base_ms, began_ms) of each earlier incarnation, oldest first
         self.skipped = row.skipped  # the ranges of inode numbers and versions that skips have passed over
         self.branches = row.branches  # (`change_count`, new counter) at each skip; see `StateSummary.branch_of`
 

@@ -28,7 +28,7 @@ from dfs.net import messages as m
 @leader_command(StageBackup, since=LEVEL_BACKUPS, changes={}, shares=(), is_user_change=False)
 def stage_backup(parts: StateParts, command: StageBackup) -> m.Done:
     table, backup = parts.backups, command.backup
-    if backup.incarnation != parts.writers.life:
+    if backup.incarnation != parts.writers.incarnation:
         raise Conflict(f"backup {backup.id} belongs to another incarnation of the masters' state")
     if any(known is not None and known.taken_ms >= backup.taken_ms for known in (table.newest, table.staged)):
         raise Conflict(f"backup {backup.id} is not newer than the previous backup")

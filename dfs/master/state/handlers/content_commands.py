@@ -503,7 +503,7 @@ def _check_chunk(parts: StateParts, chunk: NewChunk) -> None:
     if is_tail or handle in parts.chunks or parts.chunks.is_garbage(handle):
         text = id_text(handle)
         raise ChunkExists(error_texts.CHUNK_EXISTS(handle=text), handle=text)
-    if parts.level >= LEVEL_ID_SKIPS and allocated_ms(handle) < parts.horizon_ms == parts.born_ms:
+    if parts.level >= LEVEL_ID_SKIPS and allocated_ms(handle) < parts.horizon_ms == parts.began_ms:
         raise Conflict(
             f"chunk {id_text(handle)} was allocated before the metadata was restored, and `dfs admin delete-strays` "
             "may have deleted its replicas; write the data again",
@@ -511,7 +511,7 @@ def _check_chunk(parts: StateParts, chunk: NewChunk) -> None:
         )
     if allocated_ms(handle) < parts.horizon_ms:
         raise Conflict(error_texts.CHUNK_EXPIRED(handle=id_text(handle), seconds=parts.orphan_grace_ms / 1000))
-    if parts.is_given_up(handle):
+    if parts.is_abandoned(handle):
         raise Conflict(error_texts.CHUNK_ABANDONED(handle=id_text(handle)), given_up="yes")
     if not 1 <= chunk.length <= CHUNK_LENGTH_MAX:
         raise InvalidArgument(

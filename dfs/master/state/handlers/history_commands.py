@@ -24,19 +24,19 @@ from dfs.net import messages as m
 def add_mark(parts: StateParts, command: AddMark) -> m.Done:
     if not 0 < command.epoch <= EPOCH_ID_MAX:
         raise InvalidArgument(f"epoch ID {command.epoch} is out of range")
-    parts.history.add(command.epoch, max(parts.clock_ms, parts.born_ms + 1))
+    parts.history.add(command.epoch, max(parts.clock_ms, parts.began_ms + 1))
     return m.Done()
 
 
 @leader_command(RecordRollback, since=LEVEL_HISTORY, changes={}, shares=(), is_user_change=False)
 def record_rollback(parts: StateParts, command: RecordRollback) -> m.Done:
-    if not 0 < command.life <= WRITER_ID_MAX:
-        raise InvalidArgument(f"incarnation ID {command.life} is out of range")
+    if not 0 < command.incarnation <= WRITER_ID_MAX:
+        raise InvalidArgument(f"incarnation ID {command.incarnation} is out of range")
     if parts.history.rollback is None:
         parts.history.rollback = m.RollbackStatus(command.server, command.lost_ms, max(1, parts.clock_ms))
         if parts.level >= LEVEL_ID_SKIPS:  # clients may have changed the state since it went back
             end_incarnation(parts, min(parts.lineage.changed_ms, parts.history.time_before(command.lost_ms)))
-        parts.born_ms, parts.writers.life, parts.writers.is_imported = parts.clock_ms, command.life, True
+        parts.began_ms, parts.writers.incarnation, parts.writers.is_imported = parts.clock_ms, command.incarnation, True
         parts.keys.disable_all(parts.calendar_ms)
     return m.Done()
 
@@ -80,9 +80,9 @@ def begin_restored(parts: StateParts) -> None:
 
 
 def end_incarnation(parts: StateParts, base_ms: int) -> None:
-    """Record that the state lacks the changes after `base_ms`. Call this before `born_ms` is replaced."""
+    """Record that the state lacks the changes after `base_ms`. Call this before `began_ms` is replaced."""
     parts.locks.forget_all()
-    gaps = gaps_of(parts, 0) if parts.born_ms else parts.lineage.gaps
+    gaps = gaps_of(parts, 0) if parts.began_ms else parts.lineage.gaps
     parts.lineage.gaps = ((gaps[0][0], gaps[1][1]), *gaps[2:]) if len(gaps) > GAPS_MAX else gaps
     parts.lineage.base_ms = base_ms
 

@@ -136,16 +136,16 @@ def forget_garbage(parts: StateParts, command: commands.ForgetGarbage) -> Done:
     return Done()
 
 
-@leader_command(commands.BeginLife, since=LEVEL_WRITERS, changes={}, shares=(), is_user_change=False)
-def begin_incarnation(parts: StateParts, command: commands.BeginLife) -> Done:
-    if not 0 < command.life <= WRITER_ID_MAX:
-        raise InvalidArgument(f"incarnation ID {command.life} is out of range")
-    parts.writers.life = parts.writers.life or command.life
+@leader_command(commands.BeginIncarnation, since=LEVEL_WRITERS, changes={}, shares=(), is_user_change=False)
+def begin_incarnation(parts: StateParts, command: commands.BeginIncarnation) -> Done:
+    if not 0 < command.incarnation <= WRITER_ID_MAX:
+        raise InvalidArgument(f"incarnation ID {command.incarnation} is out of range")
+    parts.writers.incarnation = parts.writers.incarnation or command.incarnation
     return Done()
 
 
-@leader_command(commands.GiveUpWrites, since=LEVEL_WRITERS, changes={}, shares=(), is_user_change=False)
-def abandon_writes(parts: StateParts, command: commands.GiveUpWrites) -> Done:
+@leader_command(commands.FenceWriters, since=LEVEL_WRITERS, changes={}, shares=(), is_user_change=False)
+def fence_writers(parts: StateParts, command: commands.FenceWriters) -> Done:
     """Mark the uncommitted chunks of abandoned uploads as impossible to commit.
 
     The cutoff time is capped at the replicated state's clock, so chunks allocated later stay valid.
@@ -156,13 +156,13 @@ def abandon_writes(parts: StateParts, command: commands.GiveUpWrites) -> Done:
     ):
         raise InvalidArgument(f"a command can list at most {WRITERS_MAX} writers, and ID {ALL_WRITERS} is reserved")
     parts.writers.advance(min(command.horizon_ms, parts.clock_ms), command.living)
-    parts.writers.give_up(command.writers, parts.clock_ms)
+    parts.writers.abandon(command.writers, parts.clock_ms)
     return Done()
 
 
 @leader_command(commands.FenceStrays, since=LEVEL_DISKS, changes={}, shares=(), is_user_change=False)
 def fence_strays(parts: StateParts, _command: commands.FenceStrays) -> Done:
-    parts.horizon_ms = max(parts.horizon_ms, min(parts.born_ms, parts.clock_ms))
+    parts.horizon_ms = max(parts.horizon_ms, min(parts.began_ms, parts.clock_ms))
     return Done()
 
 

@@ -152,7 +152,7 @@ def _check_sealed(parts: StateParts, command: CommitTail, tail: TailRecord) -> N
     if not 0 <= command.length <= CHUNK_LENGTH_MAX or not 0 <= command.crc <= 0xFFFFFFFF:
         raise InvalidArgument(f"tail chunk {text} has an invalid length ({command.length}) or CRC ({command.crc})")
     servers = set(command.servers)
-    is_imported = allocated_ms(command.handle) < parts.born_ms  # sealed before the import: replicas may be anywhere
+    is_imported = allocated_ms(command.handle) < parts.began_ms  # sealed before the import: replicas may be anywhere
     if (
         bool(servers) != bool(command.length)
         or len(servers) != len(command.servers)

@@ -14,11 +14,11 @@ def is_lost(parts: StateParts, version: int) -> bool:
 
 def summarize(parts: StateParts, origin_ms: int = 0) -> m.StateSummary:
     """Describe the state. `origin_ms` is the clock of the copy that it was restored from, if that is known."""
-    lineage, born_ms = parts.lineage, parts.born_ms or NEVER_MS
+    lineage, began_ms = parts.lineage, parts.began_ms or NEVER_MS
     changed_ms = 0 if parts.namespace.next_id == lineage.first_id else lineage.changed_ms or parts.clock_ms
     return m.StateSummary(
-        parts.writers.life,
-        born_ms,
+        parts.writers.incarnation,
+        began_ms,
         parts.clock_ms,
         changed_ms,
         lineage.change_count,
@@ -33,8 +33,8 @@ def summarize(parts: StateParts, origin_ms: int = 0) -> m.StateSummary:
 
 def gaps_of(parts: StateParts, origin_ms: int) -> tuple[tuple[int, int], ...]:
     base_ms = parts.lineage.base_ms
-    if not base_ms and not parts.born_ms:
+    if not base_ms and not parts.began_ms:
         base_ms = parts.clock_ms
     elif not base_ms and parts.writers.is_imported:  # below `LEVEL_ID_SKIPS`, which does not record it
-        base_ms = max(origin_ms, parts.history.time_before(parts.born_ms))
-    return (*parts.lineage.gaps, (base_ms, parts.born_ms or NEVER_MS))
+        base_ms = max(origin_ms, parts.history.time_before(parts.began_ms))
+    return (*parts.lineage.gaps, (base_ms, parts.began_ms or NEVER_MS))

@@ -268,9 +268,9 @@ def test_next_leader_completes_an_interrupted_finish_upgrade() -> None:
     async def test(trio: MasterTrio) -> None:
         await trio.leader.leadership.propose_or_raise(RaiseLevel(LEVEL))
         trio.group.elect("m2")
-        assert not trio.leader.state.parts.writers.life
+        assert not trio.leader.state.parts.writers.incarnation
         assert (await trio.expect(FinishUpgradeReply, FinishUpgrade())).missing == ()
-        assert trio.leader.state.parts.writers.life, "chunk handles can embed writer IDs"
+        assert trio.leader.state.parts.writers.incarnation, "chunk handles can embed writer IDs"
 
     run(test)
 

@@ -34,7 +34,7 @@ from dfs.master.healing.pins import allocation_times
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
 from dfs.master.state.cluster.backups import EXPORT_PINS_MAX, Pin
-from dfs.master.state.commands import BeginLife, FinishBackup, PinExport, RecordRollback, StageBackup
+from dfs.master.state.commands import BeginIncarnation, FinishBackup, PinExport, RecordRollback, StageBackup
 from dfs.net import messages as m
 from dfs.net.aio.channel import AioChannel
 from dfs.net.blocking.channel import Channel
@@ -263,7 +263,7 @@ def test_tokens_for_chunks_give_no_access_to_backups(tmp_path: Path) -> None:
 
 def test_backup_table_survives_checkpoint_and_export_and_rejects_a_deposed_leader() -> None:
     master = Master(reloads=True)
-    master.apply(BeginLife(7))
+    master.apply(BeginIncarnation(7))
     first, second = m.BackupFile(500, 7, 1, 1), m.BackupFile(600, 7, 1, 1)
     master.apply(StageBackup(first, 400))
     master.apply(StageBackup(second, 550))

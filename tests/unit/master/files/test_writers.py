@@ -19,7 +19,7 @@ from dfs.master.files.writers import WritersTask
 from dfs.master.healing.chunk_report import ORPHANS_MAX
 from dfs.master.raft_state import MasterState
 from dfs.master.state.clients.sessions import WriterTable
-from dfs.master.state.commands import BeginLife, GiveUpWrites, RaiseLevel
+from dfs.master.state.commands import BeginIncarnation, FenceWriters, RaiseLevel
 from dfs.net.messages import AbandonWrites, Allocate, AllocateReply, CommitFile, Done, KeepWrites
 from dfs.net.parts import NewChunk, NewExtent
 from tests.support.in_process.masters import FakeChunkServer, MasterTrio
@@ -240,9 +240,9 @@ def test_many_abandoned_chunks_are_deleted_but_foreign_ones_are_kept() -> None:
     async def test() -> None:
         scene = await Scene().start()
         state, mine = scene.trio.leader.state, []
-        now_ms, writer, other_life = scene.trio.clock.wall_ms(), new_nonzero_id(), state.parts.writers.life ^ 1
+        now_ms, writer, other_life = scene.trio.clock.wall_ms(), new_nonzero_id(), state.parts.writers.incarnation ^ 1
         for number in range(2 * ORPHANS_MAX):
-            mine.append(new_writers_handle(now_ms, writer, state.parts.writers.life, number))
+            mine.append(new_writers_handle(now_ms, writer, state.parts.writers.incarnation, number))
             scene.server.put(mine[-1], 1000, 7)
             scene.server.put(new_writers_handle(now_ms, writer, other_life, number), 1000, 7)
         await scene.server.join()
@@ -277,14 +277,14 @@ STEPS = st.lists(st.tuples(TIMES, SOME, SOME), max_size=12)
 @given(STEPS)
 def test_abandoned_writes_stay_abandoned(steps: list[tuple[int, list[int], list[int]]]) -> None:
     table, now_ms = WriterTable(), 0
-    table.life = 1
+    table.incarnation = 1
     handles = [new_writers_handle(at_ms, writer, 1, 0) for at_ms in range(500) for writer in range(1, 4)]
     gone: set[ChunkHandle] = set()
     for passed_ms, active_writers, given_up in steps:
         before, now_ms = set(gone), now_ms + passed_ms
         table.advance(now_ms - 10, active_writers)
-        table.give_up(given_up, now_ms)
-        gone = {handle for handle in handles if table.is_given_up(handle)}
+        table.abandon(given_up, now_ms)
+        gone = {handle for handle in handles if table.is_abandoned(handle)}
         assert before <= gone
         assert not any(int.from_bytes(handle[-6:], "big") > now_ms for handle in gone), (
             "what comes later can be committed"
@@ -293,14 +293,19 @@ def test_abandoned_writes_stay_abandoned(steps: list[tuple[int, list[int], list[
 
 def test_writers_survive_a_dump() -> None:
     state, loaded = MasterState(), MasterState()
-    for command in (RaiseLevel(LEVEL), BeginLife(7), GiveUpWrites((5, 6), 900, (8,)), GiveUpWrites((), 950, (8,))):
+    for command in (
+        RaiseLevel(LEVEL),
+        BeginIncarnation(7),
+        FenceWriters((5, 6), 900, (8,)),
+        FenceWriters((), 950, (8,)),
+    ):
         state.apply(1000, command)
     loaded.load(state.dump())
     assert list(loaded.dump()) == list(state.dump())
     for writer, allocated_ms in ((5, 1000), (8, 1), (9, 949), (9, 950)):
         handle = new_writers_handle(allocated_ms, writer, 7, 0)
         assert (
-            loaded.parts.is_given_up(handle)
-            is state.parts.is_given_up(handle)
+            loaded.parts.is_abandoned(handle)
+            is state.parts.is_abandoned(handle)
             is ((writer, allocated_ms) not in {(8, 1), (9, 950)})
         )

@@ -15,7 +15,7 @@ from dfs.net.messages import ChunkReport
 from dfs.net.parts import ReplicaReport
 
 A, B = ServerId(b"a" * 16), ServerId(b"b" * 16)
-BORN_MS, HORIZON_MS = 5_000, 9_000
+BEGAN_MS, HORIZON_MS = 5_000, 9_000
 
 
 def handle(number: int) -> ChunkHandle:
@@ -40,15 +40,15 @@ def allocated(time_ms: int) -> ReplicaReport:
         (replica(1), None, True, Verdict.GARBAGE),
         (allocated(HORIZON_MS - 1), None, False, Verdict.ORPHAN),
         (allocated(HORIZON_MS), None, False, Verdict.YOUNG),
-        (allocated(BORN_MS), None, False, Verdict.ORPHAN),
-        (allocated(BORN_MS - 1), None, False, Verdict.FOREIGN),
+        (allocated(BEGAN_MS), None, False, Verdict.ORPHAN),
+        (allocated(BEGAN_MS - 1), None, False, Verdict.FOREIGN),
         (replica(1, length=0, crc=0), ChunkView(10, 7, 3, (A, B), 1), False, Verdict.KEEP),
     ],
 )
 def test_replica_classification(
     reported: ReplicaReport, chunk: ChunkView | None, is_garbage: bool, verdict: Verdict
 ) -> None:
-    assert classify(reported, A, chunk, is_garbage=is_garbage, born_ms=BORN_MS, horizon_ms=HORIZON_MS) is verdict
+    assert classify(reported, A, chunk, is_garbage=is_garbage, began_ms=BEGAN_MS, horizon_ms=HORIZON_MS) is verdict
 
 
 def test_only_stale_garbage_and_orphaned_replicas_are_deleted() -> None:
@@ -57,10 +57,10 @@ def test_only_stale_garbage_and_orphaned_replicas_are_deleted() -> None:
 
 
 def test_committed_chunk_is_kept_even_if_its_put_was_abandoned() -> None:
-    chunk, common = ChunkView(10, 7, 3, (A, B), 1), {"born_ms": BORN_MS, "horizon_ms": HORIZON_MS}
-    assert classify(replica(1), A, chunk, is_garbage=False, is_given_up=True, **common) is Verdict.KEEP
-    assert classify(replica(1), A, None, is_garbage=True, is_given_up=True, **common) is Verdict.GARBAGE
-    assert classify(allocated(HORIZON_MS), A, None, is_garbage=False, is_given_up=True, **common) is Verdict.GIVEN_UP
+    chunk, common = ChunkView(10, 7, 3, (A, B), 1), {"began_ms": BEGAN_MS, "horizon_ms": HORIZON_MS}
+    assert classify(replica(1), A, chunk, is_garbage=False, is_abandoned=True, **common) is Verdict.KEEP
+    assert classify(replica(1), A, None, is_garbage=True, is_abandoned=True, **common) is Verdict.GARBAGE
+    assert classify(allocated(HORIZON_MS), A, None, is_garbage=False, is_abandoned=True, **common) is Verdict.GIVEN_UP
 
 
 HANDLES = st.one_of(st.binary(min_size=16, max_size=16), st.integers(0, 40).map(lambda n: bytes(15) + bytes([n])))

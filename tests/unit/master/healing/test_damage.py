@@ -117,14 +117,14 @@ def test_backup_pins_the_damaged_replica_of_a_deleted_file() -> None:
         server.damage(handle)
         await scene.pass_time(3)
         state, propose = trio.leader.state, trio.leader.leadership.propose_or_raise
-        await propose(StageBackup(m.BackupFile(state.clock_ms, state.parts.writers.life, 1, 1), state.clock_ms))
+        await propose(StageBackup(m.BackupFile(state.clock_ms, state.parts.writers.incarnation, 1, 1), state.clock_ms))
         await trio.ask(m.Delete(trio.call(), "/f", False, True))
         trio.clock.advance(2 * trio.config.orphan_grace_s)
         await scene.pass_time(3)
         await trio.ask(m.MakeDirectory(trio.call(), "/d", False))
         await scene.pass_time(3)
         assert server.damaged == {handle}
-        backup = m.BackupFile(state.clock_ms + 1, state.parts.writers.life, 1, 1)
+        backup = m.BackupFile(state.clock_ms + 1, state.parts.writers.incarnation, 1, 1)
         for command in (StageBackup(backup, state.clock_ms), FinishBackup(backup, state.clock_ms)):
             await propose(command)
         await scene.pass_time(3)

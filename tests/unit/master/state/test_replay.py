@@ -146,10 +146,10 @@ def _about_clients(calls: Iterator[CallId]) -> Iterator[m.Message]:
     yield commands.ExpireLocks(1_000, 700, 1)
     yield m.KeepLocks(next(calls), one, True)
     yield m.Concat(next(calls), "/appended 1", ("/appended 2",))
-    yield commands.BeginLife(7)
-    yield commands.GiveUpWrites((3, 4))
+    yield commands.BeginIncarnation(7)
+    yield commands.FenceWriters((3, 4))
     yield commands.FenceStrays()
-    yield commands.GiveUpWrites((), 1_500, (3, 5))
+    yield commands.FenceWriters((), 1_500, (3, 5))
 
 
 def _about_inodes(calls: Iterator[CallId]) -> Iterator[m.Message]:
@@ -253,7 +253,7 @@ def _about_recovery(state: MasterState) -> Iterator[m.Message]:
     """Yield commands for backups, the pins of exports, and the detection of a rollback."""
     now_ms = state.parts.clock_ms
     for taken_ms in (now_ms - 1, now_ms):
-        backup = m.BackupFile(taken_ms, state.parts.writers.life, 100, 7)
+        backup = m.BackupFile(taken_ms, state.parts.writers.incarnation, 100, 7)
         yield commands.StageBackup(backup, now_ms)
         yield commands.FinishBackup(backup, now_ms)
     for until_ms in (now_ms + 1, now_ms + 2):
