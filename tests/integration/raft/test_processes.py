@@ -27,12 +27,14 @@ WAIT_S = 60.0
 MIRRORED = """
 import runpy, sys
 from pathlib import Path
-from dfs.raft import checkpoint, journal, membership, node
+from dfs.raft import membership, node
+from dfs.raft.storage import checkpoint, journal
+from dfs.system import files
 from tests.support.doubles.synced_disk import install
 mirror, program = sys.argv[1:3]
 del sys.argv[:2]
 node.CHECKPOINT_ENTRIES = 100  # several checkpoints per round
-install(Path(sys.argv[3]), Path(mirror), [checkpoint, membership, journal])
+install(Path(sys.argv[3]), Path(mirror), [checkpoint, files, membership, journal])
 runpy.run_path(program, run_name="__main__")
 """
 
