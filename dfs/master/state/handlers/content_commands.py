@@ -579,7 +579,7 @@ def add_unreferenced(parts: StateParts, chunks: Sequence[NewChunk]) -> None:
 
 @mutation(
     m.Truncate,
-    since=LEVEL_FIRST,
+    since=Since(LEVEL_FIRST, refuses={"version": LEVEL_ATTRIBUTES}),
     paths={"path": follow(on_deleted=True)},
     rights=write_or_append(effects.extends),
     seals=True,

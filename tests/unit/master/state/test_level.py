@@ -15,7 +15,7 @@ from msgspec import inspect
 
 from dfs import acl
 from dfs.errors import InvalidArgument, Overloaded, ProtocolError, Unsupported, VersionMismatch
-from dfs.feature_level import LEVEL, LEVEL_FIRST, LEVEL_IMPORTS
+from dfs.feature_level import LEVEL, LEVEL_ATTRIBUTES, LEVEL_FIRST, LEVEL_IMPORTS
 from dfs.ids import ServerId, SessionId
 from dfs.master.admin.export import export_lines, load_export
 from dfs.master.raft_state import MasterState
@@ -267,3 +267,10 @@ def test_local_resource_error_propagates_instead_of_becoming_a_reply(
     monkeypatch.setattr(type(state._parts.servers), "put", short)
     with pytest.raises(error):
         state.apply_encoded(encode_command(2_000, command))
+
+
+def test_conditional_truncation_is_refused_while_a_master_may_ignore_the_condition() -> None:
+    require_level(LEVEL_FIRST, m.Truncate(_call(1), "/a", 0))
+    require_level(LEVEL_ATTRIBUTES, m.Truncate(_call(1), "/a", 0, version=7))
+    with pytest.raises(Unsupported):
+        require_level(LEVEL_FIRST, m.Truncate(_call(1), "/a", 0, version=7))
