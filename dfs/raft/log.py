@@ -200,7 +200,7 @@ class RaftLog:
             await self.read_barrier(CONFIRM_CHANGE_S)  # a deposed leader's configuration may be outdated
         return reason
 
-    # --- callbacks from the node (dfs.raft.node.NodeUser) ---------------------------------------------------
+    # --- callbacks from the node (dfs.raft.node.NodeListener) -----------------------------------------------
 
     def turn_begins(self) -> None:
         if self._may_submit:
