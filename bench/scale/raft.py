@@ -26,7 +26,7 @@ from typing import Any
 
 HARDENED = Path(__file__).with_name("raft_process.py")
 STOCK = Path(__file__).with_name("raft_stock_process.py")
-ROOT = HARDENED.resolve().parents[1]
+ROOT = HARDENED.resolve().parents[2]  # the checkout, whose `dfs` package the nodes import
 PARTS = ("load", "reads", "idle", "stock", "kills")
 OUTSTANDING = (1, 16, 128, 1000)
 COMMAND_SIZE = 200  # bytes
