@@ -18,10 +18,7 @@ from rich.console import Console
 from rich.table import Table
 
 from dfs.log import configure
-from tests.support.in_process.master_workloads import (
-    WORKS,
-    Filled,
-)
+from tests.support.in_process.master_workloads import WORKS, Filled
 
 COUNTS = (10_000, 1_000_000)
 RATIO_MAX = 2.0

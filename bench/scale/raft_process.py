@@ -1,4 +1,4 @@
-"""Run one Raft node as a process controlled through stdin, for bench/scale/raft.py and test_raft_processes.py.
+"""Run one Raft node as a process controlled through stdin, for the Raft benchmark and the tests of real processes.
 
 Input lines: `load K SECONDS SIZE`, `reads K SECONDS`, `append TEXT`, `dump`, `status`. Output lines are JSON.
 """

@@ -12,8 +12,8 @@ class Finding:
     """`what` was found `where`, `why` it matters, and the fix (`todo`). `code` is None if the check passed.
 
     `summary` is a phrase that names its subject, for lists such as the first line of `dfs status`. `node` is the name
-    of the node that the finding is about, if there is exactly one. `cause` is the reason that the node
-    reports for the state of a disk.
+    of the node that the finding is about, if there is exactly one. `cause` is the reason that the node reports for the
+    state of a disk.
     """
 
     code: Code | None

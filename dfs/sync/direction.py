@@ -9,34 +9,15 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from dfs import paths
-from dfs.errors import (
-    DfsError,
-    LimitExceeded,
-    Unsupported,
-)
+from dfs.errors import DfsError, LimitExceeded, Unsupported
 from dfs.feature_level import LEVEL_INODES
 from dfs.net.messages import KeyRights
 from dfs.net.parts import TIME_MS_MIN
 from dfs.sync.attributes import Attributes, ListAttributes, Preserve, Update, plan_attributes
 from dfs.sync.hard_links import HardLinks
 from dfs.sync.large_files import has_same_content
-from dfs.sync.local_tree import (
-    LocalTree,
-    list_local_attributes,
-    list_with_inodes,
-    local_attributes,
-)
-from dfs.sync.plan import (
-    EMPTY_LISTING,
-    Action,
-    Entry,
-    Listing,
-    PlanOptions,
-    Protection,
-    Step,
-    Type,
-    plan_tree,
-)
+from dfs.sync.local_tree import LocalTree, list_local_attributes, list_with_inodes, local_attributes
+from dfs.sync.plan import EMPTY_LISTING, Action, Entry, Listing, PlanOptions, Protection, Step, Type, plan_tree
 from dfs.sync.remote_tree import RemoteAttributes, RemoteTree, list_directory, remote_attributes
 from dfs.sync.step_report import StepReport
 from dfs.sync.transfer import Transfer

@@ -13,30 +13,15 @@ from dfs import paths
 from dfs.client.calls.attributes import set_local
 from dfs.client.local_files import settle
 from dfs.client.unpacking import UnpackEvents, UnpackItem, is_packable
-from dfs.errors import (
-    DfsError,
-    InvalidName,
-    NotADirectory,
-)
+from dfs.errors import DfsError, InvalidName, NotADirectory
 from dfs.feature_level import LEVEL_INODES
 from dfs.net.messages import LocateManyReply
 from dfs.net.parts import Kind
 from dfs.sync.attributes import Update
 from dfs.sync.direction import Direction, RunOptions
 from dfs.sync.large_files import download_large
-from dfs.sync.local_tree import (
-    WritableDirectories,
-    set_local_attributes,
-)
-from dfs.sync.plan import (
-    Action,
-    Entry,
-    PlanOptions,
-    Step,
-    Type,
-    compared_ms,
-    part_name,
-)
+from dfs.sync.local_tree import WritableDirectories, set_local_attributes
+from dfs.sync.plan import Action, Entry, PlanOptions, Step, Type, compared_ms, part_name
 from dfs.sync.transfer import Transfer
 from dfs.sync.walk import local_child
 

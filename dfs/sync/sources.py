@@ -9,10 +9,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import BinaryIO, Final, cast
 
-from dfs.errors import (
-    Conflict,
-    DfsError,
-)
+from dfs.errors import Conflict, DfsError
 
 SYSFS_SIZE_MAX: Final = 64 * 1024  # sysfs reports one page as the size of a file, whatever its content
 

@@ -14,29 +14,15 @@ from msgspec.structs import replace
 from dfs import paths
 from dfs.client.calls.attributes import attributes_of, creator
 from dfs.client.packs import PackEvents, PackItem
-from dfs.errors import (
-    AlreadyExists,
-    DfsError,
-    LocalNotFound,
-    NotFound,
-    Unsupported,
-)
+from dfs.errors import AlreadyExists, DfsError, LocalNotFound, NotFound, Unsupported
 from dfs.feature_level import LEVEL_INODES
 from dfs.net.parts import NewAttributes, split_time
 from dfs.small_data import PACKED_FILE_SIZE_MAX
 from dfs.sync.attributes import Update
 from dfs.sync.direction import Direction
 from dfs.sync.large_files import set_remote_time, upload_large
-from dfs.sync.local_tree import (
-    time_ms,
-)
-from dfs.sync.plan import (
-    EPOCH_MS,
-    Action,
-    Entry,
-    Step,
-    Type,
-)
+from dfs.sync.local_tree import time_ms
+from dfs.sync.plan import EPOCH_MS, Action, Entry, Step, Type
 from dfs.sync.walk import make_root
 
 _SPECIAL_TYPES: Final = {Type.PIPE: stat.S_IFIFO, Type.SOCKET: stat.S_IFSOCK}

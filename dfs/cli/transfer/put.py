@@ -26,14 +26,7 @@ from dfs.cli.transfer.cluster_directories import upload_rules
 from dfs.cli.transfer.filters import PatternCommand, pattern_options
 from dfs.cli.transfer.runner import STREAM, run_transfer
 from dfs.client import DfsClient
-from dfs.errors import (
-    Conflict,
-    DfsError,
-    IsADirectory,
-    LocalError,
-    NotADirectory,
-    NotFound,
-)
+from dfs.errors import Conflict, DfsError, IsADirectory, LocalError, NotADirectory, NotFound
 from dfs.net.messages import REPLICATION_MAX
 from dfs.net.parts import Kind
 from dfs.sync.patterns import EVERYTHING, Rules

@@ -1,6 +1,6 @@
 """Tests that Raft nodes keep every acknowledged change, in one order, through failures.
 
-The nodes share one event loop and communicate over loopback. test_raft_processes.py kills real processes.
+The nodes share one event loop and communicate over loopback. test_processes.py kills real processes.
 """
 
 from __future__ import annotations

@@ -11,14 +11,7 @@ from dfs.errors import DfsError
 from dfs.feature_level import LEVEL_INODES
 from dfs.ids import ChunkHandle, SessionId
 from dfs.master.raft_state import MasterState
-from dfs.master.state.commands import (
-    BeginTail,
-    CommitTail,
-    ExpireLocks,
-    ExpireSessions,
-    ForgetAppenders,
-    PinInodes,
-)
+from dfs.master.state.commands import BeginTail, CommitTail, ExpireLocks, ExpireSessions, ForgetAppenders, PinInodes
 from dfs.master.state.handlers.schedule_commands import RunSchedule
 from dfs.master.state.operations.request_paths import followed
 from dfs.master.state.queries.listings import list_snapshots, list_trash, list_tree, stat_path
@@ -28,12 +21,7 @@ from dfs.paths import at_inode, join
 from tests.support.models.feature_chooser import HOUR_MS, FeatureChooser
 from tests.support.models.naive_attributes import PRESENT, NaiveDirectory
 from tests.support.models.naive_state import NaiveFile
-from tests.support.models.state_commands import (
-    NAMES,
-    SERVERS,
-    Chooser,
-    tree_of,
-)
+from tests.support.models.state_commands import NAMES, SERVERS, Chooser, tree_of
 
 
 def model_view(state: MasterState) -> Any:

@@ -1,7 +1,7 @@
 """One deterministic run of simulated masters under faults, generated from a seed and checked after every step.
 
-`run(seed)` returns an `Outcome`; the same seed gives the same digest. Trace one with `python -m
-tests.support.sim.raft`.
+`run(seed)` returns an `Outcome`; the same seed gives the same digest.
+Trace one with `python -m tests.support.sim.raft`.
 """
 
 from __future__ import annotations
