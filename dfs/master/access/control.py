@@ -1,7 +1,7 @@
 """The stage of a master that every request passes once the cluster has access keys.
 
 For a key, it checks the key, the rights and the limits before the request costs a log entry, and redacts the reply. The
-decisive check is `MasterState.authorize`, which the handlers call when they read or apply. For keys and nodes alike, it
+decisive check is `authorize_caller`, which the handlers call when they read or apply. For keys and nodes alike, it
 records changes and denials in the audit log.
 """
 
@@ -111,13 +111,11 @@ class AccessControl:
 
     def valid_key(self, caller: Caller) -> m.KeyRecord:
         """Return the record of a key; raise `AuthenticationFailed` if it is not valid now."""
-        wall_ms = self._clock.wall_ms()
+        parts, wall_ms = self._state.parts, self._clock.wall_ms()
         try:
-            return valid_key(self._state.parts.keys, caller, self._state.parts.calendar_at(wall_ms))
+            return valid_key(parts.keys, caller, parts.calendar_at(wall_ms))
         except AuthenticationFailed:
-            key = valid_key(
-                self._state.parts.keys, caller, wall_ms
-            )  # raises unless only the cluster time has expired it
+            key = valid_key(parts.keys, caller, wall_ms)  # raises unless only the cluster time has expired it
             if hint := self._offset_hint(key.expires_ms):
                 raise AuthenticationFailed(f"access key {key.name!r} counts as expired, because {hint}") from None
             raise

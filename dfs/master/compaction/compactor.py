@@ -103,10 +103,7 @@ class Compactor:
         self._error = ""
 
     def component(self) -> Component:
-        return Component(
-            handlers={m.Compact: self.compact, m.SurveySpace: self.survey_space},
-            tasks=[self],
-        )
+        return Component(handlers={m.Compact: self.compact, m.SurveySpace: self.survey_space}, tasks=[self])
 
     # --- status
 

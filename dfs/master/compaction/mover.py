@@ -97,9 +97,8 @@ class Mover:
         return CopyOrder(ranges, tuple(chunks), table.infos(), handle, token, servers)
 
     def _views(self, sources: Sequence[ChunkRange]) -> list[ChunkView]:
-        return list(
-            filter(None, map(self._state.parts.chunks.view, dict.fromkeys(source.handle for source in sources)))
-        )
+        handles = dict.fromkeys(source.handle for source in sources)
+        return list(filter(None, map(self._state.parts.chunks.view, handles)))
 
     def _replicas_needed(self, sources: Sequence[ChunkView]) -> int:
         """Return the minimum number of replicas for a copy of these chunks.
@@ -107,11 +106,7 @@ class Mover:
         That is as many as any of them has on live servers. A server that is down may return, so data that has several
         replicas is never reduced to one.
         """
-        live, everywhere, needed = (
-            self.live_servers(),
-            [server.server_id for server in self._state.parts.servers.all()],
-            1,
-        )
+        live, everywhere, needed = self.live_servers(), list(self._state.parts.servers), 1
         for view in sources:
             servers = everywhere if view.is_inline else view.servers
             count = max(len(live.intersection(servers)), min(REPLICAS_MIN, len(servers)))

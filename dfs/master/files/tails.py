@@ -125,19 +125,15 @@ class TailCoordinator:
                 tail = self._state.parts.tails.at(message.path)
                 if tail is not None and (tail.handle == message.broken or not self._is_usable(tail, caller)):
                     await self._seal(tail)
-                    if (
-                        authorize_caller(self._state.parts, request, caller) != message
-                    ):  # a rename was waiting for the seal
-                        continue
+                    if authorize_caller(self._state.parts, request, caller) != message:
+                        continue  # a rename was waiting for the seal
                     self._check_identity(message)
                     tail = None
                 try:
                     tail = tail or await self._begin(message, excluded, caller)
                 except (errors.NotFound, errors.NotADirectory, errors.IsADirectory):
-                    if (
-                        authorize_caller(self._state.parts, request, caller) == message
-                    ):  # otherwise the file has moved in the meantime
-                        raise
+                    if authorize_caller(self._state.parts, request, caller) == message:
+                        raise  # otherwise the file has moved in the meantime
                 if tail is not None:
                     return self._opened(tail)
         raise errors.NotEnoughServers(
@@ -301,10 +297,8 @@ class TailCoordinator:
         await asyncio.gather(*map(fence, sorted(lost - fenced)[:FENCES_PER_REPORT]))
 
     def _is_unknown(self, handle: ChunkHandle) -> bool:
-        state = self._state
-        return not (
-            state.parts.tails.of_handle(handle) or handle in state.parts.chunks or state.parts.chunks.is_garbage(handle)
-        )
+        parts = self._state.parts
+        return not (parts.tails.of_handle(handle) or handle in parts.chunks or parts.chunks.is_garbage(handle))
 
     def _is_lost(self, handle: ChunkHandle) -> bool:
         return allocated_ms(handle) < self._state.parts.incarnation_start_ms and self._is_unknown(handle)
@@ -388,14 +382,13 @@ class TailCoordinator:
         return found
 
     def _is_finished(self, handle: ChunkHandle, server_id: ServerId) -> bool:
-        state = self._state
-        if state.parts.tails.of_handle(handle) is not None:
+        parts = self._state.parts
+        if parts.tails.of_handle(handle) is not None:
             return False
-        if state.parts.chunks.view(handle) is not None or state.parts.chunks.is_garbage(handle):
+        if parts.chunks.view(handle) is not None or parts.chunks.is_garbage(handle):
             return True
-        return state.parts.incarnation_start_ms <= allocated_ms(
-            handle
-        ) < state.parts.horizon_ms and not self._is_pinned(server_id, handle)
+        is_orphan = parts.incarnation_start_ms <= allocated_ms(handle) < parts.horizon_ms
+        return is_orphan and not self._is_pinned(server_id, handle)
 
     def _is_needed(self, handle: ChunkHandle, server_id: ServerId) -> bool:
         """Return whether a server must keep its unsealed copy of a chunk that has too few live sealed replicas.
@@ -406,9 +399,7 @@ class TailCoordinator:
         chunk, now_s = self._state.parts.chunks.view(handle), self._clock.monotonic()
         if chunk is None or server_id in chunk.servers:
             return False
-        registered = (
-            other for other in chunk.servers if self._view.get(other) is not None
-        )  # registered with this leader
+        registered = (other for other in chunk.servers if self._view.get(other) is not None)  # with this leader
         live = sum(self._view.liveness(other, now_s) is not Liveness.DEAD for other in registered)
         return live < min(chunk.goal, REPLICAS_MIN)
 
@@ -440,9 +431,8 @@ class TailCoordinator:
         `entry` is what to log for the command of an access key.
         """
         while True:
-            paths = list(
-                named_paths(authorize_caller(self._state.parts, command, caller))
-            )  # again: a symlink may have changed
+            # The paths are resolved in each round, because a symbolic link may have changed.
+            paths = list(named_paths(authorize_caller(self._state.parts, command, caller)))
             self._held.update(paths)
             try:
                 for tail in [tail for path in paths for tail in self._state.parts.tails.below(path)]:
@@ -480,9 +470,7 @@ class TailCoordinator:
     async def _begin(self, message: m.OpenTail, excluded: set[ServerId], caller: Caller) -> TailRecord | None:
         """Create a record-append chunk on its servers and log it; return None if the caller should retry."""
         inode, version, base, replication = self._file(message)
-        seeds = self._state.parts.tails.seeds(
-            inode
-        )  # `BeginTail` verifies that these and the version are still current
+        seeds = self._state.parts.tails.seeds(inode)  # `BeginTail` verifies that these and the version are current
         try:
             allocation = self._access.allocate(m.Allocate(1, replication, tuple(excluded)))
         except errors.NotEnoughServers:

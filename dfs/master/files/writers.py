@@ -106,9 +106,8 @@ class WritersTask:
         horizon_ms, active_writers = self._horizon_ms(now_s), frozenset(self._writes.active_writers(now_s))
         if state.level < LEVEL_WRITERS:
             return
-        if (
-            not state.parts.writers.incarnation
-        ):  # after an import, or if the leader failed right after raising the feature level
+        # There is no incarnation after an import, or if the leader failed right after raising the feature level.
+        if not state.parts.writers.incarnation:
             await self._leadership.propose_or_raise(BeginIncarnation(new_nonzero_id()))
         expired, is_waiting = await self._count_expired(horizon_ms, active_writers)
         if expired or state.parts.writers.has_stale(horizon_ms, active_writers):

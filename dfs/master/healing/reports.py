@@ -643,9 +643,8 @@ class Reports:
             return False
         missing: dict[ServerId, deque[ChunkHandle]] = {server_id: deque() for server_id in complete}
         pause_at = self._clock.monotonic() + SLICE_S
-        for replicas in self._state.parts.chunks.replicas_on(
-            complete.keys()
-        ):  # about 2 ms per batch at a million chunks
+        # A batch takes about 2 ms at a million chunks.
+        for replicas in self._state.parts.chunks.replicas_on(complete.keys()):
             for start in range(0, len(replicas) or 1, SLICE_STEPS):
                 for server_id, handle in replicas[start : start + SLICE_STEPS]:
                     if handle not in complete[server_id][1].handles:

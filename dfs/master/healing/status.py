@@ -82,9 +82,8 @@ def server_mode(
             and not member.is_staying  # the survey was taken after draining started
             and all(it.is_verified for it in survey.server_set if it.availability is Availability.PRESENT)
             and server.server_id not in survey.left
-            and not any(
-                server.server_id in tail.servers for tail in state.parts.tails.all()
-            )  # open tails are not repaired
+            # open tails are not repaired
+            and not any(server.server_id in tail.servers for tail in state.parts.tails.all())
             and not is_needed(server.server_id)  # for a metadata backup or a lost tail
         )
         return "drained" if is_drained else "draining"

@@ -90,7 +90,7 @@ class Command(Operation):
         return [path for one in self.shares for path in select(command, one)]
 
 
-OPERATIONS: Final[dict[type[m.Message], Operation]] = {}
+OPERATIONS: Final[dict[type[m.Message], Operation]] = {}  # complete once dfs.master.assembly is imported
 COMMANDS: Final[dict[type[m.Message], Command]] = {}  # complete once dfs.master.state.handlers.table is imported
 
 
