@@ -10,10 +10,10 @@ from dfs.master.files.tails import TailCoordinator
 from dfs.master.raft_state import MasterState
 from dfs.master.state.handlers.lock_commands import list_locks
 from dfs.master.state.handlers.put_checks import check_put
-from dfs.master.state.operations import identities
+from dfs.master.state.operations import effects, identities
 from dfs.master.state.operations.declarations import read
 from dfs.master.state.operations.lookups import LITERAL, follow
-from dfs.master.state.operations.rights import ANY, LIST, READ, WRITE, Need, Rights, on_path, on_root
+from dfs.master.state.operations.rights import ANY, LIST, READ, WRITE, Need, Rights, need_to_put, on_path, on_root
 from dfs.master.state.queries.confinement import Subtree
 from dfs.master.state.queries.listings import (
     list_directories,
@@ -135,6 +135,14 @@ class NamespaceQueries:
     def _find_files(self, query: m.FindFiles) -> m.Message:
         return find_files(self._state.parts, query)
 
+    @read(
+        m.CheckPut,
+        paths={"path": LITERAL},
+        rights=Rights(
+            lambda it: [need_to_put(it.path, it.overwrite or it.version > 0, effects.creates_or_replaces_own_part)]
+        ),
+        is_counted=True,
+    )
     def _check_put(self, query: m.CheckPut) -> m.Message:
         return check_put(self._state.parts, query)
 

@@ -7,10 +7,6 @@ from dfs.master.state import error_texts
 from dfs.master.state.handlers.content_commands import check_replication
 from dfs.master.state.handlers.tree_commands import require_expected
 from dfs.master.state.implicit_directories import require_root
-from dfs.master.state.operations import effects
-from dfs.master.state.operations.declarations import read
-from dfs.master.state.operations.lookups import LITERAL
-from dfs.master.state.operations.rights import Rights, need_to_put
 from dfs.master.state.parts import StateParts
 from dfs.master.state.queries.files import require_content
 from dfs.master.state.tree.nodes import Directory, stored_size_of
@@ -18,14 +14,6 @@ from dfs.net import messages as m
 from dfs.paths import shown
 
 
-@read(
-    m.CheckPut,
-    paths={"path": LITERAL},
-    rights=Rights(
-        lambda it: [need_to_put(it.path, it.overwrite or it.version > 0, effects.creates_or_replaces_own_part)]
-    ),
-    is_counted=True,
-)
 def check_put(parts: StateParts, query: m.CheckPut) -> m.Done:
     path, replication = query.path, query.replication or parts.replication
     check_replication(replication)

@@ -18,7 +18,6 @@ from dfs.master.state.handlers import (  # noqa: F401
     link_commands,
     lock_commands,
     object_commands,
-    put_checks,
     relocation,
     schedule_commands,
     server_commands,
