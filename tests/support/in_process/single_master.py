@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dfs.master.assembly  # noqa: F401 - declares the reads, whose paths `followed` resolves
 from dfs.errors import Overloaded
 from dfs.feature_level import LEVEL
 from dfs.ids import ChunkHandle, ServerId, SessionId

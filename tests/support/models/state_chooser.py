@@ -7,6 +7,7 @@ from random import Random
 from types import SimpleNamespace
 from typing import Any
 
+import dfs.master.assembly  # noqa: F401 - declares the reads, whose paths `followed` resolves
 from dfs.errors import DfsError
 from dfs.feature_level import LEVEL_INODES
 from dfs.ids import ChunkHandle, SessionId
