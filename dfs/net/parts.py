@@ -206,6 +206,7 @@ class FileFailure(Part, frozen=True, array_like=True, gc=False):
     index: int
     code: str
     text: str
+    directory: str = ""  # from feature level 4 on, the directory whose quota was exceeded
 
 
 class LocatedChunk(Part, frozen=True, array_like=True, gc=False):

@@ -50,7 +50,7 @@ def redacted(key: m.KeyRecord, reply: m.Message) -> m.Message:
         case m.FollowTurnsReply():
             return m.FollowTurnsReply(tuple(_lock(key, lock) for lock in reply.ready))
         case m.CommitManyReply() if reply.failures:
-            return replace(reply, failures=tuple(map(_failure, reply.failures)))
+            return replace(reply, failures=tuple(_failure(key, failure) for failure in reply.failures))
         case m.ErrorReply():
             return _error(key, reply)
     return reply
@@ -97,10 +97,10 @@ def _error(key: m.KeyRecord, reply: m.ErrorReply) -> m.ErrorReply:
     return reply
 
 
-def _failure(failure: FileFailure) -> FileFailure:
-    """Do the same for one file of a batch. Its failure has no details that tell which path the text names."""
-    if failure.code == QuotaExceeded.code:
-        return replace(failure, text=_QUOTA_TEXT.format("this file"))
+def _failure(key: m.KeyRecord, failure: FileFailure) -> FileFailure:
+    """Do the same for one file of a batch. If its failure does not tell which path the text names, it is replaced."""
+    if failure.code == QuotaExceeded.code and not is_below(failure.directory or ROOT, key.root):
+        return FileFailure(failure.index, failure.code, _QUOTA_TEXT.format("this file"))
     if failure.code == Overloaded.code:
         return replace(failure, text="the masters are busy with this file; try again in a moment")
     return failure

@@ -22,7 +22,7 @@ from typing import Final
 import msgspec
 
 from dfs.errors import InvalidArgument, Overloaded, SessionExpired
-from dfs.feature_level import LEVEL_ATTRIBUTES, LEVEL_FIRST, LEVEL_KEY_LIMITS
+from dfs.feature_level import LEVEL_ATTRIBUTES, LEVEL_FAILURE_DETAILS, LEVEL_FIRST, LEVEL_KEY_LIMITS
 from dfs.ids import ID_SIZE, ChunkHandle, SessionId, allocated_ms, id_text, writer_of
 from dfs.master.state.clients.keys import KEY_SHARE, is_crowded
 from dfs.master.state.table import ExportField, Table, hex_field, require
@@ -38,6 +38,7 @@ _RESULT_SIZE = 512  # nominal bytes per result
 _FAILURE_SIZE = 512  # nominal bytes per failed file in a CommitManyReply
 _LEVEL_1_STATUS_FIELDS = 11  # fields of a FileStatus at feature level 1
 _LEVEL_1_DELETE_FIELDS = 5  # fields of a DeleteReply at feature level 1
+_LEVEL_3_FAILURE_FIELDS = 3  # fields of a FileFailure up to feature level 3
 _MANY = m.CommitManyReply.type_code.to_bytes(TYPE_SIZE, "big")
 _FILES = m.CommitFilesReply.type_code.to_bytes(TYPE_SIZE, "big")
 
@@ -146,7 +147,7 @@ class SessionTable(OrderedDict[SessionId, Session]):
 
     def finish(self, call: CallId, result: m.Message, key_id: bytes = b"") -> m.Message:
         """Store the result of a call started with `begin`; return it exactly as a retry would receive it."""
-        early = _level_1_result(result) if self.level < LEVEL_ATTRIBUTES else None
+        early = _earlier_result(result, self.level) if self.level < LEVEL_FAILURE_DETAILS else None
         session = self[SessionId(key_id + call.session) if key_id else call.session]
         session.results[call.sequence] = encode_result(result) if early is None else early
         return result if early is None else _decode_result(early)
@@ -205,12 +206,15 @@ def _size_of(result: bytes) -> int:
     return _RESULT_SIZE + (_FAILURE_SIZE * len(reply.failures) if isinstance(reply, m.CommitManyReply) else 0)
 
 
-def _level_1_result(reply: m.Message) -> bytes | None:
-    """Encode a result without the fields that were added after feature level 1; return None if it has none."""
+def _earlier_result(reply: m.Message, level: int) -> bytes | None:
+    """Encode a result without the fields that were added after a feature level; return None if it has none."""
     fields: tuple[object, ...]
-    if isinstance(reply, m.StatReply):
+    if isinstance(reply, m.CommitManyReply | m.CommitFilesReply) and reply.failures:
+        failures = [msgspec.structs.astuple(failure)[:_LEVEL_3_FAILURE_FIELDS] for failure in reply.failures]
+        fields = tuple(failures if field is reply.failures else field for field in msgspec.structs.astuple(reply))
+    elif isinstance(reply, m.StatReply) and level < LEVEL_ATTRIBUTES:
         fields = msgspec.structs.astuple(reply.status)[:_LEVEL_1_STATUS_FIELDS], reply.is_open
-    elif isinstance(reply, m.DeleteReply):
+    elif isinstance(reply, m.DeleteReply) and level < LEVEL_ATTRIBUTES:
         fields = msgspec.structs.astuple(reply)[:_LEVEL_1_DELETE_FIELDS]
     else:
         return None

@@ -184,7 +184,8 @@ def commit_many(parts: StateParts, command: m.CommitMany | m.CommitTogether) -> 
             file = File(0, 0, mtime_us, parts.changed_us(mtime_us), attributes, size, packed_extents, mtime_rest_ns)
             file.hole_size = packing.holes_in(extents)
         except DfsError as error:
-            failures.append(FileFailure(index, error.code, stored_text(error, parts.level)[:FAILURE_TEXT_MAX]))
+            text = stored_text(error, parts.level)[:FAILURE_TEXT_MAX]
+            failures.append(FileFailure(index, error.code, text, error.details.get("directory", "")))
             continue
         for handle, _, _ in extents:
             if handle != packing.HOLE:

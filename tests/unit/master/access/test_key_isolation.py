@@ -338,6 +338,8 @@ def test_quota_above_the_directory_shows_only_the_room_left(world: World) -> Non
     world.admin.do(m.SetQuota, "/teams", stored_size=0)
     world.admin.do(m.SetQuota, ROOT, stored_size=5)
     assert "is 5 bytes" in user.send(m.CommitFile, f"{ROOT}/b", *content(), 1).text
+    files = PackedFile(f"{ROOT}/c", EXTENTS), PackedFile(f"{ROOT}/d", EXTENTS)
+    assert "is 5 bytes" in user.do(m.CommitMany, content()[0], files, 1).failures[-1].text
 
 
 @pytest.mark.parametrize(
@@ -347,6 +349,7 @@ def test_quota_above_the_directory_shows_only_the_room_left(world: World) -> Non
         m.ErrorReply.of(errors.NotEnoughServers("/hidden is open", **{errors.UNSEALED_FILE: "/hidden"})),
         m.ErrorReply.of(errors.Overloaded("/hidden is busy", **{errors.RESTORING: "yes"})),
         m.CommitManyReply((FileFailure(0, errors.QuotaExceeded.code, "/hidden is full"),)),
+        m.CommitManyReply((FileFailure(0, errors.QuotaExceeded.code, "/hidden is full", "/hidden"),)),
         m.CommitManyReply((FileFailure(0, errors.Overloaded.code, "/hidden is busy"),)),
     ],
 )
