@@ -156,7 +156,7 @@ def _advice_lines(
     for other in newest:
         if not contains(wanted.summary, other.summary):
             yield f"Warning: {other.description} ({other.state_text}) has changes that {wanted.name} lacks."
-            yield f"Copies cannot be merged. For the steps to that one, run: {again} --use {shell_quote(other.name)}"
+            yield f"Copies cannot be merged. To recover that copy instead, run: {again} --use {shell_quote(other.name)}"
             yield ""
     for kept in found.out_of_reach():
         yield f"Warning: a newer copy is not in this list: {kept.description} ({output.utc_time(kept.time_ms)})."

@@ -409,8 +409,8 @@ class Upload(Caller):
             if 0 < quota.stored_size < quota.stored_size_used + growth:
                 raise errors.QuotaExceeded(
                     f"the quota of {quota.path!r} is {quota.stored_size} bytes including replicas; "
-                    f"{quota.stored_size_used} are used, {growth} more are needed for {path!r}. Remove some files, or "
-                    f"have the quota raised: dfs quota set --bytes SIZE {shell_quote(quota.path)}",
+                    f"{quota.stored_size_used} are used, and {path!r} needs at least {growth} more. Remove some files, "
+                    f"or have the quota raised: dfs quota set --bytes SIZE {shell_quote(quota.path)}",
                     directory=quota.path,
                 )
 

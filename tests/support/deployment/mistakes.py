@@ -239,7 +239,7 @@ def diverged_master_returns(drill: Drill) -> None:
     advice = _return_m3(drill)
     assert (advice.state_of("m3"), advice.state_of("m1")) == ("diverged", "newest")
     drill.type(CLIENT, f"dfs get -r {later} saved")
-    other = re.search(r"For the steps to that one, run: (.*)", advice.text)[1]
+    other = re.search(r"To recover that copy instead, run: (.*)", advice.text)[1]
     drill.follow(Advice(drill.type(1, other)).commands)
     drill.type(CLIENT, f"dfs put -r saved {later}; rm -r saved")
     drill.until(CLIENT, "dfs status", "is newer than the restored state")
