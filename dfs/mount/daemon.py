@@ -216,12 +216,8 @@ def _wait_for_cluster(client: MountClient, *, is_patient: bool, waiting: Callabl
 def _serve(task: Task, held: Held, ready: Callable[[], None], waiting: Callable[[DfsError], None]) -> None:
     """Run one daemon: the first one, which mounts, or a successor, which takes over."""
     gc.disable()  # restoring the handover state creates no garbage, and collections would dominate its time
-    handover, options, mount_point, supervisor = (
-        HandoverState(held.memory),
-        task.options,
-        task.mount_point,
-        os.getppid(),
-    )
+    handover, supervisor = HandoverState(held.memory), os.getppid()
+    options, mount_point = task.options, task.mount_point
 
     def restart() -> None:
         """Ask the supervisor for a restart. The next daemon replies to the request that caused it."""
