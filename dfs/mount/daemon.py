@@ -37,6 +37,7 @@ from dfs.mount.access_key import options_for, pinned
 from dfs.mount.device import ROOT, UNMOUNT_WAIT_S, detach, mount, mounts, set_readahead
 from dfs.mount.filesystem import Filesystem
 from dfs.mount.fuse import protocol as k
+from dfs.mount.fuse.inode_sizes import InodeSizes
 from dfs.mount.handover.state import HandoverState
 from dfs.mount.options import MountOptions
 from dfs.mount.remote.client import MountClient
@@ -248,6 +249,7 @@ def _serve(task: Task, held: Held, ready: Callable[[], None], waiting: Callable[
                 cached_inodes=options.cached_inodes,
                 handover=handover,
                 features=features,
+                sizes=InodeSizes(fd, mount_point),
             )
             server = Server(fd, filesystem, restart=restart if can_resend else None)
             gc.freeze()

@@ -18,6 +18,7 @@ from dfs.mount.data.content import Content
 from dfs.mount.data.memory import Memory
 from dfs.mount.feed import ChangeFeed
 from dfs.mount.fuse import protocol as k
+from dfs.mount.fuse.inode_sizes import InodeSizes
 from dfs.mount.handlers.attributes import AttributeRequests
 from dfs.mount.handlers.file_io import FileIo
 from dfs.mount.handlers.locks import LockRequests
@@ -79,6 +80,7 @@ class Filesystem:
         cached_inodes: int = CACHED_INODES,
         handover: HandoverState | None = None,
         features: k.Feature = k.WANTED,
+        sizes: InodeSizes | None = None,
     ) -> None:
         """Raise `NotFound` or `InvalidArgument` unless `path` is a directory of the cluster.
 
@@ -145,6 +147,7 @@ class Filesystem:
             contents=self._contents,
             handover=handover,
             inherited=None if inherited is None else client.held_locks,
+            sizes=sizes,
         )
         self.handlers |= self._locks.handlers
         self._holder.start()

@@ -28,6 +28,7 @@ from dfs.clock import random_fraction
 from dfs.errors import Conflict
 from dfs.mount.cache.freshness import NEVER, Freshness
 from dfs.mount.cache.kernel_size import KernelSize
+from dfs.mount.cache.size_bounds import SizeBounds
 from dfs.mount.fuse.protocol import ROOT
 from dfs.mount.handover.state import HandoverState, NodeNote, Orphan
 from dfs.mount.status import NO_VERSION, GrowingStatus, growing, is_growing, is_set_back
@@ -122,6 +123,7 @@ class Node:
         "replied_s",
         "salt",
         "seen",
+        "size_bounds",
         "slot",
         "touched_s",
         "validated",
@@ -157,6 +159,7 @@ class Node:
         self.committed_version = NO_VERSION  # of the last local commit
         self.kernel_version = NO_VERSION  # of the attributes that the kernel has
         self.kernel_size = KernelSize()
+        self.size_bounds = SizeBounds()
         self.cached_version = NO_VERSION  # of the kernel's page cache
         self.has_pages = False  # whether the page cache may hold any of its data
         self.pages_s = NEVER  # when the status was requested that last confirmed `cached_version`
@@ -263,6 +266,7 @@ class Nodes:
             node.slot, node.references, node.salt, node.has_pages = record.slot, record.extra, note.salt, True
             node.seen = note.seen or ((note.place, (note.inode,)) if note.place else None)
             node.copy_inode, node.orphan = note.copy_inode, note.orphan
+            node.size_bounds.forget()
             node.is_in_snapshot = bool(note.salt) or note.name == paths.SNAPSHOTS or self.root.is_in_snapshot
         for record, note in found:  # oldest first, so the latest claim to a name wins
             node = self._nodes[record.key]
@@ -586,6 +590,12 @@ class Nodes:
         """Return the cached status of a node and when it was requested, if it is still valid."""
         cached = self._cached.get(node.id)
         return cached if cached is not None and self.freshness.is_current(cached[1]) else None
+
+    def mounted_path(self, node: Node, status: FileStatus) -> str:
+        """Return the path of a file below the mount point: that of `status`, or else its last known names."""
+        if paths.is_below(status.path, self.root.name):
+            return status.path.removeprefix(self.root.name).lstrip("/")
+        return "/".join(reversed([one.name for one in node.lineage() if one.id != ROOT]))
 
     def cache(self, node: Node, status: FileStatus, asked_s: float) -> None:
         """Cache a status that was requested at `asked_s`, unless the node has changed since."""

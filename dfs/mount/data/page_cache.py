@@ -2,7 +2,8 @@
 
 `Node.cached_version` is the version that the pages have, with this mount's writes on top. `Node.pages_s` is the request
 time of the reply that last confirmed it, which `dfs.mount.cache.freshness` judges. An open or a lock confirms the pages
-or drops them. In between, a background task does so after each event that concerns the file.
+or drops them. In between, a background task does so after each event that concerns the file. A lock also
+confirms or updates the size that the kernel has cached.
 """
 
 from __future__ import annotations
@@ -13,12 +14,15 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from typing import Final
 
+from dfs import paths
 from dfs.errors import DfsError
 from dfs.log import get_logger
 from dfs.mount.cache.freshness import NEVER, Freshness, may_keep_pages
+from dfs.mount.cache.kernel_size import RACE_S
 from dfs.mount.cache.nodes import Node
 from dfs.mount.data.content import Content
 from dfs.mount.fuse import protocol as k
+from dfs.mount.fuse.inode_sizes import InodeSizes
 from dfs.mount.fuse.invalidation import Notification
 from dfs.mount.status import GONE, NO_VERSION
 
@@ -31,14 +35,17 @@ READ_RACE_S: Final = 1.0  # a read into the page cache may still be running this
 log = get_logger(__name__)
 
 
-def refresh_pages(content: Content, notify: Callable[[Notification], None] | None) -> bool:
+def refresh_pages(content: Content, notify: Callable[[Notification], None] | None, *, may_commit: bool = False) -> bool:
     """Revalidate a file, drop its pages if they are stale, and return whether they are current now.
 
-    Dropping pages waits for running reads, so a request thread passes no `notify`.
+    Dropping pages waits for running reads, so a request thread passes no `notify`. `may_commit`: if a running or failed
+    commit keeps the file at its old version, finish it.
     """
     node, asked_s = content.node, time.monotonic()
     try:
         version = content.revalidate()
+        if version == NO_VERSION and may_commit:
+            content.commit()
     except GONE:  # what is cached is all that is left, unless a restore has lost it
         content.check_lost()
         node.pages_s = asked_s
@@ -49,6 +56,29 @@ def refresh_pages(content: Content, notify: Callable[[Notification], None] | Non
         notify(k.invalidate_inode(node.id, with_pages=True))
         node.cached_version = version
     node.pages_s = asked_s
+    return True
+
+
+def refresh_size(content: Content, sizes: InodeSizes, notify: Callable[[Notification], None] | None) -> bool:
+    """Make sure that the kernel has the size of a revalidated file, and return whether it does.
+
+    The GETATTR before a read is not enough, because the kernel discards its reply if a write overtakes it. An update
+    waits for running requests, so a request thread passes no `notify`.
+    """
+    node, bounds = content.node, content.node.size_bounds
+    if bounds.is_exactly(content.size):
+        return True
+    if notify is None:
+        return False
+    high = bounds.high
+    with bounds.replacing():
+        bounds.include(size := content.size)
+        notify(k.invalidate_inode(node.id, with_pages=False))  # the kernel discards the replies in flight
+        if size:
+            sizes.extend(node.id, size)
+        may_be_overwritten = time.monotonic() - bounds.setattr_s < RACE_S  # by a reply to SETATTR in flight
+        if max(high, size) > content.size or may_be_overwritten:
+            sizes.refetch(paths.to_local(content.find_mounted_path()), node.shown_inode(node.inode))
     return True
 
 

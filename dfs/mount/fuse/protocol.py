@@ -688,9 +688,9 @@ def invalidated_node(notification: Sequence[Buffer]) -> int:
     return int(node) if offset < 0 else 0
 
 
-def store(node: int, data: Buffer) -> list[bytes | bytearray | memoryview]:
-    """Return the notification that stores the first bytes of a file in the page cache."""
-    body = _NOTIFY_STORE.pack(node, 0, len(data))
+def store(node: int, data: Buffer, offset: int = 0) -> list[bytes | bytearray | memoryview]:
+    """Return the notification that stores bytes of a file in the page cache, and extends its size to their end."""
+    body = _NOTIFY_STORE.pack(node, offset, len(data))
     return [_REPLY.pack(_REPLY.size + len(body) + len(data), 4, 0), body, data]
 
 

@@ -30,6 +30,12 @@ ZERO_RANGE: Final = 0x10
 _ALLOCATE_MODES: Final = (0, KEEP_SIZE, PUNCH_HOLE | KEEP_SIZE, ZERO_RANGE, ZERO_RANGE | KEEP_SIZE)
 
 
+def _note_write(caller: k.Header, node: Node, offset: int, size: int) -> None:
+    """Record a request after which the kernel extends its cached size by itself."""
+    node.kernel_size.written(offset + size)
+    node.size_bounds.written(offset, offset + size, caller.pid)
+
+
 class FileIo:
     """Thread-safe. Each handler returns the body of its reply, or raises."""
 
@@ -88,6 +94,8 @@ class FileIo:
         # The kernel pads a short read with zeros, which a program would see if the size has grown meanwhile.
         while len(found) < size and offset + len(found) < file.content.size and (tries := tries - 1):
             found = file.content.read(offset, size)
+        if len(found) < size:
+            file.node.size_bounds.may_shrink_to(offset + len(found))
         return (found,)
 
     def _write(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:
@@ -110,7 +118,7 @@ class FileIo:
             file.content.append(data, request, header.pid)
         if flags & os.O_DSYNC:  # the kernel sends no FSYNC after a direct write
             file.commit(header)
-        file.node.kernel_size.written(offset + len(data))
+        _note_write(header, file.node, offset, len(data))
         return (k.written(len(data)),)
 
     def _seek(self, _header: k.Header, body: k.Body) -> tuple[bytes, ...]:
@@ -178,7 +186,7 @@ class FileIo:
                 )
         if not mode & KEEP_SIZE and offset + length > content.size:
             content.truncate(offset + length)
-            file.node.kernel_size.written(offset + length)
+            _note_write(header, file.node, offset, length)
         elif not is_zeroed and not mode & PUNCH_HOLE and not self._is_append_only:
             content.set_attributes(with_mtime(NOTHING_NEW, time.time_ns()))
         return ()
@@ -218,5 +226,5 @@ class FileIo:
         if status.size <= target_offset:
             raise os_error(errno.EOPNOTSUPP)
         copied = min(status.size - target_offset, size)
-        target.node.kernel_size.written(target_offset + copied)
+        _note_write(header, target.node, target_offset, copied)
         return (k.written(copied),)

@@ -2,8 +2,8 @@
 
 The next holder of a lock sees what was written under it: the daemon commits a file before it releases a lock, and
 revalidates the file after it acquires one. If that commit fails, the unlock is deferred
-(dfs.mount.data.deferred_unlocks). One thread polls for all blocked requests. It also invalidates the page cache, which
-blocks on running reads and therefore must not happen in a request thread.
+(dfs.mount.data.deferred_unlocks). One thread polls for all blocked requests. It also updates the kernel's pages and
+size of the file, which blocks on running requests and therefore must not happen in a request thread.
 """
 
 from __future__ import annotations
@@ -23,9 +23,10 @@ from dfs.log import get_logger
 from dfs.mount.cache.nodes import Node, Nodes
 from dfs.mount.data.content import Content
 from dfs.mount.data.deferred_unlocks import DeferredUnlocks
-from dfs.mount.data.page_cache import refresh_pages
+from dfs.mount.data.page_cache import refresh_pages, refresh_size
 from dfs.mount.fuse import protocol as k
 from dfs.mount.fuse.error_numbers import error_number
+from dfs.mount.fuse.inode_sizes import InodeSizes
 from dfs.mount.handlers.lock_owners import LockOwners, Owner
 from dfs.mount.handlers.names import Handler, os_error
 from dfs.mount.handlers.open_files import Notify
@@ -88,10 +89,12 @@ class LockRequests:
         contents: Mapping[Node, Content] | None = None,
         handover: HandoverState | None = None,
         inherited: Callable[[], Iterable[FileLock]] | None = None,
+        sizes: InodeSizes | None = None,
     ) -> None:
         """`handlers` has the FLUSH and RELEASE handlers, which this class wraps. `locking` is called with the handle
         before each lock. `catch_up` makes the names that other clients have changed visible. `contents` holds the open
-        files. `inherited` lists the locks of an earlier daemon, if any."""
+        files. `inherited` lists the locks of an earlier daemon, if any. `sizes` is None if there is no kernel."""
+        self._sizes = sizes
         self._holder, self._nodes, self._notify = holder, nodes, notify
         self._locking, self._catch_up = locking, catch_up
         self._contents = {} if contents is None else contents
@@ -138,6 +141,7 @@ class LockRequests:
     def _set(self, header: k.Header, body: k.Body) -> tuple[bytes, ...] | None:
         node = self._nodes[header.node]
         lock = self._wanted(node, body)
+        node.size_bounds.end_write(header.pid)
         if body[4] == k.UNLOCKED:
             if not self._holder.may_have(lock.inode, lock.owner, is_flock=lock.is_flock):
                 return ()
@@ -290,7 +294,7 @@ class LockRequests:
     # --- revalidation ---------------------------------------------------------------------------------------
 
     def _revalidate(self, node: Node, lock: FileLock, *, invalidates: bool = False) -> bool:
-        """Revalidate a file that was just locked, if necessary. Return whether the page cache is current."""
+        """Revalidate a file that was just locked, if necessary. Return whether the kernel's caches are current."""
         content = self._contents.get(node)
         if content is None:
             return True
@@ -309,7 +313,10 @@ class LockRequests:
         with suppress(*GONE):  # a stale handle can still be locked
             if content.is_dirty:
                 content.commit()
-        return refresh_pages(content, self._notify if invalidates else None)
+        notify = self._notify if invalidates else None
+        if not refresh_pages(content, notify, may_commit=True):
+            return False
+        return self._sizes is None or refresh_size(content, self._sizes, notify)
 
     # --- waiting --------------------------------------------------------------------------------------------
 

@@ -94,6 +94,7 @@ class Names:
         node.acls = dict(status.xattrs) if status.xattrs else NO_ACLS
         found = attributes_of(dirty or status, node.shown_inode(status.inode) if node.salt else status.inode)
         node.kernel_size.replied(found.size, node.replied_s)
+        node.size_bounds.include(found.size)
         if self._has_owner_map:
             uid, gid = self.owners.shown(dirty or status)
             found = found._replace(uid=uid, gid=gid)

@@ -294,6 +294,7 @@ class OpenFiles:
                 self.require_end(content, 0)
                 content.truncate(0, layout)
                 node.kernel_size.emptied()
+                node.size_bounds.emptied()
                 if is_read_only:  # closing this handle commits nothing
                     content.commit_truncation()
         except BaseException:

@@ -114,6 +114,38 @@ print(short)
     assert python(pair, pair.second, script, str(pair.first)) == "[]"
 
 
+def test_a_lock_holder_reads_the_remote_size_during_local_writes(pair: MountPair) -> None:
+    script = """
+import fcntl, os, sys, threading
+other, here, busy = (os.open(f"{place}/resized", os.O_RDWR | os.O_CREAT) for place in (sys.argv[1], ".", "."))
+os.pwrite(busy, b"x", 0)
+os.fsync(busy)
+done, wrong = threading.Event(), []
+def write():
+    while not done.is_set():
+        os.pwrite(busy, b"x", 0)
+writer = threading.Thread(target=write, daemon=True)
+writer.start()
+for turn, size in enumerate((3, 9, 2, 9000, 5, 7, 4, 8)):
+    lock = fcntl.flock if turn % 4 < 2 else fcntl.lockf
+    data = b"%d" % turn * size
+    lock(other, fcntl.LOCK_EX)
+    os.pwrite(other, data, 8192)
+    os.ftruncate(other, 8192 + size)
+    if turn == 4:
+        os.rename(f"{sys.argv[1]}/resized", f"{sys.argv[1]}/moved-{os.getpid()}")
+    lock(other, fcntl.LOCK_UN)
+    lock(here, fcntl.LOCK_SH)
+    found = os.pread(here, 10000, 8192)
+    wrong += [(size, len(found))] * (found != data)
+    lock(here, fcntl.LOCK_UN)
+done.set()
+writer.join()
+print(wrong)
+"""
+    assert python(pair, pair.second, script, str(pair.first)) == "[]"
+
+
 @pytest.mark.guarantee("Locks are cluster-wide")
 @pytest.mark.parametrize("kind", ["flock", "lockf"])
 def test_a_lock_excludes_other_mounts_until_its_process_is_killed(pair: MountPair, kind: str) -> None:

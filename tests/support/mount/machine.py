@@ -31,6 +31,7 @@ class Machine:
         memory_size: int = 1 << 26,
         path: str = "/",
         handover: HandoverState | None = None,
+        sizes: Any = None,
     ) -> None:
         self.handover = handover or HandoverState()
         self.client = TappedMountClient(cluster.access(), timeout_s=30, journal=self.handover.calls)
@@ -45,6 +46,7 @@ class Machine:
             has_close_to_open=has_close_to_open,
             handover=self.handover,
             features=features,
+            sizes=sizes,
         )
         if not has_cached_sizes:  # then no open has to be retried to refresh one
             self.filesystem._files._require_size = lambda *_: None
