@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import struct
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
@@ -192,7 +193,9 @@ class Filesystem:
         self._locks.interrupt(unique)
 
     def undo(self, header: k.Header, body: k.Body, answer: tuple[bytes | bytearray | memoryview, ...]) -> None:
-        """Release the handle and the references in a reply that was not delivered because the process was killed."""
+        """Forget the size, the handle and the references in a reply that a killed process did not receive."""
+        if (resized := self._nodes.get(_resized_node(header, body, answer))) is not None:
+            resized.size_bounds.forget()
         if type(body) in _OPENING:
             (handle,) = _ID.unpack_from(answer[-1])
             release = _OPENING[type(body)]
@@ -216,6 +219,20 @@ class Filesystem:
         finally:
             self._lease.end()
             self._holder.close()
+
+
+def _resized_node(header: k.Header, body: k.Body, answer: tuple[bytes | bytearray | memoryview, ...]) -> int:
+    """Return the ID of the node whose cached size the kernel sets when it receives a reply, or 0."""
+    match body:
+        case k.Write() | k.Allocate() | k.SetAttributes():
+            return header.node
+        case k.CopyRange():
+            return body.target_node
+        case k.Open() if body.flags & os.O_TRUNC:
+            return header.node
+        case k.Create() if body.flags & os.O_TRUNC:
+            return int(_ID.unpack_from(answer[0])[0])
+    return 0
 
 
 def _fenced(handler: Handler) -> Handler:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import threading
 from collections.abc import Iterator
 from contextlib import suppress
@@ -170,3 +171,16 @@ def test_local_changes_need_no_update(kernel: BusyKernel) -> None:
         kernel.lock(k.UNLOCKED)
     kernel.lock()
     assert kernel.updates == []
+
+
+@pytest.mark.parametrize("change", ["write", "truncate", "open", "allocate"])
+def test_the_change_of_a_killed_process_does_not_confirm_the_size(kernel: BusyKernel, change: str) -> None:
+    body, data = {
+        "write": (k.Write(kernel.handle, len(OLD), memoryview(b"!"), 0, 0), OLD + b"!"),
+        "truncate": (setattr_(k.SET_SIZE | k.SET_HANDLE, handle=kernel.handle, size=3), OLD[:3]),
+        "open": (k.Open(os.O_RDWR | os.O_TRUNC, 0), b""),
+        "allocate": (k.Allocate(kernel.handle, len(OLD), 2, 0), OLD + bytes(2)),
+    }[change]
+    kernel.machine.filesystem.undo(HEADER._replace(node=kernel.node), body, kernel.ask(body))
+    kernel.lock()
+    assert kernel.read() == data
