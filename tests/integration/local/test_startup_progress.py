@@ -16,7 +16,7 @@ WAIT_S = 8.0
 # Runs a master that executes DELAY before each piece of its checkpoint (a line of Python; `count` is its number).
 LAUNCHER = """
 import itertools, os, runpy, sys, time
-from dfs.master.state import checkpoint
+from dfs.master.state.checkpoint import checkpoint
 from dfs.raft import progress
 progress.INTERVAL_S, take, counts = 0.0, checkpoint.Loader.take, itertools.count()
 def slowly(loader, piece):
