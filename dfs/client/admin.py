@@ -111,9 +111,12 @@ class ClusterAdmin(Caller):
             except DfsError as error:
                 return error
 
+        def ask_all(addresses: list[str]) -> None:
+            with ThreadPoolExecutor(len(addresses) or 1, "dfs-masters") as executor:
+                replies.update(zip(addresses, executor.map(ask, addresses), strict=True))
+
         while wanted and len(replies) < SURVEY_MAX:
-            with ThreadPoolExecutor(len(wanted), "dfs-masters") as executor:
-                replies.update(zip(wanted, executor.map(ask, wanted), strict=True))
+            ask_all(wanted)
             good = [reply for reply in replies.values() if not isinstance(reply, DfsError)]
             best = max(good, key=_authority, default=None)
             is_led = best is not None and best.master.role == "leader"
@@ -122,6 +125,9 @@ class ClusterAdmin(Caller):
             wanted = [address for address in known.current if address not in replies]
             if not (wanted or is_led or has_fallen_back):
                 wanted, has_fallen_back = [address for address in known.fallback() if address not in replies], True
+        if members is not None and any(isinstance(replies.get(it.address), DfsError) for it in members.members):
+            # The master may have been restarted at its configured address, which the list does not have yet.
+            ask_all([address for address in known.configured if address not in replies])
         return replies, members
 
     def add_master(

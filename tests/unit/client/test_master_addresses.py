@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from dfs.chunk import master_addresses as chunk
+from dfs.client.admin import ClusterAdmin
 from dfs.client.plan import MASTERS_MAX
 from dfs.client.rpc.master_addresses import MasterAddresses, address_file
-from dfs.net.messages import MasterMember, MemberList
+from dfs.errors import ConnectionFailed
+from dfs.net.messages import GetMasterStatusReply, MasterMember, MemberList
+from dfs.net.parts import MasterStatus
 
 OLD, NEW = ("a:1", "b:1"), ("c:1", "d:1")
 
@@ -30,6 +34,21 @@ def test_client_remembers_only_the_leaders_list_and_keeps_the_configured_address
     assert (client().current, client().fallback()) == (NEW, OLD)
     assert idle.fallback() == NEW, "a client that was idle finds what another process has stored"
     assert MasterAddresses(OLD, address_file("other", OLD)).current == OLD
+
+
+def test_master_that_restarts_at_its_configured_address_is_found_before_it_is_moved() -> None:
+    members, running = listed(9, ("a:1", "b:2")), {"a:1": "leader"}
+
+    def ask(address: str, *_) -> GetMasterStatusReply:
+        if address not in running:
+            raise ConnectionFailed("connection refused")
+        status = MasterStatus(address[0], running[address], 1, 1, 1, "a", "1", 1.0)
+        return GetMasterStatusReply(status, "demo", members)
+
+    admin = ClusterAdmin(SimpleNamespace(known=client(), ask=ask), None, 60.0)
+    assert [answer.address for answer in admin.masters()] == ["a:1", "b:2"]
+    running["b:1"] = "follower"
+    assert [answer.address for answer in admin.masters()] == ["a:1", "b:1"]
 
 
 def test_client_forgets_the_list_when_the_cluster_is_restored_from_its_config() -> None:
