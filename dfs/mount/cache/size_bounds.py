@@ -13,12 +13,11 @@ from contextlib import contextmanager
 
 
 class SizeBounds:
-    """The kernel's size is between `low` and `high`. Times are those of `time.monotonic`."""
+    """The kernel's size is between `low` and `high`."""
 
-    __slots__ = ("_pending_low", "_replacing_count", "_writer", "high", "low", "setattr_s")
+    __slots__ = ("_pending_low", "_replacing_count", "_writer", "high", "low")
 
     def __init__(self) -> None:
-        self.setattr_s = -math.inf  # when the last SETATTR was answered, unless a write has followed it
         self._writer = 0  # the thread of the last write
         self._replacing_count = 0
         self._set(math.inf, 0)  # empty until the first reply, which creates the kernel's inode
@@ -45,7 +44,7 @@ class SizeBounds:
         if start <= self.low < end:
             self.low = end
         self._pending_low, self.high = max(self._pending_low, end), max(self.high, end)
-        self._writer, self.setattr_s = thread, -math.inf
+        self._writer = thread
 
     def end_write(self, thread: int) -> None:
         """Record that a thread makes another request, which proves that its write has returned."""

@@ -242,12 +242,6 @@ class Content:
         """Locate the current version for reading, and return its status."""
         return self._locate(0, 0).status
 
-    def find_mounted_path(self) -> str:
-        """Return the file's current path below the mount point, if it still has one."""
-        with suppress(*GONE):
-            return self._nodes.mounted_path(self.node, self._client.lookup(self.node.path))
-        return self._nodes.mounted_path(self.node, self.status)
-
     def revalidate(self) -> Version:
         """Make reads return the current version. Return it, or `NO_VERSION` if it could not become the base."""
         asked_s, status = time.monotonic(), self._client.lookup(self.node.path)

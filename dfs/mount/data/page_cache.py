@@ -14,11 +14,9 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from typing import Final
 
-from dfs import paths
 from dfs.errors import DfsError
 from dfs.log import get_logger
 from dfs.mount.cache.freshness import NEVER, Freshness, may_keep_pages
-from dfs.mount.cache.kernel_size import RACE_S
 from dfs.mount.cache.nodes import Node
 from dfs.mount.data.content import Content
 from dfs.mount.fuse import protocol as k
@@ -60,7 +58,7 @@ def refresh_pages(content: Content, notify: Callable[[Notification], None] | Non
 
 
 def refresh_size(content: Content, sizes: InodeSizes, notify: Callable[[Notification], None] | None) -> bool:
-    """Make sure that the kernel has the size of a revalidated file, and return whether it does.
+    """Make sure that the kernel has at least the size of a revalidated file, and return whether it does.
 
     The GETATTR before a read is not enough, because the kernel discards its reply if a write overtakes it. An update
     waits for running requests, so a request thread passes no `notify`.
@@ -70,15 +68,11 @@ def refresh_size(content: Content, sizes: InodeSizes, notify: Callable[[Notifica
         return True
     if notify is None:
         return False
-    high = bounds.high
     with bounds.replacing():
         bounds.include(size := content.size)
         notify(k.invalidate_inode(node.id, with_pages=False))  # the kernel discards the replies in flight
         if size:
             sizes.extend(node.id, size)
-        may_be_overwritten = time.monotonic() - bounds.setattr_s < RACE_S  # by a reply to SETATTR in flight
-        if max(high, size) > content.size or may_be_overwritten:
-            sizes.refetch(paths.to_local(content.find_mounted_path()), node.shown_inode(node.inode))
     return True
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import threading
 from collections.abc import Iterator
 from contextlib import suppress
@@ -40,12 +39,6 @@ class BusyKernel:
         self.size = max(self.size, size)
         self.updates.append("extend")
 
-    def refetch(self, path: str, inode: int) -> None:
-        found = stat(self.machine, self.node)
-        assert (path, inode) == (self.name, found["inode"])
-        self.size = found["size"]
-        self.updates.append("refetch")
-
     def ask(self, body: Any, thread: int = THREAD) -> Any:
         return self.machine.filesystem.handlers[type(body)](HEADER._replace(node=self.node, unique=8, pid=thread), body)
 
@@ -79,8 +72,8 @@ def rewrite(there: Machine, name: str, data: bytes) -> None:
 
 
 @pytest.mark.parametrize("is_flock", [False, True])
-@pytest.mark.parametrize("data", [b"sixteen bytes...", b"few", b""], ids=["grown", "shrunk", "emptied"])
-def test_a_holder_reads_up_to_the_remote_size(kernel: BusyKernel, there: Machine, data: bytes, is_flock: bool) -> None:
+def test_a_holder_reads_up_to_the_remote_size(kernel: BusyKernel, there: Machine, is_flock: bool) -> None:
+    data = b"sixteen bytes..."
     rewrite(there, kernel.name, data)
     kernel.lock(is_flock=is_flock)
     assert kernel.read() == data
@@ -92,14 +85,6 @@ def test_the_size_is_updated_although_an_open_has_refreshed_the_pages(kernel: Bu
     assert kernel.read() == OLD
     kernel.lock()
     assert kernel.read() == OLD * 2
-
-
-def test_a_shrunk_file_is_found_after_a_remote_rename(kernel: BusyKernel, there: Machine) -> None:
-    rewrite(there, kernel.name, b"few")
-    there.ask(k.Rename(kernel.name, k.ROOT, "renamed", 0))
-    kernel.name = "renamed"
-    kernel.lock()
-    assert kernel.read() == b"few"
 
 
 def test_a_short_read_may_have_lowered_the_size(kernel: BusyKernel, there: Machine) -> None:
@@ -173,12 +158,10 @@ def test_local_changes_need_no_update(kernel: BusyKernel) -> None:
     assert kernel.updates == []
 
 
-@pytest.mark.parametrize("change", ["write", "truncate", "open", "allocate"])
+@pytest.mark.parametrize("change", ["write", "allocate"])
 def test_the_change_of_a_killed_process_does_not_confirm_the_size(kernel: BusyKernel, change: str) -> None:
     body, data = {
         "write": (k.Write(kernel.handle, len(OLD), memoryview(b"!"), 0, 0), OLD + b"!"),
-        "truncate": (setattr_(k.SET_SIZE | k.SET_HANDLE, handle=kernel.handle, size=3), OLD[:3]),
-        "open": (k.Open(os.O_RDWR | os.O_TRUNC, 0), b""),
         "allocate": (k.Allocate(kernel.handle, len(OLD), 2, 0), OLD + bytes(2)),
     }[change]
     kernel.machine.filesystem.undo(HEADER._replace(node=kernel.node), body, kernel.ask(body))

@@ -126,7 +126,7 @@ def write():
         os.pwrite(busy, b"x", 0)
 writer = threading.Thread(target=write, daemon=True)
 writer.start()
-for turn, size in enumerate((3, 9, 2, 9000, 5, 7, 4, 8)):
+for turn, size in enumerate((2, 3, 4, 5, 7, 8, 9, 9000)):
     lock = fcntl.flock if turn % 4 < 2 else fcntl.lockf
     data = b"%d" % turn * size
     lock(other, fcntl.LOCK_EX)
