@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import secrets
 import time
 from collections.abc import Callable, Generator, Hashable, Iterator
@@ -19,6 +20,16 @@ class ShareFull(Exception):
     def __init__(self, share: Hashable) -> None:
         super().__init__(share)
         self.share = share
+
+
+class WouldBlock(Exception):
+    """Code that runs in the event loop would have to wait. It has had no effect, and must be repeated in a thread."""
+
+
+def require_thread() -> None:
+    """Raise `WouldBlock` in the event loop. Code that may run there calls this before anything that blocks."""
+    if asyncio._get_running_loop() is not None:
+        raise WouldBlock
 
 
 @dataclass(slots=True)

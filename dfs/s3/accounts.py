@@ -17,6 +17,7 @@ from typing import Final
 from dfs.client import DfsClient, DfsFile
 from dfs.errors import ConfigError, DfsError, NotFound
 from dfs.http.auditing import ForwardingClient
+from dfs.http.messages import require_thread
 from dfs.net.messages import KeyRecord, KeyRights
 from dfs.s3.protocol.errors import S3Error
 from dfs.s3.protocol.signature import Signature
@@ -108,17 +109,30 @@ class Accounts:
                 record,
                 is_authenticated=False,
             )
+        return self._account(record, secret, now_s)
+
+    def of_key(self, key_id: bytes) -> Account:
+        """Return the account that a bucket's setting acts as; raise `S3Error` unless its key is active."""
+        account = self._cached.get(name := key_id.hex().upper())
+        if account and time.monotonic() - account.checked_s < RECORD_AGE_MAX_S:
+            return account
+        now_s, record = time.monotonic(), self._record(name)
+        return self._account(record, _secret_of(self._node, record), now_s)
+
+    def _account(self, record: KeyRecord, secret: str, now_s: float) -> Account:
         _require_active(record)
+        name = record.key_id.hex().upper()
         with self._lock:
-            account = self._cached.pop(signature.key_id, None)
+            account = self._cached.pop(name, None)
             if account is None or account.secret != secret:
                 account = Account(record, secret, ForwardingClient(self._node, record), now_s, self._node)
-            account.checked_s, self._cached[signature.key_id] = now_s, account
+            account.checked_s, self._cached[name] = now_s, account
             if len(self._cached) > ACCOUNTS_MAX:
                 del self._cached[next(iter(self._cached))]
             return account
 
     def _record(self, key_id: str) -> KeyRecord:
+        require_thread()
         try:
             if parsed := parse_key_id(key_id):
                 return self._node.keys.get(parsed)

@@ -2,17 +2,25 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
+from typing import Final
 
 from dfs import paths
 from dfs.client import DfsClient
 from dfs.client.objects import ObjectTree
-from dfs.errors import NotFound
-from dfs.net.parts import FileStatus
+from dfs.errors import Conflict, LimitExceeded, LinkLoop, NotADirectory, NotFound
+from dfs.net.messages import KeyRights
+from dfs.net.parts import FileStatus, Kind
 from dfs.s3.accounts import Account
+from dfs.s3.bucket_settings import BucketSettings, Setting, SettingKind
 from dfs.s3.protocol.documents import element, fields
+from dfs.s3.protocol.errors import S3Error
 from dfs.s3.protocol.payload import Payload
 from dfs.s3.protocol.request import S3Request
+
+_OWNER_RIGHTS: Final = KeyRights.READ | KeyRights.LIST | KeyRights.WRITE
 
 
 @dataclass(frozen=True, slots=True)
@@ -23,6 +31,8 @@ class Settings:
     skip_trash: bool = False
     server_names: tuple[str, ...] = ()  # the gateway's own DNS names
     logs_requests: bool = True
+    domains: tuple[str, ...] = ()  # a request to BUCKET.DOMAIN is virtual-hosted
+    cors_origins: tuple[str, ...] = ()  # that may use the buckets without CORS rules
 
 
 @dataclass(slots=True)
@@ -31,6 +41,7 @@ class Context:
     account: Account
     payload: Payload
     settings: Settings
+    buckets: BucketSettings
 
     @property
     def client(self) -> DfsClient:
@@ -54,3 +65,60 @@ class Context:
         """Return the access key as an XML element. Objects have no S3 owner, but some clients require the element."""
         record = self.account.record
         return element(name, fields(ID=record.key_id.hex().upper(), DisplayName=record.name))
+
+    def find_bucket(self) -> FileStatus | None:
+        """Return the status of the highest directory of the bucket that the key may use, or None if there is none."""
+        try:
+            status = self.client.lstat(self.visible_root(self.bucket.root))
+        except (NotFound, NotADirectory, LinkLoop):
+            return None
+        return status if status.kind is Kind.DIRECTORY else None
+
+    def require_bucket(self) -> FileStatus:
+        if (status := self.find_bucket()) is None:
+            raise S3Error("NoSuchBucket", "The bucket does not exist.")
+        return status
+
+    def visible_root(self, bucket: str) -> str:
+        """Return the highest directory of a bucket that the access key may use."""
+        key_root = self.account.record.root
+        return key_root if paths.is_below(key_root, bucket) else bucket
+
+    def setting(self, kind: SettingKind) -> bytes | None:
+        """Return the content of a setting of the bucket, or None if it is not set."""
+        self.require_bucket()
+        found = self.buckets.read(self.request.bucket).get(kind)
+        if found is not None and not self._covers_bucket:
+            raise S3Error("AccessDenied", "Only an access key for the whole bucket can read its settings.")
+        return None if found is None else found.content
+
+    def store_setting(self, kind: SettingKind, content: bytes) -> None:
+        """Store a setting of the bucket, which from now on acts as the request's access key."""
+        setting = Setting(self.account.record.key_id, self.require_bucket().inode, content)
+        with self._changing_settings():
+            self.buckets.store(self.request.bucket, kind, setting)
+
+    def delete_setting(self, kind: SettingKind) -> None:
+        inode = self.require_bucket().inode
+        if kind in self.buckets.read(self.request.bucket):
+            with self._changing_settings():
+                self.buckets.delete(self.request.bucket, kind, inode)
+
+    @property
+    def _covers_bucket(self) -> bool:
+        return paths.is_below(self.bucket.root, self.account.record.root)
+
+    @contextmanager
+    def _changing_settings(self) -> Iterator[None]:
+        """Authorize a change. The gateway makes it with the cluster secret, so the masters do not check the rights."""
+        if not self._covers_bucket or self.account.record.rights & _OWNER_RIGHTS != _OWNER_RIGHTS:
+            raise S3Error(
+                "AccessDenied",
+                "Changing a bucket's settings needs the rights read, list and write on the whole bucket.",
+            )
+        try:
+            yield
+        except (Conflict, NotFound):
+            raise S3Error("OperationAborted", "The bucket was removed or replaced during the request.") from None
+        except LimitExceeded:
+            raise S3Error("EntityTooLarge", "The settings of a bucket must not exceed 16 KiB, compressed.") from None

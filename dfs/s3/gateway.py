@@ -1,4 +1,4 @@
-"""The request handler of a worker process: parse, authenticate, run the operation, and turn errors into responses."""
+"""The request handler of a worker process: admit a request, run its operation, and turn errors into responses."""
 
 from __future__ import annotations
 
@@ -10,23 +10,21 @@ from typing import Final
 
 from dfs.client import DfsClient
 from dfs.errors import DfsError
-from dfs.http.auditing import DenialReporter, on_behalf_of
+from dfs.http.auditing import DenialReporter, ForwardingClient, on_behalf_of
 from dfs.http.messages import BodyIncomplete, Request, Response, ShareFull
 from dfs.log import get_logger
-from dfs.s3.accounts import Accounts, KeyRefused
-from dfs.s3.context import Context, Settings
+from dfs.s3.admission import Admission, arrival_s
+from dfs.s3.bucket_settings import BucketSettings
+from dfs.s3.context import Settings
+from dfs.s3.handlers import cors
 from dfs.s3.metrics import Counters
-from dfs.s3.operations import select_operation
+from dfs.s3.operations import PREFLIGHT
 from dfs.s3.protocol.documents import error_document
 from dfs.s3.protocol.errors import S3Error, from_dfs
-from dfs.s3.protocol.payload import Payload
-from dfs.s3.protocol.request import adopt_query_headers, parse_request
 from dfs.s3.protocol.signature import parse_signature
-from dfs.s3.protocol.virtual_hosts import VirtualHosts
 from dfs.s3.request_log import Trace
 
 _DENIALS: Final = ("AccessDenied", "InvalidAccessKeyId", "RequestTimeTooSkewed", "SignatureDoesNotMatch")
-_STORING: Final = ("PutObject", "UploadPart")  # without a length, they would store an empty body
 
 log = get_logger(__name__)
 
@@ -36,19 +34,20 @@ class Gateway:
 
     def __init__(self, node: DfsClient, settings: Settings, counters: Counters, worker: int) -> None:
         self._node, self._settings, self._counters, self._worker = node, settings, counters, worker
-        self._accounts, self._denials = Accounts(node), DenialReporter(node)
-        self._virtual_hosts = VirtualHosts(node, settings.root, settings.server_names)
+        self._forwarding, self._denials = ForwardingClient(node, None), DenialReporter(node)
+        self._buckets = BucketSettings(self._forwarding, settings.root)
+        self._admission = Admission(node, settings, self._buckets)
 
     def close(self) -> None:
         self._denials.close()
-        self._accounts.close()
+        self._admission.close()
+        self._forwarding.close()
         self._node.close()
 
     def overloaded(self, http: Request) -> Response:
         trace = Trace(http)
         with suppress(S3Error):
-            trace.request = parse_request(http)
-            trace.claimed_key = parse_signature(trace.request, _arrival_s(http)).key_id
+            trace.claimed_key = parse_signature(self._admission.parse(trace), arrival_s(http)).key_id
         error = S3Error("SlowDown", "The gateway or the access key has too many requests in progress.")
         return self._finish(trace, self._refuse(trace, error))
 
@@ -68,24 +67,12 @@ class Gateway:
         return self._finish(trace, response)
 
     def _run(self, trace: Trace) -> Response:
-        request = trace.request = parse_request(trace.http)
-        signature = parse_signature(request, _arrival_s(trace.http))
-        trace.claimed_key = signature.key_id
-        try:
-            account = self._accounts.authenticate(signature)
-        except KeyRefused as error:
-            trace.key, trace.is_authenticated = error.key, error.is_authenticated
-            raise
-        trace.key, trace.is_authenticated = account.record, True
-        trace.http.claim(account.record.key_id)
-        adopt_query_headers(request)
-        self._virtual_hosts.check(request)
-        operation = select_operation(request)
-        trace.operation = operation.name
-        if operation.name in _STORING and not trace.http.has_length:
-            raise S3Error("MissingContentLength", "The request needs a Content-Length header.")
-        trace.payload = Payload(request.headers, request.body, signature.chunk_signer(account.secret))
-        return operation.run(Context(request, account, trace.payload, self._settings))
+        request = self._admission.route(trace)
+        if request.method == "OPTIONS":
+            trace.operation = PREFLIGHT
+            return cors.preflight(request, self._buckets, self._settings)
+        operation, context = self._admission.admit(trace, request)
+        return operation.run(context)
 
     def _refuse(self, trace: Trace, error: S3Error) -> Response:
         trace.error = error.code
@@ -103,6 +90,8 @@ class Gateway:
 
     def _finish(self, trace: Trace, response: Response) -> Response:
         response.headers["x-amz-request-id"] = trace.http.id
+        if trace.request is not None:
+            cors.add_headers(trace.request, response, self._buckets, self._settings)
         size = len(response.body) if isinstance(response.body, bytes) else int(response.headers["Content-Length"])
         seconds = time.monotonic() - trace.http.began_s
         self._counters.record(self._worker, trace.operation, response.status, seconds, trace.received_size, size)
@@ -111,11 +100,6 @@ class Gateway:
         if self._settings.logs_requests:
             response.on_sent = partial(trace.write, response.status)
         return response
-
-
-def _arrival_s(http: Request) -> float:
-    """Return the wall-clock time at which a request arrived, so that its signature cannot expire while it waits."""
-    return time.time() - (time.monotonic() - http.began_s)
 
 
 def _as_s3_error(error: S3Error | DfsError | BodyIncomplete, operation: str, request_id: str) -> S3Error:

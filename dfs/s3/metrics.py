@@ -12,9 +12,9 @@ from typing import Any, Final
 
 from dfs.metrics import BOUNDS_S, OTHER, HistogramSnapshot
 from dfs.net import metrics_port
-from dfs.s3.operations import OPERATIONS
+from dfs.s3.operations import OPERATIONS, PREFLIGHT
 
-NAMES: Final = (*(operation.name for operation in OPERATIONS), OTHER)
+NAMES: Final = (*(operation.name for operation in OPERATIONS), PREFLIGHT, OTHER)
 _CLASSES: Final = ("2xx", "3xx", "4xx", "5xx")
 # The columns of a row: a count per status class, three sums, and a count per histogram bucket.
 _SECONDS, _RECEIVED, _SENT, _BUCKETS = range(len(_CLASSES), len(_CLASSES) + 4)

@@ -13,7 +13,7 @@ from typing import Final, Literal
 
 from dfs.http.messages import Response
 from dfs.s3.context import Context
-from dfs.s3.handlers import buckets, configurations, deletes, listings, multipart, reads, writes
+from dfs.s3.handlers import buckets, configurations, cors, deletes, lifecycle, listings, multipart, reads, tags, writes
 from dfs.s3.protocol import checksums
 from dfs.s3.protocol.errors import S3Error, not_implemented
 from dfs.s3.protocol.request import SUBRESOURCES, S3Request, check_bucket, check_key, check_version_id
@@ -21,6 +21,7 @@ from dfs.s3.protocol.virtual_hosts import check_path
 
 Target = Literal["service", "bucket", "object"]
 COPY_SOURCE: Final = "x-amz-copy-source"
+PREFLIGHT: Final = "PreflightRequest"  # the name of an OPTIONS request, which has no signature and no table entry
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,11 +50,17 @@ _PART: Final = ("uploadId", "partNumber")
 OPERATIONS: Final = (  # for each method and target, the most specific operation comes first
     Operation("ListBuckets", "GET", "service", buckets.list_buckets),
     Operation("PutBucketAcl", "PUT", "bucket", configurations.put_acl, ("acl",)),
+    Operation("PutBucketCors", "PUT", "bucket", cors.put_bucket_cors, ("cors",)),
+    Operation("PutBucketLifecycle", "PUT", "bucket", lifecycle.put_bucket_lifecycle, ("lifecycle",)),
+    Operation("PutBucketTagging", "PUT", "bucket", tags.put_bucket_tagging, ("tagging",)),
     Operation(
         "PutBucketConfiguration", "PUT", "bucket", configurations.put_configuration, choices=configurations.WRITABLE
     ),
     Operation("CreateBucket", "PUT", "bucket", buckets.create_bucket),
     Operation("HeadBucket", "HEAD", "bucket", buckets.head_bucket),
+    Operation("DeleteBucketCors", "DELETE", "bucket", cors.delete_bucket_cors, ("cors",)),
+    Operation("DeleteBucketLifecycle", "DELETE", "bucket", lifecycle.delete_bucket_lifecycle, ("lifecycle",)),
+    Operation("DeleteBucketTagging", "DELETE", "bucket", tags.delete_bucket_tagging, ("tagging",)),
     Operation(
         "DeleteBucketConfiguration",
         "DELETE",
@@ -66,6 +73,9 @@ OPERATIONS: Final = (  # for each method and target, the most specific operation
     Operation("GetBucketLocation", "GET", "bucket", buckets.get_bucket_location, ("location",)),
     Operation("GetBucketVersioning", "GET", "bucket", buckets.get_bucket_versioning, ("versioning",)),
     Operation("GetBucketAcl", "GET", "bucket", configurations.get_acl, ("acl",)),
+    Operation("GetBucketCors", "GET", "bucket", cors.get_bucket_cors, ("cors",)),
+    Operation("GetBucketLifecycle", "GET", "bucket", lifecycle.get_bucket_lifecycle, ("lifecycle",)),
+    Operation("GetBucketTagging", "GET", "bucket", tags.get_bucket_tagging, ("tagging",)),
     Operation(
         "GetBucketConfiguration",
         "GET",
@@ -82,11 +92,11 @@ OPERATIONS: Final = (  # for each method and target, the most specific operation
     Operation("GetObjectAttributes", "GET", "object", reads.get_object_attributes, ("attributes",), _VERSION),
     Operation("GetObjectLegalHold", "GET", "object", configurations.get_object_lock, ("legal-hold",), _VERSION),
     Operation("GetObjectRetention", "GET", "object", configurations.get_object_lock, ("retention",), _VERSION),
-    Operation("GetObjectTagging", "GET", "object", configurations.get_object_tagging, ("tagging",), _VERSION),
+    Operation("GetObjectTagging", "GET", "object", tags.get_object_tagging, ("tagging",), _VERSION),
     Operation("GetObject", "GET", "object", reads.get_object, (), _READ),
     Operation("HeadObject", "HEAD", "object", reads.head_object, (), _READ),
     Operation("PutObjectAcl", "PUT", "object", configurations.put_acl, ("acl",), _VERSION),
-    Operation("PutObjectTagging", "PUT", "object", configurations.put_configuration, ("tagging",), _VERSION),
+    Operation("PutObjectTagging", "PUT", "object", tags.put_object_tagging, ("tagging",), _VERSION),
     Operation("UploadPartCopy", "PUT", "object", multipart.upload_part_copy, (*_PART, COPY_SOURCE)),
     Operation("UploadPart", "PUT", "object", multipart.upload_part, _PART),
     Operation("CopyObject", "PUT", "object", writes.copy_object, (COPY_SOURCE,), is_conditional=True),
@@ -101,7 +111,7 @@ OPERATIONS: Final = (  # for each method and target, the most specific operation
         is_conditional=True,
     ),
     Operation("AbortMultipartUpload", "DELETE", "object", multipart.abort_multipart_upload, ("uploadId",)),
-    Operation("DeleteObjectTagging", "DELETE", "object", configurations.delete_configuration, ("tagging",), _VERSION),
+    Operation("DeleteObjectTagging", "DELETE", "object", tags.delete_object_tagging, ("tagging",), _VERSION),
     Operation("DeleteObject", "DELETE", "object", deletes.delete_object, (), _VERSION, is_conditional=True),
 )
 _CANDIDATES: Final = {
@@ -114,13 +124,13 @@ _MISSING_FEATURES: Final = (  # prefixes of the headers that are refused in ever
     "x-amz-if-",
 )
 _MISSING_WRITE_FEATURES: Final = (  # the same for PUT and POST; S3 ignores them in other requests
-    *("x-amz-acl", "x-amz-grant-", "x-amz-tagging", "x-amz-storage-class", "x-amz-website-redirect-location"),
+    *("x-amz-acl", "x-amz-grant-", "x-amz-storage-class", "x-amz-website-redirect-location"),
     *("x-amz-server-side-encryption", "x-amz-copy-source-server-side-encryption"),
     *("x-amz-object-lock-", "x-amz-bucket-object-lock-enabled", "x-amz-bucket-namespace"),
     *("x-amz-write-offset-bytes", "x-amz-rename-source", checksums.HEADER),
 )
 _IMPLEMENTED: Final = frozenset(  # exceptions to these prefixes
-    {"x-amz-tagging-directive", *(checksums.HEADER + it for it in ("algorithm", "mode", "type", *checksums.ALGORITHMS))}
+    checksums.HEADER + it for it in ("algorithm", "mode", "type", *checksums.ALGORITHMS)
 )
 _RANGE_FROM_START: Final = re.compile(r"bytes 0-(-1|[0-9]{1,18})/([0-9]{1,18})")
 _DEFAULT_VALUES: Final = {  # values, in lower case, that ask for nothing new; an empty value never does

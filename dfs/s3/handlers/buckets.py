@@ -7,7 +7,7 @@ from typing import Final
 from xml.etree.ElementTree import Element
 
 from dfs import paths
-from dfs.errors import AlreadyExists, LinkLoop, NotADirectory, NotFound
+from dfs.errors import AlreadyExists
 from dfs.http.messages import Response
 from dfs.net.parts import Kind
 from dfs.s3.context import Context
@@ -45,11 +45,11 @@ def create_bucket(context: Context) -> Response:
     for option in _bucket_options(context):
         if option.tag != "LocationConstraint":
             raise not_implemented(f"the bucket option {option.tag}")
-    if not _exists(context):
+    if context.find_bucket() is None:
         check_new_bucket(name)
         with suppress(AlreadyExists):
             context.client.make_directory(context.bucket.root)
-        if not _exists(context):
+        if context.find_bucket() is None:
             raise S3Error("BucketAlreadyExists", "A file or a symbolic link has the name of the bucket.")
     return Response(headers={"Location": f"/{name}"} if name.isascii() and name.isprintable() else {})
 
@@ -66,17 +66,17 @@ def _bucket_options(context: Context) -> list[Element]:
 
 
 def head_bucket(context: Context) -> Response:
-    require_bucket(context)
+    context.require_bucket()
     return Response(headers={"x-amz-bucket-region": REGION})
 
 
 def get_bucket_location(context: Context) -> Response:
-    require_bucket(context)
+    context.require_bucket()
     return document("LocationConstraint")
 
 
 def get_bucket_versioning(context: Context) -> Response:
-    require_bucket(context)
+    context.require_bucket()
     return document("VersioningConfiguration")
 
 
@@ -84,21 +84,3 @@ def delete_bucket(context: Context) -> Response:
     """Remove a bucket without objects, together with its unfinished uploads and empty directories, in one command."""
     context.bucket.remove(hidden=UPLOADS)
     return Response(204)
-
-
-def require_bucket(context: Context) -> None:
-    if not _exists(context):
-        raise S3Error("NoSuchBucket", "The bucket does not exist.")
-
-
-def visible_root(context: Context, bucket: str) -> str:
-    """Return the highest directory of a bucket that the access key may use."""
-    key_root = context.account.record.root
-    return key_root if paths.is_below(key_root, bucket) else bucket
-
-
-def _exists(context: Context) -> bool:
-    try:
-        return context.client.lstat(visible_root(context, context.bucket.root)).kind is Kind.DIRECTORY
-    except (NotFound, NotADirectory, LinkLoop):
-        return False

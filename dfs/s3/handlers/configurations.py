@@ -12,7 +12,6 @@ from xml.etree.ElementTree import Element
 
 from dfs.http.messages import Response
 from dfs.s3.context import Context
-from dfs.s3.handlers.buckets import require_bucket
 from dfs.s3.handlers.reads import no_such_key
 from dfs.s3.protocol.documents import DOCUMENT_SIZE_MAX, document, element, fields, parse_document
 from dfs.s3.protocol.errors import S3Error, not_implemented
@@ -58,7 +57,7 @@ _GRANTEE: Final = '<Grantee xmlns:xsi="http://www.w3.org/2001/XMLSchema-instance
 
 
 def get_bucket_configuration(context: Context) -> Response:
-    require_bucket(context)
+    context.require_bucket()
     name = _subresource(context, READABLE)
     if name in _INITIAL:
         return document(*_INITIAL[name])
@@ -89,7 +88,7 @@ def get_object_tagging(context: Context) -> Response:
 
 def get_object_lock(context: Context) -> Response:
     """Answer GetObjectRetention and GetObjectLegalHold."""
-    require_bucket(context)
+    context.require_bucket()
     raise S3Error("InvalidRequest", "Bucket is missing Object Lock Configuration.")  # clients match S3's wording
 
 
@@ -131,4 +130,4 @@ def _require_target(context: Context) -> None:
         with no_such_key(context):
             context.bucket.stat(context.request.key)
     else:
-        require_bucket(context)
+        context.require_bucket()

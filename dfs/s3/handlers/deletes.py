@@ -8,7 +8,6 @@ from xml.etree.ElementTree import Element
 from dfs.errors import AuthenticationFailed, Conflict, ConnectionFailed, DeadlineExceeded, DfsError, NoQuorum, NotFound
 from dfs.http.messages import Response
 from dfs.s3.context import Context
-from dfs.s3.handlers.buckets import require_bucket
 from dfs.s3.protocol.conditions import matches, precondition_failed
 from dfs.s3.protocol.documents import DOCUMENT_SIZE_MAX, document, element, fields, malformed, parse_document
 from dfs.s3.protocol.errors import S3Error, from_dfs, not_implemented
@@ -80,7 +79,7 @@ def _expected_version(context: Context, key: str, condition: str | None) -> int 
 def _delete(context: Context, versions: dict[str, int]) -> dict[str, S3Error]:
     """Delete keys and return the errors. As in S3, deleting a key that does not exist succeeds."""
     if not versions:
-        require_bucket(context)
+        context.require_bucket()
     failures = context.bucket.delete_many(versions, skip_trash=context.settings.skip_trash)
     return {key: _translated(error) for key, error in failures.items() if not isinstance(error, NotFound)}
 

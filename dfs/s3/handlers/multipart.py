@@ -20,7 +20,6 @@ from dfs.http.messages import Response
 from dfs.net.messages import ErrorReply
 from dfs.net.parts import FileStatus
 from dfs.s3.context import Context
-from dfs.s3.handlers.buckets import require_bucket, visible_root
 from dfs.s3.handlers.listings import key_encoder
 from dfs.s3.handlers.writes import (
     ATTEMPTS_MAX,
@@ -266,7 +265,7 @@ def _part_element(number: int, status: FileStatus) -> str:
 
 @_hiding_paths
 def list_multipart_uploads(context: Context) -> Response:
-    require_bucket(context)
+    context.require_bucket()
     request, encode = context.request, key_encoder(context.request)
     prefix, delimiter = request.query.get("prefix", ""), request.query.get("delimiter", "")
     key_marker, id_marker = request.query.get("key-marker", ""), request.query.get("upload-id-marker", "")
@@ -295,7 +294,7 @@ def list_multipart_uploads(context: Context) -> Response:
 
 
 def _base(context: Context) -> str:
-    return visible_root(context, context.bucket.root)
+    return context.visible_root(context.bucket.root)
 
 
 def _find_upload(context: Context) -> tuple[FileStatus, Upload]:
@@ -305,7 +304,7 @@ def _find_upload(context: Context) -> tuple[FileStatus, Upload]:
             directory = context.client.objects(_base(context)).stat(f"{UPLOADS}/{upload_name(key, upload_id)}/")
             if (upload := upload_of(directory)) and upload.key == key:
                 return directory, upload
-    require_bucket(context)
+    context.require_bucket()
     raise _no_such_upload()
 
 

@@ -12,7 +12,6 @@ from dfs.http.messages import Response
 from dfs.net.parts import FileStatus
 from dfs.s3.accounts import Account
 from dfs.s3.context import Context
-from dfs.s3.handlers.buckets import require_bucket
 from dfs.s3.protocol.conditions import http_date, is_modified, part_range, requested_range
 from dfs.s3.protocol.documents import document, element, fields
 from dfs.s3.protocol.errors import S3Error
@@ -114,7 +113,7 @@ def no_such_key(context: Context) -> Iterator[None]:
     try:
         yield
     except NotFound:
-        require_bucket(context)
+        context.require_bucket()
         raise S3Error("NoSuchKey", "The key does not exist.") from None
 
 

@@ -19,7 +19,6 @@ from dfs.http.messages import Response
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus
 from dfs.s3.context import Context
-from dfs.s3.handlers.buckets import require_bucket
 from dfs.s3.handlers.reads import PIECE_SIZE, no_such_key
 from dfs.s3.protocol import checksums
 from dfs.s3.protocol.conditions import check_write, is_modified, precondition_failed
@@ -85,7 +84,7 @@ def check_put(context: Context, tree: ObjectTree, key: str, size: int, version: 
     """Raise the error that the commit of `size` bytes would raise now. Below `LEVEL_EFFECTS`, only find the bucket."""
     if not judges_effects(context):
         context.find()  # the masters refuse a key outside the access key's directory
-        require_bucket(context)
+        context.require_bucket()
         return
     core, depth = core_of(context.client), len(paths.split(tree.root))
     core.ask(m.CheckPut(tree.path_of(key), depth, size, core.replication, version != ABSENT, max(0, version)), m.Done)
@@ -182,7 +181,7 @@ def copy_object(context: Context) -> Response:
     if directive not in ("COPY", "REPLACE"):
         raise S3Error("InvalidArgument", "x-amz-metadata-directive must be COPY or REPLACE.")
     if directive == "COPY" and parse_copy_source(request) == (request.bucket, request.key):
-        require_bucket(context)
+        context.require_bucket()
         raise S3Error("InvalidRequest", "An object can be copied onto itself only to replace its metadata.")
 
     def copy(source: Source) -> Response:

@@ -7,16 +7,17 @@ from typing import Final
 from dfs import errors
 
 _CODES: Final = {
-    400: """AuthorizationHeaderMalformed AuthorizationQueryParametersError BadDigest EntityTooLarge EntityTooSmall
-        IncompleteBody InvalidArgument InvalidBucketName InvalidDigest InvalidPart InvalidPartOrder InvalidRequest
-        InvalidURI KeyTooLongError MalformedTrailerError MalformedXML MetadataTooLarge RequestTimeout
-        XAmzContentSHA256Mismatch""",
-    403: "AccessDenied InvalidAccessKeyId QuotaExceeded RequestTimeTooSkewed SignatureDoesNotMatch",
+    400: """AuthorizationHeaderMalformed AuthorizationQueryParametersError BadDigest BadRequest EntityTooLarge
+        EntityTooSmall IncompleteBody IncorrectNumberOfFilesInPostRequest InvalidArgument InvalidBucketName
+        InvalidDigest InvalidPart InvalidPartOrder InvalidPolicyDocument InvalidRequest InvalidTag InvalidURI
+        KeyTooLongError MalformedPolicy MalformedPOSTRequest MalformedTrailerError MalformedXML
+        MaxPostPreDataLengthExceededError MetadataTooLarge RequestTimeout XAmzContentSHA256Mismatch""",
+    403: "AccessDenied AccessForbidden InvalidAccessKeyId QuotaExceeded RequestTimeTooSkewed SignatureDoesNotMatch",
     404: """NoSuchBucket NoSuchBucketPolicy NoSuchConfiguration NoSuchCORSConfiguration NoSuchKey
         NoSuchLifecycleConfiguration NoSuchPublicAccessBlockConfiguration NoSuchTagSet NoSuchUpload
         NoSuchWebsiteConfiguration ObjectLockConfigurationNotFoundError OwnershipControlsNotFoundError
         ReplicationConfigurationNotFoundError ServerSideEncryptionConfigurationNotFoundError""",
-    409: "BucketAlreadyExists BucketNotEmpty ConditionalRequestConflict PathConflict",
+    409: "BucketAlreadyExists BucketNotEmpty ConditionalRequestConflict OperationAborted PathConflict",
     411: "MissingContentLength",
     412: "PreconditionFailed",
     416: "InvalidPartNumber InvalidRange",

@@ -16,6 +16,7 @@ from typing import Final
 from dfs import paths
 from dfs.client import DfsClient
 from dfs.errors import LinkLoop, NotADirectory, NotFound
+from dfs.http.messages import require_thread
 from dfs.net.parts import Kind
 from dfs.s3.protocol.errors import S3Error
 from dfs.s3.protocol.request import S3Request, is_dns_compatible
@@ -48,6 +49,7 @@ class VirtualHosts:
             )
 
     def _is_bucket(self, name: str, _period: int) -> bool:
+        require_thread()
         try:
             return self._node.lstat(paths.join(self._root, name)).kind is Kind.DIRECTORY
         except (NotFound, NotADirectory, LinkLoop):

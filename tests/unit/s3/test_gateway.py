@@ -17,7 +17,10 @@ from dfs.s3.handlers.multipart import without_upload_paths
 def test_a_presigned_url_does_not_expire_while_its_request_waits_for_a_slot(waited_s, code):
     query = f"AWSAccessKeyId=unknown&Expires={int(time.time()) - 5}&Signature=s"
     request = Request("GET", "/b/k", query, {}, iter(()), began_s=time.monotonic() - waited_s)
-    with closing(Gateway(mock.Mock(), Settings("/", False), mock.Mock(), 0)) as gateway:
+    with (
+        mock.patch("dfs.s3.gateway.ForwardingClient"),
+        closing(Gateway(mock.Mock(), Settings("/", False), mock.Mock(), 0)) as gateway,
+    ):
         assert b"<Code>%s</Code>" % code in gateway.handle(request).body
 
 

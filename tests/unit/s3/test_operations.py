@@ -34,7 +34,8 @@ def test_no_operation_of_s3_is_taken_for_another():
         found[name] = selected(operation["http"]["method"], target, headers)
     del found["ListDirectoryBuckets"]  # differs from ListBuckets only in the host name
     for name, result in found.items():
-        assert result in (name, "NotImplemented") or ("Bucket" in result and result.endswith("Configuration")), name
+        expected = name.replace("LifecycleConfiguration", "Lifecycle")  # two names of one request
+        assert result in (expected, "NotImplemented") or ("Bucket" in result and result.endswith("Configuration")), name
     assert set(found.values()) == {"NotImplemented", *(operation.name for operation in OPERATIONS)}
 
 
@@ -48,7 +49,7 @@ def test_no_operation_of_s3_is_taken_for_another():
         ("PUT", "/b/k", {"x-amz-tagging": "", "x-amz-object-lock-legal-hold": "OFF"}, "PutObject"),
         ("PUT", "/b/k", {"if-modified-since": "Tue, 14 Nov 2023 22:13:20 GMT"}, "PutObject"),
         ("PUT", "/b/k", {"if-unmodified-since": "Tue, 14 Nov 2023 22:13:20 GMT"}, "NotImplemented"),
-        ("PUT", "/b/k", {"x-amz-tagging": "a=b"}, "NotImplemented"),
+        ("PUT", "/b/k", {"x-amz-tagging": "a=b"}, "PutObject"),
         ("PUT", "/b/k", {"x-amz-grant-read": "id=1"}, "NotImplemented"),
         ("PUT", "/b/k", {"x-amz-object-lock-mode": "COMPLIANCE"}, "NotImplemented"),
         ("PUT", "/b/k", {"x-amz-checksum-xxhash64": "AA=="}, "NotImplemented"),

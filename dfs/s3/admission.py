@@ -1,0 +1,74 @@
+"""The checks that every request passes before its operation runs: who sent it, and what it may ask for.
+
+They run in a thread or in the event loop. There, a check that must ask the cluster raises `WouldBlock`. No check has an
+effect, so the caller can repeat them in a thread.
+"""
+
+from __future__ import annotations
+
+import time
+from typing import Final
+
+from dfs.client import DfsClient
+from dfs.http.messages import Request
+from dfs.s3.accounts import Accounts, KeyRefused
+from dfs.s3.bucket_settings import BucketSettings
+from dfs.s3.context import Context, Settings
+from dfs.s3.operations import Operation, select_operation
+from dfs.s3.protocol.errors import S3Error
+from dfs.s3.protocol.payload import Payload
+from dfs.s3.protocol.request import S3Request, adopt_query_headers, parse_request
+from dfs.s3.protocol.signature import parse_signature
+from dfs.s3.protocol.virtual_hosts import VirtualHosts
+from dfs.s3.request_log import Trace
+
+_STORING: Final = ("PutObject", "UploadPart")  # without a length, they would store an empty body
+
+
+class Admission:
+    """`node` is a client that holds the cluster secret. Each step records what it has learned in the trace."""
+
+    def __init__(self, node: DfsClient, settings: Settings, buckets: BucketSettings) -> None:
+        self._settings, self._buckets = settings, buckets
+        self._accounts = Accounts(node)
+        self._virtual_hosts = VirtualHosts(node, settings.root, settings.server_names)
+
+    def close(self) -> None:
+        self._accounts.close()
+
+    def parse(self, trace: Trace) -> S3Request:
+        """Find the bucket and the key of a request. This never blocks."""
+        request = trace.request = parse_request(trace.http)
+        return request
+
+    def route(self, trace: Trace) -> S3Request:
+        """Parse a request. If it has an origin, look up the CORS rules now, so that any response can use them."""
+        request = self.parse(trace)
+        if "origin" in request.headers and request.bucket:
+            self._buckets.cached(request.bucket)
+        return request
+
+    def admit(self, trace: Trace, request: S3Request) -> tuple[Operation, Context]:
+        """Authenticate a request and select its operation; raise `S3Error`, `DfsError` or `ShareFull`."""
+        signature = parse_signature(request, arrival_s(trace.http))
+        trace.claimed_key = signature.key_id
+        try:
+            account = self._accounts.authenticate(signature)
+        except KeyRefused as error:
+            trace.key, trace.is_authenticated = error.key, error.is_authenticated
+            raise
+        trace.key, trace.is_authenticated = account.record, True
+        trace.http.claim(account.record.key_id)
+        adopt_query_headers(request)
+        self._virtual_hosts.check(request)
+        operation = select_operation(request)
+        trace.operation = operation.name
+        if operation.name in _STORING and not trace.http.has_length:
+            raise S3Error("MissingContentLength", "The request needs a Content-Length header.")
+        trace.payload = Payload(request.headers, request.body, signature.chunk_signer(account.secret))
+        return operation, Context(request, account, trace.payload, self._settings, self._buckets)
+
+
+def arrival_s(http: Request) -> float:
+    """Return the wall-clock time at which a request arrived, so that its signature cannot expire while it waits."""
+    return time.time() - (time.monotonic() - http.began_s)

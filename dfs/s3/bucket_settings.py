@@ -1,0 +1,110 @@
+"""The stored settings of buckets: the policy, the CORS rules, the lifecycle rules and the tags.
+
+Each is an extended attribute of the bucket's directory, so gateways share no state and a change of one setting cannot
+undo a concurrent change of another. Access keys can neither see nor set these attributes. A setting records the inode
+of its directory, so a copy of the directory inherits nothing.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+import zlib
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Final, Literal, TypeAlias, get_args
+
+import msgspec
+
+from dfs import paths
+from dfs.client import DfsClient
+from dfs.client.namespace import core_of
+from dfs.errors import InvalidName, LinkLoop, NoAttribute, NotADirectory, NotFound
+from dfs.http.messages import require_thread
+from dfs.net import messages as m
+from dfs.net.parts import FileStatus, Kind, NewAttributes
+
+SettingKind: TypeAlias = Literal["policy", "cors", "lifecycle", "tagging"]
+XATTR_PREFIX: Final = "trusted.dfs.s3."
+CACHE_AGE_MAX_S: Final = 1.0
+CACHED_MAX: Final = 1024  # buckets per worker
+_KINDS: Final[Mapping[str, SettingKind]] = {XATTR_PREFIX + kind: kind for kind in get_args(SettingKind)}
+
+
+class Setting(msgspec.Struct, frozen=True, array_like=True):
+    """A setting, and the access key that made it. This is a stored format: add fields only at the end, with defaults.
+
+    The attribute is compressed with zlib, because all attributes of a directory must fit into 16 KiB.
+    """
+
+    key_id: bytes
+    inode: int
+    content: bytes
+
+
+SettingTable: TypeAlias = Mapping[SettingKind, Setting]
+
+
+def settings_of(status: FileStatus) -> SettingTable:
+    """Return the valid settings in a status that was read with the cluster secret and with its extended attributes."""
+    found: dict[SettingKind, Setting] = {}
+    for name, value in status.xattrs if status.kind is Kind.DIRECTORY else ():
+        if name in _KINDS:
+            with suppress(zlib.error, msgspec.MsgspecError):
+                setting = msgspec.msgpack.decode(zlib.decompress(value), type=Setting)
+                if setting.inode == status.inode:
+                    found[_KINDS[name]] = setting
+    return found
+
+
+class BucketSettings:
+    """The settings of the buckets in `root`. `node` holds the cluster secret. Thread-safe.
+
+    A bucket that does not exist has no settings.
+    """
+
+    def __init__(self, node: DfsClient, root: str) -> None:
+        self._node, self._root = node, root
+        self._cached: dict[str, tuple[float, SettingTable]] = {}  # with the time at which the lookup began
+        self._lock = threading.Lock()
+
+    def read(self, bucket: str) -> SettingTable:
+        """Return the current settings."""
+        require_thread()
+        began_s = time.monotonic()
+        try:
+            paths.check_name(bucket)
+            request = m.Stat(paths.join(self._root, bucket), 0, is_itself=True, with_xattrs=True)
+            found = settings_of(core_of(self._node).ask(request, m.StatReply).status)
+        except (InvalidName, NotFound, NotADirectory, LinkLoop):
+            found = {}
+        with self._lock:
+            if bucket not in self._cached or self._cached[bucket][0] <= began_s:
+                self._cached.pop(bucket, None)
+                self._cached[bucket] = began_s, found
+            if len(self._cached) > CACHED_MAX:
+                del self._cached[next(iter(self._cached))]
+        return found
+
+    def cached(self, bucket: str) -> SettingTable:
+        """Return settings that were current at most `CACHE_AGE_MAX_S` ago."""
+        entry = self._cached.get(bucket)
+        return entry[1] if entry and time.monotonic() - entry[0] < CACHE_AGE_MAX_S else self.read(bucket)
+
+    def last_known(self, bucket: str) -> SettingTable:
+        """Return the result of the last lookup, however old, or nothing. This never blocks."""
+        entry = self._cached.get(bucket)
+        return entry[1] if entry else {}
+
+    def store(self, bucket: str, kind: SettingKind, setting: Setting) -> None:
+        """Store a setting; raise `Conflict` if the bucket is no longer the directory that the setting names."""
+        self._set(bucket, kind, setting.inode, zlib.compress(msgspec.msgpack.encode(setting)))
+
+    def delete(self, bucket: str, kind: SettingKind, inode: int) -> None:
+        with suppress(NoAttribute):
+            self._set(bucket, kind, inode, None)
+
+    def _set(self, bucket: str, kind: SettingKind, inode: int, value: bytes | None) -> None:
+        new = NewAttributes(xattrs=((XATTR_PREFIX + kind, value),))
+        self._node.set_attributes(paths.join(self._root, bucket), new, follow_symlinks=False, inode=inode)
+        self.read(bucket)  # this worker uses the new setting at once
