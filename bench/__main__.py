@@ -12,7 +12,7 @@ from typing import Final
 import msgspec
 from rich.console import Console
 
-from bench import pair, scale
+from bench import pair, s3, scale
 from bench.demo import Failure
 from bench.groups import GROUPS, Plan, measure
 from bench.harness.network import Network, network_namespaces
@@ -40,7 +40,8 @@ def parsed() -> argparse.Namespace:
         prog="python -m bench",
         description="Benchmark dfs against local baselines such as cp and a raw socket. When run as root, it measures "
         "remote clients (in a separate network namespace) as well as clients on the servers' host.",
-        epilog="`python -m bench scale --help` lists the benchmarks of single components at scale.",
+        epilog="`python -m bench scale --help` lists the benchmarks of single components at scale, and "
+        "`python -m bench s3 --help` describes the S3 benchmark.",
     )
     parser.add_argument("--preset", choices=PRESETS, help="workload sizes (default: full, or page with --page)")
     parser.add_argument("--rounds", type=int, help="number of measured rounds, excluding the warm-up")
@@ -111,6 +112,9 @@ def run(given: argparse.Namespace, console: Console) -> None:
 def main() -> None:
     if sys.argv[1:2] == ["scale"]:
         scale.run(sys.argv[2:])
+    if sys.argv[1:2] == ["s3"]:
+        s3.main(sys.argv[2:])
+        return
     given = parsed()
     exit_on_signals()
     console = Console()

@@ -1,4 +1,4 @@
-"""Renders the performance page and its chart from a benchmark report, and keeps the page's hand-written sections.
+"""Renders the performance page and its chart from a benchmark report, and keeps the page's other sections.
 
 `make performance` measures and renders. `python -m bench.report.page REPORT.json PAGE.md` renders a saved report again,
 and the same report always gives the same bytes. The chart requires matplotlib (extra `bench`).
@@ -9,7 +9,6 @@ from __future__ import annotations
 import argparse
 import statistics
 import sys
-import textwrap
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict
 from pathlib import Path
@@ -20,13 +19,12 @@ from bench.harness.aims import COLOCATED, DFS, PEER, RELAXED, RELAXED_OPTIONS
 from bench.harness.figures import Figure, Key, Report
 from bench.harness.network import Network
 from bench.harness.rounds import Sizes
+from bench.report.markdown import HAND_WRITTEN, S3_SECTION, bullet_list, paragraph, rate_cell, ratio_cell, table
 from bench.report.table import machine_line
 from bench.workloads import everyday, trees
 from dfs.config import MIB
 
 GROUPS: Final = ("bulk", "tree", "calls", "everyday")  # the groups that contain the page's workloads
-WIDTH: Final = 120
-HAND_WRITTEN: Final = "<!-- The sections below are written by hand. `make performance` keeps them. -->"
 
 
 class Row(NamedTuple):
@@ -109,18 +107,19 @@ def results(report: Report, rows: Sequence[Row], subject: str = "") -> list[Resu
 def write(report: Report, path: Path) -> None:
     """Write the page and, if a peer was measured, the chart as an SVG file with the same stem.
 
-    An existing page keeps its text from the line `HAND_WRITTEN` on.
+    An existing page keeps its S3 section and its hand-written sections.
     """
     chart = path.with_suffix(".svg")
-    text = page(report, chart.name) + _hand_written_sections(path)
+    text = page(report, chart.name) + _kept_sections(path)
     if compared := [result for result in results(report, mount_rows(report.options)) if result.ratios]:
         relaxed = results(report, [result.row for result in compared], RELAXED)
         draw(compared, relaxed, _peer_name(report), chart)
     path.write_text(text, encoding="utf-8")
 
 
-def _hand_written_sections(path: Path) -> str:
-    _, marker, sections = (path.read_text(encoding="utf-8") if path.exists() else "").partition(HAND_WRITTEN)
+def _kept_sections(path: Path) -> str:
+    text = path.read_text(encoding="utf-8") if path.exists() else ""
+    _, marker, sections = text.partition(S3_SECTION if S3_SECTION in text else HAND_WRITTEN)
     return f"\n{marker}{sections}" if marker else ""
 
 
@@ -128,7 +127,7 @@ def page(report: Report, chart: str) -> str:
     """Return the page as Markdown. `chart` is the relative path of the SVG file."""
     blocks = [
         "# Performance",
-        _paragraph(
+        paragraph(
             "The mount and the client library are measured on one machine that runs the whole cluster and its clients: "
             f"{machine_line(report.machine)}. Each cell shows the median of {report.options['rounds']} rounds, with "
             "the minimum and maximum in parentheses. Higher is better, and a ratio above 1 means that dfs is faster."
@@ -153,13 +152,13 @@ def _mount_section(report: Report, chart: str) -> list[str]:
             "is durable, and `open` can use cached metadata. `fsync` and locks keep their guarantees. See the "
             "[mount guide](../guide/mount.md)."
         )
-        blocks += [_paragraph(text), _mount_table(relaxed, peer, f"dfs with `{RELAXED_OPTIONS}`")]
+        blocks += [paragraph(text), _mount_table(relaxed, peer, f"dfs with `{RELAXED_OPTIONS}`")]
     if any(result.ratios for result in measured):
         text = (
             f"The same programs run on a dfs mount and on a mount of {peer}. By default, dfs fsyncs data and metadata "
             f"before it acknowledges them. {report.peer_note}"
         )
-        blocks.insert(1, _paragraph(text))
+        blocks.insert(1, paragraph(text))
         blocks.append(f"![Speed of the dfs mount relative to {peer}]({chart})")
     return blocks
 
@@ -168,31 +167,33 @@ def _mount_table(measured: Sequence[Result], peer: str, heading: str = "") -> st
     """Return the table of one mount. Only that of the default mount, which has no `heading`, shows the peer's rates."""
     columns: dict[str, Callable[[Result], str]] = {
         "Job": lambda result: result.row.label,
-        heading or "dfs": lambda result: _rate(result.own),
+        heading or "dfs": lambda result: rate_cell(result.own),
     }
     if any(result.ratios for result in measured):
-        columns |= {f"Ratio to {peer}": _ratio} if heading else {peer: lambda one: _rate(one.baseline), "Ratio": _ratio}
-    return _table(list(columns), [[cell(result) for cell in columns.values()] for result in measured])
+        columns |= (
+            {f"Ratio to {peer}": _ratio} if heading else {peer: lambda one: rate_cell(one.baseline), "Ratio": _ratio}
+        )
+    return table(list(columns), [[cell(result) for cell in columns.values()] for result in measured])
 
 
 def _library_section(report: Report) -> list[str]:
     cells = [
         (
             result.row.label,
-            _rate(result.own),
-            f"{result.row.baseline}: {_rate(result.baseline)}" if result.baseline else "",
+            rate_cell(result.own),
+            f"{result.row.baseline}: {rate_cell(result.baseline)}" if result.baseline else "",
             _ratio(result),
         )
         for result in results(report, library_rows(report.options))
     ]
     return [
         "## Client library",
-        _paragraph(
+        paragraph(
             "The client library and the `dfs` command talk to the servers directly, without FUSE. The times exclude "
             "the start-up of Python. A `3x` baseline makes three sequential copies on the local disk, which writes as "
             "much data as three replicas. Rates for several clients are totals."
         ),
-        _table(("Operation", "dfs", "Local disk", "Ratio"), cells),
+        table(("Operation", "dfs", "Local disk", "Ratio"), cells),
     ]
 
 
@@ -201,7 +202,7 @@ def _memory_section(report: Report) -> list[str]:
         return []
     return [
         "## Memory per file",
-        _paragraph(
+        paragraph(
             f"Each master holds the whole namespace in memory and uses **{report.memory_per_file:,.0f} bytes per "
             f"file**, measured as resident memory with {report.options['master_files']:,} files of one chunk and three "
             "replicas each."
@@ -233,10 +234,10 @@ def _method_section(report: Report) -> list[str]:
     )
     return [
         "## Method",
-        "\n".join(_paragraph(f"- {item}", indent="  ") for item in items),
+        bullet_list(items),
         "The sections above are generated. To reproduce them, run as root on an idle machine:",
         '```sh\nmake performance ARGS="--against /mnt/other --peer NAME --peer-note TEXT"\n```',
-        _paragraph(
+        paragraph(
             "`python -m bench.report.page build/bench.json docs/reference/performance.md` renders the saved results "
             "again without measuring. `make bench` runs many more workloads and prints them in the terminal."
         ),
@@ -286,30 +287,8 @@ def _peer_name(report: Report) -> str:
     return report.peer or "another file system"
 
 
-def _rate(figure: Figure | None) -> str:
-    if figure is None:
-        return ""
-    low, median, high = map(_rounded, (min(figure.samples), figure.median, max(figure.samples)))
-    return f"{median} {figure.unit}/s ({low} to {high})"
-
-
 def _ratio(result: Result) -> str:
-    ratios = result.ratios
-    return f"**{statistics.median(ratios):.2f}** ({min(ratios):.2f} to {max(ratios):.2f})" if ratios else ""
-
-
-def _rounded(value: float) -> str:
-    """Format a rate with three significant digits."""
-    return f"{float(f'{value:.3g}'):,.10g}"
-
-
-def _table(headings: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
-    lines = [headings, ["---", *["---:"] * (len(headings) - 1)], *rows]
-    return "\n".join(f"| {' | '.join(cells)} |" for cells in lines)
-
-
-def _paragraph(text: str, indent: str = "") -> str:
-    return textwrap.fill(text, WIDTH, subsequent_indent=indent, break_long_words=False, break_on_hyphens=False)
+    return ratio_cell(result.ratios)
 
 
 def main(arguments: Sequence[str]) -> None:

@@ -24,6 +24,8 @@ from bench.workloads.everyday import runnable_jobs
 from bench.workloads.mount import is_mountable
 from dfs.config import MIB
 from dfs.errors import DfsError
+from dfs.testing.cluster import ClusterUnderTest
+from tests.support.frontends.s3 import new_credentials, running_gateway
 
 ROOT = Path(__file__).parent.parent.parent
 REMOTE = {"dfs"} if is_permitted() else set()
@@ -152,10 +154,37 @@ def test_remote_client_does_not_use_short_circuit_reads(tmp_path: Path) -> None:
         assert held_by(beside) != [], "control: a local client does hold replica files"
 
 
+@pytest.mark.timeout(300)
+def test_s3_benchmark_measures_a_peer_and_deletes_only_its_own_bucket(tmp_path: Path) -> None:
+    peers, json, path = tmp_path / "peers.toml", tmp_path / "bench.json", tmp_path / "performance.md"
+    path.write_text("# Performance\n", encoding="utf-8")
+    with (
+        ClusterUnderTest(tmp_path, masters=1, chunk_servers=1, settings={"replication": "1"}) as cluster,
+        cluster.client() as client,
+        running_gateway(cluster, "--no-request-log") as peer,
+    ):
+        client.put(b"kept", "/other/object", parents=True)
+        key = new_credentials(client, "bench")
+        settings = {"name": "Peer 1.0", "url": peer.url, "access_key": key.access_key, "secret_key": key.secret_key}
+        lines = [f'{name} = "{value}"' for name, value in settings.items()]
+        peers.write_text("\n".join(("[[peer]]", *lines, 'note = "one replica."')), encoding="utf-8")
+        with started(tmp_path, "s3", "--peers", str(peers), "--json", str(json), "--page", str(path)) as run:
+            _, error = run.communicate(timeout=280)
+        assert run.returncode == 0, error
+        assert [entry.path for entry in client.list("/")] == ["other"]
+    figures, text = Report.load(json).figures, path.read_text(encoding="utf-8")
+    assert len({figure.key for figure in figures}) == 7 * 2 * 2  # requests, numbers of clients, servers
+    assert min(figure.median for figure in figures) > 0
+    assert "| Request | Clients | dfs | Peer 1.0 | Ratio |" in text
+    assert "- Peer 1.0: one replica.\n" in text
+    assert key.secret_key not in text + json.read_text(encoding="utf-8") + error
+    assert list(tmp_path.glob("dfs-*")) == []
+
+
 @contextmanager
 def started(directory: Path, *options: str) -> Iterator[subprocess.Popen[str]]:
     """Start the benchmarks with the tiny preset, in a new session, with `directory` as TMPDIR."""
-    command = [sys.executable, "-m", "bench", "--preset", "tiny", *options]
+    command = [sys.executable, "-m", "bench", *options, "--preset", "tiny"]
     environ = {**os.environ, "TMPDIR": str(directory)}
     pipe = subprocess.PIPE
     with subprocess.Popen(

@@ -12,7 +12,8 @@ from bench.harness.aims import RELAXED
 from bench.harness.figures import Figure, Key, Machine, Report
 from bench.harness.network import Network
 from bench.harness.rounds import PAGE
-from bench.report import page
+from bench.report import page, s3_section
+from bench.report.markdown import HAND_WRITTEN, S3_SECTION
 from bench.workloads import everyday
 
 MACHINE = Machine(2, "a processor", 8 << 30, "6.1.0", "ext4", "3.11.2")
@@ -63,14 +64,14 @@ def test_chart_is_linked_and_reproducible(tmp_path: Path) -> None:
     assert "close=async,nocto" in text
 
 
-def test_regeneration_keeps_the_hand_written_sections_of_the_real_page(tmp_path: Path) -> None:
+def test_regeneration_keeps_the_other_sections_of_the_real_page(tmp_path: Path) -> None:
     published = (Path(__file__).parents[2] / "docs/reference/performance.md").read_text(encoding="utf-8")
-    hand_written = published[published.index(page.HAND_WRITTEN) :]
+    kept = published[published.index(S3_SECTION if S3_SECTION in published else HAND_WRITTEN) :]
     path = tmp_path / "page.md"
     path.write_text(published, encoding="utf-8")
     for _ in range(2):
         page.write(report(OWN), path)
-        assert path.read_text(encoding="utf-8") == f"{page.page(report(OWN), 'page.svg')}\n{hand_written}"
+        assert path.read_text(encoding="utf-8") == f"{page.page(report(OWN), 'page.svg')}\n{kept}"
 
 
 def test_invalid_report_leaves_the_page_unchanged(tmp_path: Path) -> None:
@@ -79,3 +80,27 @@ def test_invalid_report_leaves_the_page_unchanged(tmp_path: Path) -> None:
     with pytest.raises(SystemExit, match=r"bench\.json"):
         page.main([str(tmp_path / "bench.json"), str(tmp_path / "page.md")])
     assert (tmp_path / "page.md").read_text(encoding="utf-8") == "old"
+
+
+def s3_report(*own: float) -> Report:
+    rates = {"dfs": own, "Steady 1.0": (200.0, 400.0, 100.0), "Erratic 2.0": (50.0, 900.0, 60.0)}
+    return report(*(Figure("s3", Key("GET 1 MiB", name, 8), "MiB", samples) for name, samples in rates.items()))
+
+
+def test_s3_row_compares_each_round_with_the_peer_that_has_the_highest_median() -> None:
+    heading, _, row = s3_section.results_table(s3_report(100.0, 800.0, 150.0)).splitlines()
+    assert heading == "| Request | Clients | dfs | Steady 1.0 | Erratic 2.0 | Ratio |"
+    assert row.startswith("| GET 1 MiB | 8 | 150 MiB/s (100 to 800) | 200 MiB/s (100 to 400) |")
+    assert row.endswith("| **1.50** (0.50 to 2.00) |")
+
+
+@pytest.mark.parametrize("hand_written", ["", f"\n{HAND_WRITTEN}\n\n## Scale\n"])
+def test_each_generator_replaces_only_its_own_part_of_the_page(tmp_path: Path, hand_written: str) -> None:
+    path, latest = tmp_path / "page.md", s3_report(4.0, 5.0, 6.0)
+    path.write_text(f"# Old\n{hand_written}", encoding="utf-8")
+    s3_section.write(s3_report(1.0, 2.0, 3.0), path)
+    s3_section.write(latest, path)
+    rest = f"\n{S3_SECTION}\n\n{s3_section.section(latest)}\n{hand_written}"
+    assert path.read_text(encoding="utf-8") == f"# Old\n{rest}"
+    page.write(report(OWN), path)
+    assert path.read_text(encoding="utf-8") == page.page(report(OWN), "page.svg") + rest

@@ -1,0 +1,121 @@
+"""`python -m bench s3`: benchmark the S3 gateway of a temporary cluster, in turns with other S3 servers."""
+
+from __future__ import annotations
+
+import argparse
+import datetime as dt
+import os
+import re
+import subprocess
+import sys
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import asdict, replace
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+from bench.demo import Failure, directory_with_space
+from bench.groups import cluster_in
+from bench.harness.aims import DFS
+from bench.harness.figures import Report
+from bench.harness.machine import commit, describe
+from bench.harness.network import Network
+from bench.harness.rounds import TINY, Site, Sizes, run_group
+from bench.harness.s3_client import S3Server, read_peers
+from bench.harness.signals import exit_on_signals
+from bench.report import s3_section
+from bench.report.table import noise_lines
+from bench.workloads.s3 import PARTS, STORED_MAX, s3_requests
+from dfs.config import GIB, MIB
+from dfs.errors import DfsError
+from dfs.testing.cluster import ClusterUnderTest
+
+PRESETS: Final = {"page": Sizes(warm_ups=0, large=128 * MIB), "tiny": TINY}
+REPLICAS: Final = 3
+
+
+def parsed(arguments: Sequence[str]) -> argparse.Namespace:
+    parser = argparse.ArgumentParser(
+        prog="python -m bench s3",
+        description="Measure PUT, GET and LIST on the S3 gateway of a temporary cluster, and on other S3 servers. Each "
+        "server gets a new bucket with up to 1.4 GiB per round, which is deleted at the end.",
+    )
+    parser.add_argument(
+        "--peers",
+        type=Path,
+        metavar="FILE",
+        help="a TOML file with a [[peer]] table for each other server: name, url, access_key, secret_key, and "
+        "optionally note, region and network_namespace",
+    )
+    parser.add_argument("--preset", choices=PRESETS, default="page", help="workload sizes (default: page)")
+    parser.add_argument("--rounds", type=int, help="number of rounds")
+    parser.add_argument("--seconds", type=float, help="duration of each measurement")
+    parser.add_argument("--only", nargs="+", choices=PARTS, help="objects of 4 KiB, 1 MiB or 128 MiB, or listings")
+    parser.add_argument(
+        "--json", type=Path, metavar="FILE", default=Path("build/bench-s3.json"), help="where to save the results"
+    )
+    parser.add_argument("--page", type=Path, metavar="FILE", help="replace the S3 section of this performance page")
+    given = parser.parse_args(arguments)
+    if given.page is not None and given.only is not None:
+        parser.error("--page cannot be combined with --only")
+    if given.page is not None and not given.page.is_file():
+        parser.error(f"{given.page} is not a file")
+    if given.rounds is not None and given.rounds < 1:
+        parser.error("--rounds must be at least 1")
+    if given.seconds is not None and not 0 < given.seconds <= 300:
+        parser.error("--seconds must be more than 0 and at most 300")
+    return given
+
+
+def measure(peers: Sequence[S3Server], sizes: Sizes, parts: Collection[str]) -> Report:
+    stored = sizes.rounds * ((sizes.concurrency + 1) * sizes.large + 2 * STORED_MAX)
+    parent, network = directory_with_space(GIB + REPLICAS * stored), Network()
+    with cluster_in(parent, network, fsync="yes") as cluster, gateway_of(cluster) as gateway:
+        site = Site(cluster, cluster.folder, None, sizes, network)
+        figures, calibrations = run_group("s3", partial(s3_requests, [gateway, *peers], parts), site)
+    when = dt.datetime.now(dt.UTC).isoformat(timespec="seconds")
+    notes = "\n".join(f"{peer.name}: {peer.note}" for peer in peers if peer.note)
+    return Report(when, commit(), describe(parent), asdict(sizes), tuple(figures), tuple(calibrations), peer_note=notes)
+
+
+@contextmanager
+def gateway_of(cluster: ClusterUnderTest) -> Iterator[S3Server]:
+    """Run a gateway on a free loopback port, and create an access key for it."""
+    with cluster.client() as client:
+        key = client.keys.key_file(client.keys.create("bench", "/", "read,list,write")).key
+    command = [sys.executable, "-P", "-m", "dfs", "--config", str(cluster.config_path), "s3", "--listen", "127.0.0.1:0"]
+    environment = {name: value for name, value in os.environ.items() if not name.startswith("DFS_")}
+    environment |= {"DFS_KEY_FILE": "", "DFS_SETTINGS": str(cluster.folder / "metadata.json")}
+    with subprocess.Popen(  # in its own session, so that it outlasts Ctrl-C until the bucket is deleted
+        [*command, *s3_section.GATEWAY_OPTIONS],
+        stdout=subprocess.PIPE,
+        text=True,
+        env=environment,
+        start_new_session=True,
+    ) as process:
+        try:
+            assert process.stdout is not None, "stdout is a pipe"
+            if (url := re.search(r"http://\S+", process.stdout.readline())) is None:
+                raise Failure("the S3 gateway did not start")
+            yield S3Server(DFS, url[0], key.id.hex().upper(), key.secret.hex())
+        finally:
+            process.terminate()
+
+
+def main(arguments: Sequence[str]) -> None:
+    given = parsed(arguments)
+    sizes = PRESETS[given.preset]
+    sizes = replace(sizes, rounds=given.rounds or sizes.rounds, seconds=given.seconds or sizes.seconds)
+    exit_on_signals()
+    try:
+        peers = [] if given.peers is None else read_peers(given.peers)
+        if given.page is not None and (unexplained := [peer.name for peer in peers if not peer.note]):
+            raise Failure(f"--page needs a note with the durability settings of {', '.join(unexplained)}")
+        report = measure(peers, sizes, given.only or PARTS)
+        report.save(given.json)
+        if given.page is not None:
+            s3_section.write(report, given.page)
+    except (Failure, DfsError, OSError) as error:
+        sys.exit(f"FAILED: {error}")
+    print(s3_section.results_table(report), *noise_lines(report), f"results saved to {given.json}", sep="\n")
