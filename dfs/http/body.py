@@ -16,6 +16,7 @@ from dfs.http.protocol import Reception
 Receive: TypeAlias = Callable[[], Awaitable[Mapping[str, Any]]]
 
 SMALL_BODY_SIZE: Final = 64 * 1024  # a body up to this size is received before its handler gets a thread
+FORM_TYPE: Final = "multipart/form-data"
 BATCH_SIZE: Final = 1024 * 1024  # bytes of a larger body that are passed to the handler's thread at a time
 
 
@@ -29,6 +30,7 @@ class RequestBody:
         self._receive, self._reception, self._limits = receive, reception, limits
         self._loop = asyncio.get_running_loop()
         self._length = None if "transfer-encoding" in headers else int(headers.get("content-length", 0))
+        self._is_form = headers.get("content-type", "").lower().startswith(FORM_TYPE)
         self._size = 0  # bytes received
         self._is_awaited = reception.expects_continue  # until "100 Continue" is sent
         self._is_complete = self._length == 0 and not self._is_awaited
@@ -48,10 +50,12 @@ class RequestBody:
         """Receive a small body, unless the client waits for "100 Continue": the handler may refuse it unread.
 
         An empty body always gets that reply. Without it, botocore misparses the next response on the connection.
+        Of a form, the same amount is always received. Its credentials are there, and a client that has not shown them
+        must not occupy a thread.
         """
-        if self._length is not None and self._length <= (0 if self._is_awaited else SMALL_BODY_SIZE):
+        if self._is_form or (self._length is not None and self._length <= (0 if self._is_awaited else SMALL_BODY_SIZE)):
             self._reception.prefetching_since_s = self._loop.time()
-            self._pieces.extend(await self._batch())
+            self._pieces.extend(await self._batch(SMALL_BODY_SIZE if self._is_form else BATCH_SIZE))
             self._reception.prefetching_since_s = None
 
     def abandon(self) -> None:
@@ -85,10 +89,10 @@ class RequestBody:
     def _request_batch(self) -> Future[list[bytes]]:
         return asyncio.run_coroutine_threadsafe(self._batch(), self._loop)
 
-    async def _batch(self) -> list[bytes]:
-        """Return about `BATCH_SIZE` bytes, or nothing after the end of the body or a failure."""
+    async def _batch(self, size: int = BATCH_SIZE) -> list[bytes]:
+        """Return about `size` bytes, or nothing after the end of the body or a failure."""
         batch: list[bytes] = []
-        end, self._task = self._size + BATCH_SIZE, asyncio.current_task()
+        end, self._task = self._size + size, asyncio.current_task()
         try:
             while self._size < end and self._has_more:
                 if piece := await self._piece():
