@@ -13,6 +13,7 @@ import msgspec
 
 from dfs.ids import ChunkHandle, ServerId, SessionId
 
+BUCKET_XATTRS: Final = "trusted.dfs.s3."  # prefix of the attributes that hold the settings of an S3 bucket (level 4)
 CONTENT_XATTRS: Final = "system.dfs.content."  # prefix of the attributes that a change of content removes (level 3)
 DEVICE_XATTR: Final = "system.dfs.device"  # the device number of a special file, as "major:minor"; 0:0 if absent
 SYSTEM_XATTRS: Final = "system."  # prefix of the extended attributes that the kernel interprets, such as ACLs

@@ -353,7 +353,7 @@ class StateParts:
         """Do one step of a snapshot restore. After the last, drop the quotas of directories that no longer exist."""
         directory, _, inner = restore.source.partition(f"{SNAPSHOTS_MARK}/")  # may exceed the path limits
         source = self.snapshots.find(directory or ROOT, inner.split("/"), restore.source)
-        is_done = RestoreStep(self.namespace, restore, source, self.now_us).run()
+        is_done = RestoreStep(self.namespace, restore, source, self.now_us, self.level).run()
         self.restore = None if is_done else restore
         if is_done:
             self.drop_orphaned_quotas(restore.path)

@@ -136,7 +136,7 @@ def restore_snapshot(parts: StateParts, command: m.RestoreSnapshot) -> m.StatRep
 def _begin_restore(parts: StateParts, restore: Restore, source: Node) -> m.StatReply:
     """Start a validated snapshot restore, and return the status that the restored path will have when it completes."""
     resolved = parts.namespace.force(restore.path, parents=True)
-    RestoreStep(parts.namespace, restore, source, parts.now_us).begin(resolved)
+    RestoreStep(parts.namespace, restore, source, parts.now_us, parts.level).begin(resolved)
     parts.continue_restore(restore)
     node = parts.namespace.find(restore.path)
     status = status_of(restore.path, node if parts.restore is None else source)

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from dfs import acl
 from dfs.errors import AlreadyExists, InvalidArgument, LimitExceeded, NoAttribute
 from dfs.inheritance import Inheritance
-from dfs.net.parts import CONTENT_XATTRS, NewAttributes
+from dfs.net.parts import BUCKET_XATTRS, CONTENT_XATTRS, NewAttributes
 
 PLAIN_MAX: Final = 65_536  # interned combinations; exceeding this costs only memory
 INHERITED_MAX: Final = 1_024  # shared results of inheritance, of up to 32 KiB each
@@ -134,6 +134,15 @@ def with_replication(old: Attributes, replication: int) -> Attributes:
     if old.replication == replication:
         return old
     return make_attributes(old.mode, old.uid, old.gid, replication, old.link, old.xattrs)
+
+
+def with_bucket_settings(old: Attributes, source: Attributes) -> Attributes:
+    """Return `old` with the S3 bucket settings of `source` in place of its own."""
+    kept = [xattr for xattr in old.xattrs if not xattr[0].startswith(BUCKET_XATTRS)]
+    xattrs = tuple(sorted(kept + [xattr for xattr in source.xattrs if xattr[0].startswith(BUCKET_XATTRS)]))
+    if xattrs == old.xattrs:
+        return old
+    return make_attributes(old.mode, old.uid, old.gid, old.replication, old.link, xattrs)
 
 
 def without_content_xattrs(old: Attributes) -> Attributes:

@@ -15,7 +15,9 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from dfs.errors import RESTORING, Overloaded
+from dfs.feature_level import LEVEL_BUCKET_SETTINGS
 from dfs.master.state.content import extents
+from dfs.master.state.tree.attributes import with_bucket_settings
 from dfs.master.state.tree.detached import is_detached
 from dfs.master.state.tree.namespace import Namespace, ResolvedPath
 from dfs.master.state.tree.nodes import Directory, File, Node, node_below
@@ -60,9 +62,9 @@ class Restore:
 class RestoreStep:
     """Performs one bounded step of a snapshot restore. `root` is the node in the snapshot that is being restored."""
 
-    def __init__(self, namespace: Namespace, restore: Restore, root: Node, now_us: int) -> None:
+    def __init__(self, namespace: Namespace, restore: Restore, root: Node, now_us: int, level: int) -> None:
         self._namespace, self._restore, self._root, self._now_us = namespace, restore, root, now_us
-        self._budget = STEP_MAX
+        self._budget, self._level = STEP_MAX, level
 
     def begin(self, resolved: ResolvedPath) -> None:
         """Restore the top file or directory of the subtree, without its descendants."""
@@ -97,7 +99,10 @@ class RestoreStep:
             return
         self._restore.stack.pop()
         if not frame.is_displaced:
-            live.attributes, live.ctime_us = source.attributes, self._now_us
+            attributes = source.attributes
+            if self._level >= LEVEL_BUCKET_SETTINGS:  # an old policy or lifecycle rule would publish or delete files
+                attributes = with_bucket_settings(attributes, live.attributes)
+            live.attributes, live.ctime_us = attributes, self._now_us
             live.mtime_us, live.mtime_rest_ns = source.mtime_us, source.mtime_rest_ns
             self._namespace.changed(resolved)
 
