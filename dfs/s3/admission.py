@@ -14,14 +14,17 @@ from dfs.http.messages import Request
 from dfs.s3.accounts import Accounts, KeyRefused
 from dfs.s3.bucket_settings import BucketSettings
 from dfs.s3.context import Context, Settings
+from dfs.s3.handlers.policies import check_canned_acl
 from dfs.s3.operations import Operation, select_operation
 from dfs.s3.protocol.errors import S3Error
 from dfs.s3.protocol.payload import Payload
 from dfs.s3.protocol.request import S3Request, adopt_query_headers, parse_request
-from dfs.s3.protocol.signature import parse_signature
+from dfs.s3.protocol.signature import ChunkSigner, is_signed, parse_signature
 from dfs.s3.protocol.virtual_hosts import VirtualHosts
+from dfs.s3.public_access import PublicAccess, anonymous_denied
 from dfs.s3.request_log import Trace
 
+ANONYMOUS: Final = "anonymous"  # the share of all unsigned requests, so that they cannot crowd out signed ones
 _STORING: Final = ("PutObject", "UploadPart")  # without a length, they would store an empty body
 
 
@@ -31,6 +34,7 @@ class Admission:
     def __init__(self, node: DfsClient, settings: Settings, buckets: BucketSettings) -> None:
         self._settings, self._buckets = settings, buckets
         self._accounts = Accounts(node)
+        self._public = PublicAccess(self._accounts, buckets)
         self._virtual_hosts = VirtualHosts(node, settings.root, settings.server_names)
 
     def close(self) -> None:
@@ -44,12 +48,16 @@ class Admission:
     def route(self, trace: Trace) -> S3Request:
         """Parse a request. If it has an origin, look up the CORS rules now, so that any response can use them."""
         request = self.parse(trace)
+        if request.method != "POST" and not is_signed(request):  # a form has its signature in its body
+            trace.http.claim(ANONYMOUS)
         if "origin" in request.headers and request.bucket:
             self._buckets.cached(request.bucket)
         return request
 
     def admit(self, trace: Trace, request: S3Request) -> tuple[Operation, Context]:
         """Authenticate a request and select its operation; raise `S3Error`, `DfsError` or `ShareFull`."""
+        if not is_signed(request):
+            return self._admit_anonymous(trace, request)
         signature = parse_signature(request, arrival_s(trace.http))
         trace.claimed_key = signature.key_id
         try:
@@ -66,7 +74,21 @@ class Admission:
         if operation.name in _STORING and not trace.http.has_length:
             raise S3Error("MissingContentLength", "The request needs a Content-Length header.")
         trace.payload = Payload(request.headers, request.body, signature.chunk_signer(account.secret))
-        return operation, Context(request, account, trace.payload, self._settings, self._buckets)
+        context = Context(request, account, trace.payload, self._settings, self._buckets, self._public)
+        check_canned_acl(context)
+        return operation, context
+
+    def _admit_anonymous(self, trace: Trace, request: S3Request) -> tuple[Operation, Context]:
+        trace.is_anonymous = True
+        try:
+            operation = select_operation(request)
+        except S3Error:
+            raise anonymous_denied() from None
+        trace.operation = operation.name
+        account = self._public.authorize(request, operation.name)
+        self._virtual_hosts.check(request)
+        empty = Payload({}, iter(()), ChunkSigner(b"", "", ""))  # no anonymous operation reads a body
+        return operation, Context(request, account, empty, self._settings, self._buckets, self._public, True)
 
 
 def arrival_s(http: Request) -> float:

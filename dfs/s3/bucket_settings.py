@@ -2,7 +2,7 @@
 
 Each is an extended attribute of the bucket's directory, so gateways share no state and a change of one setting cannot
 undo a concurrent change of another. Access keys can neither see nor set these attributes. A setting records the inode
-of its directory, so a copy of the directory inherits nothing.
+of its directory, so a copy of the directory inherits nothing. A snapshot restore leaves the settings as they are.
 """
 
 from __future__ import annotations
@@ -22,13 +22,12 @@ from dfs.client.namespace import core_of
 from dfs.errors import InvalidName, LinkLoop, NoAttribute, NotADirectory, NotFound
 from dfs.http.messages import require_thread
 from dfs.net import messages as m
-from dfs.net.parts import FileStatus, Kind, NewAttributes
+from dfs.net.parts import BUCKET_XATTRS, FileStatus, Kind, NewAttributes
 
 SettingKind: TypeAlias = Literal["policy", "cors", "lifecycle", "tagging"]
-XATTR_PREFIX: Final = "trusted.dfs.s3."
 CACHE_AGE_MAX_S: Final = 1.0
 CACHED_MAX: Final = 1024  # buckets per worker
-_KINDS: Final[Mapping[str, SettingKind]] = {XATTR_PREFIX + kind: kind for kind in get_args(SettingKind)}
+_KINDS: Final[Mapping[str, SettingKind]] = {BUCKET_XATTRS + kind: kind for kind in get_args(SettingKind)}
 
 
 class Setting(msgspec.Struct, frozen=True, array_like=True):
@@ -105,6 +104,6 @@ class BucketSettings:
             self._set(bucket, kind, inode, None)
 
     def _set(self, bucket: str, kind: SettingKind, inode: int, value: bytes | None) -> None:
-        new = NewAttributes(xattrs=((XATTR_PREFIX + kind, value),))
+        new = NewAttributes(xattrs=((BUCKET_XATTRS + kind, value),))
         self._node.set_attributes(paths.join(self._root, bucket), new, follow_symlinks=False, inode=inode)
         self.read(bucket)  # this worker uses the new setting at once

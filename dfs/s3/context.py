@@ -1,4 +1,4 @@
-"""The state that the operations of one authenticated request share."""
+"""The state that the operations of one admitted request share."""
 
 from __future__ import annotations
 
@@ -9,16 +9,19 @@ from typing import Final
 
 from dfs import paths
 from dfs.client import DfsClient
+from dfs.client.namespace import core_of
 from dfs.client.objects import ObjectTree
 from dfs.errors import Conflict, LimitExceeded, LinkLoop, NotADirectory, NotFound
+from dfs.feature_level import LEVEL_BUCKET_SETTINGS
 from dfs.net.messages import KeyRights
 from dfs.net.parts import FileStatus, Kind
 from dfs.s3.accounts import Account
 from dfs.s3.bucket_settings import BucketSettings, Setting, SettingKind
 from dfs.s3.protocol.documents import element, fields
-from dfs.s3.protocol.errors import S3Error
+from dfs.s3.protocol.errors import S3Error, not_implemented
 from dfs.s3.protocol.payload import Payload
 from dfs.s3.protocol.request import S3Request
+from dfs.s3.public_access import PublicAccess
 
 _OWNER_RIGHTS: Final = KeyRights.READ | KeyRights.LIST | KeyRights.WRITE
 
@@ -42,6 +45,8 @@ class Context:
     payload: Payload
     settings: Settings
     buckets: BucketSettings
+    public: PublicAccess
+    is_anonymous: bool = False  # if so, `account` is that of the key that set the bucket policy
 
     @property
     def client(self) -> DfsClient:
@@ -64,7 +69,9 @@ class Context:
     def owner(self, name: str = "Owner") -> str:
         """Return the access key as an XML element. Objects have no S3 owner, but some clients require the element."""
         record = self.account.record
-        return element(name, fields(ID=record.key_id.hex().upper(), DisplayName=record.name))
+        return (
+            "" if self.is_anonymous else element(name, fields(ID=record.key_id.hex().upper(), DisplayName=record.name))
+        )
 
     def find_bucket(self) -> FileStatus | None:
         """Return the status of the highest directory of the bucket that the key may use, or None if there is none."""
@@ -94,6 +101,8 @@ class Context:
 
     def store_setting(self, kind: SettingKind, content: bytes) -> None:
         """Store a setting of the bucket, which from now on acts as the request's access key."""
+        if not core_of(self.client).has_feature_level(LEVEL_BUCKET_SETTINGS):
+            raise not_implemented(f"bucket settings below feature level {LEVEL_BUCKET_SETTINGS}; finish the upgrade")
         setting = Setting(self.account.record.key_id, self.require_bucket().inode, content)
         with self._changing_settings():
             self.buckets.store(self.request.bucket, kind, setting)

@@ -59,7 +59,7 @@ class Gateway:
         except ShareFull:
             raise
         except (S3Error, DfsError, BodyIncomplete) as error:
-            response = self._refuse(trace, _as_s3_error(error, trace.operation, http.id))
+            response = self._refuse(trace, _as_s3_error(error, trace))
         except Exception:  # a bug, but the client still needs a response
             log.exception("request_failed", operation=trace.operation, request_id=http.id)
             failure = S3Error("InternalError", "The gateway failed; its log has the details under this request ID.")
@@ -85,7 +85,7 @@ class Gateway:
         try:
             yield from pieces
         except (S3Error, DfsError) as error:
-            self._refuse(trace, _as_s3_error(error, trace.operation, trace.http.id))
+            self._refuse(trace, _as_s3_error(error, trace))
             raise
 
     def _finish(self, trace: Trace, response: Response) -> Response:
@@ -102,12 +102,14 @@ class Gateway:
         return response
 
 
-def _as_s3_error(error: S3Error | DfsError | BodyIncomplete, operation: str, request_id: str) -> S3Error:
+def _as_s3_error(error: S3Error | DfsError | BodyIncomplete, trace: Trace) -> S3Error:
     if isinstance(error, S3Error):
         return error
     if isinstance(error, BodyIncomplete):
         return S3Error("RequestTimeout", f"Nothing was stored: {error}.")
     translated = from_dfs(error)
     if translated.status >= 500:
-        log.warning("request_unavailable", operation=operation, request_id=request_id, reason=error.message)
+        log.warning("request_unavailable", operation=trace.operation, request_id=trace.http.id, reason=error.message)
+    if trace.is_anonymous:  # the library's message names paths, access keys and servers
+        return S3Error(translated.code, "The cluster has refused the request, or is unavailable.")
     return translated

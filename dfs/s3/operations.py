@@ -13,7 +13,19 @@ from typing import Final, Literal
 
 from dfs.http.messages import Response
 from dfs.s3.context import Context
-from dfs.s3.handlers import buckets, configurations, cors, deletes, lifecycle, listings, multipart, reads, tags, writes
+from dfs.s3.handlers import (
+    buckets,
+    configurations,
+    cors,
+    deletes,
+    lifecycle,
+    listings,
+    multipart,
+    policies,
+    reads,
+    tags,
+    writes,
+)
 from dfs.s3.protocol import checksums
 from dfs.s3.protocol.errors import S3Error, not_implemented
 from dfs.s3.protocol.request import SUBRESOURCES, S3Request, check_bucket, check_key, check_version_id
@@ -49,9 +61,10 @@ _READ: Final = ("versionId", "partNumber")
 _PART: Final = ("uploadId", "partNumber")
 OPERATIONS: Final = (  # for each method and target, the most specific operation comes first
     Operation("ListBuckets", "GET", "service", buckets.list_buckets),
-    Operation("PutBucketAcl", "PUT", "bucket", configurations.put_acl, ("acl",)),
+    Operation("PutBucketAcl", "PUT", "bucket", policies.put_acl, ("acl",)),
     Operation("PutBucketCors", "PUT", "bucket", cors.put_bucket_cors, ("cors",)),
     Operation("PutBucketLifecycle", "PUT", "bucket", lifecycle.put_bucket_lifecycle, ("lifecycle",)),
+    Operation("PutBucketPolicy", "PUT", "bucket", policies.put_bucket_policy, ("policy",)),
     Operation("PutBucketTagging", "PUT", "bucket", tags.put_bucket_tagging, ("tagging",)),
     Operation(
         "PutBucketConfiguration", "PUT", "bucket", configurations.put_configuration, choices=configurations.WRITABLE
@@ -60,6 +73,7 @@ OPERATIONS: Final = (  # for each method and target, the most specific operation
     Operation("HeadBucket", "HEAD", "bucket", buckets.head_bucket),
     Operation("DeleteBucketCors", "DELETE", "bucket", cors.delete_bucket_cors, ("cors",)),
     Operation("DeleteBucketLifecycle", "DELETE", "bucket", lifecycle.delete_bucket_lifecycle, ("lifecycle",)),
+    Operation("DeleteBucketPolicy", "DELETE", "bucket", policies.delete_bucket_policy, ("policy",)),
     Operation("DeleteBucketTagging", "DELETE", "bucket", tags.delete_bucket_tagging, ("tagging",)),
     Operation(
         "DeleteBucketConfiguration",
@@ -72,9 +86,11 @@ OPERATIONS: Final = (  # for each method and target, the most specific operation
     Operation("DeleteObjects", "POST", "bucket", deletes.delete_objects, ("delete",)),
     Operation("GetBucketLocation", "GET", "bucket", buckets.get_bucket_location, ("location",)),
     Operation("GetBucketVersioning", "GET", "bucket", buckets.get_bucket_versioning, ("versioning",)),
-    Operation("GetBucketAcl", "GET", "bucket", configurations.get_acl, ("acl",)),
+    Operation("GetBucketAcl", "GET", "bucket", policies.get_acl, ("acl",)),
     Operation("GetBucketCors", "GET", "bucket", cors.get_bucket_cors, ("cors",)),
     Operation("GetBucketLifecycle", "GET", "bucket", lifecycle.get_bucket_lifecycle, ("lifecycle",)),
+    Operation("GetBucketPolicy", "GET", "bucket", policies.get_bucket_policy, ("policy",)),
+    Operation("GetBucketPolicyStatus", "GET", "bucket", policies.get_bucket_policy_status, ("policyStatus",)),
     Operation("GetBucketTagging", "GET", "bucket", tags.get_bucket_tagging, ("tagging",)),
     Operation(
         "GetBucketConfiguration",
@@ -88,14 +104,14 @@ OPERATIONS: Final = (  # for each method and target, the most specific operation
     Operation("ListObjectsV2", "GET", "bucket", listings.list_objects_v2, ("list-type",)),
     Operation("ListObjects", "GET", "bucket", listings.list_objects),
     Operation("ListParts", "GET", "object", multipart.list_parts, ("uploadId",)),
-    Operation("GetObjectAcl", "GET", "object", configurations.get_acl, ("acl",), _VERSION),
+    Operation("GetObjectAcl", "GET", "object", policies.get_acl, ("acl",), _VERSION),
     Operation("GetObjectAttributes", "GET", "object", reads.get_object_attributes, ("attributes",), _VERSION),
     Operation("GetObjectLegalHold", "GET", "object", configurations.get_object_lock, ("legal-hold",), _VERSION),
     Operation("GetObjectRetention", "GET", "object", configurations.get_object_lock, ("retention",), _VERSION),
     Operation("GetObjectTagging", "GET", "object", tags.get_object_tagging, ("tagging",), _VERSION),
     Operation("GetObject", "GET", "object", reads.get_object, (), _READ),
     Operation("HeadObject", "HEAD", "object", reads.head_object, (), _READ),
-    Operation("PutObjectAcl", "PUT", "object", configurations.put_acl, ("acl",), _VERSION),
+    Operation("PutObjectAcl", "PUT", "object", policies.put_acl, ("acl",), _VERSION),
     Operation("PutObjectTagging", "PUT", "object", tags.put_object_tagging, ("tagging",), _VERSION),
     Operation("UploadPartCopy", "PUT", "object", multipart.upload_part_copy, (*_PART, COPY_SOURCE)),
     Operation("UploadPart", "PUT", "object", multipart.upload_part, _PART),
@@ -134,7 +150,7 @@ _IMPLEMENTED: Final = frozenset(  # exceptions to these prefixes
 )
 _RANGE_FROM_START: Final = re.compile(r"bytes 0-(-1|[0-9]{1,18})/([0-9]{1,18})")
 _DEFAULT_VALUES: Final = {  # values, in lower case, that ask for nothing new; an empty value never does
-    "x-amz-acl": ("private", "bucket-owner-read", "bucket-owner-full-control"),
+    "x-amz-acl": ("private", "bucket-owner-read", "bucket-owner-full-control", "public-read"),  # see check_canned_acl
     "x-amz-bucket-namespace": ("global",),
     "x-amz-bucket-object-lock-enabled": ("false",),
     "x-amz-object-lock-legal-hold": ("off",),

@@ -31,6 +31,7 @@ class Trace:
     claimed_key: str = ""  # any text; a client that has swapped its credentials sends the secret here
     key: KeyRecord | None = None
     is_authenticated: bool = False
+    is_anonymous: bool = False
     operation: str = OTHER
     payload: Payload | None = None
     error: str = ""

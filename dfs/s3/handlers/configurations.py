@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from typing import Final
-from xml.etree.ElementTree import Element
 
 from dfs.http.messages import Response
 from dfs.s3.context import Context
@@ -22,7 +21,6 @@ _ABSENT: Final = {  # subresource: the error code for a bucket without this conf
     "lifecycle": "NoSuchLifecycleConfiguration",
     "object-lock": "ObjectLockConfigurationNotFoundError",
     "ownershipControls": "OwnershipControlsNotFoundError",
-    "policy": "NoSuchBucketPolicy",
     "publicAccessBlock": "NoSuchPublicAccessBlockConfiguration",
     "replication": "ReplicationConfigurationNotFoundError",
     "tagging": "NoSuchTagSet",
@@ -32,7 +30,6 @@ _INITIAL: Final = {  # subresource: the root element and the content of the init
     "accelerate": ("AccelerateConfiguration", ""),
     "logging": ("BucketLoggingStatus", ""),
     "notification": ("NotificationConfiguration", ""),
-    "policyStatus": ("PolicyStatus", fields(IsPublic=False)),
     "requestPayment": ("RequestPaymentConfiguration", fields(Payer="BucketOwner")),
 }
 _COLLECTIONS: Final = {  # subresource: the root element of a list of configurations that have IDs
@@ -53,7 +50,6 @@ _WRITABLE: Final[dict[str, tuple[str, Collection[tuple[str, str]]]]] = {
 READABLE: Final = frozenset({*_ABSENT, *_INITIAL, *_COLLECTIONS})
 WRITABLE: Final = frozenset(_WRITABLE)
 DELETABLE: Final = frozenset(_ABSENT) - {"object-lock"}
-_GRANTEE: Final = '<Grantee xmlns:xsi="http://www.w3.org/2001/XMLSchema-instance" xsi:type="CanonicalUser">'
 
 
 def get_bucket_configuration(context: Context) -> Response:
@@ -90,35 +86,6 @@ def get_object_lock(context: Context) -> Response:
     """Answer GetObjectRetention and GetObjectLegalHold."""
     context.require_bucket()
     raise S3Error("InvalidRequest", "Bucket is missing Object Lock Configuration.")  # clients match S3's wording
-
-
-def get_acl(context: Context) -> Response:
-    """Report the canned ACL `private`, with the access key of the request as the owner."""
-    _require_target(context)
-    grantee = context.owner("Grantee").replace("<Grantee>", _GRANTEE, 1)
-    grant = element("Grant", grantee + fields(Permission="FULL_CONTROL"))
-    return document("AccessControlPolicy", context.owner(), element("AccessControlList", grant))
-
-
-def put_acl(context: Context) -> Response:
-    """Accept an ACL that grants full control to the owner only. `select_operation` has checked the ACL headers."""
-    _require_target(context)
-    content = context.payload.read(DOCUMENT_SIZE_MAX)
-    if (content or not context.request.headers.get("x-amz-acl")) and not _is_private(
-        parse_document(content, "AccessControlPolicy")
-    ):
-        raise not_implemented("ACLs other than private")
-    return Response()
-
-
-def _is_private(policy: Element) -> bool:
-    owner, grants = policy.findtext("Owner/ID", ""), policy.findall("AccessControlList/Grant")
-    return bool(grants) and all(
-        grant.findtext("Permission") == "FULL_CONTROL"
-        and grant.findtext("Grantee/ID", "") == owner
-        and not (grant.findtext("Grantee/URI") or grant.findtext("Grantee/EmailAddress"))
-        for grant in grants
-    )
 
 
 def _subresource(context: Context, names: frozenset[str]) -> str:

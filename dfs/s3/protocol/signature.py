@@ -18,7 +18,7 @@ from typing import Final
 from urllib.parse import quote, unquote_to_bytes
 
 from dfs.s3.protocol.conditions import parse_date
-from dfs.s3.protocol.errors import S3Error, not_implemented
+from dfs.s3.protocol.errors import S3Error
 from dfs.s3.protocol.request import SUBRESOURCES, S3Request
 
 ALGORITHM: Final = "AWS4-HMAC-SHA256"
@@ -75,6 +75,12 @@ class Signature:
         return ChunkSigner(_signing_key(secret, self.scope), f"{self.time}\n{self.scope}", self.value)
 
 
+def is_signed(request: S3Request) -> bool:
+    """Whether a request has a signature in its headers or its URL, valid or not."""
+    query = request.query
+    return "authorization" in request.headers or "X-Amz-Algorithm" in query or all(it in query for it in V2_PARAMETERS)
+
+
 def parse_signature(request: S3Request, now_s: float) -> Signature:
     """Return the signature of a request; raise `S3Error` if it is missing, malformed or not valid at `now_s`."""
     if "authorization" in request.headers:
@@ -85,9 +91,7 @@ def parse_signature(request: S3Request, now_s: float) -> Signature:
         return _from_query(request, now_s)
     if all(name in request.query for name in V2_PARAMETERS):
         return _from_v2_query(request, now_s)
-    if request.method == "POST" and request.headers.get("content-type", "").lower().startswith("multipart/form-data"):
-        raise not_implemented("uploads with POST forms; use a presigned PUT")  # their signature is in the body
-    raise S3Error("AccessDenied", "Anonymous access is not allowed; create credentials with `dfs key create`.")
+    raise S3Error("AccessDenied", "The request has no signature.")
 
 
 def _from_header(request: S3Request, now_s: float) -> Signature:

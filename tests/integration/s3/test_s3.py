@@ -318,7 +318,7 @@ def test_an_interrupted_put_keeps_the_old_object(gateway, credentials, s3, bucke
         ("DELETE", "/file?acl", "NotImplemented"),
         ("DELETE", "/file?versionId=abc", "InvalidArgument"),
         ("DELETE", "?policy", ""),
-        ("PUT", "?policy", "NotImplemented"),
+        ("PUT", "?policy", "MalformedPolicy"),
         ("POST", "?delete", "MalformedXML"),
     ],
 )

@@ -10,6 +10,7 @@ from dfs.http.messages import Request
 from dfs.net.parts import FileStatus, Kind
 from dfs.s3.operations import select_operation
 from dfs.s3.protocol import conditions, metadata
+from dfs.s3.protocol.bucket_policy import GET_OBJECT, LIST_BUCKET, POLICY_SIZE_MAX, parse_policy
 from dfs.s3.protocol.chunked import decode_chunks
 from dfs.s3.protocol.documents import parse_document
 from dfs.s3.protocol.errors import S3Error
@@ -87,7 +88,28 @@ def s3_metadata(data: bytes) -> None:
         assert conditions.part_range(stored, 2).stop <= 10
 
 
+def s3_bucket_policy(data: bytes) -> None:
+    """A policy has at most `POLICY_SIZE_MAX` bytes, and none makes a snapshot or an unfinished upload public."""
+    with suppress(S3Error):
+        policy = parse_policy(data[:POLICY_SIZE_MAX], "b")
+        assert policy.grants, "a policy without an effect was accepted"
+        assert not policy.allows("s3:PutObject", "a")
+        for action in (GET_OBJECT, LIST_BUCKET):
+            policy.allows(action, "a" * 1024)
+            assert not any(policy.allows(action, name) for name in (".snapshot/s/a", "a/.s3-uploads/u/1"))
+
+
 S3_TARGETS: dict[str, Target] = {
+    "s3_bucket_policy": Target(
+        s3_bucket_policy,
+        (
+            (
+                b'{"Version":"2012-10-17","Statement":[{"Effect":"Allow","Principal":{"AWS":["*"]},'
+                b'"Action":["s3:GetObject"],"Resource":["arn:aws:s3:::b/*a?[*"]},{"Effect":"Allow","Principal":"*",'
+                b'"Action":"s3:ListBucket","Resource":"arn:aws:s3:::b","Condition":{"StringLike":{"s3:prefix":"a/*"}}}]}'
+            ),
+        ),
+    ),
     "s3_request": Target(s3_request, tuple(text.encode() for text in _REQUESTS)),
     "s3_chunks": Target(
         s3_chunks,

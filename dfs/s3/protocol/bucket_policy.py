@@ -1,0 +1,156 @@
+"""Bucket policies: the statements that let everyone read or list objects.
+
+A policy with any other statement is refused, because accepting it would promise something that nothing enforces.
+"""
+
+from __future__ import annotations
+
+import fnmatch
+import json
+import re
+from collections.abc import Iterator
+from dataclasses import dataclass
+from functools import lru_cache
+from typing import Any, Final
+
+from dfs import paths
+from dfs.s3.protocol.errors import S3Error
+from dfs.upload_names import UPLOADS
+
+POLICY_SIZE_MAX: Final = 20 * 1024  # bytes, as in S3
+PATTERNS_MAX: Final = 1000  # combinations of an action with a resource or prefix
+GET_OBJECT: Final = "s3:GetObject"
+GET_OBJECT_VERSION: Final = "s3:GetObjectVersion"
+LIST_BUCKET: Final = "s3:ListBucket"
+GET_BUCKET_LOCATION: Final = "s3:GetBucketLocation"
+_OBJECT_ACTIONS: Final = (GET_OBJECT, GET_OBJECT_VERSION)
+_ACTIONS: Final = {name.lower(): name for name in (*_OBJECT_ACTIONS, LIST_BUCKET, GET_BUCKET_LOCATION)}
+_ARN: Final = "arn:aws:s3:::"
+_EVERYONE: Final = ("*", {"AWS": "*"}, {"AWS": ["*"]})
+_NEVER_PUBLIC: Final = frozenset((paths.SNAPSHOTS, UPLOADS))
+
+
+@dataclass(frozen=True, slots=True)
+class Policy:
+    """For each allowed action, the names to which it applies: keys, or the prefixes of listings."""
+
+    grants: dict[str, re.Pattern[str]]
+
+    def allows(self, action: str, name: str) -> bool:
+        names = self.grants.get(action)
+        return names is not None and names.fullmatch(name) is not None and _NEVER_PUBLIC.isdisjoint(name.split("/"))
+
+
+@lru_cache(maxsize=256)
+def stored_policy(content: bytes, bucket: str) -> Policy:
+    """Return what a stored policy allows. That is nothing if its resources name a bucket that has been renamed."""
+    try:
+        return parse_policy(content, bucket)
+    except S3Error:
+        return Policy({})
+
+
+def parse_policy(content: bytes, bucket: str) -> Policy:
+    """Parse a policy for `bucket`; raise `S3Error` if it is invalid or has a statement that dfs does not enforce."""
+    try:
+        policy = json.loads(content, object_pairs_hook=_without_duplicates)
+    except (ValueError, RecursionError) as error:
+        raise _malformed(f"it is not JSON: {error}") from None
+    if not isinstance(policy, dict) or not policy.get("Statement") or policy.keys() - {"Version", "Id", "Statement"}:
+        raise _malformed("it must have a Statement, and may have a Version and an Id")
+    if policy.get("Version", "2012-10-17") not in ("2012-10-17", "2008-10-17"):
+        raise _malformed("its Version must be 2012-10-17")
+    statements = policy["Statement"] if isinstance(policy["Statement"], list) else [policy["Statement"]]
+    grants = {grant for statement in statements for grant in _grants(statement, bucket)}
+    if len(grants) > PATTERNS_MAX:
+        raise _malformed(f"it has more than {PATTERNS_MAX} combinations of an action with a resource or prefix")
+    return Policy(
+        {
+            action: re.compile("|".join(names for granted, names in grants if granted == action))
+            for action in {action for action, _ in grants}
+        }
+    )
+
+
+def _grants(statement: object, bucket: str) -> Iterator[tuple[str, str]]:
+    """Yield the actions of a statement, each with a regular expression for names to which it applies."""
+    if not isinstance(statement, dict):
+        raise _malformed("a statement must be an object")
+    if unknown := statement.keys() - {"Sid", "Effect", "Principal", "Action", "Resource", "Condition"}:
+        raise _not_enforced(f"the element {min(unknown)[:40]!r}")
+    if not statement.keys() >= {"Effect", "Principal", "Action", "Resource"}:
+        raise _malformed("a statement needs Effect, Principal, Action and Resource")
+    if statement["Effect"] != "Allow":
+        raise _not_enforced("an Effect other than Allow")
+    if statement["Principal"] not in _EVERYONE:
+        raise _not_enforced("a Principal other than *")
+    resources = {_below(bucket, resource) for resource in _strings(statement["Resource"], "Resource")}
+    condition = statement.get("Condition", {})
+    for action in {_action(name) for name in _strings(statement["Action"], "Action")}:
+        if condition != {} and action != LIST_BUCKET:
+            raise _not_enforced(f"a Condition for {action}")
+        if action in _OBJECT_ACTIONS:
+            patterns = [_wildcards(resource[1:]) for resource in resources if resource[1:]]
+        else:
+            patterns = _prefixes(condition) if "" in resources else []
+        if not patterns:
+            needed = f"{_ARN}{bucket}/*" if action in _OBJECT_ACTIONS else _ARN + bucket
+            raise _malformed(f"{action} applies to no resource of its statement; it needs one such as {needed}")
+        yield from ((action, pattern) for pattern in patterns)
+
+
+def _action(name: str) -> str:
+    if name.lower() not in _ACTIONS:
+        raise _not_enforced(f"the action {name[:60]!r}")
+    return _ACTIONS[name.lower()]
+
+
+def _below(bucket: str, resource: str) -> str:
+    """Return what follows the bucket in a resource: nothing, or a slash and a pattern for keys."""
+    head, slash, keys = resource.partition("/")
+    if head != _ARN + bucket:
+        raise _malformed(f"the resource {resource[:100]!r} is not {_ARN}{bucket} or below it")
+    return slash + keys
+
+
+def _prefixes(condition: object) -> list[str]:
+    match condition:
+        case {**operators} if not operators:
+            return [_wildcards("*")]
+        case {"StringEquals": {"s3:prefix": values, **keys}, **operators} if not keys and not operators:
+            return [re.escape(prefix) for prefix in _strings(values, "s3:prefix")]
+        case {"StringLike": {"s3:prefix": values, **keys}, **operators} if not keys and not operators:
+            return [_wildcards(prefix) for prefix in _strings(values, "s3:prefix")]
+    raise _not_enforced("a Condition other than one StringEquals or StringLike on s3:prefix")
+
+
+def _wildcards(pattern: str) -> str:
+    """Translate `*` and `?` to a regular expression that does not backtrack exponentially."""
+    return fnmatch.translate(pattern.replace("[", "[[]"))
+
+
+def _strings(value: object, name: str) -> list[str]:
+    values: list[Any] = value if isinstance(value, list) else [value]
+    if not values or not all(isinstance(text, str) for text in values):
+        raise _malformed(f"{name} must be a string or a list of strings")
+    if any("${" in text for text in values):
+        raise _not_enforced("policy variables")
+    return values
+
+
+def _without_duplicates(pairs: list[tuple[str, object]]) -> dict[str, object]:
+    if len(found := dict(pairs)) != len(pairs):
+        raise _malformed("an object has the same name twice")
+    return found
+
+
+def _malformed(reason: str) -> S3Error:
+    return S3Error("MalformedPolicy", f"The policy is invalid: {reason}.")
+
+
+def _not_enforced(feature: str) -> S3Error:
+    actions = ", ".join(_ACTIONS.values())
+    return S3Error(
+        "NotImplemented",
+        f"dfs does not implement {feature} in a bucket policy, which can only allow everyone {actions}.",
+    )

@@ -1,0 +1,160 @@
+"""Bucket policies and anonymous requests, against a real cluster."""
+
+from __future__ import annotations
+
+import itertools
+import json
+
+import pytest
+
+from dfs.testing.cluster import ClusterUnderTest, wait_until
+from tests.support.frontends.s3 import error_code, new_credentials, running_gateway
+
+pytestmark = pytest.mark.long
+_numbers = itertools.count()
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    with ClusterUnderTest(tmp_path_factory.mktemp("s3"), masters=1, chunk_servers=3) as made:
+        yield made
+
+
+@pytest.fixture(scope="module")
+def client(cluster):
+    with cluster.client() as made:
+        yield made
+
+
+@pytest.fixture(scope="module")
+def gateway(cluster):
+    with running_gateway(cluster) as made:
+        yield made
+
+
+@pytest.fixture(scope="module")
+def s3(gateway, client):
+    with gateway.boto3(new_credentials(client, "owner")) as made:
+        yield made
+
+
+@pytest.fixture
+def bucket(client):
+    name = f"bucket-{next(_numbers)}"
+    for key in ("pub/a", "private/b"):
+        client.put(key.encode(), f"/{name}/{key}", parents=True)
+    return name
+
+
+def policy(bucket, keys="pub/*", prefixes=None):
+    allow, arn = {"Effect": "Allow", "Principal": "*"}, f"arn:aws:s3:::{bucket}"
+    statements = [allow | {"Action": "s3:GetObject", "Resource": f"{arn}/{keys}"}]
+    if prefixes:
+        condition = {"StringLike": {"s3:prefix": prefixes}}
+        statements.append(allow | {"Action": "s3:ListBucket", "Resource": arn, "Condition": condition})
+    return json.dumps({"Version": "2012-10-17", "Statement": statements})
+
+
+def statuses(gateway, bucket, *requests):
+    """Send anonymous requests of the form "METHOD /rest", and return the status of each."""
+    return {it: gateway.send(it.split()[0], f"/{bucket}{it.split()[1]}")[0] for it in requests}
+
+
+def test_a_policy_allows_only_what_it_names(gateway, s3, client, bucket):
+    client.symlink("../private/b", f"/{bucket}/pub/link")
+    assert gateway.send("GET", f"/{bucket}/pub/a")[0] == 403
+    s3.put_bucket_policy(Bucket=bucket, Policy=policy(bucket))
+    assert s3.get_bucket_policy(Bucket=bucket)["Policy"] == policy(bucket)
+    assert gateway.send("GET", f"/{bucket}/pub/a") == (200, "", b"pub/a")
+    denied = ["GET /private/b", "GET /private/none", "GET /pub/../private/b", "GET /pub%2F..%2Fprivate/b", "GET /"]
+    denied += ["GET ?prefix=pub/", "GET ?policy", "GET ?uploads", "GET /pub/a?acl", "GET /pub/a?tagging", "HEAD /"]
+    denied += ["PUT /pub/a", "DELETE /pub/a", "POST /pub/a?uploads", "POST ?delete", "DELETE ?policy"]
+    expected = dict.fromkeys(denied, 403) | {"HEAD /pub/a": 200, "GET /pub/none": 404, "GET /pub/link": 404}
+    expected["GET /pub/a?response-content-type=text/html"] = 400
+    assert statuses(gateway, bucket, *expected) == expected
+    s3.delete_bucket_policy(Bucket=bucket)
+    assert gateway.send("GET", f"/{bucket}/pub/a")[0] == 403
+
+
+def test_a_listing_stays_below_its_prefix_and_does_not_name_the_access_key(gateway, s3, bucket):
+    s3.put_bucket_policy(Bucket=bucket, Policy=policy(bucket, prefixes="pub/*"))
+    listing = gateway.send("GET", f"/{bucket}?prefix=pub/")[2]
+    assert b"<Key>pub/a</Key>" in listing
+    assert b"Owner" not in listing
+    assert b"/b</Key>" not in gateway.send("GET", f"/{bucket}?prefix=pub/../private/")[2]
+    assert set(
+        statuses(gateway, bucket, "GET ?list-type=2", "GET ?prefix=p", "GET ?versions&prefix=pub/").values()
+    ) == {403}
+
+
+def test_snapshots_and_unfinished_uploads_are_never_public(gateway, s3, client, bucket):
+    client.snapshots.create(f"/{bucket}/pub", "s")
+    upload = s3.create_multipart_upload(Bucket=bucket, Key="pub/new")["UploadId"]
+    s3.put_bucket_policy(Bucket=bucket, Policy=policy(bucket, "*", "*"))
+    assert s3.get_object(Bucket=bucket, Key="pub/.snapshot/s/a")["Body"].read() == b"pub/a"
+    denied = ["GET /pub/.snapshot/s/a", "GET /pub/%2Esnapshot/s/a", "GET ?prefix=pub/.snapshot/s/", "GET ?uploads"]
+    denied += ["GET ?prefix=.s3-uploads/", "GET /.s3-uploads/", f"GET /pub/new?uploadId={upload}"]
+    assert statuses(gateway, bucket, *denied) == dict.fromkeys(denied, 403)
+    for prefix in ("", ".", "pub/."):
+        status, _, listing = gateway.send("GET", f"/{bucket}?delimiter=/&prefix={prefix}")
+        assert (status, b".snapshot" in listing, b".s3-uploads" in listing) == (200, False, False)
+
+
+def test_revoking_the_key_ends_anonymous_access(gateway, s3, client, bucket):
+    def is_public():
+        return s3.get_bucket_policy_status(Bucket=bucket)["PolicyStatus"]["IsPublic"]
+
+    with gateway.boto3(new_credentials(client, bucket, f"/{bucket}")) as publisher:
+        publisher.put_bucket_policy(Bucket=bucket, Policy=policy(bucket))
+    assert gateway.send("GET", f"/{bucket}/pub/a")[0] == 200
+    assert is_public()
+    client.keys.revoke(bucket)
+    status, _, answer = gateway.send("GET", f"/{bucket}/pub/a")  # at once, because the masters refuse the key
+    assert (status, b"revoked" in answer, bucket.encode() in answer) == (403, False, False)
+    wait_until(lambda: not is_public(), 30, "the gateway to notice the revocation")
+    s3.put_bucket_policy(Bucket=bucket, Policy=policy(bucket))
+    assert gateway.send("GET", f"/{bucket}/pub/a")[0] == 200
+
+
+@pytest.mark.parametrize(("directory", "rights"), [("", "read,list"), ("", "list,write"), ("/pub", "read,list,write")])
+def test_only_a_key_with_all_rights_on_the_bucket_changes_its_policy(gateway, s3, client, bucket, directory, rights):
+    s3.put_bucket_policy(Bucket=bucket, Policy=policy(bucket))
+    with gateway.boto3(new_credentials(client, bucket, f"/{bucket}{directory}", rights)) as weak:
+        assert error_code(weak.put_bucket_policy, Bucket=bucket, Policy=policy(bucket, "*")) == "AccessDenied"
+        assert error_code(weak.delete_bucket_policy, Bucket=bucket) == "AccessDenied"
+    assert s3.get_bucket_policy(Bucket=bucket)["Policy"] == policy(bucket)
+
+
+def test_public_read_is_accepted_where_the_policy_allows_it(s3, bucket):
+    public, private = ({"Bucket": bucket, "Key": key} for key in ("pub/new", "private/b"))
+    assert error_code(s3.put_object, **public, ACL="public-read") == "NotImplemented"
+    s3.put_bucket_policy(Bucket=bucket, Policy=policy(bucket))
+    s3.put_object(**public, ACL="public-read")
+    acl = {name: s3.get_object_acl(**public)[name] for name in ("Owner", "Grants")}
+    assert [grant["Permission"] for grant in acl["Grants"]] == ["FULL_CONTROL", "READ"]
+    s3.put_object_acl(**public, AccessControlPolicy=acl)
+    assert len(s3.get_object_acl(**private)["Grants"]) == 1
+    assert {
+        error_code(s3.put_object, **private, ACL="public-read"),
+        error_code(s3.create_multipart_upload, **private, ACL="public-read"),
+        error_code(s3.put_object_acl, **private, AccessControlPolicy=acl),
+        error_code(s3.put_object, **public, ACL="public-read-write"),
+        error_code(s3.put_bucket_acl, Bucket=bucket, ACL="public-read"),
+    } == {"NotImplemented"}
+
+
+def test_a_copy_of_a_bucket_inherits_no_settings(s3, client, bucket):
+    s3.put_bucket_policy(Bucket=bucket, Policy=policy(bucket))
+    client.copy(f"/{bucket}", f"/{bucket}-copy", recursive=True)
+    assert error_code(s3.get_bucket_policy, Bucket=f"{bucket}-copy") == "NoSuchBucketPolicy"
+
+
+def test_a_snapshot_restore_keeps_the_current_settings(s3, client, bucket):
+    client.snapshots.create(f"/{bucket}", "private")
+    s3.put_bucket_policy(Bucket=bucket, Policy=policy(bucket))
+    client.snapshots.create(f"/{bucket}", "public")
+    client.snapshots.restore(f"/{bucket}", "private")
+    assert s3.get_bucket_policy(Bucket=bucket)["Policy"] == policy(bucket)
+    s3.delete_bucket_policy(Bucket=bucket)
+    client.snapshots.restore(f"/{bucket}", "public")
+    assert error_code(s3.get_bucket_policy, Bucket=bucket) == "NoSuchBucketPolicy"
