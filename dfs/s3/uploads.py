@@ -36,6 +36,7 @@ class Upload(msgspec.Struct, frozen=True, array_like=True):
     headers: tuple[tuple[str, str], ...]
     algorithm: str
     is_composite: bool
+    tags: tuple[tuple[str, str], ...] = ()
 
     def attributes(self) -> NewAttributes:
         return NewAttributes(xattrs=((XATTR, msgspec.msgpack.encode(self)),))

@@ -37,6 +37,7 @@ from dfs.s3.protocol.documents import DOCUMENT_SIZE_MAX, document, element, fiel
 from dfs.s3.protocol.errors import S3Error
 from dfs.s3.protocol.metadata import Metadata, etag_of, headers_to_store, metadata_of, part_runs, pseudo_md5
 from dfs.s3.protocol.request import parse_number
+from dfs.s3.protocol.tags import tags_to_store
 from dfs.s3.uploads import Upload, first_uploads, new_upload_id, remove_upload, started_ms, upload_of
 from dfs.upload_names import UPLOAD_ID, UPLOADS, is_part_name, owner_of, part_name, upload_name
 
@@ -75,7 +76,8 @@ def create_multipart_upload(context: Context) -> Response:
     kind = request.headers.get("x-amz-checksum-type", "FULL_OBJECT" if algorithm == "crc64nvme" else "COMPOSITE")
     if kind != "COMPOSITE" and not (kind == "FULL_OBJECT" and checksums.is_combinable(algorithm)):
         raise S3Error("InvalidRequest", "The checksum type must be COMPOSITE, or FULL_OBJECT with a CRC.")
-    upload = Upload(request.key, headers_to_store(request.headers), algorithm, bool(algorithm) and kind == "COMPOSITE")
+    is_composite, tags = bool(algorithm) and kind == "COMPOSITE", tags_to_store(request.headers)
+    upload = Upload(request.key, headers_to_store(request.headers), algorithm, is_composite, tags)
     with write_condition(context) as version:
         check_put(context, context.bucket, request.key, 0, version)
     owner = context.account.record.key_id if judges_effects(context) else b""
@@ -157,7 +159,7 @@ def _complete(context: Context, listed: Sequence[Element]) -> FileStatus:
         directory, upload = _find_upload(context)
         try:
             parts = _select_parts(listed, {part.path: part for part in _list_parts(context, directory)})
-            attributes = _joined_metadata(context, upload, parts).attributes()
+            attributes = _joined_metadata(context, upload, parts).attributes(upload.tags)
             ranges = [FileRange(paths.join(directory.path, part.path), part.version, 0, part.size) for part in parts]
             with write_condition(context) as version:
                 return context.bucket.compose(

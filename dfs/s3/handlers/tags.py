@@ -1,10 +1,79 @@
-"""The tags of objects and buckets."""
+"""The operations on the tags of objects and buckets."""
 
 from __future__ import annotations
 
-from dfs.s3.handlers import configurations
+from contextlib import suppress
 
-get_object_tagging = configurations.get_object_tagging
-get_bucket_tagging = configurations.get_bucket_configuration
-put_object_tagging = put_bucket_tagging = configurations.put_configuration
-delete_object_tagging = delete_bucket_tagging = configurations.delete_configuration
+from dfs.errors import Conflict, NoAttribute
+from dfs.http.messages import Response
+from dfs.net.parts import NewAttributes
+from dfs.s3.context import Context
+from dfs.s3.handlers.reads import no_such_key
+from dfs.s3.handlers.writes import ATTEMPTS_MAX
+from dfs.s3.protocol.documents import document, element
+from dfs.s3.protocol.errors import S3Error
+from dfs.s3.protocol.tags import (
+    BUCKET_TAGS_MAX,
+    TAGGING_SIZE_MAX,
+    XATTR,
+    Tags,
+    decode_tags,
+    encode_tags,
+    parse_tagging,
+    tag_elements,
+    tags_of,
+)
+
+
+def get_object_tagging(context: Context) -> Response:
+    with no_such_key(context):
+        return _tagging(tags_of(context.bucket.stat(context.request.key)))
+
+
+def put_object_tagging(context: Context) -> Response:
+    _set_object_tags(context, parse_tagging(context.payload.read(TAGGING_SIZE_MAX)))
+    return Response()
+
+
+def delete_object_tagging(context: Context) -> Response:
+    _set_object_tags(context, ())
+    return Response(204)
+
+
+def _set_object_tags(context: Context, tags: Tags) -> None:
+    """Replace the tags of the current object. The preconditions keep a swapped path from redirecting the change."""
+    new = NewAttributes(xattrs=((XATTR, encode_tags(tags) if tags else None),))
+    for _ in range(ATTEMPTS_MAX):
+        with no_such_key(context), suppress(Conflict):
+            status = context.bucket.stat(context.request.key)
+            if tags == tags_of(status) and context.account.may_replace:
+                return  # storing them again would postpone the object's expiry
+            with suppress(NoAttribute):
+                context.client.set_attributes(
+                    status.path, new, follow_symlinks=False, inode=status.inode, version=status.version
+                )
+            return
+    raise S3Error("SlowDown", "The object keeps changing; try again.")
+
+
+def get_bucket_tagging(context: Context) -> Response:
+    if (stored := context.setting("tagging")) is None:
+        raise S3Error("NoSuchTagSet", "The bucket has no tags.")
+    return _tagging(decode_tags(stored))
+
+
+def put_bucket_tagging(context: Context) -> Response:
+    if tags := parse_tagging(context.payload.read(TAGGING_SIZE_MAX), BUCKET_TAGS_MAX):
+        context.store_setting("tagging", encode_tags(tags))
+    else:
+        context.delete_setting("tagging")
+    return Response()
+
+
+def delete_bucket_tagging(context: Context) -> Response:
+    context.delete_setting("tagging")
+    return Response(204)
+
+
+def _tagging(tags: Tags) -> Response:
+    return document("Tagging", element("TagSet", tag_elements(tags)))

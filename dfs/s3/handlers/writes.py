@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import hashlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Final, TypeVar
 
@@ -26,6 +26,7 @@ from dfs.s3.protocol.documents import document, fields, timestamp
 from dfs.s3.protocol.errors import S3Error
 from dfs.s3.protocol.metadata import Metadata, etag_of, headers_to_store, metadata_of
 from dfs.s3.protocol.request import parse_copy_source
+from dfs.s3.protocol.tags import Tags, tags_of, tags_to_store
 
 T = TypeVar("T")
 BODY_SIZE_MAX: Final = 64 * 1024**3  # bytes of one PutObject or UploadPart; S3 allows 5 GiB
@@ -36,9 +37,9 @@ ATTEMPTS_MAX: Final = 5  # of a copy whose source keeps changing
 
 def put_object(context: Context) -> Response:
     request = context.request
-    headers = headers_to_store(request.headers)
+    headers, tags = headers_to_store(request.headers), tags_to_store(request.headers)
     with write_condition(context) as version:
-        status, metadata = store(context, context.bucket, request.key, version, headers)
+        status, metadata = store(context, context.bucket, request.key, version, headers, tags=tags)
     return Response(headers={"ETag": etag_of(status, metadata), **metadata.checksum_headers()})
 
 
@@ -49,6 +50,8 @@ def store(
     version: int,
     headers: tuple[tuple[str, str], ...] = (),
     algorithm: str = "",
+    *,
+    tags: Tags = (),
 ) -> tuple[FileStatus, Metadata]:
     """Store a request body under a key. The commit follows the verification of the whole body.
 
@@ -62,10 +65,10 @@ def store(
     if key.endswith("/"):
         if any(payload.pieces(BODY_SIZE_MAX)):
             raise S3Error("InvalidArgument", "A key that ends with a slash is a directory, so its body must be empty.")
-        return tree.put(key, b"", attributes=received().attributes(), version=version), received()
+        return tree.put(key, b"", attributes=received().attributes(tags), version=version), received()
     if payload.declared_size is not None and payload.declared_size <= SMALL_SIZE:
         content = payload.read(SMALL_SIZE, algorithm=algorithm)
-        return tree.put(key, content, attributes=received().attributes(), version=version), received()
+        return tree.put(key, content, attributes=received().attributes(tags), version=version), received()
     if (size := payload.declared_size or 0) <= BODY_SIZE_MAX:  # else `pieces` refuses it
         check_put(context, tree, key, size, version)
     writer = tree.create(key, version=version, buffer_size=BUFFER_SIZE)
@@ -73,7 +76,7 @@ def store(
         for piece in payload.pieces(BODY_SIZE_MAX, algorithm=algorithm):
             writer.write(piece)
         writer.close()
-        writer.commit(attributes=received().attributes())
+        writer.commit(attributes=received().attributes(tags))
     finally:
         writer.discard()
     assert writer.status is not None, "the commit has succeeded"
@@ -177,16 +180,16 @@ def digests_of(context: Context, source: Source, selected: range, algorithm: str
 def copy_object(context: Context) -> Response:
     """Copy an object without moving data: the copy shares the chunks of the source."""
     request = context.request
-    directive = request.headers.get("x-amz-metadata-directive", "COPY")
-    if directive not in ("COPY", "REPLACE"):
-        raise S3Error("InvalidArgument", "x-amz-metadata-directive must be COPY or REPLACE.")
-    if directive == "COPY" and parse_copy_source(request) == (request.bucket, request.key):
+    replaces_headers = _is_replace(request.headers, "x-amz-metadata-directive")
+    replaces_tags = _is_replace(request.headers, "x-amz-tagging-directive")
+    if not replaces_headers and parse_copy_source(request) == (request.bucket, request.key):
         context.require_bucket()
         raise S3Error("InvalidRequest", "An object can be copied onto itself only to replace its metadata.")
 
     def copy(source: Source) -> Response:
         metadata = replace(source.metadata, upload_id="")
-        if directive == "REPLACE":
+        tags = tags_to_store(request.headers) if replaces_tags else tags_of(source.status)
+        if replaces_headers:
             metadata = replace(metadata, headers=headers_to_store(request.headers))
         if name := request.headers.get("x-amz-checksum-algorithm"):
             algorithm = checksums.checked_algorithm(name)
@@ -197,13 +200,21 @@ def copy_object(context: Context) -> Response:
             raise S3Error(
                 "InvalidArgument", "A key that ends with a slash is a directory, so its source must be empty."
             )
+        attributes = metadata.attributes(tags)
         with write_condition(context) as version:
             if metadata.size:
                 ranges = source.ranges(range(metadata.size))
-                status = context.bucket.compose(request.key, ranges, attributes=metadata.attributes(), version=version)
+                status = context.bucket.compose(request.key, ranges, attributes=attributes, version=version)
             else:
-                status = context.bucket.put(request.key, b"", attributes=metadata.attributes(), version=version)
+                status = context.bucket.put(request.key, b"", attributes=attributes, version=version)
         result = fields(ETag=etag_of(status, metadata), LastModified=timestamp(status.mtime_ms))
         return document("CopyObjectResult", result, fields(**metadata.checksum_fields()))
 
     return with_source(context, copy)
+
+
+def _is_replace(headers: Mapping[str, str], directive: str) -> bool:
+    value = headers.get(directive, "COPY")
+    if value not in ("COPY", "REPLACE"):
+        raise S3Error("InvalidArgument", f"{directive} must be COPY or REPLACE.")
+    return value == "REPLACE"

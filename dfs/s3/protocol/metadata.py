@@ -18,6 +18,7 @@ import msgspec
 from dfs.net.parts import CONTENT_XATTRS, FileStatus, Kind, NewAttributes
 from dfs.s3.protocol import checksums
 from dfs.s3.protocol.errors import S3Error
+from dfs.s3.protocol.tags import Tags, tag_xattrs
 
 XATTR: Final = CONTENT_XATTRS + "s3"
 USER_PREFIX: Final = "x-amz-meta-"
@@ -53,8 +54,8 @@ class Metadata(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True,
     is_composite: bool = False
     upload_id: str = ""  # makes a repeated CompleteMultipartUpload succeed
 
-    def attributes(self) -> NewAttributes:
-        return NewAttributes(xattrs=((XATTR, msgspec.msgpack.encode(self)),))
+    def attributes(self, tags: Tags = ()) -> NewAttributes:
+        return NewAttributes(xattrs=((XATTR, msgspec.msgpack.encode(self)), *tag_xattrs(tags)))
 
     def checksum_text(self) -> str:
         return checksums.encoded(self.checksum) + (f"-{self.part_count}" if self.is_composite else "")
