@@ -44,7 +44,9 @@ def listen_options(default_address: str) -> Callable[[Function], Function]:
     file = click.Path(exists=True, dir_okay=False, path_type=Path)
     options = (
         click.option("--listen", metavar="HOST:PORT", default=default_address, show_default=True, help="Listen here."),
-        click.option("--certificate", type=file, help="Serve HTTPS with this certificate chain in PEM format."),
+        click.option(
+            "--certificate", type=file, help="Serve HTTPS with this PEM certificate chain; reloaded on change."
+        ),
         click.option("--private-key", type=file, help="The certificate's private key, if it is a separate file."),
         click.option("--plain", is_flag=True, help="Allow unencrypted HTTP on an address that is not loopback."),
         click.option(

@@ -9,11 +9,10 @@ import multiprocessing
 import os
 import signal
 import socket
-import ssl
 import threading
 import time
 from collections.abc import Callable
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from multiprocessing.connection import Connection, wait
@@ -26,6 +25,7 @@ import uvicorn
 from dfs import log as logs
 from dfs.errors import ConfigError, DfsError, InternalError
 from dfs.http.bridge import Bridge
+from dfs.http.certificate import Certificate, CertificateFiles, RenewableContext
 from dfs.http.limits import LimitedProtocol, Limits
 from dfs.http.messages import ApplicationFactory
 from dfs.http.proxies import Network
@@ -57,9 +57,12 @@ class ServerOptions:
 def serve(factory: ApplicationFactory, options: ServerOptions, on_ready: Callable[[str], None]) -> None:
     """Serve until SIGTERM or SIGINT. Call `on_ready` with the URL once all workers have started.
 
-    If the host name moves to another address of this machine, the workers are restarted on that address.
+    If the host name moves to another address of this machine, the workers are restarted on that address. A
+    renewed certificate is loaded within `MOVED_EVERY_S`.
     """
-    _check_certificate(options)
+    if options.private_key and not options.certificate:
+        raise ConfigError("--private-key requires --certificate")
+    files = CertificateFiles(options.certificate, options.private_key) if options.certificate else None
     first = _listen(options)
     port = first.getsockname()[1]  # differs from the configured one if that is 0
     options = replace(options, address=f"{options.address.rpartition(':')[0]}:{port}")
@@ -67,7 +70,7 @@ def serve(factory: ApplicationFactory, options: ServerOptions, on_ready: Callabl
     with signals.handled(signal.default_int_handler):
         while listener is not None:
             with closing(listener):
-                listener = _supervise(factory, options, listener, on_ready)
+                listener = _supervise(factory, options, listener, files, on_ready)
             on_ready = _log_ready
 
 
@@ -76,12 +79,23 @@ def _log_ready(url: str) -> None:
 
 
 def _supervise(
-    factory: ApplicationFactory, options: ServerOptions, listener: socket.socket, on_ready: Callable[[str], None]
+    factory: ApplicationFactory,
+    options: ServerOptions,
+    listener: socket.socket,
+    files: CertificateFiles | None,
+    on_ready: Callable[[str], None],
 ) -> socket.socket | None:
     """Run workers, replacing those that die. Return a new listener if the address has moved, or None to stop."""
     bound, workers = ListenAddress(options.address), list[_Worker]()
+
+    def start(number: int) -> _Worker:
+        worker = _Worker(factory, options, listener, number)
+        if files is not None:
+            worker.send(files.current)
+        return worker
+
     try:
-        workers.extend(_Worker(factory, options, listener, number) for number in range(options.workers))
+        workers.extend(map(start, range(options.workers)))
         for worker in workers:
             worker.wait_until_ready()
         on_ready(f"{'https' if options.certificate else 'http'}://{address_text(listener.getsockname())}")
@@ -93,11 +107,14 @@ def _supervise(
                     return _listen(options)
                 except ConfigError as error:
                     log.error("address_refused", reason=error.message, action="staying on the old address")
+            if files is not None and files.reload():
+                for worker in workers:
+                    worker.send(files.current)
             for number, worker in enumerate(workers):
                 if not worker.process.is_alive():
                     log.error("worker_died", worker=number, exit_code=worker.process.exitcode, action="restarting")
                     worker.pipe.close()
-                    workers[number] = _Worker(factory, options, listener, number)
+                    workers[number] = start(number)
     except KeyboardInterrupt:
         log.info("stopping")
         return None
@@ -119,24 +136,8 @@ def _listen(options: ServerOptions) -> socket.socket:
     return listening_socket(options.address, is_bulk=False)
 
 
-def _check_certificate(options: ServerOptions) -> None:
-    def refuse_password() -> str:
-        raise ConfigError("the private key is protected by a password; remove it with `openssl pkey`")
-
-    if options.certificate is None:
-        if options.private_key is not None:
-            raise ConfigError("--private-key requires --certificate")
-        return
-    try:
-        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-        context.load_cert_chain(options.certificate, options.private_key, refuse_password)
-    except OSError as error:
-        reason = "they must be in PEM format and match" if isinstance(error, ssl.SSLError) else error.strerror
-        raise ConfigError(f"cannot load the certificate {options.certificate} and its private key: {reason}") from None
-
-
 class _Worker:
-    """A worker process. It reports its start on `pipe`, and stops when the supervisor's end of the pipe closes."""
+    """A worker process. It receives certificates and reports its start on `pipe`, and stops when that is closed."""
 
     def __init__(
         self, factory: ApplicationFactory, options: ServerOptions, listener: socket.socket, number: int
@@ -147,10 +148,14 @@ class _Worker:
         self.process.start()
         theirs.close()
 
+    def send(self, certificate: Certificate) -> None:
+        with suppress(OSError):  # the worker has died, and its replacement gets the certificate
+            self.pipe.send(certificate)
+
     def wait_until_ready(self) -> None:
         try:
             error = self.pipe.recv()
-        except EOFError:
+        except (EOFError, ConnectionError):
             error = InternalError("a worker process died while starting; see the log above")
         if error is not None:
             raise error
@@ -163,26 +168,34 @@ def _work(
     logging.getLogger("uvicorn").setLevel(logging.ERROR)  # any peer could flood the log with its warnings
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # a terminal signals all processes; the supervisor decides
     raise_descriptor_limit(8 * options.limits.connections)
+    tls = RenewableContext(pipe.recv()) if options.certificate else None
     try:
         application = factory(number)
     except DfsError as error:
         pipe.send(error)
         return
     with closing(application), closing(Bridge(application, options.limits, options.proxies)) as bridge:
-        server = uvicorn.Server(uvicorn_config(bridge, options))
-
-        def stop_with_supervisor() -> None:
-            wait([pipe])
-            server.should_exit = True
-
-        threading.Thread(target=stop_with_supervisor, daemon=True).start()
+        server = uvicorn.Server(uvicorn_config(bridge, options, tls))
+        threading.Thread(target=_follow_supervisor, args=(pipe, tls, server), daemon=True).start()
         gc.freeze()  # the garbage collector need not scan the loaded modules again
         pipe.send(None)
         server.run([listener])
     os._exit(0)  # do not wait for handlers that outlasted the shutdown; they have committed nothing
 
 
-def uvicorn_config(bridge: Bridge, options: ServerOptions) -> uvicorn.Config:
+def _follow_supervisor(pipe: Connection, tls: RenewableContext | None, server: uvicorn.Server) -> None:
+    """Use each certificate that the supervisor sends, and stop the server when it closes the pipe."""
+    try:
+        with suppress(EOFError, ConnectionError):
+            while tls is not None:
+                tls.renew(pipe.recv())
+        wait([pipe])
+    finally:  # after a failure, the supervisor replaces the worker
+        server.should_exit = True
+
+
+def uvicorn_config(bridge: Bridge, options: ServerOptions, tls: RenewableContext | None = None) -> uvicorn.Config:
+    """Without `tls`, the server loads the certificate of `options` once."""
     protocol: Any = partial(LimitedProtocol, limits=options.limits)
     return uvicorn.Config(
         bridge,
@@ -198,4 +211,5 @@ def uvicorn_config(bridge: Bridge, options: ServerOptions) -> uvicorn.Config:
         timeout_graceful_shutdown=SHUTDOWN_S,
         ssl_certfile=options.certificate,
         ssl_keyfile=options.private_key,
+        ssl_context_factory=None if tls is None else lambda *_: tls.listening,
     )
