@@ -6,13 +6,14 @@ import re
 from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Final
-from urllib.parse import unquote
+from urllib.parse import quote, unquote
 
 from dfs import paths
 from dfs.errors import InvalidName
 from dfs.http.messages import Request
 from dfs.s3.protocol import checksums
 from dfs.s3.protocol.errors import S3Error, not_implemented
+from dfs.s3.protocol.host_names import NO_NAMES, HostNames
 from dfs.upload_names import UPLOADS
 
 # The query parameters that select an operation or a feature, in S3 and in MinIO's extensions.
@@ -35,7 +36,7 @@ _NOT_BUCKET: Final = re.compile(r"\.\.|\.-|-\.|^[0-9]+(\.[0-9]+){3}$")
 
 @dataclass(slots=True)
 class S3Request:
-    """A path-style request. `bucket` and `key` are decoded, and empty if the path ends before them.
+    """`bucket` and `key` are decoded, and empty if the request names none.
 
     `headers` includes the `x-amz-*` query parameters, which is where presigned URLs carry such headers.
     """
@@ -47,16 +48,22 @@ class S3Request:
     query: dict[str, str]
     headers: dict[str, str]
     body: Iterator[bytes]
+    is_virtual_hosted: bool = False  # the bucket is in the Host header, and the path is the key
+
+    def object_path(self, key: str) -> str:
+        """Return the percent-encoded path of an object of the bucket, for a URL with the host of this request."""
+        return quote(f"/{key}" if self.is_virtual_hosted else f"/{self.bucket}/{key}")
 
     def number(self, name: str, default: int) -> int:
         """Return a query parameter that must be a non-negative integer."""
         return parse_number(self.query[name], name) if name in self.query else default
 
 
-def parse_request(request: Request) -> S3Request:
+def parse_request(request: Request, hosts: HostNames = NO_NAMES) -> S3Request:
     if not request.path.startswith("/"):
         raise S3Error("InvalidURI", "The request path must begin with a slash.")
-    bucket, _, key = decoded(request.path[1:]).partition("/")
+    hosted, path = hosts.bucket_of(request.headers), decoded(request.path[1:])
+    bucket, _, key = (hosted, "", path) if hosted else path.partition("/")
     query: dict[str, str] = {}
     for pair in filter(None, request.query.split("&")):
         name, _, value = pair.replace("+", " ").partition("=")
@@ -65,7 +72,8 @@ def parse_request(request: Request) -> S3Request:
                 raise not_implemented("notifications")
             raise S3Error("InvalidArgument", f"Duplicate query parameter {name!r}.")
         query[name] = decoded(value)
-    return S3Request(request.method, request.path, bucket, normalized_key(key), query, request.headers, request.body)
+    key = normalized_key(key)
+    return S3Request(request.method, request.path, bucket, key, query, request.headers, request.body, bool(hosted))
 
 
 def adopt_query_headers(request: S3Request) -> None:

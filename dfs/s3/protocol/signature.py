@@ -28,7 +28,7 @@ EXPIRES_MAX_S: Final = 7 * 24 * 60 * 60
 V2_PARAMETERS: Final = ("AWSAccessKeyId", "Expires", "Signature")
 _TIME: Final = re.compile(r"([12][0-9]{3})(0[1-9]|1[0-2])([0-3][0-9])T([0-2][0-9])([0-5][0-9])([0-6][0-9])Z")
 _TIME_MAX_S: Final = 2**35  # beyond the year 3000
-_CREDENTIAL: Final = re.compile(r"([^/]+)/(([0-9]{8})/[!-.0-~]{0,64}/s3/aws4_request)")
+_CREDENTIAL: Final = re.compile(r"(.+)/(([0-9]{8})/[!-.0-~]{0,64}/s3/aws4_request)")
 _SECONDS: Final = re.compile(r"[0-9]{1,12}")
 _UNRESERVED: Final = re.compile(r"[A-Za-z0-9_.~-]*")
 _PLAIN_PATH: Final = re.compile(r"[A-Za-z0-9_.~/-]*")
@@ -168,7 +168,9 @@ def _from_v2_query(request: S3Request, now_s: float) -> Signature:
         for name, text in sorted(request.query.items())
         if name in SUBRESOURCES or name.startswith("response-")
     ]
-    path = request.raw_path if request.key or not request.bucket else request.raw_path.rstrip("/") + "/"
+    path = f"/{request.bucket}{request.raw_path}" if request.is_virtual_hosted else request.raw_path
+    if request.bucket and not request.key:
+        path = path.rstrip("/") + "/"
     lines = (
         request.method.encode(),
         request.headers.get("content-md5", "").encode("latin-1"),

@@ -1,7 +1,7 @@
-"""Detection of virtual-hosted-style requests (`BUCKET.HOST/KEY`), which the gateway refuses.
+"""Detection of virtual-hosted-style requests (`BUCKET.HOST/KEY`) to a host that is not a `--domain`.
 
-Read as path-style, such a request would name another bucket. Nothing in the request marks its style, so the gateway
-decides from its own names, from the names of the buckets, and from what the request asks for.
+The gateway refuses such a request, because read as path-style it would name another bucket. Nothing in the request
+marks its style, so the gateway decides from its own names, from the names of the buckets, and from the operation.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from dfs.errors import LinkLoop, NotADirectory, NotFound
 from dfs.http.messages import require_thread
 from dfs.net.parts import Kind
 from dfs.s3.protocol.errors import S3Error
+from dfs.s3.protocol.host_names import host_name
 from dfs.s3.protocol.request import S3Request, is_dns_compatible
 
 CACHE_S: Final = 5  # how long the gateway remembers whether a bucket with the name of a host exists
@@ -39,7 +40,9 @@ class VirtualHosts:
         self._cached = lru_cache(CACHE_SIZE)(self._is_bucket)
 
     def check(self, request: S3Request) -> None:
-        """Raise `S3Error` if an authenticated request is virtual-hosted."""
+        """Raise `S3Error` if an authenticated request is virtual-hosted, but was parsed as path-style."""
+        if request.is_virtual_hosted:
+            return
         period = int(time.monotonic()) // CACHE_S
         bucket = bucket_in_host(request, self._server_names, self._machine, lambda name: self._cached(name, period))
         if bucket:
@@ -95,7 +98,7 @@ def _may_be_gateway(name: str, machine: str) -> bool:
 
 def check_path(request: S3Request) -> None:
     """Refuse a request to a DNS name whose path lacks the bucket or the key that its operation needs."""
-    if request.key or not _has_labels(host_name(request.headers.get("host", ""))):
+    if request.key or request.is_virtual_hosted or not _has_labels(host_name(request.headers.get("host", ""))):
         return
     if not request.bucket:
         if request.method != "GET" or any(name in request.query for name in _BUCKET_PARAMETERS):
@@ -111,14 +114,10 @@ def check_path(request: S3Request) -> None:
 def virtual_hosted(evidence: str, advice: str = "") -> S3Error:
     return S3Error(
         "NotImplemented",
-        f"dfs does not implement virtual-hosted-style requests, and {evidence}. Configure the client to use path-style "
-        f"addresses (http://HOST/BUCKET/KEY).{advice}",
+        f"The request seems to be virtual-hosted, because {evidence}, but the gateway does not serve its domain. "
+        "Start the gateway with --domain, or configure the client to use path-style addresses "
+        f"(http://HOST/BUCKET/KEY).{advice}",
     )
-
-
-def host_name(authority: str) -> str:
-    """Return the host of HOST[:PORT] in its canonical form, or "[" for any IPv6 address."""
-    return "[" if authority.startswith("[") else authority.partition(":")[0].lower().removesuffix(".")
 
 
 def _has_labels(host: str) -> bool:
