@@ -3,6 +3,8 @@
 The gateway holds the cluster secret to derive the secrets of access keys, which a signature check needs. It sends every
 request to the masters as the key that signed it, so the masters enforce the key's rights and its revocation. Only the
 data of a large download is read with the cluster secret, after the key has opened the file (`Account.reopen`).
+
+Credentials that the operator chose differ only in the ID and the secret of the signature.
 """
 
 from __future__ import annotations
@@ -11,7 +13,8 @@ import re
 import threading
 import time
 import weakref
-from dataclasses import dataclass
+from collections.abc import Iterable
+from dataclasses import dataclass, field
 from typing import Final
 
 from dfs.client import DfsClient, DfsFile
@@ -19,6 +22,7 @@ from dfs.errors import ConfigError, DfsError, NotFound
 from dfs.http.auditing import ForwardingClient
 from dfs.http.messages import require_thread
 from dfs.net.messages import KeyRecord, KeyRights
+from dfs.s3.credentials import Credential
 from dfs.s3.protocol.errors import S3Error
 from dfs.s3.protocol.signature import Signature
 
@@ -45,7 +49,7 @@ class Account:
     """An access key and its client. The client is closed when neither the cache nor a request refers to the account."""
 
     record: KeyRecord
-    secret: str
+    secret: str = field(repr=False)  # with which requests are signed
     client: DfsClient
     checked_s: float
     node: DfsClient
@@ -78,7 +82,8 @@ class Account:
         if (now_s := time.monotonic()) - self.checked_s >= RECORD_AGE_MAX_S:
             record = self.node.keys.get(self.record.key_id)
             _require_active(record)
-            if _secret_of(self.node, record) != self.secret:
+            _secret_of(self.node, record)  # raises if the cluster secret was dropped
+            if record.generation != self.record.generation:
                 raise S3Error("InvalidAccessKeyId", "The access key was rotated.")
             self.checked_s = now_s
 
@@ -86,56 +91,70 @@ class Account:
 class Accounts:
     """The accounts of the most recently used access keys. Thread-safe."""
 
-    def __init__(self, node: DfsClient) -> None:
+    def __init__(self, node: DfsClient, credentials: Iterable[Credential] = ()) -> None:
         self._node = node
-        self._cached: dict[str, Account] = {}
+        self._chosen = {credential.access_key_id: credential for credential in credentials}
+        self._chosen_secrets = {credential.secret for credential in self._chosen.values()}
+        self._cached: dict[str | bytes, Account] = {}  # by the chosen ID, or else by the ID of the key
         self._lock = threading.Lock()
 
     def close(self) -> None:
         self._cached.clear()
 
+    def claimed_key(self, access_key_id: str) -> str:
+        """Return the text for `parse_key_id` to log. A client that swaps its credentials sends a secret as the ID."""
+        if chosen := self._chosen.get(access_key_id):
+            return chosen.key_id.hex().upper()
+        return "" if access_key_id in self._chosen_secrets else access_key_id
+
     def authenticate(self, signature: Signature) -> Account:
         """Return the account of the key that made a signature, or raise `S3Error`."""
-        account = self._cached.get(signature.key_id)
-        if account and time.monotonic() - account.checked_s < RECORD_AGE_MAX_S and signature.verify(account.secret):
+        chosen = self._chosen.get(signature.key_id)
+        key_id = chosen.key_id if chosen else parse_key_id(signature.key_id)
+        account = self._recent(name := signature.key_id if chosen else key_id)
+        if account and signature.verify(account.secret):
             return account
-        now_s, record = time.monotonic(), self._record(signature.key_id)  # the key may have been rotated just now
-        secret = _secret_of(self._node, record)
+        now_s, record = time.monotonic(), self._record(key_id)  # the key may have been rotated just now
+        derived = _secret_of(self._node, record)
+        secret = chosen.secret if chosen else derived
         if not signature.verify(secret):
+            hint = "" if chosen else ", which changes when the key is rotated"
             raise KeyRefused(
                 "SignatureDoesNotMatch",
-                "The request signature is wrong. Check the secret access key, which changes when the key is rotated, "
-                "and that no proxy changes the request.",
+                f"The request signature is wrong. Check the secret access key{hint}, and that no proxy changes the "
+                "request.",
                 record,
                 is_authenticated=False,
             )
-        return self._account(record, secret, now_s)
+        return self._account(name, record, secret, now_s)
 
     def of_key(self, key_id: bytes) -> Account:
         """Return the account that a bucket's setting acts as; raise `S3Error` unless its key is active."""
-        account = self._cached.get(name := key_id.hex().upper())
-        if account and time.monotonic() - account.checked_s < RECORD_AGE_MAX_S:
+        if account := self._recent(key_id):
             return account
-        now_s, record = time.monotonic(), self._record(name)
-        return self._account(record, _secret_of(self._node, record), now_s)
+        now_s, record = time.monotonic(), self._record(key_id)
+        return self._account(key_id, record, _secret_of(self._node, record), now_s)
 
-    def _account(self, record: KeyRecord, secret: str, now_s: float) -> Account:
+    def _recent(self, name: str | bytes) -> Account | None:
+        account = self._cached.get(name)
+        return account if account and time.monotonic() - account.checked_s < RECORD_AGE_MAX_S else None
+
+    def _account(self, name: str | bytes, record: KeyRecord, secret: str, now_s: float) -> Account:
         _require_active(record)
-        name = record.key_id.hex().upper()
         with self._lock:
             account = self._cached.pop(name, None)
-            if account is None or account.secret != secret:
+            if account is None or (account.secret, account.record.generation) != (secret, record.generation):
                 account = Account(record, secret, ForwardingClient(self._node, record), now_s, self._node)
             account.checked_s, self._cached[name] = now_s, account
             if len(self._cached) > ACCOUNTS_MAX:
                 del self._cached[next(iter(self._cached))]
             return account
 
-    def _record(self, key_id: str) -> KeyRecord:
+    def _record(self, key_id: bytes) -> KeyRecord:
         require_thread()
         try:
-            if parsed := parse_key_id(key_id):
-                return self._node.keys.get(parsed)
+            if key_id:
+                return self._node.keys.get(key_id)
         except NotFound:
             pass
         raise S3Error("InvalidAccessKeyId", "The access key ID does not exist; create a key with `dfs key create`.")

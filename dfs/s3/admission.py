@@ -17,9 +17,10 @@ from dfs.s3.context import Context, Settings
 from dfs.s3.handlers.policies import check_canned_acl
 from dfs.s3.operations import Operation, select_operation
 from dfs.s3.protocol.errors import S3Error
+from dfs.s3.protocol.host_names import HostNames
 from dfs.s3.protocol.payload import Payload
 from dfs.s3.protocol.request import S3Request, adopt_query_headers, parse_request
-from dfs.s3.protocol.signature import ChunkSigner, is_signed, parse_signature
+from dfs.s3.protocol.signature import ChunkSigner, Signature, is_signed, parse_signature
 from dfs.s3.protocol.virtual_hosts import VirtualHosts
 from dfs.s3.public_access import PublicAccess, anonymous_denied
 from dfs.s3.request_log import Trace
@@ -33,16 +34,17 @@ class Admission:
 
     def __init__(self, node: DfsClient, settings: Settings, buckets: BucketSettings) -> None:
         self._settings, self._buckets = settings, buckets
-        self._accounts = Accounts(node)
+        self._accounts = Accounts(node, settings.credentials)
         self._public = PublicAccess(self._accounts, buckets)
-        self._virtual_hosts = VirtualHosts(node, settings.root, settings.server_names)
+        self._hosts = HostNames(settings.domains, settings.server_names)
+        self._virtual_hosts = VirtualHosts(node, settings.root, settings.domains + settings.server_names)
 
     def close(self) -> None:
         self._accounts.close()
 
     def parse(self, trace: Trace) -> S3Request:
         """Find the bucket and the key of a request. This never blocks."""
-        request = trace.request = parse_request(trace.http)
+        request = trace.request = parse_request(trace.http, self._hosts)
         return request
 
     def route(self, trace: Trace) -> S3Request:
@@ -54,12 +56,17 @@ class Admission:
             self._buckets.cached(request.bucket)
         return request
 
+    def identify(self, trace: Trace, request: S3Request) -> Signature:
+        """Return the signature of a request without verifying it. This never blocks."""
+        signature = parse_signature(request, arrival_s(trace.http))
+        trace.claimed_key = self._accounts.claimed_key(signature.key_id)
+        return signature
+
     def admit(self, trace: Trace, request: S3Request) -> tuple[Operation, Context]:
         """Authenticate a request and select its operation; raise `S3Error`, `DfsError` or `ShareFull`."""
         if not is_signed(request):
             return self._admit_anonymous(trace, request)
-        signature = parse_signature(request, arrival_s(trace.http))
-        trace.claimed_key = signature.key_id
+        signature = self.identify(trace, request)
         try:
             account = self._accounts.authenticate(signature)
         except KeyRefused as error:

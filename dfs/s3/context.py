@@ -17,6 +17,7 @@ from dfs.net.messages import KeyRights
 from dfs.net.parts import FileStatus, Kind
 from dfs.s3.accounts import Account
 from dfs.s3.bucket_settings import BucketSettings, Setting, SettingKind
+from dfs.s3.credentials import Credential
 from dfs.s3.protocol.documents import element, fields
 from dfs.s3.protocol.errors import S3Error, not_implemented
 from dfs.s3.protocol.payload import Payload
@@ -36,6 +37,7 @@ class Settings:
     logs_requests: bool = True
     domains: tuple[str, ...] = ()  # a request to BUCKET.DOMAIN is virtual-hosted
     cors_origins: tuple[str, ...] = ()  # that may use the buckets without CORS rules
+    credentials: tuple[Credential, ...] = ()  # that the operator chose
 
 
 @dataclass(slots=True)

@@ -43,6 +43,7 @@ from dfs.raft.wire import Ping, RequestVote, decode_body, encode_raft, join_bodi
 from dfs.system.syscalls import memfd_create
 from tests.support.fuzz.file_targets import FILE_TARGETS, Target
 from tests.support.fuzz.key_targets import KEY_TARGETS
+from tests.support.fuzz.s3_operator_targets import S3_OPERATOR_TARGETS
 from tests.support.fuzz.s3_targets import S3_TARGETS
 from tests.support.fuzz.tls_targets import TLS_TARGETS
 
@@ -292,6 +293,7 @@ TARGETS: dict[str, Target] = {
     **KEY_TARGETS,
     **TLS_TARGETS,
     **S3_TARGETS,
+    **S3_OPERATOR_TARGETS,
 }
 
 

@@ -1,0 +1,191 @@
+"""The S3 credentials that the operator chooses, and the access key that each of them acts as.
+
+No message quotes a line of a credentials file or the value of a variable, because either may hold a secret.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+import stat
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Final
+
+from dfs import paths
+from dfs.client import DfsClient
+from dfs.config import decode_text
+from dfs.errors import AlreadyExists, ConfigError, InvalidArgument, NotFound
+from dfs.log import get_logger
+from dfs.net.messages import KeyRecord, KeyState
+from dfs.net.security.access_key import KEY_ID_SIZE
+
+ID_VARIABLE: Final = "DFS_S3_ACCESS_KEY_ID"
+SECRET_VARIABLE: Final = "DFS_S3_SECRET_ACCESS_KEY"  # noqa: S105 - the name of the variable
+FILE_SIZE_MAX: Final = 2**20  # bytes
+ID_SIZE_MAX: Final = 128  # characters, as are the sizes of secrets
+SECRET_SIZE_MIN: Final = 8
+SECRET_SIZE_MAX: Final = 256
+_ID: Final = re.compile(r"[!-+\--~]+")  # a comma or a space would end the ID in an Authorization header
+_SECTION: Final = re.compile(r"\[([^\]]+)\]\s*(#.*)?")
+_SETTINGS: Final = ("access_key_id", "secret_access_key")
+
+log = get_logger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class Choice:
+    """An ID and a secret from the place `source`. `key` is the name or ID of an access key, or "" to create one."""
+
+    source: str
+    access_key_id: str
+    secret: str = field(repr=False)
+    key: str = field(default="", repr=False)
+
+
+@dataclass(frozen=True, slots=True)
+class Credential:
+    """A request that is signed with this ID and secret acts as the access key `key_id`."""
+
+    access_key_id: str
+    secret: str = field(repr=False)
+    key_id: bytes
+
+
+# --- reading
+
+
+def read_choices(file: Path | None, environ: Mapping[str, str]) -> list[Choice]:
+    """Return the credentials in a file and in the environment; raise `ConfigError`."""
+    choices = [*(() if file is None else parse_credentials(_read(file), str(file))), *_from_environment(environ)]
+    first: dict[str, Choice] = {}
+    for choice in choices:
+        if (other := first.setdefault(choice.access_key_id, choice)) is not choice:
+            raise ConfigError(f"{choice.source}: the access key ID is also in {other.source}")
+    return choices
+
+
+def parse_credentials(data: bytes, file: str) -> list[Choice]:
+    """Parse `[KEY]` sections. A value is the rest of its line; `configparser` would quote lines in its errors."""
+    if len(data) > FILE_SIZE_MAX:
+        raise ConfigError(f"{file}: larger than {FILE_SIZE_MAX} bytes; is this a credentials file?")
+    try:
+        lines = [line.strip() for line in decode_text(data).split("\n")]
+    except ConfigError as error:
+        raise ConfigError(f"{file}: {error.message}") from None
+    sections: list[tuple[str, str, dict[str, str]]] = []
+    for number, line in enumerate(lines, 1):
+        if not line or line[0] in "#;":
+            continue
+        source, (name, has_value, value) = f"{file}, line {number}", line.partition("=")
+        name = name.strip().lower().removeprefix("aws_")
+        if section := _SECTION.fullmatch(line):
+            sections.append((source, section[1].strip() or section[1], {}))
+        elif not has_value or name not in _SETTINGS:
+            raise ConfigError(f"{source}: expected `[KEY]`, `access_key_id = ID` or `secret_access_key = SECRET`")
+        elif not sections:
+            raise ConfigError(f"{source}: a line `[KEY]` with the name of an access key must come first")
+        elif name in sections[-1][2]:
+            raise ConfigError(f"{source}: {name} is repeated; begin each pair with a line `[KEY]`")
+        elif re.search(r"\s[#;]", value.strip()):
+            raise ConfigError(f"{source}: a comment would be part of the value; put it on a line of its own")
+        else:
+            sections[-1][2][name] = value
+    if not sections:
+        raise ConfigError(f"{file}: contains no credentials")
+    return [_checked(source, values, _SETTINGS, key) for source, key, values in sections]
+
+
+def _read(file: Path) -> bytes:
+    try:
+        with file.open("rb") as stream:
+            data = stream.read(FILE_SIZE_MAX + 1)
+        if file.stat().st_mode & stat.S_IROTH:  # not an error, because Docker and Kubernetes mount secrets like this
+            log.warning("credentials_file_readable_by_all", file=str(file), action="run chmod o-r on it")
+    except OSError as error:
+        raise ConfigError(f"the credentials file {file} cannot be read: {error.strerror}") from None
+    return data
+
+
+def _from_environment(environ: Mapping[str, str]) -> list[Choice]:
+    names = ID_VARIABLE, SECRET_VARIABLE
+    return [_checked("the environment", environ, names, "")] if any(map(environ.get, names)) else []
+
+
+def _checked(source: str, values: Mapping[str, str], names: tuple[str, str], key: str) -> Choice:
+    """Validate the ID and the secret, which `values` has under `names`."""
+    access_key_id, secret = texts = [values.get(name, "").strip() for name in names]
+    for name, text in zip(names, texts, strict=True):
+        if not text:
+            raise ConfigError(f"{source}: {name} is missing or empty")
+        if text[0] == text[-1] and text[0] in "\"'":
+            raise ConfigError(f"{source}: {name} is enclosed in quotes, which would be part of it; remove them")
+    if len(access_key_id) > ID_SIZE_MAX or not _ID.fullmatch(access_key_id):
+        raise ConfigError(f"{source}: {names[0]} must be 1 to {ID_SIZE_MAX} ASCII characters, without spaces or commas")
+    if not SECRET_SIZE_MIN <= len(secret) <= SECRET_SIZE_MAX:
+        raise ConfigError(f"{source}: {names[1]} must have {SECRET_SIZE_MIN} to {SECRET_SIZE_MAX} characters")
+    if not secret.isprintable():
+        raise ConfigError(f"{source}: {names[1]} contains a control or invisible character, or is not valid UTF-8")
+    return Choice(source, access_key_id, secret, key)
+
+
+# --- binding to access keys
+
+
+def bind(node: DfsClient, root: str, choices: Sequence[Choice]) -> tuple[Credential, ...]:
+    """Find or create the access key of each choice; raise `ConfigError`. `node` holds the cluster secret.
+
+    An invalid key is only logged, so that revoking one user does not keep the gateway from starting for the others.
+    """
+    keys, now_ms, credentials = node.keys.list(), node.keys.now_ms(), list[Credential]()
+    for choice in choices:
+        key = named_key(choice, keys) if choice.key else _own_key(node, root, choice)
+        if (status := key.status(now_ms)) == "active":
+            log.info("credentials_loaded", source=choice.source, key=key.name, directory=key.root)
+        else:
+            action = _remedy(choice, status)
+            log.warning("credentials_refused", source=choice.source, key=key.name, status=status, action=action)
+        credentials.append(Credential(choice.access_key_id, choice.secret, key.key_id))
+    return tuple(credentials)
+
+
+def named_key(choice: Choice, keys: Sequence[KeyRecord]) -> KeyRecord:
+    """Return the key that a section names. A reused name means its first key, so a revocation outlasts a new key."""
+    found = [key for key in keys if key.key_id.hex() == choice.key.lower()]
+    found = found or [key for key in keys if key.name == choice.key]
+    if not found:
+        raise ConfigError(f"{choice.source}: no access key has this name or ID; create it with `dfs key create`")
+    return min(found, key=lambda key: (key.state is not KeyState.REVOKED, key.created_ms))
+
+
+def _own_key(node: DfsClient, root: str, choice: Choice) -> KeyRecord:
+    """Return the key of the credentials in the environment, and create it if it never existed.
+
+    Its ID is derived from the chosen ID. The masters accept an ID once, so concurrent gateways create one key, and no
+    gateway can create a revoked key again.
+    """
+    key_id = hashlib.sha256(f"dfs s3 credentials {choice.access_key_id}".encode()).digest()[:KEY_ID_SIZE]
+    names = f"s3-{choice.access_key_id}", f"s3-{key_id.hex()}"
+    for name in [name for name in names if choice.secret not in name]:  # names are logged, and IDs may equal secrets
+        with suppress(NotFound):
+            node.keys.get(key_id)
+            break
+        with suppress(AlreadyExists, InvalidArgument):  # the name is taken or invalid, or another gateway was faster
+            node.keys.create(name, root, "read,list,write", key_id=key_id)
+    key = node.keys.get(key_id)
+    if not paths.is_below(root, key.root):
+        raise ConfigError(
+            f"{ID_VARIABLE} belongs to the access key {key.name!r}, which was created for the directory "
+            f"{paths.shown(key.root)} and cannot use all of --root; choose another ID"
+        )
+    return key
+
+
+def _remedy(choice: Choice, status: str) -> str:
+    if status != "revoked":
+        return "enable the key with `dfs key rotate`"
+    if choice.key:
+        return "remove the section, or put the ID of a new key in its brackets"
+    return f"choose another {ID_VARIABLE}"
