@@ -119,6 +119,7 @@ class Code(enum.Enum):
     SECRET_REPLACEABLE = "secret_replaceable", "secret", _WARN, _NONE
     SECRET_EDITED = "secret_edited", "secret", _WARN, _NONE
     KEY_UNUSABLE = "key_unusable", "key", _FAIL, _NONE
+    BUCKET_SETTING_INACTIVE = "bucket_setting_inactive", "s3", _WARN, _NONE
 
     # the local machine
     DIRECTORY_UNUSABLE = "directory_unusable", "disk", _FAIL, _NONE

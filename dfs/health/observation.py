@@ -9,7 +9,7 @@ from dfs.config import ClusterConfig
 from dfs.errors import AuthenticationFailed, DfsError, TokenInvalid, VersionMismatch
 from dfs.feature_level import LEVEL_TLS
 from dfs.formatting import names_text
-from dfs.net.messages import GetClusterStatusReply, GetReportReply, MemberList, ScheduleStatus
+from dfs.net.messages import GetClusterStatusReply, GetReportReply, KeyRecord, MemberList, ScheduleStatus
 from dfs.net.parts import MasterStatus, ServerStatus
 from dfs.net.probes import NodeAnswer
 
@@ -50,6 +50,16 @@ class Encryption:
 
 
 @dataclass(frozen=True, slots=True)
+class BucketSetting:
+    """A policy or lifecycle configuration (`kind`) of an S3 bucket, and the access key that set it, if that exists."""
+
+    bucket: str  # the path of its directory
+    kind: str
+    key: KeyRecord | None
+    now_ms: int  # the time by which the masters expire keys
+
+
+@dataclass(frozen=True, slots=True)
 class Observation:
     """The replies of a cluster's nodes at one time. A part that was not collected is empty and yields no finding."""
 
@@ -67,6 +77,7 @@ class Observation:
     report: GetReportReply | None = None
     schedules: Sequence[ScheduleStatus] = ()
     encryption: Encryption | None = None
+    bucket_settings: Sequence[BucketSetting] = ()  # from dfs.s3.setting_survey
 
     @property
     def leader(self) -> MasterStatus | None:

@@ -7,6 +7,8 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import replace
 from typing import Any, Final
 
 import click
@@ -26,6 +28,7 @@ from dfs.local.cluster import LocalCluster, local_log_reasons
 from dfs.local.machine import inspect_machine, is_writable_by_others
 from dfs.net.messages import KeyRights
 from dfs.net.security.auth import ClusterKey
+from dfs.s3.setting_survey import survey_settings
 
 _COLOUR: Final = {Level.OK: "good", Level.WARN: "doubtful", Level.FAIL: "bad"}
 
@@ -169,6 +172,9 @@ def _check_secret(cli: Cli, config: ClusterConfig | None) -> Iterator[Finding]:
 
 def _check_cluster(cli: Cli, config: ClusterConfig | None) -> Iterator[Finding]:
     seen = observe(cli.client, config, Extra.ALL, log_reasons=local_log_reasons(config))
+    if seen.cluster is not None and not cli.client.access.uses_key:
+        with suppress(DfsError):  # the cluster is too old for S3, or has just lost its leader
+            seen = replace(seen, bucket_settings=survey_settings(cli.client))
     if not seen.masters and (hint := cli.system_cluster_hint()):
         what, why = (
             "no master answers, but this machine has its own cluster",

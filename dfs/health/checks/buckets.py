@@ -1,0 +1,42 @@
+"""The check of the S3 bucket settings that act as an access key."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+from dfs import paths
+from dfs.formatting import NAMES_MAX, count_text
+from dfs.health.codes import Code
+from dfs.health.findings import Finding, ok, problem
+from dfs.health.observation import BucketSetting, Observation
+
+_EFFECTS: Final = {  # the name of a setting, and the consequence if it has no effect
+    "policy": ("bucket policy", "anonymous requests to the bucket are denied"),
+    "lifecycle": ("lifecycle configuration", "objects in the bucket do not expire"),
+}
+_TODO: Final = "set it again with an active key, or delete it"
+
+
+def check_bucket_settings(seen: Observation) -> Iterator[Finding]:
+    """Check that the key behind each bucket policy and lifecycle configuration can still use the bucket."""
+    bad = [(setting, cause) for setting in seen.bucket_settings if (cause := _why_inactive(setting))]
+    for setting, cause in bad[:NAMES_MAX]:
+        name, why = _EFFECTS[setting.kind]
+        yield problem(Code.BUCKET_SETTING_INACTIVE, setting.bucket, f"the {name} has no effect: {cause}", why, _TODO)
+    if len(bad) > NAMES_MAX:
+        what = f"{count_text(len(bad), 'bucket setting')} in total have no effect"
+        why = "their keys cannot use the buckets"
+        yield problem(Code.BUCKET_SETTING_INACTIVE, "cluster", what, why, "fix those above and run `dfs doctor` again")
+    if seen.bucket_settings and not bad:
+        yield ok("s3", "cluster", f"{count_text(len(seen.bucket_settings), 'bucket setting')} in effect")
+
+
+def _why_inactive(setting: BucketSetting) -> str:
+    if (key := setting.key) is None:
+        return "the access key that set it no longer exists"
+    if (status := key.status(setting.now_ms)) != "active":
+        return f"the access key {key.name!r} that set it is {status}"
+    if not paths.is_below(setting.bucket, key.root):
+        return f"the bucket was moved out of the directory of the access key {key.name!r} that set it"
+    return ""

@@ -1,0 +1,64 @@
+"""The survey of bucket settings for `dfs doctor`, which has no other way to know where the buckets are.
+
+A gateway records its root in an extended attribute of `/`. The survey lists those directories and nothing below them.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterator
+from contextlib import suppress
+from itertools import islice
+from typing import Final
+
+from dfs import paths
+from dfs.client import DfsClient
+from dfs.errors import DfsError, InvalidName, LinkLoop, NotADirectory, NotFound
+from dfs.health.observation import BucketSetting
+from dfs.log import get_logger
+from dfs.net.parts import BUCKET_XATTRS, FileStatus
+from dfs.s3.bucket_settings import settings_of
+
+ENTRIES_MAX: Final = 20_000  # that one survey lists, in all roots together
+_ROOT_PREFIX: Final = BUCKET_XATTRS + "root."  # one attribute for each root, so that concurrent gateways lose none
+_ACTING: Final = ("policy", "lifecycle")  # the settings that act as their key
+
+log = get_logger(__name__)
+
+
+def record_root(node: DfsClient, root: str) -> None:
+    """Make the buckets in `root` known to the survey. A failure does not keep the gateway from serving."""
+    value = paths.encode_name(root)
+    try:
+        if root not in _roots(node):
+            node.setxattr(paths.ROOT, _ROOT_PREFIX + hashlib.sha256(value).hexdigest()[:16], value)
+    except DfsError as error:
+        log.warning("root_not_recorded", reason=error.message, action="`dfs doctor` will not check these buckets")
+
+
+def survey_settings(node: DfsClient) -> list[BucketSetting]:
+    """Return the policies and lifecycle rules of all buckets, with their keys. `node` holds the cluster secret."""
+    found = [
+        (bucket, kind, setting.key_id)
+        for bucket, status in islice(_entries(node), ENTRIES_MAX)
+        for kind, setting in settings_of(status).items()
+        if kind in _ACTING
+    ]
+    if not found:
+        return []
+    keys, now_ms = {key.key_id: key for key in node.keys.list()}, node.keys.now_ms()
+    return [BucketSetting(bucket, kind, keys.get(key_id), now_ms) for bucket, kind, key_id in found]
+
+
+def _roots(node: DfsClient) -> list[str]:
+    """Return the recorded roots and, last because it may hold many files, the default root."""
+    xattrs = node.stat(paths.ROOT, with_xattrs=True).xattrs
+    recorded = {paths.decode_name(value) for name, value in xattrs if name.startswith(_ROOT_PREFIX)}
+    return [*sorted(recorded - {paths.ROOT}), paths.ROOT]
+
+
+def _entries(node: DfsClient) -> Iterator[tuple[str, FileStatus]]:
+    for root in _roots(node):
+        with suppress(InvalidName, NotFound, NotADirectory, LinkLoop):  # the directory is no longer a root
+            for entry in node.list(root, with_xattrs=True):
+                yield paths.join(root, entry.path), entry
