@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from pathlib import Path
 from typing import Final
 
 import click
@@ -38,11 +39,31 @@ WORKERS_MAX: Final = 256
 )
 @click.option("--metrics", metavar="HOST:PORT", help="Serve Prometheus metrics at this address.")
 @click.option(
+    "--credentials",
+    "credentials_file",
+    type=click.Path(dir_okay=False, readable=False, path_type=Path),
+    help="Also accept the IDs and secrets in this file, each of which acts as an access key.",
+)
+@click.option(
+    "--domain",
+    "domains",
+    metavar="NAME",
+    multiple=True,
+    help="Serve each bucket at the virtual host BUCKET.NAME too. Can be repeated.",
+)
+@click.option(
     "--server-name",
     "server_names",
     metavar="NAME",
     multiple=True,
-    help="A DNS name of the gateway; requests to BUCKET.NAME are refused. Can be repeated.",
+    help="A DNS name of the gateway; unlike with --domain, requests to BUCKET.NAME are refused. Can be repeated.",
+)
+@click.option(
+    "--cors",
+    "origins",
+    metavar="ORIGINS",
+    multiple=True,
+    help="Let web pages of these comma-separated origins, or of any with *, use buckets that have no CORS rules.",
 )
 @click.option("--no-request-log", is_flag=True, help="Do not log a line for each request.")
 @pass_cli
@@ -54,20 +75,33 @@ def s3_command(
     skip_trash: bool,
     upload_expiry: str,
     metrics: str | None,
+    credentials_file: Path | None,
+    domains: tuple[str, ...],
     server_names: tuple[str, ...],
+    origins: tuple[str, ...],
     no_request_log: bool,
 ) -> None:
     """Serve the cluster's files to S3 clients until SIGTERM.
 
     Buckets are the directories in DIR, and objects are the files below them. `dfs key create` prints the credentials
     for clients. The gateway needs the cluster secret and keeps no state, so any number of gateways can run.
+
+    To choose the credentials, set DFS_S3_ACCESS_KEY_ID and DFS_S3_SECRET_ACCESS_KEY, which get all rights on DIR, or
+    use --credentials. /-/live and /-/ready answer health checks.
     """
+    from dfs.cli.cluster.encryption import check_keys_are_usable
     from dfs.net.parts import Kind
-    from dfs.s3 import daemon
+    from dfs.s3 import credentials, daemon
     from dfs.s3.context import Settings
+    from dfs.s3.protocol.cors import parse_origins
+    from dfs.s3.protocol.host_names import parse_domain
+    from dfs.s3.setting_survey import record_root
 
     if (expiry_s := parse_duration(upload_expiry)) < 1:
         raise ConfigError(f"--upload-expiry must be at least 1 s, got {upload_expiry!r}")
+    domains, origins = tuple(map(parse_domain, domains)), parse_origins(",".join(origins)) if origins else ()
+    log.configure("s3", "supervisor", "info", None)
+    choices = credentials.read_choices(credentials_file, os.environ)
     client = cli.client
     if client.access.uses_key:
         raise ConfigError("the gateway needs the cluster secret to verify signatures; run it with --config CLUSTER_INI")
@@ -76,12 +110,23 @@ def s3_command(
         raise NotADirectory(f"{root!r} is a file; --root must be a directory")
     client.objects(directory)  # fails if the cluster's feature level is too low
     options = listen.server_options("s3", workers or min(WORKERS_DEFAULT_MAX, os.cpu_count() or 1))
+    if choices:
+        check_keys_are_usable(client, cli.client_config())
+    settings = Settings(
+        directory,
+        skip_trash,
+        server_names,
+        logs_requests=not no_request_log,
+        domains=domains,
+        cors_origins=origins,
+        credentials=credentials.bind(client, directory, choices) if choices else (),
+    )
+    record_root(client, directory)
 
     def announce(url: str) -> None:
         scope = f"--path {shell_quote(directory)} --rights read,list,write --env"
         click.echo(f"serving {directory} to S3 clients at {url}")
-        click.echo(f"create credentials with: dfs key create NAME {scope}")
+        if not choices:
+            click.echo(f"create credentials with: dfs key create NAME {scope}")
 
-    log.configure("s3", "supervisor", "info", None)
-    settings = Settings(directory, skip_trash, server_names, logs_requests=not no_request_log)
     daemon.run(client, settings, options, metrics_address=metrics, upload_expiry_s=expiry_s, on_ready=announce)
