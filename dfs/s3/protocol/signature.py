@@ -1,4 +1,4 @@
-"""Verification of AWS request signatures: version 4 in a header or a presigned URL, and version 2 in a presigned URL.
+"""Verification of AWS request signatures: version 4 in a header, and version 4 or 2 in a presigned URL or a form.
 
 `parse_signature` extracts the claim of a request. The caller looks up the secret of its access key, and then calls
 `Signature.verify`.
@@ -11,6 +11,7 @@ import calendar
 import hashlib
 import hmac
 import re
+from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import lru_cache
 from time import gmtime, strftime
@@ -26,6 +27,8 @@ UNSIGNED_PAYLOAD: Final = "UNSIGNED-PAYLOAD"
 SKEW_MAX_S: Final = 15 * 60
 EXPIRES_MAX_S: Final = 7 * 24 * 60 * 60
 V2_PARAMETERS: Final = ("AWSAccessKeyId", "Expires", "Signature")
+_FORM_V4_FIELDS: Final = ("x-amz-algorithm", "x-amz-credential", "x-amz-date", "x-amz-signature")
+_FORM_V2_FIELDS: Final = ("awsaccesskeyid", "signature")
 _TIME: Final = re.compile(r"([12][0-9]{3})(0[1-9]|1[0-2])([0-3][0-9])T([0-2][0-9])([0-5][0-9])([0-6][0-9])Z")
 _TIME_MAX_S: Final = 2**35  # beyond the year 3000
 _CREDENTIAL: Final = re.compile(r"(.+)/(([0-9]{8})/[!-.0-~]{0,64}/s3/aws4_request)")
@@ -92,6 +95,26 @@ def parse_signature(request: S3Request, now_s: float) -> Signature:
     if all(name in request.query for name in V2_PARAMETERS):
         return _from_v2_query(request, now_s)
     raise S3Error("AccessDenied", "The request has no signature.")
+
+
+def parse_form_signature(fields: Mapping[str, str]) -> Signature:
+    """Return the signature of a POST form's policy, in version 4 or 2. The policy has its own expiry time."""
+    is_version_4 = "signature" not in fields and any(name in fields for name in _FORM_V4_FIELDS)
+    required = ("policy", *(_FORM_V4_FIELDS if is_version_4 else _FORM_V2_FIELDS))
+    missing = [name for name in required if not fields.get(name)]
+    if len(missing) == len(required):
+        raise S3Error(
+            "AccessDenied", "Anonymous uploads are not allowed; a form needs a signed policy before its file."
+        )
+    if missing:
+        raise S3Error("InvalidArgument", f"The form needs these fields before its file: {', '.join(missing)}.")
+    if not is_version_4:
+        return Signature(fields["awsaccesskeyid"], fields["signature"], fields["policy"].encode())
+    credential = _CREDENTIAL.fullmatch(fields["x-amz-credential"])
+    if credential is None or fields["x-amz-algorithm"] != ALGORITHM:
+        raise S3Error("InvalidArgument", f"A form needs {ALGORITHM} and a credential KEY/DATE/REGION/s3/aws4_request.")
+    text = fields["policy"].encode()
+    return Signature(credential[1], fields["x-amz-signature"], text, fields["x-amz-date"], credential[2])
 
 
 def _from_header(request: S3Request, now_s: float) -> Signature:
