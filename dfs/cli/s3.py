@@ -89,7 +89,7 @@ def s3_command(
     To choose the credentials, set DFS_S3_ACCESS_KEY_ID and DFS_S3_SECRET_ACCESS_KEY, which get all rights on DIR, or
     use --credentials. /-/live and /-/ready answer health checks.
     """
-    from dfs.cli.cluster.encryption import check_keys_are_usable
+    from dfs.health.collector import check_keys_are_usable
     from dfs.net.parts import Kind
     from dfs.s3 import credentials, daemon
     from dfs.s3.context import Settings

@@ -10,10 +10,10 @@ from typing import Final
 
 from dfs.client import DfsClient
 from dfs.clock import SYSTEM_CLOCK, Deadline
-from dfs.config import ClusterConfig
-from dfs.errors import DfsError, NoQuorum
+from dfs.config import ClusterConfig, host_of, is_loopback
+from dfs.errors import Conflict, DfsError, NoQuorum
 from dfs.feature_level import LEVEL_TLS
-from dfs.formatting import count_text
+from dfs.formatting import count_text, names_text
 from dfs.health.observation import (
     Encryption,
     Observation,
@@ -180,3 +180,16 @@ def ask_encryption(
     known = {name: reply.accepts_plaintext for name, reply in replies.items() if isinstance(reply, TransportStatus)}
     unknown = tuple(name for name in nodes if name not in known)
     return Encryption(tuple(name for name in known if known[name]), unknown, len(nodes), True)
+
+
+def check_keys_are_usable(client: DfsClient, config: ClusterConfig | None) -> None:
+    """Raise `Conflict` if a node would refuse access keys because it accepts plaintext from the network."""
+    cluster = client.cluster_status()
+    exposed = {name for name, at in node_addresses(client, config, cluster).items() if not is_loopback(host_of(at))}
+    if not exposed or cluster.level < LEVEL_TLS:  # below that level, the masters refuse to create a key
+        return
+    if refusing := exposed.intersection(ask_encryption(client, config, cluster).plaintext_nodes):
+        raise Conflict(
+            f"access keys need encryption, but plaintext is accepted by {names_text(refusing)}; set encrypt = yes "
+            "in [cluster] on all machines, then restart the daemons one at a time"
+        )
