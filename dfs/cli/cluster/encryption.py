@@ -1,29 +1,14 @@
-"""Which nodes accept plaintext, for `dfs key create` and `dfs admin finish-upgrade`."""
+"""Which nodes accept plaintext, for `dfs admin finish-upgrade`."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 
 from dfs.client import DfsClient
-from dfs.config import ClusterConfig, host_of, is_loopback
-from dfs.errors import Conflict
-from dfs.feature_level import LEVEL_TLS
+from dfs.config import ClusterConfig
 from dfs.formatting import count_text, names_text
-from dfs.health.collector import TRANSPORT_TIMEOUT_S, ask_encryption, node_addresses
+from dfs.health.collector import TRANSPORT_TIMEOUT_S, node_addresses
 from dfs.net.messages import TransportStatus
-
-
-def check_keys_are_usable(client: DfsClient, config: ClusterConfig | None) -> None:
-    """Raise `Conflict` if a node would refuse access keys because it accepts plaintext from the network."""
-    cluster = client.cluster_status()
-    exposed = {name for name, at in node_addresses(client, config, cluster).items() if not is_loopback(host_of(at))}
-    if not exposed or cluster.level < LEVEL_TLS:  # below that level, the masters refuse to create a key
-        return
-    if refusing := exposed.intersection(ask_encryption(client, config, cluster).plaintext_nodes):
-        raise Conflict(
-            f"access keys need encryption, but plaintext is accepted by {names_text(refusing)}; set encrypt = yes "
-            "in [cluster] on all machines, then restart the daemons one at a time"
-        )
 
 
 def plaintext_connection_lines(client: DfsClient, config: ClusterConfig | None) -> Iterator[str]:

@@ -16,7 +16,6 @@ from typing import Any, Final
 import click
 
 from dfs.cli import output
-from dfs.cli.cluster.encryption import check_keys_are_usable
 from dfs.cli.context import Cli
 from dfs.cli.exit_codes import describe
 from dfs.cli.group import Command, SubcommandGroup, json_option, pass_cli
@@ -26,6 +25,7 @@ from dfs.client.keys import parse_rights
 from dfs.clock import SYSTEM_CLOCK
 from dfs.errors import DfsError, InvalidArgument, LocalError, NotFound, TargetExists
 from dfs.formatting import rough_duration, shell_quote
+from dfs.health.collector import check_keys_are_usable
 from dfs.net.messages import KeyRecord, KeyRights, KeyState
 from dfs.net.parts import TIME_MS_MAX
 from dfs.net.security.access_key import KEY_ID_SIZE

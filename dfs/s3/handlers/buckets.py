@@ -61,7 +61,7 @@ def _bucket_options(context: Context) -> list[Element]:
     except S3Error as error:
         if error.code not in ("EntityTooLarge", "MalformedXML"):
             raise
-        cause = "A PUT without a key creates a bucket; virtual-hosted-style addresses are not supported."
+        cause = "A PUT without a key creates a bucket; virtual-hosted addresses need the gateway option --domain."
         raise S3Error(error.code, f"{error.message} {cause}") from None
 
 
