@@ -83,6 +83,7 @@ COMMANDS: Final[dict[str, Entry]] = {
         ("mount", "mount", "Mount the cluster as a local file system."),
         ("umount", "mount", "Unmount the file system."),
         ("s3", "s3", "Serve the cluster's files to S3 clients."),
+        ("s3-check", "cluster.s3_check", "Find the keys in a listing that the S3 gateway cannot store."),
         ("web", "web", "Serve a dashboard and a file browser."),
         ("status", "cluster.status", "Show the health of masters and chunk servers."),
         ("fsck", "cluster.fsck", "Check for missing, under-replicated and corrupt chunks."),
