@@ -35,7 +35,7 @@ class Admission:
     def __init__(self, node: DfsClient, settings: Settings, buckets: BucketSettings) -> None:
         self._settings, self._buckets = settings, buckets
         self._accounts = Accounts(node, settings.credentials)
-        self._public = PublicAccess(self._accounts, buckets)
+        self._public = PublicAccess(self._accounts, buckets, settings.root)
         self._hosts = HostNames(settings.domains, settings.server_names)
         self._virtual_hosts = VirtualHosts(node, settings.root, settings.domains + settings.server_names)
 

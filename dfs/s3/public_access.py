@@ -8,6 +8,9 @@ from __future__ import annotations
 
 from typing import Final
 
+from dfs import paths
+from dfs.errors import NotFound
+from dfs.http.messages import require_thread
 from dfs.s3.accounts import Account, Accounts
 from dfs.s3.bucket_settings import BucketSettings, SettingTable
 from dfs.s3.protocol.bucket_policy import (
@@ -33,8 +36,8 @@ _ACTIONS: Final = {  # the operations that can be anonymous, and the action that
 class PublicAccess:
     """A new policy applies at once, because a refusal never rests on cached settings. Thread-safe."""
 
-    def __init__(self, accounts: Accounts, buckets: BucketSettings) -> None:
-        self._accounts, self._buckets = accounts, buckets
+    def __init__(self, accounts: Accounts, buckets: BucketSettings, root: str) -> None:
+        self._accounts, self._buckets, self._root = accounts, buckets, root
 
     def authorize(self, request: S3Request, operation: str) -> Account:
         """Return the account that an anonymous request acts as, or raise `S3Error`."""
@@ -44,6 +47,8 @@ class PublicAccess:
         name = request.query.get("prefix", "") if operation.startswith("ListObjects") else request.key
         account = self._grantor(request.bucket, action, name) if action else None
         if account is None:
+            if action == GET_OBJECT and self._is_visibly_missing(request.bucket, request.key):
+                raise S3Error("NoSuchKey", "The key does not exist.")
             raise anonymous_denied()
         if any(parameter.startswith("response-") for parameter in request.query):
             # A link could otherwise make a browser run a stored file as a page.
@@ -59,13 +64,25 @@ class PublicAccess:
         policy = self._buckets.read(bucket).get("policy")
         return bool(policy and stored_policy(policy.content, bucket).grants and self._active(policy.key_id))
 
-    def _grantor(self, bucket: str, action: str, name: str) -> Account | None:
-        def decide(settings: SettingTable) -> Account | None:
-            policy = settings.get("policy")
-            is_allowed = policy is not None and stored_policy(policy.content, bucket).allows(action, name)
-            return self._active(policy.key_id) if policy and is_allowed else None
+    def _is_visibly_missing(self, bucket: str, key: str) -> bool:
+        """Whether a key does not exist, and an anonymous listing could show that."""
+        if lister := self._decide(self._buckets.cached(bucket), bucket, LIST_BUCKET, key):
+            require_thread()
+            try:
+                lister.client.objects(paths.join(self._root, bucket)).stat(key)
+            except NotFound:
+                return True
+        return False
 
-        return decide(self._buckets.cached(bucket)) or decide(self._buckets.read(bucket))
+    def _grantor(self, bucket: str, action: str, name: str) -> Account | None:
+        account = self._decide(self._buckets.cached(bucket), bucket, action, name)
+        return account or self._decide(self._buckets.read(bucket), bucket, action, name)
+
+    def _decide(self, settings: SettingTable, bucket: str, action: str, name: str) -> Account | None:
+        policy = settings.get("policy")
+        if policy is None or not stored_policy(policy.content, bucket).allows(action, name):
+            return None
+        return self._active(policy.key_id)
 
     def _active(self, key_id: bytes) -> Account | None:
         try:

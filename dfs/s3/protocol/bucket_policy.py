@@ -84,7 +84,7 @@ def _grants(statement: object, bucket: str) -> Iterator[tuple[str, str]]:
         raise _not_enforced("an Effect other than Allow")
     if statement["Principal"] not in _EVERYONE:
         raise _not_enforced("a Principal other than *")
-    resources = {_below(bucket, resource) for resource in _strings(statement["Resource"], "Resource")}
+    resources = {rest for resource in _strings(statement["Resource"], "Resource") for rest in _below(bucket, resource)}
     condition = statement.get("Condition", {})
     for action in {_action(name) for name in _strings(statement["Action"], "Action")}:
         if condition != {} and action != LIST_BUCKET:
@@ -105,12 +105,14 @@ def _action(name: str) -> str:
     return _ACTIONS[name.lower()]
 
 
-def _below(bucket: str, resource: str) -> str:
-    """Return what follows the bucket in a resource: nothing, or a slash and a pattern for keys."""
+def _below(bucket: str, resource: str) -> tuple[str, ...]:
+    """Return what follows the bucket in a resource: nothing, a slash and a pattern for keys, or both."""
+    if resource == _ARN + "*":
+        return "", "/*"
     head, slash, keys = resource.partition("/")
-    if head != _ARN + bucket:
+    if head not in (_ARN + bucket, _ARN + "*"):
         raise _malformed(f"the resource {resource[:100]!r} is not {_ARN}{bucket} or below it")
-    return slash + keys
+    return (slash + keys,)
 
 
 def _prefixes(condition: object) -> list[str]:

@@ -87,6 +87,12 @@ def test_a_listing_stays_below_its_prefix_and_does_not_name_the_access_key(gatew
     ) == {403}
 
 
+def test_a_key_that_can_be_listed_but_not_read_is_reported_missing(gateway, s3, bucket):
+    s3.put_bucket_policy(Bucket=bucket, Policy=policy(bucket, "other/*", "pub/*"))
+    expected = {"GET /pub/a": 403, "GET /pub/none": 404, "GET /private/none": 403}
+    assert statuses(gateway, bucket, *expected) == expected
+
+
 def test_snapshots_and_unfinished_uploads_are_never_public(gateway, s3, client, bucket):
     client.snapshots.create(f"/{bucket}/pub", "s")
     upload = s3.create_multipart_upload(Bucket=bucket, Key="pub/new")["UploadId"]

@@ -101,5 +101,10 @@ def test_a_policy_may_have_a_byte_order_mark(encoding):
     assert parse_policy(text(READ).encode(encoding), "b").allows(GET_OBJECT, "k")
 
 
+def test_a_wildcard_can_stand_for_the_bucket():
+    everything, some = (parsed(READ | {"Resource": f"arn:aws:s3:::{it}"}) for it in ("*", "*/pub/*"))
+    assert [policy.allows(GET_OBJECT, key) for policy in (everything, some) for key in ("pub/k", "k")] == [1, 1, 1, 0]
+
+
 def test_the_policy_of_a_renamed_bucket_allows_nothing():
     assert [stored_policy(text(READ).encode(), name).allows(GET_OBJECT, "k") for name in ("b", "c")] == [True, False]
