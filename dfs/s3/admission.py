@@ -7,20 +7,24 @@ effect, so the caller can repeat them in a thread.
 from __future__ import annotations
 
 import time
+from dataclasses import replace
 from typing import Final
 
+from dfs import paths
 from dfs.client import DfsClient
 from dfs.http.messages import Request
-from dfs.s3.accounts import Accounts, KeyRefused
+from dfs.s3.accounts import Account, Accounts, KeyRefused
 from dfs.s3.bucket_settings import BucketSettings
 from dfs.s3.context import Context, Settings
 from dfs.s3.handlers.policies import check_canned_acl
-from dfs.s3.operations import Operation, select_operation
+from dfs.s3.operations import Operation, check_headers, select_operation
 from dfs.s3.protocol.errors import S3Error
+from dfs.s3.protocol.form import read_form
 from dfs.s3.protocol.host_names import HostNames
 from dfs.s3.protocol.payload import Payload
+from dfs.s3.protocol.post_object import form_request, is_form
 from dfs.s3.protocol.request import S3Request, adopt_query_headers, parse_request
-from dfs.s3.protocol.signature import ChunkSigner, Signature, is_signed, parse_signature
+from dfs.s3.protocol.signature import ChunkSigner, Signature, is_signed, parse_form_signature, parse_signature
 from dfs.s3.protocol.virtual_hosts import VirtualHosts
 from dfs.s3.public_access import PublicAccess, anonymous_denied
 from dfs.s3.request_log import Trace
@@ -50,7 +54,7 @@ class Admission:
     def route(self, trace: Trace) -> S3Request:
         """Parse a request. If it has an origin, look up the CORS rules now, so that any response can use them."""
         request = self.parse(trace)
-        if request.method != "POST" and not is_signed(request):  # a form has its signature in its body
+        if not (is_signed(request) or is_form(request)):  # a form has its signature in its body
             trace.http.claim(ANONYMOUS)
         if "origin" in request.headers and request.bucket:
             self._buckets.cached(request.bucket)
@@ -64,9 +68,34 @@ class Admission:
 
     def admit(self, trace: Trace, request: S3Request) -> tuple[Operation, Context]:
         """Authenticate a request and select its operation; raise `S3Error`, `DfsError` or `ShareFull`."""
+        if is_form(request):
+            return self._admit_form(trace, request)
         if not is_signed(request):
             return self._admit_anonymous(trace, request)
         signature = self.identify(trace, request)
+        account = self._authenticate(trace, signature)
+        adopt_query_headers(request)
+        self._virtual_hosts.check(request)
+        operation = select_operation(request)
+        trace.operation = operation.name
+        if operation.name in _STORING and not trace.http.has_length:
+            raise S3Error("MissingContentLength", "The request needs a Content-Length header.")
+        return operation, self._context(trace, request, account, signature)
+
+    def _admit_form(self, trace: Trace, request: S3Request) -> tuple[Operation, Context]:
+        operation = select_operation(request)
+        trace.operation = operation.name
+        form = read_form(trace.http)
+        trace.request = replace(request, key=form.fields.get("key", "")[: paths.PATH_SIZE_MAX])  # for the logs
+        signature = parse_form_signature(form.fields)
+        trace.claimed_key = self._accounts.claimed_key(signature.key_id)
+        account = self._authenticate(trace, signature)
+        self._virtual_hosts.check(request)
+        put = form_request(request, form, "https" if trace.http.is_tls else "http", arrival_s(trace.http))
+        check_headers(put, operation)
+        return operation, self._context(trace, put, account, signature)
+
+    def _authenticate(self, trace: Trace, signature: Signature) -> Account:
         try:
             account = self._accounts.authenticate(signature)
         except KeyRefused as error:
@@ -74,16 +103,13 @@ class Admission:
             raise
         trace.key, trace.is_authenticated = account.record, True
         trace.http.claim(account.record.key_id)
-        adopt_query_headers(request)
-        self._virtual_hosts.check(request)
-        operation = select_operation(request)
-        trace.operation = operation.name
-        if operation.name in _STORING and not trace.http.has_length:
-            raise S3Error("MissingContentLength", "The request needs a Content-Length header.")
+        return account
+
+    def _context(self, trace: Trace, request: S3Request, account: Account, signature: Signature) -> Context:
         trace.payload = Payload(request.headers, request.body, signature.chunk_signer(account.secret))
         context = Context(request, account, trace.payload, self._settings, self._buckets, self._public)
         check_canned_acl(context)
-        return operation, context
+        return context
 
     def _admit_anonymous(self, trace: Trace, request: S3Request) -> tuple[Operation, Context]:
         trace.is_anonymous = True

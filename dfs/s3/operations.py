@@ -18,6 +18,7 @@ from dfs.s3.handlers import (
     configurations,
     cors,
     deletes,
+    forms,
     lifecycle,
     listings,
     multipart,
@@ -84,6 +85,7 @@ OPERATIONS: Final = (  # for each method and target, the most specific operation
     ),
     Operation("DeleteBucket", "DELETE", "bucket", buckets.delete_bucket),
     Operation("DeleteObjects", "POST", "bucket", deletes.delete_objects, ("delete",)),
+    Operation("PostObject", "POST", "bucket", forms.post_object),
     Operation("GetBucketLocation", "GET", "bucket", buckets.get_bucket_location, ("location",)),
     Operation("GetBucketVersioning", "GET", "bucket", buckets.get_bucket_versioning, ("versioning",)),
     Operation("GetBucketAcl", "GET", "bucket", policies.get_acl, ("acl",)),
@@ -170,7 +172,7 @@ def select_operation(request: S3Request) -> Operation:
     else:
         raise not_implemented(f"this {request.method} request")
     _check_parameters(request, operation)
-    _check_headers(request, operation)
+    check_headers(request, operation)
     check_version_id(request.query.get("versionId"))
     if target != "service":
         check_bucket(request.bucket)
@@ -194,7 +196,8 @@ def _check_parameters(request: S3Request, operation: Operation) -> None:
         raise not_implemented(f"the subresource {min(unknown)!r} in a {request.method} request")
 
 
-def _check_headers(request: S3Request, operation: Operation) -> None:
+def check_headers(request: S3Request, operation: Operation) -> None:
+    """Refuse the headers, or the fields of a form, that ask for a feature that dfs lacks."""
     missing: tuple[str, ...] = _MISSING_FEATURES
     if operation.name == "PutObject" and not _is_whole(request.headers.get("content-range", "")):
         missing += ("content-range",)  # a resumed upload would replace the object with its last piece

@@ -434,11 +434,6 @@ def test_a_virtual_hosted_request_does_not_reach_another_bucket(gateway, s3, buc
     assert keys_in(s3, bucket) == ["a", "b"]
 
 
-def test_a_post_form_is_not_implemented(gateway, bucket):
-    form = {"Content-Type": "multipart/form-data; boundary=b"}
-    assert gateway.send("POST", f"/{bucket}", b"--b--", form)[:2] == (501, "NotImplemented")
-
-
 def test_bad_credentials_are_refused(gateway, credentials, bucket):
     assert gateway.send("GET", f"/{bucket}")[:2] == (403, "AccessDenied")
     assert gateway.send_signed(Credentials(credentials.access_key, "x"), "GET", "/")[1] == "SignatureDoesNotMatch"

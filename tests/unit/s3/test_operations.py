@@ -33,6 +33,7 @@ def test_no_operation_of_s3_is_taken_for_another():
         target += ("&" if "?" in target else "?") + "&".join(query)
         found[name] = selected(operation["http"]["method"], target, headers)
     del found["ListDirectoryBuckets"]  # differs from ListBuckets only in the host name
+    found["PostObject"] = found.pop("WriteGetObjectResponse")  # a POST to a bucket; the model has no forms
     for name, result in found.items():
         expected = name.replace("LifecycleConfiguration", "Lifecycle")  # two names of one request
         assert result in (expected, "NotImplemented") or ("Bucket" in result and result.endswith("Configuration")), name
