@@ -41,6 +41,7 @@ from dfs.net.security.handshake import Handshake, Role
 from dfs.raft.storage.records import Kind, Replay, encode_head, encode_record, parse_head
 from dfs.raft.wire import Ping, RequestVote, decode_body, encode_raft, join_bodies
 from dfs.system.syscalls import memfd_create
+from tests.support.fuzz.browser_targets import BROWSER_TARGETS
 from tests.support.fuzz.file_targets import FILE_TARGETS, Target
 from tests.support.fuzz.key_targets import KEY_TARGETS
 from tests.support.fuzz.s3_operator_targets import S3_OPERATOR_TARGETS
@@ -293,7 +294,11 @@ TARGETS: dict[str, Target] = {
     **KEY_TARGETS,
     **TLS_TARGETS,
     **S3_TARGETS,
+<<<<<<< ours
     **S3_OPERATOR_TARGETS,
+=======
+    **BROWSER_TARGETS,
+>>>>>>> theirs
 }
 
 
