@@ -294,11 +294,8 @@ TARGETS: dict[str, Target] = {
     **KEY_TARGETS,
     **TLS_TARGETS,
     **S3_TARGETS,
-<<<<<<< ours
     **S3_OPERATOR_TARGETS,
-=======
     **BROWSER_TARGETS,
->>>>>>> theirs
 }
 
 
