@@ -8,16 +8,18 @@ from __future__ import annotations
 import contextlib
 import math
 from collections.abc import Sequence
-from typing import TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
 from dfs.client.appender import Appender, finish_appending
 from dfs.client.calls.attributes import creator, with_creator
 from dfs.client.calls.locks import LockHolder
 from dfs.client.legacy.merging import InlineMerge, random_page
 from dfs.client.plan import ServerHealth
+from dfs.client.read.adoption import adopt
 from dfs.client.read.chunks import ReplicaReader
 from dfs.client.read.download import Download
 from dfs.client.read.local_replicas import LocalReplicas
+from dfs.client.read.open_file import DfsFile
 from dfs.client.rpc.connections import READ_RULES, ChannelPool, ClusterAccess, ForkGuard, ReadRules
 from dfs.client.rpc.interceptors import Interceptor
 from dfs.client.rpc.master_addresses import address_file
@@ -30,6 +32,9 @@ from dfs.errors import DfsError
 from dfs.feature_level import LEVEL_EXTENT_PAGES
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus, NewAttributes
+
+if TYPE_CHECKING:
+    from dfs.client.rpc.leader_channel import LeaderChannel
 
 PARALLEL = 4  # default number of chunks read concurrently
 T = TypeVar("T", bound=m.Message)
@@ -69,16 +74,26 @@ class Core(Caller):
         self.upload = Upload(self.masters, self.calls, timeout_s, writer, reserve, parallel, not access.old_clients)
         self.download = Download(self.masters, self.pool, self.reader, timeout_s, parallel, self.stale_ms)
         self._merge = InlineMerge(self.download, self.upload)
+        self._leader_channel: LeaderChannel | None = None
 
     ask = Caller._ask
     change = Caller._change
     has_feature_level = Caller._has_feature_level
+    knows_feature_level = Caller._knows_feature_level
     require_attributes = Caller._require_attributes
 
     def look(self, message: m.Message, reply: type[T]) -> T:
         """Send a read request to the leader, or to any master if this client allows stale reads."""
         ask = self.masters.call_any if self.stale_ms else self.masters.call
         return ask(message, reply, Deadline.after(self.timeout_s))
+
+    def leader_channel(self) -> LeaderChannel:
+        """Return the fast path for read requests from the running event loop. It bypasses the interceptors."""
+        if self._leader_channel is None:
+            from dfs.client.rpc.leader_channel import LeaderChannel  # noqa: PLC0415 - loads `asyncio`
+
+            self._leader_channel = LeaderChannel(self.masters, self.key)
+        return self._leader_channel
 
     def new_attributes(self, attributes: NewAttributes | None) -> NewAttributes:
         """Return the attributes for a new file or directory; the owner defaults to the user of this process."""
@@ -93,6 +108,10 @@ class Core(Caller):
         return Appender(
             self.masters, self.pool, path, timeout_s=self.timeout_s, create=create, identity=identity, inode=inode
         )
+
+    def adopt(self, file: DfsFile) -> DfsFile:
+        """Return a reader with this client's cluster secret for a sealed file that an access key has opened."""
+        return adopt(file, self.download, self.key)
 
     def merged(self, path: str, status: FileStatus) -> FileStatus:
         """Below feature level 3, merge some extents of a file that a write left fragmented. Return its status."""
@@ -115,3 +134,5 @@ class Core(Caller):
         finally:
             self.pool.close()
             self._local.close()
+            if self._leader_channel is not None:
+                self._leader_channel.close()

@@ -15,7 +15,9 @@ from dfs import paths
 from dfs.checksum import Buffer
 from dfs.client.namespace import NamespaceCalls, core_of
 from dfs.client.parallel import Cancellation, in_order
+from dfs.client.plan import located_in
 from dfs.client.read.open_file import DfsFile
+from dfs.client.read.versions import opening_request
 from dfs.client.write.upload import NO_CALL
 from dfs.client.writer import DfsWriter
 from dfs.clock import Deadline
@@ -102,13 +104,7 @@ class ObjectTree:
             reply = self._look(m.Stat(path, stale_ms, is_itself=True), m.StatReply)
         except (NotADirectory, LinkLoop):
             raise _missing(path) from None
-        status = reply.status
-        if key.endswith("/"):
-            is_empty = not status.file_count and not status.directory_count
-            is_key = S_ISDIR(status.mode) and is_directory_key(status.xattrs, is_empty=is_empty)
-        else:
-            is_key = S_ISREG(status.mode)
-        if status.path != path or not is_key:
+        if not _is_object(key, path, reply.status):
             raise _missing(path)
         return reply
 
@@ -285,6 +281,41 @@ class ObjectTree:
             max(0, version),
             self._depth,
         )
+
+
+async def try_stat(client: NamespaceCalls, root: str, key: str) -> FileStatus | None:
+    """`ObjectTree.stat` for an event loop. Return None unless one request settles it; then call that method."""
+    core = core_of(client)
+    if not core.knows_feature_level(LEVEL_OBJECTS):
+        return None
+    path = ObjectTree(client, root).path_of(key)
+    reply = await core.leader_channel().ask(m.Stat(path, 0, is_itself=True), m.StatReply)
+    return reply.status if reply and not reply.is_open and _is_object(key, path, reply.status) else None
+
+
+async def try_open(client: NamespaceCalls, root: str, key: str) -> DfsFile | None:
+    """`ObjectTree.open` for an event loop. Return None unless one request settles it; then call that method.
+
+    Reads of the file block as usual.
+    """
+    core = core_of(client)
+    if not core.knows_feature_level(LEVEL_OBJECTS) or key.endswith("/"):
+        return None
+    path = ObjectTree(client, root).path_of(key)
+    reply = await core.leader_channel().ask(opening_request(path), m.LocateReply)
+    if reply is None or reply.tail or not _is_object(key, path, reply.status):
+        return None
+    return core.download.assume(path, reply.status, located_in(reply), retain=True)
+
+
+def _is_object(key: str, path: str, status: FileStatus) -> bool:
+    """Whether the entry that a lookup of `path` has found is the key's object. After a symbolic link, it is not."""
+    if status.path != path:
+        return False
+    if not key.endswith("/"):
+        return S_ISREG(status.mode)
+    is_empty = not status.file_count and not status.directory_count
+    return S_ISDIR(status.mode) and is_directory_key(status.xattrs, is_empty=is_empty)
 
 
 def _relative(start: str | None, above: str) -> str | None:

@@ -136,9 +136,9 @@ class Download:
         version = self._version(path, retain=retain).open(wanted, count)
         return self._file(version, ExtentTable(located_in(version.first) if version.first else [], version.page))
 
-    def assume(self, path: str, status: FileStatus, cached: list[Located]) -> DfsFile:
+    def assume(self, path: str, status: FileStatus, cached: list[Located], *, retain: bool = False) -> DfsFile:
         """Open the version of `status`, of which some extents are known, without a request."""
-        version = self._version(path, retain=False).assume(status)
+        version = self._version(path, retain=retain).assume(status)
         return self._file(version, ExtentTable(cached, version.page))
 
     def successor(self, file: DfsFile, path: str, status: FileStatus, written: Iterable[range]) -> DfsFile:

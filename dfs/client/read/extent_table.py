@@ -40,6 +40,10 @@ class ExtentTable:
             index = bisect_right(self._cached, offset, key=_OFFSET)
             return self._cached[index - 1] if index and offset < self._cached[index - 1].end else None
 
+    def all_cached(self) -> list[Located]:
+        with self._lock:
+            return self._cached.copy()
+
     def find(self, offset: int) -> Located:
         """Return the extent that contains `offset`, which must be in the file. Errors of `locate` propagate."""
         return self.cached(offset) or self.fetch(

@@ -295,6 +295,11 @@ def sealed_size_of(file: DfsFile) -> int:
     return file._sealed_size
 
 
+def known_extents(file: DfsFile) -> list[Located]:
+    """Return the extents that can be read without a request to the masters, in order."""
+    return file._table.all_cached()
+
+
 def extent_at(file: DfsFile, offset: int) -> Located:
     """Return the extent that contains `offset`, which must be below the sealed size."""
     return file._table.find(offset)

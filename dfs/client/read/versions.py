@@ -171,5 +171,10 @@ class FileVersion:
         return self.masters.call(message, m.LocateReply, deadline)
 
 
+def opening_request(path: str) -> m.Locate:
+    """Return the request that `FileVersion.open` sends by default."""
+    return m.Locate(path, takes_inline=True, knows_holes=True, offset=0, length=len(WHOLE_FILE), retain=True)
+
+
 def _end_of(page: m.LocateReply) -> int:
     return page.first_offset + sum([extent.length for extent in page.extents])

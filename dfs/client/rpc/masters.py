@@ -161,6 +161,10 @@ class Masters:
         """The addresses of the current masters, as far as they are known."""
         return self.known.current
 
+    def current_leader(self) -> str | None:
+        """Return the leader's address, or None if a `call` must first find it or refresh the masters' addresses."""
+        return self._leader if time.monotonic() < self._refresh_at_s else None
+
     def refresh(self) -> None:
         """Ask the leader for the current masters, if a connection to it is idle. A failure is ignored."""
         address = self._leader
@@ -638,6 +642,10 @@ class Caller:
         """Return whether the cluster has reached a feature level. Only a positive result is cached."""
         if self._known_level < level:
             self._known_level = self._ask(m.GetClusterStatus(), m.GetClusterStatusReply).level
+        return self._known_level >= level
+
+    def _knows_feature_level(self, level: int) -> bool:
+        """Return whether `_has_feature_level` would return True without a request."""
         return self._known_level >= level
 
     def _require_attributes(self) -> None:

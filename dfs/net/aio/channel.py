@@ -442,6 +442,13 @@ class AioChannel:
         """Whether the connection is closed or closing."""
         return not self._connection.is_open
 
+    async def wait_closed(self) -> None:
+        await asyncio.shield(self._connection.closed)
+
+    def abort(self) -> None:
+        """Close the connection at once, without sending what is queued. The outstanding calls fail."""
+        self._connection.fail(ConnectionFailed(f"the connection to {self.address} was closed"))
+
     async def close(self) -> None:
         """Close the connection and fail the outstanding calls. This is idempotent."""
         self._connection.close()

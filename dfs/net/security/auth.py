@@ -207,8 +207,13 @@ def sign_token(key: ClusterKey, handle: ChunkHandle, rights: Rights, expires_ms:
     """Return a token that grants `rights` on one chunk until `expires_ms` (milliseconds since 1970)."""
     if len(handle) != ID_SIZE:
         raise ValueError(f"a chunk handle must be {ID_SIZE} bytes, got {len(handle)}")
+    return sign_token_with(key.token_key, handle, rights, expires_ms)
+
+
+def sign_token_with(token_key: bytes, handle: ChunkHandle, rights: Rights, expires_ms: int) -> bytes:
+    """Like `sign_token`, with any of `ClusterKey.token_keys`."""
     fields = _TOKEN_FIELDS.pack(_TOKEN_FORMAT, int(rights), min(expires_ms, _EXPIRES_MAX_MS))
-    return fields + _token_mac(key.token_key, fields, handle)
+    return fields + _token_mac(token_key, fields, handle)
 
 
 def joint_handle(handles: Iterable[ChunkHandle]) -> ChunkHandle:

@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 from dfs.errors import TokenExpired, TokenInvalid
 from dfs.ids import ID_SIZE, ChunkHandle, id_text
 from dfs.net.security.access_key import KEY_ID_SIZE
-from dfs.net.security.auth import TOKEN_MAC_SIZE, ClusterKey, bad_signature
+from dfs.net.security.auth import TOKEN_MAC_SIZE, ClusterKey, Rights, bad_signature, sign_token_with
 from dfs.net.security.caller import Caller
 
 KEY_TOKEN_PREFIX: Final = b"\x02"  # the format byte
@@ -112,6 +112,21 @@ def check_key_token(key: ClusterKey, token: bytes, handle: ChunkHandle, operatio
     if now_ms >= expires_ms:
         raise TokenExpired(f"{_shown(handle)} expired {(now_ms - expires_ms) / 1000:.1f} s ago; locate the file again")
     return Grant(key_id, generation, body[_FIELDS.size :], keys)
+
+
+def exchange_read_token(key: ClusterKey, token: bytes, handle: ChunkHandle, extension_ms: int) -> bytes | None:
+    """Return a node's token in place of a key's token that permits reading a whole chunk; None for any other token.
+
+    The expiry and the signing key follow the master's, so this machine's clock and current secret do not matter.
+    """
+    body, mac = token[:-TOKEN_MAC_SIZE], token[-TOKEN_MAC_SIZE:]
+    if len(body) != _FIELDS.size:  # a scope restricts the token to part of the chunk
+        return None
+    _, operation, expires_ms, _, _ = _FIELDS.unpack(body)
+    for token_key in key.token_keys if operation == Operation.READ else ():
+        if hmac.compare_digest(mac, _token_mac(token_key, handle, body)):
+            return sign_token_with(token_key, handle, Rights.READ, expires_ms + extension_ms)
+    return None
 
 
 def sign_receipt(key: ClusterKey, key_id: bytes, handle: ChunkHandle) -> bytes:
