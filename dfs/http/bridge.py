@@ -5,11 +5,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Generator, Hashable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from typing import Any, Final, TypeAlias
 
 from dfs.http.body import Receive, RequestBody
 from dfs.http.limits import Limits
-from dfs.http.messages import Application, Request, Response, ShareFull
+from dfs.http.messages import Application, AsyncApplication, Piece, Request, Response, ShareFull
 from dfs.http.protocol import RECEPTION, Reception
 from dfs.http.proxies import Network, client_address
 from dfs.http.slots import Slots
@@ -27,6 +28,7 @@ class Bridge:
 
     def __init__(self, application: Application, limits: Limits, proxies: Sequence[Network] = ()) -> None:
         self._application, self._limits, self._proxies = application, limits, proxies
+        self._begin = application.begin if isinstance(application, AsyncApplication) else None
         self._threads = ThreadPoolExecutor(limits.requests, "dfs-http")
         self.slots = Slots(limits.requests, limits.queued)
         self.shares = Slots(limits.share_requests, limits.share_queued)
@@ -63,7 +65,7 @@ class Bridge:
             try:
                 if has_waited and exchange.reception.peer.has_closed:
                     return False  # the client has given up, and this request must not overtake its later ones
-                response = await loop.run_in_executor(self._threads, self._application.handle, request)
+                response = await self._handle(request)
             except ShareFull as full:
                 share, has_waited = full.share, True
             else:
@@ -74,6 +76,12 @@ class Bridge:
             if not await self.shares.wait(until_s, share):
                 return False
             exchange.share = share
+
+    async def _handle(self, request: Request) -> Response:
+        outcome = await self._begin(request) if self._begin else partial(self._application.handle, request)
+        if isinstance(outcome, Response):
+            return outcome
+        return await asyncio.get_running_loop().run_in_executor(self._threads, outcome)
 
 
 class _Exchange:
@@ -96,27 +104,27 @@ class _Exchange:
     async def respond(self, request: Request, response: Response) -> None:
         self._body.abandon()
         headers = response.headers
-        if isinstance(response.body, bytes) and response.status not in (204, 304):
+        if isinstance(response.body, Piece) and response.status not in (204, 304):
             headers.setdefault("Content-Length", str(len(response.body)))
         if self._body.ends_connection:
             headers["Connection"] = "close"
         try:
             encoded = [(name.encode("latin-1"), value.encode("latin-1")) for name, value in headers.items()]
             await self._send({"type": "http.response.start", "status": response.status, "headers": encoded})
-            if isinstance(response.body, bytes):
+            if isinstance(response.body, Piece):
                 await self._write(b"" if request.method == "HEAD" else response.body, is_last=True)
             else:
                 await self._stream(response.body)
         finally:
-            if response.on_sent is not None:
-                response.on_sent(self._sent_size, self._is_sent)
+            if response.on_sent is not None:  # uvloop sends at the end of this iteration; do not delay that
+                asyncio.get_running_loop().call_soon(response.on_sent, self._sent_size, self._is_sent)
 
-    async def _write(self, data: bytes | memoryview, *, is_last: bool) -> None:
+    async def _write(self, data: Piece, *, is_last: bool) -> None:
         await self._send({"type": "http.response.body", "body": data, "more_body": not is_last})
         if not self.reception.peer.is_lost:
             self._sent_size, self._is_sent = self._sent_size + len(data), is_last
 
-    async def _stream(self, pieces: Generator[bytes, None, None]) -> None:
+    async def _stream(self, pieces: Generator[Piece, None, None]) -> None:
         """Send each piece while a thread produces the next. After an error, the server closes the connection."""
         loop, peer = asyncio.get_running_loop(), self.reception.peer
         ahead = loop.run_in_executor(self._threads, next, pieces, None)

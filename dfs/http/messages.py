@@ -7,7 +7,9 @@ import secrets
 import time
 from collections.abc import Callable, Generator, Hashable, Iterator
 from dataclasses import dataclass, field
-from typing import Protocol, TypeAlias
+from typing import Protocol, TypeAlias, runtime_checkable
+
+Piece: TypeAlias = bytes | memoryview  # of a response body; a view stays unchanged for as long as it is referred to
 
 
 class BodyIncomplete(Exception):
@@ -70,7 +72,7 @@ class Response:
 
     status: int = 200
     headers: dict[str, str] = field(default_factory=dict)
-    body: bytes | Generator[bytes, None, None] = b""
+    body: Piece | Generator[Piece, None, None] = b""
     on_sent: Callable[[int, bool], None] | None = None
 
 
@@ -84,6 +86,17 @@ class Application(Protocol):
         """Return the response to a request that got no slot in time. This must not block."""
 
     def close(self) -> None: ...
+
+
+Continuation: TypeAlias = Callable[[], Response]  # the rest of the work on a request, which needs a thread
+
+
+@runtime_checkable
+class AsyncApplication(Application, Protocol):
+    """An application that answers some requests without a thread."""
+
+    async def begin(self, request: Request) -> Response | Continuation:
+        """Do what is possible without blocking. This runs in the event loop, in place of `handle`."""
 
 
 ApplicationFactory: TypeAlias = Callable[[int], Application]  # takes the number of the worker; must be picklable

@@ -11,12 +11,12 @@ from typing import Final
 from dfs.client import DfsClient
 from dfs.errors import DfsError
 from dfs.http.auditing import DenialReporter, ForwardingClient, on_behalf_of
-from dfs.http.messages import BodyIncomplete, Request, Response, ShareFull
+from dfs.http.messages import BodyIncomplete, Continuation, Piece, Request, Response, ShareFull, WouldBlock
 from dfs.log import get_logger
 from dfs.s3.admission import Admission, arrival_s
 from dfs.s3.bucket_settings import BucketSettings
 from dfs.s3.context import Settings
-from dfs.s3.handlers import cors
+from dfs.s3.handlers import cors, reads
 from dfs.s3.metrics import Counters
 from dfs.s3.operations import PREFLIGHT
 from dfs.s3.protocol.documents import error_document
@@ -25,12 +25,13 @@ from dfs.s3.protocol.signature import parse_signature
 from dfs.s3.request_log import Trace
 
 _DENIALS: Final = ("AccessDenied", "InvalidAccessKeyId", "RequestTimeTooSkewed", "SignatureDoesNotMatch")
+_IN_EVENT_LOOP: Final = {"GetObject": reads.begin_get_object, "HeadObject": reads.begin_head_object}
 
 log = get_logger(__name__)
 
 
 class Gateway:
-    """A `dfs.http.messages.Application`. `node` is a client that holds the cluster secret; the gateway closes it."""
+    """An `AsyncApplication`. `node` is a client that holds the cluster secret; the gateway closes it."""
 
     def __init__(self, node: DfsClient, settings: Settings, counters: Counters, worker: int) -> None:
         self._node, self._settings, self._counters, self._worker = node, settings, counters, worker
@@ -51,19 +52,38 @@ class Gateway:
         error = S3Error("SlowDown", "The gateway or the access key has too many requests in progress.")
         return self._finish(trace, self._refuse(trace, error))
 
-    def handle(self, http: Request) -> Response:
-        trace = Trace(http)
+    async def begin(self, http: Request) -> Response | Continuation:
+        """Admit a GET or HEAD request in the event loop, and answer it there if one lookup is enough."""
+        if http.method not in ("GET", "HEAD"):
+            return partial(self.handle, http)
+        trace, headers = Trace(http), http.headers.copy()
         try:
-            with on_behalf_of(http):
-                response = self._run(trace)
+            operation, context = self._admission.admit(trace, self._admission.route(trace))
+            begin = _IN_EVENT_LOOP.get(operation.name)
+            outcome = await begin(context) if begin else partial(operation.run, context)
+        except WouldBlock:
+            http.headers = headers  # without those that admission has taken from the query
+            return partial(self.handle, http)
         except ShareFull:
             raise
-        except (S3Error, DfsError, BodyIncomplete) as error:
-            response = self._refuse(trace, _as_s3_error(error, trace))
-        except Exception:  # a bug, but the client still needs a response
-            log.exception("request_failed", operation=trace.operation, request_id=http.id)
-            failure = S3Error("InternalError", "The gateway failed; its log has the details under this request ID.")
-            response = self._refuse(trace, failure)
+        except Exception as error:  # noqa: BLE001 - the top of a request
+            outcome = self._failed(trace, error)
+        if isinstance(outcome, Response):
+            return self._finish(trace, outcome)
+        return partial(self._complete, trace, outcome)
+
+    def handle(self, http: Request) -> Response:
+        trace = Trace(http)
+        return self._complete(trace, partial(self._run, trace))
+
+    def _complete(self, trace: Trace, work: Continuation) -> Response:
+        try:
+            with on_behalf_of(trace.http):
+                response = work()
+        except ShareFull:
+            raise
+        except Exception as error:  # noqa: BLE001 - the top of a request
+            response = self._failed(trace, error)
         return self._finish(trace, response)
 
     def _run(self, trace: Trace) -> Response:
@@ -74,13 +94,21 @@ class Gateway:
         operation, context = self._admission.admit(trace, request)
         return operation.run(context)
 
+    def _failed(self, trace: Trace, error: Exception) -> Response:
+        """Return the response for the exception that is being handled."""
+        if isinstance(error, S3Error | DfsError | BodyIncomplete):
+            return self._refuse(trace, _as_s3_error(error, trace))
+        log.exception("request_failed", operation=trace.operation, request_id=trace.http.id)  # noqa: LOG004
+        failure = S3Error("InternalError", "The gateway failed; its log has the details under this request ID.")
+        return self._refuse(trace, failure)
+
     def _refuse(self, trace: Trace, error: S3Error) -> Response:
         trace.error = error.code
         if error.code in _DENIALS:
             self._denials.add(trace.http, trace.denial(self._settings.root, error.message))
         return error_document(error, trace.http.id)
 
-    def _traced(self, trace: Trace, pieces: Generator[bytes, None, None]) -> Generator[bytes, None, None]:
+    def _traced(self, trace: Trace, pieces: Generator[Piece, None, None]) -> Generator[Piece, None, None]:
         """Record the error that cuts a download short, such as the revocation of its key."""
         try:
             yield from pieces
@@ -92,10 +120,10 @@ class Gateway:
         response.headers["x-amz-request-id"] = trace.http.id
         if trace.request is not None:
             cors.add_headers(trace.request, response, self._buckets, self._settings)
-        size = len(response.body) if isinstance(response.body, bytes) else int(response.headers["Content-Length"])
+        size = len(response.body) if isinstance(response.body, Piece) else int(response.headers["Content-Length"])
         seconds = time.monotonic() - trace.http.began_s
         self._counters.record(self._worker, trace.operation, response.status, seconds, trace.received_size, size)
-        if not isinstance(response.body, bytes):
+        if not isinstance(response.body, Piece):
             response.body = self._traced(trace, response.body)
         if self._settings.logs_requests:
             response.on_sent = partial(trace.write, response.status)

@@ -3,12 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Generator, Iterator, Mapping
-from contextlib import ExitStack, contextmanager
-from typing import Final
+from contextlib import contextmanager
+from functools import partial
+from typing import Final, NoReturn
 
+from dfs import paths
 from dfs.client import DfsFile
+from dfs.client.namespace import core_of
+from dfs.client.objects import try_open, try_stat
+from dfs.client.read.open_file import inline_bytes
 from dfs.errors import NotFound
-from dfs.http.messages import Response
+from dfs.http.messages import Continuation, Response
+from dfs.net.blocking.stream import BufferPool
 from dfs.net.parts import FileStatus
 from dfs.s3.accounts import Account
 from dfs.s3.context import Context
@@ -19,11 +25,12 @@ from dfs.s3.protocol.metadata import STANDARD_HEADERS, Metadata, etag_of, is_val
 from dfs.s3.protocol.request import S3Request, parse_number
 
 PIECE_SIZE: Final = 2 * 1024 * 1024  # bytes read at a time; a download holds two pieces
-REOPEN_SIZE: Final = 512 * 1024  # from this many bytes on, `Account.reopen` saves more than its lookup costs
+REOPEN_SIZE: Final = 512 * 1024  # from this many bytes on, the data is read with the cluster secret
 PARTS_PAGE_MAX: Final = 1000
 ATTRIBUTES: Final = ("ETag", "Checksum", "ObjectParts", "StorageClass", "ObjectSize")
 CACHE_HEADERS: Final = ("cache-control", "expires")  # RFC 9110, section 15.4.5, requires them in a 304
 OVERRIDES: Final = {f"response-{name}": name for name in STANDARD_HEADERS}
+_BUFFERS: Final = BufferPool(PIECE_SIZE, 16)  # a new buffer costs a page fault for every 4 KiB
 
 
 def head_object(context: Context) -> Response:
@@ -32,35 +39,73 @@ def head_object(context: Context) -> Response:
         return _response(context.request, context.bucket.stat(context.request.key))[0]
 
 
+async def begin_head_object(context: Context) -> Response | Continuation:
+    """`head_object` for the event loop."""
+    request = context.request
+    _check_part_number(request)
+    try:
+        status = await try_stat(context.client, _bucket_path(context), request.key)
+    except NotFound:
+        return partial(_report_missing, context)
+    return partial(head_object, context) if status is None else _response(request, status)[0]
+
+
 def get_object(context: Context) -> Response:
     """Serve one version of a file: the status and the content come from the same lookup."""
     if context.request.key.endswith("/"):
         return head_object(context)
     _check_part_number(context.request)
-    with ExitStack() as stack:
-        with no_such_key(context):
-            file = stack.enter_context(context.bucket.open(context.request.key))
-        response, selected = _response(context.request, file.status)
-        if len(selected) >= REOPEN_SIZE and (reopened := context.account.reopen(file)) is not None:
-            file.close()
-            file = stack.enter_context(reopened)
-        first = file.read_at(selected.start, min(len(selected), PIECE_SIZE))  # an error can still get its own status
-        if len(first) == len(selected):
-            response.body = first
-        else:
-            response.body = _pieces(context.account, file, first, selected[len(first) :])
-            stack.pop_all()
-        return response
+    with no_such_key(context):
+        file = context.bucket.open(context.request.key)
+    return _download(context.account, file, *_response(context.request, file.status))
 
 
-def _pieces(account: Account, file: DfsFile, first: bytes, rest: range) -> Generator[bytes, None, None]:
+async def begin_get_object(context: Context) -> Response | Continuation:
+    """`get_object` for the event loop. Only content that is on chunk servers needs a thread."""
+    request = context.request
+    _check_part_number(request)
+    try:
+        file = await try_open(context.client, _bucket_path(context), request.key)
+    except NotFound:
+        return partial(_report_missing, context)
+    if file is None:
+        return partial(get_object, context)
+    response, selected = _response(request, file.status)
+    content = inline_bytes(file) if selected else b""
+    if content is None:
+        return partial(_download, context.account, file, response, selected)
+    response.body = bytes(content[selected.start : selected.stop])
+    return response
+
+
+def _bucket_path(context: Context) -> str:
+    return paths.join(context.settings.root, context.request.bucket)
+
+
+def _download(account: Account, file: DfsFile, response: Response, selected: range) -> Response:
+    """Add the body to a response. The first piece is read now, so that an error can still get its own status.
+
+    Reads at an offset start no readahead, so the file holds nothing that must be closed.
+    """
+    if len(selected) >= REOPEN_SIZE:
+        file = core_of(account.node).adopt(file)
+    first = _read_piece(file, selected)
+    response.body = first if len(first) == len(selected) else _pieces(account, file, first, selected[len(first) :])
+    return response
+
+
+def _pieces(account: Account, file: DfsFile, first: memoryview, rest: range) -> Generator[memoryview, None, None]:
     """Yield the content for as long as the access key is valid."""
-    with file:
-        yield first
-        del first
-        for offset in rest[::PIECE_SIZE]:
-            account.check_active()
-            yield file.read_at(offset, min(PIECE_SIZE, rest.stop - offset))
+    yield first
+    del first
+    for offset in rest[::PIECE_SIZE]:
+        account.check_active()
+        yield _read_piece(file, range(offset, rest.stop))
+
+
+def _read_piece(file: DfsFile, wanted: range) -> memoryview:
+    piece = _BUFFERS.take(min(len(wanted), PIECE_SIZE))
+    return piece[: file.readinto_at(wanted.start, piece)]
 
 
 def get_object_attributes(context: Context) -> Response:
@@ -113,8 +158,12 @@ def no_such_key(context: Context) -> Iterator[None]:
     try:
         yield
     except NotFound:
-        context.require_bucket()
-        raise S3Error("NoSuchKey", "The key does not exist.") from None
+        _report_missing(context)
+
+
+def _report_missing(context: Context) -> NoReturn:
+    context.require_bucket()
+    raise S3Error("NoSuchKey", "The key does not exist.") from None
 
 
 def _check_part_number(request: S3Request) -> None:
