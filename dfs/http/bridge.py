@@ -29,6 +29,7 @@ class Bridge:
     def __init__(self, application: Application, limits: Limits, proxies: Sequence[Network] = ()) -> None:
         self._application, self._limits, self._proxies = application, limits, proxies
         self._begin = application.begin if isinstance(application, AsyncApplication) else None
+        self._probe = application.probe if isinstance(application, AsyncApplication) else None
         self._threads = ThreadPoolExecutor(limits.requests, "dfs-http")
         self.slots = Slots(limits.requests, limits.queued)
         self.shares = Slots(limits.share_requests, limits.share_queued)
@@ -46,7 +47,9 @@ class Bridge:
         request = Request(scope["method"], path, query, headers, body, peer, scope["scheme"] == "https", exchange.claim)
         try:
             await body.prefetch()
-            if not await self._serve(request, exchange):
+            if self._probe and (response := self._probe(request)):
+                await exchange.respond(request, response)
+            elif not await self._serve(request, exchange):
                 await exchange.respond(request, self._application.overloaded(request))
         finally:
             body.abandon()

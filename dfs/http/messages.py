@@ -95,6 +95,9 @@ Continuation: TypeAlias = Callable[[], Response]  # the rest of the work on a re
 class AsyncApplication(Application, Protocol):
     """An application that answers some requests without a thread."""
 
+    def probe(self, request: Request) -> Response | None:
+        """Answer a health check, which needs no slot; return None for any other request. This must not block."""
+
     async def begin(self, request: Request) -> Response | Continuation:
         """Do what is possible without blocking. This runs in the event loop, in place of `handle`."""
 

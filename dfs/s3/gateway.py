@@ -13,15 +13,15 @@ from dfs.errors import DfsError
 from dfs.http.auditing import DenialReporter, ForwardingClient, on_behalf_of
 from dfs.http.messages import BodyIncomplete, Continuation, Piece, Request, Response, ShareFull, WouldBlock
 from dfs.log import get_logger
-from dfs.s3.admission import Admission, arrival_s
+from dfs.s3.admission import Admission
 from dfs.s3.bucket_settings import BucketSettings
 from dfs.s3.context import Settings
 from dfs.s3.handlers import cors, reads
+from dfs.s3.health import Health
 from dfs.s3.metrics import Counters
 from dfs.s3.operations import PREFLIGHT
 from dfs.s3.protocol.documents import error_document
 from dfs.s3.protocol.errors import S3Error, from_dfs
-from dfs.s3.protocol.signature import parse_signature
 from dfs.s3.request_log import Trace
 
 _DENIALS: Final = ("AccessDenied", "InvalidAccessKeyId", "RequestTimeTooSkewed", "SignatureDoesNotMatch")
@@ -38,17 +38,22 @@ class Gateway:
         self._forwarding, self._denials = ForwardingClient(node, None), DenialReporter(node)
         self._buckets = BucketSettings(self._forwarding, settings.root)
         self._admission = Admission(node, settings, self._buckets)
+        self._health = Health(node, settings)
 
     def close(self) -> None:
+        self._health.close()
         self._denials.close()
         self._admission.close()
         self._forwarding.close()
         self._node.close()
 
+    def probe(self, http: Request) -> Response | None:
+        return self._health.answer(http)
+
     def overloaded(self, http: Request) -> Response:
         trace = Trace(http)
         with suppress(S3Error):
-            trace.claimed_key = parse_signature(self._admission.parse(trace), arrival_s(http)).key_id
+            self._admission.identify(trace, self._admission.parse(trace))
         error = S3Error("SlowDown", "The gateway or the access key has too many requests in progress.")
         return self._finish(trace, self._refuse(trace, error))
 
