@@ -2,7 +2,7 @@
 
 The gateway holds the cluster secret to derive the secrets of access keys, which a signature check needs. It sends every
 request to the masters as the key that signed it, so the masters enforce the key's rights and its revocation. Only the
-data of a large download is read with the cluster secret, after the key has opened the file (`Account.reopen`).
+data of a large download is read with the cluster secret, after the key has opened the file (`Core.adopt`).
 
 Credentials that the operator chose differ only in the ID and the secret of the signature.
 """
@@ -17,8 +17,8 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Final
 
-from dfs.client import DfsClient, DfsFile
-from dfs.errors import ConfigError, DfsError, NotFound
+from dfs.client import DfsClient
+from dfs.errors import ConfigError, NotFound
 from dfs.http.auditing import ForwardingClient
 from dfs.http.messages import require_thread
 from dfs.net.messages import KeyRecord, KeyRights
@@ -61,24 +61,11 @@ class Account:
     def may_replace(self) -> bool:
         return bool(self.record.rights & KeyRights.WRITE)
 
-    def reopen(self, file: DfsFile) -> DfsFile | None:
-        """Open the version of a file that the key has opened, with the cluster secret; return None if it has changed.
-
-        Unlike a key, the cluster secret can read local replicas directly, and uses TLS only if the cluster requires it.
-        Chunk servers do not notice a revocation of the key during such reads, so call `check_active` between them.
-        """
-        try:
-            other = self.node.open(file.status.path)
-        except DfsError:
-            return None
-        first, second = ((it.inode, it.version, it.size, it.mtime_us) for it in (file.status, other.status))
-        if first == second:
-            return other
-        other.close()
-        return None
-
     def check_active(self) -> None:
-        """Raise `S3Error` if the key has been invalid for more than `RECORD_AGE_MAX_S`."""
+        """Raise `S3Error` if the key has been invalid for more than `RECORD_AGE_MAX_S`.
+
+        Chunk servers do not notice a revocation during reads with the cluster secret, so call this between them.
+        """
         if (now_s := time.monotonic()) - self.checked_s >= RECORD_AGE_MAX_S:
             record = self.node.keys.get(self.record.key_id)
             _require_active(record)

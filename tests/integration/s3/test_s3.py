@@ -19,7 +19,6 @@ from botocore.credentials import Credentials
 from botocore.exceptions import ClientError, IncompleteReadError
 
 from dfs.local.ports import free_ports
-from dfs.s3.accounts import Account
 from dfs.s3.uploads import expire_uploads
 from dfs.testing.cluster import ClusterUnderTest, wait_until
 from dfs.upload_names import upload_name
@@ -482,21 +481,6 @@ def test_a_download_ends_with_its_key(gateway, s3, bucket, client, end):
         getattr(client.keys, end)(end)
         with pytest.raises(IncompleteReadError):
             wait_until(lambda: not body.read(MIB), 30, "the download is cut off", interval_s=0.01)
-
-
-@pytest.mark.guarantee("S3 clients have only the rights of their key")
-def test_a_download_is_the_version_that_the_key_opened(client, credentials, bucket):
-    record, path = client.keys.get(bytes.fromhex(credentials.access_key)), f"/s3/{bucket}/k"
-    account = Account(record, credentials.secret_key, client.as_key(record), 0.0, client)
-    client.put(b"mine", path)
-    client.put(b"else", f"/{bucket}-secret")
-    with account.client, account.client.open(path) as file:
-        with account.reopen(file) as same:
-            assert same.read() == b"mine"
-        client.delete(path)
-        assert account.reopen(file) is None
-        client.symlink(f"/{bucket}-secret", path)
-        assert account.reopen(file) is None
 
 
 def test_a_file_under_record_append_can_be_copied(s3, bucket, client):
