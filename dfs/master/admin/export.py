@@ -102,7 +102,7 @@ _ATTRIBUTES = (
         lambda xattrs: {name: value.hex() for name, value in xattrs},
         lambda xattrs: tuple((name, bytes.fromhex(value)) for name, value in xattrs.items()),
     ),
-    *map(ExportField, ("mtime_rest_ns", "extra_links")),
+    *map(ExportField, ("mtime_rest_ns", "extra_links", "moved_us")),
 )
 _PAGED_KEYS = ("root_page", "extent_count", "layout_version")  # replace "extents" in a file with a paged list
 

@@ -14,7 +14,7 @@ from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import SetCalendar
 from dfs.master.state.handlers.calendar import plan_reset
-from dfs.master.state.operations.declarations import request
+from dfs.master.state.operations.declarations import read, request
 from dfs.master.state.operations.levels import require_level
 from dfs.master.state.operations.rights import NODE_ONLY
 from dfs.net import messages as m
@@ -27,19 +27,26 @@ log = get_logger(__name__)
 
 
 class TimeReset:
-    """Answers `ResetTime`."""
+    """Answers `ResetTime` and `GetTime`."""
 
     def __init__(self, state: MasterState, view: ClusterView, leadership: Leadership, key: ClusterKey) -> None:
         self._state, self._view, self._leadership, self._key = state, view, leadership, key
         self._clock = leadership.clock
 
     def component(self) -> Component:
-        return Component(handlers={m.ResetTime: self.reset}, on_applied=self.record_change)
+        return Component(
+            reads={m.GetTime: self._get_time}, handlers={m.ResetTime: self.reset}, on_applied=self.record_change
+        )
 
     def record_change(self, command: m.Message | None) -> None:
         """Drop samples from before the clocks were corrected. They would move the time ahead again on a new leader."""
         if type(command) is SetCalendar or (command is None and self._state.clock_offset_ms):
             self._clock.forget_ahead()
+
+    @read(m.GetTime, paths={}, rights=NODE_ONLY, is_counted=False)
+    def _get_time(self, _query: m.GetTime) -> m.Message:
+        """Unlike the leader's clock, this time does not follow a jump that no other node has confirmed."""
+        return m.GetTimeReply(self._leadership.now_ms() - self._state.clock_offset_ms)
 
     @request(m.ResetTime, paths={}, rights=NODE_ONLY, is_audited=True, is_counted=True)
     async def reset(self, message: m.ResetTime, context: RequestContext) -> m.Message:

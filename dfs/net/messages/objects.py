@@ -14,8 +14,9 @@ from dfs.ids import ChunkHandle
 from dfs.net import parts as p
 from dfs.net.messages.base import Message, Mutation, message
 
+RULES_XATTR: Final = p.BUCKET_XATTRS + "lifecycle"  # the lifecycle rules of a root; opaque to the masters
 COMPOSE_RANGES_MAX: Final = 10_000  # ranges in one ComposeFile
-DELETE_ENTRIES_MAX: Final = 1000  # entries in one DeleteMany
+DELETE_ENTRIES_MAX: Final = 1000  # entries in one DeleteMany or ExpireObjects
 OBJECTS_PAGE_MAX: Final = (
     1024  # entries and prefixes in a ListObjectsReply; a page of 1,000 needs one more to look ahead
 )
@@ -36,6 +37,16 @@ class DeletedEntry(p.Part, frozen=True, array_like=True, gc=False):
     path: str
     version: int = 0
     is_directory: bool = False
+
+
+class ExpiredEntry(DeletedEntry, frozen=True, array_like=True, gc=False):
+    """An entry that must still have `ctime_us`, and whose ancestors must not have been moved since `moved_before_us`.
+
+    Moving a directory (rename, exchange or undelete) gives its descendants new keys, but does not change their ctime.
+    """
+
+    ctime_us: int = 0
+    moved_before_us: int = 0
 
 
 @message(0x07A0)
@@ -128,3 +139,17 @@ class CheckPut(Message, frozen=True, array_like=True):
     replication: int = 0  # 0 = the cluster default
     overwrite: bool = False
     version: int = 0
+
+
+@message(0x0B21)
+class ExpireObjects(Mutation, frozen=True, array_like=True):
+    """Delete entries as DeleteMany does, except those that have changed, which fail with `Conflict`.
+
+    The whole request fails with `Conflict` unless `rules` is the value of the root's attribute `RULES_XATTR`. Needs
+    feature level 4. Reply: CommitManyReply.
+    """
+
+    entries: tuple[ExpiredEntry, ...]
+    root_depth: int
+    rules: bytes
+    skip_trash: bool = False

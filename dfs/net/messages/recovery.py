@@ -76,3 +76,13 @@ class ResetTimeReply(Message, frozen=True, array_like=True):
     ahead_ms: int = 0  # how far the cluster time was ahead of it; 0 if there was nothing to reset
     keys: tuple[str, ...] = ()  # the access keys that had expired only by the cluster time
     schedule_count: int = 0  # the snapshot schedules whose next snapshot is due earlier
+
+
+@message(0x0A82)
+class GetTime(Message, frozen=True, array_like=True):
+    """Ask for the time that a file would get if it were changed now. Needs a leader that supports feature level 4."""
+
+
+@message(0x0A83)
+class GetTimeReply(Message, frozen=True, array_like=True):
+    time_ms: int

@@ -81,7 +81,7 @@ class SharedRun(msgspec.Struct, frozen=True, array_like=True, gc=False):
     count: int
 
 
-class InodeRow(FullNodeRow, frozen=True, array_like=True, gc=False):
+class UnmovedRow(FullNodeRow, frozen=True, array_like=True, gc=False):
     """A file or directory as stored from feature level 3 on, which adds a nanosecond mtime and the link count."""
 
     mtime_rest_ns: int = 0
@@ -89,9 +89,15 @@ class InodeRow(FullNodeRow, frozen=True, array_like=True, gc=False):
     shared: SharedRun | None = None  # if set, the row stands for these entries, and only its `depth` is used
 
 
-def shared_row(depth: int, run: SharedRun) -> InodeRow:
+class InodeRow(UnmovedRow, frozen=True, array_like=True, gc=False):
+    """The form in which these rows are read. It is written only for a directory that was moved (feature level 4)."""
+
+    moved_us: int = 0
+
+
+def shared_row(depth: int, run: SharedRun) -> UnmovedRow:
     """Return the row for a run of shared entries at `depth`."""
-    return InodeRow(NodeRow(depth, "", 0, 0), shared=run)
+    return UnmovedRow(NodeRow(depth, "", 0, 0), shared=run)
 
 
 class InodeNodes(msgspec.Struct, frozen=True, array_like=True, tag=20):

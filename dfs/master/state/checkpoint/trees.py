@@ -16,6 +16,7 @@ from dfs.master.state.checkpoint.rows import (
     NodeRow,
     Nodes,
     SharedRun,
+    UnmovedRow,
     shared_row,
 )
 from dfs.master.state.checkpoint.shared_runs import RunDecoder, RunEncoder
@@ -77,8 +78,11 @@ def node_rows(parts: StateParts) -> Iterator[tuple[int, AnyNodeRow]]:
             if parts.level < LEVEL_INODES:
                 yield row_size, FullNodeRow(row, node.mtime_us % 1000, *more)
                 continue
+            if isinstance(node, Directory) and node.moved_us:
+                yield row_size, InodeRow(row, node.mtime_us % 1000, *more, node.mtime_rest_ns, moved_us=node.moved_us)
+                continue
             extra_links = node.link_count - 1 if isinstance(node, File) else 0
-            yield row_size, InodeRow(row, node.mtime_us % 1000, *more, node.mtime_rest_ns, extra_links)
+            yield row_size, UnmovedRow(row, node.mtime_us % 1000, *more, node.mtime_rest_ns, extra_links)
 
     trashed = (entry.node for _, entry in parts.trash.items())
     snapshots = (root for _, _, _, root in parts.snapshots.roots())
@@ -152,6 +156,8 @@ class TreeLoader:
             if isinstance(node, File):
                 node.link_count = full.extra_links + 1
                 self.parts.namespace.has_hard_links |= bool(full.extra_links)
+            else:
+                node.moved_us = full.moved_us
         if row.depth:
             check_name(row.name)
             require(self.last_names[-1] < row.name, "directory entries are out of order")

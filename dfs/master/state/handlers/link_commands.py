@@ -16,6 +16,7 @@ from dfs.master.state.handlers.tree_commands import (
     check_replaceable,
     existing,
     is_same_file,
+    mark_moved,
     modification_us,
     rest_ns,
     stat_reply,
@@ -123,6 +124,7 @@ def exchange(parts: StateParts, command: m.Exchange) -> m.StatReply:
 def _place(parts: StateParts, resolved: ResolvedPath, node: Node) -> None:
     parts.namespace.link(resolved, node, parts.now_us)
     node.ctime_us = parts.now_us
+    mark_moved(parts, node)
     parts.namespace.changed(resolved)
 
 

@@ -8,8 +8,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from functools import partial
 
+from msgspec.structs import replace
+
 from dfs import errors
-from dfs.feature_level import LEVEL_EMPTIED_DIRECTORIES, LEVEL_OBJECTS
+from dfs.feature_level import LEVEL_EMPTIED_DIRECTORIES, LEVEL_EXPIRY, LEVEL_OBJECTS
 from dfs.master.state import error_texts, file_extents
 from dfs.master.state.content import extent_tree, extents
 from dfs.master.state.content.extent_tree import Piece
@@ -33,7 +35,7 @@ from dfs.master.state.queries.files import require_content
 from dfs.master.state.tree.attributes import changed
 from dfs.master.state.tree.file_walk import entries_in
 from dfs.master.state.tree.namespace import ResolvedPath
-from dfs.master.state.tree.nodes import Directory, File, count_nodes, stored_size_of
+from dfs.master.state.tree.nodes import Directory, File, Node, count_nodes, node_below, stored_size_of
 from dfs.master.state.tree.quotas import Growth, growths
 from dfs.net import messages as m
 from dfs.net.directory_keys import is_stored
@@ -172,7 +174,7 @@ def _needs_to_delete_many(request: m.DeleteMany) -> Sequence[Need]:
     ] or [Need(WRITE)]
 
 
-def _deleted_or_pruned(command: m.DeleteMany) -> Sequence[str]:
+def _deleted_or_pruned(command: m.DeleteMany | m.ExpireObjects) -> Sequence[str]:
     depth = command.root_depth
     return list({path: None for entry in command.entries for path in (*_prunable(entry.path, depth), entry.path)})
 
@@ -192,8 +194,7 @@ def _deleted_root(command: m.DeleteMany) -> Sequence[str]:
     is_user_change=True,
 )
 def delete_many(parts: StateParts, command: m.DeleteMany) -> m.CommitManyReply:
-    if len(command.entries) > m.DELETE_ENTRIES_MAX:
-        raise errors.LimitExceeded(f"request has {len(command.entries)} entries, the limit is {m.DELETE_ENTRIES_MAX}")
+    _check_count(command.entries)
     for entry in command.entries:
         require_root(parts, entry.path, command.root_depth)
     pruner, failures, link_count = Pruner(parts, command.root_depth), [], 0
@@ -213,6 +214,11 @@ def delete_many(parts: StateParts, command: m.DeleteMany) -> m.CommitManyReply:
         except errors.DfsError as error:
             failures.append(FileFailure(index, error.code, error.message[:FAILURE_TEXT_MAX]))
     return m.CommitManyReply(tuple(failures))
+
+
+def _check_count(entries: Sequence[m.DeletedEntry]) -> None:
+    if len(entries) > m.DELETE_ENTRIES_MAX:
+        raise errors.LimitExceeded(f"request has {len(entries)} entries, the limit is {m.DELETE_ENTRIES_MAX}")
 
 
 def _require_no_objects(parts: StateParts, root: str, hidden: str) -> None:
@@ -241,3 +247,42 @@ def _delete(parts: StateParts, command: m.DeleteMany, entry: m.DeletedEntry, pru
     else:
         raise errors.NotFound(f"{shown(entry.path)} is not a {'directory' if entry.is_directory else 'regular file'}")
     return resolved
+
+
+@mutation(
+    m.ExpireObjects,
+    since=LEVEL_EXPIRY,
+    paths={"entries": LITERAL},
+    rights=Rights(lambda it: [Need(WRITE, entry.path, is_entry=True) for entry in it.entries] or [Need(WRITE)]),
+    seals=True,
+    changes={_deleted_or_pruned: Change.ENTRY},
+    shares=(),
+    is_user_change=True,
+)
+def expire_objects(parts: StateParts, command: m.ExpireObjects) -> m.CommitManyReply:
+    """Check all preconditions first, because deleting one entry changes the ctime of its directory and hard links."""
+    _check_count(command.entries)
+    unchanged, failures = [], []
+    for index, entry in enumerate(command.entries):
+        names = split(entry.path)
+        if not 0 <= command.root_depth < len(names):
+            raise errors.InvalidArgument(f"{shown(entry.path)} is not below a root of {command.root_depth} components")
+        root = node_below(parts.namespace.root, names[: command.root_depth])
+        if root is None or (m.RULES_XATTR, command.rules) not in root.attributes.xattrs:
+            raise errors.Conflict(f"the lifecycle rules for {shown(entry.path)} have changed")
+        if _is_unchanged(parts.namespace.root, names, entry):
+            unchanged.append(index)
+        else:
+            failures.append(FileFailure(index, errors.Conflict.code, "the entry was changed, moved or removed"))
+    entries = tuple(command.entries[index] for index in unchanged)
+    deleted = delete_many(parts, m.DeleteMany(command.call, entries, command.root_depth, command.skip_trash))
+    failures += [replace(failure, index=unchanged[failure.index]) for failure in deleted.failures]
+    return m.CommitManyReply(tuple(sorted(failures, key=lambda failure: failure.index)))
+
+
+def _is_unchanged(node: Node | None, names: Sequence[str], entry: m.ExpiredEntry) -> bool:
+    for name in names:
+        if not isinstance(node, Directory) or node.moved_us >= entry.moved_before_us:
+            return False
+        node = node.entries.get(name)
+    return node is not None and node.ctime_us == entry.ctime_us

@@ -13,6 +13,7 @@ from dfs.feature_level import (
     LEVEL_EARLY_TIMES,
     LEVEL_EMPTIED_DIRECTORIES,
     LEVEL_EMPTY_TARGETS,
+    LEVEL_EXPIRY,
     LEVEL_FIRST,
     LEVEL_INODES,
     LEVEL_NAMES,
@@ -192,6 +193,7 @@ def rename(parts: StateParts, command: m.Rename) -> m.StatReply:
     parts.namespace.link(target, node, parts.now_us)
     _record_move(parts, node, command.source, command.target)
     node.ctime_us, target.aliases = parts.changed_us(node.mtime_us), resolved.aliases
+    mark_moved(parts, node)
     parts.namespace.changed(target)
     if isinstance(node, Directory):
         parts.snapshots.rename(command.source, command.target)
@@ -199,6 +201,14 @@ def rename(parts: StateParts, command: m.Rename) -> m.StatReply:
     if whiteout is not None:
         parts.namespace.create_file(resolved, whiteout, parts.now_us)
     return stat_reply(target)
+
+
+def mark_moved(parts: StateParts, node: Node) -> None:
+    """Record that a node has arrived at its path now, so that lifecycle rules treat it and its descendants as new."""
+    if parts.level >= LEVEL_EXPIRY:
+        node.ctime_us = parts.now_us
+        if isinstance(node, Directory):
+            node.moved_us = parts.now_us
 
 
 def _new_whiteout(parts: StateParts, resolved: ResolvedPath, owner: tuple[int, int]) -> File:
@@ -336,11 +346,16 @@ def undelete(parts: StateParts, command: m.Undelete) -> m.StatReply:
     missing = len(resolved.missing)
     parts.quotas.check((Growth(resolved, missing + count_nodes(node), stored_size_of(node)),))
     parts.require_total(missing, stored_size_of(node))  # nodes in the trash already count towards the limit
-    parts.namespace.attach(parts.namespace.locate_trash(trash_id), resolved, parts.now_us)
+    source = parts.namespace.locate_trash(trash_id)
+    parts.namespace.attach(source, resolved, parts.now_us)
     parts.quotas.reinstate(resolved.path, node, missing, trash_id)
     if missing and parts.level >= LEVEL_EMPTIED_DIRECTORIES:
         mark_implicit(resolved.chain[-missing:])
     _record_move(parts, node, entry.path, resolved.path)
+    if parts.level >= LEVEL_EXPIRY:
+        assert source.node is not None, "the trash entry has no node"
+        mark_moved(parts, source.node)
+        parts.namespace.changed(resolved)
     return stat_reply(resolved)
 
 

@@ -338,6 +338,7 @@ class Directory:
     reach_depth: int = 0  # upper bound on the components of any relative path below (dfs.master.state.tree.path_bounds)
     reach_size: int = 0  # upper bound on the bytes of such a path, including a slash before each component
     mtime_rest_ns: int = 0
+    moved_us: int = 0  # the last rename, exchange or undelete; unlike the ctime, it ignores changes of the entries
 
     @property
     def mtime_ms(self) -> int:

@@ -33,7 +33,7 @@ def share(directory: Directory) -> Directory:
 
 def _detached(like: Directory) -> Directory:
     clone = Directory(like.inode, like.mtime_us, like.ctime_us, like.attributes, like.entries)
-    clone.mtime_rest_ns = like.mtime_rest_ns
+    clone.mtime_rest_ns, clone.moved_us = like.mtime_rest_ns, like.moved_us
     take_totals(clone, like)
     return clone
 

@@ -30,7 +30,8 @@ RIGHTS = ["r", "l", "a", "aw", "rl", "ra", "raw", "la", "law", "rla", "rlaw"]  #
 HOLDER, HANDLE = b"h" * 16, ChunkHandle(b"c" * 16)
 CHUNKS = content()[0]
 PATH_FIELDS = {"path", "paths", "source", "sources", "target", "files", "entries", "ranges", "removed"}
-LITERAL = (m.LocateFiles, m.ListObjects, m.PutDirectory, m.ComposeFile, m.DeleteMany, m.CheckPut)  # follow no links
+# These follow no links.
+LITERAL = (m.LocateFiles, m.ListObjects, m.PutDirectory, m.ComposeFile, m.DeleteMany, m.ExpireObjects, m.CheckPut)
 
 
 def cases(user: User, d: str, inode: int) -> list[tuple[str, m.Message]]:
@@ -118,6 +119,7 @@ def cases(user: User, d: str, inode: int) -> list[tuple[str, m.Message]]:
         ("rw", ask(m.ComposeFile, f"{d}/composed", 1, ranges, version=inode)),
         ("rw", ask(m.ComposeFile, f"{d}/joined", 1, ranges, removed=f"{d}/object")),
         ("w", ask(m.DeleteMany, (m.DeletedEntry(f"{d}/composed"),), 1)),
+        ("w", ask(m.ExpireObjects, (m.ExpiredEntry(f"{d}/composed"),), 1, b"rules")),
         ("w", ask(m.Touch, f)),
         ("w", ask(m.Truncate, f, 1)),
         ("w", ask(m.WriteRange, f, 0, *content())),
