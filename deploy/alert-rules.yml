@@ -205,6 +205,15 @@ groups:
           summary: "{{ $labels.instance }} has not reached the leader for {{ $value }} s"
           action: "Search its log for leader_lost, which lists the masters that it tried"
 
+      # --- S3 gateway
+      - alert: DfsS3ExpiryStalled
+        expr: time() - dfs_s3_expiry_last_pass_timestamp_seconds > 2 * 86400
+        for: 1h
+        labels: {severity: ticket}
+        annotations:
+          summary: "The lifecycle rules of a bucket of {{ $labels.instance }} have not been applied for {{ $value | humanizeDuration }}"
+          action: "Search the gateway's log for expiry_failed, which names the bucket and the cause"
+
       # --- monitoring
       - alert: DfsTargetDown
         expr: up{job="dfs"} == 0

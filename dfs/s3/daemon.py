@@ -1,4 +1,4 @@
-"""The supervisor process of the gateway, which starts the workers, publishes metrics and expires uploads."""
+"""The supervisor process of the gateway, which starts the workers, publishes metrics and runs the expiry tasks."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import time
 from collections.abc import Callable
 from contextlib import ExitStack, closing
 from functools import partial
+from itertools import chain
 from typing import Final
 
 from dfs.client import DfsClient
@@ -15,11 +16,13 @@ from dfs.http.server import ServerOptions, serve
 from dfs.log import get_logger
 from dfs.net.metrics_port import MetricsPort, metrics_renderer
 from dfs.s3.context import Settings
+from dfs.s3.expiry import Expiry
 from dfs.s3.gateway import Gateway
-from dfs.s3.metrics import Counters
+from dfs.s3.metrics import Counters, ExpiryCounters
 from dfs.s3.uploads import expire_uploads
 
-EXPIRY_INTERVAL_S: Final = 3600.0
+UPLOADS_INTERVAL_S: Final = 3600.0
+LIFECYCLE_INTERVAL_S: Final = 300.0  # between checks for buckets whose daily pass is due
 
 log = get_logger(__name__)
 
@@ -34,20 +37,35 @@ def run(
     on_ready: Callable[[str], None],
 ) -> None:
     """Serve until SIGTERM or SIGINT. Each worker gets a copy of `node`, a client that holds the cluster secret."""
-    counters, stopped = Counters.allocate(options.workers), threading.Event()
+    counters, expired, stopped = Counters.allocate(options.workers), ExpiryCounters(), threading.Event()
+    expire_idle_uploads = partial(_expire_uploads, node, settings.root, upload_expiry_s)
+    tasks = (
+        ("lifecycle rules", Expiry(node, settings, expired).run_once, LIFECYCLE_INTERVAL_S),
+        ("upload expiry", expire_idle_uploads, min(UPLOADS_INTERVAL_S, upload_expiry_s)),
+    )
     with ExitStack() as stack:
         if metrics_address is not None:
-            stack.enter_context(closing(MetricsPort(metrics_address, metrics_renderer(counters.families))))
-        arguments = node, settings.root, upload_expiry_s, stopped
-        threading.Thread(target=_keep_expiring, args=arguments, name="dfs upload expiry", daemon=True).start()
+            render = metrics_renderer(lambda: chain(counters.families(), expired.families()))
+            stack.enter_context(closing(MetricsPort(metrics_address, render)))
+        for name, run_once, interval_s in tasks:
+            threading.Thread(
+                target=_repeat, args=(run_once, interval_s, stopped), name=f"dfs {name}", daemon=True
+            ).start()
         stack.callback(stopped.set)
         serve(partial(Gateway, node, settings, counters), options, on_ready)
 
 
-def _keep_expiring(node: DfsClient, root: str, expiry_s: float, stopped: threading.Event) -> None:
+def _repeat(run_once: Callable[[], None], interval_s: float, stopped: threading.Event) -> None:
     while not stopped.is_set():
         try:
-            expire_uploads(node, root, int((time.time() - expiry_s) * 1000))
-        except DfsError as error:
-            log.warning("upload_expiry_failed", directory=root, reason=error.message)
-        stopped.wait(min(EXPIRY_INTERVAL_S, expiry_s))
+            run_once()
+        except Exception:  # a bug, which must not end the task
+            log.exception("task_failed", task=threading.current_thread().name)
+        stopped.wait(interval_s)
+
+
+def _expire_uploads(node: DfsClient, root: str, expiry_s: float) -> None:
+    try:
+        expire_uploads(node, root, int((time.time() - expiry_s) * 1000))
+    except DfsError as error:
+        log.warning("upload_expiry_failed", directory=root, reason=error.message)

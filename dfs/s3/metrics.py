@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import multiprocessing
 import threading
+import time
 from bisect import bisect_left
 from collections.abc import Iterator, MutableSequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import accumulate
 from typing import Any, Final
 
@@ -60,3 +61,20 @@ class Counters:
         for name, column, text in (("received", _RECEIVED, "request"), ("sent", _SENT, "response")):
             total = sum(row[column] for row in rows.values())
             yield metrics_port.counter(f"dfs_s3_{name}_bytes", f"Bytes of {text} bodies.", total)
+
+
+@dataclass(slots=True)
+class ExpiryCounters:
+    """The results of the expiry passes, which run in the supervisor."""
+
+    objects: int = 0
+    uploads: int = 0
+    failures: int = 0
+    last_pass_ms: int = field(default_factory=lambda: int(time.time() * 1000))
+
+    def families(self) -> Iterator[metrics_port.Family]:
+        yield metrics_port.counter("dfs_s3_expired_objects", "Objects deleted by lifecycle rules.", self.objects)
+        yield metrics_port.counter("dfs_s3_expired_uploads", "Uploads aborted by lifecycle rules.", self.uploads)
+        yield metrics_port.counter("dfs_s3_expiry_failures", "Failures to apply lifecycle rules.", self.failures)
+        text = "End of the last complete expiry pass over the bucket that has waited longest."
+        yield metrics_port.gauge("dfs_s3_expiry_last_pass_timestamp_seconds", text, self.last_pass_ms / 1000)

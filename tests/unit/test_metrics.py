@@ -37,7 +37,7 @@ from dfs.net.metrics_port import (
 )
 from dfs.net.parts import DiskReport, HealingStatus, ScrubStatus
 from dfs.net.security.auth import ClusterKey
-from dfs.s3.metrics import Counters
+from dfs.s3.metrics import Counters, ExpiryCounters
 from dfs.testing.cluster import wait_until
 from tests.support.doubles.memory_store import MemoryStore
 from tests.support.in_process.masters import MIB, FakeChunkServer, MasterTrio
@@ -283,7 +283,7 @@ def all_names() -> set[str]:
     asyncio.run(collect())
     names.update(family.name for family in healing_families(HealingStatus(eta_s=1.0, safe_eta_s=1.0)))
     names.update(family.name for family in compaction_families(CompactionStatus("idle", SpaceUsage(1, 1, 1, 1))))
-    names.update(family.name for family in Counters.allocate(1).families())
+    names.update(family.name for family in (*Counters.allocate(1).families(), *ExpiryCounters().families()))
     metrics, _, leader = chunk_metrics()
     disks = (DiskReport("/d", 1, 1, 1, "ok"),)
     leader.acknowledged = Acknowledged(0.0, "x:1", Heartbeat(new_server_id(), b"", 1, 1, 1, 1, disks))

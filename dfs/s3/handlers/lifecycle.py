@@ -1,15 +1,50 @@
-"""The lifecycle rules of buckets."""
+"""The operations on the lifecycle rules of buckets. They only store the rules; dfs.s3.expiry applies them."""
 
 from __future__ import annotations
 
+from contextlib import suppress
+from urllib.parse import quote
+
+from dfs import paths
+from dfs.client.namespace import core_of
+from dfs.errors import DfsError
+from dfs.feature_level import LEVEL_EXPIRY
 from dfs.http.messages import Response
+from dfs.net.parts import TIME_MS_MAX, FileStatus
 from dfs.s3.context import Context
-from dfs.s3.handlers import configurations
-from dfs.s3.protocol.errors import not_implemented
+from dfs.s3.protocol.conditions import http_date
+from dfs.s3.protocol.documents import document
+from dfs.s3.protocol.errors import S3Error, not_implemented
+from dfs.s3.protocol.lifecycle import LIFECYCLE_SIZE_MAX, ROOT, enabled_rules, expiry_of, normalized, rule_elements
 
-get_bucket_lifecycle = configurations.get_bucket_configuration
-delete_bucket_lifecycle = configurations.delete_configuration
+
+def get_bucket_lifecycle(context: Context) -> Response:
+    if (stored := context.setting("lifecycle")) is None:
+        raise S3Error("NoSuchLifecycleConfiguration", "The bucket has no lifecycle rules.")
+    return document(ROOT, rule_elements(stored))
 
 
-def put_bucket_lifecycle(_context: Context) -> Response:
-    raise not_implemented("lifecycle rules")
+def put_bucket_lifecycle(context: Context) -> Response:
+    content = normalized(context.payload.read(LIFECYCLE_SIZE_MAX))
+    if not core_of(context.client).has_feature_level(LEVEL_EXPIRY):
+        raise not_implemented(f"lifecycle rules below feature level {LEVEL_EXPIRY}; run `dfs admin finish-upgrade`")
+    context.store_setting("lifecycle", content)
+    return Response()
+
+
+def delete_bucket_lifecycle(context: Context) -> Response:
+    context.delete_setting("lifecycle")
+    return Response(204)
+
+
+def expiration_header(context: Context, status: FileStatus) -> dict[str, str]:
+    """Return x-amz-expiration if a rule will expire the request's object. A failure omits only the header."""
+    key = context.request.key
+    with suppress(DfsError, S3Error):
+        setting = context.buckets.cached(context.request.bucket).get("lifecycle")
+        if setting is None or paths.SNAPSHOTS in key.split("/"):
+            return {}
+        if expiry := expiry_of(enabled_rules(setting.content), key, status):
+            date = http_date(min(expiry[0], TIME_MS_MAX) // 1000)
+            return {"x-amz-expiration": f'expiry-date="{date}", rule-id="{quote(expiry[1].id)}"'}
+    return {}

@@ -10,7 +10,6 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from itertools import islice, pairwise
 from typing import Final
-from urllib.parse import quote
 from xml.etree.ElementTree import Element
 
 from dfs import paths
@@ -20,6 +19,7 @@ from dfs.http.messages import Response
 from dfs.net.messages import ErrorReply
 from dfs.net.parts import FileStatus
 from dfs.s3.context import Context
+from dfs.s3.handlers.lifecycle import expiration_header
 from dfs.s3.handlers.listings import key_encoder
 from dfs.s3.handlers.writes import (
     ATTEMPTS_MAX,
@@ -145,13 +145,14 @@ def complete_multipart_upload(context: Context) -> Response:
         status = current
     metadata = metadata_of(status)
     result = fields(
-        Location=quote(f"/{request.bucket}/{request.key}"),
+        Location=request.object_path(request.key),
         Bucket=request.bucket,
         Key=request.key,
         ETag=etag_of(status, metadata),
         ChecksumType=metadata.checksum_type() if metadata.algorithm else None,
     )
-    return document("CompleteMultipartUploadResult", result, fields(**metadata.checksum_fields()))
+    result += fields(**metadata.checksum_fields())
+    return document("CompleteMultipartUploadResult", result, headers=expiration_header(context, status))
 
 
 def _complete(context: Context, listed: Sequence[Element]) -> FileStatus:

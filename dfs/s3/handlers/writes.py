@@ -19,6 +19,7 @@ from dfs.http.messages import Response
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus
 from dfs.s3.context import Context
+from dfs.s3.handlers.lifecycle import expiration_header
 from dfs.s3.handlers.reads import PIECE_SIZE, no_such_key
 from dfs.s3.protocol import checksums
 from dfs.s3.protocol.conditions import check_write, is_modified, precondition_failed
@@ -40,7 +41,8 @@ def put_object(context: Context) -> Response:
     headers, tags = headers_to_store(request.headers), tags_to_store(request.headers)
     with write_condition(context) as version:
         status, metadata = store(context, context.bucket, request.key, version, headers, tags=tags)
-    return Response(headers={"ETag": etag_of(status, metadata), **metadata.checksum_headers()})
+    described = metadata.checksum_headers() | expiration_header(context, status)
+    return Response(headers={"ETag": etag_of(status, metadata), **described})
 
 
 def store(
@@ -208,7 +210,8 @@ def copy_object(context: Context) -> Response:
             else:
                 status = context.bucket.put(request.key, b"", attributes=attributes, version=version)
         result = fields(ETag=etag_of(status, metadata), LastModified=timestamp(status.mtime_ms))
-        return document("CopyObjectResult", result, fields(**metadata.checksum_fields()))
+        result += fields(**metadata.checksum_fields())
+        return document("CopyObjectResult", result, headers=expiration_header(context, status))
 
     return with_source(context, copy)
 

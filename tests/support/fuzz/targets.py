@@ -44,6 +44,7 @@ from dfs.system.syscalls import memfd_create
 from tests.support.fuzz.browser_targets import BROWSER_TARGETS
 from tests.support.fuzz.file_targets import FILE_TARGETS, Target
 from tests.support.fuzz.key_targets import KEY_TARGETS
+from tests.support.fuzz.lifecycle_targets import LIFECYCLE_TARGETS
 from tests.support.fuzz.s3_operator_targets import S3_OPERATOR_TARGETS
 from tests.support.fuzz.s3_targets import S3_TARGETS
 from tests.support.fuzz.tls_targets import TLS_TARGETS
@@ -294,6 +295,7 @@ TARGETS: dict[str, Target] = {
     **KEY_TARGETS,
     **TLS_TARGETS,
     **S3_TARGETS,
+    **LIFECYCLE_TARGETS,
     **S3_OPERATOR_TARGETS,
     **BROWSER_TARGETS,
 }

@@ -1,0 +1,268 @@
+"""The expiry pass, which applies the lifecycle rules of each bucket once a day.
+
+A pass acts as the access key that set the rules. Its safety does not depend on timing or on its lock: the masters
+delete an object only if neither the object nor the rules have changed since the pass read them (`ExpireObjects`).
+The lock only keeps gateways from repeating each other's work. The progress of a pass is an extended attribute of the
+bucket's directory, so any gateway can continue it.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import time
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from dfs import paths
+from dfs.client import DfsClient
+from dfs.client.namespace import core_of
+from dfs.errors import AccessDenied, ConfigError, Conflict, DfsError, FileLocked, NoAttribute, NotFound, Unsupported
+from dfs.formatting import rough_duration
+from dfs.log import get_logger
+from dfs.net import messages as m
+from dfs.net.directory_keys import is_stored
+from dfs.net.parts import BUCKET_XATTRS, FileStatus, Kind, NewAttributes
+from dfs.s3.bucket_settings import Setting, settings_of
+from dfs.s3.context import Settings
+from dfs.s3.metrics import ExpiryCounters
+from dfs.s3.protocol.errors import S3Error
+from dfs.s3.protocol.lifecycle import DAY_MS, Rule, due_ms, enabled_rules, expiry_of
+from dfs.s3.uploads import remove_upload, uploads_in
+from dfs.upload_names import UPLOADS, id_of
+
+PROGRESS_XATTR: Final = BUCKET_XATTRS + "expiry"
+PAGE_SIZE: Final = m.DELETE_ENTRIES_MAX  # objects that a pass holds in memory
+CURSOR_LENGTH_MAX: Final = 256  # characters of a key that are stored; a shorter cursor only repeats some keys
+CLOCK_LEAD_MAX_MS: Final = 15 * 60 * 1000  # by which the cluster time may be ahead of the gateway's clock
+
+log = get_logger(__name__)
+
+
+class Progress(msgspec.Struct, frozen=True, array_like=True):
+    """The latest pass over a bucket. This is a stored format: add fields only at the end, with defaults."""
+
+    completed_ms: int  # when the last complete pass ended, or else when the rules were first seen
+    day_start_ms: int = 0  # of the day on which the latest pass began
+    rules_digest: bytes = b""  # of the rules with which it began
+    after: str | None = None  # the last key that it has handled; None if it has ended
+
+
+# --- decisions
+
+
+def expired_entries(
+    rules: Sequence[Rule], root: str, objects: Iterable[tuple[str, FileStatus]], now_ms: int, day_ms: int
+) -> Iterator[m.ExpiredEntry]:
+    """Yield the listed objects that have expired, with the preconditions for deleting them."""
+    for key, status in objects:
+        is_directory = status.kind is Kind.DIRECTORY
+        if is_directory and not is_stored(status.xattrs):
+            continue  # an empty directory of another interface, which the trash could not restore
+        if (expiry := expiry_of(rules, key, status, day_ms)) and expiry[0] <= now_ms:
+            path, moved_before_ms = (
+                paths.join(root, key.removesuffix("/")),
+                (now_ms // day_ms - expiry[1].days) * day_ms,
+            )
+            yield m.ExpiredEntry(path, status.version, is_directory, status.ctime_us, moved_before_ms * 1000)
+
+
+def is_upload_expired(rules: Iterable[Rule], key: str, directory: FileStatus, now_ms: int, day_ms: int) -> bool:
+    """Whether to abort an upload. Its age counts from its last part, whose time is the cluster's, not a gateway's."""
+    selecting = (rule for rule in rules if rule.upload_days and key.startswith(rule.prefix))
+    return any(due_ms(directory, rule.upload_days, day_ms) <= now_ms for rule in selecting)
+
+
+def prefixes_to_list(rules: Iterable[Rule]) -> list[str]:
+    """Return disjoint prefixes, in key order, that cover all objects that the rules can expire."""
+    found: list[str] = []
+    for prefix in sorted(rule.prefix for rule in rules if rule.days):
+        if not found or not prefix.startswith(found[-1]):
+            found.append(prefix)
+    return found
+
+
+def next_pass(progress: Progress, rules_digest: bytes, day_start_ms: int) -> Progress | None:
+    """Return the pass to continue or begin, or None if today's pass with these rules is complete.
+
+    An unfinished pass continues even if the rules have changed, so that frequent changes cannot starve the last keys.
+    """
+    if progress.after is not None:
+        return progress
+    if (progress.day_start_ms, progress.rules_digest) == (day_start_ms, rules_digest):
+        return None
+    return Progress(progress.completed_ms, day_start_ms, rules_digest, "")
+
+
+# --- effects
+
+
+def cluster_time_ms(node: DfsClient) -> int:
+    """Return the time by which the masters date files. Raise `ConfigError` if this machine's clock is far behind it."""
+    try:
+        now_ms = core_of(node).ask(m.GetTime(), m.GetTimeReply).time_ms
+    except Unsupported:  # the leader runs an earlier release, so no bucket has rules and only idle uploads expire
+        now_ms = node.keys.now_ms()
+    if (lead_ms := now_ms - int(time.time() * 1000)) > CLOCK_LEAD_MAX_MS:
+        raise ConfigError(
+            f"the cluster time is {rough_duration(lead_ms)} ahead of the gateway's clock, so nothing expires; correct "
+            "the gateway's clock, or the cluster time with `dfs admin reset-time`"
+        )
+    return now_ms
+
+
+@dataclass(frozen=True, slots=True)
+class _Bucket:
+    """A bucket with lifecycle rules, as it was read at one time."""
+
+    path: str
+    setting: Setting
+    stored_rules: bytes  # the value of the attribute, which also names the directory's inode and the access key
+    progress: Progress | None
+
+    @property
+    def rules(self) -> tuple[Rule, ...]:
+        return enabled_rules(self.setting.content)
+
+
+class Expiry:
+    """Applies the lifecycle rules of the buckets in `settings.root`. `node` holds the cluster secret. Not thread-safe.
+
+    Only tests pass `now_ms`, which replaces the cluster time, and `day_ms`.
+    """
+
+    def __init__(
+        self,
+        node: DfsClient,
+        settings: Settings,
+        counters: ExpiryCounters,
+        *,
+        now_ms: Callable[[], int] | None = None,
+        day_ms: int = DAY_MS,
+    ) -> None:
+        self._node, self._settings, self._counters = node, settings, counters
+        self._now_ms, self._day_ms = now_ms or partial(cluster_time_ms, node), day_ms
+
+    def run_once(self) -> None:
+        """Complete today's pass over every bucket that no other gateway is working on. Failures are logged."""
+        root = self._settings.root
+        try:
+            oldest_ms = self._now_ms()
+            for entry in self._node.list(root):
+                if entry.kind is Kind.DIRECTORY:
+                    oldest_ms = min(oldest_ms, self._visit(paths.join(root, entry.path)) or oldest_ms)
+            self._counters.last_pass_ms = oldest_ms
+        except DfsError as error:
+            self._fail(root, error.message)
+
+    def _visit(self, path: str) -> int | None:
+        """Run a bucket's pass if it is due. Return when its last complete pass ended, or None if it has no rules."""
+        try:
+            if (bucket := self._read(path)) is None:
+                return None
+            if self._next_pass(bucket) is not None:
+                self._try_passes(bucket)
+                bucket = self._read(path)
+        except DfsError as error:
+            self._fail(path, error.message)
+            return self._counters.last_pass_ms
+        return bucket.progress.completed_ms if bucket and bucket.progress else None
+
+    def _try_passes(self, found: _Bucket) -> None:
+        try:
+            with self._node.lock(paths.at_inode(found.setting.inode), timeout_s=0):
+                for _ in range(2):  # the rest of an earlier pass, and today's
+                    bucket = self._read(found.path)
+                    if bucket and bucket.setting == found.setting and (progress := self._next_pass(bucket)):
+                        self._run_pass(bucket, progress)
+        except FileLocked:
+            pass
+        except (Conflict, NotFound) as error:  # the rules or the bucket have changed, or the lock was lost
+            log.info("expiry_interrupted", directory=found.path, reason=error.message)
+        except (DfsError, S3Error) as error:
+            self._fail(found.path, error.message)
+
+    def _next_pass(self, bucket: _Bucket) -> Progress | None:
+        now_ms, digest = self._now_ms(), hashlib.blake2b(bucket.stored_rules, digest_size=16).digest()
+        return next_pass(bucket.progress or Progress(now_ms), digest, now_ms - now_ms % self._day_ms)
+
+    def _run_pass(self, bucket: _Bucket, progress: Progress) -> None:
+        if bucket.progress is None:
+            self._save(bucket.setting.inode, progress)  # the metric then covers a bucket whose first pass keeps failing
+        with self._node.as_key(self._active_key(bucket)) as client:
+            self._abort_uploads(client, bucket)
+            for after in self._expire_objects(client, bucket, progress.after or ""):
+                self._save(bucket.setting.inode, replace(progress, after=after[:CURSOR_LENGTH_MAX]))
+        self._save(bucket.setting.inode, replace(progress, completed_ms=self._now_ms(), after=None))
+
+    def _active_key(self, bucket: _Bucket) -> m.KeyRecord:
+        with suppress(NotFound):
+            key = self._node.keys.get(bucket.setting.key_id)
+            if key.status(self._node.keys.now_ms()) == "active":
+                return key
+        raise AccessDenied("the access key that set the lifecycle rules is no longer valid; set them with another key")
+
+    def _expire_objects(self, client: DfsClient, bucket: _Bucket, after: str) -> Iterator[str]:
+        """Delete the expired objects after a key, a page at a time. Yield the last key of each page that is full."""
+        tree = client.objects(bucket.path)
+        for prefix in prefixes_to_list(bucket.rules):
+            while True:
+                page = tree.list_keys(prefix, after=after, limit=PAGE_SIZE, hidden=UPLOADS)
+                expired = tuple(expired_entries(bucket.rules, bucket.path, page.objects, self._now_ms(), self._day_ms))
+                if expired:
+                    self._delete(client, bucket, expired)
+                if not page.has_more:
+                    break
+                yield (after := page.last)
+
+    def _delete(self, client: DfsClient, bucket: _Bucket, entries: tuple[m.ExpiredEntry, ...]) -> None:
+        fields = entries, len(paths.split(bucket.path)), bucket.stored_rules, self._settings.skip_trash
+        failures = core_of(client).change(lambda call: m.ExpireObjects(call, *fields), m.CommitManyReply).failures
+        if count := len(entries) - len(failures):
+            self._counters.objects += count
+            log.info("objects_expired", directory=bucket.path, count=count)
+        for failure in failures:
+            if failure.code not in (Conflict.code, NotFound.code):
+                self._fail(bucket.path, failure.text)
+
+    def _abort_uploads(self, client: DfsClient, bucket: _Bucket) -> None:
+        if not any(rule.upload_days for rule in bucket.rules):
+            return
+        now_ms, key_roots = self._now_ms(), (key.root for key in self._node.keys.list())
+        for base in sorted({bucket.path, *(root for root in key_roots if paths.is_below(root, bucket.path))}):
+            for status, upload in uploads_in(client, base):
+                if is_upload_expired(bucket.rules, upload.key, status, now_ms, self._day_ms):
+                    if (current := self._read(bucket.path)) is None or current.setting != bucket.setting:
+                        raise Conflict("the lifecycle rules have changed")
+                    remove_upload(client, base, paths.join(base, f"{UPLOADS}/{status.path}"))
+                    self._counters.uploads += 1
+                    log.info("upload_expired", directory=base, key=upload.key, upload_id=id_of(status.path))
+
+    def _read(self, path: str) -> _Bucket | None:
+        """Return a bucket if it has rules. Otherwise remove the progress that earlier rules have left."""
+        try:
+            status = core_of(self._node).ask(m.Stat(path, 0, is_itself=True, with_xattrs=True), m.StatReply).status
+        except NotFound:
+            return None
+        xattrs, progress = dict(status.xattrs), None
+        if (setting := settings_of(status).get("lifecycle")) is None:
+            if PROGRESS_XATTR in xattrs:
+                self._save(status.inode, None)
+            return None
+        with suppress(msgspec.MsgspecError, UnicodeDecodeError):
+            progress = msgspec.msgpack.decode(xattrs.get(PROGRESS_XATTR, b""), type=Progress)
+        return _Bucket(path, setting, xattrs[m.RULES_XATTR], progress)
+
+    def _save(self, inode: int, progress: Progress | None) -> None:
+        value = None if progress is None else msgspec.msgpack.encode(progress)
+        with suppress(NoAttribute):
+            self._node.set_attributes(paths.at_inode(inode), NewAttributes(xattrs=((PROGRESS_XATTR, value),)))
+
+    def _fail(self, path: str, reason: str) -> None:
+        self._counters.failures += 1
+        log.warning("expiry_failed", directory=path, reason=reason)
