@@ -249,7 +249,7 @@ def _serve(task: Task, held: Held, ready: Callable[[], None], waiting: Callable[
                 cached_inodes=options.cached_inodes,
                 handover=handover,
                 features=features,
-                sizes=InodeSizes(fd),
+                sizes=InodeSizes(fd, mount_point),
             )
             server = Server(fd, filesystem, restart=restart if can_resend else None)
             gc.freeze()

@@ -591,6 +591,12 @@ class Nodes:
         cached = self._cached.get(node.id)
         return cached if cached is not None and self.freshness.is_current(cached[1]) else None
 
+    def mounted_path(self, node: Node, status: FileStatus) -> str:
+        """Return the path of a file below the mount point: that of `status`, or else its last known names."""
+        if not status.path.startswith(paths.INODE_MARK) and paths.is_below(status.path, self.root.name):
+            return status.path.removeprefix(self.root.name).lstrip("/")
+        return "/".join(reversed([one.name for one in node.lineage() if one.id != ROOT]))
+
     def cache(self, node: Node, status: FileStatus, asked_s: float) -> None:
         """Cache a status that was requested at `asked_s`, unless the node has changed since."""
         with self._lock:

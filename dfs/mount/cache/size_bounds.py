@@ -15,10 +15,11 @@ from contextlib import contextmanager
 class SizeBounds:
     """The kernel's size is between `low` and `high`."""
 
-    __slots__ = ("_pending_low", "_replacing_count", "_writer", "high", "low")
+    __slots__ = ("_is_setattr_pending", "_last_thread", "_pending_low", "_replacing_count", "high", "low")
 
     def __init__(self) -> None:
-        self._writer = 0  # the thread of the last write
+        self._is_setattr_pending = False  # the kernel may not have processed the reply to the last SETATTR yet
+        self._last_thread = 0  # of the last write or SETATTR; the inode lock serializes them
         self._replacing_count = 0
         self._set(math.inf, 0)  # empty until the first reply, which creates the kernel's inode
 
@@ -44,12 +45,21 @@ class SizeBounds:
         if start <= self.low < end:
             self.low = end
         self._pending_low, self.high = max(self._pending_low, end), max(self.high, end)
-        self._writer = thread
+        self._last_thread, self._is_setattr_pending = thread, False
 
-    def end_write(self, thread: int) -> None:
-        """Record that a thread makes another request, which proves that its write has returned."""
-        if thread and thread == self._writer:
-            self.low = self._pending_low
+    def begin_setattr(self, thread: int) -> None:
+        """Record a SETATTR. Its reply overwrites any update that reaches the kernel before the thread processes it."""
+        self._last_thread, self._is_setattr_pending = thread, True
+
+    def take_pending_setattr(self) -> bool:
+        """Return whether a SETATTR may still be running, and reset that state. The caller must wait for the SETATTR."""
+        was_pending, self._is_setattr_pending = self._is_setattr_pending, False
+        return was_pending
+
+    def end_change(self, thread: int) -> None:
+        """Record that a thread makes another request, which proves that its write or SETATTR has returned."""
+        if thread and thread == self._last_thread:
+            self.low, self._is_setattr_pending = self._pending_low, False
 
     def emptied(self) -> None:
         """Record an open with O_TRUNC."""

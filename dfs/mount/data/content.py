@@ -242,6 +242,14 @@ class Content:
         """Locate the current version for reading, and return its status."""
         return self._locate(0, 0).status
 
+    def find_mounted_path(self) -> str | None:
+        """Return the file's current path below the mount point, or None if the file is deleted."""
+        try:
+            status = self._client.lookup(self.node.path)
+        except GONE:
+            return None
+        return self._nodes.mounted_path(self.node, status) if status.link_count else None
+
     def revalidate(self) -> Version:
         """Make reads return the current version. Return it, or `NO_VERSION` if it could not become the base."""
         asked_s, status = time.monotonic(), self._client.lookup(self.node.path)

@@ -14,6 +14,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from typing import Final
 
+from dfs import paths
 from dfs.errors import DfsError
 from dfs.log import get_logger
 from dfs.mount.cache.freshness import NEVER, Freshness, may_keep_pages
@@ -58,7 +59,7 @@ def refresh_pages(content: Content, notify: Callable[[Notification], None] | Non
 
 
 def refresh_size(content: Content, sizes: InodeSizes, notify: Callable[[Notification], None] | None) -> bool:
-    """Make sure that the kernel has at least the size of a revalidated file, and return whether it does.
+    """Update the kernel's size of a revalidated file if necessary. Return False if that requires `notify`.
 
     The GETATTR before a read is not enough, because the kernel discards its reply if a write overtakes it. An update
     waits for running requests, so a request thread passes no `notify`.
@@ -68,11 +69,16 @@ def refresh_size(content: Content, sizes: InodeSizes, notify: Callable[[Notifica
         return True
     if notify is None:
         return False
+    high = bounds.high
     with bounds.replacing():
         bounds.include(size := content.size)
         notify(k.invalidate_inode(node.id, with_pages=False))  # the kernel discards the replies in flight
         if size:
             sizes.extend(node.id, size)
+        if bounds.take_pending_setattr() or max(high, size) > content.size:
+            path = content.find_mounted_path()
+            if path is None or not sizes.refetch(paths.to_local(path), node.shown_inode(node.inode)):
+                bounds.forget()
     return True
 
 

@@ -1,4 +1,4 @@
-"""Raises the size that the kernel has cached for a file, in ways that no concurrent write can undo.
+"""Updates the size that the kernel has cached for a file, in ways that no concurrent write can undo.
 
 FUSE has no notification that sets a size. The updates wait for running requests, so no request thread makes one.
 """
@@ -8,18 +8,39 @@ from __future__ import annotations
 import errno
 import mmap
 import os
+import subprocess
+import sys
+from pathlib import Path
 from typing import Final
 
+from dfs.log import get_logger
 from dfs.mount.fuse import protocol as k
 
+REFETCH_TIMEOUT_S: Final = 10.0
 _PROT_NONE: Final = 0
+# Arguments: the mount point, a path below it, and its inode number. The path is opened for reading only once it is
+# known to be that file. lseek returns the kernel's size, and fstat the one in the daemon's reply. A concurrent write
+# may extend the file between the calls.
+_REFETCH: Final = """
+import os, sys
+mount_point, path, inode = sys.argv[1:]
+handle = os.open(mount_point + "/" + path, os.O_PATH | os.O_NOFOLLOW)
+found = os.fstat(handle)
+if (found.st_dev, found.st_ino) != (os.stat(mount_point).st_dev, int(inode)):
+    sys.exit("the path leads to another file")
+file = os.open(f"/proc/self/fd/{handle}", os.O_RDONLY)
+if not any(os.fstat(file).st_size <= os.lseek(file, 0, os.SEEK_END) <= os.fstat(file).st_size for _ in range(20)):
+    sys.exit("the size keeps changing")
+"""
+
+log = get_logger(__name__)
 
 
 class InodeSizes:
     """The cached sizes of one mount, whose `/dev/fuse` descriptor is `fd`. Thread-safe."""
 
-    def __init__(self, fd: int) -> None:
-        self._fd = fd
+    def __init__(self, fd: int, mount_point: Path) -> None:
+        self._fd, self._mount_point = fd, mount_point
 
     def extend(self, node: int, size: int) -> None:
         """Raise the size to at least `size`, with a notification that stores the last byte in the page cache.
@@ -33,3 +54,23 @@ class InodeSizes:
             except OSError as error:
                 if error.errno not in (errno.EFAULT, errno.ENOENT):  # ENOENT: the kernel has nothing cached
                     raise
+
+    def refetch(self, path: str, inode: int) -> bool:
+        """Make the kernel fetch the size of the file at `path` below the mount point, and return whether it did.
+
+        `lseek` does so under the inode lock, which excludes writes and SETATTR. It runs in a child process: a daemon
+        that is killed while one of its own threads waits for its reply would never exit.
+        """
+        command = [sys.executable, "-I", "-S", "-c", _REFETCH, str(self._mount_point), path, str(inode)]
+        try:
+            subprocess.run(command, capture_output=True, timeout=REFETCH_TIMEOUT_S, check=True)  # noqa: S603 - this interpreter
+        except subprocess.CalledProcessError as error:
+            reason = error.stderr.decode(errors="replace").strip().rpartition("\n")[2]
+        except subprocess.TimeoutExpired:
+            reason = f"no result within {REFETCH_TIMEOUT_S:g} s"
+        except OSError as error:
+            reason = str(error)
+        else:
+            return True
+        log.warning("mount_size_not_refetched", path=path, reason=reason)
+        return False

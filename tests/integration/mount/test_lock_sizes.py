@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import threading
 from collections.abc import Iterator
 from contextlib import suppress
@@ -25,12 +26,14 @@ class BusyKernel:
     """A mount with one open file, whose kernel discards every reply to GETATTR because a write overtakes it.
 
     It stands in for `InodeSizes`. `size` is the cached size, and `updates` lists the daemon's updates of it.
+    `is_reachable`: whether the file can be opened through the mount point.
     """
 
     def __init__(self, cluster: MemoryCluster, name: str) -> None:
         self.machine, self.name = Machine(cluster, sizes=self), name
         self.node, self.handle = self.machine.create(name)
         self.size, self.updates = 0, list[str]()
+        self.is_reachable = True
         self.write(OLD, 0)
         self.machine.ask(k.Flush(self.handle))
 
@@ -38,6 +41,13 @@ class BusyKernel:
         assert node == self.node
         self.size = max(self.size, size)
         self.updates.append("extend")
+
+    def refetch(self, path: str, inode: int) -> bool:
+        found = stat(self.machine, self.node)
+        assert (path, inode) == (self.name, found["inode"])
+        self.size = found["size"] if self.is_reachable else self.size
+        self.updates.append("refetch")
+        return self.is_reachable
 
     def ask(self, body: Any, thread: int = THREAD) -> Any:
         return self.machine.filesystem.handlers[type(body)](HEADER._replace(node=self.node, unique=8, pid=thread), body)
@@ -72,8 +82,8 @@ def rewrite(there: Machine, name: str, data: bytes) -> None:
 
 
 @pytest.mark.parametrize("is_flock", [False, True])
-def test_a_holder_reads_up_to_the_remote_size(kernel: BusyKernel, there: Machine, is_flock: bool) -> None:
-    data = b"sixteen bytes..."
+@pytest.mark.parametrize("data", [b"sixteen bytes...", b"few", b""], ids=["grown", "shrunk", "emptied"])
+def test_a_holder_reads_up_to_the_remote_size(kernel: BusyKernel, there: Machine, data: bytes, is_flock: bool) -> None:
     rewrite(there, kernel.name, data)
     kernel.lock(is_flock=is_flock)
     assert kernel.read() == data
@@ -85,6 +95,47 @@ def test_the_size_is_updated_although_an_open_has_refreshed_the_pages(kernel: Bu
     assert kernel.read() == OLD
     kernel.lock()
     assert kernel.read() == OLD * 2
+
+
+def test_a_shrunk_file_is_found_after_a_remote_rename(kernel: BusyKernel, there: Machine) -> None:
+    rewrite(there, kernel.name, b"few")
+    there.ask(k.Rename(kernel.name, k.ROOT, "renamed", 0))
+    kernel.name = "renamed"
+    kernel.lock()
+    assert kernel.read() == b"few"
+
+
+def test_a_deleted_file_that_has_shrunk_can_be_locked(kernel: BusyKernel, there: Machine) -> None:
+    rewrite(there, kernel.name, b"few")
+    there.ask(k.Unlink(kernel.name))
+    kernel.lock()
+    assert kernel.updates == ["extend"]
+
+
+def test_a_failed_refetch_is_repeated_for_the_next_holder(kernel: BusyKernel, there: Machine) -> None:
+    rewrite(there, kernel.name, b"few")
+    kernel.is_reachable = False
+    kernel.lock()
+    kernel.lock(k.UNLOCKED)
+    rewrite(there, kernel.name, b"new")
+    kernel.is_reachable = True
+    kernel.lock()
+    assert kernel.read() == b"new"
+
+
+@pytest.mark.parametrize(("thread", "updates"), [(THREAD, ["extend"]), (THREAD + 1, ["extend", "refetch"])])
+def test_growth_needs_a_refetch_only_while_a_setattr_may_be_running(
+    kernel: BusyKernel, there: Machine, thread: int, updates: list[str]
+) -> None:
+    kernel.ask(setattr_(k.SET_SIZE | k.SET_HANDLE, handle=kernel.handle, size=len(OLD)), thread)
+    kernel.machine.ask(k.Flush(kernel.handle))
+    rewrite(there, kernel.name, OLD * 2)
+    kernel.lock()
+    assert kernel.updates == updates
+    kernel.lock(k.UNLOCKED)
+    rewrite(there, kernel.name, OLD * 3)
+    kernel.lock()
+    assert kernel.updates == [*updates, "extend"]
 
 
 def test_a_short_read_may_have_lowered_the_size(kernel: BusyKernel, there: Machine) -> None:
@@ -158,10 +209,12 @@ def test_local_changes_need_no_update(kernel: BusyKernel) -> None:
     assert kernel.updates == []
 
 
-@pytest.mark.parametrize("change", ["write", "allocate"])
+@pytest.mark.parametrize("change", ["write", "truncate", "open", "allocate"])
 def test_the_change_of_a_killed_process_does_not_confirm_the_size(kernel: BusyKernel, change: str) -> None:
     body, data = {
         "write": (k.Write(kernel.handle, len(OLD), memoryview(b"!"), 0, 0), OLD + b"!"),
+        "truncate": (setattr_(k.SET_SIZE | k.SET_HANDLE, handle=kernel.handle, size=3), OLD[:3]),
+        "open": (k.Open(os.O_RDWR | os.O_TRUNC, 0), b""),
         "allocate": (k.Allocate(kernel.handle, len(OLD), 2, 0), OLD + bytes(2)),
     }[change]
     kernel.machine.filesystem.undo(HEADER._replace(node=kernel.node), body, kernel.ask(body))

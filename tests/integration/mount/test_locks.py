@@ -126,7 +126,7 @@ def write():
         os.pwrite(busy, b"x", 0)
 writer = threading.Thread(target=write, daemon=True)
 writer.start()
-for turn, size in enumerate((2, 3, 4, 5, 7, 8, 9, 9000)):
+for turn, size in enumerate((3, 9, 2, 9000, 5, 7, 4, 8)):
     lock = fcntl.flock if turn % 4 < 2 else fcntl.lockf
     data = b"%d" % turn * size
     lock(other, fcntl.LOCK_EX)
@@ -144,6 +144,22 @@ writer.join()
 print(wrong)
 """
     assert python(pair, pair.second, script, str(pair.first)) == "[]"
+
+
+def test_a_lock_holder_reads_a_file_that_was_shortened_and_deleted(pair: MountPair) -> None:
+    script = """
+import fcntl, os, sys
+here, other = (os.open(f"{place}/shortened", os.O_RDWR | os.O_CREAT) for place in (".", sys.argv[1]))
+os.pwrite(here, b"eight by", 0)
+os.fsync(here)
+fcntl.flock(other, fcntl.LOCK_EX)
+os.ftruncate(other, 5)
+os.unlink(f"{sys.argv[1]}/shortened")
+os.close(other)
+fcntl.flock(here, fcntl.LOCK_EX)
+print(os.pread(here, 8, 0))
+"""
+    assert python(pair, pair.second, script, str(pair.first)) == "b'eight'"
 
 
 @pytest.mark.guarantee("Locks are cluster-wide")
