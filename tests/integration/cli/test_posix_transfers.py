@@ -35,6 +35,9 @@ NAMES = (b"caf\xe9", b"\xff\xfe", "\U0010fee9".encode(), b"\xe9", "é".encode())
 @pytest.fixture(scope="module", params=[1, 2, 3])
 def cluster(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[MemoryCluster]:
     with cluster_at_level(tmp_path_factory.mktemp("posix"), request.param) as cluster:
+        with cluster.client() as client:  # until its first change, a cluster reports the newest level
+            client.make_directory("/used")
+            client.delete("/used", recursive=True, skip_trash=True)
         yield cluster
 
 

@@ -43,8 +43,11 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MemoryCluster]
 
 @pytest.fixture
 def client(cluster: MemoryCluster) -> Iterator[DfsClient]:
+    """Yield a client, and then empty the namespace, because a test uses the same paths with each credential."""
     with cluster.client() as found:
         yield found
+        for entry in list(found.list("/")):
+            found.delete(entry.path, recursive=True, skip_trash=True)
 
 
 class Outcomes:
