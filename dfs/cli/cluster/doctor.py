@@ -18,6 +18,7 @@ from dfs.cli.context import Cli, default_config
 from dfs.cli.group import command, json_option, pass_cli
 from dfs.config import BYTE_ORDER_MARKS, ClusterConfig, load_config
 from dfs.errors import ConfigError, DfsError
+from dfs.feature_level import LEVEL_OBJECTS
 from dfs.health.checks.machine import diagnose_config, diagnose_machine, diagnose_secret
 from dfs.health.checks.masters import MASTER_DISK
 from dfs.health.codes import Code, Level
@@ -172,8 +173,8 @@ def _check_secret(cli: Cli, config: ClusterConfig | None) -> Iterator[Finding]:
 
 def _check_cluster(cli: Cli, config: ClusterConfig | None) -> Iterator[Finding]:
     seen = observe(cli.client, config, Extra.ALL, log_reasons=local_log_reasons(config))
-    if seen.cluster is not None and not cli.client.access.uses_key:
-        with suppress(DfsError):  # the cluster is too old for S3, or has just lost its leader
+    if seen.cluster is not None and seen.cluster.level >= LEVEL_OBJECTS and not cli.client.access.uses_key:
+        with suppress(DfsError):  # the cluster has just lost its leader
             seen = replace(seen, bucket_settings=survey_settings(cli.client))
     if not seen.masters and (hint := cli.system_cluster_hint()):
         what, why = (
