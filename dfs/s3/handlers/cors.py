@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from functools import lru_cache
 from typing import Final
 
-from dfs.http.messages import Response
+from dfs.errors import DfsError
+from dfs.http.messages import Response, WouldBlock
 from dfs.s3.bucket_settings import CACHED_MAX, BucketSettings
 from dfs.s3.context import Context, Settings
 from dfs.s3.protocol import cors
@@ -41,13 +43,16 @@ def preflight(request: S3Request, buckets: BucketSettings, settings: Settings) -
 
 
 def add_headers(request: S3Request, response: Response, buckets: BucketSettings, settings: Settings) -> None:
-    """Add the CORS headers to any response. This never blocks.
+    """Add the CORS headers to any response. This does not block in the event loop, or for a server error.
 
     Every response has `Vary`. Otherwise a cache would reuse the response to an <img>, which sends no origin, for a
     script that needs the CORS headers. This also holds for a bucket that gets its rules later.
     """
     response.headers["Vary"] = VARY
     if "origin" in request.headers and request.method != "OPTIONS":
+        if request.bucket and response.status < 500:
+            with suppress(WouldBlock, DfsError):
+                buckets.cached(request.bucket)  # during a long upload, other buckets may have evicted the rules
         rules = _rules(request.bucket, buckets, settings)
         response.headers.update(cors.response_headers(rules, request.method, request.headers))
 

@@ -148,6 +148,16 @@ def test_every_response_varies_with_the_origin(headers):
     assert "Origin" in headers_added("", headers)["Vary"].split(", ")
 
 
+@pytest.mark.parametrize(("status", "allowed"), [(204, "*"), (503, None)])
+def test_evicted_rules_are_looked_up_again_unless_the_cluster_may_be_unavailable(status, allowed):
+    buckets, known = mock.Mock(BucketSettings), {}
+    buckets.last_known.return_value = known
+    buckets.cached.side_effect = lambda _: known.update(cors=Setting(b"", 1, configuration(MINIMAL).encode()))
+    request, response = parse_request(Request("GET", "/b/k", "", {"origin": APP}, iter(()))), Response(status)
+    add_headers(request, response, buckets, Settings("/"))
+    assert response.headers.get(ALLOW_ORIGIN) == allowed
+
+
 def test_a_document_is_parsed_once():
     stored = configuration(MINIMAL + "<ID>parsed once</ID><AllowedMethod>PUT</AllowedMethod>")
     with mock.patch.object(cors, "parse_rules", wraps=cors.parse_rules) as parse:
