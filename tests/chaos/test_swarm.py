@@ -8,7 +8,7 @@ import pytest
 
 from tests.support.chaos import mounts
 from tests.support.swarm import seeds
-from tests.support.swarm.configuration import MEMBERSHIP, ROTATION, draw
+from tests.support.swarm.configuration import MEMBERSHIP, ROTATION, S3_FEATURES, draw
 from tests.support.swarm.history import EVENT
 
 SEEDS = (4, 9, 126)
@@ -25,8 +25,13 @@ def test_features_work_together(seed: int, tmp_path: Path) -> None:
         pytest.fail(seeds.describe_failure(configuration, result, tmp_path / "kept"), pytrace=False)
     assert {kind.split()[0] for kind in result.done} >= set(configuration.interfaces)
     assert {f"{EVENT} {event}" for event in configuration.events} <= set(result.done)
+    assert ("admin await expiry" in result.done) == ("expiry" in configuration.features)
 
 
 def test_seeds_cover_recovery_membership_and_rotation() -> None:
     events = {event for seed in SEEDS for event in draw(seed, can_mount=False).events}
     assert events >= {"restore", "import-export", *MEMBERSHIP, *ROTATION}
+
+
+def test_seeds_cover_the_s3_features() -> None:
+    assert {name for seed in SEEDS for name in draw(seed, can_mount=False).features} >= set(S3_FEATURES)

@@ -13,14 +13,16 @@ import random
 import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
-from typing import Any, BinaryIO, TypeVar
+from typing import Any, BinaryIO, NamedTuple, TypeVar
+
+from botocore.credentials import Credentials
 
 from dfs.errors import DeadlineExceeded, DfsError
 from dfs.testing.cluster import wait_until
 from tests.differential.mount_worker import data, digest
 from tests.support.swarm.configuration import CROWD, ROOT, Configuration, home_of
 from tests.support.swarm.history import ABSENT, Error, Operation, encode
-from tests.support.swarm.interfaces import Failure, Interface, Library, Mounted, as_failure, read_all
+from tests.support.swarm.interfaces import S3, Failure, Interface, Library, Mounted, as_failure, read_all
 
 T = TypeVar("T")
 WAIT_S = 40.0  # for a change to reach a mount; less than the minute for which the kernel caches it
@@ -48,6 +50,11 @@ class Descriptor:
     is_current: bool = True  # no other client has changed the file since the descriptor showed its content
 
 
+class Expiring(NamedTuple):
+    file: File
+    expires_s: float  # infinite if no rule matches it
+
+
 @dataclass
 class Model:
     """What an actor owns. After an operation with an unknown outcome, its paths and files leave the model."""
@@ -57,6 +64,9 @@ class Model:
     trash: dict[str, File] = field(default_factory=dict)
     snapshots: dict[str, dict[str, File]] = field(default_factory=dict)  # by name, then by path
     unseen: set[tuple[str, str]] = field(default_factory=set)  # (mount, path): another client has changed the name
+    publisher: tuple[str, Credentials] | None = None  # the access key that has set the policy of the home
+    expiring: dict[str, Expiring] = field(default_factory=dict)
+    earliest_expiry: dict[tuple[str, int], float] = field(default_factory=dict)  # wall time, by path and size
 
     def paths_of(self, file: File) -> list[str]:
         return [path for path, other in self.names.items() if other is file]
@@ -102,6 +112,13 @@ class Actor:
             able = [one for one in able if one.rights >= set(rights.split())]
         chosen = self.pick(able, "interface")
         return chosen, self.rng.choice(chosen.styles(call))
+
+    @property
+    def s3(self) -> S3:
+        return next(one for one in self.interfaces if isinstance(one, S3))
+
+    def writing_s3(self) -> S3:
+        return self.pick([self.s3] if self.s3.rights >= {"list", "write"} else [])
 
     def existing_path(self) -> str:
         """Pick a path of the home directory. Files that are open are the most interesting ones to change."""

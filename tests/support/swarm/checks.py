@@ -1,4 +1,4 @@
-"""Check the history of a swarm run. No check depends on how long anything took.
+"""Check the history of a swarm run. A slow machine fails no check.
 
 A reader must see at least the last version that was committed before it began, or that was written through its own
 mount. It may see any later version whose operation had begun. A failed operation is never required, and is permitted
@@ -22,16 +22,18 @@ from dfs.chaos.verdict import RunLog
 from dfs.net.messages import GetClusterStatusReply
 from tests.differential.mount_worker import digest
 from tests.support.swarm.configuration import COPIES, COUNTER, LOGS, LOSSES, TIMEOUT_S, Configuration
-from tests.support.swarm.history import ABSENT, EVENT, Error, Operation, is_log_record, shorten
+from tests.support.swarm.history import ABSENT, ANONYMOUS, EVENT, Error, Grant, Operation, is_log_record, shorten
 
 BYTES = "no acknowledged byte is wrong"
 LISTINGS = "a listing has every entry that existed throughout"
 AGREEMENT = "all interfaces agree"
 ERRORS = "each error is documented"
 LOCKS = "locks exclude each other"
+POLICIES = "anonymous requests follow the policy"
 SPACE = "space returns"
 DAEMONS = "no daemon crashes"
 SPACE_COUNTS = ("file_count", "trash_count", "unlinked_count", "inline_count", "chunk_count", "garbage_count")
+POLICY_DELAY_S = 2.0  # within which a new policy or the revocation of its key takes effect
 _TRACEBACK = re.compile(r"Traceback \(most recent call last\):\n(?:[ \t].*\n)+.*")
 _BLOCK_SIZE = 512  # bytes that are compared at once
 
@@ -54,7 +56,8 @@ def check_history(operations: Sequence[Operation], configuration: Configuration,
     found: dict[tuple[str, str, int], Violation] = {}  # the timelines have the operations before the copy in common
     for timeline in _timelines(operations):
         checker = _Checker(timeline, configuration, run_log)
-        for one in (*checker.errors(), *checker.reads(), *checker.logs(), *checker.listings(), *checker.locks()):
+        checks = checker.errors, checker.reads, checker.logs, checker.listings, checker.locks, checker.policies
+        for one in (one for check in checks for one in check()):
             found[one.check, one.text, id(one.operation)] = one
     return list(found.values())
 
@@ -145,7 +148,8 @@ class _Checker:
 
     def _files_at(self, path: str, reader: Operation, fresh_s: float) -> set[int]:
         versions, may_be_new = self._possible(self._names.get(path, []), reader, fresh_s)
-        return {version.value for version in versions} | ({ABSENT} if may_be_new else set())
+        may_have_expired = any(version.operation.expires_s < reader.ended_s for version in versions)
+        return {version.value for version in versions} | ({ABSENT} if may_be_new or may_have_expired else set())
 
     # --- contents
 
@@ -240,6 +244,25 @@ class _Checker:
             if is_final and holders and one.content not in {holders[-1].record, *failed}:
                 yield Violation(BYTES, f"lacks the last update: {holders[-1]}", one)
 
+    # --- bucket policies
+
+    def policies(self) -> Iterator[Violation]:
+        """An anonymous request is answered if the policy allows it, and only then. Even "missing" is an answer."""
+        changes = [one for one in self._operations if one.grant or (one.via == EVENT and one.name in LOSSES)]
+        for one in self._operations:
+            if one.via != ANONYMOUS or one.name not in ("read", "list"):
+                continue
+            key, grants = one.path.partition("/")[2], _possible_grants(changes, one)
+            allows = [key.startswith(grant.prefixes) if key else grant.may_list for grant in grants]
+            may_know = any(allows) or (one.error is Error.MISSING and any(grant.may_list for grant in grants))
+            if one.error in (Error.NONE, Error.MISSING) and not may_know:
+                yield Violation(POLICIES, f"was answered under {grants}", one)
+            elif one.error is Error.DENIED and all(allows):
+                # Without the right to list, a missing key is denied too.
+                may_be_missing = key and ABSENT in self._files_at(one.path, one, one.begun_s)
+                if not may_be_missing or all(grant.may_list for grant in grants):
+                    yield Violation(POLICIES, f"was denied under {grants}", one)
+
     # --- errors
 
     def errors(self) -> Iterator[Violation]:
@@ -258,7 +281,7 @@ class _Checker:
             case Error.LOST:
                 return any(other.via == EVENT and other.name in LOSSES for other in self._operations)
             case Error.DENIED:
-                return not one.is_permitted
+                return not one.is_permitted or one.via == ANONYMOUS  # see `policies`
             case Error.QUOTA:  # on a mount, any call may have to commit earlier writes
                 return self._configuration.has_tight_quota and (
                     one.is_on_mount or (one.is_change and one.name != "delete")
@@ -267,14 +290,14 @@ class _Checker:
                 return self._configuration.has_tight_quota
             case Error.MISSING:
                 fresh_s = 0.0 if one.is_on_mount else one.begun_s
-                return one.name == "read" and ABSENT in self._files_at(one.path, one, fresh_s)
+                return one.name in ("read", "untag") and ABSENT in self._files_at(one.path, one, fresh_s)
             case Error.CONFLICT:
                 return one.name == "read" and self._is_changing(one)
             case Error.UNAVAILABLE:
                 return (
                     one.ended_s - one.begun_s >= TIMEOUT_S
                     or self._is_during_outage(one)
-                    or (one.via == "s3" and one.name == "read" and self._is_changing(one))
+                    or (one.via in ("s3", ANONYMOUS) and one.name == "read" and self._is_changing(one))
                 )
         return False
 
@@ -300,6 +323,20 @@ class _Checker:
         return self._configuration.masters == 1 and any(
             fault.overlaps(begun_s, ended_s) and fault.fault.endswith("leader") for fault in self._run_log.moments
         )
+
+
+def _possible_grants(changes: Sequence[Operation], request: Operation) -> list[Grant]:
+    """Return the grants that may apply to a request. A restore ends all of them, because it disables their keys."""
+    bucket, grants, uncertain = request.path.partition("/")[0], [Grant()], []
+    for one in changes:
+        if one.begun_s < request.ended_s and (one.path == bucket or one.via == EVENT):
+            if one.error:
+                uncertain.append(one.grant)
+            elif one.ended_s < request.begun_s - POLICY_DELAY_S:
+                grants = [one.grant or Grant()]
+            else:
+                grants.append(one.grant or Grant())
+    return grants + uncertain
 
 
 def _describe(found: bytes, expected: bytes) -> str:

@@ -12,7 +12,7 @@ from dfs.errors import NoAttribute
 from tests.differential.mount_worker import digest
 from tests.support.swarm import steps
 from tests.support.swarm.actor import Actor, Skip, expect
-from tests.support.swarm.configuration import LOGS, ROOT
+from tests.support.swarm.configuration import EXPIRING, LOGS, ROOT, TAGGED
 from tests.support.swarm.interfaces import S3, Interface, Mounted
 
 UPLOADS = ".s3-uploads"  # S3 listings omit this directory
@@ -40,6 +40,7 @@ def compare_directory(actor: Actor, directory: str) -> None:
                 mount.sync(path)  # retries a commit that the quota has refused
         with contextlib.suppress(Skip):
             steps.read_path(actor, actor.admin, "whole", path)
+    paths = [path for path in paths if not path.partition("/")[2].startswith((EXPIRING, TAGGED))]
     references: dict[tuple[str, str], object] = {}
     for via in actor.interfaces:
         if via.rights >= {"read", "list"}:

@@ -18,6 +18,7 @@ CROWD = "crowd"  # a long directory that all actors change and list
 HELD = "held"  # has a directory for each holder (holders.py)
 LOGS = (f"{SHARED}/log0", f"{SHARED}/log1")
 COUNTER = f"{SHARED}/counter"
+EXPIRING, TAGGED = "tmp-", "tagged-"  # the prefixes of the keys in a home that expire: always, or with a tag
 ACTORS = 4
 GROUP = 4321  # with the feature "acls", the group that the entries of a home directory inherit
 TIMEOUT_S = 60.0  # of every client; far longer than any fault
@@ -27,6 +28,7 @@ AMPLE_QUOTA_SIZE = 1 << 30  # bytes that no run can reach
 MOUNTS = ("mount1", "mount2")
 INTERFACES = {"library": 0.7, "cli": 0.5, "s3": 0.5, "mount1": 0.8, "mount2": 0.7}  # with their probabilities
 FEATURES = ("quotas", "trash", "snapshots", "hard links", "appends", "locks", "acls", "compaction", "descriptors")
+S3_FEATURES = ("public reads", "expiry", "chosen credentials")
 MOUNT_OPTIONS = {
     "close=async": 0.5,
     "nocto": 0.3,
@@ -139,7 +141,10 @@ def draw(seed: int, *, can_mount: bool) -> Configuration:
         for name in MOUNTS
         if name in interfaces
     }
-    features = subset(FEATURES, rng("features").choice((0.3, 0.6, 0.9)))
+    events = _events(rng("events"))
+    possible = [*FEATURES, *(S3_FEATURES if "s3" in interfaces else ())]
+    possible = [name for name in possible if name != "expiry" or "reset-time" not in events]  # which changes all ages
+    features = subset(possible, rng("features").choice((0.3, 0.6, 0.9)))
     shrunk = subset(map(" ".join, THRESHOLDS), rng("thresholds").choice((0, 0.2, 0.5, 1)))
     masters = rng("masters").choice((1, 3))
     faults = subset((*NODE_FAULTS, *(MOUNT_FAULTS if mounts else ())), rng("faults").choice((0, 0.2, 0.5)))
@@ -149,7 +154,6 @@ def draw(seed: int, *, can_mount: bool) -> Configuration:
         "local_reads": rng("local reads").choice(("no", "yes")),
         "compaction": "yes" if "compaction" in features else "no",
     }
-    events = _events(rng("events"))
     has_loss = bool(set(events) & set(LOSSES))
     has_backups = "backup" in events if has_loss else rng("backups").random() < 0.3  # none may be newer than the copy
     settings |= {"backup_interval": "1 h"} if has_backups else {}

@@ -18,6 +18,7 @@ from tests.differential.mount_worker import data, digest
 
 ABSENT = 0  # the file ID of a name that does not exist
 EVENT = "event"  # in place of the interface, for an administrative event
+ANONYMOUS = "anonymous"  # the interface of unsigned S3 requests
 _SIZE = struct.Struct("<I")
 
 
@@ -34,6 +35,13 @@ class Error(enum.StrEnum):
     WRONG = "wrong"  # the operation succeeded with a result that the actor knows to be wrong
     LOST = "lost"  # a restore has undone the operation, or the version that it depends on
     OTHER = "other"
+
+
+class Grant(msgspec.Struct, frozen=True):
+    """What a bucket allows anonymous requests: to read the keys with these prefixes, and to list all keys."""
+
+    prefixes: tuple[str, ...] = ()
+    may_list: bool = False
 
 
 class Operation(msgspec.Struct, kw_only=True):
@@ -58,6 +66,8 @@ class Operation(msgspec.Struct, kw_only=True):
     commits: tuple[int, ...] = ()  # the files whose contents are visible to all clients afterwards
     record: bytes = b""  # what it appends to a log, or writes into the counter
     is_committed: bool = False  # `record` is visible to all clients afterwards
+    expires_s: float = math.inf  # from then on, a lifecycle rule may delete the files in `names`
+    grant: Grant | None = None  # what the bucket `path` allows afterwards
 
     content: bytes | None = None  # the result of a read
     file: int = ABSENT  # the file of the descriptor that it uses
@@ -83,6 +93,7 @@ class Operation(msgspec.Struct, kw_only=True):
         words += [f"file {file} = {digest(content)};" for file, content in self.contents[-1:]]
         words += [f"{shorten(path)} -> file {file};" for path, file in list(self.names.items())[:4]]
         words += [f"record {self.record[:20]!r}"] if self.record else []
+        words += [str(self.grant)] if self.grant else []
         words += [f"read {digest(self.content)}"] if self.content is not None else []
         words += [f"listed {len(self.entries)}"] if self.entries is not None else []
         words += [f"FAILED ({self.error}) {self.message}"] if self.error else []

@@ -21,19 +21,21 @@ from typing import ClassVar
 from urllib.parse import quote, quote_plus, urlsplit
 from xml.etree import ElementTree as ET
 
-from botocore.auth import S3SigV4QueryAuth
+from botocore.auth import S3SigV4PostAuth, S3SigV4QueryAuth
 from botocore.awsrequest import AWSRequest
 from botocore.credentials import Credentials
 from click.testing import CliRunner
+from urllib3 import encode_multipart_formdata
 
 from dfs import acl, errors
 from dfs.cli import exit_codes
 from dfs.cli.group import cli
 from dfs.client import DfsClient
+from dfs.net.key_file import KeyFile
 from tests.differential.mount_worker import FLOCK
 from tests.support.frontends.s3 import REGION, Gateway
 from tests.support.swarm.configuration import ROOT, TIMEOUT_S, MountSetup
-from tests.support.swarm.history import Error
+from tests.support.swarm.history import ANONYMOUS, Error
 
 PIECE_SIZE = 64 * 1024  # of a read in pieces
 PAUSE_EVERY = 100  # entries of a listing
@@ -259,13 +261,24 @@ class CommandLine(Interface):
         self._run("cp", f"{ROOT}/{source}", f"{ROOT}/{target}")
 
 
+def _target(path: str, query: str) -> str:
+    return f"/{quote(path)}" + (f"?{query}" if query else "")
+
+
+def s3_credentials(file: KeyFile) -> Credentials:
+    return Credentials(file.key.id.hex().upper(), file.key.secret.hex())
+
+
 class S3(Interface):
     """Raw requests, in the forms that different clients send."""
 
     STYLES: ClassVar = {
         "read": ("",),
         "list": ("version 1", "version 2", "version 2", "with metadata"),
-        "put": ("signed", "signed", "multipart", "multipart", "presigned", "presigned with checksum", "upgrade offer"),
+        "put": (
+            *("signed", "tagged", "multipart", "multipart", "form"),
+            *("presigned", "presigned with checksum", "upgrade offer"),
+        ),
         "copy": ("percent", "percent", "plus"),  # how a space in the source is encoded
         "delete": ("trash",),
     }
@@ -274,11 +287,11 @@ class S3(Interface):
 
     def __init__(self, name: str, rights: Collection[str], gateway: Gateway, credentials: Credentials) -> None:
         super().__init__(name, rights)
-        self._gateway, self.credentials = gateway, credentials
+        self.gateway, self.credentials = gateway, credentials
 
     def _send(self, method: str, target: str, body: object = b"", headers: dict[str, str] | None = None) -> bytes:
         try:
-            status, code, content = self._gateway.send(method, target, body, headers)
+            status, code, content = self.gateway.send(method, target, body, headers)
         except http.client.IncompleteRead as error:  # the only way to fail once the headers are sent
             raise Failure(Error.CONFLICT, repr(error)) from None
         except (http.client.HTTPException, ConnectionError) as error:
@@ -286,29 +299,29 @@ class S3(Interface):
         if status >= 300 or (method != "GET" and b"<Error>" in content):
             error, text = _meaning(code), re.search(rb"<Message>(.*?)</Message>", content)
             message = f"{status} {code}: {text[1].decode() if text else ''}"
-            raise Failure(error, message, had_no_effect=error in (Error.DENIED, Error.QUOTA))
+            raise Failure(error, message, had_no_effect=error in (Error.DENIED, Error.QUOTA, Error.MISSING))
         return content
 
-    def _signed(self, method: str, path: str, query: str = "", body: bytes = b"", **headers: str) -> bytes:
-        target = f"/{quote(path)}" + (f"?{query}" if query else "")
+    def request(self, method: str, path: str, query: str = "", body: bytes = b"", **headers: str) -> bytes:
+        target = _target(path, query)
         given = {name.replace("_", "-"): value for name, value in headers.items()}
         return self._send(
-            method, target, body, self._gateway.signed_headers(self.credentials, method, target, body, given)
+            method, target, body, self.gateway.signed_headers(self.credentials, method, target, body, given)
         )
 
     def _presigned(self, path: str, query: str) -> str:
-        request = AWSRequest("PUT", f"{self._gateway.url}/{quote(path)}" + (f"?{query}" if query else ""))
+        request = AWSRequest("PUT", self.gateway.url + _target(path, query))
         S3SigV4QueryAuth(self.credentials, "s3", REGION).add_auth(request)
         return "{0.path}?{0.query}".format(urlsplit(request.url))
 
     def read(self, style: str, path: str) -> bytes:
-        return self._signed("GET", path)
+        return self.request("GET", path)
 
     def _objects(self, style: str, bucket: str) -> Iterator[tuple[str, int]]:
         first = {"version 1": "", "version 2": "list-type=2&", "with metadata": "list-type=2&metadata=true&"}[style]
         following = ""
         while True:
-            page = ET.fromstring(self._signed("GET", bucket, f"{first}max-keys=120{following}"))
+            page = ET.fromstring(self.request("GET", bucket, f"{first}max-keys=120{following}"))
             found = [
                 (one.findtext("{*}Key", ""), int(one.findtext("{*}Size", ""))) for one in page.findall("{*}Contents")
             ]
@@ -329,7 +342,11 @@ class S3(Interface):
 
     def put(self, style: str, path: str, content: bytes, *, exists: bool) -> None:
         if style == "signed":
-            self._signed("PUT", path, body=content)
+            self.request("PUT", path, body=content)
+        elif style == "tagged":
+            self.request("PUT", path, body=content, x_amz_tagging="expires=no")
+        elif style == "form":
+            self._post_form(path, content)
         elif style == "multipart":
             self._put_parts(path, content)
         elif style == "upgrade offer":  # with a chunked body
@@ -339,28 +356,65 @@ class S3(Interface):
 
     def etag(self, path: str) -> str:
         bucket, _, key = path.partition("/")
-        page = ET.fromstring(self._signed("GET", bucket, f"list-type=2&prefix={quote(key, safe='')}"))
+        page = ET.fromstring(self.request("GET", bucket, f"list-type=2&prefix={quote(key, safe='')}"))
         return page.findtext("{*}Contents/{*}ETag", "")
 
     def put_if_match(self, path: str, content: bytes, etag: str) -> None:
-        self._signed("PUT", path, body=content, if_match=etag)
+        self.request("PUT", path, body=content, if_match=etag)
+
+    def _post_form(self, path: str, content: bytes) -> None:
+        bucket, _, key = path.partition("/")
+        conditions = [{"bucket": bucket}, {"key": key}, ["content-length-range", len(content), len(content)]]
+        fields, request = {"key": key}, AWSRequest("POST", self.gateway.url)
+        request.context["s3-presign-post-fields"] = fields  # the signer adds its own
+        request.context["s3-presign-post-policy"] = {"expiration": "2200-01-01T00:00:00Z", "conditions": conditions}
+        S3SigV4PostAuth(self.credentials, "s3", REGION).add_auth(request)
+        body, content_type = encode_multipart_formdata({**fields, "file": ("name", content)})
+        self._send("POST", f"/{bucket}", body, {"Content-Type": content_type})
+
+    def begin_upload(self, path: str) -> str:
+        return ET.fromstring(self.request("POST", path, "uploads=")).findtext("{*}UploadId", "")
+
+    def uploads(self, bucket: str) -> set[str]:
+        """Return the keys of the unfinished uploads."""
+        return {key.text or "" for key in ET.fromstring(self.request("GET", bucket, "uploads=")).findall("*/{*}Key")}
 
     def _put_parts(self, path: str, content: bytes) -> None:
-        upload = ET.fromstring(self._signed("POST", path, "uploads=")).findtext("{*}UploadId", "")
-        parts, middle = "", len(content) // 3
+        upload, parts, middle = self.begin_upload(path), "", len(content) // 3
         for number, part in enumerate((content[:middle], content[middle:]) if middle else (content,), 1):
-            self._signed("PUT", path, f"partNumber={number}&uploadId={upload}", part)
+            self.request("PUT", path, f"partNumber={number}&uploadId={upload}", part)
             parts += f"<Part><PartNumber>{number}</PartNumber><ETag>{hashlib.md5(part).hexdigest()}</ETag></Part>"
         body = f"<CompleteMultipartUpload>{parts}</CompleteMultipartUpload>".encode()
-        self._signed("POST", path, f"uploadId={upload}", body)
-        if "list" in self.rights and upload.encode() in self._signed("GET", path.partition("/")[0], "uploads="):
+        self.request("POST", path, f"uploadId={upload}", body)
+        if "list" in self.rights and upload.encode() in self.request("GET", path.partition("/")[0], "uploads="):
             raise Failure(Error.WRONG, f"the completed upload is still listed; rights {','.join(sorted(self.rights))}")
 
     def copy(self, style: str, source: str, target: str) -> None:
-        self._signed("PUT", target, x_amz_copy_source=(quote_plus if style == "plus" else quote)(source, safe="/"))
+        self.request("PUT", target, x_amz_copy_source=(quote_plus if style == "plus" else quote)(source, safe="/"))
 
     def delete(self, style: str, path: str) -> None:
-        self._signed("DELETE", path)
+        self.request("DELETE", path)
+
+
+class Anonymous(S3):
+    """Unsigned requests. The checks decide from the history of the policies whether each may succeed."""
+
+    def __init__(self, gateway: Gateway) -> None:
+        super().__init__(ANONYMOUS, ("read", "list"), gateway, Credentials("", ""))
+
+    def request(self, method: str, path: str, query: str = "", body: bytes = b"", **headers: str) -> bytes:
+        return self._send(method, _target(path, query), body, headers)
+
+    def expect_refusal(self, method: str, path: str, query: str) -> None:
+        """Raise `Failure` unless a request is denied, is invalid, or is a listing without results."""
+        try:
+            content = self.request(method, path, query)
+        except Failure as failure:
+            if failure.error is not Error.DENIED and not str(failure).startswith("400 "):
+                raise
+        else:
+            if not query.startswith("prefix=") or re.search(rb"<Contents>|<CommonPrefixes>", content):
+                raise Failure(Error.WRONG, "an anonymous request succeeded that no policy allows")
 
 
 class Mounted(Interface):

@@ -7,6 +7,7 @@ import errno
 import os
 from collections.abc import Callable, Iterator
 from copy import deepcopy
+from dataclasses import replace
 from typing import NamedTuple
 
 from dfs.fsspec import DfsFileSystem
@@ -63,7 +64,7 @@ class Losses:
         model = self._actor.model
         opened = [descriptor.file for descriptor in model.descriptors]  # one in the trash has no path to seal it by
         trash = {path: file for path, file in model.trash.items() if file not in opened}
-        return Model(model.names, [], trash, model.snapshots)
+        return replace(model, descriptors=[], trash=trash, unseen=set(), publisher=None)  # a restore disables all keys
 
     def _holders(self, round_number: int) -> Iterator[_Running]:
         actor = self._actor

@@ -64,6 +64,8 @@ THRESHOLDS: dict[tuple[str, str], tuple[float, ...]] = {
     ("dfs.s3", "PIECE_SIZE"): (64 * 1024,),
 }
 RESERVE_AGE_S = 5.0  # for which a client uses the chunks that it has preallocated
+DAY_S = 1.0  # for lifecycle rules
+EXPIRY_PAUSE_S = 0.4  # between listing objects and deleting them
 ALWAYS = {
     "dfs.client.write AGE_MAX_S": RESERVE_AGE_S,
     "dfs.s3 PART_SIZE_MIN": 1,  # so that small objects can have several parts
@@ -73,6 +75,11 @@ ALWAYS = {
     "dfs.client dfs.chunk CONNECT_TIMEOUT_S": 10.0,
     "dfs.net RECALL_TIMEOUT_MS": 45_000,
 }
+SHORT_DAYS = (
+    ("dfs.s3", "DAY_MS", "constant", round(DAY_S * 1000)),
+    ("dfs.s3", "LIFECYCLE_INTERVAL_S", "constant", DAY_S / 4),
+    ("dfs.s3", "expired_entries", "pause after", EXPIRY_PAUSE_S),
+)
 LEASE_INTERVAL_S = 1.0  # between two steps of the masters' lease clock
 FAST_FORWARD_MS = 7 * 24 * 3600 * 1000  # per step; the open files of a killed mount are retained long after its lease
 CLOCKS_AHEAD = "clocks-ahead"  # while a run's directory has this file, all clocks are `CLOCK_JUMP_MS` ahead
@@ -109,6 +116,7 @@ def environment(
     fast_forward: Path,
     *,
     has_clock_jump: bool = False,
+    has_short_days: bool = False,
 ) -> dict[str, str]:
     """Write a `sitecustomize` module into `directory`, and return the environment in which Python runs it.
 
@@ -121,6 +129,7 @@ def environment(
     wanted += [("dfs.master.backup", "early_reason", "disable", None)]  # a restore must find the run's own backup
     wanted += [("dfs.clock", "SystemClock", "jump", str(directory / CLOCKS_AHEAD))] if has_clock_jump else []
     wanted += [("dfs.net", "Channel", "delay", delays)] if delays[0] else []
+    wanted += SHORT_DAYS if has_short_days else []
     patches = [(module, name, *rest) for packages, name, *rest in wanted for module in modules_defining(packages, name)]
     write_sitecustomize(directory, patches)
     environ = {name: value for name, value in os.environ.items() if not name.startswith("DFS_")}
@@ -163,6 +172,18 @@ def _set_constant(module: ModuleType, name: str, argument: float) -> None:
 
 def _disable(module: ModuleType, name: str, argument: None) -> None:
     setattr(module, name, lambda *_, **__: argument)
+
+
+def _pause_after(module: ModuleType, name: str, argument: float) -> None:
+    """Let the results of a generator become outdated, if it has any."""
+    generate = getattr(module, name)
+
+    def generate_and_pause(*arguments: Any) -> list[Any]:
+        if results := list(generate(*arguments)):
+            time.sleep(argument)
+        return results
+
+    setattr(module, name, generate_and_pause)
 
 
 def _set_interval(module: ModuleType, name: str, argument: float) -> None:
@@ -210,6 +231,7 @@ def _delay_replies(module: ModuleType, name: str, argument: tuple[float, float])
 _PATCHES: dict[str, Callable[..., None]] = {
     "constant": _set_constant,
     "disable": _disable,
+    "pause after": _pause_after,
     "lease interval": _set_interval,
     "fast forward": _fast_forward,
     "jump": _jump,

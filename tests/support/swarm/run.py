@@ -31,6 +31,7 @@ from dfs.chaos.verdict import ExecutedFault, RunLog
 from dfs.client import DfsClient
 from dfs.errors import DeadlineExceeded
 from dfs.local.process import ProcessIdentity
+from dfs.net.key_file import KeyFile
 from dfs.net.messages import LOST_TAILS_DIRECTORY
 from dfs.net.parts import NewAttributes
 from dfs.testing.cluster import ClusterUnderTest, wait_until
@@ -38,14 +39,15 @@ from tests.support.chaos import faults
 from tests.support.chaos.mounts import Mount
 from tests.support.chaos.run import UnrestrictedRun
 from tests.support.frontends.s3 import running_gateway
-from tests.support.swarm import checks, history
+from tests.support.swarm import checks, expiry, history
 from tests.support.swarm import configuration as c
 from tests.support.swarm.checks import DAEMONS, Violation
 from tests.support.swarm.events import Events
 from tests.support.swarm.history import Operation
+from tests.support.swarm.interfaces import S3, s3_credentials
 from tests.support.swarm.report import CONFIGURATION, FAST_FORWARD, RESULT, summarize
 from tests.support.swarm.steps import COUNTER_FORMAT, access_list
-from tests.support.swarm.worker import Setup, key_file
+from tests.support.swarm.worker import Setup, chosen_credentials, key_file
 
 SETTINGS = {
     "heartbeat_interval": "500 ms",
@@ -145,12 +147,25 @@ def _start_interfaces(
         stack.callback(mounts[-1].abort)
     if "s3" in configuration.interfaces:
         to_log = ("/bin/sh", "-c", 'exec "$@" 2>"$0"', str(directory / "s3.log"))
-        url = stack.enter_context(running_gateway(cluster, "--root", c.ROOT, launcher=to_log)).url
+        chosen = (
+            ("--credentials", _write_credentials(directory)) if "chosen credentials" in configuration.features else ()
+        )
+        gateway = stack.enter_context(running_gateway(cluster, "--root", c.ROOT, *chosen, launcher=to_log))
+        url, credentials = gateway.url, s3_credentials(KeyFile.load(key_file(directory, "all")))
+        for number in range(c.ACTORS if expiry.FEATURE in configuration.features else 0):
+            expiry.set_rules(S3("s3", c.ALL_RIGHTS, gateway, credentials), c.home_of(number))
     for mount in mounts:
         mount.wait_started(wait_s=WAIT_S)
     path = directory / "setup.json"
     path.write_bytes(msgspec.json.encode(Setup(configuration, str(directory), str(cluster.config_path), url)))
     return mounts, path
+
+
+def _write_credentials(directory: Path) -> str:
+    path, pairs = directory / "credentials", {key.name: chosen_credentials(key) for key in directory.glob("key-*")}
+    section = "[{0}]\naccess_key_id = {1.access_key}\nsecret_access_key = {1.secret_key}\n"
+    path.write_text("".join(section.format(name, pair) for name, pair in pairs.items()))
+    return str(path)
 
 
 @contextlib.contextmanager

@@ -29,6 +29,7 @@ def run(configuration: Configuration, keep: Path) -> Result:
             configuration.delays,
             directory / FAST_FORWARD,
             has_clock_jump="reset-time" in configuration.events,
+            has_short_days="expiry" in configuration.features,
         )
         command = [sys.executable, "-P", "-m", "tests.support.swarm.run", str(directory)]
         with (

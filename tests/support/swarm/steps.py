@@ -261,7 +261,7 @@ def set_acl(actor: Actor) -> None:
 # --- snapshots of the home directory
 
 
-def _snapshot_path(actor: Actor) -> str:
+def snapshot_path(actor: Actor) -> str:
     return actor.pick([path for path in actor.model.names if ".snapshot" in path])
 
 
@@ -285,19 +285,19 @@ def take_or_remove_snapshot(actor: Actor) -> None:
 
 @step(3, "snapshots")
 def read_snapshot(actor: Actor) -> None:
-    path, (via, style) = _snapshot_path(actor), actor.interface("read", "read")
+    path, (via, style) = snapshot_path(actor), actor.interface("read", "read")
     actor.prepare(via, path)
     read_path(actor, via, style, path)
 
 
 @step(1, "snapshots")
 def copy_from_snapshot(actor: Actor) -> None:
-    _copy(actor, _snapshot_path(actor))
+    _copy(actor, snapshot_path(actor))
 
 
 @step(2, "snapshots")
 def restore_file(actor: Actor) -> None:
-    saved = _snapshot_path(actor)
+    saved = snapshot_path(actor)
     home, _, name, inner = saved.split("/")
     path, content = f"{home}/{inner}", actor.model.names[saved].content
     old = actor.model.names.get(path)

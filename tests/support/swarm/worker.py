@@ -13,7 +13,7 @@ import select
 import shutil
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -25,7 +25,7 @@ from dfs.errors import AuthenticationFailed
 from dfs.fsspec import DfsFileSystem
 from dfs.net.key_file import KeyFile
 from tests.support.frontends.s3 import Gateway
-from tests.support.swarm import steps
+from tests.support.swarm import expiry, public_reads, steps
 from tests.support.swarm.actor import Actor, Skip
 from tests.support.swarm.comparison import compare_directory, sync_mounts
 from tests.support.swarm.configuration import (
@@ -39,7 +39,7 @@ from tests.support.swarm.configuration import (
     home_of,
 )
 from tests.support.swarm.history import Error
-from tests.support.swarm.interfaces import S3, CommandLine, Failure, Interface, Library, Mounted
+from tests.support.swarm.interfaces import S3, CommandLine, Failure, Interface, Library, Mounted, s3_credentials
 from tests.support.swarm.losses import Losses
 from tests.support.swarm.stages import Stage, Stages
 
@@ -63,9 +63,8 @@ def key_file(directory: Path, holder: object) -> Path:
     return directory / f"key-{holder}"
 
 
-def _s3_credentials(key: Path) -> Credentials:
-    pair = KeyFile.load(key).key
-    return Credentials(pair.id.hex().upper(), pair.secret.hex())
+def chosen_credentials(key: Path) -> Credentials:
+    return Credentials(f"chosen-{key.name}", f"the secret of {key.name}")
 
 
 @contextlib.contextmanager
@@ -79,16 +78,20 @@ def _actor(setup: Setup, number: int) -> Iterator[tuple[Actor, Losses]]:
         def connect(**options: Any) -> DfsClient:
             return stack.enter_context(DfsClient.connect(timeout_s=TIMEOUT_S, **options))
 
+        def credentials() -> Credentials:
+            is_chosen = "chosen credentials" in configuration.features and number % 2
+            return chosen_credentials(key) if is_chosen else s3_credentials(KeyFile.load(key))
+
         def renew_key() -> None:
             """S3 needs the rotated key. The library and the mounts load it by themselves."""
-            s3.credentials, refused = _s3_credentials(key), contextlib.suppress(AuthenticationFailed)
+            s3.credentials, refused = credentials(), contextlib.suppress(AuthenticationFailed)
             with contextlib.suppress(Skip), actor.record("use old key", admin, "", ""), refused:
                 connect(key_file=first_key).keys.own()
                 raise Failure(Error.WRONG, "a key from before the restore is accepted")
 
         first_key = shutil.copy(key, directory / f"first-key-{number}")
         history = stack.enter_context((directory / f"actor{number}.history").open("ab", buffering=0))
-        s3 = S3("s3", credential.rights, Gateway(setup.gateway_url, None), _s3_credentials(key))
+        s3 = S3("s3", credential.rights, Gateway(setup.gateway_url, None), credentials())
         interfaces: list[Interface] = [
             Library("library", credential.rights, connect(**{option: file})),
             CommandLine(
@@ -129,6 +132,9 @@ def act(setup: Setup, number: int, stop_fd: int) -> None:
                 time.sleep(rng.uniform(0, think_max_s) if rng.random() < 0.5 else 0)
 
         actor.interleave = interleave
+        _perform_with(public_reads.FEATURE, public_reads.publish, actor)
+        for _ in range(expiry.OBJECTS_MAX):
+            _perform_with(expiry.FEATURE, expiry.put_expiring, actor)
         for _ in range(STEPS_MIN):
             work()
         stages, steps_left = Stages(Path(setup.directory)), STEPS_MAX - STEPS_MIN
@@ -149,10 +155,18 @@ def act(setup: Setup, number: int, stop_fd: int) -> None:
             elif steps_left:
                 work()
                 steps_left -= 1
+        _perform_with(public_reads.FEATURE, public_reads.unpublish, actor)
         _commit_all(actor)
         while actor.model.descriptors:
             with contextlib.suppress(Skip):
                 steps.close_descriptor(actor, actor.model.descriptors[0])
+        _perform_with(expiry.FEATURE, expiry.await_expiry, actor)
+
+
+def _perform_with(feature: str, perform: Callable[[Actor], None], actor: Actor) -> None:
+    if feature in actor.configuration.features:
+        with contextlib.suppress(Skip):
+            perform(actor)
 
 
 def _commit_all(actor: Actor) -> None:
@@ -168,6 +182,7 @@ def inspect(setup: Setup) -> None:
         sync_mounts(actor)
         for directory in (*map(home_of, range(ACTORS)), SHARED, CROWD):
             compare_directory(actor, directory)
+        _perform_with(public_reads.FEATURE, public_reads.read_all_anonymously, actor)
 
 
 def main() -> int:

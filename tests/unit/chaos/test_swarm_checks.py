@@ -13,7 +13,7 @@ import pytest
 from dfs.chaos.verdict import ExecutedFault, RunLog
 from tests.support.swarm import checks, history, patches, seeds
 from tests.support.swarm.actor import expect
-from tests.support.swarm.checks import AGREEMENT, BYTES, ERRORS, LISTINGS, LOCKS, Violation
+from tests.support.swarm.checks import AGREEMENT, BYTES, ERRORS, LISTINGS, LOCKS, POLICIES, Violation
 from tests.support.swarm.configuration import (
     AMPLE_QUOTA_SIZE,
     COUNTER,
@@ -24,10 +24,11 @@ from tests.support.swarm.configuration import (
     MOUNT_FAULTS,
     MOUNT_OPTIONS,
     NODE_FAULTS,
+    S3_FEATURES,
     Configuration,
     draw,
 )
-from tests.support.swarm.history import ABSENT, EVENT, Error, Operation, log_record
+from tests.support.swarm.history import ABSENT, ANONYMOUS, EVENT, Error, Grant, Operation, log_record
 from tests.support.swarm.interfaces import Failure
 from tests.support.swarm.known_failures import KnownFailure
 from tests.support.swarm.report import summarize
@@ -228,9 +229,9 @@ def test_seeds_draw_every_choice_and_also_omit_it():
     drawn = [choices(draw(seed, can_mount=True)) for seed in range(100)]
     thresholds = map(" ".join, patches.THRESHOLDS)
     disturbances = *NODE_FAULTS, *MOUNT_FAULTS, *EVENTS
-    assert set.union(*drawn) == {*INTERFACES, *FEATURES, *disturbances, *MOUNT_OPTIONS, *thresholds}
+    assert set.union(*drawn) == {*INTERFACES, *FEATURES, *S3_FEATURES, *disturbances, *MOUNT_OPTIONS, *thresholds}
     assert not set.intersection(*drawn)
-    assert {step.feature for step in STEPS} <= {"", *FEATURES}
+    assert {step.feature for step in STEPS} <= {"", *FEATURES, *S3_FEATURES}
     assert not any(draw(seed, can_mount=False).mounts for seed in range(10))
 
 
@@ -245,3 +246,43 @@ def test_thresholds_shrink_in_other_processes(tmp_path: Path):
 def test_threshold_that_no_longer_exists_is_an_error(tmp_path: Path):
     with pytest.raises(LookupError, match="GONE_MAX"):
         patches.environment(tmp_path, {"dfs.mount GONE_MAX": 1}, (0, 0), tmp_path / "flag")
+
+
+PUBLIC, LISTED = Grant(("a",)), Grant(("",), may_list=True)
+
+
+def policy(begun_s, grant, **fields):
+    return at(begun_s, "put policy", "s3", "home0", grant=grant, **fields)
+
+
+def anonymous_results(*history, begun_s):
+    """Return the violations of a read that succeeds, and of one that is denied."""
+    outcomes = {"content": b"first draft"}, {"error": Error.DENIED}
+    return [broken(CREATED, *history, at(begun_s, "read", ANONYMOUS, **outcome)) for outcome in outcomes]
+
+
+def test_anonymous_read_follows_the_policy_within_two_seconds():
+    allowed, denied, either = [[], [POLICIES]], [[POLICIES], []], [[], []]
+    assert anonymous_results(begun_s=5) == denied
+    assert anonymous_results(policy(2, PUBLIC), begun_s=5) == allowed
+    assert anonymous_results(policy(2, Grant(("b",), may_list=True)), begun_s=5) == denied
+    assert anonymous_results(policy(2, PUBLIC), policy(5, Grant()), begun_s=7) == either
+    assert anonymous_results(policy(2, PUBLIC), policy(5, Grant()), begun_s=8) == denied
+    assert anonymous_results(policy(1.6, PUBLIC), COPIED, RESTORED, begun_s=8) == denied
+
+
+def test_listing_and_missing_keys_need_their_grants():
+    listing, missing = at(5, "list", ANONYMOUS, "home0", entries=()), at(5, "read", ANONYMOUS, error=Error.MISSING)
+    assert not broken(policy(2, LISTED), listing, missing)
+    assert broken(policy(2, PUBLIC), listing) == [POLICIES]
+    assert broken(missing) == [POLICIES]
+    assert not broken(policy(2, PUBLIC), at(5, "read", ANONYMOUS, error=Error.DENIED))
+    assert broken(policy(2, LISTED), at(5, "read", ANONYMOUS, error=Error.DENIED)) == [POLICIES]
+
+
+def test_object_may_vanish_only_when_its_latest_version_is_old():
+    first, second = (put(begun_s, b"", names={PATH: 1}, expires_s=begun_s + 2) for begun_s in (1, 3))
+    assert broken(first, at(2, "read", error=Error.MISSING)) == [ERRORS]
+    assert broken(first, at(2, "list", path="home0", entries=())) == [LISTINGS]
+    assert not broken(first, at(4, "read", error=Error.MISSING))
+    assert broken(first, second, at(4, "read", error=Error.MISSING)) == [ERRORS]
