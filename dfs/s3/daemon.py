@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import threading
-import time
 from collections.abc import Callable
 from contextlib import ExitStack, closing
 from functools import partial
@@ -11,15 +10,13 @@ from itertools import chain
 from typing import Final
 
 from dfs.client import DfsClient
-from dfs.errors import DfsError
 from dfs.http.server import ServerOptions, serve
 from dfs.log import get_logger
 from dfs.net.metrics_port import MetricsPort, metrics_renderer
 from dfs.s3.context import Settings
-from dfs.s3.expiry import Expiry
+from dfs.s3.expiry import Expiry, expire_idle_uploads
 from dfs.s3.gateway import Gateway
 from dfs.s3.metrics import Counters, ExpiryCounters
-from dfs.s3.uploads import expire_uploads
 
 UPLOADS_INTERVAL_S: Final = 3600.0
 LIFECYCLE_INTERVAL_S: Final = 300.0  # between checks for buckets whose daily pass is due
@@ -38,10 +35,10 @@ def run(
 ) -> None:
     """Serve until SIGTERM or SIGINT. Each worker gets a copy of `node`, a client that holds the cluster secret."""
     counters, expired, stopped = Counters.allocate(options.workers), ExpiryCounters(), threading.Event()
-    expire_idle_uploads = partial(_expire_uploads, node, settings.root, upload_expiry_s)
+    expire_uploads = partial(expire_idle_uploads, node, settings.root, upload_expiry_s)
     tasks = (
         ("lifecycle rules", Expiry(node, settings, expired).run_once, LIFECYCLE_INTERVAL_S),
-        ("upload expiry", expire_idle_uploads, min(UPLOADS_INTERVAL_S, upload_expiry_s)),
+        ("upload expiry", expire_uploads, min(UPLOADS_INTERVAL_S, upload_expiry_s)),
     )
     with ExitStack() as stack:
         if metrics_address is not None:
@@ -62,10 +59,3 @@ def _repeat(run_once: Callable[[], None], interval_s: float, stopped: threading.
         except Exception:  # a bug, which must not end the task
             log.exception("task_failed", task=threading.current_thread().name)
         stopped.wait(interval_s)
-
-
-def _expire_uploads(node: DfsClient, root: str, expiry_s: float) -> None:
-    try:
-        expire_uploads(node, root, int((time.time() - expiry_s) * 1000))
-    except DfsError as error:
-        log.warning("upload_expiry_failed", directory=root, reason=error.message)

@@ -33,7 +33,7 @@ from dfs.s3.context import Settings
 from dfs.s3.metrics import ExpiryCounters
 from dfs.s3.protocol.errors import S3Error
 from dfs.s3.protocol.lifecycle import DAY_MS, Rule, due_ms, enabled_rules, expiry_of
-from dfs.s3.uploads import remove_upload, uploads_in
+from dfs.s3.uploads import expire_uploads, remove_upload, uploads_in
 from dfs.upload_names import UPLOADS, id_of
 
 PROGRESS_XATTR: Final = BUCKET_XATTRS + "expiry"
@@ -114,6 +114,14 @@ def cluster_time_ms(node: DfsClient) -> int:
             "the gateway's clock, or the cluster time with `dfs admin reset-time`"
         )
     return now_ms
+
+
+def expire_idle_uploads(node: DfsClient, root: str, expiry_s: float) -> None:
+    """Delete the uploads of all buckets, with or without rules, that got no new part for `expiry_s`."""
+    try:
+        expire_uploads(node, root, cluster_time_ms(node) - round(expiry_s * 1000))
+    except DfsError as error:
+        log.warning("upload_expiry_failed", directory=root, reason=error.message)
 
 
 @dataclass(frozen=True, slots=True)

@@ -308,3 +308,12 @@ def test_nothing_expires_by_a_jump_of_the_leaders_clock_that_no_other_node_has_c
 def test_overlapping_prefixes_are_listed_once():
     rules = [*(Rule("", prefix, days=1) for prefix in ("b", "a/x", "a/", "a-")), Rule("", "", upload_days=1)]
     assert expiry.prefixes_to_list(rules) == ["a-", "a/", "b"]
+
+
+def test_idle_uploads_expire_by_the_cluster_time(world):
+    name = f"{UPLOADS}/{upload_name('k', new_upload_id(0))}/"
+    world.node.objects(world.path).put(name, b"", attributes=Upload("k", (), "", False).attributes())
+    for days, count in [(6, 1), (2, 0)]:
+        world.wait(days)
+        expiry.expire_idle_uploads(world.node, world.root, 7 * DAY_MS / 1000)
+        assert len(list(uploads_in(world.node, world.path))) == count
