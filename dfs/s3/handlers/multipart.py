@@ -69,8 +69,6 @@ def _hiding_paths(operation: Operation) -> Operation:
 @_hiding_paths
 def create_multipart_upload(context: Context) -> Response:
     request = context.request
-    if request.key.endswith("/"):
-        raise S3Error("InvalidArgument", "A key that ends with a slash is a directory, so it cannot have parts.")
     name = request.headers.get("x-amz-checksum-algorithm")
     algorithm = checksums.checked_algorithm(name) if name else ""
     kind = request.headers.get("x-amz-checksum-type", "FULL_OBJECT" if algorithm == "crc64nvme" else "COMPOSITE")
@@ -79,7 +77,10 @@ def create_multipart_upload(context: Context) -> Response:
     is_composite, tags = bool(algorithm) and kind == "COMPOSITE", tags_to_store(request.headers)
     upload = Upload(request.key, headers_to_store(request.headers), algorithm, is_composite, tags)
     with write_condition(context) as version:
-        check_put(context, context.bucket, request.key, 0, version)
+        if request.key.endswith("/"):
+            context.require_bucket()
+        else:
+            check_put(context, context.bucket, request.key, 0, version)
     owner = context.account.record.key_id if judges_effects(context) else b""
     upload_id = new_upload_id(int(time.time() * 1000), owner)
     context.client.objects(_base(context)).put(
@@ -93,6 +94,7 @@ def create_multipart_upload(context: Context) -> Response:
 @_hiding_paths
 def upload_part(context: Context) -> Response:
     name, (directory, upload) = _requested_part(context), _find_upload(context)
+    _check_size(context, context.payload.declared_size or 0)
     with _parts_of(context, directory) as parts:
         status, metadata = store(context, parts, name, _part_version(context), algorithm=upload.algorithm)
     headers = metadata.checksum_headers()
@@ -162,7 +164,12 @@ def _complete(context: Context, listed: Sequence[Element]) -> FileStatus:
             parts = _select_parts(listed, {part.path: part for part in _list_parts(context, directory)})
             attributes = _joined_metadata(context, upload, parts).attributes(upload.tags)
             ranges = [FileRange(paths.join(directory.path, part.path), part.version, 0, part.size) for part in parts]
+            _check_size(context, sum(part.size for part in parts))
             with write_condition(context) as version:
+                if context.request.key.endswith("/"):
+                    status = context.bucket.put(context.request.key, b"", attributes=attributes, version=version)
+                    remove_upload(context.client, _base(context), directory.path)
+                    return status
                 return context.bucket.compose(
                     context.request.key,
                     ranges,
@@ -173,6 +180,11 @@ def _complete(context: Context, listed: Sequence[Element]) -> FileStatus:
         except (Conflict, NotFound):  # a part was replaced, or another request has ended the upload
             continue
     raise S3Error("SlowDown", "The parts of the upload keep changing; try again.")
+
+
+def _check_size(context: Context, size: int) -> None:
+    if size and context.request.key.endswith("/"):
+        raise S3Error("InvalidArgument", "A key that ends with a slash is a directory, so its parts must be empty.")
 
 
 def _select_parts(listed: Sequence[Element], stored: dict[str, FileStatus]) -> list[FileStatus]:
