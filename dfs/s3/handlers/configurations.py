@@ -1,4 +1,4 @@
-"""The configurations of buckets and objects that dfs does not store: ACLs, policies, tags, versioning and the like.
+"""The configurations that dfs does not store: versioning, encryption, object lock, replication and the like.
 
 Each is always in S3's initial state. A request that reads that state, or asks for it, gets the same answer as from S3.
 A request for any other state is refused with 501.
@@ -11,19 +11,15 @@ from typing import Final
 
 from dfs.http.messages import Response
 from dfs.s3.context import Context
-from dfs.s3.handlers.reads import no_such_key
-from dfs.s3.protocol.documents import DOCUMENT_SIZE_MAX, document, element, fields, parse_document
+from dfs.s3.protocol.documents import DOCUMENT_SIZE_MAX, document, fields, parse_document
 from dfs.s3.protocol.errors import S3Error, not_implemented
 
 _ABSENT: Final = {  # subresource: the error code for a bucket without this configuration
-    "cors": "NoSuchCORSConfiguration",
     "encryption": "ServerSideEncryptionConfigurationNotFoundError",
-    "lifecycle": "NoSuchLifecycleConfiguration",
     "object-lock": "ObjectLockConfigurationNotFoundError",
     "ownershipControls": "OwnershipControlsNotFoundError",
     "publicAccessBlock": "NoSuchPublicAccessBlockConfiguration",
     "replication": "ReplicationConfigurationNotFoundError",
-    "tagging": "NoSuchTagSet",
     "website": "NoSuchWebsiteConfiguration",
 }
 _INITIAL: Final = {  # subresource: the root element and the content of the initial document
@@ -44,7 +40,6 @@ _WRITABLE: Final[dict[str, tuple[str, Collection[tuple[str, str]]]]] = {
     "logging": ("BucketLoggingStatus", ()),
     "notification": ("NotificationConfiguration", ()),
     "requestPayment": ("RequestPaymentConfiguration", {("Payer", "BucketOwner")}),
-    "tagging": ("Tagging", {("TagSet", "")}),
     "versioning": ("VersioningConfiguration", {("Status", "Suspended"), ("MfaDelete", "Disabled")}),
 }
 READABLE: Final = frozenset({*_ABSENT, *_INITIAL, *_COLLECTIONS})
@@ -63,7 +58,7 @@ def get_bucket_configuration(context: Context) -> Response:
 
 
 def put_configuration(context: Context) -> Response:
-    _require_target(context)
+    context.require_bucket()
     name = _subresource(context, WRITABLE)
     root, initial = _WRITABLE[name]
     for child in parse_document(context.payload.read(DOCUMENT_SIZE_MAX), root):
@@ -73,13 +68,8 @@ def put_configuration(context: Context) -> Response:
 
 
 def delete_configuration(context: Context) -> Response:
-    _require_target(context)
+    context.require_bucket()
     return Response(204)
-
-
-def get_object_tagging(context: Context) -> Response:
-    _require_target(context)
-    return document("Tagging", element("TagSet", ""))
 
 
 def get_object_lock(context: Context) -> Response:
@@ -90,11 +80,3 @@ def get_object_lock(context: Context) -> Response:
 
 def _subresource(context: Context, names: frozenset[str]) -> str:
     return min(names.intersection(context.request.query))
-
-
-def _require_target(context: Context) -> None:
-    if context.request.key:
-        with no_such_key(context):
-            context.bucket.stat(context.request.key)
-    else:
-        context.require_bucket()
