@@ -10,7 +10,7 @@ import pytest
 from dfs.testing.cluster import ClusterUnderTest, wait_until
 from tests.support.frontends.s3 import error_code, new_credentials, running_gateway
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.guarantee("Anonymous requests reach only what a policy allows")]
 _numbers = itertools.count()
 
 
