@@ -314,7 +314,8 @@ class _Importer:
                 return rows.Nodes, node
             attributes = {field.key: field.decode(record[field.key]) for field in _ATTRIBUTES if field.key in record}
             if self._level >= LEVEL_INODES:
-                return rows.InodeNodes, rows.InodeRow(node, **attributes)
+                row_type = rows.InodeRow if "moved_us" in attributes else rows.UnmovedRow
+                return rows.InodeNodes, row_type(node, **attributes)
             return rows.FullNodes, rows.FullNodeRow(node, **attributes)
         if record["type"] not in _BY_NAME:
             raise ValueError(f"unknown record type {record['type']!r}; the export may be from a newer version")
