@@ -164,6 +164,7 @@ def test_no_sequence_of_requests_destroys_replaces_or_hides_anything() -> None:
                 assert list_trash(world.state.parts, 0, 9) == trash, (seed, request)
                 before = after
     never = {m.Rename, m.Exchange, m.Undelete, m.RemoveDirectory, m.SetReplication, m.SetReplicationStep}
+    never.add(m.ExpireObjects)
     assert set(kinds) - never - {m.Delete, m.DeleteMany} <= set(accepted) <= set(kinds) - never
 
 
