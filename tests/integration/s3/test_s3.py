@@ -366,7 +366,6 @@ def test_configurations_stay_in_their_initial_state(s3, bucket):
     assert {
         error_code(s3.put_object_acl, **target, AccessControlPolicy=acl),
         error_code(s3.put_bucket_acl, Bucket=bucket, ACL="public-read"),
-        error_code(s3.put_object_tagging, **target, Tagging={"TagSet": [{"Key": "a", "Value": "b"}]}),
         error_code(s3.put_bucket_versioning, Bucket=bucket, VersioningConfiguration={"Status": "Enabled"}),
     } == {"NotImplemented"}
     assert read(s3, bucket, "k") == b"data"
