@@ -7,8 +7,7 @@ import json
 import pytest
 from click.testing import CliRunner
 
-from dfs.cli.cluster.s3_check import s3_check_command
-from dfs.cli.exit_codes import CommandError
+from dfs.cli.group import cli
 from dfs.s3.protocol.key_listings import ENTRY_SIZE_MAX, read_listing, unusable_keys
 
 
@@ -77,7 +76,6 @@ def test_malformed_or_incomplete_listing_is_refused(data, message):
 
 @pytest.mark.parametrize(("listing", "exit_code"), [(b"", 2), (b"\xff", 2), (b"a\0a/\x1b[2J\0", 1)])
 def test_command_fails_unless_it_has_seen_only_usable_keys(listing, exit_code):
-    result = CliRunner().invoke(s3_check_command, ["--format", "nul", "-"], listing)
-    assert isinstance(result.exception, CommandError)
-    assert result.exception.exit_code == exit_code
+    result = CliRunner().invoke(cli, ["s3-check", "--format", "nul", "-"], listing)
+    assert result.exit_code == exit_code
     assert result.stdout.startswith("a/\\x1b[2J: ") == (exit_code == 1)
