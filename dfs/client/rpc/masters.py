@@ -21,6 +21,7 @@ from typing import NamedTuple, TypeVar
 
 from dfs.client.plan import MasterRound, attempt_timeout_s, backoff_s
 from dfs.client.rpc.connections import ChannelPool, ForkGuard, exchange, next_request_id, receive_answer, send_call
+from dfs.client.rpc.handshake_queue import HandshakeQueue
 from dfs.client.rpc.interceptors import Ask, Interceptor, Mutate, Send, chain
 from dfs.client.rpc.master_addresses import MasterAddresses
 from dfs.clock import Deadline, boot_s, random_fraction
@@ -154,6 +155,7 @@ class Masters:
         self._leader: str | None = None
         self._turn = 0  # round-robin counter of `call_any`
         self._unresponsive_until_s: dict[str, float] = {}
+        self._handshakes: dict[str, HandshakeQueue] = {}  # by address
         self._asking = threading.Lock()  # held by the thread that polls for a new leader
 
     @property
@@ -343,16 +345,16 @@ class Masters:
     ) -> m.Message | None:
         """Return one master's reply, or None after recording in `history` why there was none."""
         timeouts, started_s = history.timeouts.get(address, 0), time.monotonic()
-        attempt = Deadline(min(deadline.at_s, started_s + attempt_timeout_s(self._attempt_timeout_s, timeouts)))
+        timeout_s = attempt_timeout_s(self._attempt_timeout_s, timeouts)
         history.retryable_error = None
         history.overloads.pop(address, None)
         asked, history.asked = history.asked, None
         is_sent = asked is not None
         try:
             if asked is None:
-                connect_s = attempt_timeout_s(CONNECT_TIMEOUT_S, timeouts)
-                channel = self._pool.take(address, attempt.no_later_than(connect_s))
-                is_sent = True
+                connect_s = min(timeout_s, attempt_timeout_s(CONNECT_TIMEOUT_S, timeouts))
+                channel = self._take_channel(address, connect_s, deadline)
+                attempt, is_sent = deadline.no_later_than(timeout_s), True
             else:
                 channel, attempt = asked.channel, asked.attempt
             with self._pool.lent(address, channel):
@@ -384,6 +386,11 @@ class Masters:
         history.is_uncertain |= is_sent
         log.debug("master_attempt_failed", address=address, reason=reason)
         return None
+
+    def _take_channel(self, address: str, timeout_s: float, deadline: Deadline) -> Channel:
+        """Wait for a turn to connect; return a connection that is idle by then, or else a new one."""
+        with self._handshakes.setdefault(address, HandshakeQueue(address)).turn(timeout_s, deadline) as until:
+            return self._pool.take(address, until)
 
     # --- waiting for an unresponsive master --------------------------------------------------------------
 
