@@ -18,11 +18,13 @@ from dfs.net.blocking.stream import BufferPool
 from dfs.net.parts import FileStatus
 from dfs.s3.accounts import Account
 from dfs.s3.context import Context
+from dfs.s3.handlers.lifecycle import expiration_header
 from dfs.s3.protocol.conditions import http_date, is_modified, part_range, requested_range
 from dfs.s3.protocol.documents import document, element, fields
 from dfs.s3.protocol.errors import S3Error
 from dfs.s3.protocol.metadata import STANDARD_HEADERS, Metadata, etag_of, is_valid_header, metadata_of, stored_headers
 from dfs.s3.protocol.request import S3Request, parse_number
+from dfs.s3.protocol.tags import tags_of
 
 PIECE_SIZE: Final = 2 * 1024 * 1024  # bytes read at a time; a download holds two pieces
 REOPEN_SIZE: Final = 512 * 1024  # from this many bytes on, the data is read with the cluster secret
@@ -36,7 +38,7 @@ _BUFFERS: Final = BufferPool(PIECE_SIZE, 16)  # a new buffer costs a page fault 
 def head_object(context: Context) -> Response:
     _check_part_number(context.request)
     with no_such_key(context):
-        return _response(context.request, context.bucket.stat(context.request.key))[0]
+        return _response(context, context.bucket.stat(context.request.key))[0]
 
 
 async def begin_head_object(context: Context) -> Response | Continuation:
@@ -47,7 +49,7 @@ async def begin_head_object(context: Context) -> Response | Continuation:
         status = await try_stat(context.client, _bucket_path(context), request.key)
     except NotFound:
         return partial(_report_missing, context)
-    return partial(head_object, context) if status is None else _response(request, status)[0]
+    return partial(head_object, context) if status is None else _response(context, status)[0]
 
 
 def get_object(context: Context) -> Response:
@@ -57,7 +59,7 @@ def get_object(context: Context) -> Response:
     _check_part_number(context.request)
     with no_such_key(context):
         file = context.bucket.open(context.request.key)
-    return _download(context.account, file, *_response(context.request, file.status))
+    return _download(context.account, file, *_response(context, file.status))
 
 
 async def begin_get_object(context: Context) -> Response | Continuation:
@@ -70,7 +72,7 @@ async def begin_get_object(context: Context) -> Response | Continuation:
         return partial(_report_missing, context)
     if file is None:
         return partial(get_object, context)
-    response, selected = _response(request, file.status)
+    response, selected = _response(context, file.status)
     content = inline_bytes(file) if selected else b""
     if content is None:
         return partial(_download, context.account, file, response, selected)
@@ -173,15 +175,17 @@ def _check_part_number(request: S3Request) -> None:
         raise S3Error("InvalidRequest", "A request must not have both partNumber and Range.")
 
 
-def _response(request: S3Request, status: FileStatus) -> tuple[Response, range]:
+def _response(context: Context, status: FileStatus) -> tuple[Response, range]:
     """Return the response without its body, and the bytes of the object that belong in it."""
-    metadata = metadata_of(status)
+    request, metadata = context.request, metadata_of(status)
     etag, mtime_s, size = etag_of(status, metadata), status.mtime_ms // 1000, metadata.size
     headers = {"ETag": etag, "Last-Modified": http_date(mtime_s), "Accept-Ranges": "bytes"}
     described = stored_headers(request.key, metadata) | _overrides(request)
     if not is_modified(request.headers, etag, mtime_s):
         return Response(304, headers | {name: described[name] for name in CACHE_HEADERS if name in described}), range(0)
-    headers |= described
+    headers |= described | expiration_header(context, status)
+    if (tags := tags_of(status)) and not context.is_anonymous:
+        headers["x-amz-tagging-count"] = str(len(tags))
     if "partNumber" not in request.query:
         selected = requested_range(request.headers, size, etag, mtime_s)
     else:
