@@ -119,7 +119,7 @@ class _Exchange:
             else:
                 await self._stream(response.body)
         finally:
-            if response.on_sent is not None:  # uvloop sends at the end of this iteration; do not delay that
+            if response.on_sent is not None:  # after this iteration, in which the transport may still have to send
                 asyncio.get_running_loop().call_soon(response.on_sent, self._sent_size, self._is_sent)
 
     async def _write(self, data: Piece, *, is_last: bool) -> None:

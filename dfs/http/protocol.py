@@ -7,10 +7,11 @@ pipelined requests, and closes a socket that has unread input, which resets the 
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 from urllib.parse import urlsplit
 
 import httptools
@@ -41,12 +42,30 @@ class Reception:
     failure: str = DISCONNECTED  # the reason if it never ends
 
 
-class _ResponseTransport(NamedTuple):
-    """The part of a transport that uvicorn uses to send a response, with the protocol's own `close`."""
+class _ResponseTransport:
+    """The part of a transport that uvicorn uses to send a response, with the protocol's own `close`.
 
-    write: Callable[[bytes], None]
-    is_closing: Callable[[], bool]
-    close: Callable[[], None]
+    A head that announces content is sent with the first of it, which saves a packet and a wake-up of the client.
+    """
+
+    __slots__ = ("_cycle", "_head", "_transport", "close", "is_closing")
+
+    def __init__(self, transport: asyncio.Transport, cycle: RequestResponseCycle, close: Callable[[], None]) -> None:
+        self._transport, self.is_closing, self.close = transport, transport.is_closing, close
+        self._cycle: RequestResponseCycle | None = cycle  # until the head is written
+        self._head = b""
+
+    def write(self, data: bytes) -> None:
+        if (cycle := self._cycle) is not None and cycle.response_started:  # so this is not "100 Continue"
+            self._cycle = None
+            if cycle.expected_content_length and cycle.scope["method"] != "HEAD":
+                self._head = data
+                return
+        if self._head:
+            self._transport.writelines((self._head, data))
+            self._head = b""
+        else:
+            self._transport.write(data)
 
 
 class _StopParsing(Exception):
@@ -191,7 +210,7 @@ class StrictProtocol(HttpToolsProtocol):
             super().shutdown()
 
     def _start_asgi_task(self, cycle: RequestResponseCycle, app: Any) -> None:
-        transport: Any = _ResponseTransport(self.transport.write, self.transport.is_closing, self.close)
+        transport: Any = _ResponseTransport(self.transport, cycle, self.close)
         self._running, cycle.transport = cycle, transport
         super()._start_asgi_task(cycle, app)
 
