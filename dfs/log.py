@@ -15,6 +15,7 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Mapping
+from functools import lru_cache
 from logging.handlers import RotatingFileHandler
 from pathlib import Path
 from typing import Final
@@ -74,8 +75,11 @@ class Logger:
 
     def _log(self, level: int, event: str, fields: Mapping[str, object], *, with_traceback: bool = False) -> None:
         if self._logger.isEnabledFor(level):
-            extra = {_FIELDS_ATTRIBUTE: {**self._bound, **fields}}
-            self._logger.log(level, "%s", event, extra=extra, exc_info=with_traceback)
+            # Not `log`, which inspects the stack only to find this line.
+            failure = sys.exc_info() if with_traceback else None
+            record = self._logger.makeRecord(self._logger.name, level, "log.py", 0, event, (), failure)
+            setattr(record, _FIELDS_ATTRIBUTE, {**self._bound, **fields})
+            self._logger.handle(record)
 
 
 def unexpected() -> dict[str, int]:
@@ -131,14 +135,24 @@ class LineFormatter(logging.Formatter):
         if fields is None:  # from another library
             event, fields = "library_message", {"logger": record.name, "text": event}
         millis = int(record.created * 1000)
-        moment = time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(millis // 1000))
-        parts = [f"{moment}.{millis % 1000:03d}Z {record.levelname} {self._place} {format_value(event)}"]
-        parts += [f"{format_value(key)}={format_value(value)}" for key, value in fields.items()]
+        parts = [f"{_moment(millis // 1000)}.{millis % 1000:03d}Z {record.levelname} {self._place} {_name(event)}"]
+        parts += [f"{_name(key)}={format_value(value)}" for key, value in fields.items()]
         line = " ".join(parts)
         if record.exc_info and record.exc_info[0] is not None:
             trace = self.formatException(record.exc_info).splitlines()[-TRACEBACK_LINES_MAX:]
             line += "".join(f"\n    | {_escape(text)}" for text in trace)
         return line
+
+
+@lru_cache(maxsize=1)
+def _moment(time_s: int) -> str:
+    return time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(time_s))
+
+
+@lru_cache(maxsize=1024)
+def _name(name: str) -> str:
+    """Format the name of an event or a field, of which there is a fixed set."""
+    return format_value(name)
 
 
 class _JournalFormatter(LineFormatter):
