@@ -137,7 +137,8 @@ def check_trash(actor: Actor) -> None:
             path = entry.path.removeprefix(f"{ROOT}/")
             early_s = actor.model.earliest_expiry.get((path, entry.size), math.inf) - entry.deleted_ms / 1000
             if early_s > 0:
-                raise Failure(Error.WRONG, f"{path} with {entry.size} bytes expired {early_s:.3f} s too early")
+                problem = f"{early_s:.3f} s too early" if early_s < math.inf else "although no rule matches it"
+                raise Failure(Error.WRONG, f"{path} with {entry.size} bytes expired {problem}")
 
 
 def await_expiry(actor: Actor) -> None:

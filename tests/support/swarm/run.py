@@ -150,7 +150,10 @@ def _start_interfaces(
         chosen = (
             ("--credentials", _write_credentials(directory)) if "chosen credentials" in configuration.features else ()
         )
-        gateway = stack.enter_context(running_gateway(cluster, "--root", c.ROOT, *chosen, launcher=to_log))
+        workers = 2 if "public reads" in configuration.features else 1  # each caches the policies
+        gateway = stack.enter_context(
+            running_gateway(cluster, "--root", c.ROOT, *chosen, workers=workers, launcher=to_log)
+        )
         url, credentials = gateway.url, s3_credentials(KeyFile.load(key_file(directory, "all")))
         for number in range(c.ACTORS if expiry.FEATURE in configuration.features else 0):
             expiry.set_rules(S3("s3", c.ALL_RIGHTS, gateway, credentials), c.home_of(number))
