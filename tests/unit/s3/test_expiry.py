@@ -24,6 +24,7 @@ from dfs.s3.uploads import Upload, new_upload_id, uploads_in
 from dfs.upload_names import UPLOADS, upload_name
 from tests.support.in_process.cluster import MemoryCluster
 
+pytestmark = pytest.mark.guarantee("Lifecycle rules never delete a young object")
 DAYS = "<Expiration><Days>2</Days></Expiration>"
 TAGGED = f"<Filter><Tag><Key>k</Key><Value>v</Value></Tag></Filter>{DAYS}"
 ABORT = "<AbortIncompleteMultipartUpload><DaysAfterInitiation>2</DaysAfterInitiation></AbortIncompleteMultipartUpload>"
