@@ -9,6 +9,7 @@ Credentials that the operator chose differ only in the ID and the secret of the 
 
 from __future__ import annotations
 
+import math
 import re
 import threading
 import time
@@ -87,6 +88,12 @@ class Accounts:
 
     def close(self) -> None:
         self._cached.clear()
+
+    def invalidate(self) -> None:
+        """Make the next use of each account look up its key."""
+        with self._lock:
+            for account in self._cached.values():
+                account.checked_s = -math.inf
 
     def claimed_key(self, access_key_id: str) -> str:
         """Return the text for `parse_key_id` to log. A client that swaps its credentials sends a secret as the ID."""

@@ -38,13 +38,13 @@ class Admission:
 
     def __init__(self, node: DfsClient, settings: Settings, buckets: BucketSettings) -> None:
         self._settings, self._buckets = settings, buckets
-        self._accounts = Accounts(node, settings.credentials)
-        self._public = PublicAccess(self._accounts, buckets, settings.root)
+        self.accounts = Accounts(node, settings.credentials)
+        self._public = PublicAccess(self.accounts, buckets, settings.root)
         self._hosts = HostNames(settings.domains, settings.server_names)
         self._virtual_hosts = VirtualHosts(node, settings.root, settings.domains + settings.server_names)
 
     def close(self) -> None:
-        self._accounts.close()
+        self.accounts.close()
 
     def parse(self, trace: Trace) -> S3Request:
         """Find the bucket and the key of a request. This never blocks."""
@@ -63,7 +63,7 @@ class Admission:
     def identify(self, trace: Trace, request: S3Request) -> Signature:
         """Return the signature of a request without verifying it. This never blocks."""
         signature = parse_signature(request, arrival_s(trace.http))
-        trace.claimed_key = self._accounts.claimed_key(signature.key_id)
+        trace.claimed_key = self.accounts.claimed_key(signature.key_id)
         return signature
 
     def admit(self, trace: Trace, request: S3Request) -> tuple[Operation, Context]:
@@ -88,7 +88,7 @@ class Admission:
         form = read_form(trace.http)
         trace.request = replace(request, key=form.fields.get("key", "")[: paths.PATH_SIZE_MAX])  # for the logs
         signature = parse_form_signature(form.fields)
-        trace.claimed_key = self._accounts.claimed_key(signature.key_id)
+        trace.claimed_key = self.accounts.claimed_key(signature.key_id)
         account = self._authenticate(trace, signature)
         self._virtual_hosts.check(request)
         put = form_request(request, form, "https" if trace.http.is_tls else "http", arrival_s(trace.http))
@@ -97,7 +97,7 @@ class Admission:
 
     def _authenticate(self, trace: Trace, signature: Signature) -> Account:
         try:
-            account = self._accounts.authenticate(signature)
+            account = self.accounts.authenticate(signature)
         except KeyRefused as error:
             trace.key, trace.is_authenticated = error.key, error.is_authenticated
             raise

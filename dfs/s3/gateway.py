@@ -9,7 +9,7 @@ from functools import partial
 from typing import Final
 
 from dfs.client import DfsClient
-from dfs.errors import DfsError
+from dfs.errors import AuthenticationFailed, DfsError
 from dfs.http.auditing import DenialReporter, ForwardingClient, on_behalf_of
 from dfs.http.messages import BodyIncomplete, Continuation, Piece, Request, Response, ShareFull, WouldBlock
 from dfs.log import get_logger
@@ -84,12 +84,22 @@ class Gateway:
     def _complete(self, trace: Trace, work: Continuation) -> Response:
         try:
             with on_behalf_of(trace.http):
-                response = work()
+                response = self._with_current_key(trace, work)
         except ShareFull:
             raise
         except Exception as error:  # noqa: BLE001 - the top of a request
             response = self._failed(trace, error)
         return self._finish(trace, response)
+
+    def _with_current_key(self, trace: Trace, work: Continuation) -> Response:
+        """Admit an anonymous request again if the masters refuse its cached key, which may only have been rotated."""
+        try:
+            return work()
+        except AuthenticationFailed:
+            if not trace.is_anonymous:
+                raise
+        self._admission.accounts.invalidate()
+        return self._run(trace)
 
     def _run(self, trace: Trace) -> Response:
         request = self._admission.route(trace)

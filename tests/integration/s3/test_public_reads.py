@@ -122,6 +122,14 @@ def test_revoking_the_key_ends_anonymous_access(gateway, s3, client, bucket):
     assert gateway.send("GET", f"/{bucket}/pub/a")[0] == 200
 
 
+def test_rotating_the_key_does_not_interrupt_anonymous_access(gateway, client, bucket):
+    with gateway.boto3(new_credentials(client, bucket, f"/{bucket}")) as publisher:
+        publisher.put_bucket_policy(Bucket=bucket, Policy=policy(bucket, prefixes="*"))
+    for request in ("GET /pub/a", "HEAD /pub/a", "GET /"):
+        client.keys.rotate(bucket)
+        assert statuses(gateway, bucket, request) == {request: 200}
+
+
 @pytest.mark.parametrize(("directory", "rights"), [("", "read,list"), ("", "list,write"), ("/pub", "read,list,write")])
 def test_only_a_key_with_all_rights_on_the_bucket_changes_its_policy(gateway, s3, client, bucket, directory, rights):
     s3.put_bucket_policy(Bucket=bucket, Policy=policy(bucket))
