@@ -6,6 +6,7 @@ from collections.abc import Generator, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
 from typing import Final, NoReturn
+from urllib.parse import urlencode
 
 from dfs import paths
 from dfs.client import DfsFile
@@ -186,6 +187,8 @@ def _response(context: Context, status: FileStatus) -> tuple[Response, range]:
     headers |= described | expiration_header(context, status)
     if (tags := tags_of(status)) and not context.is_anonymous:
         headers["x-amz-tagging-count"] = str(len(tags))
+        if request.headers.get("x-amz-tagging-directive") == "ACCESS":  # MinIO's extension; `mc mirror -a` needs it
+            headers["x-amz-tagging"] = urlencode(tags)
     if "partNumber" not in request.query:
         selected = requested_range(request.headers, size, etag, mtime_s)
     else:
