@@ -116,6 +116,7 @@ class _Exchange:
             await self._send({"type": "http.response.start", "status": response.status, "headers": encoded})
             if isinstance(response.body, Piece):
                 await self._write(b"" if request.method == "HEAD" else response.body, is_last=True)
+                await self.reception.drain()  # a slow reader keeps its slots, as it does for a stream
             else:
                 await self._stream(response.body)
         finally:

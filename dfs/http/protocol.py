@@ -8,7 +8,7 @@ pipelined requests, and closes a socket that has unread input, which resets the 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Final
@@ -37,6 +37,7 @@ class Reception:
 
     peer: PeerState
     expects_continue: bool
+    drain: Callable[[], Awaitable[None]]  # waits until the connection's write buffer has room, or the peer is lost
     has_ended: bool = False
     prefetching_since_s: float | None = None  # the event loop's time, while the body is awaited before any handler
     failure: str = DISCONNECTED  # the reason if it never ends
@@ -130,7 +131,7 @@ class StrictProtocol(HttpToolsProtocol):
         if not self.url.startswith(b"/") and (authority := urlsplit(self.url).netloc):  # RFC 9112, section 3.2.2
             self.headers[:] = [(b"host", authority), *(header for header in self.headers if header[0] != b"host")]
         self.expect_100_continue &= self.parser.get_http_version() == "1.1"
-        reception = self.scope["state"][RECEPTION] = Reception(self._peer, self.expect_100_continue)
+        reception = self.scope["state"][RECEPTION] = Reception(self._peer, self.expect_100_continue, self.flow.drain)
         super().on_headers_complete()
         self._receiving = reception
         if len(self.pipeline) >= PIPELINE_MAX:

@@ -113,10 +113,11 @@ def test_a_share_waits_for_its_slots_and_delays_no_other():
         assert ask(connect(), "GET", "/", headers={"share": "busy"})[0] == 200
 
 
-def test_a_download_keeps_the_slot_of_its_share_and_a_wait_ends():
+@pytest.mark.parametrize("path", ["/endless", "/large"])
+def test_a_download_keeps_the_slot_of_its_share_and_a_wait_ends(path):
     with serving(share_requests=1, queue_s=0.01) as (application, connect):
         download = connect()
-        download.request("GET", "/endless", headers={"share": "a"})
+        download.request("GET", path, headers={"share": "a"})
         with download.getresponse():
             assert ask(connect(), "GET", "/", headers={"share": "a"})[0] == 503
         assert not application.bridge.shares.queues
