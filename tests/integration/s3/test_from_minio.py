@@ -1,0 +1,193 @@
+"""The commands of docs/guide/from-minio.md, taken from the page, move a bucket from a real MinIO and back."""
+
+from __future__ import annotations
+
+import gzip
+import json
+import os
+import random
+import re
+import shlex
+import shutil
+import signal
+import subprocess
+import sys
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+from botocore.credentials import Credentials
+
+from dfs.testing.cluster import ClusterUnderTest, wait_until
+from tests.support.frontends import minio
+from tests.support.frontends.s3 import Gateway
+
+PROGRAMS = ("minio", "mc", "rclone", "jq")
+pytestmark = [
+    pytest.mark.long,
+    pytest.mark.skipif(not all(map(shutil.which, PROGRAMS)), reason=f"needs {', '.join(PROGRAMS)}"),
+]
+
+GUIDE = Path(__file__).parents[3] / "docs" / "guide" / "from-minio.md"
+BUCKET = "photos"
+PART = random.Random(0).randbytes(5 * 1024 * 1024)
+HEADERS = {"ContentType": "image/jpeg", "CacheControl": "max-age=60", "Metadata": {"camera": "A b"}}
+OBJECTS = {"public/cat.jpg": b"cat", "a b+%41&ü": b"escaped", "empty": b"", "folder/": b"", "old": b"x", "log": b"1"}
+USER = Credentials("uploader", "the-secret-in-minio")
+
+
+def commands(heading):
+    """Return the first shell block of a section."""
+    section = re.split(r"^##+ ", GUIDE.read_text("utf-8").partition(f"## {heading}\n")[2], flags=re.MULTILINE)[0]
+    return re.search(r"^```sh\n(.+?)\n```$", section, re.MULTILINE | re.DOTALL)[1]
+
+
+class Shell:
+    """Runs commands with the test's values for the guide's variables, and without the user's environment."""
+
+    def __init__(self, cluster, directory, **variables):
+        self.variables, self._directory = variables, directory
+        self._environment = {
+            "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}",
+            "HOME": str(directory),
+            "LC_ALL": "C.UTF-8",
+            "DFS_CONFIG": str(cluster.config_path),
+            "AWS_EC2_METADATA_DISABLED": "true",
+        }
+
+    def start(self, script, **options):
+        assignments = "".join(f"{name}={shlex.quote(value)}\n" for name, value in self.variables.items())
+        command = ["bash", "-euo", "pipefail", "-c", assignments + script]
+        options |= {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "text": True}
+        return subprocess.Popen(command, cwd=self._directory, env=self._environment, **options)
+
+    def run(self, script, exit_code=0):
+        with self.start(script, stderr=subprocess.STDOUT) as process:
+            output = process.stdout.read()
+        assert process.returncode == exit_code, f"{script}\n{output}"
+        return output
+
+    def follow(self, heading, exit_code=0):
+        return self.run(commands(heading), exit_code)
+
+
+@contextmanager
+def gateway_of_the_guide(shell):
+    script = commands("Start the gateway") + " --listen 127.0.0.1:0 --workers 1"
+    with shell.start(script, start_new_session=True) as process:
+        try:
+            url = re.search(r"http://\S+", process.stdout.readline())
+            assert url, "the gateway did not start"
+            shell.variables["NEW_URL"] = url[0]
+            yield Gateway(url[0], process)
+        finally:
+            if process.poll() is None:
+                os.killpg(process.pid, signal.SIGTERM)
+
+
+def fill(shell, old):
+    old.create_bucket(Bucket=BUCKET)
+    old.create_bucket(Bucket="locked", ObjectLockEnabledForBucket=True)
+    for key, content in OBJECTS.items():
+        old.put_object(Bucket=BUCKET, Key=key, Body=content, Tagging="kind=a%20pet", **HEADERS)
+    old.put_object(Bucket=BUCKET, Key="app.js", Body=gzip.compress(b"code"), ContentEncoding="gzip")
+    old.put_object(Bucket=BUCKET, Key="reduced", Body=b"", StorageClass="REDUCED_REDUNDANCY")
+    upload = {"Bucket": BUCKET, "Key": "parts"}
+    upload["UploadId"] = old.create_multipart_upload(**upload)["UploadId"]
+    parts = [
+        {"PartNumber": number, "ETag": old.upload_part(**upload, PartNumber=number, Body=body)["ETag"]}
+        for number, body in ((1, PART), (2, b"end"))
+    ]
+    old.complete_multipart_upload(**upload, MultipartUpload={"Parts": parts})
+    old.put_bucket_tagging(Bucket=BUCKET, Tagging={"TagSet": [{"Key": "team", "Value": "a b+c"}]})
+    shell.run(f"""mc alias set setup "$OLD_URL" "$ACCESS_KEY" "$SECRET_KEY"
+        mc anonymous set download setup/{BUCKET}/public/
+        mc ilm rule add --prefix tmp/ --expire-days 7 setup/{BUCKET}
+        mc admin user add setup {USER.access_key} {USER.secret_key}""")
+
+
+def find_obstacles(shell, old):
+    output = shell.follow("Find unsupported features")
+    assert f"\nlocked/ versioning object-lock\n{BUCKET}/\n" in output
+    assert USER.access_key in output
+
+    for key in ("report", "report/hidden", "directory/", ".snapshot/x"):
+        old.put_object(Bucket=BUCKET, Key=key, Body=b"content")
+    for heading, keys in (
+        ("Find keys that cannot be paths", {"directory/", ".snapshot/x"}),  # MinIO's listing hides the third
+        ("Find hidden keys", {"report/hidden", ".snapshot/x"}),
+    ):
+        assert set(re.findall(rf"^{BUCKET}/(\S+): ", shell.follow(heading, 1), re.MULTILINE)) == keys
+    shell.run(f"mc mv old/{BUCKET}/report old/{BUCKET}/report.txt")
+    for key in ("directory/", ".snapshot/x"):
+        old.delete_object(Bucket=BUCKET, Key=key)
+    shell.follow("Find keys that cannot be paths")
+    shell.follow("Find hidden keys")
+
+
+def content_of(s3, key):
+    return s3.get_object(Bucket=BUCKET, Key=key)["Body"].read()
+
+
+def check_copies(gateway, old, new):
+    assert content_of(new, "report/hidden") == b"content"
+    assert content_of(new, "parts") == PART + b"end"
+    assert len({s3.head_object(Bucket=BUCKET, Key="parts")["ETag"] for s3 in (old, new)}) == 2
+    cat = {"Bucket": BUCKET, "Key": "public/cat.jpg"}
+    assert HEADERS.items() <= new.head_object(**cat).items()
+    assert new.get_object_tagging(**cat)["TagSet"] == [{"Key": "kind", "Value": "a pet"}]
+    assert new.get_bucket_tagging(Bucket=BUCKET)["TagSet"] == [{"Key": "team", "Value": "a b+c"}]
+    (rule,) = new.get_bucket_lifecycle_configuration(Bucket=BUCKET)["Rules"]
+    assert (rule["Filter"], rule["Expiration"]) == ({"Prefix": "tmp/"}, {"Days": 7})
+    assert json.loads(new.get_bucket_policy(Bucket=BUCKET)["Policy"])["Statement"]
+    wait_until(lambda: gateway.send("GET", f"/{BUCKET}/public/cat.jpg") == (200, "", b"cat"), 60, "the key is public")
+    assert gateway.send("GET", f"/{BUCKET}/log")[0] == 403
+    preflight = {"Origin": "https://app.example.com", "Access-Control-Request-Method": "PUT"}
+    assert gateway.send("OPTIONS", f"/{BUCKET}/new", headers=preflight)[0] < 300
+
+
+def damage_and_repair(shell, new):
+    new.put_object(Bucket=BUCKET, Key="parts", Body=PART + b"End")
+    new.delete_object(Bucket=BUCKET, Key="empty")
+    output = shell.follow("Verify", 1)
+    assert "parts" in output.splitlines()
+    assert "ERROR : empty: " in output
+    assert "2 differences found" in output
+    shell.run(f"mc rm new/{BUCKET}/parts")
+    new.put_object(Bucket=BUCKET, Key="empty", Body=b"")  # without its metadata
+    shell.follow("Copy")
+    assert set(re.findall(r'"name":"(.+?)"', shell.follow("Verify", 1))) == {"empty"}
+    shell.run(f"mc rm new/{BUCKET}/empty")
+    shell.follow("Run the final pass")
+
+
+def test_the_guide_moves_a_bucket_detects_damage_and_moves_it_back(tmp_path):
+    for name in ("minio", "dfs", "home"):
+        (tmp_path / name).mkdir()
+    settings = {"replication": "1", "fsync": "no"}
+    with (
+        minio.running_minio(tmp_path / "minio") as (address, root),
+        ClusterUnderTest(tmp_path / "dfs", masters=1, chunk_servers=1, settings=settings) as cluster,
+        Gateway(f"http://{address}", None).boto3(root) as old,
+    ):
+        variables = {"OLD_URL": f"http://{address}", "ACCESS_KEY": root.access_key, "SECRET_KEY": root.secret_key}
+        shell = Shell(cluster, tmp_path / "home", **variables, DRIVES=str(tmp_path / "minio" / "drive"), BUCKET=BUCKET)
+        assert set(re.findall(r"(\w+)=", commands("Set the variables"))) == {*shell.variables, "NEW_URL"}
+        fill(shell, old)
+        find_obstacles(shell, old)
+        with gateway_of_the_guide(shell) as gateway, gateway.boto3(root) as new, gateway.boto3(USER) as application:
+            shell.follow("Copy")
+            shell.follow("Copy the bucket's settings")
+            check_copies(gateway, old, new)
+
+            old.put_object(Bucket=BUCKET, Key="log", Body=b"1 2")
+            old.delete_object(Bucket=BUCKET, Key="old")
+            shell.follow("Run the final pass")
+            shell.follow("Verify")
+            damage_and_repair(shell, new)
+
+            application.put_object(Bucket=BUCKET, Key="after the switch", Body=b"new")
+            application.delete_object(Bucket=BUCKET, Key="log")
+            shell.follow("Go back")
+            shell.follow("Verify")
+            assert content_of(old, "after the switch") == b"new"
