@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import functools
 import hashlib
 import importlib.util
 import itertools
+import json
 import os
 import random
 import shutil
@@ -12,14 +14,15 @@ import subprocess
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
+from http.client import HTTPConnection
 from pathlib import Path
 
 import pytest
 
 from dfs.testing.cluster import ClusterUnderTest, wait_until
 from tests.support.frontends.certificate import write_certificate
-from tests.support.frontends.s3 import new_credentials, running_gateway
+from tests.support.frontends.s3 import error_code, new_credentials, running_gateway
 from tests.support.mount.fuse_mounts import cut, require_permission, why_not_mountable
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
@@ -122,11 +125,11 @@ def run(gateway, credentials, tmp_path):
     environ = {name: value for name, value in gateway.environment(credentials).items() if not _is_foreign(name)}
     environ |= {"HOME": str(tmp_path), "LC_ALL": "C.UTF-8"}
 
-    def run(*command, **more):
+    def run(*command, exit_code=0, **more):
         done = subprocess.run(
             command, cwd=tmp_path, env=environ | more, capture_output=True, text=True, timeout=WAIT_S, check=False
         )
-        assert done.returncode == 0, f"{command}: {done.stdout}{done.stderr}"
+        assert done.returncode == exit_code, f"{command}: {done.stdout}{done.stderr}"
         return done.stdout + done.stderr
 
     return run
@@ -218,15 +221,16 @@ def test_s5cmd_moves_the_right_objects_and_is_never_told_to_slow_down(client, ga
     assert list(client.list("/s3/s5cmd")) == []
 
 
-@needs("mc")
-def test_mc_mirrors_a_tree_with_its_attributes(client, gateway, credentials, run, tmp_path):
-    if "MinIO" not in run("mc", "--version"):
-        pytest.skip("mc is not the MinIO client")
+@pytest.fixture
+def mc(gateway, credentials, run):
+    """Return a function that runs the MinIO client, with the alias `dfs` for the gateway."""
+    if shutil.which("mc") is None or "MinIO" not in run("mc", "--version"):
+        pytest.skip("the MinIO client is not installed")
+    alias = f"http://{credentials.access_key}:{credentials.secret_key}@{gateway.address}"
+    return functools.partial(run, "mc", "--config-dir", "mc", MC_HOST_dfs=alias)
 
-    def mc(*arguments):
-        alias = f"http://{credentials.access_key}:{credentials.secret_key}@{gateway.address}"
-        return run("mc", "--config-dir", "mc", *arguments, MC_HOST_dfs=alias)
 
+def test_mc_mirrors_a_tree_with_its_attributes(client, mc, tmp_path):
     (tmp_path / "source/a-b").chmod(0o640)
     mc("mb", "dfs/mc-first", "dfs/mc-second")
     mc("mirror", "-a", "source", "dfs/mc-first")
@@ -234,7 +238,84 @@ def test_mc_mirrors_a_tree_with_its_attributes(client, gateway, credentials, run
     mc("mirror", "-a", "dfs/mc-second", "back")
     assert local_tree(tmp_path / "back") == cluster_tree(client, "/s3/mc-second") == digests(FILES)
     assert (tmp_path / "back/a-b").stat().st_mode & 0o777 == 0o640
-    assert "private" in mc("anonymous", "get", "dfs/mc-first")
+
+
+@pytest.mark.parametrize("prefix", ["", "public/"])
+def test_mc_grants_and_revokes_anonymous_downloads(gateway, s3, mc, prefix):
+    bucket, keys = f"mc-anonymous-{len(prefix)}", ("public/a", "other")
+    target = f"dfs/{bucket}/{prefix}"
+
+    def check(permission, readable):
+        assert json.loads(mc("anonymous", "get", "--json", target))["permission"] == permission
+        expected = [200 if key in readable else 403 for key in keys]
+        wait_until(lambda: [gateway.send("GET", f"/{bucket}/{key}")[0] for key in keys] == expected, WAIT_S, permission)
+
+    s3.create_bucket(Bucket=bucket)
+    for key in keys:
+        s3.put_object(Bucket=bucket, Key=key, Body=b"content")
+    mc("anonymous", "set", "download", target)
+    for refused in ("upload", "public"):
+        assert "s3:" in mc("anonymous", "set", refused, target, exit_code=1), "the error names the refused action"
+    check("download", [key for key in keys if key.startswith(prefix)])
+    assert gateway.send("PUT", f"/{bucket}/public/new", b"content")[0] == 403
+    mc("anonymous", "set", "none", target)
+    check("private", [])
+
+
+def test_mc_adds_edits_and_removes_lifecycle_rules(s3, mc):
+    def rules():
+        return {rule["ID"]: rule for rule in json.loads(mc("ilm", "rule", "export", "dfs/mc-ilm"))["Rules"]}
+
+    def add(*options):
+        return json.loads(mc("ilm", "rule", "add", "--json", *options, "dfs/mc-ilm"))["id"]
+
+    s3.create_bucket(Bucket="mc-ilm")
+    plain, tagged = add("--expire-days", "30"), add("--expire-days", "1", "--prefix", "tmp/", "--tags", "kind=draft")
+    mc("ilm", "rule", "edit", "--id", plain, "--expire-days", "60", "dfs/mc-ilm")
+    mc("ilm", "rule", "add", "--transition-days", "1", "--transition-tier", "COLD", "dfs/mc-ilm", exit_code=1)
+    stored = rules()
+    assert {name: rule["Expiration"]["Days"] for name, rule in stored.items()} == {plain: 60, tagged: 1}
+    assert stored[tagged]["Filter"] == {"And": {"Prefix": "tmp/", "Tags": [{"Key": "kind", "Value": "draft"}]}}
+    mc("ilm", "rule", "rm", "--id", plain, "dfs/mc-ilm")
+    listing = mc("ilm", "rule", "ls", "dfs/mc-ilm")
+    assert (plain in listing, tagged in listing) == (False, True)
+    mc("ilm", "rule", "rm", "--all", "--force", "dfs/mc-ilm")
+    assert error_code(s3.get_bucket_lifecycle_configuration, Bucket="mc-ilm") == "NoSuchLifecycleConfiguration"
+
+
+def test_mc_sets_lists_and_removes_tags(s3, mc):
+    def tags(target):
+        return json.loads(mc("tag", "list", "--json", target)).get("tagset")
+
+    s3.create_bucket(Bucket="mc-tag")
+    mc("cp", "--tags", "from=upload", "source/a-b", "dfs/mc-tag/a")
+    assert tags("dfs/mc-tag/a") == {"from": "upload"}
+    for target in ("dfs/mc-tag/a", "dfs/mc-tag"):
+        mc("tag", "set", target, "a=x y&b=")
+        assert tags(target) == {"a": "x y", "b": ""}
+        mc("tag", "remove", target)
+    assert not tags("dfs/mc-tag/a")
+    assert error_code(s3.get_bucket_tagging, Bucket="mc-tag") == "NoSuchTagSet"
+
+
+def test_mc_mirror_preserves_tags_that_anonymous_clients_cannot_read(gateway, credentials, s3, mc):
+    for bucket in ("mc-tagged", "mc-tagged-copy"):
+        s3.create_bucket(Bucket=bucket)
+    s3.put_object(Bucket="mc-tagged", Key="a", Body=b"content", Tagging="hidden=x%20y%2Bz&k=")
+    other = f"http://{credentials.access_key}:{credentials.secret_key}@{gateway.address}"  # prevents CopyObject
+    mc("mirror", "--preserve", "dfs/mc-tagged", "other/mc-tagged-copy", MC_HOST_other=other)
+    copied = s3.get_object_tagging(Bucket="mc-tagged-copy", Key="a")["TagSet"]
+    assert copied == [{"Key": "hidden", "Value": "x y+z"}, {"Key": "k", "Value": ""}]
+    mc("anonymous", "set", "download", "dfs/mc-tagged")
+    wait_until(lambda: gateway.send("HEAD", "/mc-tagged/a")[0] == 200, WAIT_S, "the bucket is public")
+    with closing(HTTPConnection(gateway.address, timeout=WAIT_S)) as connection:
+        connection.request("HEAD", "/mc-tagged/a", headers={"x-amz-tagging-directive": "ACCESS"})
+        response = connection.getresponse()
+        assert (response.status, response.getheader("x-amz-tagging")) == (200, None)
+
+
+def test_mc_finds_the_gateway_ready(mc):
+    assert "is ready" in mc("ready", "dfs")
 
 
 @needs("node")
