@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Iterator
-from urllib.parse import quote, quote_plus
+from urllib.parse import quote, quote_plus, urlencode
 from xml.sax.saxutils import escape
 
 from tests.differential.differences import intended
@@ -33,7 +33,12 @@ KEYS = (
 )
 INVALID_KEYS = ("a//b", "./a", "d/../a", "x" * 256, "n\0", "/", ".snapshot/x", "d/.s3-uploads/x")
 MISSING_BUCKET = "no-such-bucket"
-MISSING_FEATURES = {"x-amz-acl": "public-read", "x-amz-tagging": "a=b", "x-amz-server-side-encryption": "AES256"}
+MISSING_FEATURES = {"x-amz-acl": "public-read", "x-amz-server-side-encryption": "AES256"}
+TAGS = {"a": ("1", ""), "A": ("x y",), "k+-=._:/@": ("v+-=._:/@",), "k" * 128: ("v" * 256,)}
+INVALID_TAGS = (
+    *([("a", "1"), ("a", "2")], [("k" * 129, "")], [("a", "v" * 257)], [("", "1")], [("a", "*")]),
+    [(str(number), "") for number in range(51)],
+)
 ALGORITHMS = ("crc32", "crc32c", "sha1", "sha256", "crc64nvme")
 STORED_HEADERS = {
     "content-type": ("text/plain", "application/json; charset=utf-8"),
@@ -81,11 +86,13 @@ class Generator:
         """Yield about `count` steps, and then the requests that read all that they have stored."""
         yield Call("CreateBucket", "PUT", self._bucket)
         kinds = {self._put: 8, self._get: 8, self._copy: 3, self._list: 6, self._delete: 1, self._delete_many: 1}
-        kinds |= {self._multipart: 1, self._attributes: 1, self._configuration: 2, self._on_bucket: 1}
+        kinds |= {self._multipart: 1, self._attributes: 1, self._configuration: 2, self._on_bucket: 1, self._tagging: 4}
         for kind in [self._put] * 4 + self._random.choices(list(kinds), list(kinds.values()), k=count):
             yield from kind()
         yield Call("ListObjectsV2", "GET", self._bucket, query={"list-type": "2"})
-        yield from (Call("GetObject", "GET", self._bucket, key) for key in self._keys)
+        for key in self._keys:
+            yield Call("GetObject", "GET", self._bucket, key)
+            yield Call("GetTagging", "GET", self._bucket, key, {"tagging": ""})
 
     def _call(self, name, method, key="", query=None, headers=None, body=b"", *, encoding="", source="", bucket=""):
         query = self._some(HARMLESS_PARAMETERS, 0.05) | (query or {})
@@ -104,6 +111,13 @@ class Generator:
         key = self._random.choice(INVALID_KEYS if self._chance(0.02) else self._keys)
         return "file" if is_file and key.endswith("/") else key
 
+    def _tags(self):
+        return self._random.choice(INVALID_TAGS) if self._chance(0.1) else list(self._some(TAGS, 0.5).items())
+
+    def _tagging_header(self, probability):
+        text = urlencode(self._tags(), quote_via=self._random.choice((quote, quote_plus)))
+        return {"x-amz-tagging": text} if text and self._chance(probability) else {}
+
     def _upload(self, name, key, query, headers, size, algorithm):
         """Return a request with a body in any encoding. Some have a wrong digest."""
         body = self._random.randbytes(size)
@@ -116,7 +130,7 @@ class Generator:
         return self._call(name, "PUT", key, query, headers, body, encoding=encoding)
 
     def _put(self):
-        key, headers = self._key(), self._some(STORED_HEADERS, 0.15)
+        key, headers = self._key(), self._some(STORED_HEADERS, 0.15) | self._tagging_header(0.3)
         headers |= self._some({name: CONDITIONS[name] for name in ("if-match", "if-none-match")}, 0.1)
         headers |= self._some({name: (value,) for name, value in MISSING_FEATURES.items()}, 0.005)
         size = self._random.choices((0, 1, 10, 5000, 65536, 140_000, 1_100_000), (2, 2, 9, 4, 1, 1, 0.3))[0]
@@ -149,6 +163,9 @@ class Generator:
         source = self._key()
         headers = self._source(source) | self._some(STORED_HEADERS, 0.15)
         headers |= self._some({"x-amz-metadata-directive": ("COPY", "REPLACE", "REPLACE", "OTHER")}, 0.5)
+        headers |= self._some({"x-amz-tagging-directive": ("COPY", "REPLACE", "REPLACE")}, 0.4)
+        if headers.get("x-amz-tagging-directive") == "REPLACE" or not intended("s3-copy-tags"):
+            headers |= self._tagging_header(0.8)
         headers |= self._some({"x-amz-checksum-algorithm": [name.upper() for name in ALGORITHMS]}, 0.1)
         yield self._call("CopyObject", "PUT", self._key(is_file=True), {}, headers, source=source)
 
@@ -184,6 +201,7 @@ class Generator:
         headers = self._some(STORED_HEADERS, 0.15) | (
             {"x-amz-checksum-algorithm": algorithm.upper()} if algorithm else {}
         )
+        headers |= self._some({"x-amz-tagging": ("a=1&b=",)}, 0.3)
         yield self._call("CreateMultipartUpload", "POST", key, {"uploads": ""}, headers, bucket=self._bucket)
         numbers, parts = self._random.choice(((1,), (1,), (7,), (1, 2), (2, 10_000))), {}
         for number in self._random.sample(numbers, len(numbers)) + self._random.choice(
@@ -223,7 +241,6 @@ class Generator:
     def _configuration(self):
         key, name = self._key(), self._random.choice(BUCKET_CONFIGURATIONS)
         deleted = self._random.choice(("encryption", "lifecycle", "policy", "tagging"))
-        no_tags = b"<Tagging><TagSet></TagSet></Tagging>"
         yield self._random.choice(
             (
                 *[self._call("GetBucketConfiguration", "GET", "", {name: ""})] * 4,
@@ -232,10 +249,18 @@ class Generator:
                 self._call("PutAcl", "PUT", key, {"acl": ""}, {"x-amz-acl": "public-read"}),
                 self._call("GetObjectConfiguration", "GET", key, {self._random.choice(("acl", "tagging")): ""}),
                 self._call("GetObjectLock", "GET", key, {self._random.choice(("retention", "legal-hold")): ""}),
-                self._call("PutObjectTagging", "PUT", key, {"tagging": ""}, {}, no_tags),
-                self._call("DeleteObjectTagging", "DELETE", key, {"tagging": ""}),
             )
         )
+
+    def _tagging(self):
+        key, query = "" if self._chance(0.3) else self._key(), {"tagging": ""}
+        tags = "".join(f"<Tag><Key>{name}</Key><Value>{value}</Value></Tag>" for name, value in self._tags())
+        body = f"<Tagging><TagSet>{tags}</TagSet></Tagging>".encode()
+        if self._chance(0.2):
+            yield self._call("DeleteTagging", "DELETE", key, query)
+        else:
+            yield self._call("PutTagging", "PUT", key, query, {"content-md5": checksum("md5", body)}, body)
+        yield self._call("GetTagging", "GET", key, query)
 
     def _on_bucket(self):
         other = self._random.choice((f"{self._bucket}.2", f"{self._bucket}.2", "UPPER", "ab", "a..b", "192.168.0.1"))

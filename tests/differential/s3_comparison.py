@@ -143,7 +143,9 @@ def _is_intended_outcome(call: Call, minio: dict, dfs: dict) -> bool:
     if (call.name, ours) == ("PutObject", "NoSuchKey"):
         return "if-match" in call.headers and intended("s3-if-match-missing")
     if (call.name, theirs, ours) == ("CopyObject", "200", "InvalidRequest"):
-        return call.key == call.source and "versionId" in call.headers["x-amz-copy-source"] and intended("s3-self-copy")
+        has_new_tags = call.headers.get("x-amz-tagging-directive") == "REPLACE"
+        is_allowed_by_minio = has_new_tags or "versionId" in call.headers["x-amz-copy-source"]
+        return call.key == call.source and is_allowed_by_minio and intended("s3-self-copy")
     if call.name.endswith("Bucket") and (theirs, ours) in (("InvalidBucketName", "NoSuchBucket"), ("400", "404")):
         return intended("s3-bucket-names")
     if (call.name, theirs, ours) in (
@@ -151,7 +153,15 @@ def _is_intended_outcome(call: Call, minio: dict, dfs: dict) -> bool:
         ("CompleteMultipartUpload", "InvalidRequest", "MalformedXML"),
     ):
         return intended("s3-error-codes")
-    if statuses[0] < 300 and ours == "NoSuchBucket" and call.name.startswith(("List", "DeleteBucketConfiguration")):
+    if ours == "InvalidTag" and theirs in ("BadRequest", "MalformedXML"):
+        return intended("s3-error-codes")
+    if (theirs, ours) == ("200", "NoSuchTagSet"):
+        return "TagSet/Tag/Key" not in minio and intended("s3-empty-tag-set")
+    if (
+        statuses[0] < 300
+        and ours == "NoSuchBucket"
+        and call.name.startswith(("List", "DeleteBucketConfiguration", "DeleteTagging"))
+    ):
         return call.bucket == MISSING_BUCKET and intended("s3-bucket-names")
     if theirs == "PreconditionFailed" and "x-amz-copy-source-if-unmodified-since" in call.headers:
         return call.headers.get("x-amz-copy-source-if-match") in ("*", "<etag>") and intended("s3-condition-order")

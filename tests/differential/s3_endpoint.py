@@ -29,7 +29,7 @@ ENCODINGS = {  # how a request is signed and its body is sent: the value of x-am
 CHUNK_SIZE = 64 * 1024
 COMPARED_HEADERS = re.compile(
     r"etag|cache-control|expires|content-(disposition|encoding|language|length|range|type)|last-modified"
-    r"|x-amz-(meta-.*|checksum-.*|mp-parts-count)"
+    r"|x-amz-(meta-.*|checksum-.*|mp-parts-count|tagging-count)"
 )
 # The values of these elements are chosen by the server, so only their presence is compared.
 OPAQUE = re.compile(r"LastModified|Initiated|CreationDate|UploadId|(Next)?ContinuationToken|ID|DisplayName|Location")
@@ -193,6 +193,8 @@ def _facts(call, status, headers, body):
     facts = {name: value for name, value in facts.items() if name not in ("content-length", "content-type")}
     if body:
         root = fromstring(body)
+        for tags in root.iterfind("{*}TagSet"):  # a set has no order
+            tags[:] = sorted(tags, key=lambda tag: tag.findtext("{*}Key"))
         _flatten(root, "", facts, unquote_plus if root.findtext("{*}EncodingType") else str)
         facts["root"] = root.tag.rpartition("}")[2]
     return facts | {"status": status}
