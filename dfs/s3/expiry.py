@@ -179,7 +179,9 @@ class Expiry:
         except DfsError as error:
             self._fail(path, error.message)
             return self._counters.last_pass_ms
-        return bucket.progress.completed_ms if bucket and bucket.progress else None
+        if bucket is None:
+            return None
+        return bucket.progress.completed_ms if bucket.progress else self._counters.last_pass_ms
 
     def _try_passes(self, found: _Bucket) -> None:
         try:

@@ -11,6 +11,7 @@ from dfs.client.namespace import core_of
 from dfs.client.objects import ObjectTree
 from dfs.clock import SYSTEM_CLOCK
 from dfs.master import cluster_clock
+from dfs.master.state.tree.attributes import XATTRS_SIZE_MAX
 from dfs.net import messages as m
 from dfs.net.parts import NewAttributes
 from dfs.s3 import expiry
@@ -242,6 +243,16 @@ def test_a_failing_bucket_is_reported_and_does_not_stop_the_others(world):
     world.run()
     assert (world.keys("a"), world.keys()) == (["f"], [])
     assert world.counters == ExpiryCounters(1, 0, 2, first_ms)
+
+
+def test_a_bucket_without_room_for_its_progress_stalls_the_metric(world):
+    world.set_rule(DAYS)
+    used = len(m.RULES_XATTR) + len(world.node.getxattr(world.path, m.RULES_XATTR))
+    world.node.setxattr(world.path, "user.a", bytes(XATTRS_SIZE_MAX - used - len("user.a")))
+    world.counters.last_pass_ms = started_ms = world.calendar.now_ms
+    world.wait(3)
+    world.run()
+    assert world.counters == ExpiryCounters(0, 0, 1, started_ms)
 
 
 def test_a_pass_continues_after_restarts_and_runs_once_a_day(world, after_listing, monkeypatch):
