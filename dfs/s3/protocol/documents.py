@@ -15,7 +15,7 @@ from dfs.s3.protocol.errors import S3Error
 
 DOCUMENT_SIZE_MAX: Final = 4 * 1024 * 1024  # bytes of a request; 10,000 parts with checksums take 2 MiB
 ELEMENTS_MAX: Final = 100_000
-_PROLOG: Final = '<?xml version="1.0" encoding="UTF-8"?>\n'
+PROLOG: Final = '<?xml version="1.0" encoding="UTF-8"?>\n'
 _NAMESPACE: Final = ' xmlns="http://s3.amazonaws.com/doc/2006-03-01/"'
 _SPECIAL: Final = re.compile("[&<>\x00-\x08\x0b-\x1f\ufffe\uffff]")
 _ENTITIES: Final = {"&": "&amp;", "<": "&lt;", ">": "&gt;"}
@@ -70,12 +70,12 @@ def element(name: str, children: str | Iterable[str]) -> str:
 
 
 def document(root: str, *children: str, headers: dict[str, str] | None = None) -> Response:
-    content = f"{_PROLOG}<{root}{_NAMESPACE}>{''.join(children)}</{root}>"
+    content = f"{PROLOG}<{root}{_NAMESPACE}>{''.join(children)}</{root}>"
     return Response(200, {"Content-Type": "application/xml", **(headers or {})}, content.encode())
 
 
 def error_document(error: S3Error, request_id: str) -> Response:
-    content = _PROLOG + element("Error", fields(Code=error.code, Message=error.message, RequestId=request_id))
+    content = PROLOG + element("Error", fields(Code=error.code, Message=error.message, RequestId=request_id))
     return Response(
         error.status, {"Content-Type": "application/xml", **error.headers}, content.encode(errors="replace")
     )

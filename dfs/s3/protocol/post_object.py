@@ -7,7 +7,7 @@ from typing import Final
 from urllib.parse import quote, urlencode, urlsplit
 
 from dfs.http.messages import Response
-from dfs.s3.protocol.documents import element, fields
+from dfs.s3.protocol.documents import PROLOG, element, fields
 from dfs.s3.protocol.errors import S3Error
 from dfs.s3.protocol.form import Form
 from dfs.s3.protocol.metadata import USER_PREFIX
@@ -15,7 +15,6 @@ from dfs.s3.protocol.post_policy import parse_post_policy
 from dfs.s3.protocol.request import SUBRESOURCES, S3Request, check_key, normalized_key
 from dfs.s3.protocol.tags import parse_tagging
 
-_PROLOG: Final = '<?xml version="1.0" encoding="UTF-8"?>\n'
 _URL_CHARACTERS: Final = "%/:?#[]@!$&'()*+,;="
 
 
@@ -35,7 +34,7 @@ class FormRequest(S3Request):
         if self.status != "201":
             return Response(200 if self.status == "200" else 204, headers)
         result = fields(Location=self.location, Bucket=self.bucket, Key=self.key, ETag=etag)
-        content = _PROLOG + element("PostResponse", result)  # S3 sends this document without a namespace
+        content = PROLOG + element("PostResponse", result)  # S3 sends this document without a namespace
         return Response(201, headers | {"Content-Type": "application/xml"}, content.encode())
 
 
