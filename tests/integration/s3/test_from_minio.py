@@ -188,6 +188,8 @@ def test_the_guide_moves_a_bucket_detects_damage_and_moves_it_back(tmp_path):
 
             application.put_object(Bucket=BUCKET, Key="after the switch", Body=b"new")
             application.delete_object(Bucket=BUCKET, Key="log")
+            for heading in ("Run the final pass", "Go back"):  # a new terminal has mc's aliases, but not the variables
+                assert "BUCKET: " in shell.run(f"! (BUCKET=; {commands(heading)})")
             shell.follow("Go back")
             shell.follow("Verify")
             assert content_of(old, "after the switch") == b"new"
