@@ -177,6 +177,8 @@ def _is_intended_read(call: Call, minio: dict, dfs: dict) -> bool:
         return intended("s3-if-range")
     if theirs == 206 and minio["content-length"] == "0":
         return ours == (200 if "partNumber" in call.query else 416) and intended("s3-empty-object")
+    if (theirs, ours) == (416, 400) and "partNumber" in call.query:
+        return intended("s3-missing-part")
     if (theirs, ours) == (416, 200) and "x-amz-mp-parts-count" in dfs:
         return dfs["content-length"] == "0" and intended("s3-empty-object")
     if theirs == 304 and headers.get("if-none-match") == '"0"' and "if-modified-since" in headers:

@@ -87,7 +87,7 @@ def part_range(metadata: Metadata, number: int) -> range:
         if 0 <= index < count and start + (index + 1) * size <= metadata.size:
             return range(start + index * size, start + (index + 1) * size)
         start, index = start + count * size, index - count
-    raise S3Error("InvalidPartNumber", f"The object has no part {number}.")
+    raise S3Error("InvalidPart", f"The object has no part {number}.")
 
 
 @lru_cache(maxsize=1024)

@@ -20,7 +20,7 @@ _CODES: Final = {
     409: "BucketAlreadyExists BucketNotEmpty ConditionalRequestConflict OperationAborted PathConflict",
     411: "MissingContentLength",
     412: "PreconditionFailed",
-    416: "InvalidPartNumber InvalidRange",
+    416: "InvalidRange",
     500: "InternalError",
     501: "NotImplemented",
     503: "ServiceUnavailable SlowDown",

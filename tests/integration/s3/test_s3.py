@@ -405,7 +405,7 @@ def test_validators_of_a_cache(gateway, credentials, s3, bucket):
     for date, content in ((headers["last-modified"], b"at"), ("Tue, 14 Nov 2023 22:13:20 GMT", b"data")):
         ranged = {"Range": "bytes=1-2", "If-Range": date}
         assert gateway.send_signed(credentials, "GET", f"/{bucket}/k", b"", ranged)[2] == content
-    assert gateway.send_signed(credentials, "GET", f"/{bucket}/k?partNumber=2")[:2] == (416, "InvalidPartNumber")
+    assert gateway.send_signed(credentials, "GET", f"/{bucket}/k?partNumber=2")[:2] == (400, "InvalidPart")
 
 
 def test_a_copy_computes_another_checksum(s3, bucket):
