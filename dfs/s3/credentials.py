@@ -178,7 +178,8 @@ def _own_key(node: DfsClient, root: str, choice: Choice) -> KeyRecord:
     if not paths.is_below(root, key.root):
         raise ConfigError(
             f"{ID_VARIABLE} belongs to the access key {key.name!r}, which was created for the directory "
-            f"{paths.shown(key.root)} and cannot use all of --root; choose another ID"
+            f"{paths.shown(key.root)} and cannot use all of --root; choose another ID, or give this one to another key "
+            "with --credentials"
         )
     return key
 
@@ -188,4 +189,4 @@ def _remedy(choice: Choice, status: str) -> str:
         return "enable the key with `dfs key rotate`"
     if choice.key:
         return "remove the section, or put the ID of a new key in its brackets"
-    return f"choose another {ID_VARIABLE}"
+    return f"choose another {ID_VARIABLE}, or give this one to a new key with --credentials"
