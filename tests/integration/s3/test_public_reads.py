@@ -163,6 +163,17 @@ def test_a_copy_of_a_bucket_inherits_no_settings(s3, client, bucket):
     assert error_code(s3.get_bucket_policy, Bucket=f"{bucket}-copy") == "NoSuchBucketPolicy"
 
 
+def test_a_setting_can_be_deleted_after_a_restore_has_filled_the_attributes(s3, client, bucket):
+    client.setxattr(f"/{bucket}", "user.large", bytes(16_350))
+    client.snapshots.create(f"/{bucket}", "s")
+    client.removexattr(f"/{bucket}", "user.large")
+    s3.put_bucket_policy(Bucket=bucket, Policy=policy(bucket))
+    s3.put_bucket_tagging(Bucket=bucket, Tagging={"TagSet": [{"Key": "a", "Value": "b"}]})
+    client.snapshots.restore(f"/{bucket}", "s")
+    s3.delete_bucket_policy(Bucket=bucket)
+    assert error_code(s3.get_bucket_policy, Bucket=bucket) == "NoSuchBucketPolicy"
+
+
 def test_a_snapshot_restore_keeps_the_current_settings(s3, client, bucket):
     client.snapshots.create(f"/{bucket}", "private")
     s3.put_bucket_policy(Bucket=bucket, Policy=policy(bucket))

@@ -254,7 +254,9 @@ def _changed_xattrs(old: Iterable[tuple[str, bytes]], new: NewAttributes) -> tup
         else:
             xattrs[name] = value
     size = xattrs_size(xattrs.items())
-    if size > XATTRS_SIZE_MAX:
+    # A snapshot restore keeps the settings of a bucket even beyond the limit, and they must remain removable.
+    removes_settings = all(value is None and name.startswith(BUCKET_XATTRS) for name, value in new.xattrs)
+    if size > XATTRS_SIZE_MAX and not removes_settings:
         raise LimitExceeded(
             f"extended attributes would total {size} bytes, the limit is {XATTRS_SIZE_MAX}; store the data in a file"
         )
