@@ -14,6 +14,7 @@ from functools import lru_cache
 from typing import Any, Final
 
 from dfs import paths
+from dfs.s3.protocol.documents import unique_members
 from dfs.s3.protocol.errors import S3Error
 from dfs.upload_names import UPLOADS
 
@@ -53,9 +54,9 @@ def stored_policy(content: bytes, bucket: str) -> Policy:
 def parse_policy(content: bytes, bucket: str) -> Policy:
     """Parse a policy for `bucket`; raise `S3Error` if it is invalid or has a statement that dfs does not enforce."""
     try:
-        policy = json.loads(content, object_pairs_hook=_without_duplicates)
+        policy = json.loads(content, object_pairs_hook=unique_members)
     except (ValueError, RecursionError) as error:
-        raise _malformed(f"it is not JSON: {error}") from None
+        raise _malformed(f"it is not valid JSON: {error}") from None
     if not isinstance(policy, dict) or not policy.get("Statement") or policy.keys() - {"Version", "Id", "Statement"}:
         raise _malformed("it must have a Statement, and may have a Version and an Id")
     if policy.get("Version", "2012-10-17") not in ("2012-10-17", "2008-10-17"):
@@ -112,6 +113,8 @@ def _below(bucket: str, resource: str) -> tuple[str, ...]:
     head, slash, keys = resource.partition("/")
     if head not in (_ARN + bucket, _ARN + "*"):
         raise _malformed(f"the resource {resource[:100]!r} is not {_ARN}{bucket} or below it")
+    if keys.startswith("/") or "//" in keys:
+        raise _malformed(f"the resource {resource[:100]!r} has two slashes in a row, so it matches no key")
     return (slash + keys,)
 
 
@@ -138,12 +141,6 @@ def _strings(value: object, name: str) -> list[str]:
     if any("${" in text for text in values):
         raise _not_enforced("policy variables")
     return values
-
-
-def _without_duplicates(pairs: list[tuple[str, object]]) -> dict[str, object]:
-    if len(found := dict(pairs)) != len(pairs):
-        raise _malformed("an object has the same name twice")
-    return found
 
 
 def _malformed(reason: str) -> S3Error:

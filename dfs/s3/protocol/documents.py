@@ -1,4 +1,4 @@
-"""Reading and writing of the XML documents in requests and responses."""
+"""Reading and writing of the documents in requests and responses."""
 
 from __future__ import annotations
 
@@ -47,6 +47,13 @@ def parse_document(content: bytes, root: str) -> Element:
     if document.tag != root:
         raise malformed(f"the root element must be {root}")
     return document
+
+
+def unique_members(pairs: list[tuple[str, object]]) -> dict[str, object]:
+    """An `object_pairs_hook` for JSON policies, in which a repeated name could hide a restriction."""
+    if len(members := dict(pairs)) < len(pairs):
+        raise ValueError("an object has two members with the same name")
+    return members
 
 
 def malformed(reason: str) -> S3Error:

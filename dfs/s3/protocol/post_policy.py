@@ -15,6 +15,7 @@ from datetime import datetime
 from typing import Final
 
 from dfs.s3.protocol import checksums
+from dfs.s3.protocol.documents import unique_members
 from dfs.s3.protocol.errors import S3Error
 
 CONDITIONS_MAX: Final = 256
@@ -88,9 +89,9 @@ def parse_post_policy(encoded: str) -> PostPolicy:
         content = base64.b64decode("".join(encoded.split()), validate=True)
         content = _ESCAPE.sub(lambda found: _S3_ESCAPES.get(found[0], found[0]), content)
         # Numbers stay text, because they are compared with fields.
-        document = json.loads(content, object_pairs_hook=_without_duplicates, parse_int=str, parse_float=str)
+        document = json.loads(content, object_pairs_hook=unique_members, parse_int=str, parse_float=str)
     except (ValueError, RecursionError) as error:
-        raise _invalid(f"it is not JSON in base64 ({error})") from None
+        raise _invalid(f"it is not valid JSON in base64 ({error})") from None
     if not isinstance(document, dict) or document.keys() != {"expiration", "conditions"}:
         raise _invalid("it must be an object with exactly the members 'expiration' and 'conditions'")
     if not isinstance(document["conditions"], list):
@@ -103,12 +104,6 @@ def parse_post_policy(encoded: str) -> PostPolicy:
         tuple(_condition(*triple) for triple in triples if triple[0] != _RANGE),
         tuple(_size_range(low, high) for operator, low, high in triples if operator == _RANGE),
     )
-
-
-def _without_duplicates(pairs: list[tuple[str, object]]) -> dict[str, object]:
-    if len(members := dict(pairs)) < len(pairs):
-        raise _invalid("an object has two members with the same name")
-    return members
 
 
 def _triples(entry: object) -> list[tuple[str, str, str]]:

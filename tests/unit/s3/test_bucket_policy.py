@@ -86,6 +86,7 @@ def test_a_statement_that_is_not_enforced_is_refused(statement):
         text(LIST | {"Resource": f"{BUCKET}/*"}),
         text(READ | {"Resource": f"{BUCKET}2/*"}),
         text(READ | {"Resource": [1]}),
+        text(READ | {"Resource": f"{BUCKET}//pub/*"}),
         text(READ | {"Resource": [f"{BUCKET}/{number}" for number in range(1001)]}),
         text(READ).replace('"Effect"', '"Effect": "Deny", "Effect"'),
     ],
