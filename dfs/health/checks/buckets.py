@@ -15,7 +15,7 @@ _EFFECTS: Final = {  # the name of a setting, and the consequence if it has no e
     "policy": ("bucket policy", "anonymous requests to the bucket are denied"),
     "lifecycle": ("lifecycle configuration", "objects in the bucket do not expire"),
 }
-_TODO: Final = "set it again with an active key, or delete it"
+_TODO: Final = "set it again with an active key, or delete it; `dfs key rotate` enables a disabled or expired key"
 
 
 def check_bucket_settings(seen: Observation) -> Iterator[Finding]:
@@ -29,7 +29,7 @@ def check_bucket_settings(seen: Observation) -> Iterator[Finding]:
         why = "their keys cannot use the buckets"
         yield problem(Code.BUCKET_SETTING_INACTIVE, "cluster", what, why, "fix those above and run `dfs doctor` again")
     if seen.bucket_settings and not bad:
-        yield ok("s3", "cluster", f"{count_text(len(seen.bucket_settings), 'bucket setting')} in effect")
+        yield ok("s3", "cluster", f"{count_text(len(seen.bucket_settings), 'bucket setting')} with an active key")
 
 
 def _why_inactive(setting: BucketSetting) -> str:

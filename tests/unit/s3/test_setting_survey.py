@@ -36,7 +36,7 @@ def test_the_settings_in_every_root_are_checked(node):
     for root in ("/a/b", "/a/b", "/", "/removed"):
         record_root(node, root)
     assert len(node.listxattr("/")) == 2
-    assert findings(survey_settings(node)) == [("OK", "cluster", "2 bucket settings in effect")]
+    assert findings(survey_settings(node)) == [("OK", "cluster", "2 bucket settings with an active key")]
     node.keys.revoke("alice")
     store(node, "", "old", "policy", b"x" * 16)
     assert findings(survey_settings(node)) == [
