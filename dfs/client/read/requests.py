@@ -114,23 +114,11 @@ def check_range(extent: LocatedExtent, address: str, offset: int, data: memoryvi
         return  # block checksums would only be needed to locate an error
     if len(reply.edges) != EDGES_SIZE:
         raise _wrong_size(address, len(data), len(data))
-    if len(data) < extent.chunk_length and _is_intact_run(data, offset, reply):
-        return
     bad = first_bad_range_block(data, offset, extent.chunk_length, reply.checksums, reply.edges)
     if bad is not None:
         raise corrupt(extent, address, offset - offset % BLOCK_SIZE + bad * BLOCK_SIZE)
     if len(data) == extent.chunk_length:
         check_sums(extent, address, reply.checksums)
-
-
-def _is_intact_run(data: memoryview, offset: int, reply: m.ReadRangesReply) -> bool:
-    """Whether `data` is several whole blocks that match their checksums, judged by one CRC over all of them.
-
-    A CRC of each block would release the interpreter lock each time, and wait to get it back from other threads.
-    """
-    count, rest = divmod(len(data), BLOCK_SIZE)
-    is_run = count > 1 and not rest and not offset % BLOCK_SIZE and len(reply.checksums) == count * CRC_SIZE
-    return is_run and crc32c(data) == combine_blocks(reply.checksums, len(data))
 
 
 def check_blocks(
