@@ -10,7 +10,7 @@ from typing import Any, Final, TypeAlias
 
 from dfs.http.body import Receive, RequestBody
 from dfs.http.limits import Limits
-from dfs.http.messages import Application, AsyncApplication, Piece, Request, Response, ShareFull
+from dfs.http.messages import Application, AsyncApplication, Request, Response, ShareFull
 from dfs.http.protocol import RECEPTION, Reception
 from dfs.http.proxies import Network, client_address
 from dfs.http.slots import Slots
@@ -107,14 +107,14 @@ class _Exchange:
     async def respond(self, request: Request, response: Response) -> None:
         self._body.abandon()
         headers = response.headers
-        if isinstance(response.body, Piece) and response.status not in (204, 304):
+        if isinstance(response.body, bytes) and response.status not in (204, 304):
             headers.setdefault("Content-Length", str(len(response.body)))
         if self._body.ends_connection:
             headers["Connection"] = "close"
         try:
             encoded = [(name.encode("latin-1"), value.encode("latin-1")) for name, value in headers.items()]
             await self._send({"type": "http.response.start", "status": response.status, "headers": encoded})
-            if isinstance(response.body, Piece):
+            if isinstance(response.body, bytes):
                 await self._write(b"" if request.method == "HEAD" else response.body, is_last=True)
                 await self.reception.drain()  # a slow reader keeps its slots, as it does for a stream
             else:
@@ -123,12 +123,12 @@ class _Exchange:
             if response.on_sent is not None:  # after this iteration, in which the transport may still have to send
                 asyncio.get_running_loop().call_soon(response.on_sent, self._sent_size, self._is_sent)
 
-    async def _write(self, data: Piece, *, is_last: bool) -> None:
+    async def _write(self, data: bytes | memoryview, *, is_last: bool) -> None:
         await self._send({"type": "http.response.body", "body": data, "more_body": not is_last})
         if not self.reception.peer.is_lost:
             self._sent_size, self._is_sent = self._sent_size + len(data), is_last
 
-    async def _stream(self, pieces: Generator[Piece, None, None]) -> None:
+    async def _stream(self, pieces: Generator[bytes, None, None]) -> None:
         """Send each piece while a thread produces the next. After an error, the server closes the connection."""
         loop, peer = asyncio.get_running_loop(), self.reception.peer
         ahead = loop.run_in_executor(self._threads, next, pieces, None)

@@ -9,8 +9,6 @@ from collections.abc import Callable, Generator, Hashable, Iterator
 from dataclasses import dataclass, field
 from typing import Protocol, TypeAlias, runtime_checkable
 
-Piece: TypeAlias = bytes | memoryview  # of a response body; a view stays unchanged for as long as it is referred to
-
 
 class BodyIncomplete(Exception):
     """The client disconnected, or was too slow, before the end of the request body."""
@@ -72,7 +70,7 @@ class Response:
 
     status: int = 200
     headers: dict[str, str] = field(default_factory=dict)
-    body: Piece | Generator[Piece, None, None] = b""
+    body: bytes | Generator[bytes, None, None] = b""
     on_sent: Callable[[int, bool], None] | None = None
 
 

@@ -11,7 +11,7 @@ from typing import Final
 from dfs.client import DfsClient
 from dfs.errors import AuthenticationFailed, DfsError
 from dfs.http.auditing import DenialReporter, ForwardingClient, on_behalf_of
-from dfs.http.messages import BodyIncomplete, Continuation, Piece, Request, Response, ShareFull, WouldBlock
+from dfs.http.messages import BodyIncomplete, Continuation, Request, Response, ShareFull, WouldBlock
 from dfs.log import get_logger
 from dfs.s3.admission import Admission
 from dfs.s3.bucket_settings import BucketSettings
@@ -123,7 +123,7 @@ class Gateway:
             self._denials.add(trace.http, trace.denial(self._settings.root, error.message))
         return error_document(error, trace.http.id)
 
-    def _traced(self, trace: Trace, pieces: Generator[Piece, None, None]) -> Generator[Piece, None, None]:
+    def _traced(self, trace: Trace, pieces: Generator[bytes, None, None]) -> Generator[bytes, None, None]:
         """Record the error that cuts a download short, such as the revocation of its key."""
         try:
             yield from pieces
@@ -135,10 +135,10 @@ class Gateway:
         response.headers["x-amz-request-id"] = trace.http.id
         if trace.request is not None:
             cors.add_headers(trace.request, response, self._buckets, self._settings)
-        size = len(response.body) if isinstance(response.body, Piece) else int(response.headers["Content-Length"])
+        size = len(response.body) if isinstance(response.body, bytes) else int(response.headers["Content-Length"])
         seconds = time.monotonic() - trace.http.began_s
         self._counters.record(self._worker, trace.operation, response.status, seconds, trace.received_size, size)
-        if not isinstance(response.body, Piece):
+        if not isinstance(response.body, bytes):
             response.body = self._traced(trace, response.body)
         if self._settings.logs_requests:
             response.on_sent = partial(trace.write, response.status)

@@ -15,7 +15,6 @@ from dfs.client.objects import try_open, try_stat
 from dfs.client.read.open_file import inline_bytes
 from dfs.errors import NotFound
 from dfs.http.messages import Continuation, Response
-from dfs.net.blocking.stream import BufferPool
 from dfs.net.parts import FileStatus
 from dfs.s3.accounts import Account
 from dfs.s3.context import Context
@@ -33,7 +32,6 @@ PARTS_PAGE_MAX: Final = 1000
 ATTRIBUTES: Final = ("ETag", "Checksum", "ObjectParts", "StorageClass", "ObjectSize")
 CACHE_HEADERS: Final = ("cache-control", "expires")  # RFC 9110, section 15.4.5, requires them in a 304
 OVERRIDES: Final = {f"response-{name}": name for name in STANDARD_HEADERS}
-_BUFFERS: Final = BufferPool(PIECE_SIZE, 16)  # a new buffer costs a page fault for every 4 KiB
 
 
 def head_object(context: Context) -> Response:
@@ -92,23 +90,18 @@ def _download(account: Account, file: DfsFile, response: Response, selected: ran
     """
     if len(selected) >= REOPEN_SIZE:
         file = core_of(account.node).adopt(file)
-    first = _read_piece(file, selected)
+    first = file.read_at(selected.start, min(len(selected), PIECE_SIZE))
     response.body = first if len(first) == len(selected) else _pieces(account, file, first, selected[len(first) :])
     return response
 
 
-def _pieces(account: Account, file: DfsFile, first: memoryview, rest: range) -> Generator[memoryview, None, None]:
+def _pieces(account: Account, file: DfsFile, first: bytes, rest: range) -> Generator[bytes, None, None]:
     """Yield the content for as long as the access key is valid."""
     yield first
     del first
     for offset in rest[::PIECE_SIZE]:
         account.check_active()
-        yield _read_piece(file, range(offset, rest.stop))
-
-
-def _read_piece(file: DfsFile, wanted: range) -> memoryview:
-    piece = _BUFFERS.take(min(len(wanted), PIECE_SIZE))
-    return piece[: file.readinto_at(wanted.start, piece)]
+        yield file.read_at(offset, min(PIECE_SIZE, rest.stop - offset))
 
 
 def get_object_attributes(context: Context) -> Response:

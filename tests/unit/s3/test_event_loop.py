@@ -16,7 +16,7 @@ from botocore.awsrequest import AWSRequest
 from dfs.client.namespace import core_of
 from dfs.client.rpc import leader_channel
 from dfs.errors import Conflict
-from dfs.http.messages import Piece, Request, Response, ShareFull
+from dfs.http.messages import Request, Response, ShareFull
 from dfs.master.files.chunk_locator import ChunkLocator
 from dfs.s3 import accounts, bucket_settings
 from dfs.s3.context import Settings
@@ -70,7 +70,7 @@ class Worker:
 
 
 def answer_of(response, *, needed_thread):
-    body = bytes(response.body) if isinstance(response.body, Piece) else b"".join(response.body)
+    body = response.body if isinstance(response.body, bytes) else b"".join(response.body)
     return Answer(response.status, response.headers, body, needed_thread)
 
 
@@ -216,5 +216,5 @@ def test_a_leader_that_hangs_delays_only_one_request(worker, monkeypatch):
     finally:
         released.set()
         blocker.join()
-    assert [bytes(continuation().body) for continuation in (first, second)] == [SMALL, SMALL]
+    assert [continuation().body for continuation in (first, second)] == [SMALL, SMALL]
     worker.wait_for_fast_path()
