@@ -111,7 +111,7 @@ class Bucket:
                 number = n % self._stored[prefix] * clients + client
                 contents.verify(number, connection.get(f"{prefix}{number}"), f"{self._server.name}: {prefix}{number}")
 
-            return self._timed(get, clients)
+            return self._timed(get, clients, warm_ups=1)  # a large object may have left the page cache
 
         return self._transfer("GET", contents.size, clients, run)
 
@@ -122,8 +122,8 @@ class Bucket:
         key = Key(f"{method} {label}", self._server.name, clients)
         return Measure(key, unit, lambda round_: scale * rate(run(f"{size}-{clients}-{round_}/")))
 
-    def _timed(self, operation: Operation, clients: int, count: int = 1 << 62) -> list[Done]:
-        return self._run(operation, clients, Limit(self._sizes.seconds, count, warm_ups=0))
+    def _timed(self, operation: Operation, clients: int, count: int = 1 << 62, warm_ups: int = 0) -> list[Done]:
+        return self._run(operation, clients, Limit(self._sizes.seconds, count, warm_ups=warm_ups))
 
     def _run(self, operation: Operation, clients: int, limit: Limit) -> list[Done]:
         @contextmanager
