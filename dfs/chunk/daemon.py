@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import functools
 import os
 import signal
 import threading
 from collections.abc import Callable, Iterator
 from types import FrameType
-from typing import Final
 
 from dfs.chunk.drain import DiskDrain
 from dfs.chunk.heartbeat import ClusterFacts, DeletionOrders, Heartbeats, LeaderConnection, ServerRegistration
@@ -32,6 +30,7 @@ from dfs.net.blocking.local import LocalListener
 from dfs.net.security.auth import ClusterKey
 from dfs.net.security.hello_formats import LEVEL_UNKNOWN
 from dfs.net.sockets import BIND_RETRY_S, MOVED_EVERY_S, LateAddresses
+from dfs.system.allocator import limit_arenas
 from dfs.system.descriptor_limit import raise_descriptor_limit
 from dfs.system.restart import restart_in_place
 
@@ -210,23 +209,3 @@ def _stop_on_signals(stop: threading.Event) -> Iterator[list[int]]:
     finally:
         for number, handler in before.items():
             signal.signal(number, handler)
-
-
-ARENAS_MAX: Final = 2
-_M_ARENA_MAX: Final = -8  # malloc.h of glibc
-
-
-def limit_arenas() -> None:
-    """Limit the number of glibc malloc arenas. Call this before starting threads.
-
-    A chunk server runs one thread per connection. glibc creates up to eight arenas per CPU, and each arena retains its
-    peak allocation: with 200 clients, such unused space was half of a server's memory. Two arenas are enough, because
-    only the thread that holds the GIL allocates.
-    """
-    try:
-        mallopt = ctypes.CDLL(None).mallopt
-    except AttributeError:  # musl
-        return
-    mallopt.restype = ctypes.c_int
-    mallopt.argtypes = (ctypes.c_int, ctypes.c_int)
-    mallopt(_M_ARENA_MAX, ARENAS_MAX)

@@ -30,7 +30,7 @@ from dfs.http.limits import LimitedProtocol, Limits
 from dfs.http.messages import ApplicationFactory
 from dfs.http.proxies import Network
 from dfs.net.sockets import MOVED_EVERY_S, ListenAddress, address_text, listening_socket, resolve_listen_address
-from dfs.system import signals
+from dfs.system import allocator, signals
 from dfs.system.descriptor_limit import raise_descriptor_limit
 
 SHUTDOWN_S: Final = 20  # for requests in progress to finish after SIGTERM
@@ -167,6 +167,8 @@ def _work(
     logs.configure(options.role, f"worker{number}", "info", None)
     logging.getLogger("uvicorn").setLevel(logging.ERROR)  # any peer could flood the log with its warnings
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # a terminal signals all processes; the supervisor decides
+    allocator.limit_arenas()
+    allocator.retain_buffers()  # for the pieces of uploads and downloads
     raise_descriptor_limit(8 * options.limits.connections)
     tls = RenewableContext(pipe.recv()) if options.certificate else None
     try:

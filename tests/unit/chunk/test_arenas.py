@@ -7,12 +7,12 @@ import sys
 
 import pytest
 
-from dfs.chunk.daemon import ARENAS_MAX
+from dfs.system.allocator import ARENAS_MAX
 
 ALLOCATE = """
 import threading
 from pathlib import Path
-from dfs.chunk.daemon import limit_arenas
+from dfs.system.allocator import limit_arenas
 {share}
 SIZE = 64 << 20
 kept, together = [], threading.Barrier(16)
