@@ -10,7 +10,7 @@ from bench.harness.aims import DFS
 from bench.harness.figures import Figure, Report
 from bench.report.markdown import HAND_WRITTEN, S3_SECTION, bullet_list, paragraph, rate_cell, ratio_cell, table
 from bench.report.table import machine_line
-from bench.workloads.s3 import STORED_MAX
+from bench.workloads.s3 import STORED_MAX, WARM_UP_GETS
 from dfs.config import MIB
 
 GATEWAY_OPTIONS: Final = ("--no-request-log",)  # MinIO and SeaweedFS log no requests by default
@@ -46,7 +46,7 @@ def section(report: Report) -> str:
         (
             f"A measurement starts requests for {report.options['seconds']:g} s and waits for them to finish. PUTs "
             f"stop earlier after {STORED_MAX // MIB} MiB, but each client stores at least one object. GETs read the "
-            "objects of the same round repeatedly, so the servers read from the page cache."
+            f"objects of the same round repeatedly, after {WARM_UP_GETS} untimed ones, from the page cache."
         ),
         (
             "In each round, the servers take turns on every row, and dirty pages are flushed before each turn. The "

@@ -27,6 +27,7 @@ PARTS: Final = ("small", "medium", "large", "list")
 STORED_MAX: Final = 128 * MIB  # by one measurement, but at least one object per client
 OFFSETS: Final = 1 << 18  # more than the objects of one measurement
 ALIGNMENT: Final = 8
+WARM_UP_GETS: Final = 3  # a large object may have left the page cache, and reads rotate among its three replicas
 
 Operation = Callable[[BucketClient, int, int], object]  # (connection, client number, iteration)
 
@@ -111,7 +112,7 @@ class Bucket:
                 number = n % self._stored[prefix] * clients + client
                 contents.verify(number, connection.get(f"{prefix}{number}"), f"{self._server.name}: {prefix}{number}")
 
-            return self._timed(get, clients, warm_ups=1)  # a large object may have left the page cache
+            return self._timed(get, clients, warm_ups=WARM_UP_GETS)
 
         return self._transfer("GET", contents.size, clients, run)
 
