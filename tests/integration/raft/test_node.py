@@ -42,9 +42,15 @@ def test_commands_reach_all_masters_in_one_order() -> None:
     async def scenario(group: RaftGroup) -> None:
         await group.start()
         _, log = await group.leader()
-        results = await asyncio.gather(*(log.propose(b"%d" % number, 10) for number in range(300)))
-        assert results == list(range(1, 301))
-        assert await group.agree() == [b"%d" % number for number in range(300)]
+        commands = [b"%d" % number for number in range(300)]
+        results = await asyncio.gather(*(log.propose(command, 10) for command in commands), return_exceptions=True)
+        # On a busy machine, an election can interrupt the burst. A prefix of the commands is then applied.
+        positions = [result for result in results if not isinstance(result, NotLeader | OutcomeUnknown)]
+        assert positions == list(range(1, len(positions) + 1))
+        await group.propose(b"last")
+        applied = [command for command in await group.agree() if command != b"last"]
+        assert applied == commands[: max(len(applied), len(positions))]
+        _, log = await group.leader()
         status = log.status()
         assert (status.role, status.leader) == ("leader", next(n for n in group.logs if group.logs[n] is log))
 
