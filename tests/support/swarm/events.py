@@ -9,7 +9,7 @@ import re
 import shutil
 import signal
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from dfs.chunk.storage.identity import TAIL_SUFFIX
@@ -104,11 +104,13 @@ class Events:
         with (self._directory / "events.history").open("ab") as file:
             file.write(history.encode(operation))
 
-    def _dfs(self, *arguments: str, retry_on: str = "") -> bytes:
+    def _dfs(self, *arguments: str, retry_on: str = "", before_retry: Callable[[], None] = lambda: None) -> bytes:
         """Run a command, again while its error matches `retry_on`, and return its output."""
         results = []
 
         def is_final() -> bool:
+            if results:
+                before_retry()
             results.append(done := self._cluster.run_cli(*arguments, timeout_s=WAIT_S))
             return not (done.returncode and retry_on and re.search(retry_on.encode(), done.stdout + done.stderr))
 
@@ -216,7 +218,12 @@ class Events:
         wait_until(lambda: time.monotonic() - self._resumed_s > RESERVE_AGE_S, WAIT_S, "preallocated chunks expire")
         handles = {path.stem for path in self._tails() if _begins_with(path, LOST)}  # the holders' lost records
         handles -= {path.stem for path in self._copied_tails}
-        self._dfs("admin", "delete-strays", "--yes", retry_on="other servers may have more")
+
+        def back_up() -> None:  # a stray can be kept until the next backup
+            self._cluster.run_cli("admin", "backup", timeout_s=WAIT_S)
+
+        causes = r"other servers may have more|keeping \d+ stray"
+        self._dfs("admin", "delete-strays", "--yes", retry_on=causes, before_retry=back_up)
         with self._checking("save lost tails"):
             saved = [path for path, _ in self._admin.walk(LOST_TAILS_DIRECTORY)] if handles else []
             for handle in handles:
