@@ -44,6 +44,11 @@ class Setting(msgspec.Struct, frozen=True, array_like=True):
 SettingTable: TypeAlias = Mapping[SettingKind, Setting]
 
 
+def bucket_status(node: DfsClient, path: str) -> FileStatus:
+    """Return the current status of a bucket's directory with its extended attributes, without following a link."""
+    return core_of(node).ask(m.Stat(path, 0, is_itself=True, with_xattrs=True), m.StatReply).status
+
+
 def settings_of(status: FileStatus) -> SettingTable:
     """Return the valid settings in a status that was read with the cluster secret and with its extended attributes."""
     found: dict[SettingKind, Setting] = {}
@@ -73,8 +78,7 @@ class BucketSettings:
         began_s = time.monotonic()
         try:
             paths.check_name(bucket)
-            request = m.Stat(paths.join(self._root, bucket), 0, is_itself=True, with_xattrs=True)
-            found = settings_of(core_of(self._node).ask(request, m.StatReply).status)
+            found = settings_of(bucket_status(self._node, paths.join(self._root, bucket)))
         except (InvalidName, NotFound, NotADirectory, LinkLoop):
             found = {}
         with self._lock:

@@ -104,7 +104,8 @@ class Context:
     def store_setting(self, kind: SettingKind, content: bytes) -> None:
         """Store a setting of the bucket, which from now on acts as the request's access key."""
         if not core_of(self.client).has_feature_level(LEVEL_BUCKET_SETTINGS):
-            raise not_implemented(f"bucket settings below feature level {LEVEL_BUCKET_SETTINGS}; finish the upgrade")
+            remedy = "run `dfs admin finish-upgrade`"
+            raise not_implemented(f"bucket settings below feature level {LEVEL_BUCKET_SETTINGS}; {remedy}")
         setting = Setting(self.account.record.key_id, self.require_bucket().inode, content)
         with self._changing_settings():
             self.buckets.store(self.request.bucket, kind, setting)

@@ -28,7 +28,7 @@ from dfs.log import get_logger
 from dfs.net import messages as m
 from dfs.net.directory_keys import is_stored
 from dfs.net.parts import BUCKET_XATTRS, FileStatus, Kind, NewAttributes
-from dfs.s3.bucket_settings import Setting, settings_of
+from dfs.s3.bucket_settings import Setting, bucket_status, settings_of
 from dfs.s3.context import Settings
 from dfs.s3.metrics import ExpiryCounters
 from dfs.s3.protocol.errors import S3Error
@@ -256,7 +256,7 @@ class Expiry:
     def _read(self, path: str) -> _Bucket | None:
         """Return a bucket if it has rules. Otherwise remove the progress that earlier rules have left."""
         try:
-            status = core_of(self._node).ask(m.Stat(path, 0, is_itself=True, with_xattrs=True), m.StatReply).status
+            status = bucket_status(self._node, path)
         except NotFound:
             return None
         xattrs, progress = dict(status.xattrs), None

@@ -6,15 +6,13 @@ from contextlib import suppress
 from urllib.parse import quote
 
 from dfs import paths
-from dfs.client.namespace import core_of
 from dfs.errors import DfsError
-from dfs.feature_level import LEVEL_EXPIRY
 from dfs.http.messages import Response
 from dfs.net.parts import TIME_MS_MAX, FileStatus
 from dfs.s3.context import Context
 from dfs.s3.protocol.conditions import http_date
 from dfs.s3.protocol.documents import document
-from dfs.s3.protocol.errors import S3Error, not_implemented
+from dfs.s3.protocol.errors import S3Error
 from dfs.s3.protocol.lifecycle import LIFECYCLE_SIZE_MAX, ROOT, enabled_rules, expiry_of, normalized, rule_elements
 
 
@@ -25,10 +23,7 @@ def get_bucket_lifecycle(context: Context) -> Response:
 
 
 def put_bucket_lifecycle(context: Context) -> Response:
-    content = normalized(context.payload.read(LIFECYCLE_SIZE_MAX))
-    if not core_of(context.client).has_feature_level(LEVEL_EXPIRY):
-        raise not_implemented(f"lifecycle rules below feature level {LEVEL_EXPIRY}; run `dfs admin finish-upgrade`")
-    context.store_setting("lifecycle", content)
+    context.store_setting("lifecycle", normalized(context.payload.read(LIFECYCLE_SIZE_MAX)))
     return Response()
 
 
