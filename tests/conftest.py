@@ -67,7 +67,7 @@ LONG = (
     "tests/integration/test_memory_use.py",
     "tests/integration/test_secrecy.py",
     "tests/integration/testing/test_settled.py",
-    "tests/integration/web/test_web.py",
+    "tests/integration/web/",
     "tests/sim/",
     "tests/unit/chunk/storage/test_power_cuts.py::test_drain_",
     "tests/unit/master/state/checkpoint/test_canonical.py::test_checksum_does_not_depend_on_loaded",

@@ -7,8 +7,11 @@ const refusal = (body) => Object.assign(new Error(body.message), { code: body.co
 const TIMEOUT_MS = 45_000; // above the default timeout of a request to the masters
 
 export const hasToken = () => token() !== "";
-export const forgetToken = () => localStorage.removeItem("token");
-export const downloadUrl = (path) => url("file", { path, token: token() });
+export const forgetToken = () => (localStorage.removeItem("token"), dispatchEvent(new Event("dfs-logout")));
+
+/** Return the URL of a GET request that the browser makes itself, and so cannot send the token as a header. */
+export const tokenUrl = (name, query) => url(name, { ...query, token: token() });
+export const downloadUrl = (path) => tokenUrl("file", { path });
 
 async function request(method, name, query = {}, body = undefined) {
   let response, value;
@@ -24,7 +27,7 @@ async function request(method, name, query = {}, body = undefined) {
 }
 
 export const get = (name, query) => request("GET", name, query);
-export const post = (name, query) => request("POST", name, query);
+export const post = (name, query, body) => request("POST", name, query, body);
 
 export async function logIn(credential) {
   localStorage.setItem("token", (await request("POST", "login", {}, credential)).token);

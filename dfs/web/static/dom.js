@@ -1,6 +1,6 @@
 // Builds elements and updates the page in place. Text only ever becomes text nodes; nothing is parsed as HTML.
 
-const SVG = new Set(["svg", "rect", "path", "line"]);
+const SVG = new Set(["svg", "rect", "path", "line", "text", "g", "circle"]);
 const EVENTS = ["onclick", "onsubmit", "onchange", "oninput", "onpointermove", "onpointerleave"];
 const isShown = (value) => value !== null && value !== undefined && value !== false;
 

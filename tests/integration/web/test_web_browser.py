@@ -4,110 +4,15 @@ from __future__ import annotations
 
 import json
 import random
-from contextlib import suppress
 
 import pytest
-from selenium.common import NoSuchElementException, StaleElementReferenceException
 
-from dfs.testing.cluster import ClusterUnderTest, wait_until
+from dfs.testing.cluster import WAIT_S, wait_until
 from dfs.web.files import PAGE_SIZE
-from tests.support.frontends.web import chromium, new_code, running_dashboard
-
-pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]  # the first test also starts the browser
+from tests.support.frontends.web import new_code
 
 DATA = random.Random(0).randbytes(6 * 1024 * 1024)
-SETTINGS = {"heartbeat_interval": "200 ms", "dead_after": "3 s", "repair_after": "1 h", "fsync": "no"}
 VIEWS = ("overview", "servers", "durability", "space", "history", "files", "trash")
-WAIT_S = 60
-
-
-class Page:
-    """The dashboard in the browser."""
-
-    def __init__(self, browser, dashboard):
-        self.browser, self.url = browser, dashboard.url
-
-    def open(self, view):
-        self.browser.get(f"{self.url}/#/{view}")
-
-    def texts(self, selector):
-        script = "return [...document.querySelectorAll(arguments[0])].map((element) => element.textContent)"
-        return self.browser.execute_script(script, selector)
-
-    def shows(self, selector, text=""):
-        wait_until(lambda: any(text in found for found in self.texts(selector)), WAIT_S, f"{selector} shows {text!r}")
-
-    def find(self, selector):
-        self.shows(selector)
-        return self.browser.find_element("css selector", selector)
-
-    def press(self, label):
-        """Activate a button or a link with the keyboard."""
-
-        def is_pressed():
-            with suppress(NoSuchElementException, StaleElementReferenceException):  # the page renders at any time
-                self.browser.find_element("xpath", f"(//button | //a[@href])[. = '{label}']").send_keys("\n")
-                return True
-            return False
-
-        wait_until(is_pressed, WAIT_S, f"{label!r} is pressed")
-
-    def drop(self, *files):
-        """Drag local files or directories from outside the browser onto the page."""
-        data = {"items": [], "files": [str(file) for file in files], "dragOperationsMask": 1}
-        for kind in ("dragEnter", "dragOver", "drop"):
-            self.browser.execute_cdp_cmd("Input.dispatchDragEvent", {"type": kind, "x": 300, "y": 300, "data": data})
-
-
-@pytest.fixture(scope="module")
-def folder(tmp_path_factory):
-    return tmp_path_factory.mktemp("browser")
-
-
-@pytest.fixture(scope="module")
-def browser(folder):
-    with chromium(folder) as made:
-        made.get("about:blank")
-        made.get_log("performance")  # discard the requests of the start page
-        yield made
-
-
-@pytest.fixture(scope="module")
-def cluster(folder, browser):
-    with ClusterUnderTest(folder, masters=1, chunk_servers=3, settings=SETTINGS) as made:
-        yield made
-
-
-@pytest.fixture(scope="module")
-def client(cluster):
-    with cluster.client() as made:
-        made.put(DATA, "/data/three", parents=True)
-        yield made
-
-
-@pytest.fixture(scope="module")
-def dashboard(cluster, client):
-    with running_dashboard(cluster) as made:
-        yield made
-
-
-@pytest.fixture
-def page(browser, cluster, dashboard):
-    """The page, logged in as the operator. Afterwards, check for script errors and requests to other origins."""
-    cluster.up()  # an earlier test may have failed while a node was down
-    page = Page(browser, dashboard)
-    browser.get(dashboard.url)
-    page.shows("#login, .top")
-    if "operator" not in page.texts(".account span"):
-        browser.get(f"{dashboard.url}/#login={new_code(cluster)}")
-    page.shows("#health", "Healthy")
-    assert "login=" not in browser.current_url
-    yield page
-    assert not [entry["message"] for entry in browser.get_log("browser") if entry["source"] != "network"]
-    events = [json.loads(entry["message"])["message"] for entry in browser.get_log("performance")]
-    urls = [event["params"]["request"]["url"] for event in events if event["method"] == "Network.requestWillBeSent"]
-    assert f"{dashboard.url}/static/app.js" in urls
-    assert not [url for url in urls if not url.startswith(("data:", f"{dashboard.url}/"))]
 
 
 def test_views_agree_with_status_after_a_chunk_server_is_killed(cluster, page):
@@ -153,7 +58,7 @@ def test_page_reports_that_all_masters_are_down_and_recovers(cluster, page):
     assert page.browser.execute_script("return window.isSamePage")
 
 
-def test_dropped_files_come_back_identical_and_never_replace_silently(client, page, folder, tmp_path):
+def test_dropped_files_come_back_identical_and_never_replace_silently(client, page, tmp_path):
     (tmp_path / "tree" / "empty").mkdir(parents=True)
     (tmp_path / "tree" / "inner.txt").write_bytes(b"inner")
     (tmp_path / "résumé 1.bin").write_bytes(DATA)
@@ -163,9 +68,7 @@ def test_dropped_files_come_back_identical_and_never_replace_silently(client, pa
     page.drop(tmp_path / "résumé 1.bin", tmp_path / "tree")
     page.shows("h2", "2 of 2 files uploaded")
     page.press("résumé 1.bin")
-    saved = folder / "downloads" / "résumé 1.bin"
-    wait_until(lambda: saved.exists() and not any(saved.parent.glob("*.crdownload")), WAIT_S, "the file is saved")
-    assert saved.read_bytes() == DATA
+    assert page.downloaded("résumé 1.bin") == DATA
     assert client.read_file("/up/tree/inner.txt")[1] == b"inner"
     wait_until(lambda: client.exists("/up/tree/empty"), WAIT_S, "the empty directory is created")
 
@@ -235,3 +138,11 @@ def test_directory_of_100000_entries_is_paged(client, page):
     page.find(".search input").send_keys("099950\n")
     shows_page(99_950)
     assert "Next" in page.texts(".pager [aria-disabled]")
+
+
+def test_operator_logs_in_with_a_link_that_leaves_the_address_bar(cluster, page):
+    page.press("Log out")
+    page.shows("#login")
+    page.browser.get(f"{page.url}/#login={new_code(cluster)}")
+    page.shows("#health", "Healthy")
+    assert "login=" not in page.browser.current_url

@@ -1,4 +1,4 @@
-"""A `dfs web` process for tests, an HTTP client that behaves like its page, and headless Chromium."""
+"""A `dfs web` process for tests, an HTTP client that behaves like its page, and the page in headless Chromium."""
 
 from __future__ import annotations
 
@@ -9,12 +9,14 @@ import re
 import shutil
 import subprocess
 import sys
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from urllib.parse import urlencode
 
 import pytest
+
+from dfs.testing.cluster import WAIT_S, wait_until
 
 CHROMIUM_FLAGS = (
     *("--headless", "--disable-gpu", "--disable-dev-shm-usage", "--no-first-run", "--no-proxy-server"),
@@ -118,3 +120,87 @@ def chromium(directory):
         yield browser
     finally:
         browser.quit()
+
+
+class Page:
+    """The dashboard in the browser. The methods that take a label look only in the topmost dialog, if one is open."""
+
+    _LABELLED = """
+        const [selector, label] = arguments;
+        const scope = [...document.querySelectorAll("dialog[open]")].at(-1) ?? document;
+        const caption = (one) => [...(one.labels?.[0]?.childNodes ?? [])].filter((node) => node !== one);
+        const names = (one) => [one.textContent, one.ariaLabel, caption(one).map((node) => node.textContent).join("")];
+        return [...scope.querySelectorAll(selector)].find((one) => one.checkVisibility() && names(one).includes(label));
+    """
+
+    def __init__(self, browser, dashboard, downloads):
+        self.browser, self.url, self.downloads = browser, dashboard.url, downloads
+
+    def log_in(self, **credential):
+        """Replace the browser's session without the login form, and load the page again."""
+        self.browser.get(f"{self.url}/static/api.js")  # shown as text: the same origin, without the application
+        script = "return import('/static/api.js').then((api) => api.logIn(arguments[0]))"
+        self.browser.execute_script(script, credential)
+        self.browser.get(self.url)
+        self.shows(".top")
+
+    def open(self, view):
+        self.browser.get(f"{self.url}/#/{view}")
+
+    def texts(self, selector):
+        script = "return [...document.querySelectorAll(arguments[0])].map((element) => element.textContent)"
+        return self.browser.execute_script(script, selector)
+
+    def shows(self, selector, text=""):
+        wait_until(lambda: any(text in found for found in self.texts(selector)), WAIT_S, f"{selector} shows {text!r}")
+
+    def lacks(self, selector):
+        wait_until(lambda: not self.texts(selector), WAIT_S, f"{selector} is gone")
+
+    def find(self, selector):
+        self.shows(selector)
+        return self.browser.find_element("css selector", selector)
+
+    def _type(self, selector, label, *keys):
+        from selenium.common import StaleElementReferenceException
+
+        def is_typed():
+            with suppress(StaleElementReferenceException):  # the page renders at any time
+                if element := self.browser.execute_script(self._LABELLED, selector, label):
+                    element.send_keys(*keys)
+                    return True
+            return False
+
+        wait_until(is_typed, WAIT_S, f"{label!r} is on the page")
+
+    def press(self, label):
+        """Activate a button or a link with the keyboard. `label` is its text or its aria-label."""
+        self._type("button, a[href]", label, "\n")
+
+    def fill(self, label, text):
+        """Replace the text of a field."""
+        from selenium.webdriver import Keys
+
+        self._type("input, textarea", label, Keys.CONTROL, "a", Keys.NULL, Keys.DELETE, text)
+
+    def choose(self, label, option):
+        """Select an option by typing its text."""
+        self._type("select", label, option)
+
+    def toggle(self, label):
+        """Press the space bar on a checkbox or a radio button."""
+        self._type("input", label, " ")
+
+    def downloaded(self, name):
+        """Wait for a download to finish, and return its content. The local file is removed."""
+        saved = self.downloads / name
+        wait_until(lambda: saved.exists() and not any(saved.parent.glob("*.crdownload")), WAIT_S, f"{name} is saved")
+        content = saved.read_bytes()
+        saved.unlink()
+        return content
+
+    def drop(self, *files):
+        """Drag local files or directories from outside the browser onto the page."""
+        data = {"items": [], "files": [str(file) for file in files], "dragOperationsMask": 1}
+        for kind in ("dragEnter", "dragOver", "drop"):
+            self.browser.execute_cdp_cmd("Input.dispatchDragEvent", {"type": kind, "x": 300, "y": 300, "data": data})

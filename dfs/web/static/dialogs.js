@@ -1,0 +1,75 @@
+// Modal dialogs. The browser's <dialog> element confines the focus, closes on Escape and then restores the focus.
+
+import { h } from "./dom.js";
+import { button, prose } from "./widgets.js";
+
+let serial = 0;
+
+/** Open a dialog that shows `content`. Its `close` event removes it from the page. */
+function open(title, classes, ...content) {
+  const id = `dialog-title-${++serial}`;
+  const dialog = h(`dialog.${classes}`, { "aria-labelledby": id }, h("h2", { id }, title), content);
+  dialog.addEventListener("close", () => dialog.remove());
+  document.body.append(dialog);
+  dialog.showModal();
+  return dialog;
+}
+
+/** Show `content`, with `actions` and a Close button below it. Return the <dialog> element. */
+export function contentDialog({ title, content, actions = [], isLarge = false }) {
+  const dialog = open(title, isLarge ? "large" : "", h("div.content", content),
+    h("footer", actions, button("Close", () => dialog.close(), { autofocus: true })));
+  return dialog;
+}
+
+/** Render {name, label, hint, options, ...attributes}. `options`, as [value, label] pairs, make it a <select>. */
+function field({ label, hint, options, ...attributes }) {
+  const id = `dialog-hint-${++serial}`;
+  const common = { "aria-describedby": hint ? id : null, ...attributes };
+  const control = options
+    ? h("select", common, options.map(([value, text]) => h("option", { value, selected: value === attributes.value }, text)))
+    : h("input", { autocomplete: "off", spellcheck: "false", ...common });
+  const isChoice = ["checkbox", "radio"].includes(attributes.type);
+  return h("div.field", isChoice ? h("label.choice", control, label) : h("label", label, control), hint && h("p.note", { id }, hint));
+}
+
+/**
+ * Show a form. A field is a description for `field`, or an element. Submitting calls `run(values, formData)`; if that
+ * throws, the dialog stays open and shows the error. Resolve to the result of `run`, or to null if the user cancels.
+ */
+export function formDialog({ title, message, fields = [], action, isDanger = false, run = (values) => values }) {
+  return new Promise((resolve) => {
+    let isRunning = false;
+    const alert = h("p.notice.bad", { role: "alert", hidden: true });
+    const setRunning = (value) => [submit, cancel].forEach((one) => one.setAttribute("aria-disabled", (isRunning = value)));
+    const onsubmit = async (event) => {
+      event.preventDefault();
+      if (isRunning) return;
+      const data = new FormData(event.target);
+      alert.hidden = true;
+      setRunning(true);
+      try {
+        resolve((await run(Object.fromEntries(data), data)) ?? true);
+        dialog.close();
+      } catch (error) {
+        alert.replaceChildren(...prose(error.message));
+        alert.hidden = false;
+        if (!dialog.open) resolve(null);
+      }
+      setRunning(false);
+    };
+    // Enter must not confirm a destructive action by accident, so such a dialog starts on Cancel.
+    const cancel = button("Cancel", () => isRunning || dialog.close(), { autofocus: isDanger && !fields.length });
+    const submit = h(`button.${isDanger ? "danger" : "primary"}`, { autofocus: !isDanger && !fields.length }, action);
+    const controls = fields.filter(Boolean).map((one) => (one instanceof Node ? one : field(one)));
+    const dialog = open(title, "", h("form", { onsubmit }, h("div.content", message && h("div", message), controls, alert), h("footer", cancel, submit)));
+    dialog.addEventListener("cancel", (event) => isRunning && event.preventDefault()); // a request cannot be withdrawn
+    dialog.addEventListener("close", () => isRunning || resolve(null));
+  });
+}
+
+/** Ask for confirmation, as a form without fields. Resolve to the result of `run`, by default true, or to null. */
+export const confirmDialog = ({ run = () => true, ...options }) => formDialog({ ...options, run });
+
+// A dialog belongs to one view of one session.
+for (const type of ["hashchange", "dfs-logout"]) addEventListener(type, () => document.querySelectorAll("dialog").forEach((dialog) => dialog.close()));
