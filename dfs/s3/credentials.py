@@ -160,13 +160,27 @@ def named_key(choice: Choice, keys: Sequence[KeyRecord]) -> KeyRecord:
     return min(found, key=lambda key: (key.state is not KeyState.REVOKED, key.created_ms))
 
 
+def find_key(node: DfsClient, choice: Choice) -> KeyRecord:
+    """Return the key that `bind` found or created for a choice; raise `ConfigError`."""
+    if choice.key:
+        return named_key(choice, node.keys.list())
+    try:
+        return node.keys.get(_own_key_id(choice))
+    except NotFound:
+        raise ConfigError(f"{choice.source}: no S3 gateway has started with these credentials yet") from None
+
+
+def _own_key_id(choice: Choice) -> bytes:
+    return hashlib.sha256(f"dfs s3 credentials {choice.access_key_id}".encode()).digest()[:KEY_ID_SIZE]
+
+
 def _own_key(node: DfsClient, root: str, choice: Choice) -> KeyRecord:
     """Return the key of the credentials in the environment, and create it if it never existed.
 
     Its ID is derived from the chosen ID. The masters accept an ID once, so concurrent gateways create one key, and no
     gateway can create a revoked key again.
     """
-    key_id = hashlib.sha256(f"dfs s3 credentials {choice.access_key_id}".encode()).digest()[:KEY_ID_SIZE]
+    key_id = _own_key_id(choice)
     names = f"s3-{choice.access_key_id}", f"s3-{key_id.hex()}"
     for name in [name for name in names if choice.secret not in name]:  # names are logged, and IDs may equal secrets
         with suppress(NotFound):

@@ -1,10 +1,11 @@
-"""An authenticated API request with its parameters, and JSON responses."""
+"""An authenticated API request with its parameters, the types of route tables, and JSON responses."""
 
 from __future__ import annotations
 
 import gzip
+from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, TypeAlias
 from urllib.parse import parse_qsl
 
 import msgspec
@@ -13,7 +14,7 @@ from dfs import paths
 from dfs.client import DfsClient
 from dfs.documents import Json
 from dfs.http.messages import Request, Response
-from dfs.web.errors import bad_request
+from dfs.web.errors import WebError, bad_request
 from dfs.web.sessions import Session
 
 PARAMETERS_MAX: Final = 16
@@ -57,3 +58,19 @@ class Call:
         if not (text.isascii() and text.isdigit() and len(text) <= 18):
             raise bad_request(f"the parameter `{name}` must be a number")
         return int(text)
+
+
+Handler: TypeAlias = Callable[[Call], Json | Response]
+Routes: TypeAlias = dict[tuple[str, str], Handler]  # by method and path; these need a session
+PublicRoutes: TypeAlias = dict[tuple[str, str], Callable[[Request], Response]]  # need no session
+
+
+def for_operator(handler: Handler) -> Handler:
+    """Return a handler that refuses the sessions of access keys."""
+
+    def handle(call: Call) -> Json | Response:
+        if call.session.key is not None:
+            raise WebError(403, "access_denied", "only the operator can see or change this; log in with a login link")
+        return handler(call)
+
+    return handle

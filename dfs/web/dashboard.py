@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import socket
-from collections.abc import Callable
+from collections.abc import Sequence
 from contextlib import suppress
+from functools import partial
 from importlib import resources
 from pathlib import Path, PurePath
 from typing import Final
@@ -16,11 +17,12 @@ from dfs.client import DfsClient
 from dfs.documents import Json
 from dfs.errors import AuthenticationFailed, DfsError
 from dfs.http.auditing import DenialReporter, on_behalf_of
-from dfs.http.messages import BodyIncomplete, Request, Response, ShareFull
+from dfs.http.messages import BodyIncomplete, Continuation, Request, Response, ShareFull
 from dfs.log import get_logger
 from dfs.net.messages import DeniedRequest, KeyRights
+from dfs.s3.credentials import Choice
 from dfs.web import files
-from dfs.web.calls import Call, json_response, parse_query
+from dfs.web.calls import Call, Handler, PublicRoutes, Routes, for_operator, json_response, parse_query
 from dfs.web.errors import WebError, bad_request, busy, from_dfs, login_required
 from dfs.web.links import LoginLinks
 from dfs.web.origins import Origins
@@ -55,28 +57,37 @@ class _Login(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class Dashboard:
-    """A `dfs.http.messages.Application` for a single worker.
+    """A `dfs.http.messages.AsyncApplication` for a single worker.
 
     `node` holds the cluster secret; the dashboard closes it. `address` is the value of `--listen`, and `public` is the
-    origin of `--url` or empty.
+    origin of `--url` or empty. `choices` are the S3 credentials that the operator chose, which also log in.
     """
 
-    def __init__(self, node: DfsClient, config_path: Path | None, address: str, public: str, _worker: int = 0) -> None:
+    def __init__(
+        self,
+        node: DfsClient,
+        config_path: Path | None,
+        address: str,
+        public: str,
+        _worker: int = 0,
+        *,
+        choices: Sequence[Choice] = (),
+    ) -> None:
         self._node, self._denials = node, DenialReporter(node)
-        self._origins = Origins((address, socket.gethostname()), public)
-        self._links, self._sessions = LoginLinks(node.access, address), Sessions(node)
+        self._origins = Origins(address, socket.gethostname(), public)
+        self._links, self._sessions = LoginLinks(node.access, address), Sessions(node, choices=choices)
         self._static = {
             "/" if file.name == "index.html" else f"/static/{file.name}": (_TYPES[suffix], file.read_bytes())
             for file in resources.files(__package__).joinpath("static").iterdir()
             if (suffix := PurePath(file.name).suffix) in _TYPES
         }
         sampler = self._sampler = Sampler(DfsClient(node.access, timeout_s=SAMPLE_TIMEOUT_S), config_path)
-        self._routes: dict[tuple[str, str], Callable[[Call], Json | Response]] = {
+        self._routes: Routes = {
             ("GET", "/api/session"): self._describe_session,
             ("POST", "/api/logout"): self._log_out,
-            ("GET", "/api/cluster"): _for_operator(sampler.cluster),
-            ("GET", "/api/history"): _for_operator(sampler.history),
-            ("GET", "/api/space"): _for_operator(sampler.space),
+            ("GET", "/api/cluster"): for_operator(lambda _: sampler.cluster()),
+            ("GET", "/api/history"): for_operator(lambda _: sampler.history()),
+            ("GET", "/api/space"): for_operator(lambda _: sampler.space()),
             ("GET", "/api/stat"): files.stat,
             ("GET", "/api/list"): files.list_page,
             ("POST", "/api/directory"): files.make_directory,
@@ -85,6 +96,7 @@ class Dashboard:
             ("GET", "/api/trash"): files.trash_page,
             ("POST", "/api/restore"): files.restore,
         }
+        self._public_routes: PublicRoutes = {}  # other sites may link to these
 
     def close(self) -> None:
         self._denials.close()
@@ -94,6 +106,15 @@ class Dashboard:
 
     def overloaded(self, _request: Request) -> Response:
         return _secured(_refusal(busy("the dashboard has too many requests in progress")))
+
+    def probe(self, request: Request) -> Response | None:
+        """Answer the liveness check for any Host, even if all threads are busy or the cluster is down."""
+        if request.path != "/-/live" or request.method not in ("GET", "HEAD"):
+            return None
+        return _secured(Response(200, {"Content-Type": "text/plain"}, b"ok\n"))
+
+    async def begin(self, request: Request) -> Continuation:
+        return partial(self.handle, request)
 
     def handle(self, request: Request) -> Response:
         try:
@@ -128,7 +149,10 @@ class Dashboard:
         self._denials.add(request, denial)
 
     def _route(self, request: Request) -> Response:
-        self._origins.check(request)
+        public = self._public_routes.get((request.method, request.path))
+        self._origins.check(request, is_linked=public is not None or request.path == "/")  # the page contains no data
+        if public is not None:
+            return public(request)
         if request.method == "GET" and request.path in self._static:
             kind, content = self._static[request.path]
             return Response(200, {"Content-Type": f"{kind}; charset=utf-8"}, content)
@@ -147,7 +171,7 @@ class Dashboard:
             raise from_dfs(error).of_key(session.key_id) from None
         return result if isinstance(result, Response) else json_response(result, request)
 
-    def _call(self, handler: Callable[[Call], Json | Response], call: Call) -> Json | Response:
+    def _call(self, handler: Handler, call: Call) -> Json | Response:
         session = call.session
         try:
             with slot(session.slots, "requests of this session"):
@@ -185,15 +209,6 @@ class Dashboard:
             "root": paths.ROOT if key is None else key.root,
             "rights": (~KeyRights(0) if key is None else KeyRights(key.rights)).names,
         }
-
-
-def _for_operator(read: Callable[[], Json]) -> Callable[[Call], Json]:
-    def handle(call: Call) -> Json:
-        if call.session.key is not None:
-            raise WebError(403, "access_denied", "only the operator can see the state of the cluster")
-        return read()
-
-    return handle
 
 
 def _read_login(request: Request) -> _Login:

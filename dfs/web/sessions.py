@@ -15,7 +15,7 @@ import re
 import secrets
 import threading
 import weakref
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Final
@@ -27,6 +27,7 @@ from dfs.http.auditing import ForwardingClient
 from dfs.net.key_file import KeyFile
 from dfs.net.messages import KeyRecord
 from dfs.net.security.keyring import DerivedKeys, KeyRing
+from dfs.s3.credentials import Choice, find_key
 from dfs.web.errors import WebError, busy, login_required
 
 SESSION_LIFETIME_S: Final = 12 * 3600
@@ -79,7 +80,8 @@ def slot(slots: threading.Semaphore, what: str) -> Iterator[None]:
 class Sessions:
     """The sessions of one dashboard process. `node` holds the cluster secret. Thread-safe."""
 
-    def __init__(self, node: DfsClient, clock: Clock = SYSTEM_CLOCK) -> None:
+    def __init__(self, node: DfsClient, clock: Clock = SYSTEM_CLOCK, choices: Sequence[Choice] = ()) -> None:
+        self._choices = {choice.access_key_id: choice for choice in choices}
         self._node, self._clock, self._ring = node, clock, node.access.load_key().ring
         self._by_cookie: dict[str, Session] = {}  # oldest first
         self._lock = threading.Lock()
@@ -116,6 +118,14 @@ class Sessions:
         return self.begin_with_key(key.id.hex(), key.secret.hex())
 
     def begin_with_key(self, key_id: str, secret: str) -> Session:
+        """Log in with S3 credentials: those that the operator chose, or the generated ones of a key."""
+        if (choice := self._choices.get(key_id)) and _is_same(secret, choice.secret):
+            try:
+                with slot(self._logins, "logins"):
+                    key = find_key(self._node, choice)
+                key_id, secret = key.key_id.hex(), self._node.keys.key_file(key).key.secret.hex()
+            except ConfigError as error:
+                raise login_required(error.message) from None
         record, named = None, bytes.fromhex(key_id) if _KEY_ID.fullmatch(key_id) else b""
         with slot(self._logins, "logins"):
             try:

@@ -16,13 +16,14 @@ from dfs.client import ClusterAccess, DfsClient
 from dfs.errors import AccessDenied, ConfigError
 from dfs.http.messages import Request
 from dfs.net.security.secret_file import make_secret
+from dfs.s3.credentials import Choice, bind
 from dfs.testing.clock import FakeClock
 from dfs.testing.cluster import ClusterUnderTest, wait_until
 from dfs.web.dashboard import Dashboard
 from dfs.web.errors import WebError
 from dfs.web.files import PAGE_SIZE
 from dfs.web.links import LINK_LIFETIME_S, LoginLinks
-from dfs.web.origins import public_origin
+from dfs.web.origins import Origins, public_origin
 from dfs.web.sessions import SESSION_LIFETIME_S, SESSIONS_PER_KEY_MAX, Sessions
 from tests.support.frontends.web import Visitor, new_code, running_dashboard
 
@@ -155,7 +156,53 @@ def test_revocation_ends_the_dashboard_session(client, dashboard, change):
     assert visitor.log_in(key_file=key.to_text()).status == 401
 
 
+@pytest.mark.parametrize("place", ["environment", "file"])
+def test_chosen_credentials_log_in_as_their_key_until_it_is_revoked(client, place):
+    choice = Choice(place, place, "chösen secret", key="later" if place == "file" else "")
+    sessions = Sessions(client, choices=[choice])
+
+    def refusal(*credentials):
+        with pytest.raises(WebError) as raised:
+            sessions.begin_with_key(*credentials)
+        assert raised.value.status == 401
+        return raised.value.message
+
+    assert refusal(place, choice.secret).startswith(f"{place}: no "), "the key does not exist yet"
+    if choice.key:
+        client.keys.create(choice.key, "/chosen", "read")
+    (credential,) = bind(client, "/chosen", [choice])
+    for wrong in ((place, ""), (place, choice.secret.upper()), (credential.key_id.hex(), choice.secret)):
+        assert "wrong" in refusal(*wrong)
+    name = sessions.begin_with_key(place, choice.secret).name
+    client.keys.rotate(name)
+    assert sessions.begin_with_key(place, choice.secret).client.keys.own().key_id == credential.key_id
+    client.keys.revoke(name)
+    client.keys.create(name, "/", "write")
+    assert "revoked" in refusal(place, choice.secret)
+
+
 # --- other sites
+
+
+def test_liveness_needs_no_login_and_accepts_any_host(dashboard):
+    for method, body in (("GET", b"ok\n"), ("HEAD", b"")):
+        reply = Visitor(dashboard.url).send(method, "/-/live", headers={"Host": "pod.example", "Origin": None})
+        assert (reply.status, reply.body) == (200, body)
+
+
+@pytest.mark.guarantee("The dashboard grants no extra access")
+@pytest.mark.parametrize("listen", ["0.0.0.0:7480", "[::]:7480", "127.0.0.1:7480", "[::1]:7480"])
+def test_private_names_are_accepted_only_on_the_network(listen):
+    def is_accepted(host):
+        try:
+            Origins(listen, "machine", "").check(Request("GET", "/", "", {"host": host}, iter(())))
+        except WebError:
+            return False
+        return True
+
+    for host in ("dfs:7480", "nas.local:8080", "dfs-web.storage.svc", "dfs-web.storage.svc.cluster.local:7480"):
+        assert is_accepted(host) == listen.startswith(("0.", "[::]"))
+    assert not any(map(is_accepted, ("", "example.", "rebound.example", "local.example", "example.notlocal")))
 
 
 @pytest.mark.guarantee("The dashboard grants no extra access")
