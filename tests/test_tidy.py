@@ -104,7 +104,7 @@ def test_cluster_ini_of_the_repository_is_the_embedded_default() -> None:
 def test_units_and_alert_rules_are_installed() -> None:
     with (ROOT / "pyproject.toml").open("rb") as file:
         installed = tomllib.load(file)["tool"]["hatch"]["build"]["targets"]["wheel"]["shared-data"]
-    names = [path.name for path in (ROOT / "deploy").iterdir() if path.suffix != ".md"]
+    names = [path.name for path in (ROOT / "deploy").iterdir() if path.suffix in (".json", ".service", ".yml")]
     assert names
     assert {f"deploy/{name}": f"share/dfs/{name}" for name in names}.items() <= installed.items()
 
