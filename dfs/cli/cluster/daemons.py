@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
@@ -12,7 +13,7 @@ import click
 
 from dfs.cli.context import Cli
 from dfs.cli.group import command, pass_cli
-from dfs.config import ChunkServerConfig, ClusterConfig, MasterConfig
+from dfs.config import NAME, ChunkServerConfig, ClusterConfig, MasterConfig
 from dfs.errors import ConfigError
 from dfs.log import FILE_VARIABLE
 
@@ -25,6 +26,16 @@ def _name(nodes: Sequence[MasterConfig | ChunkServerConfig], role: str) -> str:
         return nodes[0].name
     known = ", ".join(node.name for node in nodes) or "none"
     raise ConfigError(f"specify the {role} with --name; cluster.ini defines: {known}")
+
+
+def _with_rack(config: ClusterConfig, name: str, rack: str) -> ClusterConfig:
+    """Return `config` with another rack for one chunk server, whose machine a scheduler may have chosen."""
+    if not NAME.fullmatch(rack):
+        raise ConfigError(
+            f"--rack {rack!r} is not a valid name; use 1 to 64 letters, digits, dots, dashes and underscores"
+        )
+    servers = (replace(server, rack=rack) if server.name == name else server for server in config.chunk_servers)
+    return replace(config, chunk_servers=tuple(servers))
 
 
 def _prepare(config: ClusterConfig) -> None:
@@ -48,11 +59,14 @@ def master_command(cli: Cli, name: str | None) -> None:
 
 @command("chunk")
 @click.option("--name", help="Name of the [chunk:NAME] section in cluster.ini.")
+@click.option("--rack", metavar="NAME", help="Use this failure domain instead of the section's rack.")
 @pass_cli
-def chunk_command(cli: Cli, name: str | None) -> None:
+def chunk_command(cli: Cli, name: str | None, rack: str | None) -> None:
     """Run a chunk server until SIGTERM."""
     config = cli.cluster_config()
     name = config.chunk_server(_name(config.chunk_servers, "chunk server") if name is None else name).name
+    if rack is not None:
+        config = _with_rack(config, name, rack)
     from dfs.chunk.daemon import run
 
     _prepare(config)
