@@ -1,0 +1,56 @@
+{{/* The [cluster] section. Pods restart when it changes, but not when nodes are added or removed. */}}
+{{- define "dfs.clusterSection" -}}
+[cluster]
+name = {{ include "dfs.fullname" . }}
+secret_file = /etc/dfs/secret/cluster.secret
+run_dir = /tmp
+encrypt = yes
+# Local reads need a network namespace that the client shares with the chunk server.
+local_reads = no
+{{- range $key, $value := .Values.config }}
+{{ $key }} = {{ $value }}
+{{- end }}
+{{- end -}}
+
+{{/* The data is in a subdirectory, because the root of a volume belongs to root and is writable by the fsGroup. */}}
+{{- define "dfs.clusterIni" -}}
+{{- $name := include "dfs.fullname" . -}}
+{{- $domain := printf "%s.svc.%s" .Release.Namespace .Values.network.clusterDomain -}}
+{{- $bind := .Values.network.bindAddress -}}
+{{ include "dfs.clusterSection" . }}
+{{- range until (int .Values.masters.replicas) }}
+{{- $host := printf "%s-master-%d.%s-master.%s" $name . $name $domain }}
+
+[master:{{ $name }}-master-{{ . }}]
+address = {{ $host }}:7401
+raft_address = {{ $host }}:7411
+listen_address = {{ $bind }}:7401
+raft_listen_address = {{ $bind }}:7411
+metrics_address = {{ $bind }}:7431
+data_dir = /data/master
+{{- end }}
+{{- range until (int .Values.chunkServers.replicas) }}
+
+[chunk:{{ $name }}-chunk-{{ . }}]
+address = {{ printf "%s-chunk-%d.%s-chunk.%s" $name . $name $domain }}:7421
+listen_address = {{ $bind }}:7421
+metrics_address = {{ $bind }}:7431
+data_dirs = /data/chunk
+{{- end }}
+{{- end -}}
+
+{{/* The chosen S3 credentials, as a list of variables. The dashboard accepts them as a login. */}}
+{{- define "dfs.credentialsEnv" -}}
+{{- $credentials := .Values.s3.credentials -}}
+{{- if and .Values.s3.enabled (or $credentials.accessKeyId $credentials.existingSecret) -}}
+{{- $secret := $credentials.existingSecret | default (printf "%s-s3" (include "dfs.fullname" .)) -}}
+- name: DFS_S3_ACCESS_KEY_ID
+  valueFrom: {secretKeyRef: {name: {{ quote $secret }}, key: {{ quote $credentials.accessKeyIdKey }}}}
+- name: DFS_S3_SECRET_ACCESS_KEY
+  valueFrom: {secretKeyRef: {name: {{ quote $secret }}, key: {{ quote $credentials.secretAccessKeyKey }}}}
+{{- end -}}
+{{- end -}}
+
+{{- define "dfs.credentialsChecksum" -}}
+checksum/credentials: {{ toJson .Values.s3.credentials | sha256sum | quote }}
+{{- end -}}

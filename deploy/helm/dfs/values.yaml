@@ -1,0 +1,146 @@
+# docs/admin/kubernetes.md describes the procedures that use these values.
+
+# Build the image from deploy/Containerfile, and push it to your registry.
+image:
+  repository: localhost/dfs
+  tag: "" # default: the chart's appVersion
+  pullPolicy: IfNotPresent
+  pullSecrets: [] # names of Secrets
+
+# The prefix of all object names, and the permanent name of the cluster. Never change it after the installation.
+# Default: the release name, followed by "-dfs" unless it contains "dfs".
+fullnameOverride: ""
+
+# Keys of the [cluster] section of cluster.ini (docs/reference/configuration.md). A change restarts all pods in turn.
+config:
+  replication: 3
+
+clusterSecret:
+  # A Secret with the key cluster.secret. If empty, the chart generates one, and keeps it after `helm uninstall`.
+  # Set it for `helm template` and Argo CD, which cannot read the generated Secret back.
+  existingSecret: ""
+
+network:
+  clusterDomain: cluster.local
+  bindAddress: 0.0.0.0 # "[::]" if pods have IPv6 addresses
+  # How long the cluster's DNS may answer with the previous address of a pod. A new master or chunk server pod is not
+  # ready before that time has passed, so the next one stops only when all others can reach it.
+  dnsCacheSeconds: 30
+
+# Names of master and chunk server pods that wait instead of starting their daemon, for work on their volumes.
+paused: []
+
+# Names of pods whose node you have removed from the cluster. The chart refuses to scale down any other pod.
+decommissioned: []
+
+masters:
+  replicas: 3
+  antiAffinity: required # "preferred" lets pods share a Kubernetes node
+  persistence:
+    size: 10Gi
+    storageClass: "" # empty: the default class; "-": no class
+  resources:
+    requests: {cpu: 500m, memory: 1Gi}
+  nodeSelector: {}
+  tolerations: []
+  nodeAffinity: {}
+  topologySpreadConstraints: []
+  priorityClassName: ""
+  podAnnotations: {}
+  podLabels: {}
+
+chunkServers:
+  replicas: 3
+  antiAffinity: required
+  # The pod field that names the server's failure domain. The replicas of a chunk are spread across these.
+  rackFieldPath: spec.nodeName
+  persistence:
+    size: 100Gi
+    storageClass: ""
+  resources:
+    requests: {cpu: 500m, memory: 512Mi}
+  nodeSelector: {}
+  tolerations: []
+  nodeAffinity: {}
+  topologySpreadConstraints: []
+  priorityClassName: ""
+  podAnnotations: {}
+  podLabels: {}
+
+s3:
+  enabled: true
+  replicas: 2
+  workers: 2 # processes in each pod
+  root: /buckets # the directory whose subdirectories are the buckets
+  buckets: [] # created if they are missing when a gateway starts
+  # Credentials with all rights on the root. Without them, create credentials with `dfs key create`.
+  credentials:
+    accessKeyId: ""
+    secretAccessKey: ""
+    existingSecret: "" # replaces the two values above
+    accessKeyIdKey: access-key-id
+    secretAccessKeyKey: secret-access-key
+  tlsSecret: "" # a Secret of type kubernetes.io/tls; if empty, the gateway serves plain HTTP
+  extraArgs: [] # options of `dfs s3`, such as --domain=s3.example.com
+  preStopSeconds: 10 # how long a terminating gateway keeps serving, until load balancers have dropped it
+  service:
+    type: ClusterIP
+    port: 9000
+    annotations: {}
+  antiAffinity: preferred
+  resources:
+    requests: {cpu: 500m, memory: 512Mi}
+  nodeSelector: {}
+  tolerations: []
+  nodeAffinity: {}
+  topologySpreadConstraints: []
+  priorityClassName: ""
+  podAnnotations: {}
+  podLabels: {}
+
+# The dashboard keeps its sessions in memory, so it has one pod.
+web:
+  enabled: true
+  url: "" # the address that browsers use; default: that of `kubectl port-forward`
+  tlsSecret: ""
+  extraArgs: [] # options of `dfs web`
+  service:
+    type: ClusterIP
+    port: 7480
+    annotations: {}
+  resources:
+    requests: {cpu: 100m, memory: 256Mi}
+  nodeSelector: {}
+  tolerations: []
+  nodeAffinity: {}
+  topologySpreadConstraints: []
+  priorityClassName: ""
+  podAnnotations: {}
+  podLabels: {}
+
+# Exports of the metadata, in addition to the hourly backups that the masters store on the chunk servers.
+exports:
+  existingClaim: "" # a PersistentVolumeClaim for the files; if empty, there are no exports
+  schedule: "17 3 * * *"
+  resources:
+    requests: {cpu: 100m, memory: 256Mi}
+  nodeSelector: {}
+  tolerations: []
+  nodeAffinity: {}
+  topologySpreadConstraints: []
+  priorityClassName: ""
+  podAnnotations: {}
+  podLabels: {}
+
+# These defaults meet the "restricted" Pod Security Standard.
+podSecurityContext:
+  runAsNonRoot: true
+  runAsUser: 10001
+  runAsGroup: 10001
+  fsGroup: 10001 # also lets the daemons read the mounted Secrets
+  fsGroupChangePolicy: OnRootMismatch # otherwise the kubelet changes the mode of every chunk at each mount
+  seccompProfile: {type: RuntimeDefault}
+securityContext:
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities: {drop: [ALL]}
