@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import wraps
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import click
 
@@ -13,6 +13,15 @@ if TYPE_CHECKING:
     from dfs.http.server import ServerOptions
 
 Function = Callable[..., Any]
+
+DRAIN_MAX_S: Final = 3600
+
+credentials_option: Final = click.option(
+    "--credentials",
+    "credentials_file",
+    type=click.Path(dir_okay=False, readable=False, path_type=Path),
+    help="Also accept the IDs and secrets in this file, each of which acts as an access key.",
+)
 
 
 class Listen(NamedTuple):
@@ -23,6 +32,7 @@ class Listen(NamedTuple):
     private_key: Path | None
     plain: bool
     proxies: tuple[str, ...]
+    drain_s: int
 
     def server_options(self, role: str, workers: int = 1) -> ServerOptions:
         from dfs.http.proxies import parse_proxies
@@ -36,6 +46,7 @@ class Listen(NamedTuple):
             private_key=self.private_key,
             allows_plaintext=self.plain,
             proxies=parse_proxies(self.proxies),
+            drain_s=self.drain_s,
         )
 
 
@@ -56,6 +67,14 @@ def listen_options(default_address: str) -> Callable[[Function], Function]:
             multiple=True,
             help="Take the client's address from X-Forwarded-For if the peer is this IP address or in this network. "
             "Can be repeated.",
+        ),
+        click.option(
+            "--drain",
+            "drain_s",
+            type=click.IntRange(0, DRAIN_MAX_S),
+            metavar="SECONDS",
+            default=0,
+            help="After SIGTERM, keep serving for this long, and make clients close their connections.",
         ),
     )
 

@@ -76,6 +76,7 @@ COMMANDS: Final[dict[str, Entry]] = {
     ),
     **_section(
         "Cluster",
+        ("serve", "serve", "Run a cluster, an S3 gateway and a dashboard in the foreground."),
         ("up", "cluster.local", "Start a cluster on this machine."),
         ("down", "cluster.local", "Stop the cluster on this machine."),
         ("init", "cluster.install", "Write the configuration for a cluster on several machines."),

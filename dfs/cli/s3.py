@@ -11,7 +11,7 @@ import click
 from dfs import log
 from dfs.cli.context import Cli
 from dfs.cli.group import command, pass_cli
-from dfs.cli.listen_options import Listen, listen_options
+from dfs.cli.listen_options import Listen, credentials_option, listen_options
 from dfs.config import parse_duration
 from dfs.errors import ConfigError, NotADirectory
 from dfs.formatting import shell_quote
@@ -38,12 +38,7 @@ WORKERS_MAX: Final = 256
     help="Delete a multipart upload that gets no new part for this long.",
 )
 @click.option("--metrics", metavar="HOST:PORT", help="Serve Prometheus metrics at this address.")
-@click.option(
-    "--credentials",
-    "credentials_file",
-    type=click.Path(dir_okay=False, readable=False, path_type=Path),
-    help="Also accept the IDs and secrets in this file, each of which acts as an access key.",
-)
+@credentials_option
 @click.option(
     "--domain",
     "domains",

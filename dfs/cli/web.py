@@ -2,62 +2,98 @@
 
 from __future__ import annotations
 
+import os
 import socket
 from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING
 
 import click
+from click.core import ParameterSource
 
 from dfs import log
 from dfs.cli.context import Cli
 from dfs.cli.group import command, pass_cli
-from dfs.cli.listen_options import Listen, listen_options
+from dfs.cli.listen_options import Listen, credentials_option, listen_options
 from dfs.errors import ConfigError
 from dfs.net.sockets import split_bind_address
+
+if TYPE_CHECKING:
+    from dfs.client import ClusterAccess
+    from dfs.local.dashboard_address import DashboardAddress
 
 
 @command("web")
 @listen_options("127.0.0.1:7480")
+@credentials_option
 @click.option("--url", metavar="URL", help="The address that browsers use, if it is a DNS alias or a proxy.")
-@click.option("--link", is_flag=True, help="Print a new login link for the running dashboard with these options.")
+@click.option(
+    "--link",
+    is_flag=True,
+    help="Print a new login link for the dashboard of `dfs serve`, or the one with these options.",
+)
 @pass_cli
-def web_command(cli: Cli, listen: Listen, url: str | None, link: bool) -> None:
+def web_command(cli: Cli, listen: Listen, credentials_file: Path | None, url: str | None, link: bool) -> None:
     """Serve a dashboard and a file browser until SIGTERM, and print a one-time login link for the operator.
 
-    Users log in with an access key from `dfs key create`, and see only its directory. The dashboard needs the cluster
-    secret, and also runs while the cluster is down.
+    Users log in with an access key from `dfs key create`, and see only its directory. S3 credentials that are
+    chosen as for `dfs s3` work too. The dashboard needs the cluster secret, and also runs while the cluster is down.
     """
-    from dfs.web.links import LINK_LIFETIME_S, LoginLinks
+    from dfs.web.links import LINK_LIFETIME_S
     from dfs.web.origins import public_origin
 
-    public, client = public_origin(url) if url else "", cli.client
+    public, client, is_tls = public_origin(url) if url else "", cli.client, listen.certificate is not None
     if client.access.uses_key:
         raise ConfigError("the dashboard needs the cluster secret to verify logins; run it with --config CLUSTER_INI")
-    links, host = LoginLinks(client.access, listen.address), _browser_host(listen.address)
-
-    def origin(port: str) -> str:
-        return public or f"{'https' if listen.certificate else 'http'}://{host}:{port}"
-
     if link:
-        click.echo(f"{origin(listen.address.rpartition(':')[2])}/#login={links.create()}")
+        address, origin = listen.address, browser_origin(listen.address, url, is_tls=is_tls)
+        if (served := _served_dashboard(cli)) is not None:
+            address, origin = served.listen, public or served.origin
+        click.echo(login_link(client.access, address, origin))
         return
 
     from dfs.http.server import serve
+    from dfs.s3.credentials import read_choices
     from dfs.web.dashboard import Dashboard
 
     def announce(bound_url: str) -> None:
-        address = origin(bound_url.rpartition(":")[2])
-        click.echo(f"serving the dashboard of cluster {client.access.cluster!r} at {address}")
+        bound = f"{listen.address.rpartition(':')[0]}:{bound_url.rpartition(':')[2]}"
+        origin = browser_origin(bound, url, is_tls=is_tls)
+        click.echo(f"serving the dashboard of cluster {client.access.cluster!r} at {origin}")
         click.echo(f"log in as the operator with this link, which works once within {LINK_LIFETIME_S // 60} minutes:")
-        click.echo(f"  {address}/#login={links.create()}")
+        click.echo(f"  {login_link(client.access, listen.address, origin)}")
 
     options = listen.server_options("web")
     log.configure("web", "supervisor", "info", None)
-    serve(partial(Dashboard, client, cli.find_config(), listen.address, public), options, announce)
+    choices = read_choices(credentials_file, os.environ)
+    serve(partial(Dashboard, client, cli.find_config(), listen.address, public, choices=choices), options, announce)
 
 
-def _browser_host(listen: str) -> str:
-    """Return the host of a listen address as it appears in a URL; for a wildcard address, this machine's name."""
-    host = split_bind_address(listen)[0]
+def login_link(access: ClusterAccess, listen: str, origin: str) -> str:
+    """Return a new link for the dashboard on this machine that was started with this `--listen` option."""
+    from dfs.web.links import LoginLinks
+
+    return f"{origin}/#login={LoginLinks(access, listen).create()}"
+
+
+def browser_origin(listen: str, url: str | None, *, is_tls: bool, wildcard_host: str = "") -> str:
+    """Return the URL of a server. The host of a wildcard address is `wildcard_host`, or else this machine's name."""
+    from dfs.web.origins import public_origin
+
+    host, port = split_bind_address(listen)
     if host in ("0.0.0.0", "::"):  # noqa: S104 - compared, not bound
-        return socket.gethostname()
-    return f"[{host}]" if ":" in host else host
+        host = wildcard_host or socket.gethostname()
+    return (
+        public_origin(url)
+        if url
+        else f"{'https' if is_tls else 'http'}://{f'[{host}]' if ':' in host else host}:{port}"
+    )
+
+
+def _served_dashboard(cli: Cli) -> DashboardAddress | None:
+    """Return the address of the dashboard that `dfs serve` runs for the cluster, unless --listen names one."""
+    from dfs.local.dashboard_address import DashboardAddress
+
+    is_default = click.get_current_context().get_parameter_source("listen") is ParameterSource.DEFAULT
+    config = cli.client_config() if is_default else None
+    return None if config is None else DashboardAddress.load(config.run_dir)

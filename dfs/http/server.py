@@ -23,6 +23,7 @@ from typing import Any, Final
 import uvicorn
 
 from dfs import log as logs
+from dfs.clock import Deadline
 from dfs.errors import ConfigError, DfsError, InternalError
 from dfs.http.bridge import Bridge
 from dfs.http.certificate import Certificate, CertificateFiles, RenewableContext
@@ -51,6 +52,7 @@ class ServerOptions:
     private_key: Path | None = None
     allows_plaintext: bool = False
     proxies: tuple[Network, ...] = ()  # whose X-Forwarded-For header is believed
+    drain_s: int = 0  # after SIGTERM, requests are still accepted for this long, and end their connections
     limits: Limits = field(default_factory=Limits)
 
 
@@ -121,8 +123,9 @@ def _supervise(
     finally:
         for worker in workers:
             worker.pipe.close()
+        deadline = Deadline.after(options.drain_s + SHUTDOWN_S + 5)
         for worker in workers:
-            worker.process.join(SHUTDOWN_S + 5)
+            worker.process.join(deadline.remaining_s())
             worker.process.kill()
 
 
@@ -210,6 +213,7 @@ def uvicorn_config(bridge: Bridge, options: ServerOptions, tls: RenewableContext
         proxy_headers=False,
         server_header=False,
         timeout_keep_alive=int(options.limits.head_s) + 1,  # the limit on the next request head applies first
+        timeout_lame_duck=options.drain_s,
         timeout_graceful_shutdown=SHUTDOWN_S,
         ssl_certfile=options.certificate,
         ssl_keyfile=options.private_key,

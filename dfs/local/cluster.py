@@ -16,7 +16,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 
 from dfs.clock import Deadline
-from dfs.config import ClusterConfig
+from dfs.config import ClusterConfig, MasterConfig
 from dfs.errors import AlreadyExists, ConfigError, DeadlineExceeded, DfsError, InvalidArgument, Overloaded
 from dfs.formatting import shell_quote
 from dfs.local.health import masters_with_leader, wait_until_healthy
@@ -50,14 +50,12 @@ class LocalCluster:
     def __init__(self, config: ClusterConfig, launchers: Mapping[str, Sequence[str]] | None = None) -> None:
         self.config = config
         self._launchers = launchers or {}
-        self._roles = {node.name: "master" for node in config.masters}
-        self._roles |= {node.name: "chunk" for node in config.chunk_servers}
         self._log_starts: dict[str, int] = {}  # log offset at each node's latest start
 
     @property
     def names(self) -> tuple[str, ...]:
         """The names of all nodes in file order, masters first."""
-        return tuple(self._roles)
+        return tuple(self.config.nodes)
 
     def log_path(self, name: str) -> Path:
         return self.config.run_dir / f"{name}.log"
@@ -85,7 +83,7 @@ class LocalCluster:
         """
         deadline = Deadline.after(wait_s)
         self._make_directories()
-        with self._locked():
+        with locked(self.config.run_dir):
             running = self.pids()
             self._make_secret(running)
             started = [name for name in self.names if name not in running]
@@ -109,21 +107,21 @@ class LocalCluster:
         if not self.config.run_dir.exists() and not self.pids():
             return []
         self._make_directories()  # a /tmp cleaner may have removed them while the daemons were running
-        with self._locked():
+        with locked(self.config.run_dir):
             return self._stop(reversed(self.names), grace_s)
 
     def start(self, name: str) -> int:
         """Start a node unless it is running, and return its pid. Does not wait for it to become healthy."""
         self._check(name)
         self._make_directories()
-        with self._locked():
+        with locked(self.config.run_dir):
             running = self.pids().get(name)
             return running if running is not None else self._start(name)
 
     def stop(self, name: str) -> None:
         """Stop a node gracefully and wait for it to exit."""
         self._check(name)
-        with self._locked():
+        with locked(self.config.run_dir):
             self._stop([name], STOP_GRACE_S)
 
     def kill(self, name: str, number: signal.Signals = signal.SIGKILL) -> None:
@@ -206,7 +204,7 @@ class LocalCluster:
         raise DfsError("\n".join([f"{first}:", *lines]))
 
     def _check(self, name: str) -> None:
-        if name not in self._roles:
+        if name not in self.config.nodes:
             raise InvalidArgument(f"{self.config.source} has no node {name!r}; it has {', '.join(self.names)}")
 
     def _make_directories(self) -> None:
@@ -228,17 +226,10 @@ class LocalCluster:
         with contextlib.suppress(AlreadyExists):
             make_secret(self.config.secret_file)
 
-    def _addresses(self) -> list[tuple[str, str]]:
-        """Return a (node name, address) pair for every listening address."""
-        nodes = self.config.nodes.values()
-        wanted = [(node.name, node.address) for node in nodes]
-        wanted += [(master.name, master.raft_address) for master in self.config.masters]
-        return wanted + [(node.name, node.metrics_address) for node in nodes if node.metrics_address]
-
     def _check_addresses(self, names: Collection[str], wait_s: float = ADDRESS_WAIT_S) -> None:
         """Raise `ConfigError` if one of the named nodes could not bind one of its addresses."""
         deadline = Deadline.after(wait_s)
-        for name, address in self._addresses():
+        for name, address in node_addresses(self.config):
             while name in names:
                 try:
                     listening_socket(address, is_bulk=False).close()
@@ -251,7 +242,7 @@ class LocalCluster:
 
     def _own_ports_hint(self) -> str:
         """Return a hint with a command that moves an all-local cluster to free ports, or an empty string."""
-        found = other_port_prefix([address for _, address in self._addresses()])
+        found = other_port_prefix([address for _, address in node_addresses(self.config)])
         if found is None:
             return ""
         file = shell_quote(str(self.config.source))
@@ -268,9 +259,7 @@ class LocalCluster:
             if self._log_starts[name] > FILE_SIZE_MAX:
                 log.replace(log.with_suffix(".log.1"))
                 self._log_starts[name] = 0
-        # -P keeps modules in the current directory from shadowing the standard library.
-        command = [*self._launchers.get(name, ()), sys.executable, "-P", "-m", "dfs", self._roles[name], "--name", name]
-        command += ["--config", str(self.config.source)]
+        command = [*self._launchers.get(name, ()), *node_command(self.config, name)]
         # Block termination signals until the pid file is written, so that no daemon is left without one.
         before = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT, signal.SIGTERM, signal.SIGHUP})
         try:
@@ -297,19 +286,41 @@ class LocalCluster:
             self.pid_path(name).unlink(missing_ok=True)
         return stopped
 
-    @contextlib.contextmanager
-    def _locked(self) -> Iterator[None]:
-        path = self.config.run_dir / "lock"
+
+def node_addresses(config: ClusterConfig) -> list[tuple[str, str]]:
+    """Return a (node name, address) pair for every listening address."""
+    nodes = config.nodes.values()
+    wanted = [(node.name, node.address) for node in nodes]
+    wanted += [(master.name, master.raft_address) for master in config.masters]
+    return wanted + [(node.name, node.metrics_address) for node in nodes if node.metrics_address]
+
+
+def dfs_command(config: ClusterConfig, *arguments: str) -> list[str]:
+    """Return the command line that runs this installation of dfs on a cluster."""
+    # -P keeps modules in the current directory from shadowing the standard library.
+    return [sys.executable, "-P", "-m", "dfs", *arguments, "--config", str(config.source)]
+
+
+def node_command(config: ClusterConfig, name: str) -> list[str]:
+    return dfs_command(config, "master" if isinstance(config.nodes[name], MasterConfig) else "chunk", "--name", name)
+
+
+@contextlib.contextmanager
+def locked(run_dir: Path) -> Iterator[None]:
+    """Exclude other processes that start or stop the cluster's nodes; raise `Overloaded` if there is one."""
+    path = run_dir / "lock"
+    try:
+        file = os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600), "w")
+    except OSError as error:
+        raise ConfigError(f"cannot write {path}: {error.strerror or error}") from None
+    with file:
         try:
-            file = os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600), "w")
-        except OSError as error:
-            raise ConfigError(f"cannot write {path}: {error.strerror or error}") from None
-        with file:
-            try:
-                fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            except BlockingIOError:
-                raise Overloaded(f"another dfs up or down is running in {self.config.run_dir}; try again") from None
-            yield
+            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            raise Overloaded(
+                f"another dfs up or down is running in {run_dir}, or `dfs serve` is; try again once it has exited"
+            ) from None
+        yield
 
 
 def local_log_reasons(config: ClusterConfig | None) -> dict[str, str]:

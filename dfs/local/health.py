@@ -57,7 +57,8 @@ def wait_until_healthy(
                 return
             if deadline.has_passed:
                 state = "settled" if must_settle else "healthy"
-                raise DeadlineExceeded(f"the cluster is not {state}: {missing}; logs are in {config.run_dir}")
+                text = f"the cluster is not {state}: {missing}; logs are in {config.run_dir}"
+                raise DeadlineExceeded(text, missing=missing)
             time.sleep(min(POLL_INTERVAL_S, deadline.remaining_s()))
 
 

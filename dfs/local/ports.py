@@ -53,18 +53,30 @@ def other_port_prefix(addresses: Collection[str]) -> tuple[int, int] | None:
     return None
 
 
+def reserve_ports(addresses: Collection[str]) -> bool:
+    """Reserve the blocks of loopback addresses that were chosen earlier; return whether all addresses are free."""
+    endpoints = [split_address(address) for address in addresses]
+    blocks = {port - (port - PORTS.start) % BLOCK_SIZE for _, port in endpoints if port in PORTS}
+    return all(map(_reserve_block, blocks)) and all(_is_free(port, host) for host, port in endpoints)
+
+
 @cache
 def _port_cycle() -> Iterator[int]:
     for first in PORTS[::BLOCK_SIZE]:
-        claim = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
+        if _reserve_block(first):
+            return cycle(range(first, first + BLOCK_SIZE))
+    raise DfsError(f"too many local clusters are running: all {len(PORTS) // BLOCK_SIZE} port blocks are in use")
+
+
+@cache
+def _reserve_block(first: int) -> bool:
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as claim:
         try:
             claim.bind(f"\0dfs-ports/{first}")
         except OSError:
-            claim.close()
-            continue
+            return False
         claim.detach()  # keep the reservation until this process exits
-        return cycle(range(first, first + BLOCK_SIZE))
-    raise DfsError(f"too many local clusters are running: all {len(PORTS) // BLOCK_SIZE} port blocks are in use")
+    return True
 
 
 def _is_free(port: int, host: str = "127.0.0.1") -> bool:

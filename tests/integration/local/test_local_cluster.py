@@ -18,7 +18,7 @@ from dfs.client import ReadRules
 from dfs.clock import Deadline
 from dfs.config import ClusterConfig, load_config
 from dfs.errors import ConfigError, DeadlineExceeded, DfsError, InvalidArgument, Overloaded
-from dfs.local.cluster import LocalCluster
+from dfs.local.cluster import LocalCluster, locked
 from dfs.local.ports import cluster_ini, free_ports
 from dfs.local.process import ProcessIdentity, spawn
 from dfs.testing.cluster import ClusterUnderTest, wait_until
@@ -225,7 +225,7 @@ def test_spawn_works_without_pidfd_and_setsid_support(tmp_path: Path, monkeypatc
 
 def test_concurrent_up_or_down_is_rejected(config: ClusterConfig) -> None:
     cluster = LocalCluster(config)
-    with cluster._locked(), pytest.raises(Overloaded, match="another dfs up or down"):
+    with locked(cluster.config.run_dir), pytest.raises(Overloaded, match="another dfs up or down"):
         LocalCluster(config).down()
     assert LocalCluster(config).down() == []
 

@@ -1,0 +1,170 @@
+"""The `serve` command, which runs a cluster, the S3 gateway and the dashboard in the foreground."""
+
+from __future__ import annotations
+
+import contextlib
+import ipaddress
+import os
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+import click
+
+from dfs import log
+from dfs.cli import output
+from dfs.cli.cluster.daemons import UMASK
+from dfs.cli.group import command
+from dfs.cli.s3 import WORKERS_MAX, s3_command
+from dfs.cli.web import browser_origin, login_link, web_command
+from dfs.errors import ConfigError
+from dfs.formatting import shell_quote
+from dfs.net.sockets import listening_socket
+
+if TYPE_CHECKING:
+    from dfs.client import DfsClient
+    from dfs.config import ClusterConfig
+
+_NOT_FORWARDED: Final = frozenset({"listen", "plain", "root", "link", "workers", "url", "drain_s"})
+# The other options of `dfs s3` and `dfs web` are options of this command too.
+_FORWARDED: Final = {
+    option.name: option
+    for server in (web_command, s3_command)
+    for option in server.params
+    if option.expose_value and option.name not in _NOT_FORWARDED
+}
+
+_log = log.get_logger(__name__)
+
+
+@command("serve")
+@click.argument("directory", metavar="DIR", type=click.Path(file_okay=False, readable=False))
+@click.option("--bucket", "buckets", metavar="NAME", multiple=True, help="Create this bucket. Can be repeated.")
+@click.option(
+    "--s3-listen", metavar="HOST:PORT", default="127.0.0.1:9000", show_default=True, help="The gateway's address."
+)
+@click.option(
+    "--web-listen", metavar="HOST:PORT", default="127.0.0.1:7480", show_default=True, help="The dashboard's address."
+)
+@click.option(
+    "--web-url", "url", metavar="URL", help="The dashboard's address in browsers, if it is an alias or a proxy."
+)
+@click.option(
+    "--workers",
+    type=click.IntRange(1, WORKERS_MAX),
+    metavar="N",
+    default=1,
+    show_default=True,
+    help="Worker processes of the gateway.",
+)
+@click.option(
+    "--accept-copy",
+    is_flag=True,
+    help="Start from a restored DIR although the cluster has several machines. The original must never run again.",
+)
+def serve_command(
+    directory: str,
+    buckets: tuple[str, ...],
+    s3_listen: str,
+    web_listen: str,
+    workers: int,
+    accept_copy: bool,
+    **options: Any,
+) -> None:
+    """Run a cluster, its S3 gateway and its dashboard until SIGTERM, and keep all data in DIR.
+
+    A new cluster has one master and one chunk server, and keeps one copy of each file. Processes that exit are
+    restarted, and all log to stderr. Other commands reach the cluster with --config DIR/cluster.ini.
+
+    To choose the S3 credentials, set DFS_S3_ACCESS_KEY_ID and DFS_S3_SECRET_ACCESS_KEY. The options from --certificate
+    on are those of `dfs s3` and `dfs web`.
+    """
+    from dfs.cli.cluster.local import chown_root
+    from dfs.local.dashboard_address import FILE, DashboardAddress
+    from dfs.s3.credentials import read_choices
+    from dfs.serve import daemon
+    from dfs.serve.directory import opened
+
+    if not directory:
+        raise ConfigError("DIR is empty; name the directory that holds the data")
+    os.environ.pop(log.FILE_VARIABLE, None)  # several processes cannot rotate one file
+    os.umask(UMASK)
+    log.configure("serve", "supervisor", "info", None)
+    _check_buckets(buckets)
+    has_credentials, is_tls = bool(read_choices(options["credentials_file"], os.environ)), bool(options["certificate"])
+    with opened(Path(directory).absolute(), accepts_copy=accept_copy) as machine, contextlib.ExitStack() as stack:
+        config = machine.config
+        s3_listen, web_listen = _bindable({"--s3-listen": s3_listen, "--web-listen": web_listen}, is_tls=is_tls)
+        endpoint = browser_origin(s3_listen, None, is_tls=is_tls, wildcard_host="localhost")
+        origin = browser_origin(web_listen, options["url"], is_tls=is_tls, wildcard_host="localhost")
+        DashboardAddress(web_listen, origin).save(config.run_dir)
+        stack.callback((config.run_dir / FILE).unlink, missing_ok=True)
+
+        def announce(client: DfsClient) -> None:
+            chown_root(client, os.geteuid(), os.getegid())
+            link = login_link(client.access, web_listen, origin)
+            text = _summary(config, endpoint, origin, link, has_credentials=has_credentials)
+            click.echo("\n".join(map(output.escape_controls, text)), err=True)
+
+        servers = {
+            daemon.GATEWAY: [f"--listen={s3_listen}", f"--workers={workers}", *_arguments(s3_command, options)],
+            daemon.DASHBOARD: [f"--listen={web_listen}", *_arguments(web_command, options)],
+        }
+        daemon.run(machine, servers, buckets, announce)
+
+
+serve_command.params += _FORWARDED.values()
+
+
+def _check_buckets(names: tuple[str, ...]) -> None:
+    from dfs.s3.protocol.errors import S3Error
+    from dfs.s3.protocol.request import check_new_bucket
+
+    for name in names:
+        try:
+            check_new_bucket(name)
+        except S3Error as error:
+            raise ConfigError(f"--bucket {name!r} is invalid. {error.message}") from None
+
+
+def _bindable(addresses: Mapping[str, str], *, is_tls: bool) -> list[str]:
+    """Check that the addresses of these options are free, and replace port 0, so that a restart keeps the port."""
+    bound = []
+    with contextlib.ExitStack() as stack:
+        for option, address in addresses.items():
+            try:
+                host, port = stack.enter_context(listening_socket(address, is_bulk=False)).getsockname()[:2]
+            except ConfigError as error:
+                raise ConfigError(f"{option}: {error.message}") from None
+            if not (is_tls or ipaddress.ip_address(host).is_loopback):
+                _log.warning("http_unencrypted", address=address, action="give --certificate, or add TLS in a proxy")
+            bound.append(f"{address.rpartition(':')[0]}:{port}")
+    return bound
+
+
+def _arguments(server: click.Command, options: Mapping[str, Any]) -> Iterator[str]:
+    """Yield the command line for those of `options` that `server` has."""
+    yield "--plain"
+    for option in server.params:
+        if value := options.get(option.name or ""):
+            for one in value if option.multiple else [value]:
+                yield option.opts[0] if one is True else f"{option.opts[0]}={one}"
+
+
+def _summary(config: ClusterConfig, endpoint: str, origin: str, link: str, *, has_credentials: bool) -> Iterator[str]:
+    from dfs.s3.credentials import ID_VARIABLE, SECRET_VARIABLE
+    from dfs.web.links import LINK_LIFETIME_S
+
+    yield "dfs is ready"
+    yield f"  S3 endpoint   {endpoint}"
+    yield f"  dashboard     {origin}"
+    yield f"  login link    {link}"
+    yield f"                (for the operator; works once within {LINK_LIFETIME_S // 60} minutes)"
+    yield f"  commands      export DFS_CONFIG={shell_quote(str(config.source))}"
+    yield "                then `dfs status`, or `dfs web --link` for a new login link"
+    if not has_credentials:
+        yield f"No S3 credentials are set. Restart with {ID_VARIABLE} and {SECRET_VARIABLE}, or create"
+        yield "them with: dfs key create NAME --path / --rights read,list,write --env"
+    if min(config.replication, len(config.chunk_servers)) <= 1:
+        yield "Only one copy of the data is kept, so it is lost if this disk fails. Back it up, or add machines"
+        yield "(docs/guide/serve.md)."

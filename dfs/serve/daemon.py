@@ -1,0 +1,99 @@
+"""The order in which `dfs serve` starts and stops its children, and what it does in between."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from types import FrameType
+from typing import Final, NoReturn
+
+from dfs import paths
+from dfs.client import ClusterAccess, DfsClient
+from dfs.clock import Deadline
+from dfs.errors import AlreadyExists, ConfigError, DeadlineExceeded
+from dfs.local.cluster import STOP_GRACE_S, dfs_command, node_command
+from dfs.local.health import check_started, wait_until_healthy
+from dfs.log import get_logger
+from dfs.net.parts import Kind
+from dfs.serve.directory import Machine
+from dfs.serve.supervisor import POLL_EVERY_S, Supervisor
+from dfs.system import signals
+
+GATEWAY: Final = "dfs s3"  # the names of children; no node has a space in its name
+DASHBOARD: Final = "dfs web"
+DRAIN_S: Final = 26.0  # longer than the HTTP servers wait for their workers
+WAITING_LOG_EVERY_S: Final = 10.0
+
+log = get_logger(__name__)
+
+
+def run(
+    machine: Machine,
+    servers: Mapping[str, Sequence[str]],
+    buckets: Iterable[str],
+    on_ready: Callable[[DfsClient], None],
+) -> None:
+    """Serve until SIGTERM, SIGINT or SIGHUP. `servers` has the arguments of `GATEWAY` and `DASHBOARD`.
+
+    Raise `DfsError` if a child exits before all are ready.
+    """
+    config, supervisor = machine.config, Supervisor(os.environ)
+    with signals.handled(_interrupt_once):
+        try:
+            for name in machine.nodes:
+                supervisor.start(name, node_command(config, name))
+            supervisor.start(DASHBOARD, dfs_command(config, "web", *servers[DASHBOARD]))
+            _wait_for_cluster(machine, supervisor)
+            with DfsClient(ClusterAccess.from_config(config)) as client:
+                for problem in check_started(config, client):
+                    log.warning("cluster_degraded", problem=problem)
+                for name in buckets:
+                    _create_bucket(client, name)
+                supervisor.start(GATEWAY, dfs_command(config, "s3", *servers[GATEWAY]))
+                supervisor.wait_ready(servers)
+                supervisor.restarts = True
+                on_ready(client)
+            while True:
+                supervisor.poll(POLL_EVERY_S)
+        except KeyboardInterrupt:
+            log.info("stopping")
+        finally:
+            _ignore_signals()
+            supervisor.stop(servers, DRAIN_S)  # requests in progress still need the nodes
+            supervisor.stop(machine.nodes, STOP_GRACE_S)
+    log.info("stopped")
+
+
+def _interrupt_once(_number: int, _frame: FrameType | None) -> NoReturn:
+    _ignore_signals()
+    raise KeyboardInterrupt
+
+
+def _ignore_signals() -> None:
+    for number in signals.ENDING:
+        signal.signal(number, signal.SIG_IGN)
+
+
+def _wait_for_cluster(machine: Machine, supervisor: Supervisor) -> None:
+    """Wait without a timeout, because a master may be loading a large state, or other machines may start later."""
+
+    def check() -> bool:
+        supervisor.poll()
+        return False
+
+    while True:
+        try:
+            return wait_until_healthy(machine.config, machine.nodes, Deadline.after(WAITING_LOG_EVERY_S), check)
+        except DeadlineExceeded as error:
+            log.warning("waiting_for_cluster", why=error.details["missing"])
+
+
+def _create_bucket(client: DfsClient, name: str) -> None:
+    path = paths.join(paths.ROOT, name)
+    with contextlib.suppress(AlreadyExists):
+        client.make_directory(path)
+        log.info("bucket_created", bucket=name)
+    if client.stat(path).kind is not Kind.DIRECTORY:
+        raise ConfigError(f"cannot create the bucket {name}: {path} exists and is not a directory")

@@ -1,0 +1,199 @@
+"""Create, lock and check the directory of `dfs serve`, and adapt it after a move, a restore or a change of user."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import stat
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from dfs.chunk.storage.identity import IDENTITY_FILE, LOCK_FILE, MOVED_FILE, Identity
+from dfs.config import ClusterConfig, decode_text, load_config, split_address
+from dfs.errors import AlreadyExists, ConfigError, DfsError
+from dfs.formatting import shell_quote
+from dfs.local.cluster import LocalCluster, locked
+from dfs.local.new_cluster import SECRET_NAME
+from dfs.local.ports import free_ports, reserve_ports
+from dfs.log import get_logger
+from dfs.net.security.auth import make_secret
+from dfs.net.security.secret_file import secret_mode_for
+from dfs.net.sockets import NAME_WAIT_S, is_own_address
+from dfs.serve.layout import CONFIG_NAME, PORT_COUNT, RUN_DIRECTORY, first_config, is_standalone, with_addresses
+from dfs.system.file_handle import file_handle
+from dfs.system.files import Sync, make_directory, publish_file
+
+USER_FILE: Final = "user"  # in run_dir: the user ID that was last found to have access to all files
+_NO_DATA: Final = frozenset(
+    {"lost+found", RUN_DIRECTORY, SECRET_NAME}
+)  # all that a directory may hold before it is used
+_MINIO: Final = ".minio.sys"
+
+log = get_logger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class Machine:
+    """A cluster, and the names of its nodes that have an address of this machine."""
+
+    config: ClusterConfig
+    nodes: Sequence[str]
+
+    @property
+    def chunk_directories(self) -> list[Path]:
+        return [path for it in self.config.chunk_servers if it.name in self.nodes for path in it.data_dirs]
+
+    @property
+    def directories(self) -> list[Path]:
+        return [*(it.data_dir for it in self.config.masters if it.name in self.nodes), *self.chunk_directories]
+
+
+@contextlib.contextmanager
+def opened(directory: Path, *, accepts_copy: bool = False) -> Iterator[Machine]:
+    """Make a directory ready for its nodes to start, and keep it locked; raise `ConfigError` or `Overloaded`."""
+    path = directory / CONFIG_NAME
+    with contextlib.ExitStack() as stack:
+        try:
+            if not os.path.lexists(path):
+                _create(directory)
+            _require_access(path, os.R_OK, directory)
+            config = load_config(path)
+            make_directory(config.run_dir)
+            _require_access(config.run_dir, os.W_OK, directory)
+            stack.enter_context(locked(config.run_dir))
+            machine = _prepare(load_config(path), accepts_copy=accepts_copy)  # the last holder may have changed it
+        except OSError as error:
+            if isinstance(error, DfsError):
+                raise
+            raise _unusable(Path(error.filename or directory), error, directory) from None
+        yield machine
+
+
+def _create(directory: Path) -> None:
+    make_directory(directory)
+    names = {entry.name for entry in directory.iterdir()}
+    if CONFIG_NAME in names:  # another `dfs serve` was faster
+        return
+    if _MINIO in names:
+        raise ConfigError(
+            f"{directory} holds MinIO's data, which dfs cannot read in place; use an empty directory, and copy the "
+            "objects (docs/guide/from-minio.md)"
+        )
+    if others := [name for name in names - _NO_DATA if not name.startswith(".")]:
+        raise ConfigError(
+            f"{directory} contains {min(others)!r} but no {CONFIG_NAME}. If it held a cluster, restore that file. "
+            "Otherwise use an empty directory: dfs stores data in its own format, and `dfs put -r` imports files"
+        )
+    with contextlib.suppress(FileExistsError):
+        text = first_config(free_ports(PORT_COUNT))
+        publish_file(directory / CONFIG_NAME, text.encode(), Sync.FULL, overwrite=False)
+        log.info("cluster_created", config=directory / CONFIG_NAME)
+
+
+def _prepare(config: ClusterConfig, *, accepts_copy: bool) -> Machine:
+    if running := LocalCluster(config).pids():
+        raise ConfigError(
+            f"`dfs up` has started {', '.join(running)} of this cluster; stop them first: "
+            f"dfs down --config {shell_quote(str(config.source))}"
+        )
+    machine = Machine(config, [name for name, it in config.nodes.items() if is_own_address(it.address, NAME_WAIT_S)])
+    if not machine.nodes:
+        raise ConfigError(f"no node in {config.source} has an address of this machine; correct the addresses")
+    copies = [path for path in machine.chunk_directories if _is_copy(path)]
+    if copies and not (accepts_copy or is_standalone(config)):
+        raise ConfigError(
+            f"{copies[0]} is a copy, and this cluster has grown beyond one machine, so the original may have newer "
+            "data or still be running. If the original is gone for good, start once with --accept-copy "
+            "(docs/guide/serve.md)"
+        )
+    _check_files(machine, is_copy=bool(copies))
+    _prepare_secret(config)
+    if is_standalone(config):
+        machine = Machine(_with_free_ports(config, is_copy=bool(copies)), machine.nodes)
+    for path in copies:
+        (path / MOVED_FILE).touch()
+    return machine
+
+
+def _is_copy(data_dir: Path) -> bool:
+    """Whether a chunk server would refuse its directory as a copy. It reports any other problem itself."""
+    try:
+        locks = msgspec.json.decode((data_dir / IDENTITY_FILE).read_bytes(), type=Identity).locks
+    except (FileNotFoundError, msgspec.MsgspecError, ValueError):
+        return False
+    try:
+        handle = file_handle(data_dir / LOCK_FILE).hex()
+    except FileNotFoundError:  # some backup tools omit lock files
+        return bool(locks)
+    return bool(locks and handle) and handle not in locks
+
+
+def _with_free_ports(config: ClusterConfig, *, is_copy: bool) -> ClusterConfig:
+    """Replace the ports if one is taken. A copy always gets new ones, so that it never talks to its original."""
+    addresses = [*(it.address for it in config.nodes.values()), *(it.raft_address for it in config.masters)]
+    if reserve_ports(addresses) and not is_copy:
+        return config
+    old = {split_address(address)[1] for address in addresses}
+    ports = [port for port in free_ports(2 * len(addresses)) if port not in old]
+    new = {address: f"{address.rpartition(':')[0]}:{port}" for address, port in zip(addresses, ports, strict=False)}
+    text = with_addresses(decode_text(config.source.read_bytes()), new)
+    publish_file(config.source, text.encode(), Sync.FULL, mode=stat.S_IMODE(config.source.stat().st_mode))
+    log.info("ports_changed", addresses=",".join(new.values()), why="restored copy" if is_copy else "port in use")
+    return load_config(config.source)
+
+
+def _prepare_secret(config: ClusterConfig) -> None:
+    """Create the secret of a standalone cluster, and make it private again after a restore or a volume's `fsGroup`."""
+    path = config.secret_file
+    if is_standalone(config):
+        with contextlib.suppress(AlreadyExists):
+            make_secret(path)
+    elif not path.exists():
+        raise ConfigError(f"the secret file {path} does not exist; copy it from another machine of the cluster")
+    status = path.stat()
+    if secret_mode_for(stat.S_IMODE(status.st_mode), status.st_uid, os.geteuid()) is not None:
+        try:
+            path.chmod(0o600)
+        except PermissionError:  # another user owns it
+            publish_file(path, path.read_bytes(), Sync.FULL)
+        log.warning("secret_file_made_private", file=path, old_mode=f"{stat.S_IMODE(status.st_mode):04o}")
+
+
+def _check_files(machine: Machine, *, is_copy: bool) -> None:
+    """After a restore or a change of user, check that the nodes can use every file, or they would report it lost."""
+    record, user = machine.config.run_dir / USER_FILE, f"{os.geteuid()}\n".encode()
+    with contextlib.suppress(FileNotFoundError, PermissionError):
+        if not is_copy and record.read_bytes() == user:
+            return
+    record.unlink(missing_ok=True)
+    pending = [path for path in machine.directories if path.exists()]
+    for path in pending:
+        with contextlib.suppress(PermissionError):
+            path.chmod(0o700)
+    while pending:
+        path = pending.pop()
+        is_directory = path.is_dir()
+        _require_access(path, os.R_OK | os.W_OK | (os.X_OK if is_directory else 0), machine.config.source.parent)
+        if is_directory:
+            pending += (entry for entry in path.iterdir() if entry.name != "lost+found" and not entry.is_symlink())
+    publish_file(record, user, Sync.NONE)
+
+
+def _require_access(path: Path, wanted: int, directory: Path) -> None:
+    if path.exists() and not os.access(path, wanted):
+        is_read_only = os.statvfs(path).f_flag & os.ST_RDONLY
+        error = OSError("Read-only file system") if is_read_only else PermissionError("Permission denied")
+        raise _unusable(path, error, directory)
+
+
+def _unusable(path: Path, error: OSError, directory: Path) -> ConfigError:
+    text = f"user {os.geteuid()} cannot use {path}: {error.strerror or error}"
+    if isinstance(error, PermissionError):
+        quoted, owner = shell_quote(str(directory)), f"{os.geteuid()}:{os.getegid()}"
+        create = "" if os.path.lexists(directory) else f"mkdir -p {quoted} && "
+        text += f"; run as root: {create}chown -R {owner} {quoted} && chmod -R u+rwX {quoted}"
+    return ConfigError(text)

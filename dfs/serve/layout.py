@@ -1,0 +1,51 @@
+"""The cluster.ini of `dfs serve`: its first content, and the replacement of its ports. Pure."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+from typing import Final
+
+from dfs.config import ClusterConfig, host_of, is_loopback
+from dfs.local.cluster import node_addresses
+from dfs.local.new_cluster import SECRET_NAME
+from dfs.local.ports import LOOPBACK
+
+CONFIG_NAME: Final = "cluster.ini"
+RUN_DIRECTORY: Final = "run"
+PORT_COUNT: Final = 3
+
+
+def first_config(ports: Sequence[int]) -> str:
+    """Return a cluster.ini with one master and one chunk server. Its paths are relative, so the directory can move."""
+    master, raft, chunk = (f"{LOOPBACK}:{port}" for port in ports)
+    return f"""\
+# Written by `dfs serve`, which keeps your changes. It replaces the loopback ports if they are taken.
+# Reference: docs/reference/configuration.md. To add machines: docs/guide/serve.md
+
+[cluster]
+name = dfs
+secret_file = {SECRET_NAME}
+run_dir = {RUN_DIRECTORY}
+replication = 1
+
+[master:m1]
+address = {master}
+raft_address = {raft}
+data_dir = m1
+
+[chunk:c1]
+address = {chunk}
+data_dirs = c1
+"""
+
+
+def is_standalone(config: ClusterConfig) -> bool:
+    """Whether the cluster has one master and only loopback addresses, so that no other machine can be part of it."""
+    return len(config.masters) == 1 and all(is_loopback(host_of(address)) for _, address in node_addresses(config))
+
+
+def with_addresses(text: str, new: Mapping[str, str]) -> str:
+    """Replace whole addresses in a cluster.ini, and keep everything else."""
+    pattern = "|".join(map(re.escape, new))
+    return re.sub(rf"(?<![\w.])(?:{pattern})(?!\d)", lambda found: new[found[0]], text)
