@@ -1,4 +1,7 @@
-"""The JSON documents of files, quotas and space, shared by the `--json` options and the dashboard. Keys are stable."""
+"""The JSON documents of files, snapshots, quotas, access keys and space, for the `--json` options and the dashboard.
+
+Their keys are stable.
+"""
 
 from __future__ import annotations
 
@@ -9,8 +12,9 @@ from dfs.formatting import utc_time
 from dfs.paths import decode_name
 
 if TYPE_CHECKING:
-    from dfs.net.messages import CompactionStatus, GetClusterStatusReply
-    from dfs.net.parts import FileStatus, QuotaStatus, TrashEntry
+    from dfs.net.messages import CompactionStatus, GetClusterStatusReply, KeyRecord, ScheduleStatus
+    from dfs.net.parts import FileStatus, QuotaStatus, SnapshotStatus, TrashEntry
+    from dfs.net.security.access_key import AccessKey
 
 Json: TypeAlias = dict[str, Any]
 
@@ -67,6 +71,40 @@ def trash_entry_json(entry: TrashEntry) -> Json:
 def quota_json(quota: QuotaStatus) -> Json:
     limits = {"names": quota.names or None, "stored_size": quota.stored_size or None}
     return {**fields(quota, "path names_used stored_size_used"), **limits}
+
+
+def snapshot_json(snapshot: SnapshotStatus) -> Json:
+    return {**fields(snapshot, " ".join(snapshot.__struct_fields__)), "created": utc_time(snapshot.created_ms)}
+
+
+def schedule_json(schedule: ScheduleStatus) -> Json:
+    return {
+        **fields(schedule, "directory period keep snapshot_count due_ms"),
+        "due": utc_time(schedule.due_ms),
+        "newest": schedule.newest or None,
+        "error": schedule.error or None,
+    }
+
+
+def key_json(key: KeyRecord, now_ms: int = 0) -> Json:
+    """Describe a key. Its status is that at `now_ms`, by default at the time of its last change."""
+    from dfs.net.messages import KeyRights  # noqa: PLC0415 - keeps the startup of the command line short
+
+    return {
+        "name": key.name,
+        "id": key.key_id.hex(),
+        "status": key.status(now_ms or key.changed_ms),
+        "path": key.root,
+        "rights": KeyRights(key.rights).names,
+        "uid": key.owner[0] if key.owner else None,
+        "gid": key.owner[1] if key.owner else None,
+        **fields(key, "generation secret_number created_ms changed_ms"),
+        "expires_ms": key.expires_ms or None,
+    }
+
+
+def s3_credentials_json(key: AccessKey) -> Json:
+    return {"access_key_id": key.id.hex().upper(), "secret_access_key": key.secret.hex()}
 
 
 def df_json(status: GetClusterStatusReply, capacity: int, free: int) -> Json:

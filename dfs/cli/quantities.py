@@ -10,12 +10,9 @@ from typing import Any, Final
 import click
 
 from dfs.errors import ConfigError
+from dfs.quantities import SIZE_PATTERN, SIZE_UNITS, parse_size
 
 COUNT_MAX: Final = (1 << 63) - 1  # the largest integer in a wire message
-SIZE_MAX: Final = 1 << 62  # bytes; anything larger must be a typo
-
-_SIZE: Final = re.compile(r"(\d{1,19})\s*(?:([ckmgtb]?)(?:i?b)?)", re.IGNORECASE)
-_SCALE: Final = {"": 1, "b": 1, "c": 1, "k": 1 << 10, "m": 1 << 20, "g": 1 << 30, "t": 1 << 40}
 
 
 class Count(click.IntRange):
@@ -36,17 +33,6 @@ class Seconds(click.FloatRange):
         if math.isnan(number):
             self.fail(f"{value!r} is not a number of seconds", param, ctx)
         return number
-
-
-def parse_size(text: str) -> int:
-    """Return bytes for `100`, `64K`, `64KiB`, `10M`, `1G`; raise `ValueError`."""
-    match = _SIZE.fullmatch(text.strip())
-    if match is None:
-        raise ValueError(f"{text!r} is not a size; use bytes, or a number with K, M, G or T (powers of 1024)")
-    size = int(match[1]) * _SCALE[match[2].lower()]
-    if size > SIZE_MAX:
-        raise ValueError(f"{text!r} exceeds the maximum file size")
-    return size
 
 
 class Size(click.ParamType):  # type: ignore[type-arg]
@@ -91,10 +77,10 @@ class SizeBound(click.ParamType):  # type: ignore[type-arg]
     name = "size"
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Bound:
-        match = re.fullmatch(rf"([+-]?){_SIZE.pattern}", value, re.IGNORECASE)
+        match = re.fullmatch(rf"([+-]?){SIZE_PATTERN.pattern}", value, re.IGNORECASE)
         if match is None:
             self.fail(f"{value!r} is not a size; use +10M for larger or -10M for smaller", param, ctx)
-        return Bound(match[1], int(match[2]), _SCALE[match[3].lower()])
+        return Bound(match[1], int(match[2]), SIZE_UNITS[match[3].lower()])
 
 
 class AgeBound(click.ParamType):  # type: ignore[type-arg]

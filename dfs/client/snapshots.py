@@ -5,12 +5,18 @@ from __future__ import annotations
 import enum
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
+from datetime import UTC, datetime
 
 from dfs import paths
 from dfs.client.rpc.masters import Caller, Calls, Masters
 from dfs.errors import InvalidArgument, NotFound, Unsupported
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus, Kind, SnapshotStatus
+
+
+def name_for_now(prefix: str) -> str:
+    """Return a snapshot name that ends with the current time in UTC."""
+    return datetime.now(UTC).strftime(f"{prefix}%Y%m%d-%H%M%S.%f")[:-3]
 
 
 class Snapshots(Caller):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import gzip
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Final, TypeAlias
+from typing import Final, TypeAlias, TypeVar
 from urllib.parse import parse_qsl
 
 import msgspec
@@ -19,6 +19,9 @@ from dfs.web.sessions import Session
 
 PARAMETERS_MAX: Final = 16
 COMPRESSED_SIZE_MIN: Final = 16 * 1024  # bytes; no document that contains a secret is this large
+BODY_SIZE_MAX: Final = 16 * 1024  # bytes of a JSON request
+
+T = TypeVar("T")
 
 
 def parse_query(request: Request) -> dict[str, str]:
@@ -26,6 +29,23 @@ def parse_query(request: Request) -> dict[str, str]:
         return dict(parse_qsl(request.query, errors="strict", max_num_fields=PARAMETERS_MAX))
     except ValueError:
         raise bad_request(f"the query must be valid UTF-8 with at most {PARAMETERS_MAX} parameters") from None
+
+
+def parse_number(text: str) -> int:
+    if not (text.isascii() and text.isdigit() and len(text) <= 18):
+        raise ValueError(f"{text!r} is not a whole number of at most 18 digits")
+    return int(text)
+
+
+def read_json(request: Request, kind: type[T]) -> T:
+    body = b""
+    for piece in request.body:
+        if len(body := body + piece) > BODY_SIZE_MAX:
+            raise WebError(413, "too_large", f"the request is larger than {BODY_SIZE_MAX} bytes")
+    try:
+        return msgspec.json.decode(body, type=kind)
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+        raise bad_request(f"the request is not the expected JSON document: {error}") from None
 
 
 def json_response(value: Json, request: Request | None = None, status: int = 200) -> Response:
@@ -49,15 +69,19 @@ class Call:
     def path(self) -> str:
         path = self.query.get("path", "")
         if not path.startswith("/") or "\0" in path:
-            raise bad_request("the parameter `path` must be an absolute path")
+            raise bad_request("the path must be absolute, such as /data, and contain no NUL character")
         return paths.normalise(path)
 
     def number(self, name: str) -> int:
         """Return an optional parameter, by default 0."""
-        text = self.query.get(name, "0")
-        if not (text.isascii() and text.isdigit() and len(text) <= 18):
-            raise bad_request(f"the parameter `{name}` must be a number")
-        return int(text)
+        try:
+            return parse_number(self.query.get(name, "0"))
+        except ValueError:
+            raise bad_request(f"the parameter `{name}` must be a number") from None
+
+    def body(self, kind: type[T]) -> T:
+        """Decode the request's JSON body."""
+        return read_json(self.request, kind)
 
 
 Handler: TypeAlias = Callable[[Call], Json | Response]

@@ -21,8 +21,8 @@ from dfs.http.messages import BodyIncomplete, Continuation, Request, Response, S
 from dfs.log import get_logger
 from dfs.net.messages import DeniedRequest, KeyRights
 from dfs.s3.credentials import Choice
-from dfs.web import files
-from dfs.web.calls import Call, Handler, PublicRoutes, Routes, for_operator, json_response, parse_query
+from dfs.web import administration, files
+from dfs.web.calls import Call, Handler, PublicRoutes, Routes, for_operator, json_response, parse_query, read_json
 from dfs.web.errors import WebError, bad_request, busy, from_dfs, login_required
 from dfs.web.links import LoginLinks
 from dfs.web.origins import Origins
@@ -30,7 +30,6 @@ from dfs.web.sampler import Sampler
 from dfs.web.sessions import SESSION_LIFETIME_S, Sessions, slot
 
 SAMPLE_TIMEOUT_S: Final = 2.0  # so that the page reports a cluster without a leader quickly
-LOGIN_SIZE_MAX: Final = 16 * 1024  # bytes of a login request
 
 _HEADERS: Final = {
     "Content-Security-Policy": "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; "
@@ -88,6 +87,7 @@ class Dashboard:
             ("GET", "/api/cluster"): for_operator(lambda _: sampler.cluster()),
             ("GET", "/api/history"): for_operator(lambda _: sampler.history()),
             ("GET", "/api/space"): for_operator(lambda _: sampler.space()),
+            **administration.ROUTES,
             ("GET", "/api/stat"): files.stat,
             ("GET", "/api/list"): files.list_page,
             ("POST", "/api/directory"): files.make_directory,
@@ -184,7 +184,7 @@ class Dashboard:
             raise login_required(error.message) from None
 
     def _log_in(self, request: Request) -> Response:
-        login = _read_login(request)
+        login = read_json(request, _Login)
         if login.code:
             session = self._sessions.begin_as_operator(self._links.redeem(login.code))
         elif login.key_file is not None:
@@ -209,17 +209,6 @@ class Dashboard:
             "root": paths.ROOT if key is None else key.root,
             "rights": (~KeyRights(0) if key is None else KeyRights(key.rights)).names,
         }
-
-
-def _read_login(request: Request) -> _Login:
-    body = b""
-    for piece in request.body:
-        if len(body := body + piece) > LOGIN_SIZE_MAX:
-            raise WebError(413, "too_large", f"a login has at most {LOGIN_SIZE_MAX} bytes; is this a key file?")
-    try:
-        return msgspec.json.decode(body, type=_Login)
-    except (msgspec.DecodeError, UnicodeDecodeError):
-        raise bad_request("a login is a JSON object with `code`, `key_file`, or `key_id` and `secret`") from None
 
 
 def _cookie_name(request: Request) -> str:

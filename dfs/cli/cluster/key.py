@@ -4,12 +4,10 @@ from __future__ import annotations
 
 import contextlib
 import os
-import re
 import secrets
 import sys
 import tempfile
 from collections.abc import Iterable
-from datetime import datetime
 from pathlib import Path
 from typing import Any, Final
 
@@ -23,16 +21,16 @@ from dfs.cli.operands import REMOTE
 from dfs.cli.owners import group_number, user_number
 from dfs.client.keys import parse_rights
 from dfs.clock import SYSTEM_CLOCK
+from dfs.documents import key_json, s3_credentials_json
 from dfs.errors import DfsError, InvalidArgument, LocalError, NotFound, TargetExists
 from dfs.formatting import rough_duration, shell_quote
 from dfs.health.collector import check_keys_are_usable
 from dfs.net.messages import KeyRecord, KeyRights, KeyState
 from dfs.net.parts import TIME_MS_MAX
 from dfs.net.security.access_key import KEY_ID_SIZE
+from dfs.quantities import parse_expiry
 
 AHEAD_SHOWN_MS: Final = 5_000  # a smaller difference between the clocks may be message delay
-_DURATION: Final = re.compile(r"(\d{1,12}) ?(s|min|h|d|w|y)")
-_UNITS_S: Final = {"s": 1, "min": 60, "h": 3600, "d": 86_400, "w": 7 * 86_400, "y": 365 * 86_400}
 
 
 class Expiry(click.ParamType):  # type: ignore[type-arg]
@@ -41,20 +39,10 @@ class Expiry(click.ParamType):  # type: ignore[type-arg]
     name = "when"
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
-        text, now_ms = str(value).strip(), SYSTEM_CLOCK.wall_ms()
-        if text == "never":
-            return 0
         try:
-            if match := _DURATION.fullmatch(text):
-                time_ms = now_ms + 1000 * int(match[1]) * _UNITS_S[match[2]]
-            else:
-                time_ms = round(datetime.fromisoformat(text).timestamp() * 1000)
-        except (ValueError, OverflowError):
-            forms = f"a number with a unit ({', '.join(_UNITS_S)}), 2030-01-31, 2030-01-31T12:00Z or never"
-            self.fail(f"{value!r} is not an expiry time; use {forms}", param, ctx)
-        if not now_ms < time_ms <= TIME_MS_MAX:
-            self.fail(f"{value!r} is in the past or after the year 9999", param, ctx)
-        return time_ms
+            return parse_expiry(str(value), SYSTEM_CLOCK.wall_ms(), TIME_MS_MAX)
+        except ValueError as error:
+            self.fail(str(error), param, ctx)
 
 
 def _rights(_ctx: click.Context, _param: click.Parameter, value: str) -> list[str]:
@@ -234,21 +222,6 @@ def disabled_keys_notice(keys: Iterable[KeyRecord]) -> list[str]:
     return [text] if count else []
 
 
-def key_json(key: KeyRecord, now_ms: int = 0) -> dict[str, Any]:
-    """Describe a key. Its status is that at `now_ms`, by default at the time of its last change."""
-    return {
-        "name": key.name,
-        "id": key.key_id.hex(),
-        "status": key.status(now_ms or key.changed_ms),
-        "path": key.root,
-        "rights": KeyRights(key.rights).names,
-        "uid": key.owner[0] if key.owner else None,
-        "gid": key.owner[1] if key.owner else None,
-        **output.fields(key, "generation secret_number created_ms changed_ms"),
-        "expires_ms": key.expires_ms or None,
-    }
-
-
 def _checked_target(file: str | None, *, force: bool) -> Path | None:
     """Return where to write a key file (None: stdout). Fail before the key is changed if that cannot work."""
     if file is None or file == "-":
@@ -272,7 +245,7 @@ def _save(cli: Cli, key: KeyRecord, target: Path | None, *, force: bool, as_json
     key_file = cli.client.keys.key_file(key)
     if target is not None:
         key_file.write(target, overwrite=force)
-    s3 = {"access_key_id": key.key_id.hex().upper(), "secret_access_key": key_file.key.secret.hex()}
+    s3 = s3_credentials_json(key_file.key)
     if as_env:
         output.lines([f"export AWS_{name.upper()}={value}" for name, value in s3.items()])
     elif as_json:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any
 
 import click
 
@@ -11,6 +10,7 @@ from dfs.cli import output
 from dfs.cli.context import Cli
 from dfs.cli.group import Command, SubcommandGroup, json_option, pass_cli
 from dfs.cli.operands import REMOTE
+from dfs.documents import schedule_json
 from dfs.net.messages import SCHEDULE_KEEP_MAX, ScheduleStatus
 
 
@@ -65,25 +65,16 @@ def schedule_rm(cli: Cli, directory: str, as_json: bool) -> None:
     """Remove the snapshot schedules of DIRECTORY. Their snapshots stay until `dfs snapshot rm` removes them."""
     removed = cli.client.snapshots.remove_schedule(cli.resolve(directory))
     if as_json:
-        output.print_json_array(map(_schedule_json, removed))
+        output.print_json_array(map(schedule_json, removed))
         return
     for one in removed:
         kept = output.count_text(one.snapshot_count, "snapshot")
         output.line(f"removed the {one.period} schedule of {output.display(one.directory)}; kept {kept}")
 
 
-def _schedule_json(schedule: ScheduleStatus) -> dict[str, Any]:
-    return {
-        **output.fields(schedule, "directory period keep snapshot_count due_ms"),
-        "due": output.utc_time(schedule.due_ms),
-        "newest": schedule.newest or None,
-        "error": schedule.error or None,
-    }
-
-
 def _print(schedules: Sequence[ScheduleStatus], as_json: bool) -> None:
     if as_json:
-        output.print_json_array(map(_schedule_json, schedules))
+        output.print_json_array(map(schedule_json, schedules))
         return
     rows = [
         (

@@ -2,19 +2,18 @@
 
 from __future__ import annotations
 
-from datetime import UTC, datetime
 from typing import Any, Final
 
 import click
-from msgspec.structs import asdict
 
 from dfs.cli import output
 from dfs.cli.context import Cli
 from dfs.cli.files.schedule import schedule_command
 from dfs.cli.group import Command, SubcommandGroup, human_option, json_option, pass_cli
 from dfs.cli.operands import REMOTE
-from dfs.client.snapshots import Change, ChangeKind
-from dfs.net.parts import Kind, SnapshotStatus
+from dfs.client.snapshots import Change, ChangeKind, name_for_now
+from dfs.documents import snapshot_json
+from dfs.net.parts import Kind
 from dfs.paths import from_local
 
 _SIGNS: Final = {ChangeKind.CREATED: "+", ChangeKind.DELETED: "-", ChangeKind.MODIFIED: "M", ChangeKind.RENAMED: "R"}
@@ -32,14 +31,6 @@ def snapshot_command() -> None:
 snapshot_command.add_command(schedule_command)
 
 
-def _name_for_now(prefix: str) -> str:
-    return datetime.now(UTC).strftime(f"{prefix}%Y%m%d-%H%M%S.%f")[:-3]
-
-
-def _snapshot_json(snapshot: SnapshotStatus) -> dict[str, Any]:
-    return {**asdict(snapshot), "created": output.utc_time(snapshot.created_ms)}
-
-
 @snapshot_command.command("create", cls=Command)
 @click.argument("directory", type=REMOTE)
 @click.argument("name", type=from_local, required=False)
@@ -47,9 +38,9 @@ def _snapshot_json(snapshot: SnapshotStatus) -> dict[str, Any]:
 @pass_cli
 def snapshot_create(cli: Cli, directory: str, name: str | None, as_json: bool) -> None:
     """Create a snapshot of DIRECTORY named NAME (default: a timestamp)."""
-    made = cli.client.snapshots.create(cli.resolve(directory), name or _name_for_now("s"))
+    made = cli.client.snapshots.create(cli.resolve(directory), name or name_for_now("s"))
     if as_json:
-        output.print_json(_snapshot_json(made))
+        output.print_json(snapshot_json(made))
         return
     path = output.display(cli.client.snapshots.path(made.directory, made.name))
     files = output.count_text(made.file_count, "file")
@@ -65,7 +56,7 @@ def snapshot_ls(cli: Cli, directory: str | None, human: bool, as_json: bool) -> 
     """List the snapshots of DIRECTORY (default: /) and its subdirectories."""
     found = cli.client.snapshots.list(cli.resolve(directory) if directory is not None else cli.root)
     if as_json:
-        output.print_json_array(map(_snapshot_json, found))
+        output.print_json_array(map(snapshot_json, found))
         return
     rows = [
         (
@@ -119,7 +110,7 @@ def snapshot_restore(cli: Cli, directory: str, name: str, inner: str | None, no_
     The current state of DIRECTORY is first saved in a new snapshot, so the restore can be undone.
     """
     path = cli.resolve(directory)
-    safety_name = "" if no_safety else _name_for_now("before-restore-")
+    safety_name = "" if no_safety else name_for_now("before-restore-")
     status = cli.client.snapshots.restore(path, name, inner or "", safety_name=safety_name)
     kept = f"; the previous state is in snapshot {output.display(safety_name)}" if safety_name else ""
     output.line(f"restored {output.display(status.path)} from snapshot {output.display(name)}{kept}")
