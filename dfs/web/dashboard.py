@@ -21,7 +21,7 @@ from dfs.http.messages import BodyIncomplete, Continuation, Request, Response, S
 from dfs.log import get_logger
 from dfs.net.messages import DeniedRequest, KeyRights
 from dfs.s3.credentials import Choice
-from dfs.web import administration, files
+from dfs.web import administration, archives, files, shares
 from dfs.web.calls import Call, Handler, PublicRoutes, Routes, for_operator, json_response, parse_query, read_json
 from dfs.web.errors import WebError, bad_request, busy, from_dfs, login_required
 from dfs.web.links import LoginLinks
@@ -81,6 +81,7 @@ class Dashboard:
             if (suffix := PurePath(file.name).suffix) in _TYPES
         }
         sampler = self._sampler = Sampler(DfsClient(node.access, timeout_s=SAMPLE_TIMEOUT_S), config_path)
+        self._shares = shares.ShareLinks(node, public, self._report)
         self._routes: Routes = {
             ("GET", "/api/session"): self._describe_session,
             ("POST", "/api/logout"): self._log_out,
@@ -88,6 +89,8 @@ class Dashboard:
             ("GET", "/api/history"): for_operator(lambda _: sampler.history()),
             ("GET", "/api/space"): for_operator(lambda _: sampler.space()),
             **administration.ROUTES,
+            ("GET", "/api/archive"): archives.download,
+            ("POST", "/api/share"): self._shares.create,
             ("GET", "/api/stat"): files.stat,
             ("GET", "/api/list"): files.list_page,
             ("POST", "/api/directory"): files.make_directory,
@@ -96,12 +99,16 @@ class Dashboard:
             ("GET", "/api/trash"): files.trash_page,
             ("POST", "/api/restore"): files.restore,
         }
-        self._public_routes: PublicRoutes = {}  # other sites may link to these
+        self._public_routes: PublicRoutes = {  # other sites may link to these
+            ("GET", shares.PATH): self._shares.download,
+            ("HEAD", shares.PATH): self._shares.download,
+        }
 
     def close(self) -> None:
         self._denials.close()
         self._sampler.close()
         self._sessions.close()
+        self._shares.close()
         self._node.close()
 
     def overloaded(self, _request: Request) -> Response:

@@ -50,12 +50,15 @@ def check_write(headers: Mapping[str, str], etag: str | None) -> None:
         raise precondition_failed()
 
 
-def requested_range(headers: Mapping[str, str], size: int, etag: str, mtime_s: int) -> range | None:
-    """Return the bytes that a Range header selects, or None for the whole object. An invalid header is ignored."""
+def requested_range(headers: Mapping[str, str], size: int, etag: str, mtime_s: int | None) -> range | None:
+    """Return the bytes that a Range header selects, or None for the whole object. An invalid header is ignored.
+
+    If `mtime_s` is None, only the ETag satisfies If-Range.
+    """
     found = _RANGE.fullmatch(headers.get("range", ""))
     if found is None or not (found[1] or found[2]):
         return None
-    if (validator := headers.get("if-range", etag)) != etag and parse_date(validator) != mtime_s:
+    if (validator := headers.get("if-range", etag)) != etag and (mtime_s is None or parse_date(validator) != mtime_s):
         return None
     if found[1] and found[2] and int(found[1]) > int(found[2]):
         return None

@@ -1,0 +1,165 @@
+"""The download of a directory as a streamed ZIP archive, which is either complete or unreadable.
+
+Symbolic links are stored, and never followed. That also holds if an entry becomes a link during the download.
+"""
+
+from __future__ import annotations
+
+import stat
+import tempfile
+from collections.abc import Generator, Iterable, Iterator
+from typing import Final
+
+from dfs import paths
+from dfs.client import DfsClient, DfsFile
+from dfs.client.batch_reads import ManyReader
+from dfs.client.calls.attributes import normalized_status
+from dfs.client.namespace import core_of
+from dfs.client.unpacking import PACKED_FILE_SIZE_MAX
+from dfs.errors import Conflict, LimitExceeded, NotADirectory
+from dfs.http.messages import Request, Response
+from dfs.net import messages as m
+from dfs.net.parts import FileStatus, Kind
+from dfs.web.calls import Call
+from dfs.web.downloads import attachment_headers, read_pieces
+from dfs.web.sessions import Session
+from dfs.web.zip_format import Member, ZipEncoder, failure_trailer
+
+BATCH_SIZE: Final = 4 * 1024 * 1024  # bytes of small files that are read together
+CENTRAL_MEMORY_SIZE: Final = 4 * 1024 * 1024  # bytes of the central directory; a larger one goes to a temporary file
+
+
+def download(call: Call) -> Response:
+    return send_archive(call.request, call.session, resolved_status(call.client, call.path))
+
+
+def resolved_status(client: DfsClient, path: str) -> FileStatus:
+    """Return a status whose path has no symbolic links. `stat` returns the path as it was given."""
+    status = core_of(client).ask(m.Stat(path), m.StatReply).status
+    return normalized_status(status, status.path)
+
+
+def check_readable(client: DfsClient, directory: str) -> None:
+    """Raise `AccessDenied` unless the client has the rights `read` and `list`, which an archive needs."""
+    next(client.list(directory, limit=1, with_xattrs=True), None)
+
+
+def send_archive(request: Request, session: Session, root: FileStatus) -> Response:
+    """Answer a GET or HEAD request. The response has no length, so HTTP's chunked coding marks its end."""
+    if root.kind is not Kind.DIRECTORY:
+        raise NotADirectory(f"{paths.shown(root.path)} is not a directory").about(root.path)
+    check_readable(session.client, root.path)
+    name = archive_name(root.path) or session.client.access.cluster
+    headers = attachment_headers(f"{name}.zip") | {"Accept-Ranges": "none"}
+    return Response(200, headers, _nothing() if request.method == "HEAD" else _Archive(session, root, name).pieces())
+
+
+def archive_name(path: str) -> str:
+    """Return the name of a directory's archive and its top directory: `data`, or `data-daily` for a snapshot."""
+    directory, inner = paths.split_snapshot(path) or (path, ())
+    parts = (paths.basename(directory), *inner) if len(inner) == 1 else (paths.basename(path),)
+    return "-".join(filter(None, parts))
+
+
+def _nothing() -> Generator[bytes, None, None]:
+    yield from ()
+
+
+class _Archive:
+    """One download. The reference to the session keeps its client open."""
+
+    def __init__(self, session: Session, root: FileStatus, name: str) -> None:
+        self._session, self._client, self._root, self._name = session, session.client, root, name
+        core = core_of(self._client)
+        self._reader = ManyReader(
+            core.reader, lambda batch: core.look(m.LocateFiles(tuple(batch)), m.LocateManyReply), self._read_small
+        )
+
+    def pieces(self) -> Generator[bytes, None, None]:
+        with tempfile.SpooledTemporaryFile(CENTRAL_MEMORY_SIZE) as central:
+            try:
+                yield from self._encode(ZipEncoder(central))
+            except Exception:  # the server then closes the connection without the last chunk
+                yield failure_trailer()
+                raise
+
+    def _encode(self, encoder: ZipEncoder) -> Iterator[bytes]:
+        yield encoder.whole(self._member(self._root), b"")
+        file_count = 0
+        for batch in _batches(normalized_status(status, path) for path, status in self._client.walk(self._root.path)):
+            self._check_root()
+            yield from self._encode_batch(encoder, batch)
+            file_count += sum(entry.kind is Kind.FILE for entry in batch)
+        # The listing has pages, and misses what is moved from a later page to an earlier one.
+        if file_count < min(self._root.file_count, self._check_root().file_count):
+            raise _changed(self._root.path)
+        yield from encoder.end()
+
+    def _check_root(self) -> FileStatus:
+        """Return the directory's status. `walk` ends silently if it is gone, and follows a link that replaces it."""
+        self._session.check_secret()
+        status = resolved_status(self._client, self._root.path)
+        if (status.path, status.inode) != (self._root.path, self._root.inode):
+            raise _changed(self._root.path)
+        return status
+
+    def _encode_batch(self, encoder: ZipEncoder, batch: list[FileStatus]) -> Iterator[bytes]:
+        contents = self._reader.run(entry.path for entry in batch if _is_small(entry))
+        encoded = bytearray()
+        for entry in batch:
+            member = self._member(entry)
+            if stat.S_ISDIR(entry.mode) or stat.S_ISLNK(entry.mode):
+                encoded += encoder.whole(member, entry.link)
+            elif stat.S_ISREG(entry.mode):  # ZIP has no FIFOs, sockets or devices
+                content = next(contents)[1] if _is_small(entry) else None
+                if isinstance(content, bytes):
+                    encoded += encoder.whole(member, content)
+                    continue
+                if content is not None and not isinstance(content, LimitExceeded):  # see `_read_small`
+                    raise content
+                yield bytes(encoded)
+                encoded.clear()
+                with self._open(entry.path) as file:
+                    pieces = read_pieces(self._session, file, range(file.size))
+                    yield from encoder.streamed(self._member(file.status), file.size, pieces)
+        yield bytes(encoded)
+
+    def _member(self, entry: FileStatus) -> Member:
+        inner = entry.path.removeprefix(self._root.path).strip("/")
+        name = "/".join(filter(None, (self._name, inner))) + ("/" if entry.kind is Kind.DIRECTORY else "")
+        return Member(paths.encode_name(name), entry.mode, entry.mtime_ms // 1000)
+
+    def _open(self, path: str) -> DfsFile:
+        """Open a file, unless a symbolic link has replaced it or one of its parents."""
+        file = self._client.open(path)
+        if file.status.path != path:
+            file.close()
+            raise _changed(path)
+        return file
+
+    def _read_small(self, path: str) -> bytes:
+        with self._open(path) as file:
+            if file.size > PACKED_FILE_SIZE_MAX:
+                raise LimitExceeded(f"{paths.shown(path)} has grown since it was listed")
+            return file.read_at(0, file.size)
+
+
+def _is_small(entry: FileStatus) -> bool:
+    return stat.S_ISREG(entry.mode) and entry.size <= PACKED_FILE_SIZE_MAX
+
+
+def _batches(entries: Iterable[FileStatus]) -> Iterator[list[FileStatus]]:
+    batch: list[FileStatus] = []
+    size = 0
+    for entry in entries:
+        batch.append(entry)
+        size += entry.size if _is_small(entry) else 0
+        if size >= BATCH_SIZE or len(batch) == m.LOCATE_FILES_MAX:
+            yield batch
+            batch, size = [], 0
+    if batch:
+        yield batch
+
+
+def _changed(path: str) -> Conflict:
+    return Conflict(f"{paths.shown(path)} was moved or replaced during the download").about(path)

@@ -1,0 +1,48 @@
+// Share links, and the download of a directory as a ZIP archive.
+
+import { post, tokenUrl } from "./api.js";
+import { contentDialog, formDialog } from "./dialogs.js";
+import { h } from "./dom.js";
+import { name, time } from "./format.js";
+import { button } from "./widgets.js";
+
+const LIFETIMES = [["3600", "1 hour"], ["86400", "1 day"], ["604800", "7 days"]];
+const LOOPBACK = /^(localhost|127\.[\d.]+|\[::1\])$/;
+
+export const archiveUrl = (path) => tokenUrl("archive", { path });
+
+/** The clipboard API needs HTTPS or loopback; on other origins, copy the selection. */
+async function copy(input, status) {
+  input.select();
+  const isCopied = await (navigator.clipboard?.writeText(input.value) ?? Promise.reject()).then(() => true, () => document.execCommand("copy"));
+  status.textContent = isCopied ? "Copied." : "The link is selected; copy it with the keyboard.";
+}
+
+function showLink({ session }, entry, { url, expires_ms }) {
+  const input = h("input", { readonly: true, value: url, onclick: () => input.select() });
+  const status = h("p.note", { role: "status" }, `Expires ${time(expires_ms)}.`);
+  const early = `To end it early, rename or delete the ${entry.type === "directory" ? "directory" : "file"}${session.is_operator ? "" : ", or have your access key rotated"}.`;
+  const copied = h("span.muted", { role: "status" });
+  contentDialog({
+    title: `Link to ${name(entry.name || entry.path)}`,
+    content: [
+      h("div.field", h("label", "Share link", input), status),
+      LOOPBACK.test(new URL(url).hostname) && h("p.notice.warn", "This address works only on this computer. For other recipients, replace its host, or start the dashboard with ", h("code", "--url"), "."),
+      h("p.muted", early),
+    ],
+    actions: [copied, button("Copy link", () => copy(input, copied), { class: "primary" })],
+  });
+}
+
+/** Ask for a lifetime, then create and show a link to a file or a directory. */
+export async function shareDialog(state, entry) {
+  const what = entry.type === "directory" ? "this directory as a ZIP archive, including files that are added later" : "this file, including later changes";
+  const link = await formDialog({
+    title: `Share ${name(entry.name || entry.path)}`,
+    message: `Anyone with the link can download ${what}. No login is needed.`,
+    fields: [{ name: "lifetime_s", label: "Expires after", options: LIFETIMES, value: "86400" }],
+    action: "Create link",
+    run: ({ lifetime_s }) => post("share", { path: entry.path, lifetime_s }),
+  });
+  if (link) showLink(state, entry, link);
+}
