@@ -25,6 +25,7 @@ from dfs.health.codes import Code, Level
 from dfs.health.collector import Extra, observe
 from dfs.health.diagnosis import diagnose
 from dfs.health.findings import Finding, ok, problem
+from dfs.health.observation import Observation
 from dfs.local.cluster import LocalCluster, local_log_reasons
 from dfs.local.machine import inspect_machine, is_writable_by_others
 from dfs.net.messages import KeyRights
@@ -99,14 +100,13 @@ def _run_checks(cli: Cli, *, offline: bool) -> Iterator[Finding]:
             todo = "fix the file, section and key named in the message"
             yield problem(Code.CONFIG_UNUSABLE, str(path), error.message, why, todo)
             return
+    secret = [*_check_secret(cli, config)]
+    seen = None if offline or any(finding.level is Level.FAIL for finding in secret) else _observe(cli, config)
     if config is not None:
-        yield from diagnose_config(config)
-    has_valid_secret = True
-    for finding in _check_secret(cli, config):
-        has_valid_secret = has_valid_secret and finding.level is not Level.FAIL
-        yield finding
+        yield from diagnose_config(config, [] if seen is None else [server.info for server in seen.servers])
+    yield from secret
     local = [] if config is None else [*diagnose_machine(inspect_machine(config), config)]
-    remote = [*_check_cluster(cli, config)] if has_valid_secret and not offline else []
+    remote = [] if seen is None else [*_check_cluster(cli, seen)]
     reported = {it.where for it in remote if it.where.endswith(MASTER_DISK)}  # running masters measure their own
     yield from (finding for finding in local if finding.where not in reported)
     yield from remote
@@ -171,11 +171,15 @@ def _check_secret(cli: Cli, config: ClusterConfig | None) -> Iterator[Finding]:
     yield from diagnose_secret(str(path), error, is_directory_writable=is_directory_writable, is_edited=is_edited)
 
 
-def _check_cluster(cli: Cli, config: ClusterConfig | None) -> Iterator[Finding]:
+def _observe(cli: Cli, config: ClusterConfig | None) -> Observation:
     seen = observe(cli.client, config, Extra.ALL, log_reasons=local_log_reasons(config))
     if seen.cluster is not None and seen.cluster.level >= LEVEL_OBJECTS and not cli.client.access.uses_key:
         with suppress(DfsError):  # the cluster has just lost its leader
             seen = replace(seen, bucket_settings=survey_settings(cli.client))
+    return seen
+
+
+def _check_cluster(cli: Cli, seen: Observation) -> Iterator[Finding]:
     if not seen.masters and (hint := cli.system_cluster_hint()):
         what, why = (
             "no master answers, but this machine has its own cluster",

@@ -14,6 +14,7 @@ from dfs.health.checks.masters import check_master_space
 from dfs.health.checks.nodes import PLAINTEXT_RISK
 from dfs.health.codes import Code
 from dfs.health.findings import Finding, ok, problem
+from dfs.net.parts import ServerInfo
 
 SYNC_FAST_S = 10e-6  # no medium persists a write faster, so a cache must be acknowledging early
 SYNC_FAST_SPINNING_S = 1e-3  # one rotation of a hard disk takes 4 to 11 ms
@@ -74,8 +75,8 @@ class MachineFacts:
 # --- configuration
 
 
-def diagnose_config(config: ClusterConfig) -> Iterator[Finding]:
-    """Check a valid cluster.ini for risky settings."""
+def diagnose_config(config: ClusterConfig, registered: Sequence[ServerInfo] = ()) -> Iterator[Finding]:
+    """Check a valid cluster.ini for risky settings. The racks of `registered` servers override those in the file."""
     where = str(config.source)
     masters, servers = len(config.masters), len(config.chunk_servers)
     for text in config.warnings:
@@ -103,13 +104,13 @@ def diagnose_config(config: ClusterConfig) -> Iterator[Finding]:
         yield problem(
             Code.ENCRYPTION_DISABLED, where, "traffic between machines is not encrypted", PLAINTEXT_RISK, todo
         )
-    yield from _check_layout(config)
+    yield from _check_layout(config, {server.name: server.rack for server in registered})
 
 
-def _check_layout(config: ClusterConfig) -> Iterator[Finding]:
+def _check_layout(config: ClusterConfig, actual_racks: Mapping[str, str]) -> Iterator[Finding]:
     where, servers = str(config.source), config.chunk_servers
     hosts = [host_of(server.address) for server in servers]
-    racks = Counter(server.rack for server in servers)
+    racks = Counter(actual_racks.get(server.name, server.rack) for server in servers)
     wanted = config.replication
     if all(is_loopback(host) for host in (*hosts, *(host_of(master.address) for master in config.masters))):
         yield ok("layout", where, "all nodes are on this machine: fine for evaluation, but a single point of failure")

@@ -83,6 +83,15 @@ def test_good_layout_has_no_warnings() -> None:
     assert problems(diagnose_config(config_of("ABCD", "1122"))) == []
 
 
+def test_registered_racks_override_those_of_cluster_ini() -> None:
+    def registered(racks: str) -> list[ServerInfo]:
+        return [ServerInfo(bytes(16), f"c{number}", "", rack, True) for number, rack in enumerate(racks, 1)]
+
+    assert problems(diagnose_config(config_of("ABCD", "1111"), registered("wxyz"))) == []
+    found = problems(diagnose_config(config_of("ABCD", "1234"), registered("xxxx")))
+    assert found == ["WARN layout: all 4 chunk servers are in one rack (x)"]
+
+
 @pytest.mark.parametrize(
     ("config", "expected"),
     [
