@@ -29,10 +29,10 @@ test: $(VENV)/.dev ## run the quick tests, JOBS=4 at a time; skipped tests are l
 test-long: $(VENV)/.dev ## run the tests that `make test` leaves out
 	@$(PYTEST) -m long $(ARGS)
 
-programs: $(VENV)/.pip ## install MinIO, mc, s5cmd and the AWS SDK for JavaScript for the S3 tests, with micromamba and npm
-	@if ! command -v micromamba >/dev/null; then echo 'micromamba is not installed: skipping MinIO, mc and s5cmd'; else \
+programs: $(VENV)/.pip ## install MinIO, mc, s5cmd, Helm and the AWS SDK for JavaScript for the tests, with micromamba and npm
+	@if ! command -v micromamba >/dev/null; then echo 'micromamba is not installed: skipping MinIO, mc, s5cmd and Helm'; else \
 		micromamba create --quiet --yes --prefix $(abspath $(VENV))/programs --override-channels --channel conda-forge \
-			minio-server=2025.01.20.14.49.07 minio-client=2025.08.13.08.35.41 s5cmd=2.3.0; fi
+			minio-server=2025.01.20.14.49.07 minio-client=2025.08.13.08.35.41 s5cmd=2.3.0 kubernetes-helm=4.2.0; fi
 	@if ! command -v npm >/dev/null; then echo 'npm is not installed: skipping the AWS SDK for JavaScript'; else \
 		cp tests/support/s3_clients/package*.json $(VENV) && npm ci --loglevel=error --no-audit --no-fund --ignore-scripts --prefix $(VENV); fi
 

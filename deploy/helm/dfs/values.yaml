@@ -82,7 +82,7 @@ s3:
     secretAccessKeyKey: secret-access-key
   tlsSecret: "" # a Secret of type kubernetes.io/tls; if empty, the gateway serves plain HTTP
   extraArgs: [] # options of `dfs s3`, such as --domain=s3.example.com
-  preStopSeconds: 10 # how long a terminating gateway keeps serving, until load balancers have dropped it
+  drainSeconds: 10 # how long a terminating gateway keeps serving, until load balancers have dropped it
   service:
     type: ClusterIP
     port: 9000

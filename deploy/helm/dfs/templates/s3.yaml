@@ -40,8 +40,8 @@ spec:
       {{- include "dfs.podMetadata" $s3 | nindent 6 }}
         {{- include "dfs.credentialsChecksum" . | nindent 8 }}
     spec:
-      # After SIGTERM, the gateway gives requests in progress 20 seconds.
-      terminationGracePeriodSeconds: {{ add .Values.s3.preStopSeconds 30 }}
+      # After the drain, the gateway gives requests in progress 20 seconds.
+      terminationGracePeriodSeconds: {{ add .Values.s3.drainSeconds 30 }}
       {{- include "dfs.podSpec" $s3 | nindent 6 }}
       initContainers:
         - name: buckets
@@ -66,6 +66,7 @@ spec:
           args:
             - {{ printf "--root=%s" .Values.s3.root | quote }}
             - --workers={{ .Values.s3.workers }}
+            - --drain={{ .Values.s3.drainSeconds }}
             - "--metrics={{ .Values.network.bindAddress }}:7431"
             - --server-name={{ $name }}.{{ .Release.Namespace }}
             - --server-name={{ $name }}.{{ .Release.Namespace }}.svc
@@ -83,8 +84,4 @@ spec:
             timeoutSeconds: 5
             # All gateways fail this probe together. Requests wait 30 seconds for a leader, and so does the Service.
             failureThreshold: 15
-          lifecycle:
-            preStop:
-              exec:
-                command: [sleep, {{ quote .Values.s3.preStopSeconds }}]
 {{- end }}
