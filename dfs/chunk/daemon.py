@@ -131,6 +131,7 @@ def serve(
             disk_wait_ms=watch.wait_ms,
             scrub=scrubber.status,
             evicting=lambda: drain.evicting,
+            traffic=service.meter.client_traffic,
             marks=MarkFiles(store.usable_directories, fsync=fsync),
         )
         tail_reports = TailReports(service.tails, store.server_id, masters, key)

@@ -28,7 +28,7 @@ from dfs.log import get_logger, unexpected
 from dfs.net import messages as m
 from dfs.net.blocking.channel import Channel
 from dfs.net.members import hinted_masters
-from dfs.net.parts import DeleteReplica, ScrubStatus
+from dfs.net.parts import ClientTraffic, DeleteReplica, ScrubStatus
 from dfs.net.security.auth import ClusterKey
 
 REPORT_TIMEOUT_S = 15.0  # per page; the leader may have to replicate thousands of corrections
@@ -65,6 +65,7 @@ class Heartbeats:
     disk_wait_ms: Callable[[], int]
     scrub: Callable[[], ScrubStatus]
     evicting: Callable[[], tuple[ChunkHandle, ...]] = tuple
+    traffic: Callable[[], ClientTraffic] = ClientTraffic
     marks: MarkFiles = field(default_factory=MarkFiles)
     clock: Clock = SYSTEM_CLOCK
     page_max: int = m.REPORT_PAGE_MAX
@@ -152,6 +153,7 @@ class Heartbeats:
                 damaged_removed=tuple(handle for handle, is_damaged in damage.items() if not is_damaged),
                 mark=self.marks.mark,
                 evicting=self.evicting(),
+                traffic=self.traffic(),
             ),
             m.HeartbeatReply,
             max(REPLY_TIMEOUT_S, self.interval_s),

@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from dfs.checksum import BLOCK_SIZE
 from dfs.errors import Overloaded
 from dfs.metrics import CountersByLabel, Histogram
+from dfs.net.parts import ClientTraffic
 
 STREAMS_MAX = 64  # concurrent chunk writes; more would only slow each other down
 READS_MAX = 256  # concurrent reads; each needs a thread and a descriptor, but no buffer
@@ -155,9 +156,14 @@ class ChunkMeter:
     def __init__(self) -> None:
         self.reads, self.writes = Histogram(), Histogram()
         self.bytes = CountersByLabel()  # in, out
-        self.handed_over = CountersByLabel()  # descriptors passed to local clients, whose reads are not counted
+        self.handed_over = CountersByLabel()  # descriptors passed to local clients, whose reads are not in `bytes`
+        self.client_bytes = CountersByLabel()  # read, written; a write counts on only one of its servers
         self.refused = CountersByLabel()  # by error code
         self._client_seen_s = float("-inf")
+
+    def client_traffic(self) -> ClientTraffic:
+        sizes = self.client_bytes.values()
+        return ClientTraffic(sizes.get("read", 0), sizes.get("written", 0))
 
     def record_client_request(self) -> None:
         """Record that a request from a client, rather than from another chunk server, was served."""

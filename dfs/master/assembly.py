@@ -132,7 +132,7 @@ class Master:
         self.locator = locator = ChunkLocator(config, state, view, key, clock, rng, lambda: leadership.masters)
         self.tails = TailCoordinator(config, state, view, leadership, locator, key, clock, reports.is_lost_and_pinned)
         self.schedules = ScheduleTask(state, leadership, self.tails)
-        self.inline = InlineChunks(state, locator, leadership, key, clock, reports)
+        self.inline = InlineChunks(state, locator, leadership, key, clock, reports, view)
         self.writers = OpenWrites(state, reports, leadership, clock)
         self.compactor = Compactor(state, leadership, Mover(state, view, locator, leadership, key))
         self.released_readers = ReleasedReaders(state, leadership, key)

@@ -534,6 +534,13 @@ class SurveyedChunk(Part, frozen=True, array_like=True):
     damaged: tuple[int, ...] = ()  # servers that have only a damaged replica, as indexes like `replicas`
 
 
+class ClientTraffic(Part, frozen=True, array_like=True):
+    """Cumulative bytes that clients have transferred, without replication, repair and compaction."""
+
+    read_size: int = 0
+    written_size: int = 0
+
+
 class ServerLoad(Part, frozen=True, array_like=True):
     """The load of a chunk server at its last heartbeat."""
 

@@ -67,7 +67,7 @@ class Origins:
             raise WebError(421, "unknown_host", f"the dashboard does not know this host name; {_URL_ADVICE}")
         own = f"{'https' if request.is_tls else 'http'}://{authority}"
         origin = request.headers.get("origin")
-        is_own = request.method == "GET" if origin is None else origin in (own, self._public or own)
+        is_own = request.method in ("GET", "HEAD") if origin is None else origin in (own, self._public or own)
         if not is_own or not (is_linked or request.headers.get("sec-fetch-site", "none") in ("same-origin", "none")):
             message = f"the request is not from the dashboard's page; behind a proxy, {_URL_ADVICE}"
             raise WebError(403, "foreign_origin", message)

@@ -67,8 +67,12 @@ def history_point(before: Reading | None, now: Reading) -> Json:
         "live_servers": sum(server.state in ("alive", "slow") for server in cluster.servers),
     }
     if before and before.statistics and now.statistics and before.sample.term == now.sample.term:  # the same leader
+        elapsed_s = now.monotonic_s - before.monotonic_s
+        if (old := before.statistics.traffic) and (new := now.statistics.traffic):
+            point["read_rate"] = round((new.read_size - old.read_size) / elapsed_s, 1)
+            point["write_rate"] = round((new.written_size - old.written_size) / elapsed_s, 1)
         count = now.statistics.request_count - before.statistics.request_count
-        point["request_rate"] = round(count / (now.monotonic_s - before.monotonic_s), 2)
+        point["request_rate"] = round(count / elapsed_s, 2)
         if count:
             point["latency_ms"] = round(1000 * (now.statistics.request_s - before.statistics.request_s) / count, 3)
     return point

@@ -17,10 +17,12 @@ from dfs.errors import DeadlineExceeded, DfsError, DiskFailed, InvalidArgument, 
 from dfs.ids import id_text
 from dfs.log import get_logger
 from dfs.net.blocking.channel import Channel, Received
-from dfs.net.messages import ErrorReply, OpenReplica, OpenReplicaReply
+from dfs.net.messages import ErrorReply, OpenReplica, OpenReplicaReply, ReportLocalReads
+from dfs.net.security.auth import is_background_token
 
 SOCKET_IDLE_S = 300.0  # idle timeout of a connection
 HAND_OVER_TIMEOUT_S = 10.0  # timeout for sending a reply
+REPORTED_SIZE_MAX = 2**40  # bytes in one ReportLocalReads, so that a client cannot overflow the heartbeat's counter
 
 log = get_logger(__name__)
 
@@ -47,6 +49,9 @@ class LocalSocketService:
             while True:
                 received = channel.receive_request(Deadline.after(SOCKET_IDLE_S))
                 message = received.message
+                if isinstance(message, ReportLocalReads) and not received.payload_size:
+                    self._meter.client_bytes.add("read", min(max(0, message.size), REPORTED_SIZE_MAX))
+                    continue
                 if not isinstance(message, OpenReplica) or received.payload_size:
                     raise ProtocolError(f"the local socket does not accept {type(message).__name__}")
                 try:
@@ -70,7 +75,9 @@ class LocalSocketService:
                 )
             footer, fd = opened.footer, _reopen_read_only(opened.fd)
         try:
-            reply = OpenReplicaReply(footer.length, footer.crc, footer.checksums)
+            reply = OpenReplicaReply(
+                footer.length, footer.crc, footer.checksums, not is_background_token(request.token)
+            )
             channel.send_descriptor(reply, fd, Deadline.after(HAND_OVER_TIMEOUT_S), request_id=received.request_id)
         finally:
             os.close(fd)

@@ -41,7 +41,7 @@ from dfs.log import get_logger
 from dfs.net import messages as m
 from dfs.net.blocking.channel import Channel, Received
 from dfs.net.parts import CRC_HIDDEN, ReplicaReport
-from dfs.net.security.auth import ClusterKey
+from dfs.net.security.auth import ClusterKey, is_background_token
 from dfs.net.security.key_tokens import Grant
 
 CONNECTION_IDLE_S = 300.0  # idle timeout of a connection
@@ -144,10 +144,21 @@ class ChunkService:
             self._store_small(channel, received, request)
         elif isinstance(request, TAIL_MESSAGES):
             self.meter.record_client_request()
-            self.tails.answer(channel, received)
+            self._count_records(received, self.tails.answer(channel, received))
         else:
             self._answer(channel, received, None)
         return None
+
+    def _count_records(self, received: Received, reply: m.Message) -> None:
+        if isinstance(reply, m.AppendRecordsReply):
+            self.meter.client_bytes.add("written", received.payload_size)
+        elif isinstance(reply, m.ReadTailReply):
+            self.meter.client_bytes.add("read", sum(reply.lengths))
+
+    def _count(self, direction: str, size: int, token: bytes) -> None:
+        """Count a transfer as client traffic, unless it is the compactor's."""
+        if not is_background_token(token):
+            self.meter.client_bytes.add(direction, size)
 
     def _refuse(self, channel: Channel, received: Received, error: DfsError) -> Received | None:
         """Reply with an error to a request that was not admitted, and discard its data without buffering it."""
@@ -229,6 +240,7 @@ class ChunkService:
                 self._send_masked_blocks(channel, received, opened, request, partial)
         self.meter.read(request.length, begun_s)
         if not request.is_copy:
+            self._count("read", request.length, request.token)
             self.meter.record_client_request()
 
     def _send_blocks(
@@ -275,6 +287,7 @@ class ChunkService:
                 with self._ranges.reserved(size):
                     self._send_ranges(channel, received, request, partial)
         self.meter.read(size, begun_s)
+        self._count("read", size, request.token)
         self.meter.record_client_request()
 
     def _send_whole_blocks(self, channel: Channel, received: Received, request: m.ReadRanges) -> bool:
@@ -327,6 +340,8 @@ class ChunkService:
             self._send(channel, received, m.ErrorReply.of(error))
             return upstream.skip_chunk(CONNECTION_IDLE_S)
         self.meter.wrote(upstream.size, begun_s)
+        if not request.chain:  # only the last server of the chain counts the write
+            self._count("written", upstream.size, request.token)
         log.debug("chunk_written", handle=request.handle, peer=channel.address, servers=len(reply.servers))
         self._send(channel, received, reply)
         return None
@@ -362,6 +377,8 @@ class ChunkService:
         except DfsError as error:
             return m.ErrorReply.of(error)
         self.meter.wrote(len(data), begun_s)
+        if isinstance(request, m.StoreChunk) and not (request.chain or request.is_duplicate):
+            self._count("written", len(data), request.token)
         return reply
 
     @contextlib.contextmanager

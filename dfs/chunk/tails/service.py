@@ -98,8 +98,8 @@ class TailService:
 
     # --- messages -------------------------------------------------------------------------------------------
 
-    def answer(self, channel: Channel, received: Received) -> None:
-        """Receive the payload of a record append request and reply. Raise only if the connection is unusable."""
+    def answer(self, channel: Channel, received: Received) -> m.Message:
+        """Serve a record append request and return the reply that was sent. Raise only if the connection is broken."""
         message, size = received.message, received.payload_size
         groups = _groups_of(message)
         if size > TAIL_PAYLOAD_MAX or size != sum(sum(group.lengths) for group in groups):
@@ -119,6 +119,7 @@ class TailService:
             log.debug("tail_request_refused", code=error.code, reason=error.message)
             reply = m.ErrorReply.of(error)
         channel.send(reply, Deadline.after(REPLY_TIMEOUT_S), request_id=received.request_id, payload=payload)
+        return reply
 
     def reply(self, request: m.Message, data: Buffer) -> tuple[m.Message, bytes | None]:
         """Verify and execute a record append request (one of TAIL_MESSAGES); return the reply and its payload."""

@@ -5,7 +5,7 @@ failure of the local socket, falls back to a network read, which has timeouts an
 
 An open descriptor pins the space of a deleted replica and prevents unmounting a stopped server's disk. While
 descriptors are cached, a thread therefore checks them once a second and closes those that are deleted or idle, or whose
-server has closed its socket.
+server has closed its socket. It also reports the bytes that were read, which the server cannot see.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ import threading
 import time
 from collections import OrderedDict
 from collections.abc import Generator
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 
@@ -30,7 +31,7 @@ from dfs.log import get_logger
 from dfs.net.blocking.channel import expect
 from dfs.net.blocking.local import LocalChannel
 from dfs.net.blocking.stream import BufferPool
-from dfs.net.messages import STORE_SIZE_MAX, OpenReplica, OpenReplicaReply
+from dfs.net.messages import STORE_SIZE_MAX, OpenReplica, OpenReplicaReply, ReportLocalReads
 from dfs.net.parts import LocatedExtent, ServerInfo
 from dfs.net.security.auth import ClusterKey
 from dfs.net.sockets import is_own_address
@@ -39,6 +40,7 @@ HELD_MAX: Final = 64  # cached descriptors per client; each 64 MiB replica also 
 IDLE_S: Final = 30.0  # a descriptor that is unused for this long is closed
 WATCH_S: Final = 1.0  # interval between checks of the cached descriptors
 SOCKET_TIMEOUT_S: Final = 1.0  # for a reply on the local socket, before falling back to the network
+REPORT_TIMEOUT_S: Final = 0.05  # a report waits only if a stalled server has let the socket's buffer fill up
 SOCKET_RETRY_S: Final = 10.0  # delay before a failed local socket is tried again
 PIECE_SIZE: Final = 512 * 1024  # bytes; two pieces fit in the L2 cache of one CPU core
 _NOT_IN_MEMORY: Final = frozenset({errno.EAGAIN, errno.EOPNOTSUPP, errno.EINVAL, errno.ENOSYS})
@@ -64,6 +66,13 @@ def drop_files(files: list[SharedFd]) -> None:
 
 
 @dataclass(slots=True, eq=False)
+class ReadCounter:
+    """The bytes read from one server's replicas. It feeds only statistics, so updates take no lock."""
+
+    size: int = 0
+
+
+@dataclass(slots=True, eq=False)
 class LocalReplica:
     """An open replica file with its block checksums."""
 
@@ -74,6 +83,7 @@ class LocalReplica:
     checksums: bytes
     used_s: float
     is_damaged: bool = False  # a read failed or had a checksum mismatch
+    unreported: ReadCounter | None = None  # shared by the replicas of a server; None if it wants no reports
 
     def read(self, offset: int, buffer: memoryview) -> bool:
         """Fill `buffer` with verified whole blocks from `offset`; return False on a page cache miss.
@@ -97,6 +107,8 @@ class LocalReplica:
         bad = first_bad_block(buffer, self.checksums[first : first + block_count(len(buffer)) * CRC_SIZE])
         if bad is not None:
             raise self._damaged(f"the local replica file has a checksum mismatch at byte {offset + bad * BLOCK_SIZE}")
+        if self.unreported is not None:
+            self.unreported.size += got
         return True
 
     def _damaged(self, reason: str) -> ChunkCorrupt:
@@ -140,6 +152,7 @@ class LocalReplicas:
         self._lock = threading.Lock()
         self._held: OrderedDict[tuple[ServerId, ChunkHandle], LocalReplica] = OrderedDict()
         self._channels: dict[ServerId, LocalChannel] = {}
+        self._unreported: dict[ServerId, ReadCounter] = {}
         self._closed_until_s: dict[ServerId, float] = {}
         self._watcher: threading.Thread | None = None
         self._is_closed = False
@@ -200,6 +213,7 @@ class LocalReplicas:
         while not self._closing.wait(WATCH_S):
             try:
                 with self._lock:
+                    self._report_reads()
                     holders = self.holders()
                     unseen = holders - self._open_channels()
                     old = self._evict(time.monotonic() - IDLE_S, unseen & doubtful)
@@ -210,6 +224,14 @@ class LocalReplicas:
                 drop_files(old)
             except Exception:  # keep running after an unexpected error
                 log.exception("let_go_failed")
+
+    def _report_reads(self) -> None:
+        """Report the bytes read to each server whose connection is idle. The caller holds the lock."""
+        for server_id, channel in self._channels.items():
+            if (counter := self._unreported.get(server_id)) and (size := counter.size):
+                counter.size -= size
+                with suppress(DfsError):  # the channel is then broken, and is replaced on its next use
+                    channel.send(ReportLocalReads(size), Deadline.after(REPORT_TIMEOUT_S))
 
     def _open_channels(self) -> set[ServerId]:
         """Drop connections that chunk servers have closed; return the remaining servers. The caller holds the lock."""
@@ -239,6 +261,7 @@ class LocalReplicas:
         self._closing.set()
         with self._lock:
             self._is_closed = True
+            self._report_reads()
             old, channels = [replica.file for replica in self._held.values()], [*self._channels.values()]
             self._held.clear()
             self._channels.clear()
@@ -258,6 +281,8 @@ class LocalReplicas:
             return None
         if (length, crc) != (extent.chunk_length, extent.chunk_crc):
             return None  # a stale replica; the network read will detect and report it
+        if reply.wants_reports:
+            replica.unreported = self._unreported.setdefault(server.server_id, ReadCounter())
         return replica
 
     def _ask(self, server: ServerInfo, request: OpenReplica) -> tuple[OpenReplicaReply, int] | None:

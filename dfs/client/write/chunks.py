@@ -19,6 +19,8 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from typing import Protocol
 
+from msgspec.structs import replace
+
 from dfs.checksum import block_checksums, combine_blocks
 from dfs.client.parallel import Cancellation
 from dfs.client.plan import ServerHealth, patience_s, servers_to_exclude
@@ -141,6 +143,7 @@ class ChunkWriter:
         connect = Deadline.after(self._patience_s(CONNECT_TIMEOUT_S))
         finish = Deadline.after(self._patience_s(FINISH_TIMEOUT_S))
         channels: list[Channel] = []
+        duplicate = replace(request, is_duplicate=True)
         with ExitStack() as stack:  # on failure, closes the channels that still have a reply pending
             for server in target.chain:
                 with _server_errors(server):
@@ -148,7 +151,7 @@ class ChunkWriter:
                     stack.callback(channel.close)
                     channels.append(channel)
                     try:
-                        channel.send(request, finish, payload=data)
+                        channel.send(request if server is target.chain[0] else duplicate, finish, payload=data)
                     except ConnectionFailed as error:
                         raise close_reason(channel, error) from None
             with cancellation.watched(*channels):

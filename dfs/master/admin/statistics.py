@@ -14,6 +14,7 @@ from dfs.master.state.operations.declarations import OPERATIONS, request
 from dfs.master.state.operations.rights import NODE_ONLY
 from dfs.net import messages as m
 from dfs.net.aio.server import RequestContext
+from dfs.net.parts import ClientTraffic
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,6 +40,7 @@ class Statistics:
         groups = tuple(m.ChunkGroup(*key, counts[key], sizes[key]) for key in sorted(counts))
         counted = {kind.__name__ for kind, operation in OPERATIONS.items() if operation.is_counted}
         times = [one for name, one in self.meter.requests.snapshots().items() if name in counted]
+        traffic = ClientTraffic(self.view.client_read_size, self.view.client_written_size)
         return m.GetStatisticsReply(
-            groups, sum(one.counts[-1] for one in times), sum((one.sum_s for one in times), 0.0)
+            groups, sum(one.counts[-1] for one in times), sum((one.sum_s for one in times), 0.0), traffic
         )

@@ -93,7 +93,7 @@ class Mover:
                 await asyncio.sleep(0)
         ranges = tuple(NewExtent(numbers[source.handle], source.offset, source.length) for source in sources)
         handle, servers = self._locator.new_handle(), tuple(server_info(server, is_alive=True) for server in chain)
-        token = sign_token(self._key, handle, rights, expires_ms)
+        token = sign_token(self._key, handle, rights | Rights.BACKGROUND, expires_ms)
         return CopyOrder(ranges, tuple(chunks), table.infos(), handle, token, servers)
 
     def _views(self, sources: Sequence[ChunkRange]) -> list[ChunkView]:

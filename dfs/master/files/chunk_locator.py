@@ -9,6 +9,8 @@ import random
 from collections.abc import Callable, Collection, Iterable, Sized
 from functools import lru_cache
 
+from msgspec.structs import replace
+
 from dfs.checksum import crc_of_zeros
 from dfs.clock import Clock
 from dfs.config import ClusterConfig
@@ -188,6 +190,7 @@ class ChunkLocator:
             )
             extents.append(located)
             inline_size += len(chunk.content)
+        self._view.client_read_size += inline_size
         tail = self._state.parts.tails.at(message.path)
         tails = () if tail is None else (self.located_tail(tail, table, Rights.READ, expires_ms),)
         has_more = found.has_more or len(extents) < len(found.extents)
@@ -237,13 +240,17 @@ class ChunkLocator:
                 ranges.append(parts.NewExtent(known[0], extent.chunk_offset, extent.length))
             files.append(_located_file(path, node, tuple(ranges), is_partial=extents is None))
             extent_count += len(ranges)
+        self._view.client_read_size += inline_size
         return m.LocateManyReply(tuple(files), tuple(c for _, c in chunks.values()), table.infos(), has_more=has_more)
 
     def located_chunk(self, handle: ChunkHandle, table: ServerTable, expires_ms: int) -> parts.LocatedChunk:
-        """Return the replicas and a READ token of a chunk. A chunk that does not exist has the length 0."""
+        """Return the replicas and a READ token for the compactor. A chunk that does not exist has the length 0."""
         if handle not in self._state.parts.chunks:
             return parts.LocatedChunk(handle, 0, 0, b"", ())
-        return self._located_chunk(handle, table, expires_ms)
+        chunk = self._located_chunk(handle, table, expires_ms)
+        if not chunk.token:
+            return chunk
+        return replace(chunk, token=sign_token(self._key, handle, Rights.READ | Rights.BACKGROUND, expires_ms))
 
     def _located_chunk(self, handle: ChunkHandle, table: ServerTable, expires_ms: int) -> parts.LocatedChunk:
         chunk = self._versions.chunk(handle)

@@ -25,6 +25,7 @@ from dfs.master.component import Component, Handler, Interceptor
 from dfs.master.connections import connected
 from dfs.master.files.chunk_locator import ChunkLocator
 from dfs.master.healing.reports import Reports
+from dfs.master.healing.servers import ClusterView
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import InlineMove, MoveInline, ReplicaChange
@@ -58,9 +59,10 @@ class InlineChunks:
         key: ClusterKey,
         clock: Clock,
         reports: Reports,
+        view: ClusterView,
     ) -> None:
         self._state, self._locator, self._leadership, self._reports = state, locator, leadership, reports
-        self._key, self._clock = key, clock
+        self._key, self._clock, self._view = key, clock, view
         self._lock = asyncio.Lock()  # concurrent moves of one chunk would conflict
         self._moving: set[asyncio.Task[None]] = set()
 
@@ -84,6 +86,7 @@ class InlineChunks:
     def _with_handle(self, chunk: NewChunk) -> NewChunk:
         if self._state.level < LEVEL_INLINE or crc32c(chunk.content) != chunk.crc:
             return replace(chunk, content=b"")
+        self._view.client_written_size += len(chunk.content)
         return replace(chunk, handle=self._locator.new_handle())
 
     # --- clients without inline support ---------------------------------------------------------------

@@ -22,7 +22,7 @@ from dfs.master.healing.garbage import Unclaimed
 from dfs.master.healing.placement import RackIndex
 from dfs.master.state.views import RegisteredServer
 from dfs.net.messages import Heartbeat
-from dfs.net.parts import DiskReport, ScrubStatus
+from dfs.net.parts import ClientTraffic, DiskReport, ScrubStatus
 
 SMOOTHING = 0.2  # weight of a heartbeat after a full interval; the average spans about ten heartbeats
 SLOW_FACTOR = 5.0  # a server becomes slow above this multiple of the median
@@ -139,6 +139,7 @@ class ServerView:
     disk_wait_ms: int = 0
     unexpected_count: int = 0
     scrub: ScrubStatus = NOT_SCRUBBED
+    traffic: ClientTraffic | None = None  # what the totals already include; None until the first heartbeat sets it
     level: int = LEVEL_FIRST  # the newest feature level that the server supports
     probes: ProbeHistory = field(default_factory=ProbeHistory)
 
@@ -161,6 +162,7 @@ class ClusterView:
         self._restart_after_s = RESTART_INTERVALS * heartbeat_interval_s
         self._dead_after_s = dead_after_s
         self.began_s = 0.0  # when this leadership began
+        self.client_read_size = self.client_written_size = 0  # totals of the heartbeats and of inline chunks
         self.unclaimed = Unclaimed()
         self.damaged = DamagedReplicas()
         self.may_delete: Callable[[], bool] = lambda: True  # false while the masters may have gone back in time
@@ -224,7 +226,9 @@ class ClusterView:
             old.last_seen_s = now_s
             old.is_replaced = False
         else:
-            self._servers[server_id] = ServerView(server_id, incarnation, address, now_s, capacity, level=level)
+            new = self._servers[server_id] = ServerView(server_id, incarnation, address, now_s, capacity, level=level)
+            if old is not None and old.incarnation != incarnation:  # restarted in this term, so all its traffic is new
+                new.traffic = ClientTraffic()
 
     def record_heartbeat(self, heartbeat: Heartbeat, now_s: float) -> bool:
         """Record a heartbeat; return False if the sender must register first."""
@@ -238,10 +242,18 @@ class ClusterView:
         server.disks = heartbeat.disks
         server.copying, server.disk_wait_ms, server.scrub = heartbeat.copying, heartbeat.disk_wait_ms, heartbeat.scrub
         server.unexpected_count = heartbeat.unexpected_count
+        self._add_traffic(server, heartbeat.traffic)
         server.has_heartbeat = server.probes.has_new_heartbeat = True
         server.promised_size //= 2  # decay, because a new chunk takes a few heartbeats to show up in `free`
         server.promised_count //= 2
         return True
+
+    def _add_traffic(self, server: ServerView, now: ClientTraffic) -> None:
+        """Add the growth of a server's counters to the totals. A heartbeat that was overtaken adds nothing."""
+        before = server.traffic or now
+        server.traffic = ClientTraffic(max(now.read_size, before.read_size), max(now.written_size, before.written_size))
+        self.client_read_size += server.traffic.read_size - before.read_size
+        self.client_written_size += server.traffic.written_size - before.written_size
 
     def promise(self, server_id: ServerId, size: int) -> None:
         """Account for a chunk that was allocated on this server but may not be written yet."""

@@ -111,6 +111,7 @@ class StoreChunk(Message, frozen=True, array_like=True):
     chain: tuple[str, ...]  # addresses of the downstream servers
     checksums: bytes  # a checksum list (dfs.checksum)
     crc: int  # CRC32C of the whole chunk
+    is_duplicate: bool = False  # the client also sends the chunk to another server, which counts it as client traffic
 
 
 STORE_MANY_SIZE_MAX: Final = 1024 * 1024  # bytes of all chunks of one StoreMany
@@ -183,3 +184,11 @@ class OpenReplicaReply(Message, frozen=True, array_like=True):
     chunk_length: int
     chunk_crc: int
     checksums: bytes
+    wants_reports: bool = False  # the client should send `ReportLocalReads` for this replica
+
+
+@message(0x042C)
+class ReportLocalReads(Message, frozen=True, array_like=True):
+    """Report the bytes read from passed descriptors since the last report. Unix socket only; there is no reply."""
+
+    size: int

@@ -73,6 +73,7 @@ class Heartbeat(Message, frozen=True, array_like=True):
     damaged_removed: tuple[ChunkHandle, ...] = ()  # with `damaged`, at most DAMAGE_CHANGES_MAX
     mark: HistoryMark | None = None  # the last mark that any leader sent to this server
     evicting: tuple[ChunkHandle, ...] = ()  # on a draining disk, and to be moved to other servers; at most EVICTING_MAX
+    traffic: p.ClientTraffic = p.ClientTraffic()  # since the daemon started
 
 
 @message(0x0303)

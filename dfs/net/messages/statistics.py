@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dfs.net.messages.base import Message, message
-from dfs.net.parts import Part
+from dfs.net.parts import ClientTraffic, Part
 
 __all__ = ["ChunkGroup", "GetStatistics", "GetStatisticsReply"]
 
@@ -27,3 +27,4 @@ class GetStatisticsReply(Message, frozen=True, array_like=True):
     groups: tuple[ChunkGroup, ...]  # sorted; without inline chunks, which the masters store
     request_count: int  # since this master started, without heartbeats, status requests and long polls
     request_s: float  # the sum of their latencies
+    traffic: ClientTraffic | None = None  # only differences within one term are meaningful; None from older leaders

@@ -50,6 +50,10 @@ class Rights(enum.IntFlag):
     APPEND = 4  # append records to an open tail
     SEAL = 8  # create and seal a tail; only masters hold such tokens
     RESERVE = 16  # write into half of the disk reserve; only the compactor holds such tokens
+    BACKGROUND = 32  # grants nothing; marks the compactor's transfers, which are not client traffic
+
+
+_BACKGROUND = int(Rights.BACKGROUND)  # IntFlag operations are slow
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -236,6 +240,11 @@ def check_token(key: ClusterKey, token: bytes, handle: ChunkHandle, rights: Righ
 def token_rights(key: ClusterKey, token: bytes, handle: ChunkHandle) -> int:
     """Return the `Rights` bits of a token, even if it has expired; raise like `check_token` if it is not authentic."""
     return _verified_token(key.ring.keys, token, handle)[0]
+
+
+def is_background_token(token: bytes) -> bool:
+    """Whether an accepted token is marked `Rights.BACKGROUND`. This does not verify the token again."""
+    return token[0] == _TOKEN_FORMAT and bool(token[1] & _BACKGROUND)
 
 
 def _wanted(rights: Rights) -> str:

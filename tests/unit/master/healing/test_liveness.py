@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from dfs.ids import ServerId
 from dfs.master.healing.servers import NEVER_SEEN_S, ClusterView, Liveness, Transition
 from dfs.net.messages import Heartbeat
-from dfs.net.parts import DiskReport
+from dfs.net.parts import ClientTraffic, DiskReport
 
 A, B = ServerId(b"a" * 16), ServerId(b"b" * 16)
 HOME, AWAY = "10.0.0.1:7500", "10.0.0.2:7500"
@@ -39,6 +41,22 @@ def test_new_leader_presumes_servers_alive_only_for_dead_after() -> None:
     assert it.liveness(A, 110.1) is Liveness.DEAD
     assert it.offered([A, B], 110.1) == set()
     assert it.age_s(A, 105.0) == NEVER_SEEN_S
+
+
+def test_client_traffic_grows_only_by_what_is_new_to_this_leader() -> None:
+    it = view()
+
+    def totals_after(incarnation: bytes, read_size: int) -> tuple[int, int]:
+        it.register(A, incarnation, HOME, 1000, 100.0)
+        it.record_heartbeat(replace(beat(A, incarnation), traffic=ClientTraffic(read_size, 2 * read_size)), 100.0)
+        return it.client_read_size, it.client_written_size
+
+    assert totals_after(b"1", 1000) == (0, 0), "the traffic of earlier terms is not a burst"
+    assert totals_after(b"1", 1010) == totals_after(b"1", 1005) == totals_after(b"1", 1010) == (10, 20)
+    assert totals_after(b"2", 3) == (13, 26)
+    assert totals_after(b"3", 5) == (18, 36), "a restart counts even if the counter has not decreased"
+    it.reset(100.0)
+    assert totals_after(b"3", 500) == (18, 36)
 
 
 def test_reset_clears_the_view() -> None:
