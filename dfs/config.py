@@ -18,6 +18,7 @@ import os.path
 import re
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
+from itertools import combinations
 from pathlib import Path
 from typing import Final, TypeVar
 
@@ -52,7 +53,7 @@ _QUANTITY = re.compile(r"(\d{1,15}(?:\.\d{1,6})?)\s*([A-Za-z]*)", re.ASCII)
 _SIZE_UNITS = {"B": 1, "KiB": KIB, "MiB": MIB, "GiB": GIB, "TiB": 1024 * GIB}
 _DURATION_UNITS = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0}
 BOOLEANS: Final = {"true": True, "yes": True, "on": True, "false": False, "no": False, "off": False}
-_ANY_ADDRESS = frozenset({"0.0.0.0", "::", "*"})  # noqa: S104 - refused, not bound
+_ANY_ADDRESS = frozenset({"0.0.0.0", "::"})  # noqa: S104 - bound only if configured
 _QUOTES: Final = {'"': '"', "'": "'", "“": "”", "„": "“", "‘": "’"}
 _WIDE_SPACES: Final = dict.fromkeys(map(ord, "\xa0\u2007\u2009\u202f"), " ")  # pasted from web pages, before units
 BYTE_ORDER_MARKS: Final = (codecs.BOM_UTF8, codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
@@ -80,21 +81,31 @@ _NO_ADDRESS: Final = re.compile(r"[^\w.:*%\[\]-]")  # a character that is invali
 _EVERY_ADDRESS: Final = re.compile(r"[0:]+|0+(?:\.0+)*")  # 0, 00.0.0.0, 0:0:0:0:0:0:0:0
 _THOUSANDS: Final = re.compile(r"([1-9]\d{0,2})\.(\d{3})(?=\D|$)(.*)", re.ASCII)
 _OCTAL: Final = re.compile(r"[\d.]*\b0+(?:[89]|[1-9]\d)[\d.]*", re.ASCII)  # resolvers read 010.0.0.1 as 8.0.0.1
-_MASTER_KEYS = ("address", "raft_address", "data_dir", "metrics_address")
-_CHUNK_KEYS = ("address", "data_dirs", "rack", "metrics_address")
+_MASTER_KEYS = ("address", "raft_address", "data_dir", "metrics_address", "listen_address", "raft_listen_address")
+_CHUNK_KEYS = ("address", "data_dirs", "rack", "metrics_address", "listen_address")
 
 T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MasterConfig:
-    """One `[master:NAME]` section. Each address is `host:port`, and is used both to listen and to connect."""
+    """One `[master:NAME]` section. Each address is `host:port`."""
 
     name: str
     address: str  # clients and chunk servers connect here
     raft_address: str  # the other masters connect here
     data_dir: Path
     metrics_address: str = ""  # the HTTP address for metrics; "" disables them
+    listen_address: str = ""  # bound instead of `address`
+    raft_listen_address: str = ""  # bound instead of `raft_address`
+
+    @property
+    def bind_address(self) -> str:
+        return self.listen_address or self.address
+
+    @property
+    def raft_bind_address(self) -> str:
+        return self.raft_listen_address or self.raft_address
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -106,6 +117,21 @@ class ChunkServerConfig:
     data_dirs: tuple[Path, ...]
     rack: str = "default"
     metrics_address: str = ""
+    listen_address: str = ""  # bound instead of `address`
+
+    @property
+    def bind_address(self) -> str:
+        return self.listen_address or self.address
+
+
+def bind_addresses(node: MasterConfig | ChunkServerConfig) -> dict[str, str]:
+    """Return the addresses on which a node listens, by the key that sets each."""
+    found = {"listen_address" if node.listen_address else "address": node.bind_address}
+    if isinstance(node, MasterConfig):
+        found["raft_listen_address" if node.raft_listen_address else "raft_address"] = node.raft_bind_address
+    if node.metrics_address:
+        found["metrics_address"] = node.metrics_address
+    return found
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -530,7 +556,9 @@ class _Reader:
             address=self._get(section, "address", self._address),
             raft_address=self._get(section, "raft_address", self._address),
             data_dir=self._get(section, "data_dir", self._path),
-            metrics_address=self._get(section, "metrics_address", self._address, ""),
+            metrics_address=self._get(section, "metrics_address", self._listen_address, ""),
+            listen_address=self._get(section, "listen_address", self._listen_address, ""),
+            raft_listen_address=self._get(section, "raft_listen_address", self._listen_address, ""),
         )
 
     def chunk_server(self, section: str) -> ChunkServerConfig:
@@ -540,7 +568,8 @@ class _Reader:
             address=self._get(section, "address", self._address),
             data_dirs=self._get(section, "data_dirs", self._paths),
             rack=self._get(section, "rack", _node_name, "default"),
-            metrics_address=self._get(section, "metrics_address", self._address, ""),
+            metrics_address=self._get(section, "metrics_address", self._listen_address, ""),
+            listen_address=self._get(section, "listen_address", self._listen_address, ""),
         )
 
     def _check_keys(self, section: str, allowed: Iterable[str]) -> None:
@@ -567,10 +596,19 @@ class _Reader:
         except ConfigError as error:
             raise ConfigError(f"{self._source}: [{section}] {key}: {error.message}{_syntax_hint(text)}") from None
 
+    def _listen_address(self, text: str) -> str:
+        host, port = split_address(text)
+        if host == "*":
+            raise ConfigError(f"{text!r} is not an address; write 0.0.0.0:{port} for IPv4, or [::]:{port} for IPv6")
+        return text if host in _ANY_ADDRESS else self._address(text)
+
     def _address(self, text: str) -> str:
         host, _ = split_address(text)
-        if host in _ANY_ADDRESS:
-            raise ConfigError(f"{text!r} is a wildcard address; write the address to which other nodes connect")
+        if host in _ANY_ADDRESS or host == "*":
+            raise ConfigError(
+                f"{text!r} is a wildcard address; write the address to which other nodes connect, and set"
+                " listen_address or raft_listen_address to listen on all addresses"
+            )
         if _OCTAL.fullmatch(host):
             self.odd.append(f"the address {text!r} has an octal number (010 means 8); remove the leading zero")
         elif _EVERY_ADDRESS.fullmatch(host):
@@ -708,20 +746,27 @@ def _check_nodes(config: ClusterConfig) -> None:
     def claim_address(address: str, section: str, key: str) -> None:
         claim(addresses, _endpoint(address), section, key, address)
 
+    def claim_ports(node: MasterConfig | ChunkServerConfig, section: str) -> None:
+        """Nodes on different machines may bind equal addresses, so compare only those of one node."""
+        bound = {key: _endpoint(address) for key, address in bind_addresses(node).items()}
+        if node.metrics_address and bound["metrics_address"][0] not in _ANY_ADDRESS:
+            claim_address(node.metrics_address, section, "metrics_address")
+        for (first, (host, port)), (key, (other, same)) in combinations(bound.items(), 2):
+            if port == same and (host == other or {host, other} & _ANY_ADDRESS):
+                raise ConfigError(f"{config.source}: [{section}] {key}: port {port} is already taken by {first}")
+
     for master in config.masters:
         section = f"master:{master.name}"
         claim(names, master.name, section, "name", master.name)
         claim_address(master.address, section, "address")
         claim_address(master.raft_address, section, "raft_address")
-        if master.metrics_address:
-            claim_address(master.metrics_address, section, "metrics_address")
+        claim_ports(master, section)
         claim(directories, (_endpoint(master.address)[0], master.data_dir), section, "data_dir", master.data_dir)
     for server in config.chunk_servers:
         section = f"chunk:{server.name}"
         claim(names, server.name, section, "name", server.name)
         claim_address(server.address, section, "address")
-        if server.metrics_address:
-            claim_address(server.metrics_address, section, "metrics_address")
+        claim_ports(server, section)
         for directory in server.data_dirs:  # different hosts may use the same path
             claim(directories, (_endpoint(server.address)[0], directory), section, "data_dirs", directory)
 

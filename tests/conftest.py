@@ -61,6 +61,7 @@ LONG = (
     "tests/integration/master/test_self_healing.py",
     "tests/integration/mount/",
     "tests/integration/net/test_late_network.py",
+    "tests/integration/net/test_listen_addresses.py",
     "tests/integration/raft/",
     "bench/tests/test_benchmarks.py",
     "tests/integration/test_document_examples.py",

@@ -9,6 +9,7 @@ import signal
 import threading
 from collections.abc import Callable, Iterator
 from types import FrameType
+from typing import TYPE_CHECKING
 
 from dfs.chunk.drain import DiskDrain
 from dfs.chunk.heartbeat import ClusterFacts, DeletionOrders, Heartbeats, LeaderConnection, ServerRegistration
@@ -34,6 +35,9 @@ from dfs.system.allocator import limit_arenas
 from dfs.system.descriptor_limit import raise_descriptor_limit
 from dfs.system.restart import restart_in_place
 
+if TYPE_CHECKING:
+    from dfs.net.metrics_port import MetricsPort
+
 DRAIN_S = 1.0  # grace period for in-flight requests at shutdown; writers retry on other servers
 THREAD_END_S = 1.0  # timeout for joining each background thread
 DESCRIPTORS_WANTED = 4 * CONNECTIONS_MAX + 1024  # a socket and a file per connection, plus the descriptor caches
@@ -55,7 +59,7 @@ def run(config: ClusterConfig, name: str) -> None:
         limit_arenas()
         stop = threading.Event()
         with _stop_on_signals(stop) as signals:
-            late = LateAddresses([server.address])
+            late = LateAddresses([server.bind_address])
             while not late.are_ready():
                 if stop.wait(BIND_RETRY_S):
                     return
@@ -90,8 +94,10 @@ def serve(
                 request_restart()
 
     with contextlib.ExitStack() as stack:
-        listener = Listener.bind(server.address)  # bind first, so that a port in use fails before the disk scan
+        # Bind first, so that a port in use fails before the disk scan, and liveness checks pass during it.
+        listener = Listener.bind(server.bind_address, advertised=server.address)
         stack.callback(listener.close)
+        port = _open_metrics_port(stack, server.metrics_address)
         reserve, fsync, probe = config.disk_reserve, config.fsync, CachedSpaceProbe()
         store = FileStore(server.data_dirs, config.name, disk_reserve=reserve, fsync=fsync, probe=probe)
         stack.callback(store.close)
@@ -156,7 +162,10 @@ def serve(
         threads = [threading.Thread(target=work, args=(stop,), name=f"dfs {name}", daemon=True) for name, work in tasks]
         for thread in threads:
             thread.start()
-        stack.callback(_open_metrics(config, server, service, store, leader))
+        if port is not None:
+            page = _metrics_page(config, server, service, store, leader)
+            port.attach(page, functools.partial(heartbeats.readiness_problem, config.dead_after_s))
+            stack.callback(port.detach)
         log.info("serving", address=listener.address, server=store.server_id)
         try:
             serve_forever(listener, key, service.handle, ServeLimits(drain_s=DRAIN_S), stop, gate=service.gate)
@@ -181,18 +190,26 @@ def _open_local_socket(server_id: ServerId) -> LocalListener | None:
         return None
 
 
-def _open_metrics(
+def _open_metrics_port(stack: contextlib.ExitStack, address: str) -> MetricsPort | None:
+    """Answer health checks until `stack` is closed, if a metrics address is configured."""
+    if not address:
+        return None
+    from dfs.net.metrics_port import open_metrics_port  # noqa: PLC0415 - loads the metrics library only when needed
+
+    port = open_metrics_port(address)
+    if port is not None:
+        stack.callback(port.close)
+    return port
+
+
+def _metrics_page(
     config: ClusterConfig, server: ChunkServerConfig, service: ChunkService, store: FileStore, leader: LeaderConnection
-) -> Callable[[], None]:
-    """Serve metrics if an address is configured, and return a function that stops serving them."""
-    if not server.metrics_address:
-        return lambda: None
-    from dfs.chunk.metrics import ChunkMetrics  # noqa: PLC0415 - lazy: loads the metrics library
-    from dfs.net.metrics_port import metrics_renderer, open_metrics_port  # noqa: PLC0415 - likewise
+) -> Callable[[], bytes]:
+    from dfs.chunk.metrics import ChunkMetrics  # noqa: PLC0415 - as above
+    from dfs.net.metrics_port import metrics_renderer  # noqa: PLC0415 - as above
 
     metrics = ChunkMetrics(name=server.name, cluster=config.name, service=service, syncs=store.syncs, leader=leader)
-    port = open_metrics_port(server.metrics_address, metrics_renderer(metrics.families))
-    return lambda: None if port is None else port.close()
+    return metrics_renderer(metrics.families)
 
 
 @contextlib.contextmanager

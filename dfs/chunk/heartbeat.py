@@ -75,6 +75,8 @@ class Heartbeats:
         self._wake_early = threading.Event()
         self._report_id = 0
         self._refusals = 0
+        self._is_reported = False  # the leader has received a full report since this server registered
+        self._confirmed_s: float | None = None  # when the leader last acknowledged a heartbeat after that report
         self.replicator.queue.when_low(self.wake)
 
     def run(self, stop: threading.Event) -> None:
@@ -96,6 +98,14 @@ class Heartbeats:
         """Request an early heartbeat, because replica copies have finished and the leader may have more to assign."""
         self._wake_early.set()
 
+    def readiness_problem(self, dead_after_s: float) -> str:
+        """Return why the cluster cannot rely on this server's replicas, or "". Any thread may call this."""
+        if self._refusals:
+            return "the leader refuses this server; see its log"
+        if self._confirmed_s is None:
+            return "no leader has this server's replica report"
+        return "no leader answers" if self.clock.monotonic() - self._confirmed_s > dead_after_s else ""
+
     def _wait_for_next_beat(self, stop: threading.Event, pause_s: float) -> bool:
         """Wait until the next heartbeat is due, and return whether to stop."""
         shortest_s = min(pause_s, EARLY_BEAT_FRACTION * self.interval_s)
@@ -111,6 +121,7 @@ class Heartbeats:
             for _ in range(STEPS_MAX):
                 reply, is_caught_up = self._heartbeat()
                 if reply.must_register:
+                    self._is_reported = False
                     if reason := self._register():
                         return self._refused(reason)
                 elif (reply.must_report or self.store.changes.must_report()) and not has_reported:
@@ -160,6 +171,8 @@ class Heartbeats:
         )
         self.cluster.update(reply, asked_s)
         if not reply.must_register:
+            if self._is_reported:
+                self._confirmed_s = self.clock.monotonic()
             self.store.changes.acknowledge(batch)
             self.store.changes.damage.acknowledge(damage)
             self.replicator.queue.acknowledge(copies.failures)
@@ -227,6 +240,7 @@ class Heartbeats:
         except BaseException:
             self.store.changes.report_failed()
             raise
+        self._is_reported = True
 
     def _send_pages(self) -> None:
         handles = self.store.handles()

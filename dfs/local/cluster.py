@@ -16,7 +16,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 
 from dfs.clock import Deadline
-from dfs.config import ClusterConfig, MasterConfig
+from dfs.config import ClusterConfig, MasterConfig, bind_addresses
 from dfs.errors import AlreadyExists, ConfigError, DeadlineExceeded, DfsError, InvalidArgument, Overloaded
 from dfs.formatting import shell_quote
 from dfs.local.health import masters_with_leader, wait_until_healthy
@@ -289,10 +289,7 @@ class LocalCluster:
 
 def node_addresses(config: ClusterConfig) -> list[tuple[str, str]]:
     """Return a (node name, address) pair for every listening address."""
-    nodes = config.nodes.values()
-    wanted = [(node.name, node.address) for node in nodes]
-    wanted += [(master.name, master.raft_address) for master in config.masters]
-    return wanted + [(node.name, node.metrics_address) for node in nodes if node.metrics_address]
+    return [(name, address) for name, node in config.nodes.items() for address in bind_addresses(node).values()]
 
 
 def dfs_command(config: ClusterConfig, *arguments: str) -> list[str]:

@@ -9,7 +9,7 @@ import signal
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from dfs.clock import Deadline
 from dfs.config import ClusterConfig, MasterConfig, directory_reason
@@ -20,6 +20,7 @@ from dfs.master.access.audit import AuditFile
 from dfs.master.admin.data_directory import RAFT_DIRECTORY, foreign_names
 from dfs.master.assembly import Master, build_master
 from dfs.master.raft_state import MasterState
+from dfs.master.readiness import readiness_check
 from dfs.net.aio.server import CONNECTIONS_MAX, AioServer
 from dfs.net.members import differences
 from dfs.net.security.auth import ClusterKey
@@ -29,6 +30,9 @@ from dfs.raft.log import RaftLog
 from dfs.raft.replicated_log import ReplicatedLog
 from dfs.system.descriptor_limit import raise_descriptor_limit
 from dfs.system.restart import restart_in_place
+
+if TYPE_CHECKING:
+    from dfs.net.metrics_port import MetricsPort
 
 DESCRIPTORS_WANTED = CONNECTIONS_MAX + 256  # 256 for the journal, Raft connections and logs
 STEP_DOWN_TIMEOUT_S = (
@@ -66,20 +70,22 @@ async def _serve(config: ClusterConfig, own: MasterConfig, key: ClusterKey) -> b
     stop = _stop_on_signals()
     for warning in config.warnings:
         log.warning("config_warning", text=warning)
-    late = LateAddresses([own.address, own.raft_address])
+    late = LateAddresses([own.bind_address, own.raft_bind_address])
     if not await _addresses_ready(late, stop):
         return False
     audit = AuditFile(own.data_dir)
     master = build_master(config, own.name, key, partial(_open_log, config, own, key), audit_file=audit)
     async with contextlib.AsyncExitStack() as stack:
         stack.callback(audit.close)
+        port = _open_metrics_port(stack, own.metrics_address)
         stack.push_async_callback(master.log.close)
         await _start_log(master.log, own)
         if found := differences(config, master.leadership.member_list()):
             log.warning("cluster_ini_differs", text="; ".join(found), why="see `dfs admin masters --ini`")
-        server = await master.service.listen(own.address)
+        server = await master.service.listen(own.bind_address, advertised=own.address)
         stack.push_async_callback(server.close)
-        _open_metrics(stack, own.metrics_address, master, server)
+        if port is not None:
+            _serve_metrics(stack, port, master, server)
         master.runner.start()
         stack.push_async_callback(master.runner.close)
         settle_memory()
@@ -109,6 +115,7 @@ def _open_log(
         fsync=config.fsync,
         on_leadership=on_leadership,
         addresses={other.name: other.address for other in config.masters},
+        listen_address=own.raft_bind_address,
     )
 
 
@@ -133,19 +140,28 @@ async def _addresses_ready(late: LateAddresses, stop: asyncio.Event) -> bool:
     return False
 
 
-def _open_metrics(stack: contextlib.AsyncExitStack, address: str, master: Master, server: AioServer) -> None:
-    """Serve metrics until `stack` is closed, if a metrics address is configured."""
+def _open_metrics_port(stack: contextlib.AsyncExitStack, address: str) -> MetricsPort | None:
+    """Answer health checks until `stack` is closed, if a metrics address is configured."""
     if not address:
-        return
-    from dfs.master.metrics import MasterMetrics  # noqa: PLC0415 - loads the metrics library only when needed
-    from dfs.net.metrics_port import metrics_renderer, open_metrics_port  # noqa: PLC0415 - as above
+        return None
+    from dfs.net.metrics_port import open_metrics_port  # noqa: PLC0415 - loads the metrics library only when needed
+
+    port = open_metrics_port(address)
+    if port is not None:
+        stack.push_async_callback(asyncio.to_thread, port.close)
+    return port
+
+
+def _serve_metrics(stack: contextlib.AsyncExitStack, port: MetricsPort, master: Master, server: AioServer) -> None:
+    """Serve the metrics and the readiness of a running master until `stack` is closed."""
+    from dfs.master.metrics import MasterMetrics  # noqa: PLC0415 - as above
+    from dfs.net.metrics_port import metrics_renderer  # noqa: PLC0415 - as above
 
     metrics = MasterMetrics(master, lambda: server.connection_count)
     loop = asyncio.get_running_loop()
-    port = open_metrics_port(address, metrics_renderer(metrics.collect_from(loop)))
-    if port is not None:
-        stack.push_async_callback(asyncio.to_thread, port.close)
-        stack.push_async_callback(_cancel, loop.create_task(master.meter.watch_loop(), name="loop-lag"))
+    port.attach(metrics_renderer(metrics.collect_from(loop)), readiness_check(master.log, loop))
+    stack.callback(port.detach)
+    stack.push_async_callback(_cancel, loop.create_task(master.meter.watch_loop(), name="loop-lag"))
 
 
 async def _start_log(raft: ReplicatedLog, master: MasterConfig) -> None:
@@ -156,7 +172,7 @@ async def _start_log(raft: ReplicatedLog, master: MasterConfig) -> None:
         if isinstance(error, DfsError):
             raise
         raise ConfigError(
-            f"master {master.name} cannot use its data directory {master.data_dir} or bind {master.raft_address}: "
+            f"master {master.name} cannot use its data directory {master.data_dir} or bind {master.raft_bind_address}: "
             f"{directory_reason(error)}; check [master:{master.name}]"
         ) from error
 

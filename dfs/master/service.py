@@ -32,11 +32,17 @@ class MasterService:
         """The handlers that the port tries before `handle`, by type code."""
         return self._dispatcher.fast_paths
 
-    async def listen(self, address: str) -> AioServer:
+    async def listen(self, address: str, advertised: str = "") -> AioServer:
         """Serve requests at `host:port` until the result is closed; raise `ConfigError` on failure."""
         gate = self._access_control.gate
         return await AioServer.start(
-            address, self._key, self.handle, allowed=self.allowed, fast_paths=self.fast_paths, gate=gate
+            address,
+            self._key,
+            self.handle,
+            allowed=self.allowed,
+            fast_paths=self.fast_paths,
+            gate=gate,
+            advertised=advertised,
         )
 
     def handle(self, message: m.Message, context: RequestContext) -> Awaitable[m.Message]:

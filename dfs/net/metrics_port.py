@@ -1,4 +1,4 @@
-"""A minimal HTTP server that exposes a daemon's metrics in the Prometheus text format.
+"""A minimal HTTP server that exposes a daemon's metrics in the Prometheus text format, and a node's health checks.
 
 The port is unauthenticated, so every resource is bounded. It serves at most `CONNECTIONS_MAX` connections and drops the
 oldest for a new one. Each connection gets one request of `REQUEST_SIZE_MAX` bytes and `CONNECTION_TIME_MAX_S` in total.
@@ -16,6 +16,7 @@ import socket
 import threading
 import time
 from collections.abc import Callable, Iterable, Mapping
+from http import HTTPStatus
 from typing import TypeAlias
 
 from prometheus_client import CollectorRegistry, ProcessCollector, generate_latest
@@ -29,6 +30,7 @@ from dfs.clock import Deadline
 from dfs.errors import DfsError
 from dfs.log import get_logger
 from dfs.metrics import BOUNDS_S, HistogramSnapshot
+from dfs.net.health_checks import LIVE_PATH, READY_PATH, check_result
 from dfs.net.sockets import BIND_RETRY_S, MOVED_EVERY_S, AddressNotReady, ListenAddress, address_text, listening_socket
 
 CONNECTIONS_MAX = 4
@@ -38,7 +40,8 @@ ACCEPT_PAUSE_S = 0.02
 ACCEPT_TIMEOUT_S = 0.5  # bounds the delay of a stop
 PAGE_AGE_MAX_S = 1.0
 PATH = "/metrics"
-CONTENT_TYPE_TEXT = "text/plain; charset=utf-8"  # of an error response
+CONTENT_TYPE_TEXT = "text/plain; charset=utf-8"  # of every other response
+NOT_SERVING = "this node is starting or stopping"
 Family: TypeAlias = Metric
 Labelled: TypeAlias = Mapping[tuple[str, ...], float]
 
@@ -46,11 +49,16 @@ log = get_logger(__name__)
 
 
 class MetricsPort:
-    """An HTTP port that serves one page. It listens as soon as its address is available, and follows its host name."""
+    """An HTTP port for metrics. It listens as soon as its address is available, and follows its host name."""
 
-    def __init__(self, address: str, make_page: Callable[[], bytes]) -> None:
-        """Raise `ConfigError` if binding fails permanently. Port 0 selects any port; `make_page` runs in a thread."""
+    def __init__(self, address: str, make_page: Callable[[], bytes] | None = None) -> None:
+        """Raise `ConfigError` if binding fails permanently. Port 0 selects any port; `make_page` runs in a thread.
+
+        A node opens the port without a page, so that it passes liveness checks while it loads its state. It then calls
+        `attach`.
+        """
         self._make_page = make_page
+        self._problem: Callable[[], str] | None = None if make_page else lambda: NOT_SERVING
         self._configured = address
         self.address = ""  # the bound address
         self._socket: socket.socket | None = None
@@ -66,6 +74,14 @@ class MetricsPort:
         self._stop = threading.Event()
         self._thread = threading.Thread(target=self._run, name="dfs metrics", daemon=True)
         self._thread.start()
+
+    def attach(self, make_page: Callable[[], bytes], problem: Callable[[], str]) -> None:
+        """Serve the metrics of a node that has started. `problem` returns why it is not ready, or ""."""
+        self._make_page, self._problem = make_page, problem
+
+    def detach(self) -> None:
+        """Stop serving metrics, and fail readiness checks, while the node shuts down."""
+        self._make_page, self._problem = None, lambda: NOT_SERVING
 
     def close(self) -> None:
         """Stop listening. Open connections finish or time out on their own."""
@@ -137,38 +153,43 @@ class MetricsPort:
                 self._readers.pop(threading.current_thread(), None)
 
     def _answer(self, connection: socket.socket, deadline: Deadline) -> None:
-        status, content_type, body, is_head = b"200 OK", CONTENT_TYPE_LATEST, b"", False
         try:
             method, target = read_request_head(connection, deadline)
         except BadRequestError as error:
-            status, content_type, body = error.status, CONTENT_TYPE_TEXT, b"this port serves " + PATH.encode() + b"\n"
+            method, status, body = "", error.status, f"this port serves {PATH}\n".encode()
+            content_type = CONTENT_TYPE_TEXT
         else:
-            is_head = method == "HEAD"
-            if method not in ("GET", "HEAD"):
-                status, content_type, body = b"405 Method Not Allowed", CONTENT_TYPE_TEXT, b"only GET and HEAD\n"
-            elif target.partition("?")[0] != PATH:
-                status, content_type, body = b"404 Not Found", CONTENT_TYPE_TEXT, b"see " + PATH.encode() + b"\n"
-            else:
-                body = self._current_page()
-        head = b"HTTP/1.1 %s\r\nContent-Type: %s\r\nContent-Length: %d\r\nConnection: close\r\n\r\n" % (
-            status,
-            content_type.encode(),
-            len(body),
-        )
-        _send(connection, head if is_head else head + body, deadline)
+            path = target.partition("?")[0]
+            status, body = self._response(method, path)
+            content_type = CONTENT_TYPE_LATEST if (status, path) == (HTTPStatus.OK, PATH) else CONTENT_TYPE_TEXT
+        head = (
+            f"HTTP/1.1 {status.value} {status.phrase}\r\nContent-Type: {content_type}\r\n"
+            f"Content-Length: {len(body)}\r\nConnection: close\r\n\r\n"
+        ).encode()
+        _send(connection, head if method == "HEAD" else head + body, deadline)
 
-    def _current_page(self) -> bytes:
+    def _response(self, method: str, path: str) -> tuple[HTTPStatus, bytes]:
+        if method not in ("GET", "HEAD"):
+            return HTTPStatus.METHOD_NOT_ALLOWED, b"only GET and HEAD\n"
+        if path == PATH:
+            make_page = self._make_page
+            return (HTTPStatus.OK, self._current_page(make_page)) if make_page else check_result(NOT_SERVING)
+        if path in (LIVE_PATH, READY_PATH) and self._problem is not None:
+            return check_result(self._problem() if path == READY_PATH else "")
+        return HTTPStatus.NOT_FOUND, f"see {PATH}\n".encode()
+
+    def _current_page(self, make_page: Callable[[], bytes]) -> bytes:
         with self._page_lock:
             now_s = time.monotonic()
             if now_s - self._page_made_s > PAGE_AGE_MAX_S:
-                self._page, self._page_made_s = self._make_page(), now_s
+                self._page, self._page_made_s = make_page(), now_s
             return self._page
 
 
 class BadRequestError(Exception):
     """A malformed or oversized HTTP request."""
 
-    def __init__(self, status: bytes) -> None:
+    def __init__(self, status: HTTPStatus) -> None:
         super().__init__(status)
         self.status = status
 
@@ -178,15 +199,15 @@ def read_request_head(connection: socket.socket, deadline: Deadline) -> tuple[st
     data = b""
     while b"\r\n\r\n" not in data and b"\n\n" not in data:
         if len(data) >= REQUEST_SIZE_MAX:
-            raise BadRequestError(b"431 Request Header Fields Too Large")
+            raise BadRequestError(HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE)
         connection.settimeout(deadline.check("reading a request for metrics"))
         piece = connection.recv(REQUEST_SIZE_MAX - len(data))
         if not piece:
-            raise BadRequestError(b"400 Bad Request")
+            raise BadRequestError(HTTPStatus.BAD_REQUEST)
         data += piece
     words = data.split(b"\n", 1)[0].decode("ascii", "replace").split()
     if len(words) != 3 or not words[2].startswith("HTTP/1."):
-        raise BadRequestError(b"400 Bad Request")
+        raise BadRequestError(HTTPStatus.BAD_REQUEST)
     return words[0], words[1]
 
 
@@ -200,10 +221,10 @@ def _send(connection: socket.socket, data: bytes, deadline: Deadline) -> None:
         connection.shutdown(socket.SHUT_WR)
 
 
-def open_metrics_port(address: str, make_page: Callable[[], bytes]) -> MetricsPort | None:
-    """Open the metrics port. On failure, log the error and return None, so that the daemon runs without metrics."""
+def open_metrics_port(address: str) -> MetricsPort | None:
+    """Open a node's metrics port. On failure, log the error and return None, so that the node runs without metrics."""
     try:
-        return MetricsPort(address, make_page)
+        return MetricsPort(address)
     except DfsError as error:
         log.error("metrics_port_failed", address=address, reason=error.message)
         return None

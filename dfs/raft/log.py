@@ -94,6 +94,7 @@ class RaftLog:
     """The Raft implementation of `ReplicatedLog`, which documents the methods.
 
     `peers` and `addresses` map the masters in cluster.ini to their Raft addresses and client addresses.
+    `listen_address` is bound instead of this master's Raft address.
     `on_failure` is called once if the node stops permanently; by default the process exits with `EXIT_STATUS`.
     `node` is public for tests and diagnostics.
     """
@@ -111,6 +112,7 @@ class RaftLog:
         on_leadership: Callable[[bool], None],
         on_failure: Callable[[DfsError], None] = _exit_process,
         addresses: Mapping[str, str] | None = None,
+        listen_address: str = "",
     ) -> None:
         self.node = RaftNode(
             name=name,
@@ -122,6 +124,7 @@ class RaftLog:
             fsync=fsync,
             user=self,
             on_failure=on_failure,
+            listen_address=listen_address,
         )
         self._on_leadership = on_leadership
         self._reconfiguration = Reconfiguration(self.node, addresses or {})

@@ -93,10 +93,11 @@ class RaftNode:
         fsync: bool,
         user: NodeListener,
         on_failure: Callable[[DfsError], None],
+        listen_address: str = "",
     ) -> None:
         if name not in peers:
             raise errors.ConfigError(f"master {name!r} is not among the masters {', '.join(sorted(peers))}")
-        self.name, self.peers = name, dict(peers)
+        self.name, self.peers, self._listen_address = name, dict(peers), listen_address
         self.is_solo = len(peers) == 1  # this master is the only voter
         self.removed_by: Configuration | None = None  # the configuration that excludes this master
         self.excluded = ""  # why this master serves nothing, if its state checksum differed from a quorum's
@@ -144,7 +145,11 @@ class RaftNode:
                 why = "its file system has no file handles"
                 _log.warning("copies_not_recognised", folder=str(self._directory), why=why)
             self.transport = RaftTransport(
-                name=self.name, peers=self.peers, key=self._key, dead_after_s=2 * self.timeouts_s[1]
+                name=self.name,
+                peers=self.peers,
+                key=self._key,
+                dead_after_s=2 * self.timeouts_s[1],
+                listen_address=self._listen_address,
             )
             self.engine = Engine(
                 name=self.name,

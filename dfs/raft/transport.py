@@ -61,8 +61,10 @@ class PeerHandler(Protocol):
 class RaftTransport:
     """The connections to the other masters, by name."""
 
-    def __init__(self, *, name: str, peers: Mapping[str, str], key: ClusterKey, dead_after_s: float) -> None:
-        self._name, self._address, self._key = name, peers[name], key
+    def __init__(
+        self, *, name: str, peers: Mapping[str, str], key: ClusterKey, dead_after_s: float, listen_address: str = ""
+    ) -> None:
+        self._name, self._address, self._key = name, listen_address or peers[name], key
         self.listed = {peer: address for peer, address in peers.items() if peer != name}  # from cluster.ini
         self._addresses = dict(self.listed)
         self._dials_all = False

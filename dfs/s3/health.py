@@ -17,6 +17,7 @@ from dfs.errors import DfsError
 from dfs.health.observation import is_running
 from dfs.http.messages import Request, Response
 from dfs.log import get_logger
+from dfs.net.health_checks import LIVE_PATH, READY_PATH, check_result
 from dfs.s3.context import Settings
 from dfs.s3.protocol.errors import S3Error
 from dfs.s3.protocol.host_names import HostNames
@@ -25,9 +26,9 @@ from dfs.s3.protocol.signature import is_signed
 
 POLL_EVERY_S: Final = 1.0
 ANSWER_AGE_MAX_S: Final = 5.0  # longer than an election, which requests wait for and which affects all gateways at once
-LIVENESS_PATHS: Final = frozenset({"/-/live", "/minio/health/live"})
+LIVENESS_PATHS: Final = frozenset({LIVE_PATH, "/minio/health/live"})
 READINESS_PATHS: Final = frozenset(
-    {"/-/ready", "/minio/health/ready", "/minio/health/cluster", "/minio/health/cluster/read"}
+    {READY_PATH, "/minio/health/ready", "/minio/health/cluster", "/minio/health/cluster/read"}
 )
 _PATHS: Final = LIVENESS_PATHS | READINESS_PATHS
 
@@ -72,11 +73,8 @@ class Health:
         """Return the response to a probe, or None for any other request. This never blocks."""
         if not is_probe(http, self._hosts):
             return None
-        problem = "" if http.path in LIVENESS_PATHS else self._readiness.problem()
-        headers = {"Content-Type": "text/plain", "Cache-Control": "no-store"}
-        return (
-            Response(503, headers, f"not ready: {problem}\n".encode()) if problem else Response(200, headers, b"ok\n")
-        )
+        status, body = check_result("" if http.path in LIVENESS_PATHS else self._readiness.problem())
+        return Response(status.value, {"Content-Type": "text/plain", "Cache-Control": "no-store"}, body)
 
     def _poll(self) -> None:
         while not self._closed.is_set():

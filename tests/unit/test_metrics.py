@@ -447,13 +447,29 @@ def test_thread_start_failure_fails_only_that_request(
 
 def test_busy_port_is_not_fatal_and_opens_when_free(caplog: pytest.LogCaptureFixture) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
-        late = open_metrics_port(f"127.0.0.1:{taken.getsockname()[1]}", lambda: b"x 2\n")
+        late = open_metrics_port(f"127.0.0.1:{taken.getsockname()[1]}")
         assert late is not None
+        late.attach(lambda: b"x 2\n", str)
         assert "metrics_port_failed" in caplog.text
     with closing(late):
         wait_until(lambda: bool(late.address), 20, "the port is open")
         assert ask(late, b"GET /metrics HTTP/1.1\r\n\r\n").endswith(b"x 2\n")
-    assert open_metrics_port("nonsense", lambda: b"") is None
+    assert open_metrics_port("nonsense") is None
+
+
+def test_node_is_live_but_not_ready_while_it_starts_and_stops() -> None:
+    def statuses() -> list[int]:
+        paths = (b"/-/live", b"/-/ready", b"/metrics")
+        return [int(ask(port, b"GET %s HTTP/1.1\r\n\r\n" % path).split()[1]) for path in paths]
+
+    with closing(MetricsPort("127.0.0.1:0")) as port:
+        assert statuses() == [200, 503, 503]
+        port.attach(bytes, lambda: "there is no leader")
+        assert statuses() == [200, 503, 200]
+        port.attach(bytes, str)
+        assert statuses() == [200, 200, 200]
+        port.detach()
+        assert statuses() == [200, 503, 503]
 
 
 # --- configuration
@@ -491,7 +507,7 @@ def test_metrics_are_off_unless_an_address_is_given() -> None:
     ("master", "chunk", "complaint"),
     [
         ("metrics_address = 9401", "", r"cluster\.ini: \[master:m1\] metrics_address: .* is not an address"),
-        ("", "metrics_address = 0.0.0.0:9421", r"\[chunk:c1\] metrics_address: .*is a wildcard address"),
+        ("", "metrics_address = *:9421", r"\[chunk:c1\] metrics_address: .*write 0.0.0.0:9421"),
         ("", "metrics_address = 10.0.0.1:7401", r"metrics_address: .*taken by \[master:m1\] address"),
         ("metrics_adress = 10.0.0.1:1", "", r"unknown key 'metrics_adress'; did you mean 'metrics_address'"),
     ],

@@ -103,8 +103,9 @@ def ini_lines(masters: MemberList, config: ClusterConfig | None) -> Iterator[str
         yield f"address = {member.address}"
         yield f"raft_address = {member.raft_address}"
         yield f"data_dir = {known.data_dir}" if known else f"# data_dir = (see cluster.ini on {member.name})"
-        if known and known.metrics_address:
-            yield f"metrics_address = {known.metrics_address}"
+        for key in ("listen_address", "raft_listen_address", "metrics_address"):
+            if value := getattr(known, key, ""):
+                yield f"{key} = {value}"
         yield ""
 
 

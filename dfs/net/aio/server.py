@@ -176,6 +176,7 @@ class AioServer:
         limits: AioLimits | None = None,
         fast_paths: Mapping[int, FastPath] | None = None,
         gate: KeyGate | None = None,
+        advertised: str = "",
     ) -> AioServer:
         """Listen on `host:port` (port 0 selects a free port); raise `ConfigError` on failure.
 
@@ -184,11 +185,12 @@ class AioServer:
         it returns a `DirectFuture`, no task is created and no timeout applies, so the handler must complete it.
 
         `fast_paths` maps type codes to handlers that are tried first for a complete request on an idle connection.
-        `gate` admits access keys; by default they are refused.
+        `gate` admits access keys; by default they are refused. `advertised` is the address that clients dial, if it
+        differs.
         """
         server = cls(key, handler, allowed, limits or AioLimits(), fast_paths or {}, gate or KeyGate())
         sock = listening_socket(address, is_bulk=False)
-        server.configured, server.address = address, address_text(sock.getsockname())
+        server.configured, server.address = advertised or address, address_text(sock.getsockname())
         server.port = Port(key, server.address, server.gate, server.limits.connections_max)
         loop = asyncio.get_running_loop()
         server._server = await loop.create_server(lambda: _ServerConnection(server), sock=sock, backlog=BACKLOG)

@@ -56,11 +56,14 @@ class Listener:
         self.address = address_text(sock.getsockname())
 
     @classmethod
-    def bind(cls, address: str, *, bulk: bool = True) -> Listener:
-        """Listen on `host:port` (port 0 selects a free port); raise `ConfigError` on failure."""
+    def bind(cls, address: str, *, bulk: bool = True, advertised: str = "") -> Listener:
+        """Listen on `host:port` (port 0 selects a free port); raise `ConfigError` on failure.
+
+        `advertised` is the address that clients dial, if it differs.
+        """
         sock = listening_socket(address, is_bulk=bulk)
         sock.settimeout(STOP_POLL_S)
-        return cls(sock, address)
+        return cls(sock, advertised or address)
 
     def accept(self) -> SocketStream | None:
         """Return the next connection, not yet authenticated; raise `OSError` if the listener is closed.
