@@ -1,0 +1,198 @@
+"""The Helm chart renders a configuration and commands that dfs accepts. `make kubernetes` runs it on a real cluster."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import subprocess
+from pathlib import Path
+
+import click
+import pytest
+import yaml
+
+import dfs
+from dfs.cli.group import MainGroup
+from dfs.config import parse_config
+from dfs.net.security.secret_file import secret_mode_for
+
+pytestmark = pytest.mark.skipif(shutil.which("helm") is None, reason="helm is not installed; run `make programs`")
+
+CHART = Path(__file__).parents[3] / "deploy/helm/dfs"
+EVERY_OPTION = {
+    "clusterSecret": {"existingSecret": "own"},
+    "config": {"chunk_size": "16 MiB", "balance": False},
+    "network": {"bindAddress": "[::]", "clusterDomain": "k8s.example"},
+    "paused": ["dfs-master-4"],
+    "masters": {"replicas": 5, "antiAffinity": "preferred", "podLabels": {"app.kubernetes.io/name": "other"}},
+    "chunkServers": {"persistence": {"storageClass": "-"}, "tolerations": [{"operator": "Exists"}]},
+    "s3": {
+        "root": "/it's: a `dir`",
+        "buckets": ["photos", "a.b"],
+        "credentials": {"accessKeyId": "admin", "secretAccessKey": "a \"b\": 'c' $(d)"},
+        "tlsSecret": "s3-tls",
+        "extraArgs": ["--domain=s3.example.com"],
+    },
+    "web": {"url": "https://dfs.example.com", "tlsSecret": "web-tls"},
+    "exports": {"existingClaim": "exports"},
+}
+
+
+def helm(*arguments, values):
+    command = ["helm", *arguments, CHART, "--namespace=storage", "--values=-"]
+    environment = os.environ | {"KUBECONFIG": os.devnull}
+    return subprocess.run(
+        command, input=json.dumps(values), env=environment, capture_output=True, text=True, check=False
+    )
+
+
+def render(values):
+    """Return the objects by `KIND/NAME`."""
+    result = helm("template", "dfs", values=values)
+    assert result.returncode == 0, result.stderr
+    documents = yaml.load_all(result.stdout, yaml.CSafeLoader)
+    return {f"{it['kind']}/{it['metadata']['name']}": it for it in documents if it}
+
+
+def pods_of(objects):
+    """Return the pod templates by component."""
+    specs = [it["spec"].get("jobTemplate", it)["spec"] for it in objects.values() if "spec" in it]
+    pods = [spec["template"] for spec in specs if "template" in spec]
+    return {pod["metadata"]["labels"]["app.kubernetes.io/component"]: pod for pod in pods}
+
+
+def config_of(objects):
+    return parse_config(objects["ConfigMap/dfs-config"]["data"]["cluster.ini"], Path("/etc/dfs/config/cluster.ini"))
+
+
+def commands_of(container, directory, **variables):
+    """Run a container's command with stubs of `dfs` and `sleep`, and return their command lines.
+
+    `dfs` prints a feature level, and `sleep` ends every pause.
+    """
+    record = f'{{ printf "%s\\t" "${{0##*/}}" "$@"; echo; }} >>{directory}/calls'
+    for name, action in {"dfs": "echo '\"level\": 4,'", "sleep": f"rm {directory}/*.paused"}.items():
+        (directory / name).write_text(f"#!/bin/sh\n{record}\n{action}\n")
+        (directory / name).chmod(0o755)
+    (directory / "calls").write_text("")
+    environment = {"PATH": f"{directory}:{os.environ['PATH']}", "DFS_CONFIG": f"{directory}/cluster.ini", **variables}
+    subprocess.run([*container["command"], *container.get("args", ())], env=environment, check=True, timeout=30)
+    return [line.split("\t")[:-1] for line in (directory / "calls").read_text().splitlines()]
+
+
+def parsed(line):
+    """Return the parameters that the real command reads from a command line."""
+    command, arguments = MainGroup(), line[1:]
+    while isinstance(command, click.Group):
+        command = command.get_command(click.Context(command), arguments.pop(0))
+    return command.make_context("dfs", arguments).params
+
+
+@pytest.fixture(scope="module")
+def default():
+    return render({})
+
+
+@pytest.fixture(scope="module")
+def custom():
+    return render(EVERY_OPTION)
+
+
+@pytest.mark.parametrize("values", [{}, EVERY_OPTION], ids=["default", "custom"])
+def test_helm_lint_passes(values):
+    result = helm("lint", "--strict", values=values)
+    assert result.returncode == 0, result.stdout + result.stderr
+
+
+def test_chart_has_the_version_of_dfs():
+    chart = yaml.safe_load((CHART / "Chart.yaml").read_text())
+    assert chart["version"] == chart["appVersion"] == dfs.__version__
+
+
+def test_cluster_ini_is_valid_and_names_the_pods(default, custom):
+    for objects, domain in ((default, "cluster.local"), (custom, "k8s.example")):
+        config, addresses = config_of(objects), {}
+        assert (config.encrypt, config.warnings) == (True, ())
+        for name in ("dfs-master", "dfs-chunk"):
+            spec = objects[f"StatefulSet/{name}"]["spec"]
+            service = objects[f"Service/{spec['serviceName']}"]["spec"]
+            assert (service["clusterIP"], service["publishNotReadyAddresses"]) == ("None", True)
+            ports = {it["name"]: it["containerPort"] for it in spec["template"]["spec"]["containers"][0]["ports"]}
+            for pod in (f"{name}-{number}" for number in range(spec["replicas"])):
+                addresses[pod] = f"{pod}.{spec['serviceName']}.storage.svc.{domain}:{ports['rpc']}"
+                assert config.nodes[pod].metrics_address.endswith(f":{ports['metrics']}")
+        assert {name: node.address for name, node in config.nodes.items()} == addresses
+    assert (config.chunk_size, config.balance) == (16 << 20, False)
+
+
+def test_dfs_accepts_the_commands_of_the_containers(default, custom, tmp_path):
+    pods = pods_of(default)
+    (line,) = commands_of(pods["chunk"]["spec"]["containers"][0], tmp_path, POD_NAME="dfs-chunk-1", RACK="n" * 253)
+    assert parsed(line) == {"name": "dfs-chunk-1", "rack": "n" * 64}
+    for component in ("s3", "web"):
+        (line,) = commands_of(pods[component]["spec"]["containers"][0], tmp_path)
+        assert parsed(line)["plain"]
+    pods = pods_of(custom)
+    wait, create = map(parsed, commands_of(pods["s3"]["spec"]["initContainers"][0], tmp_path))
+    assert wait["is_plan"]
+    assert create["paths"] == ("/it's: a `dir`", "/it's: a `dir`/photos", "/it's: a `dir`/a.b")
+    (line,) = commands_of(pods["export"]["spec"]["containers"][0], tmp_path)
+    assert parsed(line)["force"]
+
+
+def test_paused_pod_waits_before_it_starts_its_daemon(custom, tmp_path):
+    for name in custom["ConfigMap/dfs-config"]["data"]:
+        (tmp_path / name).touch()
+    container = pods_of(custom)["master"]["spec"]["containers"][0]
+    assert commands_of(container, tmp_path, POD_NAME="dfs-master-0") == [["dfs", "master", "--name", "dfs-master-0"]]
+    assert [line[0] for line in commands_of(container, tmp_path, POD_NAME="dfs-master-4")] == ["sleep", "dfs"]
+
+
+def test_only_settings_restart_pods(default):
+    before = pods_of(default)
+    assert (
+        pods_of(render({"chunkServers": {"replicas": 4}, "masters": {"replicas": 5}, "paused": ["dfs-chunk-0"]}))
+        == before
+    )
+    after = pods_of(render({"config": {"trash_keep": "1 d"}}))
+    assert [component for component in before if after[component] == before[component]] == []
+
+
+def test_only_readiness_depends_on_other_pods(default):
+    for component, pod in pods_of(default).items():
+        probes = {key: it["httpGet"]["path"] for key, it in pod["spec"]["containers"][0].items() if "Probe" in key}
+        assert probes.pop("readinessProbe", None) == (None if component == "web" else "/-/ready")
+        assert probes == {"startupProbe": "/-/live", "livenessProbe": "/-/live"}
+
+
+def test_dfs_accepts_the_mode_of_the_mounted_secret(custom):
+    for pod in pods_of(custom).values():
+        (volume,) = (it["secret"] for it in pod["spec"]["volumes"] if it["name"] == "cluster-secret")
+        assert volume["secretName"] == "own"
+        assert secret_mode_for(volume["defaultMode"], 0, pod["spec"]["securityContext"]["runAsUser"]) is None
+    assert "Secret/dfs-cluster-secret" not in custom
+
+
+def test_generated_secret_is_neither_deleted_nor_replaced(default):
+    secret = default["Secret/dfs-cluster-secret"]
+    assert (secret["metadata"]["annotations"]["helm.sh/resource-policy"], secret["immutable"]) == ("keep", True)
+
+
+@pytest.mark.parametrize(
+    ("values", "message"),
+    [
+        ({"masters": {"replicas": 2}}, "/masters/replicas"),
+        ({"chunkServers": {"replicas": 2}}, "less than config.replication"),
+        ({"chunkServer": {"replicas": 4}}, "chunkServer"),
+        ({"config": {"encrypt": False}}, "encrypt"),
+        ({"config": {"trash_keep": "1 d\nfsync = no"}}, "/config/trash_keep"),
+        ({"s3": {"buckets": ["../etc"]}}, "/s3/buckets/0"),
+        ({"s3": {"credentials": {"accessKeyId": "admin"}}}, "set both"),
+        ({"paused": ["dfs-chunk-3"]}, "not a master or chunk server pod"),
+    ],
+)
+def test_invalid_values_are_refused(values, message):
+    result = helm("template", "dfs", values=values)
+    assert result.returncode != 0
+    assert message in result.stderr
