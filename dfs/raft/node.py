@@ -180,7 +180,7 @@ class RaftNode:
             self._release(journal)
             raise
         self.is_running = True
-        self.engine.election_deadline_s = time.monotonic() + self.engine.random_timeout_s()
+        self._schedule_first_election(time.monotonic())
         _log.info("raft_started", term=journal.term, log_end=journal.last_index, applied=self.engine.applied_index)
         self._run_timers()
 
@@ -518,9 +518,13 @@ class RaftNode:
                 return
             _log.info("raft_member", node=self.name, is_new_cluster=is_founder, term=journal.term)
             self._update_peers()
-            self.engine.election_deadline_s = now + self.engine.random_timeout_s()
+            self._schedule_first_election(now)
 
     # --- elections ------------------------------------------------------------------------------------------
+
+    def _schedule_first_election(self, now: float) -> None:
+        """Wait for an existing leader to announce itself, unless no other master could be the leader."""
+        self.engine.election_deadline_s = now + (0.0 if self.is_solo else self.engine.random_timeout_s())
 
     def _begin_prevote(self, now: float) -> None:
         """Start a pre-vote round, so that an election that cannot be won does not disrupt the cluster."""

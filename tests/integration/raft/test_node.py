@@ -79,6 +79,7 @@ def test_raft_runs_on_uvloop() -> None:
 
 def test_a_single_master_works_alone_and_restarts() -> None:
     async def scenario(group: RaftGroup) -> None:
+        group.ELECTION_TIMEOUT_S = (3600.0, 7200.0)  # it must not wait for one
         await group.start()
         for number in range(20):
             await group.propose(b"%d" % number)
