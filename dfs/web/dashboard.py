@@ -21,7 +21,7 @@ from dfs.http.messages import BodyIncomplete, Continuation, Request, Response, S
 from dfs.log import get_logger
 from dfs.net.messages import DeniedRequest, KeyRights
 from dfs.s3.credentials import Choice
-from dfs.web import administration, archives, files, shares
+from dfs.web import administration, archives, files, previews, shares, versions
 from dfs.web.calls import Call, Handler, PublicRoutes, Routes, for_operator, json_response, parse_query, read_json
 from dfs.web.errors import WebError, bad_request, busy, from_dfs, login_required
 from dfs.web.links import LoginLinks
@@ -91,13 +91,9 @@ class Dashboard:
             **administration.ROUTES,
             ("GET", "/api/archive"): archives.download,
             ("POST", "/api/share"): self._shares.create,
-            ("GET", "/api/stat"): files.stat,
-            ("GET", "/api/list"): files.list_page,
-            ("POST", "/api/directory"): files.make_directory,
-            ("GET", "/api/file"): files.download,
-            ("PUT", "/api/file"): files.upload,
-            ("GET", "/api/trash"): files.trash_page,
-            ("POST", "/api/restore"): files.restore,
+            **files.routes(node),
+            **previews.ROUTES,
+            **versions.ROUTES,
         }
         self._public_routes: PublicRoutes = {  # other sites may link to these
             ("GET", shares.PATH): self._shares.download,

@@ -3,25 +3,24 @@
 from __future__ import annotations
 
 import itertools
-import re
 from collections import deque
-from collections.abc import Generator, Iterator
-from contextlib import ExitStack
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import BinaryIO, Final, cast
-from urllib.parse import quote
 
 from dfs import paths
-from dfs.client import DfsFile
-from dfs.documents import Json, file_json, trash_entry_json
+from dfs.client import DfsClient
+from dfs.documents import Json, fields, file_json, trash_entry_json
+from dfs.errors import AlreadyExists
 from dfs.http.messages import Response
 from dfs.net.parts import Kind
-from dfs.web.calls import Call
-from dfs.web.errors import WebError
+from dfs.web.calls import Call, Routes
+from dfs.web.downloads import send_file
+from dfs.web.errors import WebError, bad_request
 from dfs.web.sessions import Session
+from dfs.web.sorting import Order
 
 PAGE_SIZE: Final = 100  # entries of a directory or of the trash in one response
-PIECE_SIZE: Final = 2 * 1024 * 1024  # bytes of a download that are read at a time
-_RESUMED: Final = re.compile(r"bytes=([0-9]{1,18})-")
 
 
 def stat(call: Call) -> Json:
@@ -29,21 +28,62 @@ def stat(call: Call) -> Json:
 
 
 def list_page(call: Call) -> Json:
-    """Return a path's status and, for a directory, the entries after the name `after`."""
-    path = call.path
+    """Return a path's status and, for a directory, one page of entries. `next` has the parameters of the next page."""
+    path, order = call.path, Order.parse(call.query)
     status = call.client.stat(path)
-    entries = []
-    if status.kind is Kind.DIRECTORY:
-        entries = [*call.client.list(path, after=call.query.get("after", ""), limit=PAGE_SIZE + 1)]
+    if status.kind is not Kind.DIRECTORY:
+        entries = []
+    elif order.needs_scan:
+        entries = order.select(call.client.list(path), PAGE_SIZE + 1)
+    else:
+        entries = [*call.client.list(path, after=order.after, limit=PAGE_SIZE + 1)]
+    has_more = len(entries) > PAGE_SIZE
     return {
         "self": file_json(status, path),
         "entries": [file_json(entry, paths.join(path, entry.path)) for entry in entries[:PAGE_SIZE]],
-        "has_more": len(entries) > PAGE_SIZE,
+        "has_more": has_more,
+        "next": order.cursor(entries[PAGE_SIZE - 1]) if has_more else None,
     }
 
 
 def make_directory(call: Call) -> Json:
     return file_json(call.client.make_directory(call.path, parents="parents" in call.query), call.path)
+
+
+def delete(call: Call) -> Json:
+    """Delete as `dfs rm` does. Without `recursive`, a directory that has taken a file's name is refused."""
+    reply = call.client.delete(call.path, recursive="recursive" in call.query)
+    has_other_links = reply.kind is Kind.FILE and not reply.file_count
+    return {**fields(reply, "trash_id expires_ms"), "has_other_links": has_other_links}
+
+
+def rename(call: Call) -> Json:
+    """Give an entry a new `name` in its directory."""
+    paths.check_name(name := call.query.get("name", ""))
+    return _rename(call, paths.join(paths.parent(call.path), name))
+
+
+def move(call: Call) -> Json:
+    """Move an entry into the existing `directory`, which may be relative to its own."""
+    if "\0" in (directory := call.query.get("directory", "")):
+        raise bad_request("the parameter `directory` must not contain a NUL byte")
+    directory = paths.normalise(directory, paths.parent(call.path))
+    return _rename(call, paths.join(directory, paths.basename(call.path)))
+
+
+def _rename(call: Call, target: str) -> Json:
+    with refusing_to_replace(target):
+        return file_json(call.client.rename(call.path, target), target)
+
+
+@contextmanager
+def refusing_to_replace(target: str) -> Iterator[None]:
+    """Reword `AlreadyExists`, whose message recommends an option that the dashboard does not have."""
+    try:
+        yield
+    except AlreadyExists:
+        message = f"{paths.shown(target)} already exists and was not replaced; rename or delete it, or use another path"
+        raise AlreadyExists(message) from None
 
 
 def upload(call: Call) -> Json:
@@ -69,35 +109,7 @@ class _BodyStream:
 
 
 def download(call: Call) -> Response:
-    """Send one version of a file, always as an attachment that a browser neither renders nor executes."""
-    with ExitStack() as stack:
-        file = stack.enter_context(call.client.open(call.path))
-        name = quote(paths.encode_name(call.path.rpartition("/")[2]), safe="")
-        etag = f'"{file.status.inode}-{file.status.version}-{file.size}"'
-        headers = {
-            "Content-Type": "application/octet-stream",
-            "Content-Disposition": f"attachment; filename*=UTF-8''{name}",
-            "Content-Security-Policy": "sandbox; default-src 'none'; frame-ancestors 'none'",
-            "ETag": etag,
-            "Accept-Ranges": "bytes",
-        }
-        resumed, start = _RESUMED.fullmatch(call.request.headers.get("range", "")), 0
-        if resumed and 0 < int(resumed[1]) < file.size and call.request.headers.get("if-range", etag) == etag:
-            start = int(resumed[1])
-            headers["Content-Range"] = f"bytes {start}-{file.size - 1}/{file.size}"
-        headers["Content-Length"] = str(file.size - start)
-        first = file.read_at(start, PIECE_SIZE)  # an error here still gets its own status
-        stack.pop_all()
-        return Response(206 if start else 200, headers, _pieces(call.session, file, first, start + len(first)))
-
-
-def _pieces(session: Session, file: DfsFile, first: bytes, offset: int) -> Generator[bytes, None, None]:
-    """Yield the content. The reference to the session keeps the file's client open."""
-    with file:
-        yield first
-        for start in range(offset, file.size, PIECE_SIZE):
-            session.check_secret()
-            yield file.read_at(start, min(PIECE_SIZE, file.size - start))
+    return send_file(call.request, call.session, call.client.open(call.path), paths.basename(call.path))
 
 
 def trash_page(call: Call) -> Json:
@@ -112,3 +124,20 @@ def trash_page(call: Call) -> Json:
 def restore(call: Call) -> Json:
     status = call.client.undelete(call.path, trash_id=call.number("trash_id"))
     return file_json(status, status.path)
+
+
+def routes(node: DfsClient) -> Routes:
+    """`node` holds the cluster secret. It reads only `trash_keep`, which a key cannot but must know before a delete."""
+    return {
+        ("GET", "/api/stat"): stat,
+        ("GET", "/api/list"): list_page,
+        ("POST", "/api/directory"): make_directory,
+        ("POST", "/api/delete"): delete,
+        ("POST", "/api/rename"): rename,
+        ("POST", "/api/move"): move,
+        ("GET", "/api/file"): download,
+        ("PUT", "/api/file"): upload,
+        ("GET", "/api/trash"): trash_page,
+        ("GET", "/api/trash/settings"): lambda _: {"keep_s": node.inspection.report().rules.trash_keep_s},
+        ("POST", "/api/restore"): restore,
+    }

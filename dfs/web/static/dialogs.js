@@ -62,7 +62,7 @@ export function formDialog({ title, message, fields = [], action, isDanger = fal
     const cancel = button("Cancel", () => isRunning || dialog.close(), { autofocus: isDanger && !fields.length });
     const submit = h(`button.${isDanger ? "danger" : "primary"}`, { autofocus: !isDanger && !fields.length }, action);
     const controls = fields.filter(Boolean).map((one) => (one instanceof Node ? one : field(one)));
-    const dialog = open(title, "", h("form", { onsubmit }, h("div.content", message && h("div", message), controls, alert), h("footer", cancel, submit)));
+    const dialog = open(title, "", h("form", { onsubmit }, h("div.content", message && h("div.message", message), controls, alert), h("footer", cancel, submit)));
     dialog.addEventListener("cancel", (event) => isRunning && event.preventDefault()); // a request cannot be withdrawn
     dialog.addEventListener("close", () => isRunning || resolve(null));
   });

@@ -30,6 +30,7 @@ export function patch(old, fresh) {
       for (const { name } of [...current.attributes]) if (!node.hasAttribute(name)) current.removeAttribute(name);
       for (const { name, value } of node.attributes) if (current.getAttribute(name) !== value) current.setAttribute(name, value);
       for (const name of EVENTS) current[name] = node[name];
+      if (node.type === "checkbox" && node.onchange) current.checked = node.checked; // a click detaches it from the attribute
       patch(current, node);
     }
   });

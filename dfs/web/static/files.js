@@ -1,21 +1,23 @@
-// The file browser and the trash. The directory and the page are in the URL, so Back and bookmarks work.
+// The file browser, snapshots and the trash. The directory, order and page are in the URL, so Back and bookmarks work.
 
-import { downloadUrl, get, post } from "./api.js";
+import { createDirectory, entryActions, may, pathLink, readingActions, report, restoreActions, selectionActions } from "./actions.js";
+import { get, post } from "./api.js";
 import { h, redraw } from "./dom.js";
 import { count, duration, name, size, time } from "./format.js";
+import { openMenu } from "./menu.js";
+import { leafOf, parentOf, snapshotsOf, splitSnapshot } from "./paths.js";
+import { previewDialog } from "./preview.js";
 import * as uploads from "./uploads.js";
 import { button, empty, icon, link, prose, table, wrapped } from "./widgets.js";
 
+const POLLED_SCAN_MAX = 1000; // entries; a larger tree is polled only while it is sorted by ascending name
 const directoryOf = ({ session, query }) => query.path ?? session.root;
-const parentOf = (path) => path.slice(0, path.lastIndexOf("/")) || "/";
-const may = ({ session }, right) => session.rights.includes(right);
+const orderOf = ({ query }) => ({ sort: query.sort ?? "name", order: query.order ?? "asc" });
+const isByName = ({ sort, order }) => sort === "name" && order === "asc";
+const isVersionList = (path) => splitSnapshot(path) !== null && !splitSnapshot(path).snapshot;
 const previous = new Map(); // by the URL of a page, the URL of the page before it
-
-/** Perform a change, then show its result or its error above the view. */
-async function act(state, change, done) {
-  state.notice = await change.then(done, (error) => h("p.notice.bad", { role: "alert" }, prose(error.message)));
-  redraw(true);
-}
+const selected = new Set(); // paths on the current page
+for (const type of ["hashchange", "dfs-logout"]) addEventListener(type, () => selected.clear());
 
 function search(label, value, go) {
   const onsubmit = (event) => (event.preventDefault(), (location.hash = go(event.target.elements.text.value)));
@@ -40,56 +42,154 @@ function justBefore(text) {
 function crumbs(root, path) {
   const trail = [path];
   while (trail[0].length > root.length) trail.unshift(parentOf(trail[0]));
-  const label = (part, index) => (index ? part.slice(part.lastIndexOf("/") + 1) : part === "/" ? "All files" : part);
-  return h("nav.crumbs", { "aria-label": "Path" }, trail.map((part, index) => h("a", { href: link("files", { path: part }) }, name(label(part, index)))));
+  const label = (part, index) => (index ? leafOf(part).replace(/^\.snapshot$/, "Snapshots") : part === "/" ? "All files" : part);
+  return h("nav.crumbs", { "aria-label": "Path" }, trail.map((part, index) => pathLink(part, label(part, index))));
 }
 
-function fileRow(state, entry) {
-  const target = entry.type === "directory" || entry.type === "link" ? { href: link("files", { path: entry.path }) }
-    : entry.type === "file" && may(state, "read") ? { href: downloadUrl(entry.path), download: true, title: "Download" } : {};
+/** The ID keeps a focused button from being reused for another entry. */
+function menuButton(state, entry, label = entry.name, actions = entryActions) {
+  const dots = h("svg.icon", { viewBox: "0 0 24 24", "aria-hidden": "true" }, h("path", { d: "M5 12h0M12 12h0M19 12h0" }));
+  return button(dots, (event) => openMenu(event.currentTarget, actions(state, entry)),
+    { id: `actions ${entry.path}`, class: "more", "aria-label": `Actions for ${name(label)}`, "aria-haspopup": "menu" });
+}
+
+const actionButton = ({ label, run, refusal, isDanger }) =>
+  button(label, refusal ? null : run, { class: isDanger ? "danger" : null, disabled: Boolean(refusal), title: refusal || null });
+
+function checkbox(label, entries) {
+  const onchange = ({ target }) => (entries.forEach(({ path }) => selected[target.checked ? "add" : "delete"](path)), redraw());
+  return h("input", { type: "checkbox", id: label, "aria-label": label, checked: entries.length > 0 && entries.every(({ path }) => selected.has(path)), onchange });
+}
+
+function entryLink(state, entry, label = entry.name) {
+  const content = [icon(entry.type), h("span", name(label))];
+  if (entry.type === "file" && may(state, "read")) return button(content, () => previewDialog(entry.path), { class: "entry", "aria-haspopup": "dialog" });
+  if (entry.type !== "directory" && entry.type !== "link") return h("span.entry", content);
+  const order = orderOf(state);
+  return h("a.entry", { href: link("files", { path: entry.path, ...(isByName(order) ? {} : order) }) }, content);
+}
+
+function fileRow(state, entry, isSelectable) {
   const note = entry.type === "directory" ? count(entry.file_count, "file") : entry.type === "link" ? `→ ${name(entry.link)}` : entry.type === "file" ? count(entry.replication, "replica") : entry.type;
-  return [h("a.entry", target, icon(entry.type), h("span", name(entry.name))), h("span.muted", note), h("span.muted", time(entry.mtime_ms)), size(entry.size)];
+  return h(`tr.${selected.has(entry.path) ? "selected" : ""}`,
+    isSelectable && h("td.select", checkbox(`Select ${name(entry.name)}`, [entry])),
+    h("td.grow", entryLink(state, entry)), h("td.wide.muted", note), h("td.num.wide.muted", time(entry.mtime_ms)), h("td.num", size(entry.size)),
+    h("td.actions", menuButton(state, entry)));
 }
 
-function actions(state, path) {
+/** Render a link that sorts by a column, or reverses the order. Sizes and times start with the largest. */
+function sortLink(state, sort, title) {
+  const current = orderOf(state);
+  const order = (current.sort === sort ? current.order === "asc" : sort !== "name") ? "desc" : "asc";
+  return h(`a.sort.${current.sort === sort ? current.order : ""}`, { href: link("files", { path: directoryOf(state), sort, order }) }, title);
+}
+
+function fileTable(state, entries, isSelectable) {
+  const { sort, order } = orderOf(state);
+  const header = (classes, column, ...content) => h(`th.${classes}`, { scope: "col", "aria-sort": column === sort && `${order}ending` }, content);
+  return h("div.scroll", h("table", { id: "files" },
+    h("thead", h("tr",
+      isSelectable && header("select", null, checkbox("Select all on this page", entries)),
+      header("grow", "name", sortLink(state, "name", "Name"), h("span.narrow", sortLink(state, "time", "Modified"))),
+      header("wide", null, "Details"), header("num.wide", "time", sortLink(state, "time", "Modified")), header("num", "size", sortLink(state, "size", "Size")),
+      header("actions", null, h("span.unseen", "Actions"), state.data?.self?.type === "directory" && menuButton(state, state.data.self, "this directory", readingActions)))),
+    h("tbody", entries.map((entry) => fileRow(state, entry, isSelectable)))));
+}
+
+function selectionBar(state, chosen) {
+  return h("div.selection", { hidden: !chosen.length, role: "group", "aria-label": "Selection" },
+    h("strong", { role: "status" }, `${chosen.length} selected`), selectionActions(state, chosen).map(actionButton), button("Clear", () => (selected.clear(), redraw()), { "aria-label": "Clear the selection" }));
+}
+
+function uploadActions(state, path) {
   const choose = (event) => {
     for (const file of event.target.files) uploads.add(path, file);
     event.target.value = "";
   };
-  const create = () => {
-    const leaf = prompt("Name of the new directory");
-    if (leaf) act(state, post("directory", { path: uploads.join(path, leaf) }), () => null);
-  };
-  return [button("New directory", create), button("Upload", () => document.getElementById("chooser").click(), { class: "primary" }),
+  return [button("New directory", () => createDirectory(state, path)), button("Upload", () => document.getElementById("chooser").click(), { class: "primary" }),
     h("input", { id: "chooser", type: "file", multiple: true, hidden: true, onchange: choose })];
+}
+
+function snapshotBanner(state, { snapshot, live }) {
+  const actions = state.data?.self ? restoreActions(state, state.data.self).filter(({ refusal }) => !refusal) : [];
+  return h("div.notice.accent.banner", h("p", "This is ", pathLink(live), " as it was in the snapshot ", h("strong", name(snapshot)), ". It is read-only."), actions.map(actionButton));
+}
+
+function unavailable(state) {
+  if (!may(state, "list")) return empty("Your key may not list files.");
+  if (state.data?.refusal) return empty([prose(state.data.refusal), ". ", pathLink(directoryOf(state), "Sort by name")]);
+  return empty(state.errors.data ? "The directory cannot be shown." : "Loading…");
+}
+
+function directoryView(state) {
+  const [data, query] = [state.data?.self ? state.data : null, state.query];
+  const [path, order, isWritable] = [directoryOf(state), orderOf(state), files.dropTarget(state)];
+  const saved = splitSnapshot(path);
+  const entries = !data ? [] : data.self.type === "directory" ? data.entries : [data.self];
+  for (const one of selected) if (!entries.some((entry) => entry.path === one)) selected.delete(one);
+  // The header is there even without entries, so that a link in it keeps the focus while the new order loads.
+  const listing = [may(state, "list") && fileTable(state, entries, !saved && may(state, "write")),
+    !data ? unavailable(state) : !entries.length && empty(query.after ? "No more entries." : "This directory is empty.")];
+  return [
+    h("div.toolbar", { id: link("files", { path }) }, crumbs(state.session.root, path),
+      may(state, "list") && [search("Jump to name", null, (text) => link("files", { path, after: justBefore(text) })),
+        h("a.button", { href: link("files", { path: snapshotsOf(saved?.live ?? path) }), "aria-label": "Snapshots of this path" }, "Snapshots")],
+      isWritable && uploadActions(state, path)),
+    saved ? snapshotBanner(state, saved) : uploads.render(),
+    h("section.card.listing", listing, h("footer",
+      h("span.muted", data?.self.type === "directory" && `${count(data.self.file_count, "file")}, ${size(data.self.size)} in total. `, isWritable && h("span.wide", "Drop files or directories to upload them.")),
+      data && pager(data, query.after && link("files", { path, ...order }), () => link("files", { path, ...order, ...data.next })))),
+    selectionBar(state, entries.filter((entry) => selected.has(entry.path))),
+  ];
+}
+
+function versionRow(state, { name: snapshot, directory, created_ms, entry }) {
+  const label = entry ? entryLink(state, entry, snapshot) : h("span.entry.muted", icon("file"), h("span", name(snapshot)));
+  return [[label, h("span.muted.narrow", time(created_ms))], h("span.muted", wrapped(directory)), h("span.muted", time(created_ms)), entry ? h("span.muted", time(entry.mtime_ms)) : "",
+    entry ? size(entry.size) : h("span.muted", "Absent"), entry && menuButton(state, entry, snapshot)];
+}
+
+function versionsView(state) {
+  const { data, query } = state;
+  const path = directoryOf(state);
+  const columns = ["Snapshot|grow", "Snapshot of|wide", "Taken|num wide", "Modified|num wide", "Size|num", "|actions"];
+  const listing = !data ? unavailable(state) : data.entries.length ? table("versions", columns, data.entries.map((version) => versionRow(state, version)))
+    : empty("Neither this path nor a directory above it has a snapshot. The operator can create one.");
+  return [
+    h("div.toolbar", crumbs(state.session.root, path)),
+    h("section.card.listing", listing, h("footer", h("span.muted", "The snapshots of this path and of the directories above it, newest first."),
+      data && pager(data, query.skip && link("files", { path }), () => link("files", { path, skip: Number(query.skip ?? 0) + data.entries.length })))),
+  ];
+}
+
+/** Load a page of a directory or of versions. `isCostly` means that the dashboard reads a long list for each load. */
+async function loadPage(state) {
+  const [path, query, isScanned] = [directoryOf(state), state.query, !isByName(orderOf(state))];
+  if (isVersionList(path)) return { ...(await get("versions", { ...query, path: splitSnapshot(path).live })), isCostly: true };
+  try {
+    const data = await get("list", { ...query, path });
+    return { ...data, isCostly: isScanned && data.self.file_count + data.self.directory_count > POLLED_SCAN_MAX };
+  } catch (error) {
+    if (error.code !== "limit_exceeded") throw error;
+    return { refusal: error.message, isCostly: true }; // not an error, which the page would retry
+  }
 }
 
 export const files = {
   title: "Files",
-  load: (state) => (may(state, "list") ? get("list", { path: directoryOf(state), after: state.query.after ?? "" }) : null),
-  dropTarget: (state) => may(state, "append") && state.data?.self.type !== "file" && directoryOf(state),
+  load: (state) => (may(state, "list") ? loadPage(state) : null),
+  dropTarget: (state) => may(state, "append") && state.data?.self?.type !== "file" && !splitSnapshot(directoryOf(state)) && directoryOf(state),
   render(state) {
-    const { data, query } = state;
-    const [path, isWritable] = [directoryOf(state), files.dropTarget(state)];
-    const entries = data && (data.self.type === "directory" ? data.entries : [data.self]);
-    const listing = !may(state, "list") ? empty("Your key may not list files.") : !data ? empty(state.errors.data ? "The directory cannot be shown." : "Loading…")
-      : entries.length ? table("files", ["Name|grow", "Details|wide", "Modified|num wide", "Size|num"], entries.map((entry) => fileRow(state, entry)))
-      : empty(query.after ? "No more entries." : "This directory is empty.");
-    return [
-      h("div.toolbar", { id: link("files", { path }) }, crumbs(state.session.root, path),
-        may(state, "list") && search("Jump to name", null, (text) => link("files", { path, after: justBefore(text) })), isWritable && actions(state, path)),
-      uploads.render(),
-      h("section.card.listing", listing, h("footer",
-        h("span.muted", data?.self.type === "directory" && `${count(data.self.file_count, "file")}, ${size(data.self.size)} in total. `, isWritable && h("span.wide", "Drop files or directories to upload them.")),
-        data && pager(data, query.after && link("files", { path }), (last) => link("files", { path, after: last.name })))),
-    ];
+    files.isLoadedOnce = Boolean(state.data?.isCostly);
+    return isVersionList(directoryOf(state)) ? versionsView(state) : directoryView(state);
   },
 };
 
 function trashRow(state, entry) {
   const { path, trash_id } = entry;
-  const restored = () => h("p.notice.good", { role: "status" }, "Restored ", h("a", { href: link("files", { path: parentOf(path) }) }, name(path)));
-  const restore = button("Restore", () => act(state, post("restore", { path, trash_id }), restored), { id: `restore-${trash_id}`, "aria-label": `Restore ${name(path)}` });
+  const run = () => post("restore", { path, trash_id }).then(
+    () => report(state, [["Restored ", pathLink(parentOf(path), path)]]), (error) => report(state, [], [prose(error.message)]));
+  const restore = button("Restore", run, { id: `restore-${trash_id}`, "aria-label": `Restore ${name(path)}` });
   return [h("span.entry", icon(entry.type), h("span", wrapped(path))), h("span.muted", time(entry.deleted_ms)),
     h("span.muted", `in ${duration(Math.max(0, entry.expires_ms - Date.now()) / 1000)}`), size(entry.size), may(state, "write") && restore];
 }

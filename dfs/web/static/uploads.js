@@ -3,6 +3,7 @@
 import { get, post, put } from "./api.js";
 import { h, redraw } from "./dom.js";
 import { count, name, percent, size, time } from "./format.js";
+import { join } from "./paths.js";
 import { bar, button, card, prose } from "./widgets.js";
 
 const PARALLEL_MAX = 3;
@@ -11,7 +12,6 @@ const ORDER = ["exists", "failed", "sending", "waiting", "done"];
 let uploads = [];
 
 const inState = (...states) => uploads.filter((upload) => states.includes(upload.state));
-export const join = (directory, leaf) => `${directory === "/" ? "" : directory}/${leaf}`;
 
 export function add(directory, file) {
   uploads.push({ path: join(directory, file.name), file, state: "waiting", sent: 0, version: 0 });

@@ -264,7 +264,7 @@ def test_stored_files_are_only_ever_attachments(client, operator):
     assert reply.headers["Content-Security-Policy"].startswith("sandbox;")
     assert "Set-Cookie" not in reply.headers
     kind, encoded = reply.headers["Content-Disposition"].split("; filename*=UTF-8''")
-    assert (kind, unquote(encoded)) == ("attachment", name)
+    assert (kind, unquote(encoded)) == ('attachment; filename="a___Set-Cookie: x=1_ _.html"', name)
 
 
 # --- confinement

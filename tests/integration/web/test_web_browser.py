@@ -67,7 +67,8 @@ def test_dropped_files_come_back_identical_and_never_replace_silently(client, pa
     page.shows(".empty", "This directory is empty")
     page.drop(tmp_path / "résumé 1.bin", tmp_path / "tree")
     page.shows("h2", "2 of 2 files uploaded")
-    page.press("résumé 1.bin")
+    page.press("Actions for résumé 1.bin")
+    page.press("Download")
     assert page.downloaded("résumé 1.bin") == DATA
     assert client.read_file("/up/tree/inner.txt")[1] == b"inner"
     wait_until(lambda: client.exists("/up/tree/empty"), WAIT_S, "the empty directory is created")
@@ -138,6 +139,8 @@ def test_directory_of_100000_entries_is_paged(client, page):
     page.find(".search input").send_keys("099950\n")
     shows_page(99_950)
     assert "Next" in page.texts(".pager [aria-disabled]")
+    page.press("Name")
+    wait_until(lambda: page.texts("#files .entry")[:2] == ["099999", "099998"], WAIT_S, "the order is reversed")
 
 
 def test_operator_logs_in_with_a_link_that_leaves_the_address_bar(cluster, page):

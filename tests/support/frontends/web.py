@@ -123,11 +123,11 @@ def chromium(directory):
 
 
 class Page:
-    """The dashboard in the browser. The methods that take a label look only in the topmost dialog, if one is open."""
+    """The dashboard in the browser. The methods that take a label look only in an open dialog or menu, if any."""
 
     _LABELLED = """
         const [selector, label] = arguments;
-        const scope = [...document.querySelectorAll("dialog[open]")].at(-1) ?? document;
+        const scope = [...document.querySelectorAll("dialog[open], :popover-open")].at(-1) ?? document;
         const caption = (one) => [...(one.labels?.[0]?.childNodes ?? [])].filter((node) => node !== one);
         const names = (one) => [one.textContent, one.ariaLabel, caption(one).map((node) => node.textContent).join("")];
         return [...scope.querySelectorAll(selector)].find((one) => one.checkVisibility() && names(one).includes(label));

@@ -1,0 +1,59 @@
+"""Previews of text and images. Text is sent inside JSON, and an image as an attachment that only <img> displays."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack
+from typing import Final
+
+from dfs import paths
+from dfs.client import DfsFile
+from dfs.documents import Json, file_json
+from dfs.formatting import size_text
+from dfs.http.messages import Response
+from dfs.web import content_types
+from dfs.web.calls import Call, Routes
+from dfs.web.downloads import send_file
+from dfs.web.errors import WebError, bad_request
+
+TEXT_SIZE_MAX: Final = 256 * 1024  # bytes of a file that are shown; browsers lay out more text slowly
+IMAGE_SIZE_MAX: Final = 32 * 1024 * 1024  # bytes; a browser keeps the whole image in memory
+_SVG_PARTS: Final = "style-src 'unsafe-inline'; img-src data:"  # what an SVG image needs, without scripts
+
+
+def describe(call: Call) -> Json:
+    """Return a file's `kind` (image, text or binary) and the start of its text. An `encoding` forces text."""
+    if (encoding := call.query.get("encoding")) and encoding not in content_types.ENCODINGS:
+        raise bad_request(f"the parameter `encoding` must be one of {', '.join(content_types.ENCODINGS)}")
+    with call.client.open(call.path) as file:
+        head = file.read_at(0, TEXT_SIZE_MAX)
+        is_complete = len(head) == file.size
+        common = {"self": file_json(file.status, call.path), "encodings": [*content_types.ENCODINGS]}
+        if not encoding and content_types.image_type(call.path, head):
+            _check_image_size(file)
+            return common | {"kind": "image"}
+    if not (encoding := encoding or content_types.text_encoding(head, is_complete=is_complete)):
+        return common | {"kind": "binary"}
+    text = content_types.decode(head, encoding, is_complete=is_complete)
+    return common | {"kind": "text", "encoding": encoding, "text": text, "shown_size": len(head)}
+
+
+def image(call: Call) -> Response:
+    """Send an image with its media type. An <img> element runs no script, and opening the URL downloads the file."""
+    with ExitStack() as stack:
+        file = stack.enter_context(call.client.open(call.path))
+        if (media_type := content_types.image_type(call.path, file.read_at(0, TEXT_SIZE_MAX))) is None:
+            raise WebError(415, "not_an_image", "the file is not an image in a supported format")
+        _check_image_size(file)
+        stack.pop_all()
+    response = send_file(call.request, call.session, file, paths.basename(call.path))
+    if policy := response.headers.get("Content-Security-Policy"):  # an error has no content
+        response.headers |= {"Content-Type": media_type, "Content-Security-Policy": f"{policy}; {_SVG_PARTS}"}
+    return response
+
+
+def _check_image_size(file: DfsFile) -> None:
+    if file.size > IMAGE_SIZE_MAX:
+        raise WebError(413, "too_large", f"an image above {size_text(IMAGE_SIZE_MAX)} has no preview; download it")
+
+
+ROUTES: Final[Routes] = {("GET", "/api/preview"): describe, ("GET", "/api/image"): image}

@@ -1,0 +1,197 @@
+// The actions of the file browser and their dialogs. The masters enforce rights; the page only explains them in advance.
+
+import { downloadUrl, get, post } from "./api.js";
+import { confirmDialog, formDialog } from "./dialogs.js";
+import { h, redraw } from "./dom.js";
+import { count, duration, name, size, time } from "./format.js";
+import { join, leafOf, parentOf, snapshotsOf, splitSnapshot } from "./paths.js";
+import { previewDialog } from "./preview.js";
+import { archiveUrl, shareDialog } from "./sharing.js";
+import { link, prose } from "./widgets.js";
+
+const LISTED_MAX = 8; // names in a confirmation
+const OUTAGES = ["offline", "login_required", "no_quorum", "deadline_exceeded", "outcome_unknown", "connection_failed"];
+let shownIn = null; // the state that has the notice of `report`
+
+export const may = ({ session }, right) => session.rights.includes(right);
+export const pathLink = (path, label = path) => h("a", { href: link("files", { path }) }, name(label));
+const quoted = (text) => `“${name(text)}”`;
+const subject = (entries) => (entries.length === 1 ? quoted(entries[0].name) : count(entries.length, "item"));
+
+function refusal(state, ...rights) {
+  const missing = rights.find((right) => !may(state, right));
+  return missing && `Your key lacks the ${quoted(missing)} right`;
+}
+
+/** Show the outcome of a change above the view, and load the view again. */
+export function report(state, successes, failures = []) {
+  shownIn = state;
+  state.notice = h("div.outcome",
+    successes.map((text) => h("p.notice.good", { role: "status" }, text)),
+    failures.map((text) => h("p.notice.bad", { role: "alert" }, text)),
+    h("button.dismiss", { type: "button", "aria-label": "Dismiss" }, "×"));
+  redraw(true);
+}
+
+// The page shows a copy of the notice, which has no handlers.
+addEventListener("click", ({ target }) => target.matches(".dismiss") && ((shownIn.notice = null), redraw()));
+
+/** Apply `change` to each entry, and return [[entry, result]] and the error messages. Throw if every change fails. */
+async function changeEach(entries, verb, change) {
+  const [done, failed] = [[], []];
+  for (const entry of entries) {
+    try {
+      done.push([entry, await change(entry)]);
+    } catch (error) {
+      failed.push([entry, error]);
+      if (OUTAGES.includes(error.code)) break; // each of the rest would wait for its timeout
+    }
+  }
+  if (!done.length) throw failed[0][1];
+  const failures = failed.map(([entry, error]) => [`Could not ${verb} ${quoted(entry.name)}: `, prose(error.message)]);
+  const skipped = entries.length - done.length - failed.length;
+  return [done, skipped ? [...failures, `Skipped the other ${count(skipped, "item")}.`] : failures];
+}
+
+function summary(entries) {
+  const detail = (entry) => (entry.type === "directory" ? `${count(entry.file_count, "file")}, ${size(entry.size)}` : size(entry.size));
+  return h("ul.summary", entries.slice(0, LISTED_MAX).map((entry) => h("li", h("span", name(entry.name)), h("span.muted", detail(entry)))),
+    entries.length > LISTED_MAX && h("li.muted", `and ${entries.length - LISTED_MAX} more`));
+}
+
+function deletionOutcomes(done) {
+  const group = (test, text) => {
+    const matching = done.filter(([, result]) => test(result));
+    return matching.length ? [text(subject(matching.map(([entry]) => entry)), matching[0][1])] : [];
+  };
+  return [
+    ...group((result) => result.trash_id, (what, { expires_ms }) => [`Moved ${what} to the `, h("a", { href: "#/trash" }, "trash"), `, until ${time(expires_ms)}.`]),
+    ...group((result) => result.has_other_links, (what) => `Removed ${what} without the trash, because the content has other hard links.`),
+    ...group((result) => !result.trash_id && !result.has_other_links, (what) => `Deleted ${what} permanently.`),
+  ];
+}
+
+async function remove(state, entries) {
+  const settings = await get("trash/settings").catch((error) => report(state, [], [prose(error.message)]));
+  if (!settings) return;
+  const isLinked = entries.some((entry) => entry.type !== "directory" && entry.link_count > 1);
+  await confirmDialog({
+    title: `Delete ${subject(entries)}?`,
+    message: [summary(entries),
+      settings.keep_s ? h("p", `Deleted items stay in the trash for ${duration(settings.keep_s)}, and can be restored until then.`)
+        : h("p.notice.warn", "The trash is disabled on this cluster, so this cannot be undone."),
+      isLinked && h("p.note", "A file with other hard links loses only this name, which does not go to the trash.")],
+    action: settings.keep_s ? "Move to trash" : "Delete permanently",
+    isDanger: true,
+    async run() {
+      const [done, failures] = await changeEach(entries, "delete", ({ path, type }) => post("delete", type === "directory" ? { path, recursive: 1 } : { path }));
+      report(state, deletionOutcomes(done), failures);
+    },
+  });
+}
+
+function rename(state, entry) {
+  const closed = formDialog({
+    title: `Rename ${quoted(entry.name)}`,
+    fields: [{ name: "name", label: "New name", value: entry.name, required: true }],
+    action: "Rename",
+    async run(values) {
+      const renamed = await post("rename", { path: entry.path, name: values.name });
+      report(state, [`Renamed ${quoted(entry.name)} to ${quoted(renamed.name)}.`]);
+    },
+  });
+  const input = document.activeElement;
+  const dot = entry.type === "directory" ? -1 : input.value.lastIndexOf(".");
+  input.setSelectionRange(0, dot > 0 ? dot : input.value.length); // typing keeps the extension
+  return closed;
+}
+
+function move(state, entries) {
+  const here = parentOf(entries[0].path);
+  const below = state.data.entries.filter((one) => one.type === "directory" && !entries.some(({ path }) => path === one.path));
+  const nearby = [...(here === state.session.root ? [] : [parentOf(here)]), ...below.map((one) => one.path)];
+  return formDialog({
+    title: `Move ${subject(entries)}`,
+    message: summary(entries),
+    fields: [
+      { name: "directory", label: "Destination directory", list: "nearby", required: true, placeholder: here, hint: "An absolute path, or one relative to this directory. Nothing is replaced." },
+      h("datalist", { id: "nearby" }, nearby.map((value) => h("option", { value }))),
+    ],
+    action: "Move",
+    async run({ directory }) {
+      const [done, failures] = await changeEach(entries, "move", ({ path }) => post("move", { path, directory }));
+      report(state, [[`Moved ${subject(done.map(([entry]) => entry))} to `, pathLink(parentOf(done[0][1].path)), "."]], failures);
+    },
+  });
+}
+
+export function createDirectory(state, parent) {
+  return formDialog({
+    title: "New directory",
+    fields: [{ name: "leaf", label: "Name", required: true }],
+    action: "Create",
+    run: ({ leaf }) => post("directory", { path: join(parent, leaf) }).then((made) => report(state, [["Created ", pathLink(made.path), "."]])),
+  });
+}
+
+function restore(state, entry) {
+  const { directory, snapshot, live } = splitSnapshot(entry.path);
+  return confirmDialog({
+    title: `Restore ${quoted(live)}?`,
+    message: [
+      h("p", `The version in the snapshot ${quoted(snapshot)} replaces the current one.`, entry.type === "directory" && " Files that were added since then are removed."),
+      h("p", `The current state of ${quoted(directory)} is first saved in a new snapshot, so you can undo this.`)],
+    action: "Restore",
+    isDanger: true,
+    async run() {
+      const { path, safety_path } = await post("versions/restore", { path: entry.path });
+      report(state, [["Restored ", pathLink(path), ". The previous state is in the snapshot ", pathLink(safety_path, leafOf(safety_path)), "."]]);
+    },
+  });
+}
+
+async function restoreCopy(state, entry) {
+  const { snapshot, live } = splitSnapshot(entry.path);
+  const isTaken = await get("stat", { path: live }).then(() => true, () => false);
+  const suffixed = entry.type === "directory" ? `${live} (${snapshot})` : live.replace(/(?<=[^/])(\.[^./]*)?$/, (extension) => ` (${snapshot})${extension}`);
+  const value = live === state.session.root ? join(live, snapshot) : isTaken ? suffixed : live; // a key cannot write beside its root
+  await formDialog({
+    title: `Restore a copy of ${quoted(live)}`,
+    fields: [{ name: "target", label: "New path", value, required: true, hint: `The copy comes from the snapshot ${quoted(snapshot)}. Nothing is replaced.` }],
+    action: "Restore a copy",
+    async run({ target }) {
+      const { path } = await post("versions/copy", { path: entry.path, target });
+      report(state, [["Restored a copy as ", pathLink(path), "."]]);
+    },
+  });
+}
+
+/** Return the actions that apply to several live entries, in the form that `openMenu` takes. */
+export const selectionActions = (state, entries) => [
+  { label: "Move…", run: () => move(state, entries), refusal: refusal(state, "write") },
+  { label: "Delete…", run: () => remove(state, entries), refusal: refusal(state, "write"), isDanger: true },
+];
+
+export const restoreActions = (state, entry) => [
+  { label: "Restore…", run: () => restore(state, entry), refusal: !state.session.is_operator && "Only the operator can restore in place" },
+  { label: "Restore a copy…", run: () => restoreCopy(state, entry), refusal: refusal(state, "read", "append") },
+];
+
+export function readingActions(state, entry) {
+  const { path, type } = entry;
+  return [
+    type === "file" && { label: "Preview", run: () => previewDialog(path) },
+    type === "file" && { label: "Download", href: downloadUrl(path) },
+    type === "directory" && { label: "Download archive", href: archiveUrl(path) },
+    (type === "file" || type === "directory") && { label: "Share…", run: () => shareDialog(state, entry) },
+  ].filter(Boolean).map((action) => ({ ...action, refusal: refusal(state, "read") }));
+}
+
+export function entryActions(state, entry) {
+  const saved = splitSnapshot(entry.path);
+  return [
+    ...readingActions(state, entry),
+    entry.type !== "link" && { label: "Versions in snapshots", href: link("files", { path: snapshotsOf(saved?.live ?? entry.path) }) },
+    ...(saved ? restoreActions(state, entry) : [{ label: "Rename…", run: () => rename(state, entry), refusal: refusal(state, "write") }, ...selectionActions(state, [entry])]),
+  ];
+}

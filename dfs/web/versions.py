@@ -1,0 +1,77 @@
+"""The versions of a path in snapshots, and restoring one. The file API lists and reads the content of snapshots."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Final
+
+from dfs import paths
+from dfs.client import DfsClient
+from dfs.client.snapshots import name_for_now
+from dfs.documents import Json, fields, file_json
+from dfs.errors import NotADirectory, NotFound
+from dfs.net.parts import SnapshotStatus
+from dfs.web.calls import Call, Routes
+from dfs.web.errors import bad_request
+from dfs.web.files import PAGE_SIZE, refusing_to_replace
+
+
+def list_page(call: Call) -> Json:
+    """Return the snapshots of a live path and of its ancestors, newest first, without the first `skip`."""
+    client, path, skip = call.client, call.path, call.number("skip")
+    with suppress(NotFound, NotADirectory):  # a deleted path can still be in snapshots
+        path = client.realpath(path)
+    root = paths.ROOT if call.session.key is None else call.session.key.root
+    found = [snapshot for snapshot in client.snapshots.list(root) if paths.is_below(path, snapshot.directory)]
+    found.sort(key=lambda snapshot: (snapshot.created_ms, snapshot.name), reverse=True)
+    entries = [_version_json(client, snapshot, path) for snapshot in found[skip : skip + PAGE_SIZE]]
+    return {"entries": entries, "has_more": len(found) > skip + PAGE_SIZE}
+
+
+def _version_json(client: DfsClient, snapshot: SnapshotStatus, path: str) -> Json:
+    """`entry` is None if the snapshot does not contain `path`."""
+    inner = path.removeprefix(snapshot.directory)
+    saved, entry = paths.normalise(f"{client.snapshots.path(snapshot.directory, snapshot.name)}/{inner}"), None
+    with suppress(NotFound, NotADirectory):
+        entry = file_json(client.lstat(saved), saved)
+    return {**fields(snapshot, "directory name created_ms"), "entry": entry}
+
+
+def _split(call: Call) -> tuple[str, str, str]:
+    """Return the directory, the snapshot's name and the relative path in it."""
+    directory, parts = paths.split_snapshot(call.path) or ("", ())
+    if not parts:
+        raise bad_request("the parameter `path` must be in a snapshot, such as /data/.snapshot/monday/file")
+    return directory, parts[0], "/".join(parts[1:])
+
+
+def restore(call: Call) -> Json:
+    """Restore a path in place. The same command first saves the current state in a snapshot."""
+    directory, name, inner = _split(call)
+    safety_name = name_for_now("before-restore-")
+    status = call.client.snapshots.restore(directory, name, inner, safety_name=safety_name)
+    return {"path": status.path, "safety_path": call.client.snapshots.path(directory, safety_name)}
+
+
+def restore_copy(call: Call) -> Json:
+    """Copy a path out of a snapshot to a `target` that does not exist. Access keys can restore only in this way."""
+    directory, _, _ = _split(call)
+    client, target = call.client, call.query.get("target", "")
+    if not target.startswith("/") or "\0" in target:
+        raise bad_request(f"the new path must be absolute, such as {paths.join(directory, 'restored')}")
+    target = paths.normalise(target)
+    with refusing_to_replace(target):
+        try:
+            client.copy(call.path, target, recursive=True)
+        except NotFound:
+            client.lstat(call.path)  # otherwise a parent of the target is missing
+            client.make_directory(paths.parent(target), parents=True)
+            client.copy(call.path, target, recursive=True)
+    return {"path": target}
+
+
+ROUTES: Final[Routes] = {
+    ("GET", "/api/versions"): list_page,
+    ("POST", "/api/versions/restore"): restore,
+    ("POST", "/api/versions/copy"): restore_copy,
+}

@@ -1,0 +1,73 @@
+"""Tests of the detection of image formats and text encodings."""
+
+from __future__ import annotations
+
+import random
+
+import pytest
+
+from dfs.web.content_types import ENCODINGS, decode, image_type, text_encoding
+
+TEXT = "Größe: 5 €\r\n\tnaïve \x1b[31mlog\x1b[0m\n"
+UNICODE = ("UTF-8", "UTF-16LE", "UTF-16BE", "UTF-32LE", "UTF-32BE")
+
+
+def read(data, is_complete=True):
+    encoding = text_encoding(data, is_complete=is_complete)
+    return encoding and (encoding, decode(data, encoding, is_complete=is_complete))
+
+
+@pytest.mark.parametrize("encoding", UNICODE)
+def test_bom_selects_the_encoding_and_is_not_shown(encoding):
+    assert read("\ufeff日本語".encode(encoding)) == (encoding, "日本語")
+
+
+@pytest.mark.parametrize("encoding", ["UTF-8", "UTF-16LE", "UTF-16BE", "Windows-1252"])
+def test_encoding_is_detected_without_a_bom(encoding):
+    assert read(TEXT.encode(encoding)) == (encoding, TEXT)
+
+
+@pytest.mark.parametrize("encoding", UNICODE)
+def test_character_cut_by_the_size_limit_is_left_out(encoding):
+    data = "\ufeffa😀".encode(encoding)[:-1]
+    assert read(data, is_complete=False) == (encoding, "a")
+    assert read(data)[1].startswith("a\ufffd")
+
+
+def test_one_damaged_byte_does_not_garble_utf8():
+    assert read("Größe ".encode() + b"\xff") == ("UTF-8", "Größe \ufffd")
+
+
+def test_empty_file_is_text():
+    assert read(b"") == ("UTF-8", "")
+
+
+def test_binary_data_is_not_text():
+    numbers = b"".join(number.to_bytes(4, "little") for number in range(500))
+    for data in (bytes(100), b"\0", random.Random(0).randbytes(4096), numbers, b"\x7fELF\2\1\1" + bytes(9)):
+        assert read(data) is None
+
+
+def test_every_offered_encoding_decodes_any_bytes():
+    assert all(decode(bytes(range(256)), encoding, is_complete=True) for encoding in ENCODINGS)
+
+
+@pytest.mark.parametrize(
+    ("name", "head", "expected"),
+    [
+        ("no extension", b"\x89PNG\r\n\x1a\n", "image/png"),
+        ("a.png", b"\xff\xd8\xff\xe0", "image/jpeg"),
+        ("a", b"GIF89a", "image/gif"),
+        ("a", b"RIFF\n\0\0\0WEBPVP8L", "image/webp"),
+        ("a", b"\0\0\0\x1cftypavif", "image/avif"),
+        ("a", b"BM\x36\1\0\0\0\0\0\0", "image/bmp"),
+        ("a", b"\0\0\1\0\1\0", "image/x-icon"),
+        ("A.SVG", b"<?xml version='1.0'?><svg/>", "image/svg+xml"),
+        ("a.html", b"<svg/>", None),
+        ("a.png", b"<html>", None),
+        ("a.wav", b"RIFF\0\0\0\0WAVEfmt ", None),
+        ("cars.txt", b"BMW and others", None),
+    ],
+)
+def test_image_type_follows_the_content(name, head, expected):
+    assert image_type(name, head) == expected
