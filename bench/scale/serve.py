@@ -80,7 +80,9 @@ def show_idle(root: int, idle_s: float) -> None:
     rows = [(memory_mib(pid, "Pss"), memory_mib(pid, "Rss"), pid) for pid in process_tree(root)]
     for pss, rss, pid in rows:
         command = (_PROC / f"{pid}/cmdline").read_text().replace("\0", " ")
-        name = re.search(r"dfs \w+|resource_tracker|multiprocessing", command.rpartition(" -m ")[2].rpartition(" from ")[2])
+        name = re.search(
+            r"dfs \w+|resource_tracker|multiprocessing", command.rpartition(" -m ")[2].rpartition(" from ")[2]
+        )
         print(f"  PSS {pss:5.1f}  RSS {rss:5.1f}  {name[0] if name else command}")
     pss, rss = (sum(row[column] for row in rows) for column in (0, 1))
     print(f"idle after {idle_s:g} s: PSS {pss:.0f} MiB, summed RSS {rss:.0f} MiB, {len(rows)} processes")

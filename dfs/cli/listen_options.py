@@ -33,6 +33,7 @@ class Listen(NamedTuple):
     plain: bool
     proxies: tuple[str, ...]
     drain_s: int
+    is_supervised: bool
 
     def server_options(self, role: str, workers: int = 1) -> ServerOptions:
         from dfs.http.proxies import parse_proxies
@@ -47,6 +48,7 @@ class Listen(NamedTuple):
             allows_plaintext=self.plain,
             proxies=parse_proxies(self.proxies),
             drain_s=self.drain_s,
+            is_supervised=self.is_supervised,
         )
 
 
@@ -76,6 +78,7 @@ def listen_options(default_address: str) -> Callable[[Function], Function]:
             default=0,
             help="After SIGTERM, keep serving for this long, and make clients close their connections.",
         ),
+        click.option("--supervised", "is_supervised", is_flag=True, hidden=True),  # for `dfs serve`
     )
 
     def add(function: Function) -> Function:

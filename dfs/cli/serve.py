@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from dfs.client import DfsClient
     from dfs.config import ClusterConfig
 
-_NOT_FORWARDED: Final = frozenset({"listen", "plain", "root", "link", "workers", "url", "drain_s"})
+_NOT_FORWARDED: Final = frozenset({"listen", "plain", "root", "link", "workers", "url", "drain_s", "is_supervised"})
 # The other options of `dfs s3` and `dfs web` are options of this command too.
 _FORWARDED: Final = {
     option.name: option
@@ -144,7 +144,7 @@ def _bindable(addresses: Mapping[str, str], *, is_tls: bool) -> list[str]:
 
 def _arguments(server: click.Command, options: Mapping[str, Any]) -> Iterator[str]:
     """Yield the command line for those of `options` that `server` has."""
-    yield "--plain"
+    yield from ("--plain", "--supervised")
     for option in server.params:
         if value := options.get(option.name or ""):
             for one in value if option.multiple else [value]:

@@ -11,14 +11,14 @@ import signal
 import socket
 import threading
 import time
-from collections.abc import Callable
-from contextlib import closing, suppress
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from multiprocessing.connection import Connection, wait
 from multiprocessing.process import BaseProcess
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NoReturn
 
 import uvicorn
 
@@ -53,6 +53,7 @@ class ServerOptions:
     allows_plaintext: bool = False
     proxies: tuple[Network, ...] = ()  # whose X-Forwarded-For header is believed
     drain_s: int = 0  # after SIGTERM, requests are still accepted for this long, and end their connections
+    is_supervised: bool = False  # another program restarts this process, so a single worker needs no process of its own
     limits: Limits = field(default_factory=Limits)
 
 
@@ -68,6 +69,8 @@ def serve(factory: ApplicationFactory, options: ServerOptions, on_ready: Callabl
     first = _listen(options)
     port = first.getsockname()[1]  # differs from the configured one if that is 0
     options = replace(options, address=f"{options.address.rpartition(':')[0]}:{port}")
+    if options.is_supervised and options.workers == 1:
+        _serve_in_this_process(factory, options, first, files, on_ready)
     listener: socket.socket | None = first
     with signals.handled(signal.default_int_handler):
         while listener is not None:
@@ -78,6 +81,41 @@ def serve(factory: ApplicationFactory, options: ServerOptions, on_ready: Callabl
 
 def _log_ready(url: str) -> None:
     log.info("serving", url=url)
+
+
+def _url(options: ServerOptions, listener: socket.socket) -> str:
+    return f"{'https' if options.certificate else 'http'}://{address_text(listener.getsockname())}"
+
+
+def _serve_in_this_process(
+    factory: ApplicationFactory,
+    options: ServerOptions,
+    listener: socket.socket,
+    files: CertificateFiles | None,
+    on_ready: Callable[[str], None],
+) -> NoReturn:
+    """Be the only worker. Exit on a signal, and also if the address has moved, to be restarted on the new one."""
+    bound, tls = ListenAddress(options.address), None if files is None else RenewableContext(files.current)
+    with _worker_server(factory, options, 0, tls) as server:
+
+        def stop(*_: object) -> None:
+            server.should_exit = True
+
+        def watch() -> None:
+            try:
+                while not bound.has_moved():
+                    if files is not None and tls is not None and files.reload():
+                        tls.renew(files.current)
+                    time.sleep(MOVED_EVERY_S)
+            finally:
+                stop()
+
+        with signals.handled(stop):  # uvicorn has its own handlers while it runs, and then calls these
+            threading.Thread(target=watch, daemon=True).start()
+            on_ready(_url(options, listener))
+            server.run([listener])
+    log.info("stopped")
+    os._exit(0)  # as a worker does
 
 
 def _supervise(
@@ -100,7 +138,7 @@ def _supervise(
         workers.extend(map(start, range(options.workers)))
         for worker in workers:
             worker.wait_until_ready()
-        on_ready(f"{'https' if options.certificate else 'http'}://{address_text(listener.getsockname())}")
+        on_ready(_url(options, listener))
         while True:
             if wait([worker.process.sentinel for worker in workers], MOVED_EVERY_S):
                 time.sleep(RESTART_PAUSE_S)
@@ -167,25 +205,37 @@ class _Worker:
 def _work(
     factory: ApplicationFactory, options: ServerOptions, listener: socket.socket, number: int, pipe: Connection
 ) -> None:
-    logs.configure(options.role, f"worker{number}", "info", None)
-    logging.getLogger("uvicorn").setLevel(logging.ERROR)  # any peer could flood the log with its warnings
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # a terminal signals all processes; the supervisor decides
-    allocator.limit_arenas()
-    allocator.retain_buffers()  # for the pieces of uploads and downloads
-    raise_descriptor_limit(8 * options.limits.connections)
     tls = RenewableContext(pipe.recv()) if options.certificate else None
-    try:
-        application = factory(number)
-    except DfsError as error:
-        pipe.send(error)
-        return
-    with closing(application), closing(Bridge(application, options.limits, options.proxies)) as bridge:
-        server = uvicorn.Server(uvicorn_config(bridge, options, tls))
+    with ExitStack() as stack:
+        try:
+            server = stack.enter_context(_worker_server(factory, options, number, tls))
+        except DfsError as error:
+            pipe.send(error)
+            return
         threading.Thread(target=_follow_supervisor, args=(pipe, tls, server), daemon=True).start()
-        gc.freeze()  # the garbage collector need not scan the loaded modules again
         pipe.send(None)
         server.run([listener])
     os._exit(0)  # do not wait for handlers that outlasted the shutdown; they have committed nothing
+
+
+@contextmanager
+def _worker_server(
+    factory: ApplicationFactory, options: ServerOptions, number: int, tls: RenewableContext | None
+) -> Iterator[uvicorn.Server]:
+    """Set this process up as a worker, and yield its server, which is not running yet."""
+    logs.configure(options.role, f"worker{number}", "info", None)
+    logging.getLogger("uvicorn").setLevel(logging.ERROR)  # any peer could flood the log with its warnings
+    allocator.limit_arenas()
+    allocator.retain_buffers()  # for the pieces of uploads and downloads
+    raise_descriptor_limit(8 * options.limits.connections)
+    with (
+        closing(factory(number)) as application,
+        closing(Bridge(application, options.limits, options.proxies)) as bridge,
+    ):
+        server = uvicorn.Server(uvicorn_config(bridge, options, tls))
+        gc.freeze()  # the garbage collector need not scan the loaded modules again
+        yield server
 
 
 def _follow_supervisor(pipe: Connection, tls: RenewableContext | None, server: uvicorn.Server) -> None:

@@ -115,7 +115,7 @@ def describe_missing(
     codes = UP_AWAITS | SETTLED_AWAITS if must_settle else UP_AWAITS
     found = _concerning(diagnose(seen), codes, masters | servers)
     following = {master.leader for master in seen.masters if master.name in masters}
-    if found or seen.cluster is None or seen.leader is None or following != {seen.leader.name}:
+    if found or seen.cluster is None or seen.leader is None or (masters and following != {seen.leader.name}):
         election = _describe_election(seen, masters)
         texts = [election if it.code in (Code.NO_LEADER, Code.MASTER_DOWN) else _describe(it) for it in found]
         return "; ".join(dict.fromkeys(texts)) or election

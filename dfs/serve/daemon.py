@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import os
 import signal
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from types import FrameType
@@ -23,7 +22,7 @@ from dfs.system import signals
 
 GATEWAY: Final = "dfs s3"  # the names of children; no node has a space in its name
 DASHBOARD: Final = "dfs web"
-DRAIN_S: Final = 26.0  # longer than the HTTP servers wait for their workers
+DRAIN_S: Final = 26.0  # longer than the HTTP servers wait for requests in progress and for their workers
 WAITING_LOG_EVERY_S: Final = 10.0
 
 log = get_logger(__name__)
@@ -39,7 +38,7 @@ def run(
 
     Raise `DfsError` if a child exits before all are ready.
     """
-    config, supervisor = machine.config, Supervisor(os.environ)
+    config, supervisor = machine.config, Supervisor()
     with signals.handled(_interrupt_once):
         try:
             for name in machine.nodes:
@@ -49,6 +48,7 @@ def run(
             with DfsClient(ClusterAccess.from_config(config)) as client:
                 for problem in check_started(config, client):
                     log.warning("cluster_degraded", problem=problem)
+                client.objects(paths.ROOT)  # fails, before anything is stored, if the feature level is too low
                 for name in buckets:
                     _create_bucket(client, name)
                 supervisor.start(GATEWAY, dfs_command(config, "s3", *servers[GATEWAY]))
@@ -77,7 +77,11 @@ def _ignore_signals() -> None:
 
 
 def _wait_for_cluster(machine: Machine, supervisor: Supervisor) -> None:
-    """Wait without a timeout, because a master may be loading a large state, or other machines may start later."""
+    """Wait without a timeout, because a master may be loading a large state, or other machines may start later.
+
+    Any leader will do: this machine's master may not have been added yet, or may be catching up.
+    """
+    servers = [server.name for server in machine.config.chunk_servers if server.name in machine.nodes]
 
     def check() -> bool:
         supervisor.poll()
@@ -85,7 +89,7 @@ def _wait_for_cluster(machine: Machine, supervisor: Supervisor) -> None:
 
     while True:
         try:
-            return wait_until_healthy(machine.config, machine.nodes, Deadline.after(WAITING_LOG_EVERY_S), check)
+            return wait_until_healthy(machine.config, servers, Deadline.after(WAITING_LOG_EVERY_S), check)
         except DeadlineExceeded as error:
             log.warning("waiting_for_cluster", why=error.details["missing"])
 

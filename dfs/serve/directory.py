@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import fcntl
 import os
 import stat
 from collections.abc import Iterator, Sequence
@@ -12,20 +13,24 @@ from typing import Final
 
 import msgspec
 
+from dfs.chunk.master_addresses import ADDRESS_FILE
 from dfs.chunk.storage.identity import IDENTITY_FILE, LOCK_FILE, MOVED_FILE, Identity
 from dfs.config import ClusterConfig, decode_text, load_config, split_address
-from dfs.errors import AlreadyExists, ConfigError, DfsError
+from dfs.errors import ConfigError, DfsError
 from dfs.formatting import shell_quote
-from dfs.local.cluster import LocalCluster, locked
+from dfs.local.cluster import locked
 from dfs.local.new_cluster import SECRET_NAME
 from dfs.local.ports import free_ports, reserve_ports
 from dfs.log import get_logger
+from dfs.master.admin.data_directory import RAFT_DIRECTORY
+from dfs.net.address_file import load_addresses
 from dfs.net.security.auth import make_secret
 from dfs.net.security.secret_file import secret_mode_for
 from dfs.net.sockets import NAME_WAIT_S, is_own_address
+from dfs.raft.storage.records import is_copy
 from dfs.serve.layout import CONFIG_NAME, PORT_COUNT, RUN_DIRECTORY, first_config, is_standalone, with_addresses
 from dfs.system.file_handle import file_handle
-from dfs.system.files import Sync, make_directory, publish_file
+from dfs.system.files import Sync, make_directory, opened_fd, publish_file
 
 USER_FILE: Final = "user"  # in run_dir: the user ID that was last found to have access to all files
 _NO_DATA: Final = frozenset(
@@ -48,8 +53,15 @@ class Machine:
         return [path for it in self.config.chunk_servers if it.name in self.nodes for path in it.data_dirs]
 
     @property
-    def directories(self) -> list[Path]:
-        return [*(it.data_dir for it in self.config.masters if it.name in self.nodes), *self.chunk_directories]
+    def master_directories(self) -> list[Path]:
+        return [it.data_dir for it in self.config.masters if it.name in self.nodes]
+
+    @property
+    def is_alone(self) -> bool:
+        """Whether no other machine can be part of the cluster, whatever cluster.ini has been changed to."""
+        return is_standalone(self.config) and not any(
+            load_addresses(path / ADDRESS_FILE) for path in self.chunk_directories
+        )
 
 
 @contextlib.contextmanager
@@ -95,31 +107,41 @@ def _create(directory: Path) -> None:
 
 
 def _prepare(config: ClusterConfig, *, accepts_copy: bool) -> Machine:
-    if running := LocalCluster(config).pids():
-        raise ConfigError(
-            f"`dfs up` has started {', '.join(running)} of this cluster; stop them first: "
-            f"dfs down --config {shell_quote(str(config.source))}"
-        )
     machine = Machine(config, [name for name, it in config.nodes.items() if is_own_address(it.address, NAME_WAIT_S)])
     if not machine.nodes:
         raise ConfigError(f"no node in {config.source} has an address of this machine; correct the addresses")
-    copies = [path for path in machine.chunk_directories if _is_copy(path)]
-    if copies and not (accepts_copy or is_standalone(config)):
+    raft_directories = [path / RAFT_DIRECTORY for path in machine.master_directories]
+    for path in (*raft_directories, *machine.chunk_directories):
+        _refuse_running_node(path)
+    chunk_copies = [path for path in machine.chunk_directories if _is_chunk_copy(path)]
+    copies = [*(path for path in raft_directories if is_copy(path / "log", fsync=config.fsync)), *chunk_copies]
+    if copies and not (accepts_copy or machine.is_alone):
         raise ConfigError(
             f"{copies[0]} is a copy, and this cluster has grown beyond one machine, so the original may have newer "
             "data or still be running. If the original is gone for good, start once with --accept-copy "
             "(docs/guide/serve.md)"
         )
-    _check_files(machine, is_copy=bool(copies))
-    _prepare_secret(config)
-    if is_standalone(config):
-        machine = Machine(_with_free_ports(config, is_copy=bool(copies)), machine.nodes)
-    for path in copies:
+    _check_files(machine, is_restored=bool(copies))
+    _prepare_secret(config.secret_file, may_create=machine.is_alone)
+    if machine.is_alone:
+        machine = Machine(_with_free_ports(config, is_restored=bool(copies)), machine.nodes)
+    for path in chunk_copies:
         (path / MOVED_FILE).touch()
     return machine
 
 
-def _is_copy(data_dir: Path) -> bool:
+def _refuse_running_node(directory: Path) -> None:
+    """Raise `ConfigError` if a node runs that something else has started, before its ports are taken for another's."""
+    with contextlib.suppress(FileNotFoundError), opened_fd(directory / LOCK_FILE, os.O_RDONLY) as fd:
+        try:
+            fcntl.flock(fd, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        except BlockingIOError:
+            raise ConfigError(
+                f"{directory} is in use by a running node; stop it first, with `dfs down` if `dfs up` started it"
+            ) from None
+
+
+def _is_chunk_copy(data_dir: Path) -> bool:
     """Whether a chunk server would refuse its directory as a copy. It reports any other problem itself."""
     try:
         locks = msgspec.json.decode((data_dir / IDENTITY_FILE).read_bytes(), type=Identity).locks
@@ -132,28 +154,27 @@ def _is_copy(data_dir: Path) -> bool:
     return bool(locks and handle) and handle not in locks
 
 
-def _with_free_ports(config: ClusterConfig, *, is_copy: bool) -> ClusterConfig:
+def _with_free_ports(config: ClusterConfig, *, is_restored: bool) -> ClusterConfig:
     """Replace the ports if one is taken. A copy always gets new ones, so that it never talks to its original."""
     addresses = [*(it.address for it in config.nodes.values()), *(it.raft_address for it in config.masters)]
-    if reserve_ports(addresses) and not is_copy:
+    if reserve_ports(addresses) and not is_restored:
         return config
     old = {split_address(address)[1] for address in addresses}
     ports = [port for port in free_ports(2 * len(addresses)) if port not in old]
     new = {address: f"{address.rpartition(':')[0]}:{port}" for address, port in zip(addresses, ports, strict=False)}
     text = with_addresses(decode_text(config.source.read_bytes()), new)
     publish_file(config.source, text.encode(), Sync.FULL, mode=stat.S_IMODE(config.source.stat().st_mode))
-    log.info("ports_changed", addresses=",".join(new.values()), why="restored copy" if is_copy else "port in use")
+    log.info("ports_changed", addresses=",".join(new.values()), why="restored copy" if is_restored else "port in use")
     return load_config(config.source)
 
 
-def _prepare_secret(config: ClusterConfig) -> None:
-    """Create the secret of a standalone cluster, and make it private again after a restore or a volume's `fsGroup`."""
-    path = config.secret_file
-    if is_standalone(config):
-        with contextlib.suppress(AlreadyExists):
-            make_secret(path)
-    elif not path.exists():
-        raise ConfigError(f"the secret file {path} does not exist; copy it from another machine of the cluster")
+def _prepare_secret(path: Path, *, may_create: bool) -> None:
+    """Create the secret if need be, and make it private again after a restore or a volume's `fsGroup`."""
+    if not path.exists():
+        if not may_create:
+            raise ConfigError(f"the secret file {path} does not exist; copy it from another machine of the cluster")
+        make_secret(path)
+        log.info("secret_created", file=path)
     status = path.stat()
     if secret_mode_for(stat.S_IMODE(status.st_mode), status.st_uid, os.geteuid()) is not None:
         try:
@@ -163,14 +184,14 @@ def _prepare_secret(config: ClusterConfig) -> None:
         log.warning("secret_file_made_private", file=path, old_mode=f"{stat.S_IMODE(status.st_mode):04o}")
 
 
-def _check_files(machine: Machine, *, is_copy: bool) -> None:
+def _check_files(machine: Machine, *, is_restored: bool) -> None:
     """After a restore or a change of user, check that the nodes can use every file, or they would report it lost."""
     record, user = machine.config.run_dir / USER_FILE, f"{os.geteuid()}\n".encode()
     with contextlib.suppress(FileNotFoundError, PermissionError):
-        if not is_copy and record.read_bytes() == user:
+        if not is_restored and record.read_bytes() == user:
             return
     record.unlink(missing_ok=True)
-    pending = [path for path in machine.directories if path.exists()]
+    pending = [path for path in (*machine.master_directories, *machine.chunk_directories) if path.exists()]
     for path in pending:
         with contextlib.suppress(PermissionError):
             path.chmod(0o700)

@@ -9,7 +9,7 @@ import select
 import signal
 import subprocess
 import time
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Final
@@ -56,8 +56,8 @@ class Supervisor:
     when the thread that started it ends.
     """
 
-    def __init__(self, environ: Mapping[str, str]) -> None:
-        self._environ = environ
+    def __init__(self) -> None:
+        signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # if it was inherited as ignored, no exit would be reported
         self._children: dict[str, _Child] = {}
         self._ready: set[str] = set()
         self.restarts = False
@@ -110,7 +110,6 @@ class Supervisor:
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             bufsize=0,
-            env=self._environ,
             start_new_session=True,  # Ctrl-C must reach only this process, which stops the children in order
             preexec_fn=partial(_die_with, os.getpid()),  # noqa: PLW1509 - it takes no lock
         )
