@@ -11,10 +11,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-import msgspec
-
 from dfs.chunk.master_addresses import ADDRESS_FILE
-from dfs.chunk.storage.identity import IDENTITY_FILE, LOCK_FILE, MOVED_FILE, Identity
+from dfs.chunk.storage import identity
 from dfs.config import ClusterConfig, decode_text, load_config, split_address
 from dfs.errors import ConfigError, DfsError
 from dfs.formatting import shell_quote
@@ -27,9 +25,16 @@ from dfs.net.address_file import load_addresses
 from dfs.net.security.auth import make_secret
 from dfs.net.security.secret_file import secret_mode_for
 from dfs.net.sockets import NAME_WAIT_S, is_own_address
-from dfs.raft.storage.records import is_copy
-from dfs.serve.layout import CONFIG_NAME, PORT_COUNT, RUN_DIRECTORY, first_config, is_standalone, with_addresses
-from dfs.system.file_handle import file_handle
+from dfs.raft.storage import records
+from dfs.serve.layout import (
+    CONFIG_NAME,
+    PORT_COUNT,
+    RUN_DIRECTORY,
+    first_config,
+    internal_addresses,
+    is_standalone,
+    with_addresses,
+)
 from dfs.system.files import Sync, make_directory, opened_fd, publish_file
 
 USER_FILE: Final = "user"  # in run_dir: the user ID that was last found to have access to all files
@@ -113,8 +118,8 @@ def _prepare(config: ClusterConfig, *, accepts_copy: bool) -> Machine:
     raft_directories = [path / RAFT_DIRECTORY for path in machine.master_directories]
     for path in (*raft_directories, *machine.chunk_directories):
         _refuse_running_node(path)
-    chunk_copies = [path for path in machine.chunk_directories if _is_chunk_copy(path)]
-    copies = [*(path for path in raft_directories if is_copy(path / "log", fsync=config.fsync)), *chunk_copies]
+    chunk_copies = [path for path in machine.chunk_directories if identity.is_copy(path)]
+    copies = [*(path for path in raft_directories if records.is_copy(path / "log", fsync=config.fsync)), *chunk_copies]
     if copies and not (accepts_copy or machine.is_alone):
         raise ConfigError(
             f"{copies[0]} is a copy, and this cluster has grown beyond one machine, so the original may have newer "
@@ -126,13 +131,13 @@ def _prepare(config: ClusterConfig, *, accepts_copy: bool) -> Machine:
     if machine.is_alone:
         machine = Machine(_with_free_ports(config, is_restored=bool(copies)), machine.nodes)
     for path in chunk_copies:
-        (path / MOVED_FILE).touch()
+        (path / identity.MOVED_FILE).touch()
     return machine
 
 
 def _refuse_running_node(directory: Path) -> None:
-    """Raise `ConfigError` if a node runs that something else has started, before its ports are taken for another's."""
-    with contextlib.suppress(FileNotFoundError), opened_fd(directory / LOCK_FILE, os.O_RDONLY) as fd:
+    """Raise `ConfigError` if something else has started this node, so that its ports are not replaced."""
+    with contextlib.suppress(FileNotFoundError), opened_fd(directory / identity.LOCK_FILE, os.O_RDONLY) as fd:
         try:
             fcntl.flock(fd, fcntl.LOCK_SH | fcntl.LOCK_NB)
         except BlockingIOError:
@@ -141,22 +146,9 @@ def _refuse_running_node(directory: Path) -> None:
             ) from None
 
 
-def _is_chunk_copy(data_dir: Path) -> bool:
-    """Whether a chunk server would refuse its directory as a copy. It reports any other problem itself."""
-    try:
-        locks = msgspec.json.decode((data_dir / IDENTITY_FILE).read_bytes(), type=Identity).locks
-    except (FileNotFoundError, msgspec.MsgspecError, ValueError):
-        return False
-    try:
-        handle = file_handle(data_dir / LOCK_FILE).hex()
-    except FileNotFoundError:  # some backup tools omit lock files
-        return bool(locks)
-    return bool(locks and handle) and handle not in locks
-
-
 def _with_free_ports(config: ClusterConfig, *, is_restored: bool) -> ClusterConfig:
     """Replace the ports if one is taken. A copy always gets new ones, so that it never talks to its original."""
-    addresses = [*(it.address for it in config.nodes.values()), *(it.raft_address for it in config.masters)]
+    addresses = internal_addresses(config)
     if reserve_ports(addresses) and not is_restored:
         return config
     old = {split_address(address)[1] for address in addresses}

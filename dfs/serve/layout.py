@@ -7,7 +7,6 @@ from collections.abc import Mapping, Sequence
 from typing import Final
 
 from dfs.config import ClusterConfig, host_of, is_loopback
-from dfs.local.cluster import node_addresses
 from dfs.local.new_cluster import SECRET_NAME
 from dfs.local.ports import LOOPBACK
 
@@ -40,9 +39,16 @@ data_dirs = c1
 """
 
 
+def internal_addresses(config: ClusterConfig) -> list[str]:
+    return [*(node.address for node in config.nodes.values()), *(master.raft_address for master in config.masters)]
+
+
 def is_standalone(config: ClusterConfig) -> bool:
     """Whether the cluster has one master and only loopback addresses, so that no other machine can be part of it."""
-    return len(config.masters) == 1 and all(is_loopback(host_of(address)) for _, address in node_addresses(config))
+    master, *others = config.masters
+    if others or master.raft_listen_address or any(node.listen_address for node in config.nodes.values()):
+        return False
+    return all(is_loopback(host_of(address)) for address in internal_addresses(config))
 
 
 def with_addresses(text: str, new: Mapping[str, str]) -> str:

@@ -274,12 +274,28 @@ def _common_server_id(directories: Sequence[DataDirectory], cluster: str) -> Ser
     return ServerId(bytes.fromhex(first.identity.server_id))
 
 
+def is_copy(path: Path) -> bool:
+    """Return whether `claim` would need `moved-here` in a data directory. May raise `OSError`."""
+    try:
+        identity = _read_identity(path)[0]
+    except (FileNotFoundError, msgspec.MsgspecError, ValueError, RecursionError):  # `claim` deals with these
+        return False
+    try:
+        return _is_foreign_lock(file_handle(path / LOCK_FILE).hex(), identity)
+    except FileNotFoundError:  # some backup tools omit lock files
+        return bool(identity.locks)
+
+
+def _is_foreign_lock(lock: str, identity: Identity) -> bool:
+    return bool(lock and identity.locks) and lock not in identity.locks
+
+
 def _refuse_copy(found: DataDirectory) -> None:
     """Raise `ConfigError` if a data directory is a copy, because the original may have newer chunks.
 
     An operator overrides this check by creating the file `moved-here` in the directory.
     """
-    if found.identity is None or not found.lock or found.lock in found.identity.locks or not found.identity.locks:
+    if found.identity is None or not _is_foreign_lock(found.lock, found.identity):
         return
     if not found.is_declared_moved:
         raise ConfigError(

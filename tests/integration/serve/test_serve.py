@@ -1,4 +1,4 @@
-"""`dfs serve` stores objects with the chosen credentials, supervises its children, and starts from a restored volume."""
+"""`dfs serve` stores objects with the chosen credentials, supervises its children, and starts from a copy."""
 
 from __future__ import annotations
 

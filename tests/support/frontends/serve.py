@@ -38,10 +38,11 @@ class Serve:
     def log(self):
         return self._log_path.read_text("utf-8")
 
-    def wait_for(self, text, count=1):
+    def wait_for(self, text):
         def is_logged():
             has_exited = self.process.poll() is not None
-            assert (found := self.log.count(text) >= count) or not has_exited, self.log
+            found = text in self.log
+            assert found or not has_exited, self.log
             return found
 
         wait_until(is_logged, WAIT_S, f"dfs serve logs {text!r}")

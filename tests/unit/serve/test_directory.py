@@ -76,9 +76,9 @@ def test_a_directory_in_use_is_refused_and_keeps_its_ports(tmp_path):
     with opened(tmp_path) as machine, pytest.raises(Overloaded, match="`dfs serve`"):
         start(tmp_path)
     (found,) = claim(machine.chunk_directories, "dfs")[1]
-    with socket.create_server(split_address(machine.config.chunk_servers[0].address)):
-        with pytest.raises(ConfigError, match="in use by a running node"):
-            start(tmp_path)
+    address = split_address(machine.config.chunk_servers[0].address)
+    with socket.create_server(address), pytest.raises(ConfigError, match="in use by a running node"):
+        start(tmp_path)
     found.release()
     assert addresses(start(tmp_path)) == addresses(machine)
 
@@ -119,6 +119,13 @@ def test_a_copy_of_a_grown_cluster_needs_the_option_once_and_keeps_its_ports(cop
     assert not (copy / "c1/moved-here").exists()
     assert start(copy, accepts_copy=True).nodes == start(copy).nodes == ["m1", "c1"]
     assert (copy / "cluster.ini").read_bytes() == text
+
+
+def test_a_public_metrics_port_is_not_growth_but_a_public_listen_address_is(copy):
+    append(copy / "cluster.ini", "metrics_address = 0.0.0.0:9100\n")
+    assert start(copy).is_alone
+    append(copy / "cluster.ini", "listen_address = 0.0.0.0:7421\n")
+    assert not start(copy).is_alone
 
 
 def test_a_copy_that_remembers_other_masters_needs_the_option_whatever_cluster_ini_says(copy):
