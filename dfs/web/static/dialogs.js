@@ -1,5 +1,6 @@
 // Modal dialogs. The browser's <dialog> element confines the focus, closes on Escape and then restores the focus.
 
+import { hasToken } from "./api.js";
 import { h } from "./dom.js";
 import { button, prose } from "./widgets.js";
 
@@ -54,7 +55,8 @@ export function formDialog({ title, message, fields = [], action, isDanger = fal
       } catch (error) {
         alert.replaceChildren(...prose(error.message));
         alert.hidden = false;
-        if (!dialog.open) resolve(null);
+        if (!dialog.open) resolve(null); // Back or a second Escape has closed it, but the user must still see the error
+        if (!dialog.open && hasToken()) contentDialog({ title, content: alert });
       }
       setRunning(false);
     };

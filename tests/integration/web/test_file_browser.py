@@ -275,6 +275,34 @@ def test_operator_restores_from_a_snapshot_and_keeps_the_current_state(client, h
     page.shows(".banner", safety)
 
 
+def test_operator_pages_through_snapshots_and_restores_a_copy(client, home, page):
+    store(client, home, {"a": b"old"})
+    names = [f"{number:03}" for number in range(PAGE_SIZE + 1)]
+    for name in names:
+        client.snapshots.create(home, name)
+    client.delete(f"{home}/a")
+    page.open(f"files?path={home}/a/.snapshot")
+    lists(page, names[:0:-1], "versions")
+    page.press("Next")
+    act(page, "000", "Restore a copy…")
+    submit(page, "Restore a copy")
+    page.shows(".notice.good", f"Restored a copy as {home}/a.")
+    assert contents(client, home) == {"a": b"old"}
+    for name in names:  # they would fill the first page of the operator's list of snapshots
+        client.snapshots.remove(home, name)
+
+
+def test_error_is_shown_even_if_its_dialog_was_closed(client, home, page):
+    store(client, home, {"a": b"a", "b": b"b"})
+    page.open(f"files?path={home}")
+    act(page, "a", "Rename…")
+    page.fill("New name", "b")
+    page.browser.execute_script(
+        "arguments[0].requestSubmit(); arguments[0].parentNode.close()", page.find("dialog form")
+    )
+    page.shows("dialog[open] .notice", "was not replaced")
+
+
 def test_key_restores_only_a_copy(client, home, page_with_key):
     store(client, home, {"a.txt": b"old", "deep/er/b": b"b"})
     client.snapshots.create(home, "monday")
