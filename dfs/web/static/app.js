@@ -5,11 +5,15 @@ import * as cluster from "./cluster.js";
 import { h, patch, redraw } from "./dom.js";
 import { files, trash } from "./files.js";
 import { duration } from "./format.js";
+import { keys } from "./keys.js";
+import { quotas } from "./quotas.js";
+import { snapshots } from "./snapshots.js";
 import * as uploads from "./uploads.js";
 import { badge, button, empty, icon, prose } from "./widgets.js";
 
 const USER_VIEWS = { files, trash };
-const OPERATOR_VIEWS = { overview: cluster.overview, servers: cluster.nodes, durability: cluster.durability, space: cluster.space, history: cluster.history, ...USER_VIEWS };
+const CLUSTER_VIEWS = { overview: cluster.overview, servers: cluster.nodes, durability: cluster.durability, space: cluster.space, history: cluster.history };
+const OPERATOR_VIEWS = { ...CLUSTER_VIEWS, ...USER_VIEWS, snapshots, quotas, keys };
 const STALE_S = 15; // a sample of this age is no longer presented as current
 const state = { session: null, cluster: null, view: null, query: {}, data: null, errors: {}, notice: null, loginError: "" };
 const views = () => (state.session.is_operator ? OPERATOR_VIEWS : state.session.rights.includes("list") ? USER_VIEWS : { files });
@@ -77,13 +81,13 @@ function loginPage() {
   return h("main.login", { id: "login" }, h("form.card", { onsubmit },
     h("h1", h("img", { src: "/static/icon.svg", alt: "" }), "Log in to dfs"),
     h("p.notice.bad", { role: "alert", hidden: !state.loginError }, prose(state.loginError)),
-    button("Choose a key file…", () => document.getElementById("key-file").click(), { class: "primary" }),
-    h("input", { id: "key-file", type: "file", hidden: true, onchange }),
-    h("p.or", "or"),
     field("Access key ID", { name: "key_id", autocomplete: "username" }),
     field("Secret access key", { name: "secret", type: "password", autocomplete: "current-password" }),
-    h("button", "Log in"),
-    h("p.note", prose("The operator logs in with the link that `dfs web` prints; `dfs web --link` prints a new one."))));
+    h("button.primary", "Log in"),
+    h("p.or", "or"),
+    button("Choose a key file…", () => document.getElementById("key-file").click()),
+    h("input", { id: "key-file", type: "file", hidden: true, onchange }),
+    h("p.note", prose("An access key opens its files. To manage the cluster, log in as the operator: `dfs web --link` prints a login link."))));
 }
 
 function toggleTheme() {
@@ -94,7 +98,7 @@ function toggleTheme() {
 
 function page() {
   const { session, view, errors } = state;
-  const isClusterView = view !== files && view !== trash;
+  const isClusterView = Object.values(CLUSTER_VIEWS).includes(view);
   const isStale = Boolean(errors.cluster) || state.cluster?.age_s > STALE_S;
   const health = state.cluster && (isStale ? "unknown" : state.cluster.status.health);
   const failure = errors.cluster ?? errors.session ?? (isClusterView && health === "unreachable" ? null : errors.data);
@@ -105,7 +109,7 @@ function page() {
     h("header.top",
       h("a.brand", { href: "#/", title: `dfs ${session.version}` }, h("img", { src: "/static/icon.svg", alt: "" }), session.cluster),
       h("span", { id: "verdict", role: "status" }, health && badge(health)),
-      h("nav.tabs", { "aria-label": "Views" }, Object.entries(views()).map(([name, one]) => h("a", { href: `#/${name}`, "aria-current": one === view && "page" }, one.title))),
+      h(`nav.tabs.${session.is_operator ? "many" : ""}`, { "aria-label": "Views" }, Object.entries(views()).map(([name, one]) => h("a", { href: `#/${name}`, "aria-current": one === view && "page" }, one.title))),
       h("div.account", h("span.muted.wide", session.name), button(icon("theme"), toggleTheme, { "aria-label": "Switch between light and dark" }), button("Log out", logOut))),
     h("main", { id: view.title },
       h("h1.unseen", view.title),

@@ -1,18 +1,21 @@
-// The operator's views. `status` is the document of `dfs status --json`, and `df` that of `dfs df --json`.
+// The operator's views of the cluster. `status` is the document of `dfs status --json`, and `df` that of `dfs df --json`.
 
 import { get } from "./api.js";
+import { chart } from "./charts.js";
 import { h } from "./dom.js";
 import { count, duration, name, number, percent, sentence, size } from "./format.js";
-import { badge, bar, card, chart, empty, facts, fill, icon, link, prose, table, tone, wrapped } from "./widgets.js";
+import { badge, bar, card, empty, facts, fill, icon, limit, link, prose, table, tone, wrapped } from "./widgets.js";
 
 const OVERVIEW_ROWS_MAX = 6; // problems, findings and servers
+const RATE = { text: (value) => `${size(value)}/s`, unit: "/s", isBytes: true };
 const CHARTS = [
-  { key: "request_rate", title: "Metadata requests", text: (value) => `${number(value)}/s` },
-  { key: "stored_size", title: "Stored with replicas", text: size },
-  { key: "under_replicated", title: "Under-replicated chunks", text: number, kind: "warn" },
-  { key: "latency_ms", title: "Mean request latency", text: (value) => `${number(value)} ms` },
-  { key: "repair_rate", title: "Repair throughput", text: (value) => `${size(value)}/s` },
-  { key: "live_servers", title: "Live chunk servers", text: number, kind: "good" },
+  { title: "Client throughput", series: [{ key: "read_rate", label: "Read" }, { key: "write_rate", label: "Write", kind: "series1" }], ...RATE },
+  { title: "Metadata requests", series: [{ key: "request_rate" }], text: (value) => `${number(value)}/s`, unit: "requests/s" },
+  { title: "Stored with replicas", series: [{ key: "stored_size" }], text: size, unit: "", isBytes: true },
+  { title: "Under-replicated chunks", series: [{ key: "under_replicated", kind: "warn" }], text: number, unit: "chunks", isCount: true },
+  { title: "Repair throughput", series: [{ key: "repair_rate" }], ...RATE },
+  { title: "Mean request latency", series: [{ key: "latency_ms" }], text: (value) => `${number(value)} ms`, unit: "ms" },
+  { title: "Live chunk servers", series: [{ key: "live_servers", kind: "good" }], text: number, unit: "servers", isCount: true },
 ];
 
 const isLive = (server) => server.state === "alive" || server.state === "slow";
@@ -173,14 +176,13 @@ function breakdown({ df }) {
 
 function directories({ largest, is_partial, quotas }) {
   const path = (entry) => h("a", { href: link("files", { path: entry.path }) }, wrapped(entry.path));
-  const limit = (used, most, text) => (most ? h("div.limit", text(used), h("span.muted", ` of ${text(most)}`), fill(used, most)) : "–");
   return h("div.pair",
     card("Largest in /", is_partial ? "Of the first 10,000 names" : "With replicas", largest.length
       ? table("largest", ["Path|grow", "|wide", "Stored|num"], largest.map((entry) => [path(entry), bar(largest[0].stored_size, [entry.stored_size, "accent"]), size(entry.stored_size)]))
       : empty("There are no files yet.")),
-    card("Fullest quotas", "", quotas.length
+    card("Fullest quotas", h("a", { href: "#/quotas" }, "Manage"), quotas.length
       ? table("quotas", ["Directory|grow", "Stored|num", "Entries|num"], quotas.map((quota) => [path(quota), limit(quota.stored_size_used, quota.stored_size, size), limit(quota.names_used, quota.names, number)]))
-      : empty(prose("No directory has a quota; `dfs quota set` adds one."))));
+      : empty("No directory has a quota.")));
 }
 
 const charts = (history, shown) => h("div.charts", shown.map((options) => chart(history?.points ?? [], options)));
@@ -192,8 +194,9 @@ export const overview = {
   load: loadHistory,
   render: ({ cluster, data }) => [
     health(cluster),
-    cluster.df ? [tiles(cluster), h("div.pair", matrix(cluster), serverSummary(cluster))] : masters(cluster),
-    charts(data, CHARTS.slice(0, 3)),
+    cluster.df ? tiles(cluster) : masters(cluster),
+    charts(data, CHARTS.slice(0, 2)),
+    cluster.df && h("div.pair", matrix(cluster), serverSummary(cluster)),
   ],
 };
 export const nodes = { title: "Servers", render: ({ cluster }) => [masters(cluster), cluster.df ? servers(cluster) : unknown("Chunk servers")] };

@@ -7,9 +7,15 @@ export const sentence = (text) => text.replace(/^[a-z](?=[a-z]*\s)/, (letter) =>
 export const clock = (ms) => new Date(ms).toLocaleTimeString("en-GB");
 export const time = (ms) => new Date(ms).toLocaleString("sv-SE").slice(0, -3); // 2030-01-31 12:00, as in `dfs ls -l`
 
-export function size(bytes) {
+/** Return the factor and the name of the unit for a size. */
+export function sizeUnit(bytes) {
   const power = Math.min(5, Math.floor(Math.log2(Math.max(1, bytes)) / 10));
-  return power ? `${(bytes / 1024 ** power).toFixed(1)} ${" KMGTP"[power]}iB` : `${Math.round(bytes)} B`;
+  return [1024 ** power, power ? `${" KMGTP"[power]}iB` : "B"];
+}
+
+export function size(bytes) {
+  const [factor, unit] = sizeUnit(bytes);
+  return `${(bytes / factor).toFixed(factor > 1 ? 1 : 0)} ${unit}`;
 }
 
 export function duration(seconds) {

@@ -1,6 +1,6 @@
-// The parts that the views share: cards, tables, badges, bars and charts.
+// The parts that the views share: cards, tables, badges and bars.
 
-import { h, redraw } from "./dom.js";
+import { h } from "./dom.js";
 import * as format from "./format.js";
 
 const TONES = {
@@ -17,8 +17,6 @@ const ICONS = {
   degraded: "M12 5v9M12 18.5v.5",
   unreachable: "M6 6l12 12M18 6 6 18",
 };
-const GAP_MS = 30_000; // samples further apart are not connected
-let hoveredMs = null;
 
 export const tone = (state) => Object.keys(TONES).find((key) => TONES[key].split(" ").includes(state)) ?? "";
 export const badge = (state, kind = tone(state)) => h(`span.badge.${kind}`, state);
@@ -39,7 +37,7 @@ export const facts = (...rows) => h("dl", rows.filter(Boolean).map(([label, valu
 
 /** Render rows of cells. A column is "Title" or "Title|classes": `num` aligns right, and `wide` hides it on a phone. */
 export function table(id, columns, rows) {
-  const parsed = columns.map((column) => column.split("|")).map(([title, classes = ""]) => [title, classes.replace(" ", ".")]);
+  const parsed = columns.map((column) => column.split("|")).map(([title, classes = ""]) => [title, classes.replaceAll(" ", ".")]);
   const head = h("tr", parsed.map(([title, classes]) => h(`th.${classes}`, { scope: "col" }, title)));
   const body = rows.map((cells) => h("tr", cells.map((cell, index) => h(`td.${parsed[index][1]}`, cell))));
   return h("div.scroll", h("table", { id }, h("thead", head), h("tbody", body)));
@@ -57,34 +55,17 @@ export function bar(whole, ...parts) {
 
 export const fill = (used, whole) => bar(whole, [used, used > 0.95 * whole ? "bad" : used > 0.85 * whole ? "warn" : "accent"]);
 
-/** Render one value of the history, which spans up to an hour. The pointer selects the same time in all charts. */
-export function chart(points, { key, title, text, kind = "accent" }) {
-  const end = points.at(-1)?.time_ms ?? Date.now();
-  const start = Math.min(points[0]?.time_ms ?? end, end - 60_000);
-  const peak = Math.max(0, ...points.map((point) => point[key] ?? 0));
-  const x = (ms) => ((1000 * (ms - start)) / (end - start)).toFixed(1);
-  const y = (value) => (98 - (88 * value) / (peak || 1)).toFixed(1);
-  const runs = [];
-  points.forEach((point, index) => {
-    if (point[key] === undefined) return;
-    if (points[index - 1]?.[key] === undefined || point.time_ms - points[index - 1].time_ms > GAP_MS) runs.push([]);
-    runs.at(-1).push(point);
-  });
-  const trace = (run) => `M${run.map((point) => `${x(point.time_ms)},${y(point[key])}`).join("L")}h0`;
-  const area = (run) => `${trace(run)}V100H${x(run[0].time_ms)}z`;
-  const shown = (hoveredMs && points.find((point) => point.time_ms >= hoveredMs)) || points.at(-1);
-  const hover = (event) => {
-    const box = event.currentTarget.getBoundingClientRect();
-    hoveredMs = event.type === "pointerleave" ? null : start + ((end - start) * (event.clientX - box.left)) / box.width;
-    redraw();
+/** Render a usage with its limit, which may be null. `text` formats both. */
+export const limit = (used, most, text) => h("div.limit", text(used), h("span.muted", most ? ` of ${text(most)}` : " (no limit)"), most && fill(used, most));
+
+/** Render a read-only field with a Copy button. The clipboard API needs HTTPS or loopback; elsewhere, copy the selection. */
+export function copyField(label, value) {
+  const input = h("input", { readonly: true, value, onclick: () => input.select() });
+  const status = h("p.note", { role: "status" });
+  const copy = async () => {
+    input.select();
+    const isCopied = await (navigator.clipboard?.writeText(value) ?? Promise.reject()).then(() => true, () => document.execCommand("copy"));
+    status.textContent = isCopied ? "Copied." : "The text is selected; copy it with the keyboard.";
   };
-  const plot = { viewBox: "0 0 1000 100", preserveAspectRatio: "none", role: "img", "aria-label": `${title}, peak ${text(peak)}` };
-  return h(`section.card.chart.${kind}`,
-    h("header", h("h2", title), h("strong", shown?.[key] === undefined ? "–" : text(shown[key]))),
-    h("svg", { ...plot, onpointermove: hover, onpointerleave: hover },
-      [10, 54, 98].map((level) => h("line.grid", { x1: 0, x2: 1000, y1: level, y2: level })),
-      h("path.area", { d: runs.map(area).join("") }),
-      h("path.trace", { d: runs.map(trace).join("") }),
-      hoveredMs && shown ? h("line.cursor", { x1: x(shown.time_ms), x2: x(shown.time_ms), y1: 0, y2: 100 }) : null),
-    h("footer", h("span", format.clock(start)), h("span", `peak ${text(peak)}`), h("span", format.clock(shown?.time_ms ?? end))));
+  return h("div.field.copy", h("label", label, input), button("Copy", copy, { "aria-label": `Copy ${label}` }), status);
 }
