@@ -11,7 +11,6 @@ import msgspec
 from dfs.client.snapshots import name_for_now
 from dfs.clock import SYSTEM_CLOCK
 from dfs.documents import Json, key_json, quota_json, s3_credentials_json, schedule_json, snapshot_json
-from dfs.formatting import count_text
 from dfs.health.collector import check_keys_are_usable
 from dfs.net.messages import KeyRecord, KeyState, ScheduleStatus
 from dfs.net.parts import TIME_MS_MAX
@@ -115,17 +114,15 @@ def _schedules_json(directory: str, schedules: Iterable[ScheduleStatus]) -> Json
 
 
 def set_schedule(call: Call) -> Json:
-    """Without `confirmed`, refuse to keep fewer snapshots than a schedule has, because the leader would delete them."""
+    """Without `confirmed`, refuse to lower a number, because the leader then deletes the oldest snapshots."""
     snapshots, fields = call.client.snapshots, msgspec.structs.asdict(call.body(_Schedule))
     keeps = {period: _parsed(parse_number, text) for period, text in fields.items()}
     if all(keep is None for keep in keeps.values()):
         raise bad_request("a schedule needs a number of hourly, daily or weekly snapshots to keep")
     current = snapshots.set_schedule(call.path)  # changes nothing
-    excess = sum(
-        max(0, one.snapshot_count - keep) for one in current if (keep := keeps[one.period]) and keep < one.keep
-    )
-    if excess and "confirmed" not in call.query:
-        message = f"the schedule will permanently delete at least {count_text(excess, 'snapshot')} on its next run"
+    lowered = [f"{keep} {one.period}" for one in current if (keep := keeps[one.period]) and keep < one.keep]
+    if lowered and "confirmed" not in call.query:
+        message = f"the schedule will permanently delete all but its newest {' and '.join(lowered)} snapshots"
         raise WebError(409, "needs_confirmation", message)
     return _schedules_json(call.path, snapshots.set_schedule(call.path, **keeps))
 

@@ -23,7 +23,7 @@ export function toolbar({ query }, title, key, label, ...buttons) {
     location.hash = here(text ? [...kept, [key, text]] : kept);
   };
   const filter = h("input", { name: "text", type: "search", value: query[key], placeholder: label, "aria-label": label, autocomplete: "off" });
-  return h("div.toolbar", { id: here(query) }, h("p.crumbs", title), h("form.search", { onsubmit }, filter), buttons);
+  return h("div.toolbar.managing", { id: here(query) }, h("p.crumbs", title), h("form.search", { onsubmit }, filter), buttons);
 }
 
 /** Render one page of a list. `pageKey` is the query parameter that has the index of the page. */

@@ -8,8 +8,8 @@ import { name, time } from "./format.js";
 import { badge, button, copyField, link, prose } from "./widgets.js";
 
 const RIGHTS = [
-  ["read", "Read file contents", true],
-  ["list", "List directories", true],
+  ["read", "Read: download files", true],
+  ["list", "List: see the names of files", true],
   ["append", "Append: add files and data, but replace nothing", false],
   ["write", "Write: change, rename and delete", false],
 ];
@@ -25,7 +25,7 @@ function showSecret(key) {
       copyField("Secret access key", key.secret_access_key),
       h("p.note", prose("These are for S3 clients and for this dashboard. The key file is for `dfs login FILE`, mounts and the library; make it private with `chmod 600 FILE`.")),
     ],
-    actions: h("a.button.primary", { href, download: file }, "Download key file"),
+    actions: h("a.button.primary", { href, download: file, autofocus: true }, "Download key file"),
   });
   dialog.addEventListener("close", () => URL.revokeObjectURL(href));
 }
@@ -33,8 +33,8 @@ function showSecret(key) {
 const create = (state) => change(state, {
   title: "Create an access key",
   fields: [
-    { name: "name", label: "Name", required: true, placeholder: "backup" },
-    directoryField("", "The key is confined to this directory, which is created if it is missing."),
+    { name: "name", label: "Name", required: true, autofocus: true, placeholder: "backup" },
+    directoryField("", "The key is confined to it. It is created if it is missing."),
     h("fieldset.field", h("legend", "Rights"), RIGHTS.map(([value, label, checked]) => h("label.choice", h("input", { type: "checkbox", name: "rights", value, checked }), label))),
     { name: "expires", label: "Expires", placeholder: "never", hint: "A duration such as 12h or 90d, or a time such as 2030-01-31T12:00Z." },
   ],
