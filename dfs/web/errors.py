@@ -11,6 +11,7 @@ _STATUSES: Final[tuple[tuple[int, tuple[type[errors.DfsError], ...]], ...]] = (
     (403, (errors.AccessDenied, errors.ReadOnly)),
     (404, (errors.NotFound,)),
     (409, (errors.AlreadyExists, errors.Conflict, errors.IsADirectory, errors.NotADirectory)),
+    (409, (errors.DirectoryNotEmpty, errors.FileLocked, errors.HasSnapshots)),
     (507, (errors.QuotaExceeded,)),
 )
 
