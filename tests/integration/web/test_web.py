@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import json
+import os
 import random
 import socket
 from contextlib import closing
@@ -16,7 +17,7 @@ from dfs.client import ClusterAccess, DfsClient
 from dfs.errors import AccessDenied, ConfigError
 from dfs.http.messages import Request
 from dfs.net.security.secret_file import make_secret
-from dfs.s3.credentials import Choice, bind
+from dfs.s3.credentials import ID_VARIABLE, SECRET_VARIABLE, Choice, bind, read_choices
 from dfs.testing.clock import FakeClock
 from dfs.testing.cluster import ClusterUnderTest, wait_until
 from dfs.web.dashboard import Dashboard
@@ -179,6 +180,19 @@ def test_chosen_credentials_log_in_as_their_key_until_it_is_revoked(client, plac
     client.keys.revoke(name)
     client.keys.create(name, "/", "write")
     assert "revoked" in refusal(place, choice.secret)
+
+
+def test_command_accepts_the_credentials_of_the_gateway(cluster, client, tmp_path, monkeypatch):
+    name, file = new_key(client).name, tmp_path / "credentials"
+    file.write_text(f"[{name}]\naccess_key_id = filed\nsecret_access_key = secret-1\n")
+    monkeypatch.setenv(ID_VARIABLE, "admin")
+    monkeypatch.setenv(SECRET_VARIABLE, "secret-2")
+    bind(client, "/", read_choices(file, os.environ))
+    with running_dashboard(cluster, "--credentials", str(file)) as own:
+        for key_id, secret, expected in (("filed", "secret-1", name), ("admin", "secret-2", "s3-admin")):
+            visitor = Visitor(own.url)
+            assert visitor.log_in(key_id=key_id, secret=secret).status == 200
+            assert (visitor.get("session").json["name"], visitor.get("keys").status) == (expected, 403)
 
 
 # --- other sites
