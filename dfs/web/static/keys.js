@@ -34,7 +34,7 @@ const create = (state) => change(state, {
   title: "Create an access key",
   fields: [
     { name: "name", label: "Name", required: true, autofocus: true, placeholder: "backup" },
-    directoryField("", "The key is confined to it. It is created if it is missing."),
+    directoryField("", "The only directory that the key can use; created if missing."),
     h("fieldset.field", h("legend", "Rights"), RIGHTS.map(([value, label, checked]) => h("label.choice", h("input", { type: "checkbox", name: "rights", value, checked }), label))),
     { name: "expires", label: "Expires", placeholder: "never", hint: "A duration such as 12h or 90d, or a time such as 2030-01-31T12:00Z." },
   ],
