@@ -11,7 +11,9 @@ from typing import Final, NoReturn
 from dfs import paths
 from dfs.client import ClusterAccess, DfsClient
 from dfs.clock import Deadline
-from dfs.errors import AlreadyExists, ConfigError, DeadlineExceeded
+from dfs.config import ClusterConfig
+from dfs.errors import AlreadyExists, ConfigError, DeadlineExceeded, DfsError
+from dfs.health.observation import is_running
 from dfs.local.cluster import STOP_GRACE_S, dfs_command, node_command
 from dfs.local.health import check_started, wait_until_healthy
 from dfs.log import get_logger
@@ -24,6 +26,7 @@ GATEWAY: Final = "dfs s3"  # the names of children; no node has a space in its n
 DASHBOARD: Final = "dfs web"
 DRAIN_S: Final = 26.0  # longer than the HTTP servers wait for requests in progress and for their workers
 WAITING_LOG_EVERY_S: Final = 10.0
+STATUS_TIMEOUT_S: Final = 3.0
 
 log = get_logger(__name__)
 
@@ -89,9 +92,23 @@ def _wait_for_cluster(machine: Machine, supervisor: Supervisor) -> None:
 
     while True:
         try:
-            return wait_until_healthy(machine.config, servers, Deadline.after(WAITING_LOG_EVERY_S), check)
+            wait_until_healthy(machine.config, servers, Deadline.after(WAITING_LOG_EVERY_S), check)
         except DeadlineExceeded as error:
+            if _are_running(machine.config, servers):  # waiting would not help if, for example, a disk was replaced
+                log.warning("cluster_degraded", problem=error.details["missing"])
+                return
             log.warning("waiting_for_cluster", why=error.details["missing"])
+        else:
+            return
+
+
+def _are_running(config: ClusterConfig, servers: Iterable[str]) -> bool:
+    """Whether there is a leader, and these chunk servers report to it."""
+    try:
+        with DfsClient(ClusterAccess.from_config(config), timeout_s=STATUS_TIMEOUT_S) as client:
+            return {it.info.name for it in client.cluster_status().servers if is_running(it)}.issuperset(servers)
+    except DfsError:
+        return False
 
 
 def _create_bucket(client: DfsClient, name: str) -> None:

@@ -105,6 +105,7 @@ def _create(directory: Path) -> None:
             f"{directory} contains {min(others)!r} but no {CONFIG_NAME}. If it held a cluster, restore that file. "
             "Otherwise use an empty directory: dfs stores data in its own format, and `dfs put -r` imports files"
         )
+    _require_access(directory, os.W_OK, directory)
     with contextlib.suppress(FileExistsError):
         text = first_config(free_ports(PORT_COUNT))
         publish_file(directory / CONFIG_NAME, text.encode(), Sync.FULL, overwrite=False)

@@ -133,6 +133,17 @@ def test_one_machine_grows_to_three_that_survive_the_loss_of_the_first(tmp_path)
         assert stored(connect(start("1", "--accept-copy", name="restored")), "new/") == OBJECTS
 
 
+def test_a_restore_without_the_chunk_server_starts_with_a_warning(tmp_path):
+    with running_serve(tmp_path / "data", "--bucket", "photos") as serve:
+        serve.wait_for("dfs is ready")
+        serve.stop()
+    shutil.copytree(tmp_path / "data", tmp_path / "copy", ignore=shutil.ignore_patterns("c1"))
+    with running_serve(tmp_path / "copy") as serve, serve.gateway.boto3(CHOSEN) as s3:
+        assert "cluster_degraded" in serve.log
+        store(s3)
+        assert stored(s3) == OBJECTS
+
+
 @pytest.mark.parametrize(
     ("arguments", "text"),
     [
