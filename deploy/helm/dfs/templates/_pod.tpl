@@ -99,7 +99,7 @@ startupProbe:
   httpGet: {{ toJson $get }}
   periodSeconds: 2
   timeoutSeconds: 5
-  failureThreshold: 43200 # one day: a restart would only repeat the replay of a log or the scan of a disk
+  failureThreshold: 43200 # one day, because a paused pod does not answer
 livenessProbe:
   httpGet: {{ toJson $get }}
   periodSeconds: 10
