@@ -15,7 +15,7 @@ PYTEST = $(BIN)/python -m pytest -q -n $(or $(JOBS),4) --dist loadscope --no-loa
 	$(addprefix --ignore=,$(STATIC_TESTS))
 
 .DEFAULT_GOAL := help
-.PHONY: help demo test test-long programs flaky sim chaos swarm deployment kubernetes fuzz report check format docs bench performance newest clean
+.PHONY: help demo test test-long programs flaky sim chaos swarm deployment kubernetes tools fuzz report check format docs bench performance newest clean
 
 help: ## list the targets
 	@sed -n 's/^\([a-z-]*\):.*## /\1|/p' Makefile | while IFS='|' read -r word text; do printf '  make %-11s %s\n' "$$word" "$$text"; done
@@ -54,6 +54,9 @@ deployment: $(VENV)/.run ## as root, deploy on machines made of namespaces, chan
 
 kubernetes: $(VENV)/.dev ## as root, test the Helm chart under S3 load on a one-node Kubernetes in namespaces; ARGS=--keep leaves it running
 	@$(BIN)/python -m tests.support.kubernetes.run $(ARGS)
+
+tools: $(VENV)/.run ## as root, run the Samba, WebDAV, NFS, restic and LUKS recipes of docs/guide/existing-tools.md, or only ARGS=samba
+	@$(BIN)/python -m tests.support.tools.run $(ARGS)
 
 fuzz: $(VENV)/.run ## run coverage-guided fuzzing on every parser for SECONDS=60 each, or only TARGET=frames
 	@$(INSTALL) -e '.[fuzz]'
