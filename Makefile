@@ -15,7 +15,7 @@ PYTEST = $(BIN)/python -m pytest -q -n $(or $(JOBS),4) --dist loadscope --no-loa
 	$(addprefix --ignore=,$(STATIC_TESTS))
 
 .DEFAULT_GOAL := help
-.PHONY: help demo test test-long programs flaky sim chaos swarm deployment kubernetes tools fuzz report check format docs bench performance newest clean
+.PHONY: help demo test test-long programs flaky sim chaos swarm deployment container kubernetes tools fuzz report check format docs bench performance newest clean
 
 help: ## list the targets
 	@sed -n 's/^\([a-z-]*\):.*## /\1|/p' Makefile | while IFS='|' read -r word text; do printf '  make %-11s %s\n' "$$word" "$$text"; done
@@ -51,6 +51,9 @@ swarm: $(VENV)/.dev ## test random combinations of interfaces, features and faul
 
 deployment: $(VENV)/.run ## as root, deploy on machines made of namespaces, change the masters under load and follow the recovery guide
 	@$(BIN)/python -m tests.support.deployment.run $(ARGS)
+
+container: $(VENV)/.dev ## as root, build the container image with buildah and test it with podman, without a registry
+	@$(BIN)/python -m tests.support.container.run $(ARGS)
 
 kubernetes: $(VENV)/.dev ## as root, test the Helm chart under S3 load on a one-node Kubernetes in namespaces; ARGS=--keep leaves it running
 	@$(BIN)/python -m tests.support.kubernetes.run $(ARGS)

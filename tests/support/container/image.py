@@ -1,6 +1,7 @@
 """Build deploy/Containerfile with buildah, on a base from debootstrap. This needs root, but no image registry.
 
-The Debian mirror, the package index and its CA certificates are those that the machine is configured with.
+The Debian mirror, the package index and its CA certificates are those that the machine is configured with. They are
+mounted or passed during the build, and the image does not record them.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ import ast
 import fcntl
 import os
 import re
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -39,35 +41,46 @@ def debian_suite() -> str:
     return re.search(r"^ARG BASE=debian:(\w+)-slim$", CONTAINERFILE.read_text(), re.MULTILINE)[1]
 
 
-def debian_mirror() -> list[str]:
-    """Return the machine's Debian mirror. On another distribution, return nothing, for debootstrap's default."""
+def debian_mirror() -> str:
+    """Return $DEBIAN_MIRROR, or else the Debian mirror that the machine's apt uses."""
     query = ("apt-get", "indextargets", "--format", "$(REPO_URI)", "Label: Debian")
-    return output_of(*query).split()[:1]
+    mirrors = os.environ.get("DEBIAN_MIRROR", "").split() or (shutil.which("apt-get") and output_of(*query).split())
+    if not mirrors:
+        sys.exit("apt knows no Debian mirror; run `apt-get update`, or set DEBIAN_MIRROR to the URL of one")
+    return mirrors[0]
 
 
-def pip_options() -> list[str]:
-    """Return the options that give pip in the build stage the index and the CA certificates of the machine's pip."""
+def mirror_options(scratch: Path) -> list[str]:
+    """Return the options that give the build the machine's Debian mirror, and its pip's index and CA certificates."""
+    sources, mounted = scratch / "sources.list", scratch / "mnt"
+    sources.write_text(f"deb {debian_mirror()} {debian_suite()} main\n")
+    mounted.mkdir()
+    # Both mount points exist in the base, so the build leaves no trace of them.
+    options = [f"--volume={sources}:/etc/apt/sources.list:ro", f"--volume={mounted}:/mnt:ro"]
     lines = output_of(sys.executable, "-m", "pip", "config", "list").splitlines()
     settings = {key: ast.literal_eval(value) for key, _, value in (line.partition("=") for line in lines)}
     index, certificates = (
         settings.get(f":env:.{key}") or settings.get(f"global.{key}") for key in ("index-url", "cert")
     )
-    options = [f"--build-arg=PIP_INDEX_URL={index}"] if index else []
+    if index:
+        options.append(f"--build-arg=PIP_INDEX_URL={index}")
     if certificates:
-        options += [f"--volume={certificates}:/run/pip-ca.pem:ro", "--build-arg=PIP_CERT=/run/pip-ca.pem"]
+        shutil.copy(certificates, mounted / "ca.pem")
+        options.append("--build-arg=PIP_CERT=/mnt/ca.pem")
     return options
 
 
 def build_base(cache: Path) -> str:
     """Return the name of a minimal Debian image, which is created if the cache does not have it."""
     suite = debian_suite()
-    name = f"localhost/debootstrap:{suite}"
+    name = f"localhost/debian-base:{suite}"
     if name in output_of(*buildah(cache), "images", "--format={{.Name}}:{{.Tag}}").split():
         return name
     with tempfile.TemporaryDirectory(dir=cache) as scratch:
         root = Path(scratch, "root")
         # In a mount namespace, so that an interrupted debootstrap leaves nothing mounted.
-        output_of("unshare", "--mount", "debootstrap", "--variant=minbase", suite, root, *debian_mirror())
+        output_of("unshare", "--mount", "debootstrap", "--variant=minbase", suite, root, debian_mirror())
+        (root / "etc/apt/sources.list").write_text("")
         (root / "etc/dpkg/dpkg.cfg.d/slim").write_text("".join(f"path-exclude {pattern}\n" for pattern in SLIM))
         unwanted = (*SLIM, "/var/cache/apt/*", "/var/lib/apt/lists/*", "/var/log/bootstrap.log", "/dev/*")
         from_machine = ("/etc/hostname", "/etc/resolv.conf")
@@ -84,9 +97,9 @@ def build(archive: Path, *, name: str = NAME, transport: str = "oci-archive", ca
     The OCI format has no health check; the transport `docker-archive` keeps it. `cache` keeps the base and the layers.
     """
     cache.mkdir(parents=True, exist_ok=True)
-    with (cache / "lock").open("w") as lock:
+    with (cache / "lock").open("w") as lock, tempfile.TemporaryDirectory() as scratch:
         fcntl.flock(lock, fcntl.LOCK_EX)
-        options = ["--layers", "--format=docker", "--isolation=chroot", "--pull-never", *pip_options()]
+        options = ["--layers", "--format=docker", "--isolation=chroot", "--pull-never", *mirror_options(Path(scratch))]
         options += [f"--build-arg=BASE={build_base(cache)}", f"--file={CONTAINERFILE}", f"--tag={name}"]
         subprocess.run([*buildah(cache), "build", *options, ROOT], check=True)
         archive.unlink(missing_ok=True)

@@ -15,9 +15,9 @@ def table_sections() -> list[str]:
     return [re.search(r"\]\(#([\w-]+)\)", row)[1] for row in table.splitlines()[2:]]
 
 
-def blocks(anchor: str) -> list[list[str]]:
+def blocks(anchor: str, page: Path = GUIDE) -> list[list[str]]:
     """Return the lines of each `sh` block between the heading with this anchor and the next heading."""
-    _, *parts = re.split(r"^##+ (.*)\n", GUIDE.read_text("utf-8"), flags=re.MULTILINE)
+    _, *parts = re.split(r"^##+ (.*)\n", page.read_text("utf-8"), flags=re.MULTILINE)
     anchors = [re.sub(r"[^\w -]", "", title).lower().replace(" ", "-") for title in parts[::2]]
     found = re.findall(r"```sh\n(.*?)\n *```", parts[1::2][anchors.index(anchor)], re.DOTALL)
     return [[line.strip() for line in block.splitlines()] for block in found]

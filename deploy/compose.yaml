@@ -1,0 +1,41 @@
+# dfs on one machine, with one copy of the data; see docs/guide/container.md. In the root of the repository:
+#
+#     docker build --tag dfs --file deploy/Containerfile .
+#     export DFS_S3_ACCESS_KEY_ID=admin DFS_S3_SECRET_ACCESS_KEY=...
+#     docker compose --file deploy/compose.yaml up --detach
+#
+# To replace MinIO, copy the service into your own file, under the name that your applications use as the host name.
+name: dfs
+
+services:
+  dfs:
+    image: dfs
+    pull_policy: never # no registry has the image
+    command:
+      - serve
+      - /data
+      - --s3-listen=0.0.0.0:9000
+      - --web-listen=0.0.0.0:7480
+      - --bucket=uploads # created if it does not exist; can be repeated
+    environment:
+      DFS_S3_ACCESS_KEY_ID: ${DFS_S3_ACCESS_KEY_ID:?set it to the access key ID, like MINIO_ROOT_USER}
+      DFS_S3_SECRET_ACCESS_KEY: ${DFS_S3_SECRET_ACCESS_KEY:?set it to the secret, like MINIO_ROOT_PASSWORD}
+    ports: # both serve plain HTTP, so they are published on this machine only
+      - 127.0.0.1:9000:9000 # S3
+      - 127.0.0.1:7480:7480 # dashboard
+    volumes:
+      - dfs-data:/data # a new volume: dfs cannot read MinIO's files
+    healthcheck: # repeated here, because an image in the OCI format has none
+      test: [CMD, dfs-healthcheck]
+      interval: 10s
+      timeout: 5s
+      start_period: 60s
+    restart: unless-stopped
+    stop_grace_period: 60s # for requests in progress
+    read_only: true
+    tmpfs: [/tmp]
+    cap_drop: [ALL]
+    security_opt: [no-new-privileges]
+
+volumes:
+  dfs-data:

@@ -1,0 +1,67 @@
+"""Build the image and run scenarios.py. This needs root, buildah, debootstrap, podman, runc, iptables and CNI plugins.
+
+Podman runs in private mount, network and PID namespaces, so it sees none of the machine's containers, and all that it
+starts ends with the run. It leaves only its empty cgroup, libpod_parent. Arguments are passed to pytest.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+from tests.support.container import image
+
+PROGRAMS = ("buildah", "debootstrap", "ip", "iptables", "podman", "runc", "unshare")
+# Podman's defaults fail where the limits cannot be raised, and where systemd does not run.
+CONTAINERS_CONF = """\
+[containers]
+default_ulimits = ["nofile=16384:16384", "nproc=4096:4096"]
+log_driver = "k8s-file"
+[engine]
+cgroup_manager = "cgroupfs"
+events_logger = "file"
+runtime = "runc"
+[network]
+network_config_dir = "/run/networks"
+"""
+# Arguments: the scratch directory, then the command. The shell stays as PID 1, which reaps conmon.
+ENTER = """
+set -e
+scratch=$1; shift
+mount -t tmpfs tmpfs /run; mount -t tmpfs tmpfs /dev/shm; mount --bind "$scratch/lib" /var/lib
+ip link set lo up
+podman load --quiet --input "$scratch/image.tar"
+"$@" || exit
+"""
+
+
+def main() -> None:
+    if os.geteuid() or not all(map(shutil.which, PROGRAMS)):
+        sys.exit(__doc__)
+    with tempfile.TemporaryDirectory(prefix="dfs-container-") as name:
+        scratch = Path(name)
+        image.build(scratch / "image.tar", name="localhost/dfs:latest", transport="docker-archive")
+        (scratch / "lib").mkdir()
+        (scratch / "containers.conf").write_text(CONTAINERS_CONF)
+        (scratch / "storage.conf").write_text(
+            f'[storage]\ndriver = "overlay"\ngraphroot = "{scratch}/storage"\nrunroot = "/run/containers"\n'
+        )
+        environment = {
+            "PATH": os.environ["PATH"],  # nothing else, so that no variable selects another engine or a proxy
+            "HOME": name,
+            "CONTAINERS_CONF": f"{scratch}/containers.conf",
+            "CONTAINERS_STORAGE_CONF": f"{scratch}/storage.conf",
+        }
+        unshare = ["unshare", "--mount", "--net", "--pid", "--kill-child", "--mount-proc"]
+        scenarios = Path(__file__).with_name("scenarios.py")
+        pytest = [sys.executable, "-m", "pytest", "-v", f"--basetemp={scratch}/tests", scenarios, *sys.argv[1:]]
+        command = [*unshare, "sh", "-c", ENTER, "sh", scratch, *pytest]
+        sys.exit(subprocess.run(command, env=environment, check=False).returncode)
+
+
+if __name__ == "__main__":
+    main()
