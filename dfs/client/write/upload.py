@@ -405,11 +405,12 @@ class Upload(Caller):
             if parents:
                 return
             raise
+        name = "the file" if path.startswith(paths.INODE_MARK) else repr(path)
         for quota in reply.entries:
             if 0 < quota.stored_size < quota.stored_size_used + growth:
                 raise errors.QuotaExceeded(
                     f"the quota of {quota.path!r} is {quota.stored_size} bytes including replicas; "
-                    f"{quota.stored_size_used} are used, and {path!r} needs at least {growth} more. Remove some files, "
+                    f"{quota.stored_size_used} are used, and {name} needs at least {growth} more. Remove some files, "
                     f"or have the quota raised: dfs quota set --bytes SIZE {shell_quote(quota.path)}",
                     directory=quota.path,
                 )

@@ -70,7 +70,7 @@ def test_a_retry_uploads_nothing_while_the_quota_has_no_room(here, monkeypatch, 
         here.ask(k.Fsync(handle))
     with monkeypatch.context() as patch:
         patch.setattr(Upload, "store_part", None)
-        with pytest.raises(errors.QuotaExceeded):
+        with pytest.raises(errors.QuotaExceeded, match="and the file needs at least"):
             here.ask(k.Fsync(handle))
     here.client.quotas.set(f"/full-{flags}", stored_size=len(data) * here.client.stat(f"/full-{flags}/f").replication)
     here.close(handle)
