@@ -291,7 +291,8 @@ def handle_of(path: Path) -> str:
 def is_copy(directory: Path, *, fsync: bool) -> bool:
     """Return whether the journal files are copies, by comparing their file handles with those in segments.json.
 
-    Without `fsync`, segments.json may lack the newest segments.
+    Without `fsync`, segments.json may lack the newest segments. A segment for which no handle was available counts as
+    an original.
     """
     infos = read_segment_info(directory)
     paths = sorted(directory.glob(SEGMENT_GLOB), key=str) if directory.exists() else []
@@ -300,7 +301,7 @@ def is_copy(directory: Path, *, fsync: bool) -> bool:
         info = infos.get(int(path.stem))
         if info is None and not _has_segment_info(path):
             continue
-        verdict = info is None or info.handle != handle_of(path)
+        verdict = info is None or info.handle not in ("", handle_of(path))
         if fsync or not verdict:
             break
     return verdict

@@ -67,6 +67,19 @@ def test_moved_directory_is_not_a_copy(directory: Path) -> None:
     assert not is_copy(moved, fsync=True)
 
 
+def test_journal_from_before_handles_were_available_is_not_a_copy(
+    directory: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """An upgrade of the container runtime can make handles available."""
+    with monkeypatch.context() as container:
+        container.setattr("dfs.raft.storage.records.file_handle", lambda _: b"")
+        write(directory)
+    assert not is_copy(directory, fsync=True)
+    write(directory)
+    copy_back(directory)
+    assert is_copy(directory, fsync=True)
+
+
 def test_a_newer_segment_from_a_copy_is_recognised_beside_older_originals(directory: Path) -> None:
     write(directory, runs=2)
     newest = max(directory.glob("*.seg"))
