@@ -8,6 +8,7 @@ place. FUSE handles are ignored: they change with each mount, so an original wou
 from __future__ import annotations
 
 import ctypes
+import fcntl
 import os
 import struct
 from pathlib import Path
@@ -19,6 +20,8 @@ _AT_FDCWD = -100
 _SIZE_MAX = 128  # MAX_HANDLE_SZ
 _HEAD = struct.Struct("Ii")  # struct file_handle: handle_bytes, handle_type; then the handle
 _FUSE = 0x65735546  # FUSE_SUPER_MAGIC, compared with `f_type`, the first field of struct statfs
+_EXT4 = 0xEF53  # EXT4_SUPER_MAGIC
+_FS_IOC_GETVERSION = 0x80087601  # reads the inode generation; on x86-64 and arm64
 _STATFS_SIZE = 256  # bytes; more than struct statfs needs
 _libc = ctypes.CDLL(None, use_errno=True)
 
@@ -30,12 +33,29 @@ def file_handle(path: Path) -> bytes:
     ask = getattr(_libc, "name_to_handle_at", None)
     if ask is None or ask(_AT_FDCWD, os.fsencode(path), buffer, ctypes.byref(mount), 0):
         path.stat()  # raises if the file is missing, as opposed to handles being unsupported
-        return b""
-    facts = ctypes.create_string_buffer(_STATFS_SIZE)
-    if _libc.statfs(os.fsencode(path), facts) or ctypes.c_long.from_buffer(facts).value == _FUSE:
+        return _ext4_handle(path) if ask is not None and _file_system(path) == _EXT4 else b""
+    if _file_system(path) in (None, _FUSE):
         return b""
     size, _ = _HEAD.unpack_from(buffer)
     return bytes(buffer.raw[_HEAD.size : _HEAD.size + size])
+
+
+def _file_system(path: Path) -> int | None:
+    facts = ctypes.create_string_buffer(_STATFS_SIZE)
+    return None if _libc.statfs(os.fsencode(path), facts) else ctypes.c_long.from_buffer(facts).value
+
+
+def _ext4_handle(path: Path) -> bytes:
+    """Return the handle that ext4 would, or b"". Some container runtimes do not allow name_to_handle_at."""
+    try:
+        fd = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC)
+        try:
+            generation = fcntl.ioctl(fd, _FS_IOC_GETVERSION, bytes(8))[:4]
+            return struct.pack("I", os.fstat(fd).st_ino) + generation
+        finally:
+            os.close(fd)
+    except OSError:
+        return b""
 
 
 # The size of one write. A file system with large folios allocates one folio per write if it can, and a larger folio is

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shutil
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -38,3 +39,12 @@ def test_copy_that_replaces_a_deleted_file_has_a_different_handle(original: Path
 def test_missing_file_raises(tmp_path: Path) -> None:
     with pytest.raises(FileNotFoundError):
         file_handle(tmp_path / "missing")
+
+
+def test_handle_on_ext4_is_the_same_without_name_to_handle_at(original: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The default seccomp profile of containerd 1.6 fails the call with EPERM."""
+    if subprocess.check_output(["stat", "--file-system", "--format=%t", original]).strip() != b"ef53":
+        pytest.skip("the temporary directory is not on ext4")
+    expected = [file_handle(original), file_handle(original.parent)]
+    monkeypatch.setattr("dfs.system.file_handle._libc.name_to_handle_at", lambda *_: -1)
+    assert [file_handle(original), file_handle(original.parent)] == expected
