@@ -15,11 +15,11 @@ from dfs.client import DfsClient, DfsFile
 from dfs.client.batch_reads import ManyReader
 from dfs.client.calls.attributes import normalized_status
 from dfs.client.namespace import core_of
-from dfs.client.unpacking import PACKED_FILE_SIZE_MAX
-from dfs.errors import Conflict, LimitExceeded, NotADirectory
+from dfs.errors import Conflict, DfsError, LimitExceeded, NotADirectory
 from dfs.http.messages import Request, Response
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus, Kind
+from dfs.small_data import PACKED_FILE_SIZE_MAX
 from dfs.web.calls import Call
 from dfs.web.downloads import attachment_headers, read_pieces
 from dfs.web.sessions import Session
@@ -161,5 +161,5 @@ def _batches(entries: Iterable[FileStatus]) -> Iterator[list[FileStatus]]:
         yield batch
 
 
-def _changed(path: str) -> Conflict:
+def _changed(path: str) -> DfsError:
     return Conflict(f"{paths.shown(path)} was moved or replaced during the download").about(path)
