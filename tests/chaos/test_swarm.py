@@ -8,7 +8,7 @@ import pytest
 
 from tests.support.chaos import mounts
 from tests.support.swarm import seeds
-from tests.support.swarm.configuration import MEMBERSHIP, ROTATION, S3_FEATURES, draw
+from tests.support.swarm.configuration import INTERFACES, MEMBERSHIP, ROTATION, S3_FEATURES, draw
 from tests.support.swarm.history import EVENT
 
 SEEDS = (4, 9, 126)
@@ -31,6 +31,10 @@ def test_features_work_together(seed: int, tmp_path: Path) -> None:
 def test_seeds_cover_recovery_membership_and_rotation() -> None:
     events = {event for seed in SEEDS for event in draw(seed, can_mount=False).events}
     assert events >= {"restore", "import-export", *MEMBERSHIP, *ROTATION}
+
+
+def test_seeds_cover_all_interfaces() -> None:
+    assert {name for seed in SEEDS for name in draw(seed, can_mount=True).interfaces} == set(INTERFACES)
 
 
 def test_seeds_cover_the_s3_features() -> None:

@@ -18,6 +18,7 @@ import pytest
 
 from dfs.testing.cluster import WAIT_S, wait_until
 
+LISTEN = "127.0.0.1:0"
 CHROMIUM_FLAGS = (
     *("--headless", "--disable-gpu", "--disable-dev-shm-usage", "--no-first-run", "--no-proxy-server"),
     *("--disable-quic", "--disable-background-networking", "--disable-component-update", "--disable-sync"),
@@ -71,14 +72,14 @@ class Dashboard:
         return self.link.partition("#login=")[2]
 
 
-def new_code(cluster, listen="127.0.0.1:0"):
+def new_code(cluster, listen=LISTEN):
     return cluster.run_cli("web", "--link", "--listen", listen).stdout.decode().partition("#login=")[2].strip()
 
 
 @contextmanager
 def running_dashboard(cluster, *arguments):
     command = [sys.executable, "-P", "-m", "dfs", "--config", str(cluster.config_path), "web"]
-    command += ["--listen", "127.0.0.1:0", *arguments]
+    command += ["--listen", LISTEN, *arguments]
     environ = {**os.environ, "DFS_KEY_FILE": "", "DFS_SETTINGS": str(cluster.folder / "metadata.json")}
     log_path = cluster.folder / "web.log"
     with (

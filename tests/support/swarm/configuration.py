@@ -26,7 +26,7 @@ DURATION_S = 8.0
 AMPLE_QUOTA_SIZE = 1 << 30  # bytes that no run can reach
 
 MOUNTS = ("mount1", "mount2")
-INTERFACES = {"library": 0.7, "cli": 0.5, "s3": 0.5, "mount1": 0.8, "mount2": 0.7}  # with their probabilities
+INTERFACES = {"library": 0.7, "cli": 0.5, "s3": 0.5, "web": 0.4, "mount1": 0.8, "mount2": 0.7}  # probabilities
 FEATURES = ("quotas", "trash", "snapshots", "hard links", "appends", "locks", "acls", "compaction", "descriptors")
 S3_FEATURES = ("public reads", "expiry", "chosen credentials")
 MOUNT_OPTIONS = {
@@ -72,7 +72,7 @@ class Configuration(msgspec.Struct, frozen=True, kw_only=True):
     seed: int = 0
     interfaces: tuple[str, ...] = ("library",)
     mounts: dict[str, MountSetup] = {}
-    actors: tuple[Credential, ...] = ()  # for the library, the command line and S3
+    actors: tuple[Credential, ...] = ()  # for the library, the command line, S3 and the dashboard
     features: tuple[str, ...] = ()
     thresholds: dict[str, float] = {}
     delays: tuple[float, float] = (0.0, 0.0)  # the share of late replies, and their longest delay in seconds

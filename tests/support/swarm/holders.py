@@ -24,6 +24,7 @@ from dfs.net.parts import NewAttributes
 from tests.differential.mount_worker import data, digest
 from tests.support.swarm.actor import WAIT_S, expect
 from tests.support.swarm.configuration import ROOT
+from tests.support.swarm.console import Console
 from tests.support.swarm.history import Error
 from tests.support.swarm.interfaces import S3, Failure, Interface, Library, Mounted, lock, read_all, write_all
 
@@ -316,6 +317,21 @@ def etag(place: Place) -> Iterator[None]:
         _require(bool(re.match("412 ", str(failure))), f"a put with a lost ETag: {failure}")
     _equal(place.content("file"), LOST.upper())
     place.via.put_if_match(path, NEW, place.via.etag(path))
+
+
+@holder(Console)
+def share_link(place: Place) -> Iterator[None]:
+    """A link to a lost file never leads to the file that takes its name."""
+    path = f"{place.directory}/file"
+    yield
+    place.put("file", LOST)
+    link = place.via.share(path)
+    _equal(place.via.follow(link), LOST)
+    yield
+    yield
+    place.put("file", NEW)
+    _fails("a link to a lost file", partial(place.via.follow, link), Failure)
+    _equal(place.via.read("share link", path), NEW)
 
 
 # --- appenders and the open files of the library

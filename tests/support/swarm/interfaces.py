@@ -59,7 +59,7 @@ _MEANINGS = {  # the library's codes, errno names and S3's codes
 }
 
 
-def _meaning(code: str) -> Error:
+def meaning(code: str) -> Error:
     return next((error for error, codes in _MEANINGS.items() if code in codes.split()), Error.OTHER)
 
 
@@ -68,9 +68,9 @@ def as_failure(error: Failure | errors.DfsError | OSError) -> Failure:
     if isinstance(error, Failure):
         return error
     if isinstance(error, errors.DfsError):
-        return Failure(_meaning(error.code), f"{error.code}: {error}", had_no_effect=not error.may_have_happened)
+        return Failure(meaning(error.code), f"{error.code}: {error}", had_no_effect=not error.may_have_happened)
     code = errno.errorcode.get(error.errno or 0, repr(error))
-    return Failure(_meaning(code), code, had_no_effect=code == "EROFS")
+    return Failure(meaning(code), code, had_no_effect=code == "EROFS")
 
 
 class Interface:
@@ -78,19 +78,20 @@ class Interface:
 
     STYLES: ClassVar[dict[str, tuple[str, ...]]]
     has_close_to_open = True
+    rename_replaces = True
 
     def __init__(self, name: str, rights: Collection[str]) -> None:
         self.name, self.rights = name, frozenset(rights)
 
     def styles(self, call: str) -> tuple[str, ...]:
-        return self.STYLES.get(call, ())
+        return self.STYLES.get(call) or (self.styles("copy") if call == "copy from snapshot" else ())
 
     def commits(self, style: str) -> bool:
         """Return whether data is visible to all clients when a write in this style returns."""
         return True
 
 
-def _paused(names: Iterator[str], pause: Callable[[], None]) -> list[str]:
+def paused(names: Iterator[str], pause: Callable[[], None]) -> list[str]:
     found = []
     for name in names:
         if len(found) % PAUSE_EVERY == 1:
@@ -128,10 +129,10 @@ class Library(Interface):
 
     def list(self, style: str, path: str, pause: Callable[[], None]) -> list[str]:
         if style == "walk":
-            return _paused(
+            return paused(
                 (name.removeprefix(f"{ROOT}/{path}/") for name, _ in self.client.walk(f"{ROOT}/{path}")), pause
             )
-        return _paused((entry.path for entry in self.client.list(f"{ROOT}/{path}")), pause)
+        return paused((entry.path for entry in self.client.list(f"{ROOT}/{path}")), pause)
 
     def put(self, style: str, path: str, content: bytes, *, exists: bool) -> None:
         if style == "writer":
@@ -297,7 +298,7 @@ class S3(Interface):
         except (http.client.HTTPException, ConnectionError) as error:
             raise Failure(Error.OTHER, f"the connection broke: {error!r}") from None
         if status >= 300 or (method != "GET" and b"<Error>" in content):
-            error, text = _meaning(code), re.search(rb"<Message>(.*?)</Message>", content)
+            error, text = meaning(code), re.search(rb"<Message>(.*?)</Message>", content)
             message = f"{status} {code}: {text[1].decode() if text else ''}"
             raise Failure(error, message, had_no_effect=error in (Error.DENIED, Error.QUOTA, Error.MISSING))
         return content
@@ -334,7 +335,7 @@ class S3(Interface):
                 following = f"&marker={quote(page.findtext('{*}NextMarker') or found[-1][0], safe='')}"
 
     def list(self, style: str, path: str, pause: Callable[[], None]) -> list[str]:
-        return _paused((key for key, _ in self._objects(style, path)), pause)
+        return paused((key for key, _ in self._objects(style, path)), pause)
 
     def listed_size(self, path: str) -> int | None:
         bucket, key = path.split("/")
@@ -471,7 +472,7 @@ class Mounted(Interface):
                             entry.stat()
                     yield entry.name
 
-        return _paused(names(), pause)
+        return paused(names(), pause)
 
     def put(self, style: str, path: str, content: bytes, *, exists: bool) -> None:
         with self.opened(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, style) as fd:

@@ -39,6 +39,7 @@ from tests.support.chaos import faults
 from tests.support.chaos.mounts import Mount
 from tests.support.chaos.run import UnrestrictedRun
 from tests.support.frontends.s3 import running_gateway
+from tests.support.frontends.web import running_dashboard
 from tests.support.swarm import checks, expiry, history
 from tests.support.swarm import configuration as c
 from tests.support.swarm.checks import DAEMONS, Violation
@@ -138,7 +139,7 @@ def _populate(admin: DfsClient, configuration: c.Configuration, directory: Path)
 def _start_interfaces(
     stack: contextlib.ExitStack, cluster: ClusterUnderTest, configuration: c.Configuration, directory: Path
 ) -> tuple[list[Mount], Path]:
-    """Start the mounts and the gateway; return the mounts and the file that tells a worker about them."""
+    """Start the mounts, the gateway and the dashboard; return the mounts and the setup file of a worker."""
     mounts, url = [], ""
     for name, setup in configuration.mounts.items():
         key = key_file(directory, name) if setup.credential.is_key else None
@@ -157,10 +158,11 @@ def _start_interfaces(
         url, credentials = gateway.url, s3_credentials(KeyFile.load(key_file(directory, "all")))
         for number in range(c.ACTORS if expiry.FEATURE in configuration.features else 0):
             expiry.set_rules(S3("s3", c.ALL_RIGHTS, gateway, credentials), c.home_of(number))
+    web_url = stack.enter_context(running_dashboard(cluster)).url if "web" in configuration.interfaces else ""
     for mount in mounts:
         mount.wait_started(wait_s=WAIT_S)
     path = directory / "setup.json"
-    path.write_bytes(msgspec.json.encode(Setup(configuration, str(directory), str(cluster.config_path), url)))
+    path.write_bytes(msgspec.json.encode(Setup(configuration, str(directory), str(cluster.config_path), url, web_url)))
     return mounts, path
 
 

@@ -13,6 +13,7 @@ from typing import NamedTuple
 from dfs import acl
 from tests.support.swarm.actor import Actor, Descriptor, File, Skip, expect
 from tests.support.swarm.configuration import ACTORS, COUNTER, CROWD, GROUP, LOGS, ROOT, home_of
+from tests.support.swarm.console import Console
 from tests.support.swarm.history import Error, log_record
 from tests.support.swarm.interfaces import S3, Failure, Interface, Mounted, lock, read_all, write_all
 
@@ -72,6 +73,19 @@ def read_own(actor: Actor) -> None:
 def read_other(actor: Actor) -> None:
     guess = f"{home_of(actor.rng.randrange(ACTORS))}/a"
     read_path(actor, *actor.interface("read", "read"), actor.pick([guess, *actor.seen[-20:]]))
+
+
+@step(2)
+def read_archive(actor: Actor) -> None:
+    """Download a directory whose names do not change meanwhile: a snapshot, or the home unless its objects expire."""
+    via, style = actor.interface("read archive", "read list")
+    live = () if "expiry" in actor.configuration.features else actor.paths
+    path = actor.pick([path for path in actor.model.names if path in live or ".snapshot" in path])
+    directory, _, name = path.rpartition("/")
+    with actor.record("read", via, style, path, "read list") as operation:
+        operation.content = via.read_archive(directory).get(name)
+        if operation.content is None:
+            raise Failure(Error.MISSING, "the archive lacks the file")
 
 
 def list_directory(actor: Actor, via: Interface, style: str, path: str) -> None:
@@ -209,15 +223,15 @@ def change_crowd(actor: Actor) -> None:
 def rename(actor: Actor) -> None:
     source, target, (via, style) = actor.existing_path(), actor.pick(actor.paths), actor.interface("rename", "write")
     file = actor.model.names[source]
-    if actor.model.names.get(target) is file:
+    if actor.model.names.get(target) is file or (target in actor.model.names and not via.rename_replaces):
         raise Skip
     actor.prepare(via, source, target)
     with actor.change("rename", via, style, source, "write", names={source: None, target: file}):
         via.rename(style, source, target)
 
 
-def _copy(actor: Actor, source: str) -> None:
-    target, (via, style) = actor.free_path(), actor.interface("copy", "read append")
+def _copy(actor: Actor, call: str, source: str) -> None:
+    target, (via, style) = actor.free_path(), actor.interface(call, "read append")
     actor.prepare(via, source, target)
     file, content = actor.new_file(), actor.model.names[source].content
     contents = [(file, b""), (file, content)] if isinstance(via, Mounted) else [(file, content)]
@@ -227,7 +241,7 @@ def _copy(actor: Actor, source: str) -> None:
 
 @step(2)
 def copy(actor: Actor) -> None:
-    _copy(actor, actor.existing_path())
+    _copy(actor, "copy", actor.existing_path())
 
 
 @step(3, "hard links")
@@ -292,7 +306,7 @@ def read_snapshot(actor: Actor) -> None:
 
 @step(1, "snapshots")
 def copy_from_snapshot(actor: Actor) -> None:
-    _copy(actor, snapshot_path(actor))
+    _copy(actor, "copy from snapshot", snapshot_path(actor))
 
 
 @step(2, "snapshots")
@@ -305,8 +319,12 @@ def restore_file(actor: Actor) -> None:
         raise Skip
     actor.prepare(actor.admin, path)
     file = actor.new_file()
-    with actor.change("restore", actor.admin, "", saved, "", names={path: file}, contents=[(file, content)]):
-        actor.admin.client.snapshots.restore(f"{ROOT}/{home}", name, inner)
+    via = actor.pick([actor.admin, *(one for one in actor.interfaces if isinstance(one, Console) and one.is_operator)])
+    with actor.change("restore", via, "", saved, "", names={path: file}, contents=[(file, content)]):
+        if isinstance(via, Console):
+            via.restore(saved)
+        else:
+            via.client.snapshots.restore(f"{ROOT}/{home}", name, inner)
 
 
 # --- descriptors that stay open on a mount while other interfaces change their files

@@ -38,6 +38,7 @@ from tests.support.swarm.configuration import (
     Credential,
     home_of,
 )
+from tests.support.swarm.console import Console
 from tests.support.swarm.history import Error
 from tests.support.swarm.interfaces import S3, CommandLine, Failure, Interface, Library, Mounted, s3_credentials
 from tests.support.swarm.losses import Losses
@@ -57,6 +58,7 @@ class Setup(msgspec.Struct, frozen=True):
     directory: str
     config_path: str
     gateway_url: str = ""
+    dashboard_url: str = ""
 
 
 def key_file(directory: Path, holder: object) -> Path:
@@ -92,16 +94,19 @@ def _actor(setup: Setup, number: int) -> Iterator[tuple[Actor, Losses]]:
         first_key = shutil.copy(key, directory / f"first-key-{number}")
         history = stack.enter_context((directory / f"actor{number}.history").open("ab", buffering=0))
         s3 = S3("s3", credential.rights, Gateway(setup.gateway_url, None), credentials())
+        admin = Library("admin", ALL_RIGHTS, connect(config=setup.config_path))
         interfaces: list[Interface] = [
             Library("library", credential.rights, connect(**{option: file})),
             CommandLine(
                 "cli", credential.rights, [f"--{option.replace('_', '-')}", str(file)], directory / f"local{number}"
             ),
             s3,
+            Console(
+                "web", credential.rights, setup.dashboard_url, admin.client.access, key if credential.is_key else None
+            ),
             *(Mounted(name, mount, directory / name) for name, mount in configuration.mounts.items()),
         ]
         chosen = [one for one in interfaces if one.name in configuration.interfaces]
-        admin = Library("admin", ALL_RIGHTS, connect(config=setup.config_path))
         actor = Actor(number, configuration, chosen, admin, history)
         yield actor, Losses(actor, DfsFileSystem(setup.config_path, timeout_s=TIMEOUT_S), renew_key)
 
