@@ -10,6 +10,8 @@ import tempfile
 from collections.abc import Generator, Iterable, Iterator
 from typing import Final
 
+import msgspec
+
 from dfs import paths
 from dfs.client import DfsClient, DfsFile
 from dfs.client.batch_reads import ManyReader
@@ -20,13 +22,14 @@ from dfs.http.messages import Request, Response
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus, Kind
 from dfs.small_data import PACKED_FILE_SIZE_MAX
+from dfs.upload_names import UPLOADS
 from dfs.web.calls import Call
 from dfs.web.downloads import attachment_headers, read_pieces
 from dfs.web.sessions import Session
 from dfs.web.zip_format import Member, ZipEncoder, failure_trailer
 
 BATCH_SIZE: Final = 4 * 1024 * 1024  # bytes of small files that are read together
-CENTRAL_MEMORY_SIZE: Final = 4 * 1024 * 1024  # bytes of the central directory; a larger one goes to a temporary file
+SPOOL_MEMORY_SIZE: Final = 4 * 1024 * 1024  # bytes of a central directory or listing; more goes to a temporary file
 
 
 def download(call: Call) -> Response:
@@ -76,7 +79,7 @@ class _Archive:
         )
 
     def pieces(self) -> Generator[bytes, None, None]:
-        with tempfile.SpooledTemporaryFile(CENTRAL_MEMORY_SIZE) as central:
+        with tempfile.SpooledTemporaryFile(SPOOL_MEMORY_SIZE) as central:
             try:
                 yield from self._encode(ZipEncoder(central))
             except Exception:  # the server then closes the connection without the last chunk
@@ -85,23 +88,39 @@ class _Archive:
 
     def _encode(self, encoder: ZipEncoder) -> Iterator[bytes]:
         yield encoder.whole(self._member(self._root), b"")
-        file_count = 0
-        for batch in _batches(normalized_status(status, path) for path, status in self._client.walk(self._root.path)):
+        for batch in _batches(self._walk() if paths.split_snapshot(self._root.path) else self._walk_twice()):
             self._check_root()
             yield from self._encode_batch(encoder, batch)
-            file_count += sum(entry.kind is Kind.FILE for entry in batch)
-        # The listing has pages, and misses what is moved from a later page to an earlier one.
-        if file_count < min(self._root.file_count, self._check_root().file_count):
-            raise _changed(self._root.path)
+        self._check_root()
         yield from encoder.end()
 
-    def _check_root(self) -> FileStatus:
-        """Return the directory's status. `walk` ends silently if it is gone, and follows a link that replaces it."""
+    def _walk(self) -> Iterator[FileStatus]:
+        for path, status in self._client.walk(self._root.path):
+            if UPLOADS not in path.removeprefix(self._root.path).split("/"):
+                yield normalized_status(status, path)
+
+    def _walk_twice(self) -> Iterator[FileStatus]:
+        """Yield all entries, and then the new ones, because a listing misses what is moved to an earlier page."""
+        with tempfile.SpooledTemporaryFile(SPOOL_MEMORY_SIZE) as listed:
+            for entry in self._walk():
+                listed.write(msgspec.json.encode(entry.path.split("/")) + b"\n")
+                yield entry
+            listed.seek(0)
+            earlier = map(msgspec.json.decode, listed)  # both listings are sorted by their components
+            known = next(earlier, None)
+            for entry in self._walk():
+                components = entry.path.split("/")
+                while known is not None and known < components:
+                    known = next(earlier, None)
+                if known != components:
+                    yield entry
+
+    def _check_root(self) -> None:
+        """Raise if the directory is gone, where `walk` ends silently, or has become a link, which `walk` follows."""
         self._session.check_secret()
         status = resolved_status(self._client, self._root.path)
         if (status.path, status.inode) != (self._root.path, self._root.inode):
             raise _changed(self._root.path)
-        return status
 
     def _encode_batch(self, encoder: ZipEncoder, batch: list[FileStatus]) -> Iterator[bytes]:
         contents = self._reader.run(entry.path for entry in batch if _is_small(entry))
@@ -127,6 +146,8 @@ class _Archive:
     def _member(self, entry: FileStatus) -> Member:
         inner = entry.path.removeprefix(self._root.path).strip("/")
         name = "/".join(filter(None, (self._name, inner))) + ("/" if entry.kind is Kind.DIRECTORY else "")
+        if ".." in name.replace("\\", "/").split("/"):  # on Windows, this could lead out of the target directory
+            name = name.replace("\\", "%5C")
         return Member(paths.encode_name(name), entry.mode, entry.mtime_ms // 1000)
 
     def _open(self, path: str) -> DfsFile:

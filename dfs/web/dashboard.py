@@ -19,6 +19,7 @@ from dfs.errors import AuthenticationFailed, DfsError
 from dfs.http.auditing import DenialReporter, on_behalf_of
 from dfs.http.messages import BodyIncomplete, Continuation, Request, Response, ShareFull
 from dfs.log import get_logger
+from dfs.net.health_checks import LIVE_PATH
 from dfs.net.messages import DeniedRequest, KeyRights
 from dfs.s3.credentials import Choice
 from dfs.web import administration, archives, files, previews, shares, versions
@@ -112,7 +113,7 @@ class Dashboard:
 
     def probe(self, request: Request) -> Response | None:
         """Answer the liveness check for any Host, even if all threads are busy or the cluster is down."""
-        if request.path != "/-/live" or request.method not in ("GET", "HEAD"):
+        if request.path != LIVE_PATH or request.method not in ("GET", "HEAD"):
             return None
         return _secured(Response(200, {"Content-Type": "text/plain"}, b"ok\n"))
 

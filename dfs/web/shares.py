@@ -2,7 +2,7 @@
 
 Like an S3 presigned URL, a link is stored nowhere and acts as the access key that created it, so the masters enforce
 the key's rights. Like a login link, it is signed with a key that is derived from the cluster secret, so every dashboard
-can verify it. It names the inode as well as the path, so it never leads to another file that takes the name.
+can verify it. It also names the inode and the snapshot, so it never leads to another file that takes the path.
 """
 
 from __future__ import annotations
@@ -71,6 +71,7 @@ class Link(NamedTuple):
 
     path: str
     inode: int
+    snapshot: int  # the `created_ms` of the snapshot that contains the path, or 0; a later one has the same inodes
     key: str
     generation: int
     expires: int  # seconds since 1970
@@ -87,10 +88,10 @@ class Link(NamedTuple):
 
 def verify(query: dict[str, str], keys: KeySet, now_ms: int) -> tuple[Link, DerivedKeys]:
     """Return the link in a query, and the secret that signed it; raise `WebError` if it is invalid or has expired."""
-    path, inode, key, generation, expires = texts = [query.get(name, "") for name in Link._fields]
+    path, inode, snapshot, key, generation, expires = texts = [query.get(name, "") for name in Link._fields]
     for secret in (keys.for_access_keys if key else keys.for_nodes).values():
         if hmac.compare_digest(query.get("signature", "").encode(), _signature(texts, secret).encode()):
-            link = Link(path, int(inode), key, int(generation), int(expires))
+            link = Link(path, int(inode), int(snapshot), key, int(generation), int(expires))
             if now_ms >= link.expires * 1000:
                 message = f"It was valid until {datetime.fromtimestamp(link.expires, UTC):%Y-%m-%d %H:%M} UTC."
                 raise WebError(403, "link_expired", f"{message} {_ASK_AGAIN}").of_key(link.key_id)
@@ -131,7 +132,7 @@ class ShareLinks:
         expires_s = math.ceil(self._clock.wall_ms() / 1000) + lifetime_s
         if key and key.expires_ms:
             expires_s = min(expires_s, key.expires_ms // 1000)
-        link = Link(status.path, status.inode, session.key_id.hex(), key.generation if key else 0, expires_s)
+        link = Link(*self._identity(status), session.key_id.hex(), key.generation if key else 0, expires_s)
         log.info("share_link_created", user=session.name, path=link.path, expires=expires_s, peer=call.request.peer)
         origin = self._public or call.request.headers["origin"]
         return {"url": origin + link.target(session.secret), "expires_ms": expires_s * 1000}
@@ -156,13 +157,13 @@ class ShareLinks:
         """Errors get fixed texts, because those of the cluster name keys and servers."""
         try:
             session = self._session(self._key(link), secret)
-            status = _same(link, archives.resolved_status(session.client, link.path))
+            status = self._same(link, archives.resolved_status(session.client, link.path))
             if status.kind is Kind.DIRECTORY:
                 return archives.send_archive(request, session, status)
             file = session.client.open(link.path)
             try:
-                _same(link, file.status)
-            except errors.NotFound:
+                self._same(link, file.status)
+            except errors.DfsError:
                 file.close()
                 raise
             return send_file(request, session, file, paths.basename(link.path))
@@ -173,6 +174,18 @@ class ShareLinks:
         except errors.DfsError as error:
             log.warning("share_link_failed", path=link.path, code=error.code, reason=error.message)
             raise WebError(503, "unavailable", "The storage cluster cannot read it now. Try again later.") from None
+
+    def _identity(self, status: FileStatus) -> tuple[str, int, int]:
+        """Return the path, the inode and the snapshot of a link to an entry."""
+        directory, inner = paths.split_snapshot(status.path) or ("", ())
+        snapshots = self._node.snapshots.list(directory) if inner else ()
+        times_ms = (one.created_ms for one in snapshots if (one.directory, one.name) == (directory, inner[0]))
+        return status.path, status.inode, next(times_ms, 0)
+
+    def _same(self, link: Link, status: FileStatus) -> FileStatus:
+        if self._identity(status) != (link.path, link.inode, link.snapshot):
+            raise errors.NotFound(f"{paths.shown(link.path)} is no longer the shared entry")
+        return status
 
     def _key(self, link: Link) -> KeyRecord | None:
         if not link.key:
@@ -187,12 +200,6 @@ class ShareLinks:
         session = Session(ForwardingClient(self._node, key), key, math.inf, secret, self._ring)
         weakref.finalize(session, session.client.close)  # not before its last download ends
         return session
-
-
-def _same(link: Link, status: FileStatus) -> FileStatus:
-    if (status.path, status.inode) != (link.path, link.inode):
-        raise errors.NotFound(f"{paths.shown(link.path)} is no longer the shared entry")
-    return status
 
 
 def _invalid() -> WebError:

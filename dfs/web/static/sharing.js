@@ -4,33 +4,22 @@ import { post, tokenUrl } from "./api.js";
 import { contentDialog, formDialog } from "./dialogs.js";
 import { h } from "./dom.js";
 import { name, time } from "./format.js";
-import { button } from "./widgets.js";
+import { copyField } from "./widgets.js";
 
 const LIFETIMES = [["3600", "1 hour"], ["86400", "1 day"], ["604800", "7 days"]];
 const LOOPBACK = /^(localhost|127\.[\d.]+|\[::1\])$/;
 
 export const archiveUrl = (path) => tokenUrl("archive", { path });
 
-/** The clipboard API needs HTTPS or loopback; on other origins, copy the selection. */
-async function copy(input, status) {
-  input.select();
-  const isCopied = await (navigator.clipboard?.writeText(input.value) ?? Promise.reject()).then(() => true, () => document.execCommand("copy"));
-  status.textContent = isCopied ? "Copied." : "The link is selected; copy it with the keyboard.";
-}
-
 function showLink({ session }, entry, { url, expires_ms }) {
-  const input = h("input", { readonly: true, value: url, onclick: () => input.select() });
-  const status = h("p.note", { role: "status" }, `Expires ${time(expires_ms)}.`);
   const early = `To end it early, rename or delete the ${entry.type === "directory" ? "directory" : "file"}${session.is_operator ? "" : ", or have your access key rotated"}.`;
-  const copied = h("span.muted", { role: "status" });
   contentDialog({
     title: `Link to ${name(entry.name || entry.path)}`,
     content: [
-      h("div.field", h("label", "Share link", input), status),
-      LOOPBACK.test(new URL(url).hostname) && h("p.notice.warn", "This address works only on this computer. For other recipients, replace its host, or start the dashboard with ", h("code", "--url"), "."),
-      h("p.muted", early),
+      copyField("Share link", url),
+      LOOPBACK.test(new URL(url).hostname) && h("p.notice.warn", "This address works only on this computer. For other recipients, replace its host, or use ", h("code", "dfs serve --web-url"), " or ", h("code", "dfs web --url"), "."),
+      h("p.muted", `Expires ${time(expires_ms)}. ${early}`),
     ],
-    actions: [copied, button("Copy link", () => copy(input, copied), { class: "primary" })],
   });
 }
 

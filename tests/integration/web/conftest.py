@@ -10,7 +10,7 @@ import pytest
 
 from dfs.testing.cluster import ClusterUnderTest
 from dfs.web.links import LoginLinks
-from tests.support.frontends.web import Page, chromium, running_dashboard
+from tests.support.frontends.web import LISTEN, Page, Visitor, chromium, running_dashboard
 
 SETTINGS = {"heartbeat_interval": "200 ms", "dead_after": "3 s", "repair_after": "1 h", "fsync": "no"}
 _numbers = itertools.count()
@@ -56,6 +56,14 @@ def home(client):
 
 
 @pytest.fixture
+def operator(cluster, dashboard):
+    """An HTTP client, logged in as the operator."""
+    visitor = Visitor(dashboard.url)
+    assert visitor.log_in(code=LoginLinks(cluster.access, LISTEN).create()).status == 200
+    return visitor
+
+
+@pytest.fixture
 def any_page(browser, cluster, dashboard, folder):
     """The page in whichever session it has. Afterwards, check for script errors and requests to other origins."""
     cluster.up()  # an earlier test may have failed while a node was down
@@ -72,7 +80,7 @@ def any_page(browser, cluster, dashboard, folder):
 @pytest.fixture
 def page(any_page, cluster):
     """The page, logged in as the operator."""
-    any_page.log_in(code=LoginLinks(cluster.access, "127.0.0.1:0").create())
+    any_page.log_in(code=LoginLinks(cluster.access, LISTEN).create())
     return any_page
 
 

@@ -28,18 +28,6 @@ def contents(client, home):
     return {path.removeprefix(f"{home}/"): client.read_file(path)[1] for path in files}
 
 
-def act(page, name, action):
-    page.press(f"Actions for {name}")
-    page.press(action)
-
-
-def submit(page, action, **fields):
-    page.shows("dialog form")
-    for label, text in fields.items():
-        page.fill(label.replace("_", " "), text)
-    page.press(action)
-
-
 def lists(page, names, table="files"):
     wait_until(lambda: page.texts(f"#{table} .entry") == names, WAIT_S, f"the page lists {names[:3]}")
 
@@ -76,7 +64,7 @@ def test_delete_asks_first_and_says_where_each_entry_went(client, home, page):
     client.link(f"{home}/kept", f"{home}/linked")
     client.snapshots.create(f"{home}/held", "s")
     page.open(f"files?path={home}")
-    act(page, MARKUP, "Delete…")
+    page.act(MARKUP, "Delete…")
     page.shows("dialog", "stay in the trash for 3 d")
     page.browser.switch_to.active_element.send_keys("\n")  # the dialog starts on Cancel
     page.lacks("dialog")
@@ -106,7 +94,7 @@ def test_delete_asks_first_and_says_where_each_entry_went(client, home, page):
 def test_delete_does_not_take_a_directory_for_the_file_that_was_shown(client, home, page):
     store(client, home, {"a": b"1"})
     page.open(f"files?path={home}")
-    act(page, "a", "Delete…")
+    page.act("a", "Delete…")
     page.shows("dialog")
     client.delete(f"{home}/a")
     store(client, home, {"a/new": b"2"})
@@ -127,7 +115,7 @@ def test_delete_warns_if_the_trash_is_disabled(browser, tmp_path):
         client.touch("/ada/a")
         page = Page(browser, dashboard, tmp_path)
         page.log_in(key_file=key.to_text())
-        act(page, "a", "Delete…")
+        page.act("a", "Delete…")
         page.shows("dialog", "cannot be undone")
         page.press("Delete permanently")
         page.shows(".notice.good", "Deleted “a” permanently")
@@ -139,11 +127,11 @@ def test_delete_warns_if_the_trash_is_disabled(browser, tmp_path):
 def test_rename_and_move_never_replace(client, home, page):
     store(client, home, {"a.txt": b"a", "b.txt": b"b", "sub/b.txt": b"other"})
     page.open(f"files?path={home}")
-    act(page, "a.txt", "Rename…")
+    page.act("a.txt", "Rename…")
     for name, error in (("b.txt", "was not replaced"), ("sub/x", "slash"), ("..", "cannot be the name")):
-        submit(page, "Rename", New_name=name)
+        page.submit("Rename", New_name=name)
         page.shows("dialog .notice", error)
-    submit(page, "Rename", New_name=MARKUP)
+    page.submit("Rename", New_name=MARKUP)
     page.shows(".notice.good", f"Renamed “a.txt” to “{MARKUP}”")
     lists(page, [MARKUP, "b.txt", "sub"])
 
@@ -151,9 +139,9 @@ def test_rename_and_move_never_replace(client, home, page):
     page.toggle("Select b.txt")
     page.shows(".selection", "2 selected")
     page.press("Move…")
-    submit(page, "Move", Destination_directory="missing")
+    page.submit("Move", Destination_directory="missing")
     page.shows("dialog .notice", "does not exist")
-    submit(page, "Move", Destination_directory="sub")
+    page.submit("Move", Destination_directory="sub")
     page.shows(".notice.bad", "Could not move “b.txt”")
     assert contents(client, home) == {"b.txt": b"b", "sub/b.txt": b"other", f"sub/{MARKUP}": b"a"}
 
@@ -162,7 +150,7 @@ def test_key_with_write_works_by_keyboard_within_its_directory(client, home, pag
     store(client, home, {"a.txt": b"a"})
     page = page_with_key("read,list,write")
     page.press("New directory")
-    submit(page, "Create", Name="new")
+    page.submit("Create", Name="new")
     lists(page, ["a.txt", "new"])
     page.press("Actions for a.txt")
     page.shows(".menu")
@@ -172,12 +160,29 @@ def test_key_with_write_works_by_keyboard_within_its_directory(client, home, pag
     page.shows("dialog")
     page.browser.switch_to.active_element.send_keys("b\n")  # replaces the name, but not the extension
     lists(page, ["b.txt", "new"])
-    act(page, "b.txt", "Move…")
-    submit(page, "Move", Destination_directory="..")
+    page.act("b.txt", "Move…")
+    page.submit("Move", Destination_directory="..")
     page.shows("dialog .notice", "key")
-    submit(page, "Move", Destination_directory=f"{home}/new")
+    page.submit("Move", Destination_directory=f"{home}/new")
     lists(page, ["new"])
     assert contents(client, home) == {"new/b.txt": b"a"}
+
+
+def test_new_directory_and_restore_from_the_trash_need_their_rights(client, home, page, page_with_key):
+    page.open(f"files?path={home}")
+    page.press("New directory")
+    page.submit("Create", Name="new")
+    lists(page, ["new"])
+    client.delete(path := f"{home}/new", recursive=True)
+
+    page = page_with_key("read,list")
+    page.shows(".empty")
+    assert not {"Upload", "New directory"} & set(page.texts("button"))
+    page.open("trash")
+    page.shows("#trash", path)
+    assert "Restore" not in page.texts("button")
+    assert {error_of(page, "post", name, path=path) for name in ("directory", "restore")} == {"access_denied"}
+    assert not client.exists(path)
 
 
 def test_sort_covers_the_whole_directory(client, home, page):
@@ -258,8 +263,8 @@ def test_operator_restores_from_a_snapshot_and_keeps_the_current_state(client, h
     page.press(MARKUP)
     lists(page, ["a", "gone"])
     assert not {"Upload", "New directory"} & set(page.texts("button"))
-    act(page, "gone", "Restore…")
-    submit(page, "Restore")
+    page.act("gone", "Restore…")
+    page.submit("Restore")
     page.shows(".notice.good", f"Restored {home}/docs/gone")
     current = {"docs/a": b"new", "docs/added": b"new", "docs/gone": b"gone", "other": b"new"}
     assert contents(client, home) == current
@@ -284,8 +289,8 @@ def test_operator_pages_through_snapshots_and_restores_a_copy(client, home, page
     page.open(f"files?path={home}/a/.snapshot")
     lists(page, names[:0:-1], "versions")
     page.press("Next")
-    act(page, "000", "Restore a copy…")
-    submit(page, "Restore a copy")
+    page.act("000", "Restore a copy…")
+    page.submit("Restore a copy")
     page.shows(".notice.good", f"Restored a copy as {home}/a.")
     assert contents(client, home) == {"a": b"old"}
     for name in names:  # they would fill the first page of the operator's list of snapshots
@@ -295,7 +300,7 @@ def test_operator_pages_through_snapshots_and_restores_a_copy(client, home, page
 def test_error_is_shown_even_if_its_dialog_was_closed(client, home, page):
     store(client, home, {"a": b"a", "b": b"b"})
     page.open(f"files?path={home}")
-    act(page, "a", "Rename…")
+    page.act("a", "Rename…")
     page.fill("New name", "b")
     page.browser.execute_script(
         "arguments[0].requestSubmit(); arguments[0].parentNode.close()", page.find("dialog form")
@@ -309,21 +314,21 @@ def test_key_restores_only_a_copy(client, home, page_with_key):
     client.put(b"new", f"{home}/a.txt", overwrite=True)
     client.delete(f"{home}/deep", recursive=True)
     page = page_with_key("read,list,write")
-    act(page, "a.txt", "Versions in snapshots")
+    page.act("a.txt", "Versions in snapshots")
     page.press("monday")
     page.shows("pre", "old")
     page.press("Close")
     assert refusals(page, "monday") == {"Restore…": "Only the operator can restore in place"}
     assert error_of(page, "post", "versions/restore", path=f"{home}/.snapshot/monday/a.txt") == "access_denied"
-    act(page, "monday", "Restore a copy…")
-    submit(page, "Restore a copy")
+    page.act("monday", "Restore a copy…")
+    page.submit("Restore a copy")
     page.shows(".notice.good", "a (monday).txt")
-    act(page, "monday", "Restore a copy…")
-    submit(page, "Restore a copy", New_path=f"{home}/a.txt")
+    page.act("monday", "Restore a copy…")
+    page.submit("Restore a copy", New_path=f"{home}/a.txt")
     page.shows("dialog .notice", "was not replaced")
     page.open(f"files?path={home}/.snapshot/monday/deep")
-    act(page, "er", "Restore a copy…")
-    submit(page, "Restore a copy")
+    page.act("er", "Restore a copy…")
+    page.submit("Restore a copy")
     page.shows(".notice.good", "deep/er")
     assert contents(client, home) == {"a.txt": b"new", "a (monday).txt": b"old", "deep/er/b": b"b"}
     assert [snapshot.name for snapshot in client.snapshots.list(home)] == ["monday"]
@@ -344,7 +349,11 @@ def test_key_without_the_right_is_told_why_and_changes_nothing(client, home, pag
     page.open(f"files?path={home}/.snapshot/monday")
     page.shows(".banner")
     assert refusals(page, "a")["Restore a copy…"] == "Your key lacks the “read” right"
-    assert {error_of(page, "get", name, path=path) for name in ("preview", "image")} == {"access_denied"}
+    assert {
+        *(error_of(page, "get", name, path=path) for name in ("preview", "image", "file")),
+        error_of(page, "get", "archive", path=home),
+        error_of(page, "post", "share", path=path, lifetime_s=60),
+    } == {"access_denied"}
 
     page = page_with_key("read,list")
     assert {

@@ -10,7 +10,6 @@ import pytest
 from dfs.net.key_file import KeyFile
 from dfs.testing.cluster import wait_until
 from dfs.web import administration
-from dfs.web.links import LoginLinks
 from tests.support.frontends.web import WAIT_S, Visitor
 
 pytestmark = pytest.mark.timeout(300)  # the first test also starts the browser
@@ -18,24 +17,11 @@ pytestmark = pytest.mark.timeout(300)  # the first test also starts the browser
 MARKUP = "<img src=x onerror=document.title=1> &+%#?"
 
 
-@pytest.fixture(scope="module")
-def operator(cluster, dashboard):
-    made = Visitor(dashboard.url)
-    assert made.log_in(code=LoginLinks(cluster.access, "127.0.0.1:0").create()).status == 200
-    return made
-
-
 @pytest.fixture
 def odd(client, home):
     """A directory whose name has markup and characters that are special in URLs."""
     client.make_directory(path := f"{home}/{MARKUP}")
     return path
-
-
-def submit(page, button, **fields):
-    for label, text in fields.items():
-        page.fill(label.replace("_", " "), text)
-    page.press(button)
 
 
 def cancel_then_confirm(page, opener, action, is_unchanged):
@@ -60,9 +46,9 @@ def test_key_is_created_rotated_and_revoked(client, dashboard, page, odd):
     page.press("Create key")
     page.toggle("Read: download files")
     page.toggle("Write: change, rename and delete")
-    submit(page, "Create", Name="console", Directory=f"{odd}/new", Expires="soon")
+    page.submit("Create", Name="console", Directory=f"{odd}/new", Expires="soon")
     page.shows("dialog .notice", "'soon' is not an expiry time")
-    submit(page, "Create", Expires="2d")
+    page.submit("Create", Expires="2d")
     first = shown_credentials()
     page.press("Copy Secret access key")
     page.shows("dialog .note", "Copied")
@@ -100,9 +86,9 @@ def test_snapshot_is_created_opened_and_deleted(client, page, home, odd):
     page.fill("Filter by directory", f"{home}\n")
     page.shows(".empty", "There are no snapshots")
     page.press("Create snapshot")
-    submit(page, "Create", Directory=f"{odd}/missing", Name=MARKUP)
+    page.submit("Create", Directory=f"{odd}/missing", Name=MARKUP)
     page.shows("dialog .notice", "missing")
-    submit(page, "Create", Directory=odd)
+    page.submit("Create", Directory=odd)
     page.shows(".notice.good", f"Created the snapshot {MARKUP} of {odd}")
     client.delete(f"{odd}/kept")
     page.press(MARKUP)
@@ -120,13 +106,13 @@ def test_schedule_is_created_changed_and_removed(client, page, home, odd):
 
     page.open(f"snapshots?path={home}")
     page.press("Create schedule")
-    submit(page, "Save", Directory=odd, Hourly="100000")
+    page.submit("Save", Directory=odd, Hourly="100000")
     page.shows("dialog .notice", "1000")
-    submit(page, "Save", Hourly="24", Weekly="4")
+    page.submit("Save", Hourly="24", Weekly="4")
     page.shows("#schedules", "of 24")
     assert keeps() == {"hourly": 24, "weekly": 4}
     page.press(f"Edit the schedule of {odd}")
-    submit(page, "Save", Hourly="0", Daily="7", Weekly="2")
+    page.submit("Save", Hourly="0", Daily="7", Weekly="2")
     page.shows("dialog", "permanently delete all but its newest 2 weekly snapshots")
     page.press("Cancel")
     page.shows("dialog .notice", "not changed")
@@ -146,16 +132,16 @@ def test_quota_is_set_changed_and_removed(client, page, home, odd):
     client.put(b"x", f"{odd}/one")
     page.open(f"quotas?path={home}")
     page.press("Set quota")
-    submit(page, "Save", Directory=odd, Size_limit="lots")
+    page.submit("Save", Directory=odd, Size_limit="lots")
     page.shows("dialog .notice", "'lots' is not a size")
-    submit(page, "Save", Size_limit="1048577K")
+    page.submit("Save", Size_limit="1048577K")
     page.shows("#quotas", "of 1.0 GiB")
     page.press(f"Edit the quota of {odd}")
-    submit(page, "Save", Entry_limit="10")
+    page.submit("Save", Entry_limit="10")
     page.shows("#quotas", "1 of 10")
     assert limits() == [(1048577 * 1024, 10)], "an untouched limit is not rounded"
     page.press(f"Edit the quota of {odd}")
-    submit(page, "Save", Size_limit="")
+    page.submit("Save", Size_limit="")
     page.shows("#quotas", "no limit")
     cancel_then_confirm(page, f"Remove the quota of {odd}", "Remove", lambda: limits() == [(0, 10)])
     page.shows(".empty", "There are no quotas")
@@ -190,22 +176,22 @@ def test_key_with_all_rights_can_administer_nothing(client, page_with_key, home)
 def test_login_form_takes_s3_credentials_until_the_key_is_revoked(client, page, home):
     key = client.keys.key_file(client.keys.create("typed", home, "list")).key
     page.press("Log out")
-    submit(page, "Log in", Access_key_ID=key.id.hex().upper(), Secret_access_key="wrong")
+    page.submit("Log in", Access_key_ID=key.id.hex().upper(), Secret_access_key="wrong")
     page.shows("#login .notice", "wrong")
-    submit(page, "Log in", Secret_access_key=key.secret.hex())
+    page.submit("Log in", Secret_access_key=key.secret.hex())
     page.shows(".account", "typed")
     client.keys.revoke("typed")
     page.shows("#login .notice", "revoked")
 
 
 def test_charts_show_client_throughput_on_labelled_axes(client, page, home):
-    def peak():
+    def write_rate():
         client.put(bytes(100_000), f"{home}/f", overwrite=True)
-        return page.texts("#chart-read_rate footer span")[0]
+        return page.texts("#chart-read_rate .readings strong")[1]
 
     page.open("history")
     page.shows("#chart-read_rate", "Write")
-    wait_until(lambda: peak().endswith("iB/s"), WAIT_S, "the chart shows the writes")
+    wait_until(lambda: write_rate().endswith("iB/s"), WAIT_S, "the chart shows the writes")
     units = page.texts(".chart .unit")
     assert len(units) == len(page.texts(".chart")) > 1
     assert all(units)
@@ -280,7 +266,7 @@ def test_stale_page_cannot_revoke_a_newer_key_of_the_same_name(client, operator,
     old = client.keys.create("reused", home, "read")
     client.keys.revoke("reused")
     new = client.keys.create("reused", home, "read")
-    operator.send("POST", "/api/keys/revoke", name="reused", id=old.key_id.hex())
+    assert operator.send("POST", "/api/keys/revoke", name="reused", id=old.key_id.hex()).status == 404
     assert client.keys.get(new.key_id) == new
 
 

@@ -19,10 +19,10 @@ from dfs.local.ports import free_ports
 from dfs.net.messages import LIST_LIMIT_MAX
 from dfs.net.parts import NewAttributes
 from dfs.testing.cluster import wait_until
+from dfs.upload_names import UPLOADS
 from dfs.web import archives
-from dfs.web.links import LoginLinks
 from dfs.web.sessions import Sessions
-from dfs.web.shares import SHARE_LIFETIME_MAX_S, Link
+from dfs.web.shares import SHARE_LIFETIME_MAX_S
 from tests.support.frontends.archives import extract, readers_that_accept
 from tests.support.frontends.web import Visitor, running_dashboard
 
@@ -30,13 +30,6 @@ DATA = random.Random(0).randbytes(5 * 1024 * 1024 + 7)
 MTIME_S = 1_700_000_001  # odd, so a DOS time cannot hold it
 NO_EXTRA_ACCESS = pytest.mark.guarantee("The dashboard grants no extra access")
 COMPLETE = pytest.mark.guarantee("An archive is complete or unreadable")
-
-
-@pytest.fixture
-def operator(cluster, dashboard):
-    visitor = Visitor(dashboard.url)
-    assert visitor.log_in(code=LoginLinks(cluster.access, "127.0.0.1:0").create()).status == 200
-    return visitor
 
 
 @pytest.fixture
@@ -74,10 +67,6 @@ def refusal(url):
 def files_in(archive):
     with zipfile.ZipFile(io.BytesIO(archive)) as opened:
         return {name.partition("/")[2]: opened.read(name) for name in opened.namelist() if not name.endswith("/")}
-
-
-def expired_url(cluster, dashboard, path):
-    return dashboard.url + Link(path, 1, "", 0, MTIME_S).target(cluster.access.load_key().ring.refresh().current)
 
 
 INVALID, REVOKED = (403, "This link is not valid"), (403, "This link has been revoked")
@@ -183,6 +172,18 @@ def test_link_never_leads_to_another_entry_at_its_path(client, home, operator, i
     client.delete(path, recursive=True)
     client.undelete(path)
     assert fetch(url).status == 200
+
+
+@NO_EXTRA_ACCESS
+def test_link_never_leads_to_a_later_snapshot_of_the_same_name(client, home, operator, user):
+    client.put(b"shared", f"{home}/f")
+    client.snapshots.create(home, "s")
+    urls = [share(operator, f"{home}/.snapshot/s"), share(user("read"), f"{home}/.snapshot/s/f")]
+    assert files_in(fetch(urls[0]).body) == {"f": fetch(urls[1]).body} == {"f": b"shared"}
+    client.snapshots.remove(home, "s")
+    client.append(b" and private", f"{home}/f")
+    client.snapshots.create(home, "s")
+    assert [refusal(url) for url in urls] == [GONE, GONE]
 
 
 def test_links_work_on_a_dashboard_that_starts_later(cluster, client, home, operator, user):
@@ -294,12 +295,22 @@ def test_archive_fails_if_a_listed_file_is_no_longer_there(client, home, tmp_pat
 
 
 @COMPLETE
-def test_archive_fails_if_a_move_hides_a_file_from_the_listing(client, home):
-    client.put_many({f"{home}/m{number:04}": b"" for number in range(LIST_LIMIT_MAX + 1)})
+def test_archive_has_a_file_that_moves_to_an_earlier_page_of_the_listing(client, home):
+    kept = ["c/d", "c-d", "c\nd", "é", *(f"m{number:04}" for number in range(LIST_LIMIT_MAX))]
+    client.put_many({f"{home}/{name}": b"" for name in (*kept, "x/moved", "y")}, parents=True)
     pieces, rest = paused_archive(client, home)
-    client.rename(f"{home}/m{LIST_LIMIT_MAX}", f"{home}/b")
-    with pytest.raises(Conflict):
-        pieces.extend(rest)
+    client.rename(f"{home}/x", f"{home}/b")
+    client.rename(f"{home}/y", f"{home}/z")
+    client.touch(f"{home}/new")
+    with zipfile.ZipFile(io.BytesIO(b"".join((*pieces, *rest)))) as opened:
+        names = [name.partition("/")[2] for name in opened.namelist()]
+    assert sorted(names) == sorted([*kept, "", "a", "b/", "b/moved", "c/", "new", "z"])
+
+
+def test_archive_omits_unfinished_uploads_and_cannot_escape_on_windows(client, home, operator):
+    names = (f"{UPLOADS}/id/00001", f"sub/{UPLOADS}/id/00001", "..\\..\\x", "a\\b")
+    client.put_many({f"{home}/{name}": b"" for name in names}, parents=True)
+    assert set(files_in(operator.get("archive", path=home).body)) == {"..%5C..%5Cx", "a\\b"}
 
 
 def test_archive_streams_a_file_that_has_grown_since_the_listing(client, home):
@@ -308,3 +319,31 @@ def test_archive_streams_a_file_that_has_grown_since_the_listing(client, home):
     pieces, rest = paused_archive(client, home)
     client.append(DATA, f"{home}/b")
     assert files_in(b"".join((*pieces, *rest))) == {"a": DATA, "b": b"small" + DATA, "c": b"small" + DATA}
+
+
+# --- in Chromium
+
+
+@pytest.mark.parametrize("rights", ["", "read,list"], ids=["operator", "key"])
+def test_page_downloads_a_directory_and_shares_a_file(client, home, page, page_with_key, rights):
+    client.put_many({f"{home}/dir/inner": b"inner", f"{home}/a.html": b"<script>alert(1)</script>"}, parents=True)
+    page = page_with_key(rights) if rights else page
+    page.open(f"files?path={home}")
+    page.act("dir", "Download archive")
+    assert files_in(page.downloaded("dir.zip")) == {"inner": b"inner"}
+
+    page.act("a.html", "Share…")
+    page.choose("Expires after", "7 days")
+    page.submit("Create link")
+    url = page.find("dialog .copy input").get_property("value")
+    assert int(dict(parse_qsl(url))["expires"]) > client.stat(home).mtime_ms // 1000 + 6 * 24 * 3600
+    page.press("Copy Share link")
+    page.shows("dialog [role=status]", "Copied.")
+    page.press("Close")
+    page.press("Log out")
+    page.shows("#login")
+    page.browser.get(url)
+    assert page.downloaded("a.html") == b"<script>alert(1)</script>"
+    client.delete(f"{home}/a.html")
+    page.browser.get(url)
+    page.shows("h1", GONE[1])

@@ -184,6 +184,18 @@ class Page:
 
         self._type("input, textarea", label, Keys.CONTROL, "a", Keys.NULL, Keys.DELETE, text)
 
+    def submit(self, button, **fields):
+        """Fill in the form of a dialog or of the login. An underscore stands for a space in a label."""
+        self.shows("dialog[open] form, #login")
+        for label, text in fields.items():
+            self.fill(label.replace("_", " "), text)
+        self.press(button)
+
+    def act(self, name, action):
+        """Choose an action from the menu of a row."""
+        self.press(f"Actions for {name}")
+        self.press(action)
+
     def choose(self, label, option):
         """Select an option by typing its text."""
         self._type("select", label, option)
