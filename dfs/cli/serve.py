@@ -97,7 +97,10 @@ def serve_command(
         s3_listen, web_listen = _bindable({"--s3-listen": s3_listen, "--web-listen": web_listen}, is_tls=is_tls)
         endpoint = browser_origin(s3_listen, None, is_tls=is_tls, wildcard_host="localhost")
         origin = browser_origin(web_listen, options["url"], is_tls=is_tls, wildcard_host="localhost")
-        DashboardAddress(web_listen, origin).save(config.run_dir)
+        try:
+            DashboardAddress(web_listen, origin).save(config.run_dir)
+        except OSError as error:  # a full disk must not prevent reads
+            _log.warning("dashboard_address_not_saved", why=error.strerror, action="give `dfs web --link` --listen")
         stack.callback((config.run_dir / FILE).unlink, missing_ok=True)
 
         def announce(client: DfsClient) -> None:

@@ -11,10 +11,11 @@ from __future__ import annotations
 import socket
 from collections.abc import Collection, Iterator, Mapping
 from functools import cache
-from itertools import cycle
+from itertools import cycle, islice
 from types import MappingProxyType
 from typing import Final
 
+from dfs.clock import random_fraction
 from dfs.config import is_loopback, split_address
 from dfs.errors import DfsError
 from dfs.formatting import count_text
@@ -26,9 +27,9 @@ BLOCK_SIZE = 400  # ports per process: about thirty clusters before a port is re
 PORT_PREFIXES = (*range(84, 100), *range(20, 84))  # prefixes of four-digit ports, so that sed can swap one for another
 
 
-def free_ports(count: int) -> list[int]:
-    """Return `count` distinct unused loopback ports from this process's reserved block."""
-    ports = _port_cycle()
+def free_ports(count: int, *, is_random: bool = False) -> list[int]:
+    """Return `count` distinct unused loopback ports from this process's reserved block, or from a random new one."""
+    ports = _port_cycle(int(random_fraction() * len(PORTS)) if is_random else 0)
     chosen: list[int] = []
     for port in (next(ports) for _ in range(BLOCK_SIZE)):
         if _is_free(port):
@@ -61,10 +62,12 @@ def reserve_ports(addresses: Collection[str]) -> bool:
 
 
 @cache
-def _port_cycle() -> Iterator[int]:
-    for first in PORTS[::BLOCK_SIZE]:
+def _port_cycle(start: int) -> Iterator[int]:
+    """Reserve the first available block from the index `start` in `PORTS` on, and return its ports."""
+    blocks, (block, offset) = PORTS[::BLOCK_SIZE], divmod(start, BLOCK_SIZE)
+    for first in (*blocks[block:], *blocks[:block]):
         if _reserve_block(first):
-            return cycle(range(first, first + BLOCK_SIZE))
+            return islice(cycle(range(first, first + BLOCK_SIZE)), offset, None)
     raise DfsError(f"too many local clusters are running: all {len(PORTS) // BLOCK_SIZE} port blocks are in use")
 
 

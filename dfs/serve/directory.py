@@ -128,8 +128,10 @@ def _prepare(config: ClusterConfig, *, accepts_copy: bool) -> Machine:
             "(docs/guide/serve.md)"
         )
     _check_files(machine, is_restored=bool(copies))
-    _prepare_secret(config.secret_file, may_create=machine.is_alone)
+    _prepare_secret(machine)
     if machine.is_alone:
+        if copies:
+            log.warning("copy_accepted", action="revoke again any access key that was revoked after the copy was made")
         machine = Machine(_with_free_ports(config, is_restored=bool(copies)), machine.nodes)
     for path in chunk_copies:
         (path / identity.MOVED_FILE).touch()
@@ -148,12 +150,15 @@ def _refuse_running_node(directory: Path) -> None:
 
 
 def _with_free_ports(config: ClusterConfig, *, is_restored: bool) -> ClusterConfig:
-    """Replace the ports if one is taken. A copy always gets new ones, so that it never talks to its original."""
+    """Replace the ports if one is taken. A copy always gets new ones.
+
+    All copies share the secret, so only random ports keep a client of a stopped copy from reaching another.
+    """
     addresses = internal_addresses(config)
     if reserve_ports(addresses) and not is_restored:
         return config
     old = {split_address(address)[1] for address in addresses}
-    ports = [port for port in free_ports(2 * len(addresses)) if port not in old]
+    ports = [port for port in free_ports(2 * len(addresses), is_random=True) if port not in old]
     new = {address: f"{address.rpartition(':')[0]}:{port}" for address, port in zip(addresses, ports, strict=False)}
     text = with_addresses(decode_text(config.source.read_bytes()), new)
     publish_file(config.source, text.encode(), Sync.FULL, mode=stat.S_IMODE(config.source.stat().st_mode))
@@ -161,11 +166,18 @@ def _with_free_ports(config: ClusterConfig, *, is_restored: bool) -> ClusterConf
     return load_config(config.source)
 
 
-def _prepare_secret(path: Path, *, may_create: bool) -> None:
-    """Create the secret if need be, and make it private again after a restore or a volume's `fsGroup`."""
+def _prepare_secret(machine: Machine) -> None:
+    """Create the secret of a new cluster, or make it private again after a restore or a volume's `fsGroup`."""
+    path = machine.config.secret_file
     if not path.exists():
-        if not may_create:
+        if not machine.is_alone:
             raise ConfigError(f"the secret file {path} does not exist; copy it from another machine of the cluster")
+        if any(it.exists() and any(it.iterdir()) for it in (*machine.master_directories, *machine.chunk_directories)):
+            raise ConfigError(
+                f"the secret file {path} does not exist; restore it. If it is lost, create another with "
+                f"`head -c 32 /dev/urandom | base64 >{shell_quote(str(path))}`. No data depends on it, but each "
+                "generated access key then needs `dfs key rotate`"
+            )
         make_secret(path)
         log.info("secret_created", file=path)
     status = path.stat()

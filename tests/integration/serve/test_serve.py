@@ -14,7 +14,7 @@ import pytest
 from botocore.credentials import Credentials
 
 from dfs.local.process import ProcessIdentity
-from dfs.testing.cluster import WAIT_S
+from dfs.testing.cluster import WAIT_S, wait_until
 from tests.support.frontends.s3 import error_code
 from tests.support.frontends.serve import CHOSEN, FREE_PORTS, running_serve
 
@@ -46,7 +46,7 @@ def put_across_sigterm(serve, target):
 def test_objects_survive_a_crashed_master_a_stop_and_a_restore(tmp_path):
     with running_serve(tmp_path / "data", "--bucket", "photos") as serve, serve.gateway.boto3(CHOSEN) as s3:
         assert "Only one copy of the data is kept" in serve.log
-        assert serve.gateway.send("GET", "/-/ready")[0] == 200
+        wait_until(lambda: serve.gateway.send("GET", "/-/ready")[0] == 200, WAIT_S, "the gateway is ready")
         s3.put_object(Bucket="photos", Key="before", Body=DATA)
 
         os.kill(serve.children["m1"], signal.SIGKILL)

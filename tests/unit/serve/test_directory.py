@@ -6,6 +6,8 @@ import os
 import shutil
 import socket
 import stat
+import subprocess
+import sys
 import tempfile
 from contextlib import contextmanager
 from pathlib import Path
@@ -14,6 +16,7 @@ import pytest
 
 from dfs.chunk.master_addresses import ADDRESS_FILE
 from dfs.chunk.storage.identity import claim
+from dfs.client import ClusterAccess
 from dfs.config import split_address
 from dfs.errors import ConfigError, Overloaded
 from dfs.local.cluster import node_addresses
@@ -109,6 +112,23 @@ def test_a_copy_is_accepted_once_with_new_ports_and_private_files(copy, has_lock
     assert restored.isdisjoint(addresses(start(copy.with_name("original"))))
     assert addresses(start(copy)) == restored
     assert [stat.S_IMODE((copy / name).stat().st_mode) for name in ("cluster.secret", "c1")] == [0o600, 0o700]
+
+
+def test_copies_of_one_backup_do_not_all_get_the_same_ports(copy):
+    """They share the secret, so a command for a stopped copy would change the one that runs."""
+    script = "import sys, pathlib, dfs.serve.directory as d\nwith d.opened(pathlib.Path(sys.argv[1])): pass"
+    copies = [shutil.copytree(copy, copy.with_name(name)) for name in "abc"]
+    for one in copies:
+        subprocess.run([sys.executable, "-c", script, one], check=True)
+    assert len({(one / "cluster.ini").read_bytes() for one in copies}) > 1
+
+
+def test_a_lost_secret_is_replaced_only_by_the_operator(tmp_path):
+    start(tmp_path).config.secret_file.unlink()
+    with pytest.raises(ConfigError, match="dfs key rotate") as refusal:
+        start(tmp_path)
+    subprocess.run(refusal.value.message.split("`")[1], shell=True, check=True)
+    assert ClusterAccess.from_config(start(tmp_path).config).load_key()
 
 
 def test_a_copy_of_a_grown_cluster_needs_the_option_once_and_keeps_its_ports(copy):
