@@ -80,8 +80,8 @@ def serve_command(
     on are those of `dfs s3` and `dfs web`.
     """
     from dfs.cli.cluster.local import chown_root
-    from dfs.local.dashboard_address import FILE, DashboardAddress
-    from dfs.s3.credentials import read_choices
+    from dfs.local.served import DASHBOARD_FILE, DashboardAddress
+    from dfs.s3.credentials import read_choices, refusals
     from dfs.serve import daemon
     from dfs.serve.directory import opened
 
@@ -91,9 +91,10 @@ def serve_command(
     os.umask(UMASK)
     log.configure("serve", "supervisor", "info", None)
     _check_buckets(buckets)
-    has_credentials, is_tls = bool(read_choices(options["credentials_file"], os.environ)), bool(options["certificate"])
+    choices, is_tls = read_choices(options["credentials_file"], os.environ), bool(options["certificate"])
     with opened(Path(directory).absolute(), accepts_copy=accept_copy) as machine, contextlib.ExitStack() as stack:
         config = machine.config
+        os.environ["DFS_SETTINGS"] = str(config.run_dir / "metadata.json")  # the user's may be for another cluster
         s3_listen, web_listen = _bindable({"--s3-listen": s3_listen, "--web-listen": web_listen}, is_tls=is_tls)
         endpoint = browser_origin(s3_listen, None, is_tls=is_tls, wildcard_host="localhost")
         origin = browser_origin(web_listen, options["url"], is_tls=is_tls, wildcard_host="localhost")
@@ -101,12 +102,13 @@ def serve_command(
             DashboardAddress(web_listen, origin).save(config.run_dir)
         except OSError as error:  # a full disk must not prevent reads
             _log.warning("dashboard_address_not_saved", why=error.strerror, action="give `dfs web --link` --listen")
-        stack.callback((config.run_dir / FILE).unlink, missing_ok=True)
+        stack.callback((config.run_dir / DASHBOARD_FILE).unlink, missing_ok=True)
 
         def announce(client: DfsClient) -> None:
             chown_root(client, os.geteuid(), os.getegid())
             link = login_link(client.access, web_listen, origin)
-            text = _summary(config, endpoint, origin, link, has_credentials=has_credentials)
+            text = [*_summary(config, endpoint, origin, link, has_credentials=bool(choices))]
+            text += (f"S3 credentials are refused, because {why}." for why in refusals(client, choices))
             click.echo("\n".join(map(output.escape_controls, text)), err=True)
 
         servers = {

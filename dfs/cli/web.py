@@ -20,7 +20,7 @@ from dfs.net.sockets import split_bind_address
 
 if TYPE_CHECKING:
     from dfs.client import ClusterAccess
-    from dfs.local.dashboard_address import DashboardAddress
+    from dfs.local.served import DashboardAddress
 
 
 @command("web")
@@ -92,8 +92,12 @@ def browser_origin(listen: str, url: str | None, *, is_tls: bool, wildcard_host:
 
 def _served_dashboard(cli: Cli) -> DashboardAddress | None:
     """Return the address of the dashboard that `dfs serve` runs for the cluster, unless --listen names one."""
-    from dfs.local.dashboard_address import DashboardAddress
+    from dfs.local.served import DashboardAddress, is_served
 
     is_default = click.get_current_context().get_parameter_source("listen") is ParameterSource.DEFAULT
     config = cli.client_config() if is_default else None
-    return None if config is None else DashboardAddress.load(config.run_dir)
+    if config is None or not is_served(config.run_dir):
+        return None
+    if (address := DashboardAddress.load(config.run_dir)) is None:
+        raise ConfigError("`dfs serve` is not running; start it, or give the --listen option of a running dashboard")
+    return address

@@ -16,6 +16,7 @@ from dfs.recovery.copies import MetadataCopy
 class Supervisor(Enum):
     SYSTEMD = auto()  # after `dfs install`
     UP = auto()  # `dfs up`, with all masters on this machine
+    SERVE = auto()  # `dfs serve`, possibly in a container
     OTHER = auto()
 
 
@@ -52,12 +53,16 @@ class CommandWriter:
     def stop(self, masters: Sequence[MasterConfig]) -> list[MachineCommand]:
         if self.supervisor is Supervisor.SYSTEMD:
             return [MachineCommand(self.host(it), f"systemctl stop dfs-master@{it.name}") for it in masters]
+        if self.supervisor is Supervisor.SERVE:
+            return self.on_each_machine(masters, "# stop `dfs serve`, or its container")
         return self._control(masters, "down", lambda name: f"# stop the process `dfs master --name {name}`")
 
     def start(self, masters: Sequence[MasterConfig]) -> list[MachineCommand]:
         """Under systemd, `dfs install` also enables the units of a new machine, and is harmless on the wrong one."""
         if self.supervisor is Supervisor.SYSTEMD:
             return self.on_each_machine(masters, f"{self.program} install")
+        if self.supervisor is Supervisor.SERVE:
+            return self.on_each_machine(masters, "# start `dfs serve`, or its container")
         return self._control(masters, "up", lambda name: f"{self.program} master --name {name} &")
 
     def _control(

@@ -8,7 +8,7 @@ from __future__ import annotations
 import hashlib
 import re
 import stat
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -145,7 +145,7 @@ def bind(node: DfsClient, root: str, choices: Sequence[Choice]) -> tuple[Credent
         if (status := key.status(now_ms)) == "active":
             log.info("credentials_loaded", source=choice.source, key=key.name, directory=key.root)
         else:
-            action = _remedy(choice, status)
+            action = _remedy(choice, key)
             log.warning("credentials_refused", source=choice.source, key=key.name, status=status, action=action)
         credentials.append(Credential(choice.access_key_id, choice.secret, key.key_id))
     return tuple(credentials)
@@ -198,9 +198,17 @@ def _own_key(node: DfsClient, root: str, choice: Choice) -> KeyRecord:
     return key
 
 
-def _remedy(choice: Choice, status: str) -> str:
-    if status != "revoked":
-        return "enable the key with `dfs key rotate`"
+def refusals(node: DfsClient, choices: Sequence[Choice]) -> Iterator[str]:
+    """Yield the reason and the remedy for each bound choice whose key is not active."""
+    for choice in choices:
+        key = find_key(node, choice)
+        if (status := key.status(node.keys.now_ms())) != "active":
+            yield f"the access key {key.name} is {status}; {_remedy(choice, key)}"
+
+
+def _remedy(choice: Choice, key: KeyRecord) -> str:
+    if key.state is not KeyState.REVOKED:
+        return f"enable the key with `dfs key rotate {key.name}`"
     if choice.key:
         return "remove the section, or put the ID of a new key in its brackets"
     return f"choose another {ID_VARIABLE}, or give this one to a new key with --credentials"

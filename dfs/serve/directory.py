@@ -19,6 +19,7 @@ from dfs.formatting import shell_quote
 from dfs.local.cluster import locked
 from dfs.local.new_cluster import SECRET_NAME
 from dfs.local.ports import free_ports, reserve_ports
+from dfs.local.served import USER_FILE
 from dfs.log import get_logger
 from dfs.master.admin.data_directory import RAFT_DIRECTORY
 from dfs.net.address_file import load_addresses
@@ -37,10 +38,7 @@ from dfs.serve.layout import (
 )
 from dfs.system.files import Sync, make_directory, opened_fd, publish_file
 
-USER_FILE: Final = "user"  # in run_dir: the user ID that was last found to have access to all files
-_NO_DATA: Final = frozenset(
-    {"lost+found", RUN_DIRECTORY, SECRET_NAME}
-)  # all that a directory may hold before it is used
+_NO_DATA: Final = frozenset({"lost+found", RUN_DIRECTORY, SECRET_NAME})  # all that a new directory may hold
 _MINIO: Final = ".minio.sys"
 
 log = get_logger(__name__)
@@ -60,6 +58,13 @@ class Machine:
     @property
     def master_directories(self) -> list[Path]:
         return [it.data_dir for it in self.config.masters if it.name in self.nodes]
+
+    @property
+    def has_metadata(self) -> bool:
+        return any((path / RAFT_DIRECTORY).exists() for path in self.master_directories)
+
+    def has_chunk_file(self, name: str) -> bool:
+        return any((path / name).exists() for path in self.chunk_directories)
 
     @property
     def is_alone(self) -> bool:
@@ -130,6 +135,7 @@ def _prepare(config: ClusterConfig, *, accepts_copy: bool) -> Machine:
     _check_files(machine, is_restored=bool(copies))
     _prepare_secret(machine)
     if machine.is_alone:
+        _refuse_missing_chunks(machine)
         if copies:
             log.warning("copy_accepted", action="revoke again any access key that was revoked after the copy was made")
         machine = Machine(_with_free_ports(config, is_restored=bool(copies)), machine.nodes)
@@ -147,6 +153,24 @@ def _refuse_running_node(directory: Path) -> None:
             raise ConfigError(
                 f"{directory} is in use by a running node; stop it first, with `dfs down` if `dfs up` started it"
             ) from None
+
+
+def _refuse_missing_chunks(machine: Machine) -> None:
+    """Do not replace the only chunk server by an empty one: its writes would be lost when the real disk returns."""
+    if not machine.chunk_directories or any(
+        map(machine.has_chunk_file, (identity.IDENTITY_FILE, identity.NEW_DISK_FILE))
+    ):
+        return
+    path = machine.chunk_directories[0]
+    marker = path / identity.NEW_DISK_FILE
+    if machine.has_metadata:
+        raise ConfigError(
+            f"{path} held the only copy of the data, but has no {identity.IDENTITY_FILE}; mount its disk or restore a "
+            f"backup. To continue without that data, run `mkdir -p {shell_quote(str(path))} && touch "
+            f"{shell_quote(str(marker))}`"
+        )
+    make_directory(path)
+    marker.touch()  # the first start may end after the master has created its directory
 
 
 def _with_free_ports(config: ClusterConfig, *, is_restored: bool) -> ClusterConfig:
@@ -172,7 +196,7 @@ def _prepare_secret(machine: Machine) -> None:
     if not path.exists():
         if not machine.is_alone:
             raise ConfigError(f"the secret file {path} does not exist; copy it from another machine of the cluster")
-        if any(it.exists() and any(it.iterdir()) for it in (*machine.master_directories, *machine.chunk_directories)):
+        if machine.has_metadata or machine.has_chunk_file(identity.IDENTITY_FILE):
             raise ConfigError(
                 f"the secret file {path} does not exist; restore it. If it is lost, create another with "
                 f"`head -c 32 /dev/urandom | base64 >{shell_quote(str(path))}`. No data depends on it, but each "

@@ -22,7 +22,7 @@ def public_origin(url: str) -> str:
     scheme, _, authority = url.lower().removesuffix("/").partition("://")
     if scheme not in _DEFAULT_PORTS or not _AUTHORITY.fullmatch(authority):
         raise ConfigError(
-            f"--url must be like https://dfs.example.com or http://HOST:PORT, without a path; got {url!r}"
+            f"the dashboard's URL must be like https://dfs.example.com or http://HOST:PORT, with no path; got {url!r}"
         )
     return f"{scheme}://{authority.removesuffix(_DEFAULT_PORTS[scheme])}"
 

@@ -75,6 +75,7 @@ def masters_config(cli: Cli) -> ClusterConfig:
 
 def command_writer(cli: Cli, config: ClusterConfig) -> CommandWriter:
     from dfs import config as configuration
+    from dfs.local.served import is_served
     from dfs.net.sockets import is_own_address
     from dfs.recovery.commands import CommandWriter, Supervisor
 
@@ -82,6 +83,8 @@ def command_writer(cli: Cli, config: ClusterConfig) -> CommandWriter:
     if config.source == configuration.SYSTEM_CONFIG:
         return CommandWriter(config.masters, local, Supervisor.SYSTEMD)
     supervisor = Supervisor.UP if len(local) == len(config.masters) else Supervisor.OTHER
+    if is_served(config.run_dir):
+        supervisor = Supervisor.SERVE
     program = "dfs" if cli.config is None else f"dfs --config {shell_quote(str(config.source))}"
     return CommandWriter(config.masters, local, supervisor, program)
 

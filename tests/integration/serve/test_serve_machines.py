@@ -133,15 +133,35 @@ def test_one_machine_grows_to_three_that_survive_the_loss_of_the_first(tmp_path)
         assert stored(connect(start("1", "--accept-copy", name="restored")), "new/") == OBJECTS
 
 
-def test_a_restore_without_the_chunk_server_starts_with_a_warning(tmp_path):
-    with running_serve(tmp_path / "data", "--bucket", "photos") as serve:
-        serve.wait_for("dfs is ready")
-        serve.stop()
-    shutil.copytree(tmp_path / "data", tmp_path / "copy", ignore=shutil.ignore_patterns("c1"))
-    with running_serve(tmp_path / "copy") as serve, serve.gateway.boto3(CHOSEN) as s3:
-        assert "cluster_degraded" in serve.log
+def test_a_missing_node_directory_is_refused_until_the_operator_recovers_it(tmp_path):
+    with running_serve(tmp_path / "data", "--bucket", "photos") as serve, serve.gateway.boto3(CHOSEN) as s3:
         store(s3)
+        assert serve.run_cli("admin", "backup").returncode == 0
+        serve.stop()
+
+    def refusal_without(node):
+        shutil.copytree(tmp_path / "data", tmp_path / node, ignore=shutil.ignore_patterns(node))
+        with running_serve(tmp_path / node) as refused:
+            assert refused.process.wait(WAIT_S) != 0
+            return refused
+
+    subprocess.run(refusal_without("c1").log.split("`")[-2], shell=True, check=True)
+    with running_serve(tmp_path / "c1") as serve, serve.gateway.boto3(CHOSEN) as s3:
+        store(s3, "new/")
+        assert stored(s3, "new/") == OBJECTS
+
+    refused = refusal_without("m1")
+    steps = refused.run_cli("admin", "recover").stdout
+    assert "# start `dfs serve`" in steps
+    assert refused.run_cli(*re.search(r"(?m)^ +dfs (admin restore .*)", steps)[1].split()).returncode == 0
+    with running_serve(tmp_path / "m1") as serve, serve.gateway.boto3(CHOSEN) as s3:
+        assert "`dfs key rotate s3-admin`" in serve.log.partition("dfs is ready")[2]
+        assert serve.run_cli("key", "rotate", "s3-admin").returncode == 0
+        headers = serve.gateway.signed_headers(CHOSEN, "GET", "/", b"")
+        wait_until(lambda: serve.gateway.send("GET", "/", b"", headers)[0] == 200, WAIT_S, "the key is enabled")
         assert stored(s3) == OBJECTS
+        serve.stop()
+    assert "`dfs serve` is not running" in serve.run_cli("web", "--link").stderr
 
 
 @pytest.mark.parametrize(
@@ -149,6 +169,7 @@ def test_a_restore_without_the_chunk_server_starts_with_a_warning(tmp_path):
     [
         (("--bucket", "No_Bucket"), "--bucket 'No_Bucket' is invalid"),
         (("--web-listen", "7480"), "--web-listen: "),
+        (("--web-url", "foo"), "URL must be like"),
         (("--cors", "no origin"), "dfs s3 exited with status"),
     ],
 )

@@ -247,6 +247,19 @@ def test_volume_is_restored_from_tar():
     stop()
 
 
+def test_lost_metadata_is_recovered_in_a_temporary_container():
+    start()
+    store(client())
+    shell("docker exec dfs dfs admin backup; docker rm --force dfs")
+    shell("docker run --rm --volume dfs-data:/data --entrypoint rm dfs -r /data/m1")
+    assert "dfs admin recover" in refusal("dfs-data")
+    recover = documented("back-up-and-restore", 2)
+    shell(recover.replace("admin recover", re.search(r"(?m)^ +dfs (admin restore .*)", shell(recover))[1]))
+    start()
+    shell("docker exec dfs dfs key rotate s3-admin")
+    assert contents(client()) == OBJECTS
+
+
 def test_bind_mount_of_another_user_is_refused_with_the_remedy(tmp_path):
     directory = tmp_path / "data"
     directory.mkdir()

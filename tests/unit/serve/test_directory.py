@@ -123,6 +123,16 @@ def test_copies_of_one_backup_do_not_all_get_the_same_ports(copy):
     assert len({(one / "cluster.ini").read_bytes() for one in copies}) > 1
 
 
+def test_an_empty_chunk_directory_is_refused_unless_the_first_start_was_interrupted(tmp_path):
+    with opened(tmp_path):
+        (tmp_path / "m1/raft").mkdir(parents=True)
+    start(tmp_path)
+    shutil.rmtree(tmp_path / "c1")
+    (tmp_path / "c1/lost+found").mkdir(parents=True)
+    with pytest.raises(ConfigError, match="mount its disk"):
+        start(tmp_path)
+
+
 def test_a_lost_secret_is_replaced_only_by_the_operator(tmp_path):
     start(tmp_path).config.secret_file.unlink()
     with pytest.raises(ConfigError, match="dfs key rotate") as refusal:
