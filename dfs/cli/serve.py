@@ -80,6 +80,7 @@ def serve_command(
     on are those of `dfs s3` and `dfs web`.
     """
     from dfs.cli.cluster.local import chown_root
+    from dfs.client.settings import ENVIRONMENT_KEY
     from dfs.local.served import DASHBOARD_FILE, DashboardAddress
     from dfs.s3.credentials import read_choices, refusals
     from dfs.serve import daemon
@@ -94,7 +95,7 @@ def serve_command(
     choices, is_tls = read_choices(options["credentials_file"], os.environ), bool(options["certificate"])
     with opened(Path(directory).absolute(), accepts_copy=accept_copy) as machine, contextlib.ExitStack() as stack:
         config = machine.config
-        os.environ["DFS_SETTINGS"] = str(config.run_dir / "metadata.json")  # the user's may be for another cluster
+        os.environ[ENVIRONMENT_KEY] = str(config.run_dir / "metadata.json")  # the user's may be for another cluster
         s3_listen, web_listen = _bindable({"--s3-listen": s3_listen, "--web-listen": web_listen}, is_tls=is_tls)
         endpoint = browser_origin(s3_listen, None, is_tls=is_tls, wildcard_host="localhost")
         origin = browser_origin(web_listen, options["url"], is_tls=is_tls, wildcard_host="localhost")

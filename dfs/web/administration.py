@@ -122,7 +122,7 @@ def set_schedule(call: Call) -> Json:
     current = snapshots.set_schedule(call.path)  # changes nothing
     lowered = [f"{keep} {one.period}" for one in current if (keep := keeps[one.period]) and keep < one.keep]
     if lowered and "confirmed" not in call.query:
-        message = f"the schedule will permanently delete all but its newest {' and '.join(lowered)} snapshots"
+        message = f"the schedule will permanently delete its older snapshots, and keep {' and '.join(lowered)}"
         raise WebError(409, "needs_confirmation", message)
     return _schedules_json(call.path, snapshots.set_schedule(call.path, **keeps))
 

@@ -96,11 +96,13 @@ function rename(state, entry) {
     fields: [{ name: "name", label: "New name", value: entry.name, required: true }],
     action: "Rename",
     async run(values) {
+      if (values.name === shown) return;
       const renamed = await post("rename", { path: entry.path, name: values.name });
       report(state, [`Renamed ${quoted(entry.name)} to ${quoted(renamed.name)}.`]);
     },
   });
   const input = document.activeElement;
+  const shown = input.value; // without line breaks, which the field removes
   const dot = entry.type === "directory" ? -1 : input.value.lastIndexOf(".");
   input.setSelectionRange(0, dot > 0 ? dot : input.value.length); // typing keeps the extension
   return closed;

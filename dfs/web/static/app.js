@@ -103,7 +103,7 @@ function page() {
   const health = state.cluster && (isStale ? "unknown" : state.cluster.status.health);
   const failure = errors.cluster ?? errors.session ?? (isClusterView && health === "unreachable" ? null : errors.data);
   const warning = failure?.message ?? (isStale && `the last sample of the cluster is ${duration(state.cluster.age_s)} old`);
-  const logOut = () => api.post("logout").catch(() => null).then(() => endSession(""));
+  const logOut = () => api.post("logout").catch(() => null).then(() => (history.replaceState(null, "", "/"), endSession("")));
   document.title = `${health && health !== "healthy" ? `(${health}) ` : ""}${view.title} · ${session.cluster}`;
   return [
     h("header.top",

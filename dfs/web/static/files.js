@@ -70,10 +70,10 @@ function entryLink(state, entry, label = entry.name) {
 }
 
 function fileRow(state, entry, isSelectable) {
-  const note = entry.type === "directory" ? count(entry.file_count, "file") : entry.type === "link" ? `→ ${name(entry.link)}` : entry.type === "file" ? count(entry.replication, "replica") : entry.type;
+  const note = entry.name === ".s3-uploads" ? "Unfinished S3 uploads" : entry.type === "directory" ? count(entry.file_count, "file") : entry.type === "link" ? `→ ${name(entry.link)}` : entry.type === "file" ? count(entry.replication, "replica") : entry.type;
   return h(`tr.${selected.has(entry.path) ? "selected" : ""}`,
     isSelectable && h("td.select", checkbox(`Select ${name(entry.name)}`, [entry])),
-    h("td.grow", entryLink(state, entry)), h("td.wide.muted", note), h("td.num.wide.muted", time(entry.mtime_ms)), h("td.num", size(entry.size)),
+    h("td.grow", entryLink(state, entry), h("span.muted.narrow", time(entry.mtime_ms))), h("td.wide.muted", note), h("td.num.wide.muted", time(entry.mtime_ms)), h("td.num", size(entry.size)),
     h("td.actions", menuButton(state, entry)));
 }
 
@@ -135,7 +135,7 @@ function directoryView(state) {
       may(state, "list") && [search("Jump to name", null, (text) => link("files", { path, after: justBefore(text) })),
         h("a.button", { href: link("files", { path: snapshotsOf(saved?.live ?? path) }), "aria-label": "Snapshots of this path" }, "Snapshots")],
       isWritable && uploadActions(state, path)),
-    saved ? snapshotBanner(state, saved) : uploads.render(),
+    saved ? snapshotBanner(state, saved) : uploads.render(may(state, "write")),
     h("section.card.listing", listing, h("footer",
       h("span.muted", data?.self.type === "directory" && `${count(data.self.file_count, "file")}, ${size(data.self.size)} in total. `, isWritable && h("span.wide", "Drop files or directories to upload them.")),
       data && pager(data, query.after && link("files", { path, ...order }), () => link("files", { path, ...order, ...data.next })))),
@@ -190,7 +190,7 @@ function trashRow(state, entry) {
   const run = () => post("restore", { path, trash_id }).then(
     () => report(state, [["Restored ", pathLink(parentOf(path), path)]]), (error) => report(state, [], [prose(error.message)]));
   const restore = button("Restore", run, { id: `restore-${trash_id}`, "aria-label": `Restore ${name(path)}` });
-  return [h("span.entry", icon(entry.type), h("span", wrapped(path))), h("span.muted", time(entry.deleted_ms)),
+  return [[h("span.entry", icon(entry.type), h("span", wrapped(path))), h("span.muted.narrow", time(entry.deleted_ms))], h("span.muted", time(entry.deleted_ms)),
     h("span.muted", `in ${duration(Math.max(0, entry.expires_ms - Date.now()) / 1000)}`), size(entry.size), may(state, "write") && restore];
 }
 

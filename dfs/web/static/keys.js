@@ -53,7 +53,7 @@ const rotate = (state, key) => destroy(state, {
 
 const revoke = (state, key) => destroy(state, {
   title: `Revoke ${name(key.name)}?`,
-  message: "Every client, S3 credential, session and share link of this key stops working. This cannot be undone. Its files are kept.",
+  message: "Every client, S3 credential, session and share link of this key stops working, including credentials that were chosen for a gateway. This cannot be undone. Its files are kept.",
   action: "Revoke",
   run: () => post("keys/revoke", { name: key.name, id: key.id }),
   done: () => `Revoked the access key ${name(key.name)}.`,

@@ -59,7 +59,7 @@ const unschedule = (state, { directory }) => destroy(state, {
 });
 
 const snapshotRow = (state) => (snapshot) => [
-  [h("a", { href: link("files", { path: join(snapshotsOf(snapshot.directory), snapshot.name) }) }, h("strong", name(snapshot.name))), h("p.note.narrow", wrapped(snapshot.directory))],
+  [h("a", { href: link("files", { path: join(snapshotsOf(snapshot.directory), snapshot.name) }) }, h("strong", name(snapshot.name))), h("p.note.narrow", wrapped(snapshot.directory), ` · ${time(snapshot.created_ms)}`)],
   directoryLink(snapshot.directory),
   h("span.muted", time(snapshot.created_ms)),
   number(snapshot.file_count),

@@ -65,7 +65,7 @@ async function send(upload) {
   if (!inState("waiting", "sending").length) redraw(true);
 }
 
-function row(upload) {
+function row(upload, mayReplace) {
   const again = (version) => () => (Object.assign(upload, { state: "waiting", version }), startNext());
   const skip = () => ((uploads = uploads.filter((other) => other !== upload)), redraw());
   const { file, sent, existing } = upload;
@@ -75,19 +75,19 @@ function row(upload) {
       sent < file.size && button("Cancel", () => upload.abort.abort())], // once all is sent, the commit cannot be stopped
     done: () => [`Stored, ${size(file.size)}`],
     failed: () => [prose(upload.message), file && button("Retry", again(0))],
-    exists: () => [`Already exists (${size(existing.size)}, ${time(existing.mtime_ms)}). Replacing it cannot be undone.`,
-      button("Skip", skip), button("Replace", again(existing.version), { class: "danger" })],
+    exists: () => [`Already exists (${size(existing.size)}, ${time(existing.mtime_ms)}). ${mayReplace ? "Replacing it cannot be undone." : "Your key lacks the “write” right to replace it."}`,
+      button("Skip", skip), mayReplace && button("Replace", again(existing.version), { class: "danger" })],
   }[upload.state]();
   // The ID keeps a focused button from being reused for another file.
   upload.id ??= `upload-${Math.random()}`;
   return h(`li.${upload.state}`, { id: upload.id }, h("div", h("strong", name(upload.path)), h("p", detail)), actions);
 }
 
-export function render() {
+export function render(mayReplace) {
   if (!uploads.length) return h("div", { hidden: true });
   const shown = ORDER.flatMap((state) => inState(state)).slice(0, ROWS_MAX);
   const action = inState("waiting", "sending").length ? button("Cancel all", () => clear(["waiting", "sending"])) : button("Clear", () => clear());
-  return h("div", card(`${inState("done").length} of ${count(uploads.length, "file")} uploaded`, action, h("ul", { id: "uploads" }, shown.map(row))));
+  return h("div", card(`${inState("done").length} of ${count(uploads.length, "file")} uploaded`, action, h("ul", { id: "uploads" }, shown.map((upload) => row(upload, mayReplace)))));
 }
 
 addEventListener("beforeunload", (event) => inState("waiting", "sending").length && event.preventDefault());

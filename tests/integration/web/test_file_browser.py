@@ -146,6 +146,25 @@ def test_rename_and_move_never_replace(client, home, page):
     assert contents(client, home) == {"b.txt": b"b", "sub/b.txt": b"other", f"sub/{MARKUP}": b"a"}
 
 
+def test_rename_without_an_edit_keeps_a_line_break(client, home, page):
+    store(client, home, files := {"new\nline": b"a"})
+    page.open(f"files?path={home}")
+    page.find("#files tbody .more").click()
+    page.press("Rename…")
+    page.submit("Rename")
+    page.lacks("dialog")
+    assert contents(client, home) == files
+
+
+def test_key_without_write_is_not_offered_to_replace_a_file(client, home, page_with_key, tmp_path):
+    store(client, home, {"a": b"old"})
+    (tmp_path / "a").write_bytes(b"new")
+    page = page_with_key("list,append")
+    page.find("#chooser").send_keys(str(tmp_path / "a"))
+    page.shows("#uploads", "lacks the “write” right")
+    assert page.texts("#uploads button") == ["Skip"]
+
+
 def test_key_with_write_works_by_keyboard_within_its_directory(client, home, page_with_key):
     store(client, home, {"a.txt": b"a"})
     page = page_with_key("read,list,write")

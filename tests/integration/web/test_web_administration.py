@@ -113,7 +113,7 @@ def test_schedule_is_created_changed_and_removed(client, page, home, odd):
     assert keeps() == {"hourly": 24, "weekly": 4}
     page.press(f"Edit the schedule of {odd}")
     page.submit("Save", Hourly="0", Daily="7", Weekly="2")
-    page.shows("dialog", "permanently delete all but its newest 2 weekly snapshots")
+    page.shows("dialog", "permanently delete its older snapshots, and keep 2 weekly")
     page.press("Cancel")
     page.shows("dialog .notice", "not changed")
     assert keeps() == {"hourly": 24, "weekly": 4}
