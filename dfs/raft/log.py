@@ -510,7 +510,7 @@ class RaftLog:
     def staleness_s(self) -> float | None:
         if not self.node.is_running or self.node.filter.origins.exclusion:
             return None
-        if self.node.is_solo and self.is_leader:
+        if self.node.is_solo and self.node.engine.is_leader_ready:
             return 0.0
         return self._age.staleness_s(boot_s(), self.node.engine.applied_index)
 
