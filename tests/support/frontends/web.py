@@ -43,7 +43,7 @@ class Visitor:
     url: str
     headers: dict = field(default_factory=dict)
 
-    def send(self, method, target, body=None, headers=None, **query):
+    def send(self, method, target, /, body=None, headers=None, **query):
         headers = {"Origin": self.url, **self.headers, **(headers or {})}
         with closing(http.client.HTTPConnection(self.url.partition("://")[2], timeout=60)) as connection:
             target += f"?{urlencode(query)}" if query else ""

@@ -13,6 +13,7 @@ from collections.abc import Iterator
 from tests.differential.mount_worker import data
 from tests.support.swarm.actor import Actor, Expiring, File, Skip, expect
 from tests.support.swarm.configuration import EXPIRING, ROOT, TAGGED
+from tests.support.swarm.console import Console
 from tests.support.swarm.history import ABSENT, Error
 from tests.support.swarm.interfaces import S3, Failure, Mounted
 from tests.support.swarm.patches import DAY_S
@@ -66,7 +67,8 @@ def _put(actor: Actor, path: str) -> None:
     if is_tagged:
         via, style = actor.writing_s3(), rng.choice(("expires=yes", "expires=yes", "expires=no", "other=yes"))
     else:
-        via = actor.pick([one for one in actor.interfaces if "write" in one.rights and not isinstance(one, Mounted)])
+        unable = Mounted | Console  # they need to know whether the file exists
+        via = actor.pick([one for one in actor.interfaces if "write" in one.rights and not isinstance(one, unable)])
         style = rng.choice([style for style in via.styles("put") if style != "sync"])
         via, style = rng.choice(((via, style), (via, style), (actor.admin, "old mtime")))
     effect = {"names": {path: file.id}, "contents": [(file.id, file.content)], "commits": (file.id,)}
