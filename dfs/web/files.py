@@ -5,17 +5,19 @@ from __future__ import annotations
 import itertools
 from collections import deque
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import BinaryIO, Final, cast
 
 from dfs import paths
 from dfs.client import DfsClient
+from dfs.client.namespace import core_of
 from dfs.documents import Json, fields, file_json, trash_entry_json
-from dfs.errors import AlreadyExists
+from dfs.errors import AlreadyExists, NotFound
+from dfs.feature_level import LEVEL_OBJECT_LINKS
 from dfs.http.messages import Response
-from dfs.net.parts import Kind
+from dfs.net.parts import FileStatus, Kind
 from dfs.web.calls import Call, Routes
-from dfs.web.downloads import send_file
+from dfs.web.downloads import PIECE_SIZE, send_file
 from dfs.web.errors import WebError, bad_request
 from dfs.web.sessions import Session
 from dfs.web.sorting import Order
@@ -91,8 +93,25 @@ def upload(call: Call) -> Json:
     if not call.request.has_length:
         raise WebError(411, "length_required", "an upload needs a Content-Length header")
     body = cast("BinaryIO", _BodyStream(call.session, call.request.body))
-    status = call.client.put(body, call.path, parents=True, version=call.number("version"))
-    return file_json(status, call.path)
+    if (version := call.number("version")) and core_of(call.client).has_feature_level(LEVEL_OBJECT_LINKS):
+        return file_json(_replace(call.client, call.path, version, body), call.path)
+    return file_json(call.client.put(body, call.path, parents=True, version=version), call.path)
+
+
+def _replace(client: DfsClient, path: str, version: int, body: BinaryIO) -> FileStatus:
+    """Replace a file as an object, because `put` with a version would also overwrite its other hard links."""
+    with suppress(NotFound):  # the commit reports the conflict
+        path = client.realpath(path)
+    writer = client.objects(paths.parent(path)).create(paths.basename(path), version=version)
+    try:
+        while piece := body.read(PIECE_SIZE):
+            writer.write(piece)
+        writer.close()
+        writer.commit()
+    finally:
+        writer.discard()
+    assert writer.status is not None, "the commit has succeeded"
+    return writer.status
 
 
 class _BodyStream:

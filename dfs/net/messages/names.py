@@ -346,7 +346,8 @@ class Copy(Mutation, frozen=True, array_like=True):
 class CommitFile(Mutation, frozen=True, array_like=True):
     """Create a file with these extents, or with `overwrite` replace one, atomically. Reply: StatReply.
 
-    With `version`, the file is updated in place for all its hard links. Without it, only `path` is replaced.
+    With `version`, the file is updated in place for all its hard links. Without it, or with `root_depth` from feature
+    level 4 on, only `path` is replaced.
     """
 
     path: str

@@ -501,6 +501,20 @@ def test_conditions_accept_the_listed_etag_of_a_file_under_record_append(s3, buc
     assert keys_in(s3, bucket) == []
 
 
+@pytest.mark.parametrize("is_multipart", [False, True])
+def test_conditional_put_leaves_other_hard_links_unchanged(s3, bucket, client, is_multipart):
+    target = {"Bucket": bucket, "Key": "k"}
+    etag = s3.put_object(**target, Body=b"old")["ETag"]
+    client.link(f"/s3/{bucket}/k", f"/s3/{bucket}/backup")
+    if is_multipart:
+        target["UploadId"] = s3.create_multipart_upload(**target)["UploadId"]
+        part = {"PartNumber": 1, "ETag": s3.upload_part(**target, PartNumber=1, Body=b"new")["ETag"]}
+        s3.complete_multipart_upload(**target, MultipartUpload={"Parts": [part]}, IfMatch=etag)
+    else:
+        s3.put_object(**target, Body=b"new", IfMatch=etag)
+    assert (read(s3, bucket, "k"), read(s3, bucket, "backup")) == (b"new", b"old")
+
+
 def test_undelete_of_a_directory_restores_its_deleted_objects(s3, bucket, client):
     for key in ("a/b/f", "g"):
         s3.put_object(Bucket=bucket, Key=key)

@@ -165,6 +165,16 @@ def test_key_without_write_is_not_offered_to_replace_a_file(client, home, page_w
     assert page.texts("#uploads button") == ["Skip"]
 
 
+@pytest.mark.parametrize("name", ["a", "link/a"])
+def test_replacing_a_file_leaves_its_other_hard_links_unchanged(client, home, operator, name):
+    version = client.put(b"old", f"{home}/a").version
+    client.link(f"{home}/a", f"{home}/backup")
+    client.symlink(".", f"{home}/link")
+    for content, status in ((b"new", 200), (b"stale", 409)):
+        assert operator.send("PUT", "/api/file", content, path=f"{home}/{name}", version=version).status == status
+    assert [client.read_file(f"{home}/{one}")[1] for one in ("a", "backup")] == [b"new", b"old"]
+
+
 def test_key_with_write_works_by_keyboard_within_its_directory(client, home, page_with_key):
     store(client, home, {"a.txt": b"a"})
     page = page_with_key("read,list,write")

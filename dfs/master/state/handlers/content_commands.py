@@ -28,6 +28,7 @@ from dfs.feature_level import (
     LEVEL_HOLES,
     LEVEL_ID_SKIPS,
     LEVEL_KEPT_RANGES,
+    LEVEL_OBJECT_LINKS,
     LEVEL_OBJECTS,
 )
 from dfs.ids import ID_SIZE, ChunkHandle, ServerId, allocated_ms, id_text
@@ -266,8 +267,8 @@ def resolve_file(
 ) -> ResolvedPath:
     """Resolve the path of a file to create or replace, checking the overwrite flag or the expected `version`.
 
-    With a version the file is updated in place, under all of its names. Without one only this name is replaced, so that
-    `put -f` does not overwrite the other hard links of a `cp -al` backup.
+    With a version the file is updated in place, under all of its names. Without one, or for an object, only this name
+    is replaced, so that `put -f` does not overwrite the other hard links of a `cp -al` backup.
 
     `is_costly` means that the command has reached its limit on hard link updates. The file's other names are then not
     resolved, so it cannot be updated in place. If it is replaced, the old name is kept like a deleted but open file,
@@ -291,9 +292,10 @@ def resolve_file(
     elif old is not None and not command.overwrite:
         raise AlreadyExists(error_texts.NEEDS_OVERWRITE(path=shown(path)))
     is_linked = bool(resolved.aliases) or (is_costly and old is not None and old.link_count > 1)
-    if is_linked and is_costly and version:
+    is_in_place = bool(version) and (root_depth is None or parts.level < LEVEL_OBJECT_LINKS)
+    if is_linked and is_costly and is_in_place:
         raise _too_many_links(path)
-    resolved.breaks_link = is_linked and not version and not is_detached(resolved.path)
+    resolved.breaks_link = is_linked and not is_in_place and not is_detached(resolved.path)
     return resolved
 
 

@@ -154,4 +154,5 @@ def _fills(attempt: Attempt, new: NewAttributes | None) -> bool:
     file = find(attempt.parts, attempt.path)
     if not isinstance(file, File) or (attempt.request.replication or attempt.parts.replication) != file.replication:
         return False
-    return _has_no_content(attempt, file) and _keeps_attributes(file, new)
+    breaks_link = file.link_count > 1 and getattr(attempt.request, "root_depth", None) is not None
+    return _has_no_content(attempt, file) and _keeps_attributes(file, new) and not breaks_link

@@ -223,6 +223,14 @@ def test_an_empty_file_can_be_filled_once_and_keeps_its_attributes(world: World)
     assert user.code(*fill, version=version) == "access_denied"
 
 
+def test_filling_an_empty_object_cannot_break_its_hard_link(world: World) -> None:
+    user = world.key("k", rights=APPEND)
+    version = user.do(m.CreateFile, "/data/f").version
+    world.admin.do(m.Link, "/data/f", "/data/g")
+    fill = m.CommitFile, "/data/f", *content(), world.state.parts.replication, True
+    assert user.code(*fill, version=version, root_depth=1) == "access_denied"
+
+
 def test_a_hard_link_cannot_hand_a_file_to_a_key_that_may_change_it(world: World) -> None:
     user, _ = world.key("k", rights=READ_LIST_APPEND), world.key("scratch", "/data/scratch")
     user.put("/data/f")

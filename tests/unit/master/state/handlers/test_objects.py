@@ -316,3 +316,13 @@ def test_the_root_is_deleted_only_without_objects(master, monkeypatch):
     assert keys_of(master) == before
     assert delete_root() == []
     assert master.error(m.DeleteMany, (m.DeletedEntry("/b", 0, True),), 1) == "not_found"
+
+
+@pytest.mark.parametrize(("level", "other_size"), [(3, 20), (4, 10)])
+def test_conditional_put_replaces_only_its_own_name_from_feature_level_4(level, other_size):
+    master = Master(level=level, reloads=True)
+    master.do(m.MakeDirectory, "/b")
+    put(master, "k")
+    master.do(m.Link, "/b/k", "/b/other")
+    master.do(m.CommitFile, "/b/k", *master.content(20), 1, version=master.stat("/b/k").version, root_depth=1)
+    assert (master.stat("/b/k").size, master.stat("/b/other").size) == (20, other_size)
