@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import stat
 from contextlib import suppress
 from typing import Final
 
@@ -60,13 +61,13 @@ def restore_copy(call: Call) -> Json:
     if not target.startswith("/") or "\0" in target:
         raise bad_request(f"the new path must be absolute, such as {paths.join(directory, 'restored')}")
     target = paths.normalise(target)
+    recursive = not stat.S_ISREG(client.lstat(call.path).mode)  # which needs the right `list`
     with refusing_to_replace(target):
         try:
-            client.copy(call.path, target, recursive=True)
+            client.copy(call.path, target, recursive=recursive)
         except NotFound:
-            client.lstat(call.path)  # otherwise a parent of the target is missing
             client.make_directory(paths.parent(target), parents=True)
-            client.copy(call.path, target, recursive=True)
+            client.copy(call.path, target, recursive=recursive)
     return {"path": target}
 
 

@@ -361,6 +361,8 @@ def test_key_restores_only_a_copy(client, home, page_with_key):
     page.shows(".notice.good", "deep/er")
     assert contents(client, home) == {"a.txt": b"new", "a (monday).txt": b"old", "deep/er/b": b"b"}
     assert [snapshot.name for snapshot in client.snapshots.list(home)] == ["monday"]
+    page = page_with_key("read,append")
+    assert error_of(page, "post", "versions/copy", path=f"{home}/.snapshot/monday/a.txt", target=f"{home}/c") is None
 
 
 @pytest.mark.guarantee("The dashboard grants no extra access")
