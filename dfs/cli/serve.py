@@ -17,7 +17,7 @@ from dfs.cli.cluster.daemons import UMASK
 from dfs.cli.group import command
 from dfs.cli.s3 import WORKERS_MAX, s3_command
 from dfs.cli.web import browser_origin, login_link, web_command
-from dfs.errors import ConfigError
+from dfs.errors import ConfigError, DfsError
 from dfs.formatting import shell_quote
 from dfs.net.sockets import listening_socket
 
@@ -109,7 +109,8 @@ def serve_command(
             chown_root(client, os.geteuid(), os.getegid())
             link = login_link(client.access, web_listen, origin)
             text = [*_summary(config, endpoint, origin, link, has_credentials=bool(choices))]
-            text += (f"S3 credentials are refused, because {why}." for why in refusals(client, choices))
+            with contextlib.suppress(DfsError):  # the gateway has logged them too
+                text += (f"S3 credentials are refused, because {why}." for why in refusals(client, choices))
             click.echo("\n".join(map(output.escape_controls, text)), err=True)
 
         servers = {

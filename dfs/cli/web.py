@@ -99,5 +99,5 @@ def _served_dashboard(cli: Cli) -> DashboardAddress | None:
     if config is None or not is_served(config.run_dir):
         return None
     if (address := DashboardAddress.load(config.run_dir)) is None:
-        raise ConfigError("`dfs serve` is not running; start it, or give the --listen option of a running dashboard")
+        raise ConfigError("found no dashboard of `dfs serve`; start it, or give a running dashboard's --listen option")
     return address

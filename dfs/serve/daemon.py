@@ -48,6 +48,7 @@ def run(
                 supervisor.start(name, node_command(config, name))
             supervisor.start(DASHBOARD, dfs_command(config, "web", *servers[DASHBOARD]))
             _wait_for_cluster(machine, supervisor)
+            machine.mark_initialized()
             with DfsClient(ClusterAccess.from_config(config)) as client:
                 for problem in check_started(config, client):
                     log.warning("cluster_degraded", problem=problem)

@@ -38,6 +38,7 @@ from dfs.serve.layout import (
 )
 from dfs.system.files import Sync, make_directory, opened_fd, publish_file
 
+INITIALIZED_FILE: Final = "initialized"
 _NO_DATA: Final = frozenset({"lost+found", RUN_DIRECTORY, SECRET_NAME})  # all that a new directory may hold
 _MINIO: Final = ".minio.sys"
 
@@ -60,11 +61,13 @@ class Machine:
         return [it.data_dir for it in self.config.masters if it.name in self.nodes]
 
     @property
-    def has_metadata(self) -> bool:
-        return any((path / RAFT_DIRECTORY).exists() for path in self.master_directories)
+    def is_initialized(self) -> bool:
+        return self.config.source.with_name(INITIALIZED_FILE).exists()
 
-    def has_chunk_file(self, name: str) -> bool:
-        return any((path / name).exists() for path in self.chunk_directories)
+    def mark_initialized(self) -> None:
+        """Record, outside the nodes' directories, that the nodes have started and may hold data from now on."""
+        if not self.is_initialized:
+            publish_file(self.config.source.with_name(INITIALIZED_FILE), b"", Sync.FULL)
 
     @property
     def is_alone(self) -> bool:
@@ -157,20 +160,13 @@ def _refuse_running_node(directory: Path) -> None:
 
 def _refuse_missing_chunks(machine: Machine) -> None:
     """Do not replace the only chunk server by an empty one: its writes would be lost when the real disk returns."""
-    if not machine.chunk_directories or any(
-        map(machine.has_chunk_file, (identity.IDENTITY_FILE, identity.NEW_DISK_FILE))
-    ):
-        return
-    path = machine.chunk_directories[0]
-    marker = path / identity.NEW_DISK_FILE
-    if machine.has_metadata:
+    disks, names = machine.chunk_directories, (identity.IDENTITY_FILE, identity.NEW_DISK_FILE)
+    if machine.is_initialized and disks and not any((disk / name).exists() for disk in disks for name in names):
         raise ConfigError(
-            f"{path} held the only copy of the data, but has no {identity.IDENTITY_FILE}; mount its disk or restore a "
-            f"backup. To continue without that data, run `mkdir -p {shell_quote(str(path))} && touch "
-            f"{shell_quote(str(marker))}`"
+            f"{disks[0]} held the only copy of the data, but has no {identity.IDENTITY_FILE}; mount its disk or "
+            f"restore a backup. To continue without that data, run `mkdir -p {shell_quote(str(disks[0]))} && touch "
+            f"{shell_quote(str(disks[0] / identity.NEW_DISK_FILE))}`"
         )
-    make_directory(path)
-    marker.touch()  # the first start may end after the master has created its directory
 
 
 def _with_free_ports(config: ClusterConfig, *, is_restored: bool) -> ClusterConfig:
@@ -196,11 +192,11 @@ def _prepare_secret(machine: Machine) -> None:
     if not path.exists():
         if not machine.is_alone:
             raise ConfigError(f"the secret file {path} does not exist; copy it from another machine of the cluster")
-        if machine.has_metadata or machine.has_chunk_file(identity.IDENTITY_FILE):
+        if machine.is_initialized:
             raise ConfigError(
                 f"the secret file {path} does not exist; restore it. If it is lost, create another with "
-                f"`head -c 32 /dev/urandom | base64 >{shell_quote(str(path))}`. No data depends on it, but each "
-                "generated access key then needs `dfs key rotate`"
+                f"`(umask 077; head -c 32 /dev/urandom | base64 >{shell_quote(str(path))})`. No data depends on it, "
+                "but each generated access key then needs `dfs key rotate`"
             )
         make_secret(path)
         log.info("secret_created", file=path)

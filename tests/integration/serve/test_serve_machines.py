@@ -161,7 +161,7 @@ def test_a_missing_node_directory_is_refused_until_the_operator_recovers_it(tmp_
         wait_until(lambda: serve.gateway.send("GET", "/", b"", headers)[0] == 200, WAIT_S, "the key is enabled")
         assert stored(s3) == OBJECTS
         serve.stop()
-    assert "`dfs serve` is not running" in serve.run_cli("web", "--link").stderr
+    assert "found no dashboard" in serve.run_cli("web", "--link").stderr
 
 
 @pytest.mark.parametrize(

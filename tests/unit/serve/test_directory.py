@@ -33,6 +33,7 @@ def start(directory, **options):
     with opened(directory, **options) as machine:
         for found in claim(machine.chunk_directories, machine.config.name)[1]:
             found.release()
+        machine.mark_initialized()
         return machine
 
 
@@ -127,7 +128,8 @@ def test_an_empty_chunk_directory_is_refused_unless_the_first_start_was_interrup
     with opened(tmp_path):
         (tmp_path / "m1/raft").mkdir(parents=True)
     start(tmp_path)
-    shutil.rmtree(tmp_path / "c1")
+    for name in ("m1", "c1"):
+        shutil.rmtree(tmp_path / name)
     (tmp_path / "c1/lost+found").mkdir(parents=True)
     with pytest.raises(ConfigError, match="mount its disk"):
         start(tmp_path)
