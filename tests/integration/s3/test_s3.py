@@ -505,14 +505,17 @@ def test_conditions_accept_the_listed_etag_of_a_file_under_record_append(s3, buc
 def test_conditional_put_leaves_other_hard_links_unchanged(s3, bucket, client, is_multipart):
     target = {"Bucket": bucket, "Key": "k"}
     etag = s3.put_object(**target, Body=b"old")["ETag"]
-    client.link(f"/s3/{bucket}/k", f"/s3/{bucket}/backup")
+    client.make_directory(backup := f"/s3/{bucket}/backup")
+    client.link(f"/s3/{bucket}/k", f"{backup}/k")
+    client.quotas.set(backup, stored_size=1000)
+    new = DATA[: 2 * MIB]  # large enough to be checked before its body is read
     if is_multipart:
         target["UploadId"] = s3.create_multipart_upload(**target)["UploadId"]
-        part = {"PartNumber": 1, "ETag": s3.upload_part(**target, PartNumber=1, Body=b"new")["ETag"]}
+        part = {"PartNumber": 1, "ETag": s3.upload_part(**target, PartNumber=1, Body=new)["ETag"]}
         s3.complete_multipart_upload(**target, MultipartUpload={"Parts": [part]}, IfMatch=etag)
     else:
-        s3.put_object(**target, Body=b"new", IfMatch=etag)
-    assert (read(s3, bucket, "k"), read(s3, bucket, "backup")) == (b"new", b"old")
+        s3.put_object(**target, Body=new, IfMatch=etag)
+    assert (read(s3, bucket, "k"), read(s3, bucket, "backup/k")) == (new, b"old")
 
 
 def test_undelete_of_a_directory_restores_its_deleted_objects(s3, bucket, client):

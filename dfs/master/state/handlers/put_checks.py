@@ -21,7 +21,7 @@ def check_put(parts: StateParts, query: m.CheckPut) -> m.Done:
         raise InvalidArgument(f"the size must not be negative, got {query.size}")
     require_root(parts, path, query.root_depth)
     parts.namespace.check_changeable(path)
-    resolved = parts.namespace.look(path, parents=True, with_aliases=query.version > 0)
+    resolved = parts.namespace.look(path, parents=True, with_aliases=False)
     old = resolved.node
     if isinstance(old, Directory):
         raise IsADirectory(f"{shown(path)} is a directory")
