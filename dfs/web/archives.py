@@ -42,6 +42,14 @@ def resolved_status(client: DfsClient, path: str) -> FileStatus:
     return normalized_status(status, status.path)
 
 
+def identity_of(client: DfsClient, status: FileStatus) -> tuple[str, int, int]:
+    """Return the path, the inode, and the `created_ms` of the entry's snapshot or 0. Snapshots share inodes."""
+    directory, inner = paths.split_snapshot(status.path) or ("", ())
+    snapshots = client.snapshots.list(directory) if inner else ()
+    times_ms = (one.created_ms for one in snapshots if (one.directory, one.name) == (directory, inner[0]))
+    return status.path, status.inode, next(times_ms, 0)
+
+
 def check_readable(client: DfsClient, directory: str) -> None:
     """Raise `AccessDenied` unless the client has the rights `read` and `list`, which an archive needs."""
     next(client.list(directory, limit=1, with_xattrs=True), None)
@@ -73,7 +81,7 @@ class _Archive:
 
     def __init__(self, session: Session, root: FileStatus, name: str) -> None:
         self._session, self._client, self._root, self._name = session, session.client, root, name
-        core = core_of(self._client)
+        self._identity, core = identity_of(self._client, root), core_of(self._client)
         self._reader = ManyReader(
             core.reader, lambda batch: core.look(m.LocateFiles(tuple(batch)), m.LocateManyReply), self._read_small
         )
@@ -89,7 +97,6 @@ class _Archive:
     def _encode(self, encoder: ZipEncoder) -> Iterator[bytes]:
         yield encoder.whole(self._member(self._root), b"")
         for batch in _batches(self._walk() if paths.split_snapshot(self._root.path) else self._walk_twice()):
-            self._check_root()
             yield from self._encode_batch(encoder, batch)
         self._check_root()
         yield from encoder.end()
@@ -103,23 +110,24 @@ class _Archive:
         """Yield all entries, and then the new ones, because a listing misses what is moved to an earlier page."""
         with tempfile.SpooledTemporaryFile(SPOOL_MEMORY_SIZE) as listed:
             for entry in self._walk():
-                listed.write(msgspec.json.encode(entry.path.split("/")) + b"\n")
+                listed.write(msgspec.json.encode((entry.path.split("/"), entry.inode)) + b"\n")
                 yield entry
             listed.seek(0)
             earlier = map(msgspec.json.decode, listed)  # both listings are sorted by their components
-            known = next(earlier, None)
+            known, inode = next(earlier, (None, 0))
             for entry in self._walk():
                 components = entry.path.split("/")
                 while known is not None and known < components:
-                    known = next(earlier, None)
+                    known, inode = next(earlier, (None, 0))
                 if known != components:
                     yield entry
+                elif inode != entry.inode:  # the archive has no name left for it
+                    raise _changed(entry.path)
 
     def _check_root(self) -> None:
         """Raise if the directory is gone, where `walk` ends silently, or has become a link, which `walk` follows."""
         self._session.check_secret()
-        status = resolved_status(self._client, self._root.path)
-        if (status.path, status.inode) != (self._root.path, self._root.inode):
+        if identity_of(self._client, resolved_status(self._client, self._root.path)) != self._identity:
             raise _changed(self._root.path)
 
     def _encode_batch(self, encoder: ZipEncoder, batch: list[FileStatus]) -> Iterator[bytes]:
@@ -136,11 +144,13 @@ class _Archive:
                     continue
                 if content is not None and not isinstance(content, LimitExceeded):  # see `_read_small`
                     raise content
-                yield bytes(encoded)
-                encoded.clear()
                 with self._open(entry.path) as file:
+                    self._check_root()  # after reading and before sending
+                    yield bytes(encoded)
+                    encoded.clear()
                     pieces = read_pieces(self._session, file, range(file.size))
                     yield from encoder.streamed(self._member(file.status), file.size, pieces)
+        self._check_root()
         yield bytes(encoded)
 
     def _member(self, entry: FileStatus) -> Member:

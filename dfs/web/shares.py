@@ -71,7 +71,7 @@ class Link(NamedTuple):
 
     path: str
     inode: int
-    snapshot: int  # the `created_ms` of the snapshot that contains the path, or 0; a later one has the same inodes
+    snapshot: int  # see `archives.identity_of`
     key: str
     generation: int
     expires: int  # seconds since 1970
@@ -132,7 +132,9 @@ class ShareLinks:
         expires_s = math.ceil(self._clock.wall_ms() / 1000) + lifetime_s
         if key and key.expires_ms:
             expires_s = min(expires_s, key.expires_ms // 1000)
-        link = Link(*self._identity(status), session.key_id.hex(), key.generation if key else 0, expires_s)
+        link = Link(
+            *archives.identity_of(self._node, status), session.key_id.hex(), key.generation if key else 0, expires_s
+        )
         log.info("share_link_created", user=session.name, path=link.path, expires=expires_s, peer=call.request.peer)
         origin = self._public or call.request.headers["origin"]
         return {"url": origin + link.target(session.secret), "expires_ms": expires_s * 1000}
@@ -175,15 +177,8 @@ class ShareLinks:
             log.warning("share_link_failed", path=link.path, code=error.code, reason=error.message)
             raise WebError(503, "unavailable", "The storage cluster cannot read it now. Try again later.") from None
 
-    def _identity(self, status: FileStatus) -> tuple[str, int, int]:
-        """Return the path, the inode and the snapshot of a link to an entry."""
-        directory, inner = paths.split_snapshot(status.path) or ("", ())
-        snapshots = self._node.snapshots.list(directory) if inner else ()
-        times_ms = (one.created_ms for one in snapshots if (one.directory, one.name) == (directory, inner[0]))
-        return status.path, status.inode, next(times_ms, 0)
-
     def _same(self, link: Link, status: FileStatus) -> FileStatus:
-        if self._identity(status) != (link.path, link.inode, link.snapshot):
+        if archives.identity_of(self._node, status) != (link.path, link.inode, link.snapshot):
             raise errors.NotFound(f"{paths.shown(link.path)} is no longer the shared entry")
         return status
 

@@ -258,7 +258,8 @@ def test_revocation_during_a_download_breaks_the_response_and_the_archive(client
 
 def paused_archive(client, path):
     """Return the pieces so far and the rest of the operator's download, which has listed one page and begun `a`."""
-    client.put(DATA, f"{path}/a")
+    if not client.exists(f"{path}/a"):
+        client.put(DATA, f"{path}/a")
     session = Sessions(client).begin_as_operator(client.access.load_key().ring.refresh().current)
     body = archives.send_archive(Request("GET", "", "", {}, iter(())), session, client.stat(path)).body
     pieces = [next(body)]
@@ -305,6 +306,31 @@ def test_archive_has_a_file_that_moves_to_an_earlier_page_of_the_listing(client,
     with zipfile.ZipFile(io.BytesIO(b"".join((*pieces, *rest)))) as opened:
         names = [name.partition("/")[2] for name in opened.namelist()]
     assert sorted(names) == sorted([*kept, "", "a", "b/", "b/moved", "c/", "new", "z"])
+
+
+@COMPLETE
+@pytest.mark.parametrize("source", ["x", "x/moved"])
+def test_archive_fails_if_an_unlisted_entry_takes_an_archived_name(client, home, source):
+    names = "0", *(f"m{number:04}" for number in range(LIST_LIMIT_MAX)), "x/moved"
+    client.put_many({f"{home}/{name}": b"" for name in names}, parents=True)
+    pieces, rest = paused_archive(client, home)
+    client.rename(f"{home}/0", f"{home}/0.old")
+    client.rename(f"{home}/{source}", f"{home}/0")
+    with pytest.raises(Conflict):
+        pieces.extend(rest)
+
+
+@COMPLETE
+def test_archive_does_not_continue_in_a_later_snapshot_of_the_same_name(client, home):
+    client.put_many({f"{home}/a": DATA, f"{home}/b": b"old"})
+    client.snapshots.create(home, "latest")
+    pieces, rest = paused_archive(client, f"{home}/.snapshot/latest")
+    client.snapshots.remove(home, "latest")
+    client.put(b"private", f"{home}/b", overwrite=True)
+    client.snapshots.create(home, "latest")
+    with pytest.raises(Conflict):
+        pieces.extend(rest)
+    assert b"private" not in b"".join(pieces)
 
 
 def test_archive_omits_unfinished_uploads_and_cannot_escape_on_windows(client, home, operator):
