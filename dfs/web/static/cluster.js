@@ -29,7 +29,7 @@ const unknown = (title) => card(title, "", empty("Unknown until the masters have
 
 function health({ status, findings }) {
   const headline = { healthy: "Healthy", degraded: "Degraded", unreachable: "Unreachable" }[status.health];
-  const fine = status.chunk_servers.length === 1 ? "All nodes are up. With one chunk server, only one copy of the data is kept."
+  const fine = status.chunk_servers?.length === 1 ? "All nodes are up. With one chunk server, only one copy of the data is kept."
     : status.space?.chunk_count ? "All nodes are up, and every chunk has all its replicas." : "All nodes are up.";
   const problems = status.problems.slice(0, OVERVIEW_ROWS_MAX).join("; ");
   const more = status.problems.length - OVERVIEW_ROWS_MAX;
