@@ -12,9 +12,9 @@ import pytest
 
 from dfs.ids import ChunkHandle
 from dfs.master.healing import monitor
-from dfs.master.state.tree.attributes import FILE_MODE, plain
 from dfs.master.state.tree.nodes import File
 from dfs.master.state.tree.trash import Trash, Trashed
+from dfs.net.attributes import FILE_MODE, plain
 from tests.support.in_process import master_workloads
 from tests.support.in_process.master_workloads import WORKS, Filled
 

@@ -11,8 +11,8 @@ from dfs.client.namespace import core_of
 from dfs.client.objects import ObjectTree
 from dfs.clock import SYSTEM_CLOCK
 from dfs.master import cluster_clock
-from dfs.master.state.tree.attributes import XATTRS_SIZE_MAX
 from dfs.net import messages as m
+from dfs.net.attributes import XATTRS_SIZE_MAX
 from dfs.net.parts import NewAttributes
 from dfs.s3 import expiry
 from dfs.s3.bucket_settings import BucketSettings, Setting

@@ -13,8 +13,8 @@ from hypothesis import strategies as st
 from dfs.errors import ConnectionFailed, NotFound
 from dfs.master.state.queries import directory_walk
 from dfs.master.state.queries.directory_walk import directories_page
-from dfs.master.state.tree.attributes import FILE_MODE, LINK_MODE, Attributes, plain
 from dfs.master.state.tree.nodes import Directory, File
+from dfs.net.attributes import FILE_MODE, LINK_MODE, Attributes, plain
 from dfs.net.messages import ListDirectoriesReply
 from dfs.net.parts import ListedDirectory
 from dfs.sync import local_tree

@@ -24,11 +24,11 @@ from dfs.master.state.operations.declarations import COMMANDS, Change
 from dfs.master.state.operations.effects import find
 from dfs.master.state.parts import StateParts
 from dfs.master.state.queries.statuses import status_of
-from dfs.master.state.tree.attributes import WHITEOUT_MODE, Attributes, make_attributes
 from dfs.master.state.tree.file_walk import entries_after
 from dfs.master.state.tree.namespace import walk
 from dfs.master.state.tree.nodes import Directory, File, Node
 from dfs.net import messages as m
+from dfs.net.attributes import WHITEOUT_MODE, Attributes, make_attributes
 from dfs.net.parts import CONTENT_XATTRS, DEVICE_XATTR, NewAttributes, PackedFile
 from dfs.paths import shown
 

@@ -16,10 +16,10 @@ from dfs.errors import DfsError, InvalidArgument
 from dfs.formatting import count_text
 from dfs.master.state.operations.declarations import COMMANDS, Change
 from dfs.master.state.parts import StateParts
-from dfs.master.state.tree.attributes import with_replication
 from dfs.master.state.tree.namespace import ResolvedPath, files_below, walk
 from dfs.master.state.tree.nodes import File, stored_size_of
 from dfs.net import messages as m
+from dfs.net.attributes import with_replication
 
 
 def limit_replication(parts: StateParts, key: m.KeyRecord, command: Any) -> Any:

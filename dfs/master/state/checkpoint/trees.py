@@ -24,9 +24,9 @@ from dfs.master.state.content import extents
 from dfs.master.state.content.chunkmap import FREE_STEP_MAX
 from dfs.master.state.parts import StateParts
 from dfs.master.state.table import require
-from dfs.master.state.tree.attributes import DIRECTORY_MODE, FILE_MODE, make_attributes, xattrs_size
 from dfs.master.state.tree.nodes import NANOSECONDS, Directory, File, Node, account, time_us
 from dfs.master.state.tree.sharing import share
+from dfs.net.attributes import DIRECTORY_MODE, FILE_MODE, make_attributes, xattrs_size
 from dfs.paths import check_name
 
 AnyNodeRow: TypeAlias = NodeRow | FullNodeRow

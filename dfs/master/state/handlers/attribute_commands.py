@@ -21,7 +21,10 @@ from dfs.master.state.operations.declarations import Change, mutation
 from dfs.master.state.operations.lookups import follow
 from dfs.master.state.operations.rights import APPEND, on_path, write_or_append
 from dfs.master.state.parts import StateParts
-from dfs.master.state.tree.attributes import (
+from dfs.master.state.tree.namespace import ResolvedPath
+from dfs.master.state.tree.nodes import Directory, File
+from dfs.net import messages as m
+from dfs.net.attributes import (
     FILE_MODE,
     LINK_MODE,
     LINK_SIZE_MAX,
@@ -29,9 +32,6 @@ from dfs.master.state.tree.attributes import (
     changed,
     new_entry,
 )
-from dfs.master.state.tree.namespace import ResolvedPath
-from dfs.master.state.tree.nodes import Directory, File
-from dfs.net import messages as m
 from dfs.net.parts import TIME_NOW, NewAttributes
 from dfs.paths import shown
 

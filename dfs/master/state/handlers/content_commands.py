@@ -56,12 +56,12 @@ from dfs.master.state.operations.rights import APPEND, READ, WRITE, Need, Rights
 from dfs.master.state.parts import TIME_MAX_MS, StateParts
 from dfs.master.state.queries import lineage
 from dfs.master.state.queries.files import require_content
-from dfs.master.state.tree.attributes import Attributes, changed, new_file, with_replication, without_content_xattrs
 from dfs.master.state.tree.detached import is_detached
 from dfs.master.state.tree.namespace import ResolvedPath, files_below
 from dfs.master.state.tree.nodes import NANOSECONDS, Directory, File, Node, node_below, stored_size_of
 from dfs.master.state.tree.quotas import Growth, growths
 from dfs.net import messages as m
+from dfs.net.attributes import Attributes, changed, new_file, with_replication, without_content_xattrs
 from dfs.net.parts import (
     HOLE_NUMBER,
     KEPT_EXTENTS_MAX,

@@ -18,9 +18,9 @@ from dfs.master.state.operations.declarations import Change, mutation
 from dfs.master.state.operations.lookups import follow
 from dfs.master.state.operations.rights import NODE_ONLY
 from dfs.master.state.parts import TIME_MAX_MS, StateParts
-from dfs.master.state.tree.attributes import creator_of
 from dfs.master.state.tree.nodes import File
 from dfs.net import messages as m
+from dfs.net.attributes import creator_of
 from dfs.net.parts import NewAttributes
 from dfs.net.security.access_key import GENERATION_MAX, KEY_ID_SIZE, SECRET_NUMBER_MAX
 from dfs.paths import shown

@@ -27,12 +27,12 @@ from dfs.master.state.operations.lookups import follow, no_follow
 from dfs.master.state.operations.rights import APPEND, READ, WRITE, Need, Rights, need_to_put, needs_to_move, on_path
 from dfs.master.state.parts import StateParts
 from dfs.master.state.queries.statuses import status_of
-from dfs.master.state.tree.attributes import new_file
 from dfs.master.state.tree.detached import is_detached, unlinked_id
 from dfs.master.state.tree.namespace import ResolvedPath
 from dfs.master.state.tree.nodes import Directory, File, Node, count_nodes, stored_size_of
 from dfs.master.state.tree.quotas import Growth
 from dfs.net import messages as m
+from dfs.net.attributes import new_file
 from dfs.paths import is_below, join, shown
 
 _ASIDE = "/\0exchange"  # a path that nothing has, for swapping the keys of the snapshot and quota tables

@@ -32,12 +32,12 @@ from dfs.master.state.operations.lookups import LITERAL, LITERAL_OR_EMPTY
 from dfs.master.state.operations.rights import READ, WRITE, Need, Rights, need_to_put, need_unless_upload
 from dfs.master.state.parts import SUBTREE_MAX, StateParts
 from dfs.master.state.queries.files import require_content
-from dfs.master.state.tree.attributes import changed
 from dfs.master.state.tree.file_walk import entries_in
 from dfs.master.state.tree.namespace import ResolvedPath
 from dfs.master.state.tree.nodes import Directory, File, Node, count_nodes, node_below, stored_size_of
 from dfs.master.state.tree.quotas import Growth, growths
 from dfs.net import messages as m
+from dfs.net.attributes import changed
 from dfs.net.directory_keys import is_stored
 from dfs.net.parts import CONTENT_XATTRS, FileFailure, NewAttributes
 from dfs.paths import is_below, join, parent, shown, split

@@ -18,10 +18,10 @@ from dfs.master.state.handlers.backup_commands import record_empty_seal
 from dfs.master.state.operations.declarations import Change, leader_command
 from dfs.master.state.parts import StateParts
 from dfs.master.state.queries.files import require_content
-from dfs.master.state.tree.attributes import new_file
 from dfs.master.state.tree.nodes import Directory, File
 from dfs.master.state.tree.tails import TailRecord
 from dfs.master.state.views import Extent
+from dfs.net.attributes import new_file
 from dfs.net.messages import REPLICATION_MAX, Done
 from dfs.net.parts import NewAttributes
 from dfs.paths import shown

@@ -43,13 +43,13 @@ from dfs.master.state.operations.rights import (
 from dfs.master.state.parts import SUBTREE_EXTENTS_MAX, SUBTREE_MAX, TIME_MAX_MS, StateParts
 from dfs.master.state.queries import symlinks
 from dfs.master.state.queries.statuses import status_of
-from dfs.master.state.tree.attributes import DIRECTORY_MODE, WHITEOUT_MODE, copied, new_entry, new_file
 from dfs.master.state.tree.detached import is_detached
 from dfs.master.state.tree.namespace import ResolvedPath, files_below
 from dfs.master.state.tree.nodes import NANOSECONDS, Directory, File, Node, count_nodes, stored_size_of, time_us
 from dfs.master.state.tree.path_bounds import check_names
 from dfs.master.state.tree.quotas import Growth
 from dfs.net import messages as m
+from dfs.net.attributes import DIRECTORY_MODE, WHITEOUT_MODE, copied, new_entry, new_file
 from dfs.net.parts import TIME_MS_MIN, TIME_NOW, Kind, NewAttributes, split_time
 from dfs.paths import ROOT, SNAPSHOTS, join, shown
 

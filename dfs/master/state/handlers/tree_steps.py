@@ -21,12 +21,12 @@ from dfs.master.state.operations.declarations import Change, mutation
 from dfs.master.state.operations.lookups import follow, no_follow
 from dfs.master.state.operations.rights import APPEND, LIST, READ, WRITE, Need, Rights, on_path
 from dfs.master.state.parts import StateParts
-from dfs.master.state.tree.attributes import copied
 from dfs.master.state.tree.file_walk import entries_after
 from dfs.master.state.tree.nodes import Directory, File, Node, count_nodes, stored_size_of
 from dfs.master.state.tree.path_bounds import check_names
 from dfs.master.state.tree.quotas import Growth
 from dfs.net import messages as m
+from dfs.net.attributes import copied
 from dfs.paths import is_below, join, shown
 
 STEP_MAX = 2_000  # entries per command, which then takes about 0.1 s

@@ -10,9 +10,9 @@ from dfs.errors import DfsError
 from dfs.master.state.operations.rights import WRITE, Attempt
 from dfs.master.state.parts import StateParts
 from dfs.master.state.queries.confinement import place_of
-from dfs.master.state.tree.attributes import changed
 from dfs.master.state.tree.nodes import Directory, File, Node
 from dfs.net import messages as m
+from dfs.net.attributes import changed
 from dfs.net.parts import TIME_NOW, NewAttributes
 from dfs.paths import basename, is_below, parent, split
 from dfs.upload_names import UPLOADS, id_at, id_of_part, is_part_name, owner_of

@@ -9,8 +9,8 @@ from msgspec.structs import replace
 from dfs import errors
 from dfs.feature_level import LEVEL, LEVEL_ATTRIBUTES, LEVEL_DELEGATIONS, LEVEL_FIRST, LEVEL_INODES
 from dfs.master.state.operations.declarations import COMMANDS, Change
-from dfs.master.state.tree.attributes import check_new, without_attributes, without_nanoseconds
 from dfs.net import messages as m
+from dfs.net.attributes import check_new, without_attributes, without_nanoseconds
 
 MutationT = TypeVar("MutationT", bound=m.Mutation)
 

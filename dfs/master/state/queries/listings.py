@@ -10,10 +10,10 @@ from dfs.master.state.queries.directory_walk import directories_page
 from dfs.master.state.queries.files import check_limit
 from dfs.master.state.queries.statuses import status_of, statuses_of
 from dfs.master.state.tree import quotas
-from dfs.master.state.tree.attributes import xattrs_size
 from dfs.master.state.tree.file_walk import PATHS_SIZE_MAX, entries_after
 from dfs.master.state.tree.nodes import Directory, File, Node
 from dfs.net import messages as m
+from dfs.net.attributes import xattrs_size
 from dfs.net.parts import FileStatus, ListedDirectory, QuotaStatus, SnapshotStatus, TrashEntry
 from dfs.paths import shown
 

@@ -15,10 +15,10 @@ from dfs.key_order import common_prefix, successor
 from dfs.master.state.implicit_directories import is_key, require_root
 from dfs.master.state.parts import StateParts
 from dfs.master.state.queries.statuses import statuses_of
-from dfs.master.state.tree.attributes import xattrs_size
 from dfs.master.state.tree.file_walk import PATHS_SIZE_MAX, entries_in
 from dfs.master.state.tree.nodes import Directory, File, Node
 from dfs.net import messages as m
+from dfs.net.attributes import xattrs_size
 from dfs.paths import join, split
 
 VISITED_MAX: Final = 5000  # nodes per page, including those that are not keys

@@ -19,14 +19,6 @@ from itertools import islice
 from dfs.errors import InvalidName, NotADirectory, NotFound, ReadOnly
 from dfs.inheritance import Inheritance
 from dfs.master.state import error_texts
-from dfs.master.state.tree.attributes import (
-    NO_INHERITANCE,
-    copied,
-    inheritance_of,
-    new_directory,
-    with_replication,
-    without_content_xattrs,
-)
 from dfs.master.state.tree.detached import (
     TRASH_MARK,
     components,
@@ -42,6 +34,14 @@ from dfs.master.state.tree.sharing import Sharing, take_totals
 from dfs.master.state.tree.tails import TailTable
 from dfs.master.state.tree.trash import Trash, Trashed
 from dfs.master.state.tree.unlinked import Unlinked, UnlinkedList
+from dfs.net.attributes import (
+    NO_INHERITANCE,
+    copied,
+    inheritance_of,
+    new_directory,
+    with_replication,
+    without_content_xattrs,
+)
 from dfs.paths import (
     INODE_MARK,
     ROOT,

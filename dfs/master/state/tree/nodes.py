@@ -21,8 +21,8 @@ from typing import Generic, TypeAlias, TypeGuard, TypeVar
 
 import msgspec
 
-from dfs.master.state.tree.attributes import DIRECTORY, Attributes
 from dfs.master.state.tree.share_counts import ShareCounts
+from dfs.net.attributes import DIRECTORY, Attributes
 
 NodeT = TypeVar("NodeT")
 FoundT = TypeVar("FoundT")

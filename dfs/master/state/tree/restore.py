@@ -17,10 +17,10 @@ from typing import Final
 from dfs.errors import RESTORING, Overloaded
 from dfs.feature_level import LEVEL_BUCKET_SETTINGS
 from dfs.master.state.content import extents
-from dfs.master.state.tree.attributes import with_bucket_settings
 from dfs.master.state.tree.detached import is_detached
 from dfs.master.state.tree.namespace import Namespace, ResolvedPath
 from dfs.master.state.tree.nodes import Directory, File, Node, node_below
+from dfs.net.attributes import with_bucket_settings
 from dfs.paths import is_below, join, shown
 
 STEP_MAX = 4_000  # entries compared after each command; restoring one counts as `_RESTORE_COST` of them

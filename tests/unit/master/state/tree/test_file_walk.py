@@ -12,10 +12,10 @@ from dfs.errors import InvalidArgument, NotFound, NotLeader
 from dfs.ids import ChunkHandle
 from dfs.master.state.content import extents
 from dfs.master.state.content.extent_pages import PageTable
-from dfs.master.state.tree.attributes import FILE_MODE, plain
 from dfs.master.state.tree.file_walk import PATHS_SIZE_MAX, WalkPage, walk_page
 from dfs.master.state.tree.nodes import Directory, File, Node
 from dfs.master.state.views import Extent
+from dfs.net.attributes import FILE_MODE, plain
 from dfs.net.messages import (
     SURVEY_STEPS_MAX,
     Delete,
