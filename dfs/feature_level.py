@@ -56,4 +56,5 @@ LEVEL_DISKS: Final = 4  # one disk can be drained, and stray replicas can be del
 LEVEL_BUCKET_SETTINGS: Final = 4  # a snapshot restore keeps the current S3 settings of a directory
 LEVEL_EXPIRY: Final = 4  # `ExpireObjects`; a directory records when it was moved, and an undelete sets the ctime
 LEVEL_OBJECT_LINKS: Final = 4  # a conditional put of an object leaves its other hard links unchanged
+LEVEL_WRITE_BACK: Final = 4  # directory delegations (dfs.master.state.clients.delegates)
 LEVEL_SUMMARIES: Final = 4  # a master that supports this level answers `SummarizeState`, whatever the cluster's level

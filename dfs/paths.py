@@ -33,6 +33,7 @@ SNAPSHOTS = ".snapshot"  # the reserved name of a directory's snapshot directory
 SNAPSHOTS_MARK = "/.snapshot"  # a quick filter: every path into a snapshot contains this
 INODE_MARK = "/\0"  # starts a path that is relative to an inode; no stored path contains NUL
 _SHOWN_MAX = 200  # characters of a path in an error message
+_SAVED_NAME_MAX = 48  # characters of a name in its `saved_path`, which must fit in `NAME_SIZE_MAX`
 _NO_NAMES = frozenset({"", ".", ".."})
 _AT_INODE = re.compile(r"/\0([1-9][0-9]{0,18})(/.+)?", re.DOTALL)
 _ESCAPE = re.compile("[\U0010fe80-\U0010feff]")
@@ -208,6 +209,12 @@ def split_snapshot(path: str) -> tuple[str, tuple[str, ...]] | None:
         return None
     index = parts.index(SNAPSHOTS)
     return "/" + "/".join(parts[:index]), parts[index + 1 :]
+
+
+def saved_path(path: str, label: str, inode: int, version: int) -> str:
+    """Return the path under which the trash keeps data that could not be written to the file at `path`."""
+    directory, _, name = path.rpartition("/")
+    return f"{directory}/{name[:_SAVED_NAME_MAX]}.{label}-{inode}-{version}"
 
 
 def is_below(path: str, directory: str) -> bool:

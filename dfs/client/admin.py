@@ -11,7 +11,16 @@ from typing import BinaryIO
 from dfs.client.calls.verification import MasterChecksum, compare_masters
 from dfs.client.rpc.masters import Caller
 from dfs.clock import Deadline
-from dfs.errors import ConnectionFailed, DeadlineExceeded, DfsError, InvalidArgument, NoQuorum, NotLeader, Unsupported
+from dfs.errors import (
+    ConnectionFailed,
+    DeadlineExceeded,
+    DfsError,
+    InvalidArgument,
+    NoQuorum,
+    NotLeader,
+    Overloaded,
+    Unsupported,
+)
 from dfs.feature_level import LEVEL_MEMBERS, LEVEL_STATE_CHECKSUMS
 from dfs.net import messages as m
 from dfs.net.parts import CheckpointStatus, MasterStatus
@@ -208,7 +217,7 @@ class ClusterAdmin(Caller):
         while True:
             try:
                 self._masters.ask(master.address, m.Stat("/"), m.StatReply, deadline.no_later_than(ATTEMPT_TIMEOUT_S))
-            except (NotLeader, NoQuorum, ConnectionFailed, DeadlineExceeded) as error:
+            except (NotLeader, NoQuorum, ConnectionFailed, DeadlineExceeded, Overloaded) as error:
                 if deadline.has_passed:
                     raise NoQuorum(f"master {master.name} did not take over as leader: {error}") from error
                 time.sleep(POLL_INTERVAL_S)
@@ -228,9 +237,13 @@ class ClusterAdmin(Caller):
 
         The backup includes every change acknowledged before this call. Raise `Conflict` if it cannot be stored.
         """
-        self._ask(m.Stat("/"), m.StatReply)  # detect a cluster without a leader before the long wait
+        self._recall_all()  # this also detects a cluster without a leader before the long wait
         deadline = Deadline.after(max(self._timeout_s, CHECKPOINT_TIMEOUT_S))
         return self._masters.call(m.TakeBackup(), m.TakeBackupReply, deadline).status
+
+    def _recall_all(self) -> None:
+        """Make all write-back mounts send their changes, on which the totals of the root directory depend."""
+        self._ask(m.Stat("/"), m.StatReply)
 
     def delete_backup(self, backup_id: str, *, force: bool = False) -> None:
         """Delete a metadata backup. A chunk server that is down deletes its copy when it returns.
@@ -274,6 +287,7 @@ class ClusterAdmin(Caller):
 
         The checkpoint includes every change acknowledged before this call.
         """
+        self._recall_all()
         address = self._leader(Deadline.after(self._timeout_s))[0].address
         checkpoint = self.write_checkpoint(address, is_current=True)
         offset = 0

@@ -37,6 +37,7 @@ from dfs.master.component import Component
 from dfs.master.dispatcher import Dispatcher
 from dfs.master.files.chunk_locator import ChunkLocator
 from dfs.master.files.chunk_requests import ChunkRequests
+from dfs.master.files.delegation_policy import DelegationPolicy
 from dfs.master.files.inline import InlineChunks
 from dfs.master.files.lock_queues import LockQueues
 from dfs.master.files.lost_tails import LostTails
@@ -196,6 +197,7 @@ class Master:
             self.backups.component(),
             self.writers.component(),
             self.recalls.component(),
+            DelegationPolicy(state, leadership, self.recalls, self.locator).component(),
             self.lock_queues.component(),
             RecentRelocations().component(),
             reports.component(),

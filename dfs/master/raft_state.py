@@ -27,6 +27,7 @@ from __future__ import annotations
 
 import traceback
 from collections.abc import Callable, Iterable, Iterator
+from functools import partial
 from itertools import chain
 
 from dfs import errors
@@ -42,6 +43,7 @@ from dfs.master.state.cluster import history
 from dfs.master.state.cluster.backups import Backups
 from dfs.master.state.handlers import delegations, history_commands
 from dfs.master.state.handlers.table import COMMANDS
+from dfs.master.state.handlers.write_back import write_back
 from dfs.master.state.invariants import check_invariants
 from dfs.master.state.legacy.level1_errors import stored_text
 from dfs.master.state.operations.declarations import Command, Handler
@@ -121,7 +123,7 @@ class MasterState:
             if origin is not None:
                 reply = self._apply_as_key(origin, command, declared)
             elif isinstance(command, m.Mutation):
-                reply = self._apply_once(command, declared, declared.handler)
+                reply = self._apply_once(command, declared.handler)
             else:
                 reply = self._run(command, declared, declared.handler)
             if parts.namespace.changes:
@@ -152,56 +154,48 @@ class MasterState:
 
     def _apply_as_key(self, origin: commands.AsKey, command: m.Message, declared: Command) -> m.Message:
         """Apply a command of an access key. A key that is no longer valid does not even get a stored reply."""
-        parts, handler = self._parts, declared.handler
+        parts = self._parts
         key = valid_key(parts.keys, Caller(origin.key_id, origin.generation, origin.secret_number), parts.calendar_ms)
-
-        def restricted(_: StateParts, found: m.Message) -> m.Message:
-            if origin.is_trash_full:
-                raise errors.LimitExceeded(
-                    f"access key {key.name!r} has reached its limit of trash; delete permanently (--skip-trash), or "
-                    "ask the administrator to empty the trash"
-                )
-            if parts.level < LEVEL_KEY_LIMITS:
-                return drop_privileges(parts, key, found, handler(parts, found))
-            first_id = parts.trash.next_id
-            with parts.quotas.protected(parts.level >= LEVEL_REMOVED_QUOTAS):
-                reply = handler(parts, limit_replication(parts, key, found))
-            limit_copies(parts, found)
-            if parts.trash.next_id > first_id:
-                parts.trash.charge(key.key_id, first_id, Subtree(parts, key.root).space_quota())
-            return drop_privileges(parts, key, found, reply)
-
+        handler = partial(_refuse_delete, key) if origin.is_trash_full else partial(_as_key, key, declared.handler)
         if isinstance(command, m.Mutation):
-            return self._apply_once(command, declared, restricted, key)
-        return self._run(authorize(parts, key, command), declared, restricted)
+            return self._apply_once(command, handler, key)
+        return self._run(authorize(parts, key, command), declared, handler)
 
-    def _apply_once(
-        self, command: m.Mutation, declared: Command, handler: Handler, key: m.KeyRecord | None = None
-    ) -> m.Message:
+    def _apply_once(self, command: m.Mutation, handler: Handler, key: m.KeyRecord | None = None) -> m.Message:
         parts = self._parts
         key_id = b"" if key is None else key.key_id
         known = parts.sessions.begin(command.call, parts.clock_ms, key_id)
         if known is not None:
             return known
         parts.begin_change()
+        if type(command) is m.WriteBack:  # the restrictions of a key apply to each of its changes instead
+            handler = partial(write_back, execute=partial(self._execute_deferred, key))
         try:
             if command.call.fence:
                 delegations.require_token(parts, key_id, command.call.fence)
-            found = followed(parts, command) if key is None else authorize(parts, key, command)
-            if declared.needs_seal(found):
-                parts.tails.check_sealed(found)
-            if self.on_share is not None and declared.shares:
-                self.on_share(declared.shared(found))
-            reply = handler(parts, found)
+            reply = self._execute(command, handler, key)
         except errors.TailOpen:
             raise  # not stored in the session: the leader seals the tail and proposes the same call again
         except errors.DfsError as error:
             reply = m.ErrorReply(error.code, stored_text(error, parts.level), error.details)
             if error.code == errors.Overloaded.code:
                 return reply  # not stored in the session: the client retries the same call
-        else:
-            self._record_success(found, declared)
         return parts.sessions.finish(command.call, reply, key_id)
+
+    def _execute(self, command: m.Mutation, handler: Handler, key: m.KeyRecord | None) -> m.Message:
+        """Resolve, authorize and apply a mutation; raise its error."""
+        parts, declared = self._parts, COMMANDS[type(command)]
+        found = followed(parts, command) if key is None else authorize(parts, key, command)
+        if declared.needs_seal(found):
+            parts.tails.check_sealed(found)
+        if self.on_share is not None and declared.shares:
+            self.on_share(declared.shared(found))
+        reply = handler(parts, found)
+        self._record_success(found, declared)
+        return reply
+
+    def _execute_deferred(self, key: m.KeyRecord | None, command: m.Mutation, handler: Handler) -> m.Message:
+        return self._execute(command, handler if key is None else partial(_as_key, key, handler), key)
 
     def _run(self, command: m.Message, declared: Command, handler: Handler) -> m.Message:
         self._parts.begin_change()
@@ -259,6 +253,7 @@ class MasterState:
 
     def _exchange(self, parts: StateParts) -> StateParts:
         old, self._parts = self._parts, parts
+        parts.delegates.on_conflict = old.delegates.on_conflict
         self._applied += 1
         if self.on_change is not None:
             self.on_change(None)
@@ -284,6 +279,26 @@ class MasterState:
         if self.level >= LEVEL_KEPT_COPIES:
             self._parts.kept_copies = self._parts.kept_copies.superseding(self._parts.backups)
         self._parts.backups = backups
+
+
+def _as_key(key: m.KeyRecord, handler: Handler, parts: StateParts, found: m.Message) -> m.Message:
+    """Run a handler within the limits of an access key."""
+    if parts.level < LEVEL_KEY_LIMITS:
+        return drop_privileges(parts, key, found, handler(parts, found))
+    first_id = parts.trash.next_id
+    with parts.quotas.protected(parts.level >= LEVEL_REMOVED_QUOTAS):
+        reply = handler(parts, limit_replication(parts, key, found))
+    limit_copies(parts, found)
+    if parts.trash.next_id > first_id:
+        parts.trash.charge(key.key_id, first_id, Subtree(parts, key.root).space_quota())
+    return drop_privileges(parts, key, found, reply)
+
+
+def _refuse_delete(key: m.KeyRecord, _parts: StateParts, _found: m.Message) -> m.Message:
+    raise errors.LimitExceeded(
+        f"access key {key.name!r} has reached its limit of trash; delete permanently (--skip-trash), or ask the "
+        "administrator to empty the trash"
+    )
 
 
 class StateLoading:

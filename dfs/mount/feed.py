@@ -9,7 +9,7 @@ import math
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from typing import Final
 
@@ -71,6 +71,13 @@ class ChangeFeed:
         """Make the kernel look up a name again, after the requests that are running in its directory."""
         if self._is_started:  # otherwise all dentries are short-lived
             self._invalidator.send(directory.id, k.invalidate_entry(directory.id, name))
+
+    def invalidate(self, changes: Iterable[tuple[int, str, int]]) -> None:
+        """Treat changes of this mount, which the feed omits, like those of another client."""
+        for change in changes:
+            for queue, notification in self._changed(*change):
+                if self._is_started:
+                    self._invalidator.send(queue, notification)
 
     def catch_up(self) -> None:
         """Make the changes that are complete now visible on this mount. The calling request must hold no directory."""

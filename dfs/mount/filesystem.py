@@ -32,6 +32,8 @@ from dfs.mount.remote.client import MountClient
 from dfs.mount.remote.delegations import DelegatingHolder
 from dfs.mount.remote.fencing import Scope, Sessions, changing, session_of
 from dfs.mount.remote.lease import OpenFileLease
+from dfs.mount.write_back.plan import Credentials
+from dfs.mount.write_back.sender import Sender
 from dfs.net.messages import KeyRights
 from dfs.net.parts import Kind
 
@@ -102,6 +104,11 @@ class Filesystem:
             client.adapter.keep_open()
         self._contents: dict[Node, Content] = {}
         self._feed = ChangeFeed(client, self._nodes, notify)
+        self._write_back = client.write_back
+        if is_async and not info.is_append_only:
+            sender = Sender(client.core, handover, info.chunk_size, self._feed.invalidate)
+            credentials = Credentials() if info.owners is None else Credentials(is_key=True, owner=info.owners.owner)
+            client.write_back.enable(sender, self._nodes, handover.calls, credentials, memory_size)
         names = Names(client, self._nodes, self._contents, self._feed.expire, StaleRetries(handover), info.owners)
         self._directories = OpenDirectories(client, self._nodes, names, handover, notify)
         self._files = OpenFiles(
@@ -145,6 +152,7 @@ class Filesystem:
             self.handlers,
             self._files.before_lock,
             catch_up=self._feed.catch_up,
+            flush=client.write_back.flush,
             contents=self._contents,
             handover=handover,
             inherited=None if inherited is None else client.held_locks,
@@ -217,6 +225,7 @@ class Filesystem:
         try:
             self._files.close()
         finally:
+            self._write_back.close()
             self._lease.end()
             self._holder.close()
 

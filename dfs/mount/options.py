@@ -33,7 +33,7 @@ class MountOptions:
 
     is_read_only: bool = False
     is_shared: bool | None = None  # allow_other; None: only if root mounts with the cluster secret
-    is_async: bool = False  # `close` does not wait for the commit
+    is_async: bool = False  # write-back (dfs.mount.write_back)
     timeout_s: float = TIMEOUT_S
     memory_size: int = MEMORY_SIZE
     has_locks: bool = True  # locks are cluster-wide instead of local to the mount

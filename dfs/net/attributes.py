@@ -2,6 +2,8 @@
 
 Nearly all files have one of a few combinations. `Attributes` is therefore immutable, and values without a link target
 or xattrs are interned, so a file costs only a reference. Snapshots, file copies and the trash share the same objects.
+
+The masters apply these rules to every change. A write-back mount applies them too, to know the result in advance.
 """
 
 from __future__ import annotations
@@ -27,6 +29,8 @@ DIRECTORY_MODE: Final = stat.S_IFDIR | 0o755
 UMASK: Final = 0o022  # turns the modes that programs request, 0666 and 0777, into these defaults
 LINK_MODE: Final = stat.S_IFLNK | 0o777
 WHITEOUT_MODE: Final = stat.S_IFCHR  # with the device number 0:0, which is the default
+SET_IDS: Final = stat.S_ISUID | stat.S_ISGID
+CAPABILITY: Final = "security.capability"
 ID_MAX: Final = 0xFFFFFFFE  # highest UID or GID; to chown(2), the next value means "unchanged"
 LINK_SIZE_MAX: Final = 4095  # bytes, as in Linux
 XATTRS_SIZE_MAX: Final = 16 * 1024  # bytes of xattr names and values per file; the masters hold them in memory
@@ -67,6 +71,16 @@ def make_attributes(
     if link or xattrs:
         return Attributes(mode, uid, gid, replication, link, xattrs)
     return plain(mode, uid, gid, replication)
+
+
+def default_mode(kind: int) -> int:
+    """Return the mode of a new entry of the file type `kind`, if no other is requested."""
+    return {stat.S_IFDIR: DIRECTORY_MODE, stat.S_IFLNK: LINK_MODE}.get(kind, kind | FILE_MODE & PERMISSIONS)
+
+
+def is_privileged(mode: int, xattrs: Iterable[tuple[str, bytes]]) -> bool:
+    """Whether executing a file with these attributes grants privileges."""
+    return bool(mode & SET_IDS) or any(name == CAPABILITY for name, _ in xattrs)
 
 
 def inheritance_of(directory: Attributes) -> Inheritance:
@@ -192,7 +206,7 @@ def check_new(command: msgspec.Struct) -> None:
     It adds up multiple mask entries, which can overflow into the file type bits, and accepts invalid default ACLs,
     under which a mount cannot create files.
     """
-    for part in (command, *getattr(command, "files", ())):
+    for part in (command, *getattr(command, "files", ()), *getattr(command, "changes", ())):
         new: NewAttributes | None = getattr(part, "attributes", None)
         for name, value in new.xattrs if new is not None else ():
             # Each ACL entry is 8 bytes long and starts with its tag.

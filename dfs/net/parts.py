@@ -35,6 +35,7 @@ class CallId(Part, frozen=True, array_like=True, gc=False):
     sequence: int
     first_unacked: int
     fence: bytes = b""
+    under: bytes = b""  # the sender's directory delegations (dfs.net.messages.write_back)
 
 
 class Kind(enum.IntEnum):

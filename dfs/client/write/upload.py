@@ -35,6 +35,7 @@ from dfs.net.parts import CallId, FileStatus, Kind, NewChunk, PackedFile
 
 T = TypeVar("T", bound=m.Message)
 Commit = m.CommitFile | m.AppendExtents | m.WriteRange  # the mutations that add stored chunks to a file
+Batch = m.CommitMany | m.CommitTogether | m.WriteBack  # those that add them to several files
 NO_CALL = CallId(SessionId(b""), 0, 0)  # placeholder until the commit is sent
 CHUNK_TRIES_MIN = 6  # minimum number of chains tried before failing early
 RESTART_S = 10.0  # keep retrying for this long when all chunk servers refuse, as during a restart
@@ -220,9 +221,7 @@ class Upload(Caller):
             raise
         allocator.end(is_abandoned=False)
 
-    def commit(
-        self, commit: Commit | m.CommitMany | m.CommitTogether, chunks: tuple[NewChunk, ...], reply: type[T]
-    ) -> T:
+    def commit(self, commit: Commit | Batch, chunks: tuple[NewChunk, ...], reply: type[T]) -> T:
         """Commit `chunks` to a file exactly once, with the request `commit`.
 
         If the masters refuse to hold small chunks inline, store those on chunk servers and commit again.
@@ -240,7 +239,7 @@ class Upload(Caller):
         stored = (self._store_refused(chunk, replication) if chunk.content else chunk for chunk in chunks)
         return self.commit(commit, tuple(stored), reply)
 
-    def _replication_for(self, commit: Commit | m.CommitMany | m.CommitTogether) -> int:
+    def _replication_for(self, commit: Commit | Batch) -> int:
         """Return the replication for a commit's chunks.
 
         Data added to an existing file uses that file's replication, not the client's default, so that it is as durable

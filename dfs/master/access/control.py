@@ -85,9 +85,8 @@ class AccessControl:
         self._grants, self._limits, self._audit, self._dispatch = grants, limits, audit, dispatch
         self._in_progress: Counter[bytes] = Counter()  # requests by key ID
         self._in_progress_count = 0  # their sum
-        self._applied: dict[
-            CallId, m.Message | None
-        ] = {}  # audited calls in progress, with resolved paths once applied
+        # The audited calls in progress, each with what it has applied: the changes of a batch, and then itself.
+        self._applied: dict[CallId, list[m.Message]] = {}
         self.gate = KeyGate(self._admit_connection, self._record_refusal)
         self.feeds = KeyFeeds(state, leadership, clock)
 
@@ -231,7 +230,7 @@ class AccessControl:
         if self.feeds:
             self.feeds.record(command)
         if self._applied and isinstance(command, m.Mutation) and command.call in self._applied:
-            self._applied[command.call] = command
+            self._applied[command.call].append(command)
 
     @request(m.ForwardedMutation, paths={}, rights=NODE_ONLY, is_audited=True, is_counted=True)
     def unwrap(
@@ -260,13 +259,14 @@ class AccessControl:
 
     def _expect(self, request: m.Message) -> None:
         if isinstance(request, m.Mutation) and _is_audited(request):
-            self._applied.setdefault(request.call, None)
+            self._applied.setdefault(request.call, [])
 
     def _audited(self, request: m.Message, context: RequestContext, reply: m.Message) -> m.Message:
         if _is_audited(request) or (isinstance(reply, m.ErrorReply) and reply.code in DENIALS):
             applied = self._applied.pop(request.call, None) if isinstance(request, m.Mutation) else None
             origin = context.origin if isinstance(context, ForwardedContext) else None
-            self._record(context.caller, context.peer, applied or request, reply, origin)
+            for one in applied or [request]:
+                self._record(context.caller, context.peer, one, reply, origin)
         return reply
 
     def _record(

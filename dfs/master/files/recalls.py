@@ -1,14 +1,14 @@
-"""Recalls a lock delegation when another client needs the file's locks, and revokes it if the mount does not respond.
+"""Recalls a mount's lock or directory delegation when another client needs it, and revokes it if there is no response.
 
 Recalls are soft state of the leader. A client that waits for one keeps retrying, so a new leader recalls again. The
 timeout affects only availability: a revoked mount is fenced by the replicated state
-(dfs.master.state.handlers.delegations).
+(dfs.master.state.handlers.delegations and write_back).
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
@@ -21,8 +21,9 @@ from dfs.master.component import Component, Handler, Interceptor
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
 from dfs.master.state.access.authorization import authorize_caller
-from dfs.master.state.commands import RevokeDelegations
+from dfs.master.state.commands import RevokeDelegations, RevokeDirectories
 from dfs.master.state.handlers.delegations import require_delegate
+from dfs.master.state.handlers.directory_delegations import valid_delegate
 from dfs.master.state.handlers.lock_commands import live_delegation, require_undelegated
 from dfs.master.state.handlers.table import COMMANDS
 from dfs.master.state.operations import identities
@@ -43,24 +44,41 @@ log = get_logger(__name__)
 class _Recall:
     """`waited_s` is how long the delegate has had to respond, as of `checked_s`."""
 
+    checked_s: float
+    waited_s: float
+
+    def advance(self, now_s: float) -> None:
+        self.waited_s += min(now_s - self.checked_s, STEP_MAX_S)
+        self.checked_s = now_s
+
+    @property
+    def is_overdue(self) -> bool:
+        return self.waited_s * 1000 >= m.RECALL_TIMEOUT_MS
+
+
+@dataclass(slots=True)
+class _LockRecall(_Recall):
     delegate: bytes
     delegation: m.Delegation
-    checked_s: float
-    waited_s: float = 0.0
 
 
 class Recalls:
     """The recalls in progress, at most one per delegation. Not thread-safe."""
 
+    name = "recalls"
+    interval_s = 0.25
+
     def __init__(self, state: MasterState, leadership: Leadership, clock: Clock) -> None:
         self._state, self._leadership, self._clock = state, leadership, clock
-        self._recalls: dict[LockKey, _Recall] = {}
+        self._recalls: dict[LockKey, _LockRecall] = {}
+        self._of_directories: dict[bytes, _Recall] = {}  # by delegate
         self._changed = asyncio.Event()  # replaced each time it is set
 
     def component(self) -> Component:
         return Component(
             handlers={m.FollowRecalls: self.follow},
             interceptors=[Interceptor((m.LockFile, m.GetLock), self.is_needed, self._serve_after_recall)],
+            tasks=[self],
             on_applied=self.record_change,
             on_leadership=self.reset,
         )
@@ -74,6 +92,7 @@ class Recalls:
     def reset(self) -> None:
         """Forget all recalls after a change of leadership."""
         self._recalls.clear()
+        self._of_directories.clear()
         self._wake()
 
     def record_change(self, command: m.Message | None) -> None:
@@ -81,6 +100,31 @@ class Recalls:
         if self._recalls and (command is None or not COMMANDS[type(command)].changes):
             self._recalls = {key: recall for key, recall in self._recalls.items() if self._is_pending(key, recall)}
             self._wake()
+        if isinstance(command, m.ReturnDirectories | RevokeDirectories):
+            self._of_directories.pop(command.delegate, None)
+            self._wake()
+
+    def recall_directories(self, delegate: bytes) -> None:
+        """Start to recall all directories of a delegate."""
+        if delegate not in self._of_directories:
+            self._of_directories[delegate] = _Recall(self._clock.monotonic(), 0.0)
+            self._wake()
+
+    async def await_directories(self, delegates: Sequence[bytes], deadline: Deadline) -> None:
+        """Recall the directories of some delegates, and wait briefly for them."""
+        for delegate in delegates:
+            self.recall_directories(delegate)
+        await self._wait(lambda: self._of_directories.keys().isdisjoint(delegates), WAIT_MAX_S, deadline)
+
+    async def run_once(self) -> None:
+        """Revoke the directories that were not returned in time."""
+        for delegate, recall in tuple(self._of_directories.items()):
+            recall.advance(self._clock.monotonic())
+            if recall.is_overdue and (known := self._state.parts.delegates.get(delegate)) is not None:
+                log.warning("delegations_revoked", delegate=id_text(delegate), directories=known.directories)
+                await self._leadership.propose_or_raise(RevokeDirectories(delegate))
+            elif recall.is_overdue:
+                self._of_directories.pop(delegate, None)
 
     def is_needed(self, message: m.LockFile | m.GetLock) -> bool:
         """Return whether a request has to wait for a delegation."""
@@ -96,7 +140,7 @@ class Recalls:
         key = _key(message)
         if (recall := self.start(key)) is None:
             return
-        if recall.waited_s * 1000 >= m.RECALL_TIMEOUT_MS:
+        if recall.is_overdue:
             log.warning("delegations_revoked", delegate=id_text(recall.delegate), inode=key.inode)
             await self._leadership.propose_or_raise(RevokeDelegations(recall.delegate, recall.delegation))
         await self._wait(lambda: not self._is_delegated(key), WAIT_MAX_S, context.deadline)
@@ -113,31 +157,35 @@ class Recalls:
         """Answer a mount's long poll."""
         self._leadership.require()
         delegate = context.caller.key_id + message.delegate
-        await self._wait(lambda: bool(self._of(delegate)), min(message.wait_ms / 1000, WAIT_MAX_S), context.deadline)
+        wait_s = min(message.wait_ms / 1000, WAIT_MAX_S)
+        await self._wait(lambda: delegate in self._of_directories or bool(self._of(delegate)), wait_s, context.deadline)
         await self._leadership.barrier(context.deadline)
-        require_delegate(self._state.parts, authorize_caller(self._state.parts, message, context.caller).delegate)
+        authorize_caller(self._state.parts, message, context.caller)
+        if delegate in self._state.parts.delegates:
+            valid_delegate(self._state.parts, delegate)
+            return m.FollowRecallsReply((), delegate in self._of_directories)
+        require_delegate(self._state.parts, delegate)
         if self._state.parts.locks.is_expired(delegate):  # another client could now evict them without a recall
             held = self._state.parts.locks.held_by(delegate)
             return m.FollowRecallsReply(tuple(m.Delegation(*key, lock.owner) for key, lock in held)[:RECALLED_MAX])
         return m.FollowRecallsReply(self._of(delegate)[:RECALLED_MAX])
 
-    def start(self, key: LockKey) -> _Recall | None:
+    def start(self, key: LockKey) -> _LockRecall | None:
         """Return the recall of a file's delegation, if it has one. Start it, or update its waiting time."""
         entry, now_s = live_delegation(self._state.parts, key), self._clock.monotonic()
         if entry is None:
             return None
         recall = self._recalls.get(key)
         if recall is None or not self._is_pending(key, recall):
-            recall = self._recalls[key] = _Recall(entry.holder, m.Delegation(*key, entry.owner), now_s)
+            recall = self._recalls[key] = _LockRecall(now_s, 0.0, entry.holder, m.Delegation(*key, entry.owner))
             self._wake()
-        recall.waited_s += min(now_s - recall.checked_s, STEP_MAX_S)
-        recall.checked_s = now_s
+        recall.advance(now_s)
         return recall
 
     def _is_delegated(self, key: LockKey) -> bool:
         return live_delegation(self._state.parts, key) is not None
 
-    def _is_pending(self, key: LockKey, recall: _Recall) -> bool:
+    def _is_pending(self, key: LockKey, recall: _LockRecall) -> bool:
         entry = self._state.parts.locks.delegation(key)
         return entry is not None and (entry.holder, entry.owner) == (recall.delegate, recall.delegation.number)
 

@@ -29,7 +29,6 @@ from dfs.master.healing.servers import ClusterView, Liveness
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
 from dfs.master.state.access.authorization import authorize_caller
-from dfs.master.state.access.key_attributes import is_privileged
 from dfs.master.state.commands import BeginTail, ChangeReplicas, CommitTail, ForgetAppenders, ReplicaChange, as_caller
 from dfs.master.state.operations import identities
 from dfs.master.state.operations.declarations import request
@@ -40,6 +39,7 @@ from dfs.master.state.queries.files import names_of
 from dfs.master.state.queries.listings import stat_path
 from dfs.master.state.tree.tails import TailRecord, named_paths
 from dfs.net import messages as m
+from dfs.net.attributes import is_privileged
 from dfs.net.parts import FileStatus, HeldTail, Kind
 from dfs.net.security.auth import ClusterKey, Rights, sign_token
 from dfs.net.security.caller import NODE, Caller

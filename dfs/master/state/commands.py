@@ -372,6 +372,13 @@ class RevokeDelegations(m.Message, frozen=True, array_like=True):
     delegation: m.Delegation
 
 
+@m.message(0x08C1)
+class RevokeDirectories(m.Message, frozen=True, array_like=True):
+    """Revoke the directory delegations of `delegate`, if it still has any. Reply: Done."""
+
+    delegate: bytes
+
+
 @m.message(0x0821)
 class PinInodes(m.Message, frozen=True, array_like=True):
     """Renew the lease that all mounts share, and keep these deleted but open files until it ends. Reply: Done.

@@ -39,6 +39,8 @@ def check_invariants(parts: StateParts) -> None:
         _check_tree(snapshot_dir.content, next_id, seen, f"{path}/.snapshot")
     for path in sorted(parts.quotas):
         assert parts.restore or isinstance(parts.namespace.find(path), Directory), f"{path} has a quota but is a file"
+    for path in parts.delegates.holders:
+        assert isinstance(parts.namespace.find(path), Directory), f"{path} is delegated but is a file"
     _check_schedules(parts)
     for pending in parts.sharing.pending_copies.values():
         assert pending.table.sharers > 1, "an unshared entry table is being copied"

@@ -26,6 +26,7 @@ from dfs.feature_level import (
 )
 from dfs.ids import ChunkHandle
 from dfs.master.state import error_texts
+from dfs.master.state.clients.delegates import DELEGATES, DelegateTable
 from dfs.master.state.clients.keys import KEYS, KeyTable
 from dfs.master.state.clients.locks import FENCED_HOLDERS, HOLDERS, LOCKS, LockTable
 from dfs.master.state.clients.sessions import SESSIONS, WRITERS, SessionTable, WriterTable
@@ -103,6 +104,7 @@ TABLES: Final[tuple[BoundTable | Trees, ...]] = (
     owned_by("namespace.index", INODE_INDEX),
     owned_by_state(PROGRESS, "index_build", "_restore"),
     owned_by_state(PENDING_INODES, "index_build", "_restore"),
+    owned_by("delegates", DELEGATES),
 )
 BOUND_TABLES: Final = tuple(entry for entry in TABLES if isinstance(entry, BoundTable))
 HEADER_FIELDS: Final = (  # stored in the first record of a checkpoint
@@ -145,7 +147,8 @@ class StateParts:
         self.servers = ServerRegistry()
         self.sessions = SessionTable()
         self.tails = self.namespace.tails
-        self.quotas = QuotaTable(self.tails.reserved)
+        self.delegates = DelegateTable()
+        self.quotas = QuotaTable(self.tails.reserved, self.delegates)
         self.namespace.on_directories = self.quotas.reinstate
         self.trash = self.namespace.trash
         self.unlinked = self.namespace.unlinked

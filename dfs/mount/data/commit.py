@@ -10,8 +10,7 @@ A file is in one of these states:
 - *Failed*: after an error the frozen ranges are merged back, and the file is dirty. If the outcome is unknown, they
   stay frozen and the same calls are replayed. The next close or fsync retries, and reports the error.
 
-With close=async, the frozen ranges may belong to a pack (dfs.mount.data.packs). Every commit first takes the pack's
-result.
+With close=async, a commit may succeed by entering the write-back queue (dfs.mount.write_back).
 
 At most one commit runs, under `Commit.lock`, and the frozen ranges do not change until it ends.
 """
@@ -40,16 +39,15 @@ from dfs.mount.changes.truncation import Layout
 from dfs.mount.data.appenders import Appenders
 from dfs.mount.data.layers import NOTHING_NEW, Layers
 from dfs.mount.data.memory import Memory
-from dfs.mount.data.packs import Member, Pack
 from dfs.mount.data.reader import Reader
 from dfs.mount.handover.state import FileState, HandoverState
+from dfs.mount.legacy.packs import Member, Pack
 from dfs.mount.remote.client import MountClient
-from dfs.mount.remote.committer import Committed, WholeFile
+from dfs.mount.remote.committer import Committed
 from dfs.mount.remote.fencing import Scope, changing
 from dfs.mount.remote.lost_versions import lost_error
-from dfs.mount.status import DIRTY_VERSION, GONE, NO_VERSION, version_of, with_mtime
+from dfs.mount.status import DIRTY_VERSION, GONE, NO_VERSION, version_of
 from dfs.net.parts import TIME_NOW, FileStatus, Kind, NewAttributes
-from dfs.small_data import MOUNT_PACKED_SIZE_MAX
 
 COMMIT_AFTER_S: Final = 5.0  # the age of the oldest dirty change at which a background commit starts
 BACKOFF_MAX: Final = 12  # times that age, while the cluster refuses the commit
@@ -123,7 +121,7 @@ class Commit:
         """Continue the commit of the previous daemon. `packs` collects the packs of all recovered files by key."""
         if state.pack is not None:
             key, index = state.pack
-            self._member = packs.setdefault(key, Pack(self._client, self._calls, key)).join(index)
+            self._member = packs.setdefault(key, Pack(self._client.committer.replay, self._calls, key)).join(index)
         self.tried_size, self.emptied, self.is_cut_refused = state.tried_size, state.emptied, state.is_cut_refused
         self.is_late, self._is_guarded = state.is_late, state.is_guarded
         self._tail_serial = state.tail_serial
@@ -323,7 +321,8 @@ class Commit:
 
     def _commit_frozen(self) -> None:
         """Commit the frozen ranges, if any. The caller holds `lock`."""
-        self.finish_pack()
+        if self._member is not None:
+            self._finish_pack(self._member)
         if self._layers.frozen is not None:
             with self._calls.recording(self._journal.commit_key), changing(self.scope):
                 self._send_frozen(self._layers.frozen)
@@ -403,58 +402,23 @@ class Commit:
         self._reader.file = file
         self._layers.set_base(status)
 
-    # --- packs ----------------------------------------------------------------------------------------------
-
-    def join(self, pack: Pack, index: int) -> WholeFile | None:
-        """Freeze the content as file `index` of a pack, or return None if it needs its own commit.
-
-        The caller holds both locks.
-        """
-        if not self._is_packable():
-            return None
+    def _finish_pack(self, member: Member) -> None:
+        """Take the result of an inherited pack. The ranges stay frozen unless it has committed them."""
         layers = self._layers
-        new, dirty_since_s = layers.new, layers.dirty_since_s
-        data = b"".join(run for _, run in layers.dirty.runs())
-        self._freeze()
-        self._member, self.is_first = pack.join(index, new), False
-        layers.dirty_since_s = dirty_since_s  # the pack may not commit it
-        self._journal.save_state()
-        attributes = with_mtime(new, layers.mtime_ns) if new.mtime_us is None else new
-        return WholeFile(self._node.path, layers.base, data, attributes)
-
-    def _is_packable(self) -> bool:
-        """Whether the file is small, fully written and needs no fencing token."""
-        dirty, nodes = self._layers.dirty, self._services.nodes
-        if dirty.kept or not 0 < dirty.written == dirty.size <= min(MOUNT_PACKED_SIZE_MAX, self._services.chunk_size):
-            return False
-        if self.is_in_flight or self.tried_size or self.has_failed:
-            return False
-        if not (self._client.adapter.has_inodes and nodes.is_regular):  # inodes imply `LEVEL_BATCHES`
-            return False
-        with changing(self.scope):  # a deleted file would fail the whole call, which has room for one fencing token
-            return self._node not in nodes.unlinked and not self._client.delegations.fence()
-
-    def finish_pack(self) -> None:
-        """Take the result of the file's pack, if any. The ranges stay frozen unless the pack has committed them."""
-        layers = self._layers
-        with self.lock:
-            if (member := self._member) is None:
-                return
-            assert layers.frozen is not None, "a pack commits frozen ranges"
-            try:
-                status = member.pack.status(member.position)
-            except BaseException as error:
-                with layers.lock:
-                    self._mark_failed(error)
-                raise
-            if status is None:
-                with layers.lock:
-                    self._member = None
-                    self._journal.save_state()
-            else:
-                done, new = Committed(status, is_alone=True), layers.new if member.new is None else member.new
-                self._end(layers.frozen, done, new, member.pack.asked_s, is_replay=member.new is None)
-            member.pack.leave(member.position)
+        assert layers.frozen is not None, "a pack commits frozen ranges"
+        try:
+            status = member.pack.status(member.position)
+        except BaseException as error:
+            with layers.lock:
+                self._mark_failed(error)
+            raise
+        if status is None:
+            with layers.lock:
+                self._member = None
+                self._journal.save_state()
+        else:
+            self._end(layers.frozen, Committed(status, is_alone=True), layers.new, 0.0, is_replay=True)
+        member.pack.leave(member.position)
 
     # --- appends --------------------------------------------------------------------------------------------
 
@@ -524,6 +488,7 @@ class Commit:
                 self._journal.save_state()
 
         base, path = layers.base, self._node.path
+        self._client.write_back.flush()  # records bypass the masters, and must not overtake earlier changes
         if layers.appended.record is not None:
             self._require_kept()
             offset, serial = appenders.append_again(base.inode, path, data, *layers.appended.record)

@@ -17,8 +17,8 @@ deleted file is read and committed like any other. The invariants:
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable
+from contextlib import suppress
 from typing import Final
 
 from msgspec import structs
@@ -34,17 +34,16 @@ from dfs.mount.changes.truncation import Layout
 from dfs.mount.data.append_buffer import ANY_THREAD
 from dfs.mount.data.commit import Commit, Services, send_attributes
 from dfs.mount.data.layers import NOTHING_NEW, Layers
-from dfs.mount.data.packs import Pack
 from dfs.mount.data.reader import Reader
 from dfs.mount.handover.state import APPENDED, FileState, Orphan, RecoveredFile
+from dfs.mount.legacy.packs import Pack
 from dfs.mount.remote.client import status_of
-from dfs.mount.remote.committer import WholeFile
 from dfs.mount.remote.fencing import UNKNOWN, Scope, Sessions
 from dfs.mount.remote.lost_versions import is_distant
 from dfs.mount.status import GONE, NO_VERSION, GrowingStatus, Version, is_set_back, version_of
+from dfs.net.attributes import CAPABILITY
 from dfs.net.parts import SIZE_TOTAL_MAX, FileStatus, NewAttributes
 
-CAPABILITY: Final = "security.capability"
 ACCESS_XATTRS: Final = (acl.ACCESS, CAPABILITY)  # grant access, so they must not overtake queued changes
 
 log = get_logger(__name__)
@@ -542,26 +541,6 @@ class Content:
         """Try to commit the appended data, so that it gets its offset."""
         if self._layers.appended:
             self.commit_quietly()
-
-    @contextmanager
-    def packing(self, pack: Pack, index: int) -> Iterator[WholeFile | None]:
-        """Freeze the content as file `index` of a pack, and block other commits until the block ends.
-
-        Yield None if the file needs its own commit. Never waits, so a thread can hold several files.
-        """
-        if not self._commit.lock.acquire(blocking=False):
-            yield None
-            return
-        try:
-            with self._lock:
-                file = None if self.user_count > 1 else self._commit.join(pack, index)
-            yield file
-        finally:
-            self._commit.lock.release()
-
-    def finish_pack(self) -> None:
-        """Take the result of the file's pack, if any."""
-        self._commit.finish_pack()
 
     def discard(self, error: DfsError) -> None:
         """Drop all uncommitted changes. Each open handle reports `error` once."""

@@ -117,7 +117,7 @@ class FileIo:
         elif request == header.unique or request not in self._handover.appended:  # else the previous daemon has it
             file.content.append(data, request, header.pid)
         if flags & os.O_DSYNC:  # the kernel sends no FSYNC after a direct write
-            file.commit(header)
+            self._files.sync(file, header)
         _note_write(header, file.node, offset, len(data))
         return (k.written(len(data)),)
 

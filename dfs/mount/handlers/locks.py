@@ -86,17 +86,19 @@ class LockRequests:
         locking: Callable[[int, Node], None] = lambda _handle, _node: None,
         *,
         catch_up: Callable[[], None] = lambda: None,
+        flush: Callable[[], None] = lambda: None,
         contents: Mapping[Node, Content] | None = None,
         handover: HandoverState | None = None,
         inherited: Callable[[], Iterable[FileLock]] | None = None,
         sizes: InodeSizes | None = None,
     ) -> None:
         """`handlers` has the FLUSH and RELEASE handlers, which this class wraps. `locking` is called with the handle
-        before each lock. `catch_up` makes the names that other clients have changed visible. `contents` holds the open
-        files. `inherited` lists the locks of an earlier daemon, if any. `sizes` is None if there is no kernel."""
+        before each lock. `catch_up` makes the names that other clients have changed visible. `flush` writes back the
+        deferred changes. `contents` holds the open files. `inherited` lists the locks of an earlier daemon, if any.
+        `sizes` is None if there is no kernel."""
         self._sizes = sizes
         self._holder, self._nodes, self._notify = holder, nodes, notify
-        self._locking, self._catch_up = locking, catch_up
+        self._locking, self._catch_up, self._write_back = locking, catch_up, flush
         self._contents = {} if contents is None else contents
         handover = handover or HandoverState()
         self._owners = LockOwners(handover)
@@ -224,8 +226,7 @@ class LockRequests:
                 self._owners.flushed(body[0], process)
 
     def _release(self, header: k.Header, body: k.Body) -> tuple[bytes | bytearray | memoryview, ...] | None:
-        """Release the `flock` and OFD locks of an open file, then close it. In this order, an async mount's batching
-        delay does not apply to a locked file."""
+        """Release the `flock` and OFD locks of an open file, then close it."""
         node, handle = self._nodes.get(header.node), body[0]
         try:
             named = [] if node is None else [Owner(_inode_of(node), body[1], is_flock=True), *self._orphans(node)]
@@ -445,5 +446,7 @@ class LockRequests:
 
     def _release_lock(self, lock: FileLock) -> None:
         """Release a lock, and wake the requests that are blocked on its file."""
+        with suppress(DfsError):  # these changes depend on no lock, and the next holder recalls them
+            self._write_back()
         self._holder.give_up(lock)
         self._wake(lock.inode)

@@ -23,11 +23,9 @@ from dfs.mount.cache.kernel_size import RACE_S
 from dfs.mount.cache.nodes import Node, Nodes
 from dfs.mount.changes.truncation import Layout
 from dfs.mount.data.appenders import Appenders
-from dfs.mount.data.close_batches import CloseBatches
 from dfs.mount.data.commit import Services, send_attributes
 from dfs.mount.data.content import Content
 from dfs.mount.data.memory import Memory
-from dfs.mount.data.packs import Pack
 from dfs.mount.data.page_cache import PageFollower
 from dfs.mount.data.prefetch import Prefetcher
 from dfs.mount.fuse import protocol as k
@@ -36,6 +34,7 @@ from dfs.mount.handlers.names import DEVICES, PERMISSIONS, TRACKED_VALID_S, Hand
 from dfs.mount.handover.calls import COMMIT
 from dfs.mount.handover.records import Record
 from dfs.mount.handover.state import HandleNote, HandoverState, RecoveredFile
+from dfs.mount.legacy.packs import Pack
 from dfs.mount.remote.client import MountClient, status_of
 from dfs.mount.remote.fencing import Scope, session_of
 from dfs.mount.status import GONE, NO_VERSION, GrowingStatus, Version, version_of
@@ -118,7 +117,7 @@ class OpenFiles:
         is_append_only: bool = False,
     ) -> None:
         """`contents` is the table of open files, which only this class modifies. `notify` sends a notification to the
-        kernel. `is_async`: close does not wait for the commit. `has_direct_writes`: the kernel invalidates cached pages
+        kernel. `is_async`: fsync of a directory commits all. `has_direct_writes`: the kernel invalidates cached pages
         on a direct write. `has_close_to_open`: every open asks the masters for the current version.
         `is_append_only`: the access key may not change stored bytes."""
         self._client = client
@@ -134,7 +133,6 @@ class OpenFiles:
         self._has_direct_writes = has_direct_writes
         self._background = ThreadPoolExecutor(COMMITTERS, "dfs-mount-commit")
         self._appenders = Appenders(client, chunk_size)
-        self._batches = CloseBatches(client, handover, chunk_size)
         self._services = Services(
             client, nodes, handover, memory, self._appenders, self._background, chunk_size, self._detach
         )
@@ -482,8 +480,6 @@ class OpenFiles:
         if file is not None:
             self._nodes.hold(file.node)  # a FORGET can overtake the commit, and a lookup must still find this node
             try:
-                if self._is_async and file.content.is_dirty:
-                    self._batches.commit(file.content)
                 if file.is_flush_deferred and file.content.user_count > 1:  # the other descriptor was another handle's
                     file.content.commit_quietly()
                 self.release(file.content)
@@ -502,19 +498,23 @@ class OpenFiles:
         names = dict.fromkeys((file.node.name, *(name for _, name in file.node.aliases)))
         file.is_flush_deferred = is_only_emptied and any(has_descriptor(header.pid, name) for name in names)
         file.content.end_append(header.pid)
-        if not file.is_flush_deferred and (not self._is_async or file.content.has_failed):  # otherwise RELEASE commits
+        if not file.is_flush_deferred:  # otherwise RELEASE commits
             file.commit(header)
         if file.content.user_count == 1:
             file.content.show_stored_ctime()
         return ()
 
     def _fsync(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:
-        self.by_handle(body[0]).commit(header)
+        self.sync(self.by_handle(body[0]), header)
         return ()
 
+    def sync(self, file: OpenFile, caller: k.Header) -> None:
+        """Make a file durable, and with it all earlier deferred changes."""
+        file.commit(caller)
+        self._client.write_back.sync(file.node.path)
+
     def _fsync_directory(self, header: k.Header, _body: k.Body) -> tuple[bytes, ...]:
-        """With close=async, commit all files. Changes of the namespace are already durable."""
-        self._batches.flush()
+        """With close=async, make all changes durable. Otherwise those of the namespace already are."""
         for content in tuple(self._contents.values()) if self._is_async else ():
             try:
                 if not self._drop_if_deleted(content):
@@ -522,18 +522,20 @@ class OpenFiles:
             except errors.QuotaExceeded:
                 if self._nodes[header.node] in content.node.lineage():  # other directories do not concern the caller
                     raise
+        self._client.write_back.sync()
         return ()
 
     def commit_all(self) -> None:
         """Commit all dirty data; raise the first error."""
-        self._batches.flush()
         for content in tuple(self._contents.values()):
             if not self._drop_if_deleted(content):
                 content.commit()
+        self._client.write_back.sync()
 
     def failed_paths(self) -> list[str]:
         """Return the cluster paths of the files whose last commit has failed."""
-        return sorted(content.node.shown_path for content in tuple(self._contents.values()) if content.has_failed)
+        failed = (content.node.shown_path for content in tuple(self._contents.values()) if content.has_failed)
+        return sorted({*failed, *self._client.write_back.unsent_paths()})
 
     # --- locks ----------------------------------------------------------------------------------------------
 

@@ -14,6 +14,8 @@ from collections.abc import Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from typing import Final
 
+import msgspec
+
 from dfs.client.rpc.interceptors import Interceptor, Send
 from dfs.clock import Deadline
 from dfs.errors import DfsError
@@ -26,9 +28,13 @@ from dfs.net.parts import FileStatus
 CALL: Final = 1  # key: the operation
 REPLY: Final = 2  # key: the slot of the call
 BEGUN: Final = 13  # key: the operation; extra: how many daemons have started it
+DEFERRED: Final = 24  # a call and its local reply; key: the operation; extra: its index in the write-back queue
 COMMIT: Final = 1 << 63  # in the key of an operation: it is a commit, not a FUSE request
 _PATH_FIELDS: Final = ("path", "source", "target")
 _MATCHED_FIELDS: Final = ("offset", "size", "name", "is_same_content")
+
+_encode: Final = msgspec.msgpack.Encoder().encode
+_decode_deferred: Final = msgspec.msgpack.Decoder(list[tuple[int, msgspec.Raw]]).decode
 
 log = get_logger(__name__)
 
@@ -105,14 +111,19 @@ def _length(message: m.WriteRange) -> int:
 class CallJournal(Interceptor):
     """Thread-safe."""
 
-    def __init__(self, records: Records, found: list[Record]) -> None:
-        """`found`: the records of earlier daemons, oldest first."""
+    def __init__(self, records: Records, found: list[Record], queue_end: int = 0) -> None:
+        """`found`: the records of earlier daemons, oldest first. A call from `queue_end` on was never deferred."""
         self._records = records
         self._local = threading.local()
         self._pending: defaultdict[int, list[_Call]] = defaultdict(list)
         self._begun = {record.key: record for record in found if record.kind == BEGUN}
         replies = {record.key: record for record in found if record.kind == REPLY}
         for record in found:
+            if record.kind == DEFERRED and record.extra < queue_end:
+                sent, answered = (m.decode(code, bytes(header)) for code, header in _decode_deferred(record.body))
+                self._pending[record.key].append(_Call(sent, answered, [record.slot]))
+            elif record.kind == DEFERRED:
+                records.drop([record.slot])
             if record.kind != CALL:
                 continue
             reply, slots = replies.pop(record.slot, None), [record.slot]
@@ -190,6 +201,23 @@ class CallJournal(Interceptor):
         """The recorded calls of the current operation that were not replayed yet."""
         operation = self._current
         return [] if operation is None else [call.message for call in operation.pending]
+
+    def has_recorded(self, message: m.Message) -> bool:
+        """Return whether a call repeats a recorded one of the current operation."""
+        return any(_signature(sent) == _signature(message) for sent in self.pending)
+
+    def record_deferred(self, message: m.Message, reply: m.Message, index: int) -> None:
+        """Record a call that was answered locally. It counts once the write-back queue has the change `index`."""
+        if (operation := self._current) is not None:
+            body = _encode(((message.type_code, message), (reply.type_code, reply)))
+            operation.add(message, self._records.put(DEFERRED, operation.key, index, body)).reply = reply
+
+    def take_deferred(self, message: m.Message) -> m.Message | None:
+        """Return the recorded reply if a call repeats one that was answered locally, and so has no call ID."""
+        sent = next((sent for sent in self.pending if _signature(sent) == _signature(message)), None)
+        if self._current is None or not isinstance(sent, m.Mutation) or sent.call.sequence:
+            return None
+        return call.reply if (call := self._current.take(message)) else None
 
     def forget(self, keys: Iterable[int]) -> None:
         """Drop the records of operations that will not be replayed."""

@@ -26,7 +26,7 @@ from dfs.net.lock_ranges import Lock, LockKey
 from dfs.net.messages import Delegation
 from dfs.net.parts import FileLock, FileStatus, Kind, NewAttributes
 
-# Record kinds; 1, 2 and 13 belong to the call journal. The key is a node ID or a handle.
+# Record kinds; 1, 2, 13 and 24 belong to the call journal. The key is a node ID or a handle.
 MOUNT: Final = 3
 NODE: Final = 4  # extra: the kernel's lookup count
 HANDLE: Final = 5  # extra: the request that opened it
@@ -45,6 +45,10 @@ HELD_LOCKS: Final = 19  # the locks on one file that are not delegated
 DEFERRED_UNLOCK: Final = 20  # an unlock that waits for a commit of the node `key`
 OWED_UNLOCKS: Final = 21  # the unlocks that have not reached the masters
 LEASE: Final = 22  # the ID under which the mount reports its open files
+QUEUED: Final = 25  # a deferred change (dfs.mount.write_back.queue); the key is its index
+QUEUE_END: Final = 26  # extra: the index of the next deferred change
+DELEGATE: Final = 27  # the ID of the mount's directory delegations
+REJECTIONS: Final = 28  # the deferred changes that the masters have rejected
 _CHANGES: Final = (WRITTEN, CUT, WHOLE, APPENDED, SENDING)
 
 RELEASED_FEATURES: Final = 0x985054E069  # the FUSE features of a mount whose release did not record them
@@ -146,9 +150,7 @@ class FileState(msgspec.Struct, array_like=True):
     emptied: Layout | None = None
     is_cut_refused: bool = False
     mtime_rest_ns: int = 0
-    pack: tuple[int, int] | None = (
-        None  # the key of the call that commits the frozen ranges, and the file's index in it
-    )
+    pack: tuple[int, int] | None = None  # the key of a call and the file's index in it (dfs.mount.legacy.packs)
     is_late: bool = False
     is_guarded: bool = False
     writers: tuple[int, ...] | None = None  # their sessions; earlier releases did not record them
@@ -313,10 +315,11 @@ class HandoverState:
             os.close(memory)
         found = sorted(self.records.found, key=attrgetter("number"))
         self.records.found = []
-        self.calls = CallJournal(self.records, found)
         self._found: defaultdict[int, list[Record]] = defaultdict(list)
         for record in found:
             self._found[record.kind].append(record)
+        queue_end = max((record.extra for record in self._found[QUEUE_END]), default=0)
+        self.calls = CallJournal(self.records, found, queue_end)
         self._lock_holder, self._lock_holder_at = b"", None if not self._found[LOCKS] else self._found[LOCKS][-1].slot
         self._owed_at: int | None = None
         self.appended = {record.extra for record in self._found[APPENDED]}  # WRITE requests that were applied
@@ -366,7 +369,7 @@ class HandoverState:
 
     def save_held_locks(self, number: int, note: HeldLocksNote, before: int | None) -> int:
         """Record the locks on a file, replacing the record in the slot `before`; return the new slot."""
-        return self._replace(before, HELD_LOCKS, number, note)
+        return self.replace(before, HELD_LOCKS, number, note)
 
     def deferred_unlocks(self) -> Iterator[tuple[Record, FileLock]]:
         """Yield the unlocks that wait for a commit."""
@@ -374,7 +377,7 @@ class HandoverState:
 
     def save_deferred_unlock(self, node: int, lock: FileLock, before: int | None) -> int:
         """Record an unlock that waits for a commit, replacing the record in the slot `before`; return the new slot."""
-        return self._replace(before, DEFERRED_UNLOCK, node, lock)
+        return self.replace(before, DEFERRED_UNLOCK, node, lock)
 
     def owed_unlocks(self) -> list[FileLock]:
         """Return the unlocks that the previous daemon could not send."""
@@ -385,7 +388,7 @@ class HandoverState:
 
     def save_owed_unlocks(self, locks: Sequence[FileLock]) -> None:
         """Record all unlocks that have not reached the masters. Not thread-safe."""
-        self._owed_at = self._replace(self._owed_at, OWED_UNLOCKS, 0, locks)
+        self._owed_at = self.replace(self._owed_at, OWED_UNLOCKS, 0, locks)
 
     def lease_id(self) -> bytes:
         """Return the ID under which all daemons of this mount report its open files."""
@@ -394,7 +397,8 @@ class HandoverState:
         self.records.put(LEASE, 0, 0, new := bytes(new_session_id()))
         return new
 
-    def _replace(self, before: int | None, kind: int, key: int, value: object) -> int:
+    def replace(self, before: int | None, kind: int, key: int, value: object) -> int:
+        """Record a value, replacing the record in the slot `before`; return the new slot."""
         slot = self.records.put(kind, key, 0, _encode(value))
         if before is not None:
             self.records.drop([before])
@@ -406,7 +410,7 @@ class HandoverState:
 
     def save_delegation(self, note: DelegationNote, before: int | None) -> int:
         """Record a delegation, replacing the record in the slot `before`; return the new slot."""
-        return self._replace(before, DELEGATION, note.delegation.number, note)
+        return self.replace(before, DELEGATION, note.delegation.number, note)
 
     def nodes(self) -> Iterator[tuple[Record, NodeNote]]:
         """Yield the nodes that the kernel references."""

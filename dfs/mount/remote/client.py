@@ -33,6 +33,7 @@ from dfs.mount.legacy.path_adapter import PathAdapter
 from dfs.mount.remote.committer import Committer
 from dfs.mount.remote.delegation_calls import DelegationCalls, FencingObserver, FencingToken
 from dfs.mount.status import GONE, growing
+from dfs.mount.write_back.router import Router
 from dfs.net import messages as m
 from dfs.net.blocking.channel import expect
 from dfs.net.parts import (
@@ -71,7 +72,7 @@ class Space(NamedTuple):
 
 
 class _RecordedLocation:
-    """Answers `Locate` from the reply that is recorded for an orphan."""
+    """Answers `Locate` from a known reply: that of an orphan, or of a file in the write-back queue."""
 
     def __init__(self, reply: m.LocateReply) -> None:
         self._reply = reply
@@ -100,10 +101,13 @@ class MountClient:
     ) -> None:
         self.access, self._journal = access, journal
         self.adapter = PathAdapter(journal, timeout_s, self._rescue)
+        self.write_back = Router(timeout_s, lambda: self.adapter.has_inodes and not self.delegations.fence())
         # A request passes through these from top to bottom. Exactly-once replay depends on their order.
         in_order = (
             # One request by inode can become several calls by path. Each needs a token and a record of its own.
             self.adapter,
+            # A deferred mutation ends here, before it gets a call ID.
+            self.write_back,
             # The token is recorded with the call, so a replay is fenced by the lock under which it was first sent.
             FencingToken(lambda: self.delegations.fence()),  # noqa: PLW0108 - it is assigned later
             # A replayed call ends here if its reply is recorded. Otherwise the recorded message goes on in its place.
@@ -123,7 +127,7 @@ class MountClient:
         self.make_directory, self.remove_directory = names.make_directory, names.remove_directory
         self.stored_time_ns = names.stored_time_ns
         self.rename, self.set_attributes = names.rename, names.set_attributes
-        self.committer = Committer(core, journal, self.adapter, self.lookup, self.set_attributes)
+        self.committer = Committer(core, journal, self.adapter, self.write_back, self.lookup, self.set_attributes)
 
     def __enter__(self) -> Self:
         return self
@@ -133,6 +137,8 @@ class MountClient:
 
     def close(self) -> None:
         """Flush open appenders, release all locks and close all connections."""
+        if self.write_back.is_enabled:
+            self.write_back.sender.stop()
         self.core.close(self.lock_holder)
 
     def _rescue(self, orphan: Orphan, path: str) -> FileStatus:
@@ -186,6 +192,8 @@ class MountClient:
 
         Without `retain`, reading another range raises `Conflict` once the file has changed.
         """
+        if (queued := self.write_back.locate(path)) is not None:
+            return self.core.download.located_by(_RecordedLocation(queued)).open(path)
         return self.core.download.open(path, wanted, OPEN_EXTENTS, retain=retain)
 
     def reader_after(self, reader: DfsFile, path: str, changes: DirtyRanges, status: FileStatus) -> DfsFile:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import itertools
 import stat
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
@@ -13,7 +13,6 @@ from msgspec.structs import replace
 from dfs import errors, paths
 from dfs.client.core import Core
 from dfs.client.parallel import Cancellation
-from dfs.client.write.pack_builder import build_packs
 from dfs.client.write.sources import opened
 from dfs.client.write.upload import NO_CALL
 from dfs.clock import Deadline
@@ -28,6 +27,7 @@ from dfs.mount.handover.calls import CallJournal
 from dfs.mount.legacy.path_adapter import PathAdapter
 from dfs.mount.remote.lost_versions import is_lost, is_number_lost, lost_error
 from dfs.mount.status import GONE, version_of, with_mtime
+from dfs.mount.write_back.router import Router
 from dfs.net import messages as m
 from dfs.net.parts import (
     HOLE_NUMBER,
@@ -35,12 +35,9 @@ from dfs.net.parts import (
     NewAttributes,
     NewChunk,
     NewExtent,
-    PackedFile,
 )
-from dfs.small_data import PACK_SIZE
 
 CONFLICTS_MAX: Final = 50  # retries of one commit; each conflict means that another client has made progress
-SAVED_NAME_MAX: Final = 48  # characters of a file's name in that of its superseded content, which must fit in 255 bytes
 
 log = get_logger(__name__)
 
@@ -50,15 +47,6 @@ class Committed(NamedTuple):
 
     status: FileStatus
     is_alone: bool
-
-
-class WholeFile(NamedTuple):
-    """The complete new content and the attributes of a file, to replace the version `base`."""
-
-    path: str
-    base: FileStatus
-    data: bytes
-    attributes: NewAttributes
 
 
 class _Target(NamedTuple):
@@ -93,10 +81,11 @@ class Committer:
         core: Core,
         journal: CallJournal | None,
         adapter: PathAdapter,
+        write_back: Router,
         lookup: Callable[[str], FileStatus],
         set_attributes: Callable[..., FileStatus],
     ) -> None:
-        self._core, self._journal, self._adapter = core, journal, adapter
+        self._core, self._journal, self._adapter, self._write_back = core, journal, adapter, write_back
         self._lookup, self._set_attributes = lookup, set_attributes
 
     def apply(self, path: str, wanted: Changes, chunk_size: int) -> Committed:
@@ -151,22 +140,6 @@ class Committer:
         except errors.NotFound:
             raise errors.Conflict(f"{base.path!r} no longer exists, so its changes cannot be committed") from None
 
-    def commit_files(self, files: Sequence[WholeFile], chunk_size: int) -> m.CommitFilesReply:
-        """Store non-empty files of one replication factor in shared chunks, and commit them with one call.
-
-        A very small file gets its own inline chunk, so that reading it needs no chunk server.
-        """
-        replication, upload = files[0].base.replication, self._core.upload
-        contents = (file.data for file in files)
-        packs, placed = build_packs(contents, min(chunk_size, PACK_SIZE), upload.inline_size_max(replication))
-        packed = tuple(
-            PackedFile(file.path, extents, version=file.base.version, attributes=file.attributes)
-            for file, extents in zip(files, placed, strict=True)
-        )
-        chunks = upload.store_packs(packs, packed, replication, Cancellation())
-        message = m.CommitFiles(NO_CALL, (), packed, replication, overwrite=True)
-        return upload.commit(message, chunks, m.CommitFilesReply)
-
     def check_room(self, path: str, size: int, appended_size: int, *, unless_changed: FileStatus | None) -> None:
         """Raise `QuotaExceeded` if a file cannot grow to `size` and then take an append. The commit checks again."""
         now = self._lookup(path)
@@ -185,6 +158,12 @@ class Committer:
         self, target: _Target, base: FileStatus, changes: DirtyRanges, new: NewAttributes, tries: int
     ) -> Committed:
         """Replace the content of a file with as much of `changes` as fits in one call. `new` is set if all fits."""
+        if changes.written == changes.size <= self._write_back.file_size_max:
+            commit = m.CommitFile(NO_CALL, target.path, (), (), 0, attributes=new, version=base.version)
+            if isinstance(
+                reply := self._write_back.defer(commit, b"".join(run for _, run in changes.runs())), m.StatReply
+            ):
+                return Committed(reply.status, is_alone=True)
         parts = _first_call(changes, target.rules)
         is_complete = sum(part.length for part in parts) == changes.size
         return self._replace(target, base, parts, new if is_complete else NewAttributes(), tries)
@@ -208,9 +187,8 @@ class Committer:
     def store_in_trash(self, path: str, label: str, base: FileStatus, ranges: DirtyRanges, chunk_size: int) -> str:
         """Store uncommitted changes of `base` as a deleted file, whose name extends `path`. Return its path."""
         parts = (part._replace(is_zero=part.data is None) for part in ranges.parts(0, ranges.size))
-        name = f"{paths.basename(path)[:SAVED_NAME_MAX]}.{label}-{base.inode}-{base.version}"
         rules = rules_for(ranges, may_keep=self._adapter.has_inodes)
-        saved = _Target(paths.join(paths.parent(path), name), chunk_size, rules=rules)
+        saved = _Target(paths.saved_path(path, label, base.inode, base.version), chunk_size, rules=rules)
         new = NewAttributes(mode=stat.S_IMODE(base.mode) & 0o700, creator=(base.uid, base.gid))
         with contextlib.nullcontext() if self._journal is None else self._journal.unrecorded():
             self._replace(saved, replace(base, version=0), parts, new, tries=1)
@@ -416,19 +394,22 @@ class Committer:
         now = self._lookup(path)
         if now.inode != old.inode:
             raise errors.Conflict(f"{now.path!r} has been replaced by another file")
-        if self._adapter.has_inodes and is_lost(self._core, old, now):
+        if self._adapter.has_inodes and self._is_lost(old, now):
             raise lost_error(now.path)
         return now
 
     def is_lost(self, path: str, seen: FileStatus) -> bool:
-        """Return whether a restore of the masters has lost a version of a file."""
+        """Return whether a version of a file was rejected at its write-back, or lost by a restore of the masters."""
         if not self._adapter.has_inodes:
             return False
         try:
             now = self._lookup(path)
         except GONE:
-            return is_lost(self._core, seen, None)
-        return is_lost(self._core, seen, now)
+            return self._is_lost(seen, None)
+        return self._is_lost(seen, now)
+
+    def _is_lost(self, seen: FileStatus, now: FileStatus | None) -> bool:
+        return self._write_back.is_rejected(seen.version) or is_lost(self._core, seen, now)
 
     def is_tail_lost(self, serial: int) -> bool:
         """Return whether a restore of the masters has lost the tail with this serial number."""
@@ -438,6 +419,9 @@ class Committer:
         """Append bytes atomically, as new extents."""
         mtime_ns = _Target(path, mtime_ns=mtime_ns).mtime_after(base)
         commit = m.AppendExtents(NO_CALL, path, (), (), inode=base.inode, mtime_ns=mtime_ns, seen=version_of(base))
+        is_small = len(data) <= self._write_back.file_size_max
+        if is_small and isinstance(reply := self._write_back.defer(commit, data), m.StatReply):
+            return reply.status
         return self._core.merged(path, self._core.upload.store(opened(data), commit, 0))
 
     def _store(

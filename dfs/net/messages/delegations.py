@@ -66,3 +66,4 @@ class FollowRecallsReply(Message, frozen=True, array_like=True):
     """The delegations that other clients are waiting for."""
 
     recalled: tuple[Delegation, ...]
+    are_directories_recalled: bool = False  # for the delegate of an AcquireDirectory

@@ -129,6 +129,7 @@ class Stat(Message, frozen=True, array_like=True):
     stale_ms: int = 0
     is_itself: bool = False  # do not follow a symbolic link in the last component
     with_xattrs: bool = False
+    under: bytes = b""  # as in CallId
 
 
 @message(0x0111)
@@ -146,6 +147,7 @@ class ListDirectory(Message, frozen=True, array_like=True):
     limit: int
     stale_ms: int = 0  # as in Stat
     with_xattrs: bool = False  # the page may then hold fewer entries, to bound the reply size
+    under: bytes = b""  # as in CallId
 
 
 @message(0x011A)
@@ -206,6 +208,7 @@ class Locate(Message, frozen=True, array_like=True):
     count: int = 0
     retain: bool = False  # keep this version of a long file available after the file changes
     takes_retained: bool = False  # answer from a retained `version` instead of failing with `Conflict`
+    under: bytes = b""  # as in CallId
 
 
 @message(0x0115)
@@ -529,6 +532,7 @@ class LocateFiles(Message, frozen=True, array_like=True):
 
     paths: tuple[str, ...]
     stale_ms: int = 0  # as in Stat
+    under: bytes = b""  # as in CallId
 
 
 @message(0x0230)
@@ -599,6 +603,7 @@ class ListQuotas(Message, frozen=True, array_like=True):
     path: str
     after: str = ""
     is_effective: bool = False
+    under: bytes = b""  # as in CallId
 
 
 @message(0x0143)

@@ -25,7 +25,7 @@ class Server:
     """One mount daemon. `left` is the descriptor of the handover state at its simulated death."""
 
     def __init__(self, cluster: MemoryCluster, memory: int | None = None, *, is_async: bool = False) -> None:
-        self.cluster = cluster
+        self.cluster, self.is_async = cluster, is_async
         self.notifications: list[bytes] = []  # notifications to the kernel
         self.handover = HandoverState(memory)
         self.client = TappedMountClient(cluster.access(), timeout_s=30, journal=self.handover.calls)
@@ -75,7 +75,7 @@ class Server:
 
     def successor(self) -> Server:
         """End this daemon and return its successor."""
-        server = Server(self.cluster, self.left or copy(self.handover.records))
+        server = Server(self.cluster, self.left or copy(self.handover.records), is_async=self.is_async)
         self.end()
         return server
 

@@ -96,14 +96,14 @@ def authorize(parts: StateParts, key: m.KeyRecord, request: MessageT) -> Message
     """
     subtree, by_effect = Subtree(parts, key.root), parts.level >= LEVEL_EFFECTS
     if isinstance(request, BeginTail):  # the leader's command for an authorized `OpenTail`; its path is resolved
-        _require_directory(subtree, key)
+        _require_directory(parts, subtree, key)
         _check_new_tail(parts, subtree, key, request.path)
         return request
     needs, declared = check_request(key, request, by_effect=by_effect), _rights(key, request)
     if declared.needs_directory:
-        _require_directory(subtree, key)
+        _require_directory(parts, subtree, key)
     try:
-        found = followed(parts, request, subtree)
+        found = followed(parts, request, key)
         if isinstance(request, m.Undelete):
             _check_undelete(parts, subtree, key, request)
     except OutsideRoot as error:
@@ -121,8 +121,9 @@ def authorize(parts: StateParts, key: m.KeyRecord, request: MessageT) -> Message
     return append_only.without_overwrite(key, scoped)
 
 
-def _require_directory(subtree: Subtree, key: m.KeyRecord) -> None:
+def _require_directory(parts: StateParts, subtree: Subtree, key: m.KeyRecord) -> None:
     if subtree.directory() is None:
+        parts.delegates.require_returned(key.root)
         raise AccessDenied(
             f"the directory {shown(key.root)} of access key {key.name!r} does not exist; ask the administrator",
             path=key.root,

@@ -28,25 +28,18 @@ from dfs.master.state.tree.file_walk import entries_after
 from dfs.master.state.tree.namespace import walk
 from dfs.master.state.tree.nodes import Directory, File, Node
 from dfs.net import messages as m
-from dfs.net.attributes import WHITEOUT_MODE, Attributes, make_attributes
+from dfs.net.attributes import CAPABILITY, SET_IDS, WHITEOUT_MODE, Attributes, is_privileged, make_attributes
 from dfs.net.parts import CONTENT_XATTRS, DEVICE_XATTR, NewAttributes, PackedFile
 from dfs.paths import shown
 
 MessageT = TypeVar("MessageT", bound=m.Message)
 
-SET_IDS: Final = stat.S_ISUID | stat.S_ISGID
-CAPABILITY: Final = "security.capability"
 _ACLS: Final = (acl.ACCESS, acl.DEFAULT)
 _DEVICES: Final = (stat.S_IFCHR, stat.S_IFBLK)
 
 
 def is_settable(xattr: str) -> bool:
     return xattr.startswith(("user.", CONTENT_XATTRS)) or xattr in _ACLS
-
-
-def is_privileged(mode: int, xattrs: Iterable[tuple[str, bytes]]) -> bool:
-    """Whether executing a file with these attributes grants privileges."""
-    return bool(mode & SET_IDS) or any(name == CAPABILITY for name, _ in xattrs)
 
 
 # --- before the command

@@ -25,11 +25,10 @@ from dfs.master.state.tree.namespace import ResolvedPath
 from dfs.master.state.tree.nodes import Directory, File
 from dfs.net import messages as m
 from dfs.net.attributes import (
-    FILE_MODE,
-    LINK_MODE,
     LINK_SIZE_MAX,
     PERMISSIONS,
     changed,
+    default_mode,
     new_entry,
 )
 from dfs.net.parts import TIME_NOW, NewAttributes
@@ -95,7 +94,7 @@ def create_file(parts: StateParts, command: m.CreateFile) -> m.StatReply:
             raise IsADirectory(f"{shown(command.path)} is a directory")
         return _reply(parts, resolved)
     _check_type(kind, command.link)
-    default = LINK_MODE if command.link else kind | FILE_MODE & PERMISSIONS
+    default = default_mode(kind)
     attributes = new_entry(parts.namespace.inheritance_at(resolved), default, parts.replication, new, command.link)
     mtime_us = modification_us(parts, 0, new)
     parts.require_room(len(resolved.missing) + 1, 0, resolved)

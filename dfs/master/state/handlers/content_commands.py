@@ -161,6 +161,7 @@ def commit_many(parts: StateParts, command: m.CommitMany | m.CommitTogether) -> 
     content = check_content(parts, command.chunks, [extent for file in command.files for extent in file.extents])
     costly = costly_files(parts, command)
     _unshare_parents(parts, command, costly)
+    _reclaim_quotas(parts, command, content.size * replication)
     # Hold a reference to each chunk until the end, because a later file may replace an earlier one of this call.
     for chunk in command.chunks:
         parts.chunks.add(chunk.handle, chunk.length, chunk.crc, chunk.servers, replication, 1, chunk.content)
@@ -245,6 +246,19 @@ def _unshare_parents(parts: StateParts, command: m.CommitMany | m.CommitTogether
         except DfsError:
             continue  # reported later as this file's failure
         found.add(directory)
+
+
+def _reclaim_quotas(parts: StateParts, command: m.CommitMany | m.CommitTogether, stored_size: int) -> None:
+    """Recall the allowances that a multi-file commit may need first, so that the client retries the whole call."""
+    if not (parts.quotas and parts.delegates.holders):
+        return
+    directories = {file.path.rpartition("/")[0] for file in command.files}
+    names = len(command.files) + sum(directory.count("/") for directory in directories if command.parents)
+    for path in parts.quotas:
+        if parts.delegates.subtrees_below(path) and any(is_below(directory, path) for directory in directories):
+            limited = parts.namespace.find(path)
+            assert isinstance(limited, Directory), "a file has a quota"
+            parts.quotas.reclaim(path, limited, names, stored_size)
 
 
 def _has_links(parts: StateParts, path: str) -> bool:
@@ -341,6 +355,22 @@ def _write(
         content.mtime_us, rest = divmod(mtime_ns, 1000) if mtime_ns else (parts.now_us, 0)
         content.mtime_rest_ns, content.ctime_us = NANOSECONDS[rest], parts.now_us
     parts.namespace.set_content(resolved, content)  # `replace_range` has released what it removed
+
+
+def write_stored(parts: StateParts, command: m.CommitFile | m.AppendExtents, extents: Sequence[Packable]) -> m.Done:
+    """Replace or extend the content of an existing file with extents whose chunks are already in the chunk map."""
+    resolved, file = _existing_file(parts, command.path)
+    if (parts.namespace.reserved_id or parts.namespace.next_id) <= file.version:
+        raise InvalidArgument(f"the new version of {shown(command.path)} must be above {file.version}")
+    start = file.size if isinstance(command, m.AppendExtents) else 0
+    content = copy(file)
+    content.attributes, content.ctime_us = changed(file.attributes, command.attributes), parts.now_us
+    content.mtime_us, content.mtime_rest_ns = modification_us(parts, 0, command.attributes), rest_ns(command.attributes)
+    require_extents(parts, resolved, (packing.count(file.extents) if start else 0) + len(extents))
+    _require_room_for(parts, resolved, (start + sum(length for _, _, length in extents)) * file.replication)
+    file_extents.replace_range(parts, content, start, file.size, extents)
+    parts.namespace.set_content(resolved, content)
+    return m.Done()
 
 
 def _check_time(command: m.AppendExtents | m.Truncate | m.WriteRange) -> None:

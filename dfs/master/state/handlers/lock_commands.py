@@ -116,6 +116,7 @@ def expire_locks(parts: StateParts, command: ExpireLocks) -> m.Done:
         parts.unlinked.clock_ms += command.passed_ms
     if parts.level >= LEVEL_LOCK_RETENTION:
         parts.locks.trim_expired(command.limit)
+        parts.delegates.expire(command.passed_ms)
         parts.unlinked.retained.expire(parts.unlinked.clock_ms - m.RETENTION_MS, command.limit)
     return m.Done()
 

@@ -12,6 +12,7 @@ from dfs.master.state.handlers import (  # noqa: F401
     calendar,
     content_commands,
     delegations,
+    directory_delegations,
     history_commands,
     hold_commands,
     key_commands,
@@ -25,6 +26,7 @@ from dfs.master.state.handlers import (  # noqa: F401
     tail_commands,
     tree_commands,
     tree_steps,
+    write_back,
 )
 from dfs.master.state.operations.declarations import COMMANDS
 from dfs.net import messages as m

@@ -7,7 +7,7 @@ from typing import TypeVar
 from msgspec.structs import replace
 
 from dfs import errors
-from dfs.feature_level import LEVEL, LEVEL_ATTRIBUTES, LEVEL_DELEGATIONS, LEVEL_FIRST, LEVEL_INODES
+from dfs.feature_level import LEVEL, LEVEL_ATTRIBUTES, LEVEL_DELEGATIONS, LEVEL_FIRST, LEVEL_INODES, LEVEL_WRITE_BACK
 from dfs.master.state.operations.declarations import COMMANDS, Change
 from dfs.net import messages as m
 from dfs.net.attributes import check_new, without_attributes, without_nanoseconds
@@ -35,6 +35,8 @@ def needed_level(command: m.Message) -> int:
     levels = [level for name, level in since.refuses.items() if getattr(command, name) != _default(command, name)]
     if isinstance(command, m.Mutation) and command.call.fence:
         levels.append(LEVEL_DELEGATIONS)
+    if isinstance(command, m.Mutation) and command.call.under:
+        levels.append(LEVEL_WRITE_BACK)
     return max([since.level, *levels])
 
 

@@ -22,12 +22,18 @@ LITERAL: Final = Lookup(is_resolved=False)  # the handler gets the path as it wa
 LITERAL_OR_EMPTY: Final = Lookup(is_resolved=False, is_optional=True)
 
 
+def is_set(request: object, option: bool | str) -> bool:
+    """Return the value of an option of a `Lookup`, which may name a flag of the request."""
+    return getattr(request, option) if isinstance(option, str) else option
+
+
 def follow(*, unless: str | None = None, on_deleted: bool | str = False, is_shallow: bool | str = False) -> Lookup:
     """Resolve a leading inode and all symbolic links. A string names a flag of the request that decides an option.
 
     - `unless`: a link in the last component is not followed if this flag is set.
     - `on_deleted`: the path may name a deleted file by its inode. Otherwise, it needs a live name.
-    - `is_shallow`: the request does not look below the path's entries, so a restore further down does not delay it.
+    - `is_shallow`: the request does not look below the path's entries, so a restore or a directory delegation
+      further down does not delay it.
     """
     return Lookup(follows=True, unless=unless, on_deleted=on_deleted, is_shallow=is_shallow)
 

@@ -13,8 +13,9 @@ import msgspec
 
 from dfs.errors import Conflict, LinkLoop, NotADirectory, NotFound
 from dfs.feature_level import LEVEL_INODES
+from dfs.master.state.operations.conflicts import recall_for
 from dfs.master.state.operations.declarations import OPERATIONS
-from dfs.master.state.operations.lookups import Lookup
+from dfs.master.state.operations.lookups import Lookup, is_set
 from dfs.master.state.parts import StateParts
 from dfs.master.state.queries.confinement import OutsideRoot, Subtree
 from dfs.master.state.queries.symlinks import follow
@@ -31,12 +32,19 @@ def takes_inode_paths(message: m.Message) -> bool:
     return any(lookup.is_resolved for lookup in OPERATIONS[type(message)].paths.values())
 
 
-def followed(parts: StateParts, message: MessageT, within: Subtree | None = None) -> MessageT:
+def followed(parts: StateParts, message: MessageT, key: m.KeyRecord | None = None) -> MessageT:
     """Return `message` with its paths resolved. For an access key, call `authorization.authorize` instead.
 
-    Raise `LinkLoop`, `NotFound`, `Conflict` (an inode no longer exists) or `Overloaded` (a path is being restored).
-    With `within`, raise `OutsideRoot` if a symbolic link leaves that subtree; an inode outside it does not exist.
+    Raise `LinkLoop`, `NotFound`, `Conflict` (an inode no longer exists) or `Overloaded` (a path is being restored or
+    recalled). Raise `OutsideRoot` if a symbolic link leaves the directory of `key`; an inode outside it does not exist.
     """
+    resolved = _resolved(parts, message, None if key is None else Subtree(parts, key.root))
+    if parts.delegates.holders:
+        recall_for(parts, message, resolved, key)
+    return resolved
+
+
+def _resolved(parts: StateParts, message: MessageT, within: Subtree | None) -> MessageT:
     if getattr(message, "root_depth", None) is not None:  # an object request follows no links and takes no inodes
         for path in _object_paths(message):
             split(path)
@@ -84,11 +92,6 @@ def _implied_version(parts: StateParts, message: m.CommitFile, path: str) -> int
     return node.version if isinstance(node, File) else 0
 
 
-def _is_set(message: m.Message, option: bool | str) -> bool:
-    """Return the value of an option of a `Lookup`, which may name a flag of the request."""
-    return getattr(message, option) if isinstance(option, str) else option
-
-
 def _has_inode_path(items: tuple[str | PackedFile, ...]) -> bool:
     return any((item if isinstance(item, str) else item.path).startswith(INODE_MARK) for item in items)
 
@@ -99,7 +102,7 @@ def _resolve(parts: StateParts, message: m.Message, lookup: Lookup, path: str, w
     if path.startswith(INODE_MARK) and parts.level >= LEVEL_INODES:
         path, is_bare = _from_inode(parts, message, lookup, path, within)
     if parts.restore is not None:
-        parts.restore.check(path, is_shallow=_is_set(message, lookup.is_shallow))
+        parts.restore.check(path, is_shallow=is_set(message, lookup.is_shallow))
     if parts.has_links and not is_bare:
         is_followed = lookup.follows and not (lookup.unless and getattr(message, lookup.unless))
         try:
@@ -109,7 +112,7 @@ def _resolve(parts: StateParts, message: m.Message, lookup: Lookup, path: str, w
         if parts.level >= LEVEL_INODES and is_detached(path):  # a link to `/` followed by a component with NUL
             raise NotFound(f"{shown(path)} does not exist")
         if parts.restore is not None:
-            parts.restore.check(path, is_shallow=_is_set(message, lookup.is_shallow))
+            parts.restore.check(path, is_shallow=is_set(message, lookup.is_shallow))
     return path
 
 
@@ -129,7 +132,7 @@ def _from_inode(
         return (rest if found == ROOT and rest else found + rest), not rest
     if isinstance(message, m.ListQuotas):
         return ROOT if within is None else within.root, True
-    if rest or not _is_set(message, lookup.on_deleted):
+    if rest or not is_set(message, lookup.on_deleted):
         raise NotFound(f"inode {inode} was deleted")
     return found, True
 

@@ -12,7 +12,7 @@ from dfs.errors import LinkLoop, NotFound
 from dfs.feature_level import LEVEL_INODES
 from dfs.master.state.parts import StateParts
 from dfs.master.state.queries.confinement import OutsideRoot
-from dfs.master.state.tree.nodes import Directory, File, Node
+from dfs.master.state.tree.nodes import Directory, Node
 from dfs.paths import ROOT, SNAPSHOTS, decode_name, is_below, join, parent, shown
 
 LINKS_MAX: Final = 40  # per path resolution, as in Linux
@@ -24,7 +24,7 @@ def follow(parts: StateParts, path: str, is_followed: bool = True, root: str = R
     """Resolve the symbolic links in a normalized path. A link in the last component is followed if `is_followed`.
 
     A path that is not normalized, or that has no link, is returned unchanged; the handler reports any error in it.
-    Raise `LinkLoop`, `NotFound` or `Overloaded` (the path leads through a tree that is being restored).
+    Raise `LinkLoop`, `NotFound` or `Overloaded` (the path leads through a tree that is being restored or recalled).
 
     Raise `OutsideRoot` before looking up a name that is neither below the directory `root` nor on the way to it.
     """
@@ -45,13 +45,15 @@ def follow(parts: StateParts, path: str, is_followed: bool = True, root: str = R
         if parts.restore is not None:
             parts.restore.check(join(current, name), is_shallow=True)
         child = _child(parts, current, found, name)
-        if isinstance(child, File) and child.attributes.link and (is_followed or names):
+        link = child.attributes.link if child is not None and (is_followed or names) else b""
+        if link or (count and ".." in names):  # the result does not show that it depends on this entry
+            parts.delegates.require_returned(join(current, name), is_shallow=True)
+        if link:
             count += 1
             if count > LINKS_MAX:
                 raise LinkLoop(
                     f"{shown(path)}: too many levels of symbolic links (more than {LINKS_MAX}); check for a loop"
                 )
-            link = child.attributes.link
             target = decode_name(link) if parts.level >= LEVEL_INODES else link.decode("utf-8", "surrogateescape")
             names += target.split("/")[::-1]
             if target.startswith("/"):

@@ -119,6 +119,7 @@ class Namespace:
         self.unlinked = UnlinkedList()
         self.tails = TailTable()
         self.next_id = FIRST_ID  # one counter for inodes and versions, so that new content never reuses a version
+        self.reserved_id: int | None = None  # while set, it takes the place of the next number
         self.index: InodeIndex | None = None  # None before feature level 3
         self.adopt: Callable[[Directory, str, Node], None] | None = None  # set while the index is being built
         self.check_alias: Callable[[str], None] | None = None  # set during a restore: `Restore.check`
@@ -129,8 +130,16 @@ class Namespace:
         self.changes: list[tuple[int, str, int]] = []  # by the current command, as in `FollowChangesReply.inodes`
 
     def allocate_id(self) -> int:
+        if (reserved := self.reserved_id) is not None:
+            self.reserved_id = None
+            return reserved
         self.next_id += 1
         return self.next_id - 1
+
+    def reserve_ids(self, count: int) -> tuple[int, int]:
+        """Return a half-open range of numbers for later use as `reserved_id`."""
+        self.next_id += count
+        return self.next_id - count, self.next_id
 
     # --- lookup
 
@@ -417,8 +426,11 @@ class Namespace:
 
     def move_to_trash(self, resolved: ResolvedPath, now_us: int, now_ms: int) -> int:
         """Move the subtree at a path to the trash; return the ID of its entry."""
-        node = self.unlink(resolved, now_us)
-        trash_id = self.trash.add(Trashed(resolved.path, node, now_ms))
+        return self.add_to_trash(resolved.path, self.unlink(resolved, now_us), now_ms)
+
+    def add_to_trash(self, former_path: str, node: Node, now_ms: int) -> int:
+        """Put a node that has no name in the trash; return the ID of its entry."""
+        trash_id = self.trash.add(Trashed(former_path, node, now_ms))
         self._index_detached(trash_path(trash_id), node)
         return trash_id
 

@@ -3,6 +3,7 @@
 The name quota counts the files and directories below a directory, excluding the directory itself. The space quota
 counts size times replication factor, as in HDFS. Data in the trash or in snapshots does not count. The maximum size of
 an open tail chunk is reserved in advance, because sealing the chunk must not fail and must not exceed a quota.
+The allowances of write-back mounts are reserved too, but a command that needs their room recalls them.
 
 From feature level 4 on, the quota of a removed directory is set aside, and returns when an undelete brings the
 directory back. If an access key removed the directory, the quota returns with any directory that takes its path.
@@ -20,6 +21,7 @@ import msgspec
 from dfs.errors import QuotaExceeded
 from dfs.formatting import shell_quote
 from dfs.master.state import error_texts
+from dfs.master.state.clients.delegates import DelegateTable
 from dfs.master.state.table import Table, require
 from dfs.master.state.tree.detached import is_detached
 from dfs.master.state.tree.namespace import ResolvedPath
@@ -71,13 +73,13 @@ def growths(resolved: ResolvedPath, names: int, stored_size: int, *, is_inside: 
 class QuotaTable(dict[str, Quota]):
     """Quotas by the path of their directory."""
 
-    def __init__(self, reserved: Callable[[str], int]) -> None:
+    def __init__(self, reserved: Callable[[str], int], delegates: DelegateTable) -> None:
         """Create an empty quota table.
 
         `reserved(path)` returns the bytes, counting replicas, reserved for unsealed chunks at or below a path.
         """
         super().__init__()
-        self._reserved = reserved
+        self._reserved, self._delegates = reserved, delegates
         self.removed: dict[str, RemovedQuota] = {}  # by path, oldest first
         self.is_protected = False
 
@@ -119,6 +121,7 @@ class QuotaTable(dict[str, Quota]):
 
     def check_directory(self, path: str, directory: Directory, names: int, stored_size: int) -> None:
         """Raise `QuotaExceeded` if this growth exceeds the quota of `directory`. Ancestors are not checked."""
+        self.reclaim(path, directory, names, stored_size)
         quota = self.get(path) or self.removed[path].quota
         used = directory.file_count + directory.directory_count
         if names > 0 and 0 < quota.names < used + names:
@@ -142,6 +145,20 @@ class QuotaTable(dict[str, Quota]):
                 ),
                 directory=path,
             )
+
+    def unreserved(self, path: str, directory: Directory) -> tuple[int | None, int | None]:
+        """Return the names and the stored bytes of a quota that are neither used nor reserved; None if unlimited."""
+        quota, (names, size) = self[path], self._delegates.reserved(path)
+        names += directory.file_count + directory.directory_count
+        size += directory.stored_size + self._reserved(path)
+        return quota.names - names if quota.names else None, quota.stored_size - size if quota.stored_size else None
+
+    def reclaim(self, path: str, directory: Directory, names: int, stored_size: int) -> None:
+        """Recall the delegations under a quota unless this growth fits beside their allowances."""
+        if path in self and (subtrees := self._delegates.subtrees_below(path)):
+            for needed, free in zip((names, stored_size), self.unreserved(path, directory), strict=True):
+                if free is not None and needed > max(0, free):
+                    self._delegates.recall(subtrees, path)
 
     def check_arrival(self, path: str, node: Node, *, is_replacing: bool = False) -> None:
         """Raise `QuotaExceeded` if a subtree that is moved or copied to `path` exceeds a quota that waits there.

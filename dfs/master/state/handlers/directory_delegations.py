@@ -1,0 +1,125 @@
+"""Command handlers that grant and end directory delegations, and the allowances that come with them."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from dfs.errors import Conflict, Fenced, InvalidArgument
+from dfs.feature_level import LEVEL_WRITE_BACK
+from dfs.ids import ID_SIZE
+from dfs.master.state.clients.delegates import Delegate
+from dfs.master.state.commands import RevokeDirectories
+from dfs.master.state.operations import identities
+from dfs.master.state.operations.declarations import leader_command, mutation
+from dfs.master.state.operations.lookups import no_follow
+from dfs.master.state.operations.rights import ANY, APPEND, LIST, READ, WRITE, Need, Rights, on_path
+from dfs.master.state.parts import NODES_MAX, StateParts
+from dfs.master.state.tree.nodes import Directory
+from dfs.net import messages as m
+from dfs.paths import is_below, shown
+
+ALLOWED_NAMES_MAX: Final = 2048
+ALLOWED_SIZE_MAX: Final = 32 * 1024 * 1024  # bytes, without replicas
+NUMBERS_MIN: Final = 256  # a reservation grows with the delegate's use, so that few identifiers are wasted
+NUMBERS_MAX: Final = 4096
+KEY_EXPIRY_MARGIN_MS: Final = 60_000  # a key that expires sooner gets no allowance
+
+
+def require_delegable(parts: StateParts, command: m.AcquireDirectory) -> None:
+    """Raise `Conflict` if a mount could not know the result of its changes below a path. The request is resolved."""
+    path, delegates = command.path, parts.delegates
+    parts.require_index()
+    parts.namespace.check_changeable(path)
+    if not isinstance(parts.namespace.find(path), Directory):
+        raise Conflict(f"{shown(path)} is not a directory")
+    obstacles = {
+        "another mount's delegation": any(
+            delegates.holders[subtree] != command.delegate for subtree in delegates.subtrees_below(path)
+        ),
+        "a quota": any(known != path and is_below(known, path) for known in (*parts.quotas, *parts.quotas.removed)),
+        "a snapshot": any(inner for inner, _ in parts.snapshots.below(path)),
+        "a file under record append": bool(parts.tails.below(path)),
+        "a snapshot restore": parts.restore is not None and is_below(parts.restore.path, path),
+    }
+    for obstacle, is_present in obstacles.items():
+        if is_present:
+            raise Conflict(f"{shown(path)} cannot be delegated, because there is {obstacle} below it")
+
+
+def valid_delegate(parts: StateParts, delegate: bytes) -> Delegate:
+    """Return a delegate; raise `Fenced` if it is unknown or was revoked."""
+    if (found := parts.delegates.get(delegate)) is None or not found.directories:
+        raise Fenced("this mount did not respond in time and lost its directory delegations")
+    return found
+
+
+@mutation(
+    m.AcquireDirectory,
+    since=LEVEL_WRITE_BACK,
+    paths={"path": no_follow(is_shallow=True)},
+    rights=on_path(READ | LIST | APPEND | WRITE, confine=identities.own_delegate),
+    seals=False,
+    changes={},
+    shares=(),
+    is_user_change=False,
+)
+def acquire(parts: StateParts, command: m.AcquireDirectory) -> m.DirectoryGrant:
+    if len(command.call.under) != ID_SIZE or command.delegate[-ID_SIZE:] != command.call.under:
+        raise InvalidArgument("a directory delegation must be requested under the ID of its delegate")
+    if len(command.delegate) != ID_SIZE and parts.keys.get(command.delegate[:-ID_SIZE]) is None:
+        raise InvalidArgument(f"delegate ID must be {ID_SIZE} bytes, got {len(command.delegate)}")
+    require_delegable(parts, command)
+    if command.is_new and command.delegate not in parts.delegates:
+        parts.delegates.require_room(command.delegate)
+        parts.delegates.add(delegate := Delegate(command.delegate, parts.replication, parts.now_us))
+    elif len((delegate := valid_delegate(parts, command.delegate)).directories) >= m.DELEGATED_DIRECTORIES_MAX:
+        raise Conflict(f"a mount can have at most {m.DELEGATED_DIRECTORIES_MAX} directory delegations")
+    parts.delegates.grant(delegate, command.path)
+    delegate.time_us, delegate.names, delegate.size, delegate.numbers = parts.now_us, 0, 0, ()
+    replenish(parts, delegate)
+    parts.namespace.changes.append((parts.namespace.find(command.path).inode, "", 0))  # other mounts drop its listing
+    return m.DirectoryGrant(command.path, delegate.directories, delegate.allowance, parts.now_us, delegate.replication)
+
+
+def replenish(parts: StateParts, delegate: Delegate) -> None:
+    """Raise an allowance by at most half of what is left under each limit. It never shrinks: it may be in use."""
+    delegate.silent_ms, key = 0, parts.keys.get(delegate.id[:-ID_SIZE])
+    if key is not None and key.status(parts.calendar_ms + KEY_EXPIRY_MARGIN_MS) != "active":
+        delegate.is_exact = False  # the mount then returns its delegations
+    if not delegate.is_exact:
+        return
+    names = min(ALLOWED_NAMES_MAX - delegate.names, NODES_MAX * 99 // 100 - parts.node_count)
+    size = ALLOWED_SIZE_MAX - delegate.size
+    for path in {path for subtree in delegate.directories for path in parts.quotas.paths_above(subtree)}:
+        directory = parts.namespace.find(path)
+        assert isinstance(directory, Directory), "a file has a quota"
+        free_names, free_size = parts.quotas.unreserved(path, directory)
+        names = names if free_names is None else min(names, free_names // 2)
+        size = size if free_size is None else min(size, free_size // delegate.replication // 2)
+    delegate.names += max(0, names)
+    delegate.size += max(0, size)
+    count = min(NUMBERS_MAX, max(NUMBERS_MIN, 2 * delegate.count))
+    if sum(end - start for start, end in delegate.numbers) < count // 2:
+        delegate.numbers = (*delegate.numbers, parts.namespace.reserve_ids(count))
+
+
+@mutation(
+    m.ReturnDirectories,
+    since=LEVEL_WRITE_BACK,
+    paths={},
+    rights=Rights(lambda _: (Need(ANY),), identities.own_delegate, needs_directory=False),
+    seals=False,
+    changes={},
+    shares=(),
+    is_user_change=False,
+)
+def give_back(parts: StateParts, command: m.ReturnDirectories) -> m.Done:
+    parts.delegates.forget(command.delegate)
+    return m.Done()
+
+
+@leader_command(RevokeDirectories, since=LEVEL_WRITE_BACK, changes={}, shares=(), is_user_change=False)
+def revoke(parts: StateParts, command: RevokeDirectories) -> m.Done:
+    if (delegate := parts.delegates.get(command.delegate)) is not None:
+        parts.delegates.revoke(delegate)
+    return m.Done()

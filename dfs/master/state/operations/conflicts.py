@@ -1,0 +1,50 @@
+"""Which directory delegations must be returned before a request is served. This follows from its declared paths."""
+
+from __future__ import annotations
+
+from dfs.master.state.clients.delegates import DelegateTable
+from dfs.master.state.operations.declarations import COMMANDS, OPERATIONS, Change, select
+from dfs.master.state.operations.lookups import is_set
+from dfs.master.state.parts import StateParts
+from dfs.net import messages as m
+from dfs.paths import INODE_MARK, ROOT, SNAPSHOTS_MARK, parent
+
+
+def recall_for(parts: StateParts, sent: m.Message, resolved: m.Message, key: m.KeyRecord | None) -> None:
+    """Raise `Overloaded` if a request could observe or disturb a mount's unsent changes."""
+    delegates = parts.delegates
+    if isinstance(sent, m.ListTrash | m.EmptyTrash):  # any subtree may have unsent deletions
+        delegates.require_returned(ROOT if key is None else key.root)
+    sender = (b"" if key is None else key.key_id) + getattr(getattr(sent, "call", sent), "under", b"")
+    if isinstance(sent, m.Mutation) and sender in delegates:
+        _recall_moved(parts, resolved, sender)
+    for field, lookup in OPERATIONS[type(sent)].paths.items():
+        for path in select(resolved, field):
+            if f"{SNAPSHOTS_MARK}/" in path:
+                continue
+            if (subtree := delegates.subtree_of(path)) is not None:
+                found = [subtree]
+            else:
+                found = _visible_below(delegates, sent, path, is_shallow=is_set(sent, lookup.is_shallow))
+            delegates.recall([one for one in found if delegates.holders[one] != sender], path, sender)
+
+
+def _visible_below(delegates: DelegateTable, request: m.Message, path: str, *, is_shallow: bool) -> list[str]:
+    """The status of a directory has the totals of its subtree. Only mounts, which send inode paths, ignore them."""
+    if not is_shallow or (isinstance(request, m.Stat | m.ListDirectory) and not request.path.startswith(INODE_MARK)):
+        return delegates.subtrees_below(path)
+    if isinstance(request, m.ListDirectory):
+        return [subtree for subtree in delegates.subtrees_below(path) if parent(subtree) == path]
+    return []
+
+
+def _recall_moved(parts: StateParts, command: m.Message, sender: bytes) -> None:
+    """Keep a delegate from moving or removing its own subtree, and from moving quotas or snapshots into it."""
+    declared, delegates = COMMANDS[type(command)], parts.delegates
+    moved = [*declared.changed(command, Change.TREE), *declared.changed(command, Change.UNKNOWN)]
+    for path in [command.path] if isinstance(command, m.RemoveDirectory) else moved:
+        delegates.recall(delegates.subtrees_below(path), path, sender)
+    if len(moved) > 1 and len(subtrees := {delegates.subtree_of(path) for path in moved}) > 1:
+        for path in moved:
+            if parts.quotas.paths_below(path) or parts.snapshots.first_below(path):
+                delegates.recall([one for one in subtrees if one is not None], path, sender)

@@ -1,0 +1,1 @@
+"""With close=async: changes that are answered locally under directory delegations, and sent in ordered batches."""

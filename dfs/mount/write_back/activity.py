@@ -1,0 +1,38 @@
+"""Decides when a directory changes often enough for a delegation, which costs two Raft entries. No I/O."""
+
+from __future__ import annotations
+
+from typing import Final
+
+ACQUIRE_AFTER_CHANGES: Final = 3  # in one directory, each within `WINDOW_S` of the one before
+WINDOW_S: Final = 1.0
+REFUSED_PAUSE_S: Final = 1.0  # between requests for a directory that the masters have refused
+DIRECTORIES_MAX: Final = 1000  # beyond this, the counts start again
+
+
+class Activity:
+    """Counts the changes that were not deferred, by the inode of their directory. Not thread-safe."""
+
+    def __init__(self) -> None:
+        self._counts: dict[int, tuple[int, float]] = {}  # with the time of the last change, or the end of a pause
+
+    def count(self, directory: int, now_s: float) -> bool:
+        """Count a change, and return whether to ask for the delegation first."""
+        count, last_s = self._counts.get(directory, (0, now_s))
+        if now_s < last_s:
+            return False
+        count = count if now_s - last_s <= WINDOW_S else 0
+        self._set(directory, count + 1, now_s)
+        return count >= ACQUIRE_AFTER_CHANGES
+
+    def expect(self, directory: int, now_s: float) -> None:
+        """Ask at the next change, because more will probably follow."""
+        self._set(directory, ACQUIRE_AFTER_CHANGES, max(now_s, self._counts.get(directory, (0, 0.0))[1]))
+
+    def pause(self, directory: int, now_s: float) -> None:
+        self._set(directory, ACQUIRE_AFTER_CHANGES, now_s + REFUSED_PAUSE_S)
+
+    def _set(self, directory: int, count: int, time_s: float) -> None:
+        if len(self._counts) >= DIRECTORIES_MAX:
+            self._counts.clear()
+        self._counts[directory] = count, time_s

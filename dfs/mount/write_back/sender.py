@@ -1,0 +1,251 @@
+"""Acquires directory delegations, sends the queue in batches, and returns the delegations when recalled or idle.
+
+A delegate has two threads: one sends, and one waits for recalls. Neither needs a lock that a FUSE request can hold
+while it waits for the masters. A successor sends the queue of its predecessor, and then returns its delegations.
+"""
+
+from __future__ import annotations
+
+import math
+import threading
+from collections.abc import Callable, Sequence
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from dfs import errors, paths
+from dfs.client.core import Core
+from dfs.client.write.pack_builder import build_packs
+from dfs.client.write.upload import NO_CALL
+from dfs.clock import Deadline, boot_s
+from dfs.ids import new_session_id
+from dfs.log import get_logger
+from dfs.mount.handover.state import DELEGATE, HandoverState
+from dfs.mount.status import GONE
+from dfs.mount.write_back.delegate import Delegate, DelegateNote, lease_s
+from dfs.mount.write_back.queue import Queue, Queued, Rejections
+from dfs.net import messages as m
+from dfs.small_data import PACK_SIZE
+
+WRITE_BACK_AFTER_S: Final = 0.05  # the age of the oldest change at which a batch is sent
+RETURN_AFTER_S: Final = 1.0  # without a change, the delegations are returned
+RETRY_S: Final = 1.0  # after a failure, unless a program is waiting
+BUSY_PAUSE_S: Final = 0.1  # after the masters have put off a part of a batch
+POLLS_PER_LEASE: Final = 5
+
+log = get_logger(__name__)
+
+
+class Sender:
+    """Thread-safe. `lock` guards the fields, and is never held during a request."""
+
+    def __init__(
+        self,
+        core: Core,
+        handover: HandoverState,
+        chunk_size: int,
+        invalidate: Callable[[Sequence[tuple[int, str, int]]], None],
+    ) -> None:
+        """`invalidate` drops the cached entries whose changes may have had another result than was computed."""
+        self._core, self._handover, self._invalidate = core, handover, invalidate
+        self.pack_size = min(chunk_size, PACK_SIZE)
+        self.lock = threading.RLock()
+        self.changed = threading.Condition(self.lock)
+        self.queue, self.rejections = Queue(handover), Rejections(handover)
+        self.delegate: Delegate | None = None
+        self.failure: errors.DfsError | None = None  # of the last attempt
+        self._attempts = self._failed_attempt = 0
+        self._due_s = 0.0  # when the next request is sent
+        self._is_stopped = False
+        for record in handover.latest(DELEGATE):
+            self.delegate = Delegate(msgspec.msgpack.decode(record.body, type=DelegateNote), record.slot)
+            self.delegate.is_ending = True
+
+    def resume(self) -> None:
+        """Finish the work of the previous daemon, if any."""
+        if self.delegate is not None:
+            _start(self._run, self.delegate)
+
+    def stop(self) -> None:
+        """End the threads without sending anything more."""
+        with self.lock:
+            self._is_stopped = True
+            self.end()
+
+    # --- requests of other threads --------------------------------------------------------------------------
+
+    def acquire(self, inode: int, deadline: Deadline) -> None:
+        """Acquire the delegation of a directory. One thread at a time may call this, while the queue is empty."""
+        with self.lock:
+            if is_new := self.delegate is None:
+                note = DelegateNote(bytes(new_session_id()), self.queue.end)
+                self.delegate = Delegate(note, self._handover.replace(None, DELEGATE, 0, note))
+            delegate, asked_s = self.delegate, boot_s()
+        assert delegate is not None, "assigned above"
+        request = m.AcquireDirectory(NO_CALL, paths.at_inode(inode), delegate.note.id, is_new)
+        try:
+            with self._handover.calls.unrecorded():
+                grant = self._core.calls.call(lambda call: replace(request, call=call), m.DirectoryGrant, deadline)
+            with self.lock:
+                if self.delegate is delegate:
+                    delegate.take_grant(inode, grant, asked_s)
+                    delegate.slot = self._handover.replace(delegate.slot, DELEGATE, 0, delegate.note)
+        except errors.DfsError as error:
+            if error.may_have_happened or isinstance(error, errors.Fenced):
+                self.end()
+            elif is_new:
+                self._forget(delegate)
+            raise
+        finally:
+            if is_new and self.delegate is delegate:
+                _start(self._run, delegate)
+                _start(self._follow_recalls, delegate)
+
+    def add(self, queued: Queued, message: m.Mutation, reply: m.Message) -> None:
+        """Queue a change. The caller holds the lock."""
+        self.queue.append(queued, message, reply)
+        if len(self.queue) == 1:
+            self._due_s = boot_s() + WRITE_BACK_AFTER_S
+            self.changed.notify_all()
+        elif len(self.queue) == m.WRITE_BACK_CHANGES_MAX:
+            self._hurry()
+
+    def flush(self, deadline: Deadline, end: int | None = None) -> None:
+        """Wait until the changes before the index `end`, or all current ones, are applied or rejected."""
+        with self.lock:
+            end = self.queue.end if end is None else end
+            self._await(lambda: self.queue.start >= end, deadline)
+
+    def end(self) -> None:
+        """Take no more changes, and start to return the delegations."""
+        with self.lock:
+            if self.delegate is not None:
+                self.delegate.is_ending = True
+                self._hurry()
+
+    def give_back(self, deadline: Deadline) -> None:
+        """Send all changes, and wait until the delegations are returned."""
+        with self.lock:
+            if (delegate := self.delegate) is not None:
+                self.end()
+                self._await(lambda: self.delegate is not delegate, deadline)
+
+    def _await(self, is_done: Callable[[], bool], deadline: Deadline) -> None:
+        attempts = self._attempts
+        while not is_done():
+            if self.failure is not None and self._failed_attempt > attempts:
+                raise _for_waiter(self.failure)
+            if self._due_s:
+                self._hurry()
+            self.changed.wait(deadline.check("writing back earlier changes"))
+
+    def _hurry(self) -> None:
+        self._due_s = 0.0
+        self.changed.notify_all()
+
+    # --- the threads ----------------------------------------------------------------------------------------
+
+    def _run(self, delegate: Delegate) -> None:
+        while (batch := self._next_batch(delegate)) is not None:
+            try:
+                if batch:
+                    self._finish(delegate, batch, self._send(delegate.note, batch))
+                else:
+                    self._core.change(lambda call: m.ReturnDirectories(call, delegate.note.id), m.Done)
+                    self._forget(delegate)
+            except errors.DfsError as error:
+                self._fail(error)
+            except Exception:  # without this thread, the changes would be lost
+                log.exception("mount_write_back_crashed")
+                self._fail(errors.InternalError("the changes could not be written back; see the log of the mount"))
+
+    def _next_batch(self, delegate: Delegate) -> list[Queued] | None:
+        """Wait for work. Return an empty batch if the delegations must be returned, and None after that."""
+        with self.lock:
+            while self.delegate is delegate and not self._is_stopped:
+                due_s = self._due_s if self.queue or delegate.is_ending else delegate.used_s + RETURN_AFTER_S
+                if (wait_s := due_s - boot_s()) <= 0:
+                    delegate.is_ending |= not self.queue
+                    self._attempts += 1
+                    self._due_s = 0.0 if delegate.is_ending else boot_s() + WRITE_BACK_AFTER_S
+                    return self.queue.batch()
+                self.changed.wait(wait_s)
+            return None
+
+    def _send(self, note: DelegateNote, batch: list[Queued]) -> m.WriteBackReply:
+        """Store the data in shared chunks. A very small file gets an inline chunk, so reading it needs no server."""
+        upload, name = self._core.upload, batch[0].change.paths[0]
+        contents = (queued.data for queued in batch)
+        packs, placed = build_packs(contents, self.pack_size, upload.inline_size_max(note.replication))
+        chunks = tuple(upload.store_small_file(data, name, note.replication) for data in packs)
+        changes = tuple(
+            replace(queued.change, extent=extents[0]) if extents else queued.change
+            for queued, extents in zip(batch, placed, strict=True)
+        )
+        request = m.WriteBack(NO_CALL, note.id, self.queue.start - note.start, changes, (), note.replication)
+        return upload.commit(request, chunks, m.WriteBackReply)
+
+    def _finish(self, delegate: Delegate, batch: list[Queued], reply: m.WriteBackReply) -> None:
+        start = self.queue.start - delegate.note.start
+        done = batch[: reply.count - start]
+        rejected = [] if reply.rejected_from is None else done[max(0, reply.rejected_from - start) :]
+        for queued in rejected:
+            change = queued.change
+            log.error("mount_change_rejected", action=change.action.name.lower(), paths=change.paths, code=reply.reason)
+        if not reply.is_exact:
+            self.end()
+            self._invalidate([entry for queued in done for entry in queued.entries])
+        with self.lock:
+            if rejected:
+                self.rejections.add(rejected)
+            self.queue.remove(len(done))
+            delegate.allow(reply.allowance, self.queue.changes)
+            self.failure = None
+            if len(self.queue) >= m.WRITE_BACK_CHANGES_MAX:
+                self._due_s = 0.0
+            self.changed.notify_all()
+            if len(done) < len(batch):
+                self.changed.wait_for(lambda: self._is_stopped, BUSY_PAUSE_S)
+
+    def _fail(self, error: errors.DfsError) -> None:
+        with self.lock:
+            if self.queue and (self.failure is None or self.failure.code != error.code):
+                path = self.queue.changes[0].change.paths[0]
+                log.warning("mount_commit_failed", path=path, code=error.code, reason=error.message)
+            self.failure, self._failed_attempt, self._due_s = error, self._attempts, boot_s() + RETRY_S
+            self.changed.notify_all()
+
+    def _forget(self, delegate: Delegate) -> None:
+        with self.lock:
+            self._handover.records.drop([delegate.slot])
+            self.delegate, self.failure, delegate.is_ending = None, None, True
+            self.changed.notify_all()
+
+    def _follow_recalls(self, delegate: Delegate) -> None:
+        poll_s = lease_s() / POLLS_PER_LEASE
+        request = m.FollowRecalls(delegate.note.id, math.ceil(poll_s * 1000))
+        while not delegate.is_ending:
+            asked_s = boot_s()
+            try:
+                is_valid = not self._core.ask(request, m.FollowRecallsReply).are_directories_recalled
+            except errors.DfsError:
+                is_valid = False
+            with self.lock:
+                if is_valid:
+                    delegate.valid_until_s = asked_s + lease_s()
+                elif self.delegate is delegate:
+                    self.end()
+
+
+def _start(work: Callable[[Delegate], None], delegate: Delegate) -> None:
+    threading.Thread(target=work, args=(delegate,), name="dfs-mount-write-back", daemon=True).start()
+
+
+def _for_waiter(failure: errors.DfsError) -> errors.DfsError:
+    """Return the error for a call that was not sent because of a failed batch. It says nothing about its own file."""
+    text = f"earlier changes could not be written back: {failure.message}"
+    if isinstance(failure, GONE):
+        return errors.DfsError(text)
+    details = {name: value for name, value in failure.details.items() if name != errors.MAY_HAVE_HAPPENED}
+    return m.ErrorReply(failure.code, text, details).error()

@@ -1,0 +1,125 @@
+"""Requests about directory delegations, under which a mount changes a subtree locally and sends the changes later.
+
+`delegate` is a random ID that a mount uses from its first `AcquireDirectory` until `ReturnDirectories`. It learns of
+recalls with `FollowRecalls`. Its other requests name the ID in their field `under`, so that they recall nothing.
+"""
+
+from __future__ import annotations
+
+import enum
+from typing import Final
+
+from dfs.net import parts as p
+from dfs.net.messages.base import Message, Mutation, message
+
+DELEGATED_DIRECTORIES_MAX: Final = 64  # subtrees of one delegate
+WRITE_BACK_CHANGES_MAX: Final = 256  # changes in one WriteBack: about 20 ms of a master's time
+
+
+class Action(enum.IntEnum):
+    """The mutation that a deferred change stands for."""
+
+    MAKE_DIRECTORY = 1
+    CREATE_FILE = 2
+    REPLACE_CONTENT = 3
+    APPEND = 4
+    SET_ATTRIBUTES = 5
+    RENAME = 6
+    DELETE = 7
+    DELETE_PERMANENTLY = 8
+    REMOVE_DIRECTORY = 9
+
+
+class Expected(p.Part, frozen=True, array_like=True, gc=False):
+    """The entry that a mount saw at a path. Inode 0 means that there was none."""
+
+    inode: int = 0
+    version: int = 0
+    mode: int = 0
+    uid: int = 0
+    gid: int = 0
+
+
+class DeferredChange(p.Part, frozen=True, array_like=True, gc=False):
+    """A change that a mount has reported as successful. `paths` has one full path, or two for a rename."""
+
+    action: Action
+    paths: tuple[str, ...]
+    expected: tuple[Expected, ...]  # for each path; checked after a revocation
+    time_us: int
+    number: int = 0  # the new inode or version, from the allowance
+    attributes: p.NewAttributes = p.NewAttributes()
+    link: bytes = b""
+    extent: p.NewExtent | None = None
+
+    @property
+    def is_creation(self) -> bool:
+        return self.action in (Action.MAKE_DIRECTORY, Action.CREATE_FILE)
+
+    @property
+    def is_write(self) -> bool:
+        return self.action in (Action.REPLACE_CONTENT, Action.APPEND)
+
+
+class Allowance(p.Part, frozen=True, array_like=True, gc=False):
+    """What the changes that are not applied yet may use. Removing or replacing a file returns nothing to it."""
+
+    names: int = 0
+    size: int = 0  # bytes written, without replicas
+    numbers: tuple[tuple[int, int], ...] = ()  # half-open ranges of inodes and versions, to be used in ascending order
+
+
+@message(0x07E8)
+class AcquireDirectory(Mutation, frozen=True, array_like=True):
+    """Acquire the delegation of a subtree. Reply: DirectoryGrant, or `Conflict` if it cannot be delegated now.
+
+    The delegate must have no unsent changes. `is_new` registers it; otherwise an unknown ID fails with `Fenced`.
+    """
+
+    path: str
+    delegate: bytes
+    is_new: bool = False
+
+
+@message(0x07E9)
+class DirectoryGrant(Message, frozen=True, array_like=True):
+    """`path` is the directory, and `directories` are all subtrees of the delegate. `time_us` is the masters' time."""
+
+    path: str
+    directories: tuple[str, ...]
+    allowance: Allowance
+    time_us: int
+    replication: int  # of new files
+
+
+@message(0x07EA)
+class WriteBack(Mutation, frozen=True, array_like=True):
+    """Apply a delegate's changes in order, skipping those that were applied before. Reply: WriteBackReply.
+
+    `start` counts the delegate's earlier changes. After a revocation, a change is rejected unless its entries are as
+    expected. All later changes are then rejected too, and the data of each goes to the trash.
+    """
+
+    delegate: bytes
+    start: int
+    changes: tuple[DeferredChange, ...]
+    chunks: tuple[p.NewChunk, ...]
+    replication: int  # of the chunks
+
+
+@message(0x07EB)
+class WriteBackReply(Message, frozen=True, array_like=True):
+    """The first `count` changes of the delegate are applied or rejected. It must send any others again."""
+
+    count: int
+    allowance: Allowance
+    is_exact: bool  # every change has had the result that the mount computed
+    rejected_from: int | None = None  # counts the changes before the first rejected one
+    reason: str = ""  # the error code of that change
+
+
+@message(0x07EC)
+class ReturnDirectories(Mutation, frozen=True, array_like=True):
+    """Return all subtrees of a delegate, and forget its ID. Reply: Done, also for an unknown ID."""
+
+    delegate: bytes
