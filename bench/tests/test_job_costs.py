@@ -33,18 +33,23 @@ DEFAULT = {
     everyday.OVERWRITE: (1, 0),
     everyday.SQLITE: (5, 1),
 }
-# The size of a pack depends on timing, so mount/test_packs.py pins the commits that close=async saves.
-RELAXED = {everyday.UNTAR: (2, 0), everyday.READ_TREE: (0, 0), everyday.READ_AGAIN: (0, 0)}
+RELAXED = DEFAULT | {everyday.READ_TREE: (0, 0), everyday.READ_AGAIN: (0, 0)}
+# With write-back, the mutations of the whole job. No timer sends a batch here.
+WRITTEN_BACK = {everyday.UNTAR: 0, everyday.REMOVE: 0, everyday.CLONE: 0}
+MODES = ("default", "defaults", DEFAULT, {}), ("relaxed", RELAXED_OPTIONS, RELAXED, WRITTEN_BACK)
+
+
+def mutations(cost: Cost) -> float:
+    return sum(cost.calls.get(kind.__name__, 0) for kind in MUTATIONS)
 
 
 def round_trips(cost: Cost) -> tuple[int, int]:
-    mutations = {kind.__name__ for kind in MUTATIONS}
-    logged = sum(count for name, count in cost.calls.items() if name in mutations)
+    logged, names = mutations(cost), {kind.__name__ for kind in MUTATIONS}
     assert cost.entries > 0 or not logged, "concurrent mutations can share a Raft entry, but they need one"
-    return int(logged), int(sum(count for name, count in cost.calls.items() if name not in mutations))
+    return int(logged), int(sum(count for name, count in cost.calls.items() if name not in names))
 
 
-def excessive_costs(inputs, work, cluster, limits):
+def excessive_costs(inputs, work, cluster, limits, totals):
     """Run the jobs in a new directory, and return the costs that exceed their limits."""
     work.mkdir()
     found = {}
@@ -52,6 +57,8 @@ def excessive_costs(inputs, work, cluster, limits):
         meter = everyday.Meter(work, cluster)
         job.run(inputs, work, meter)
         if any(map(gt, round_trips(meter.cost), limits[job.workload])):
+            found[job.workload] = meter.cost
+        if job.workload in totals and round(mutations(meter.cost) * SIZES.sources) > totals[job.workload]:
             found[job.workload] = meter.cost
         if job.workload == everyday.OVERWRITE:
             assert meter.cost.calls["WriteRange"] >= 1, "the masters' metrics miss requests"
@@ -66,6 +73,6 @@ def test_everyday_jobs_stay_within_their_round_trips(tmp_path: Path, monkeypatch
     inputs = everyday.prepare(tmp_path / "inputs", SIZES)
     with cluster_in(tmp_path, Network(), **SETTINGS) as cluster:
         site = Site(cluster, tmp_path, None, SIZES, Network())
-        for name, options, limits in ("default", "defaults", DEFAULT), ("relaxed", RELAXED_OPTIONS, RELAXED):
+        for name, options, *limits in MODES:
             with dfs_mount(site, tmp_path / name, options):
-                assert not excessive_costs(inputs, tmp_path / name / "work", cluster, limits), name
+                assert not excessive_costs(inputs, tmp_path / name / "work", cluster, *limits), name

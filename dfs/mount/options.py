@@ -18,7 +18,7 @@ CACHED_INODES: Final = 200_000  # limit of the node table, at about 800 bytes ea
 CACHED_INODES_MIN: Final = 1000  # one READDIRPLUS reply can add hundreds
 DEFAULT_LABEL: Final = "dfs"  # in a source such as dfs:/projects, it stands for any cluster
 # Generic options of mount(8) that have no effect here: a mount is always nosuid and nodev, stores no access times, and
-# commits directory changes synchronously.
+# commits directory changes as `close=` selects.
 _IGNORED: Final = re.compile(
     r"defaults|_netdev|nofail|silent|loud|dirsync|comment|u?helper|[xX]-.*|r?(shared|slave|unbindable)|rprivate"
     r"|(no)?(auto|users?|owner|group|dev|suid|iversion|mand|lazytime|(dir|strict)?atime|relatime)"

@@ -40,8 +40,8 @@ _requests = itertools.count(2, 2)
 class Mount(Machine):
     """A mount that has the file `/db` open. Its requests to the masters are counted, and can be cut off."""
 
-    def __init__(self, cluster: MemoryCluster, *, is_async: bool = False) -> None:
-        self.cluster, self.memory, self.is_async = cluster, make_memory(), is_async
+    def __init__(self, cluster: MemoryCluster) -> None:
+        self.cluster, self.memory = cluster, make_memory()
         self.pid = os.getpid()  # of the process that sends the requests
         self.sent: Counter[str] = Counter()
         self.is_cut_off, self.drops_replies = False, False
@@ -67,9 +67,7 @@ class Mount(Machine):
 
         client.core.masters.call_reporting_resends = observed  # type: ignore[method-assign]
         client.tap.send = observed
-        self.filesystem = Filesystem(
-            client, "/", memory_size=1 << 26, notify=self._notify, is_async=self.is_async, handover=self.handover
-        )
+        self.filesystem = Filesystem(client, "/", memory_size=1 << 26, notify=self._notify, handover=self.handover)
 
     def ask(self, body: Any, node: int = k.ROOT) -> bytes:
         return b"".join(self.filesystem.handlers[type(body)](HEADER._replace(node=node, pid=self.pid), body))
@@ -319,27 +317,6 @@ def test_appends_under_a_lost_lock_are_never_committed(here: Mount, there: Mount
     assert here.unlock() == errno.EIO
     here.filesystem._files.commit_all()
     assert stored(here.cluster) == b"first" + b"." * 40
-
-
-def test_fencing_keeps_files_that_were_closed_with_close_async(
-    cluster: MemoryCluster, there: Mount, short_recall: None
-) -> None:
-    here = Mount(cluster, is_async=True)
-    try:
-        _, closed = here.create("closed")
-        here.become_delegate()
-        assert here.lock() == 0
-        here.cut_off()
-        here.write(closed, b"data")
-        here.close(closed)
-        assert there.lock() == 0
-        here.is_cut_off = False
-        assert here.lock(k.SHARED) in (0, errno.EIO)
-        wait_until(lambda: here.filesystem._holder._is_lost, WAIT_S, "the mount knows of the revocation")
-        assert here.unlock() == 0
-    finally:
-        here.end()
-    assert stored(cluster, "/closed") == b"data"
 
 
 def test_no_two_owners_hold_a_lock_while_delegations_move(

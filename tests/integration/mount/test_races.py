@@ -209,8 +209,8 @@ def test_open_after_a_restore_reads_the_restored_file(here: Machine) -> None:
 
 
 @pytest.mark.guarantee("A mount keeps the data of a failed commit")
-def test_a_failed_async_commit_is_retried(cluster: MemoryCluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    machine = Machine(cluster, is_async=True)
+def test_a_failed_commit_at_release_is_retried(cluster: MemoryCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    machine = Machine(cluster)
     node, handle = machine.create("left")
     machine.write(handle, b"closed")
 
@@ -219,7 +219,7 @@ def test_a_failed_async_commit_is_retried(cluster: MemoryCluster, monkeypatch: p
 
     with monkeypatch.context() as patch:
         patch.setattr(machine.client.committer, "apply", fail)
-        machine.close(handle)
+        machine.ask(k.Release(handle))
         machine.filesystem._nodes.forget(node, 1)
         assert machine.ask(k.Read(machine.open(machine.look("left")), 0, 10)) == b"closed"
     monkeypatch.setattr("dfs.mount.data.commit.COMMIT_AFTER_S", 0.0)
@@ -232,12 +232,11 @@ def test_a_failed_async_commit_is_retried(cluster: MemoryCluster, monkeypatch: p
 def test_rename_commits_the_source_before_it_replaces_the_target(
     cluster: MemoryCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    machine = Machine(cluster, is_async=True)
+    machine = Machine(cluster)
     machine.client.put(b"old", "/replaced")
     machine.look("replaced")
     _, handle = machine.create("replacing")
     machine.write(handle, b"new")
-    machine.ask(k.Flush(handle))
 
     def fail(*_: Any, **__: Any) -> Any:
         raise errors.NotEnoughServers("not now")
@@ -533,7 +532,6 @@ def test_unmount_waits_for_all_commits(cluster: MemoryCluster) -> None:
     try:
         _, handle = machine.create("closed-last")
         machine.write(handle, b"x")
-        machine.ask(k.Flush(handle))
         assert machine.client.lookup("/closed-last").size == 0
         machine.ask(k.GetXattr(STORED, 128))  # as `dfs umount` does first
         assert machine.client.lookup("/closed-last").size == 1

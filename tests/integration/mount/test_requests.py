@@ -325,24 +325,6 @@ def test_getattr_of_a_dirty_file_shows_an_earlier_chmod(here: Machine) -> None:
     assert here.client.lookup("/mode").mode == 0o100600
 
 
-def test_with_async_only_fsync_waits_for_the_commit(cluster: MemoryCluster) -> None:
-    machine = Machine(cluster, is_async=True)
-    try:
-        names = ("synced", "with-its-folder", "closed")
-        handles = {name: machine.create(name)[1] for name in names}
-        for name in names:
-            machine.write(handles[name], b"x")
-            machine.ask(k.Flush(handles[name]))
-            assert machine.client.lookup(f"/{name}").size == 0
-        machine.ask(k.Fsync(handles["synced"]))
-        assert machine.client.lookup("/synced").size == 1
-        assert machine.client.lookup("/with-its-folder").size == 0
-        machine.ask(k.FsyncDirectory(0))
-        assert machine.client.lookup("/with-its-folder").size == 1
-    finally:
-        machine.end()
-
-
 def test_remote_changes_invalidate_the_kernel_caches(cluster: MemoryCluster, there: Machine) -> None:
     here, notifications = Machine(cluster, features=MANUAL_FEED), list[bytes]()
     feed = ChangeFeed(here.client, here.filesystem._nodes, lambda parts: notifications.append(b"".join(parts)))

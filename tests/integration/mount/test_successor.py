@@ -332,19 +332,6 @@ def test_acls_survive_a_crash(first: Server) -> None:
     third.end()
 
 
-def test_a_successor_commits_a_file_that_was_closed_asynchronously(cluster: MemoryCluster) -> None:
-    begin(cluster).end()
-    first = Server(cluster, is_async=True)
-    _, handle = first.create("f")
-    first.write(handle, b"closed")
-    first.ask(k.Flush(handle))
-    assert not first.client.lookup("/f").size
-    second = first.successor()
-    second.ask(k.Release(handle))
-    assert second.client.read_file("/f")[1] == b"closed"
-    second.end()
-
-
 @pytest.mark.parametrize("is_flock", [True, False])
 def test_locks_survive_a_crash_and_end_with_their_process(
     cluster: MemoryCluster, first: Server, *, is_flock: bool

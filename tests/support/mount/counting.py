@@ -29,6 +29,11 @@ TIME_LIMITS: Final = {
     "dfs.mount.data.prefetch.AGE_MAX_S": NEVER_S,
     "dfs.mount.data.commit.COMMIT_AFTER_S": NEVER_S,
     "dfs.mount.remote.delegations.KEEP_S": NEVER_S,
+    "dfs.mount.remote.lease.RENEW_S": NEVER_S,
+    "dfs.mount.write_back.activity.WINDOW_S": NEVER_S,
+    "dfs.mount.write_back.delegate.LEASE_FRACTION": 100,
+    "dfs.mount.write_back.sender.RETURN_AFTER_S": NEVER_S,
+    "dfs.mount.write_back.sender.WRITE_BACK_AFTER_S": NEVER_S,
 }
 
 

@@ -1,0 +1,373 @@
+"""With close=async, a mount answers changes locally, and the masters get them in order, once, and as computed."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import io
+import itertools
+import os
+import random
+import struct
+from collections import Counter
+
+import pytest
+from msgspec.structs import replace
+
+from dfs import acl, errors
+from dfs.client import ClusterAccess, DfsClient
+from dfs.master.state.commands import RevokeDirectories
+from dfs.master.state.queries.listings import stat_path
+from dfs.mount.device import STORED
+from dfs.mount.fuse import protocol as k
+from dfs.net import messages as m
+from dfs.net.parts import LOCK_END, Kind
+from dfs.testing.cluster import wait_until
+from tests.support.credentials import both_credentials
+from tests.support.in_process.cluster import MemoryCluster
+from tests.support.in_process.commands import cluster_at_level
+from tests.support.mount.daemon import Server
+from tests.support.mount.requests import errno_of, resolve, setattr_
+
+NEVER = 3600.0
+ACL_ENTRIES = (1, 7, -1), (2, 6, 9), (4, 5, -1), (16, 7, -1), (32, 0, -1)
+ACL = acl.VERSION + b"".join(struct.pack("<HHi", *entry) for entry in ACL_ENTRIES)
+
+
+@pytest.fixture(autouse=True)
+def without_timers(monkeypatch):
+    """Delegations are acquired at the first change, and batches are sent only when something waits for them."""
+    monkeypatch.setattr("dfs.mount.write_back.sender.WRITE_BACK_AFTER_S", NEVER)
+    monkeypatch.setattr("dfs.mount.write_back.sender.RETURN_AFTER_S", NEVER)
+    monkeypatch.setattr("dfs.mount.write_back.activity.ACQUIRE_AFTER_CHANGES", 0)
+    monkeypatch.setattr("dfs.master.files.delegation_policy.CONTESTED_S", 0)
+    monkeypatch.setattr("dfs.mount.remote.lease.RENEW_S", NEVER)
+    monkeypatch.setattr(m, "RECALL_TIMEOUT_MS", 1000 * NEVER)
+
+
+@pytest.fixture
+def cluster(tmp_path):
+    with MemoryCluster(tmp_path) as running:
+        yield running
+    assert running.masters[0].state.fault is None
+    running.masters[0].state.check_invariants()
+
+
+@pytest.fixture
+def admin(cluster):
+    with DfsClient(ClusterAccess.from_config(cluster.config)) as client:
+        yield client
+
+
+class Mount(Server):
+    """Counts its mutations in `sent`. `on_batch` gets the function that sends a batch."""
+
+    def __init__(self, cluster):
+        super().__init__(cluster, is_async=True)
+        self.sender, self.sent, self.on_batch = self.client.write_back.sender, Counter(), lambda send: send()
+        real = self.client.tap.send
+
+        def send(message, deadline):
+            self.sent[type(message).__name__] += 1
+            is_batch = isinstance(message, m.WriteBack)
+            return self.on_batch(lambda: real(message, deadline)) if is_batch else real(message, deadline)
+
+        self.client.tap.send = send
+
+    def open(self, name, flags=os.O_RDWR, directory=k.ROOT):
+        return int.from_bytes(self.ask(k.Create(name, flags, 0o100644, 0), directory)[-16:-8], "little")
+
+    def put(self, name, data, flags=os.O_WRONLY | os.O_TRUNC, directory=k.ROOT):
+        handle = self.open(name, flags, directory)
+        try:
+            if data:
+                self.write(handle, data)
+            self.ask(k.Flush(handle))
+        finally:
+            self.ask(k.Release(handle))
+
+    def sync(self):
+        self.ask(k.FsyncDirectory(0))
+
+    def cut_off(self):
+        """Fail all batches, and revoke the delegations."""
+        self.on_batch, master = fail, self.cluster.masters[0]
+        (delegate,) = master.state.parts.delegates
+        self.cluster.run(master.leadership.propose_or_raise(RevokeDirectories(delegate)))
+
+    def reconnect(self):
+        self.on_batch = lambda send: send()
+
+
+def fail(_send):
+    raise errors.NotEnoughServers("not now")
+
+
+@pytest.fixture
+def here(cluster):
+    mount = Mount(cluster)
+    yield mount
+    mount.end()
+
+
+def stored(cluster):
+    """Return the sizes in the root directory, without a recall."""
+    return {name: node.size for name, node in cluster.masters[0].state.parts.namespace.root.entries.items()}
+
+
+def contents(client):
+    return {entry.path: client.read_file(f"/{entry.path}")[1] for entry in client.list("/")}
+
+
+@both_credentials
+@pytest.mark.guarantee("Other clients see deferred changes")
+def test_many_files_take_one_entry_when_another_client_recalls_them(cluster, here, other):
+    files = {f"f{number}": random.Random(number).randbytes(number * 150) for number in range(50)}
+    for name, data in files.items():
+        here.put(name, data)
+    handle = int.from_bytes(here.ask(k.Open(os.O_RDONLY), here.node("f49"))[:8], "little")
+    assert (here.read(handle), stored(cluster)) == (files["f49"], {})
+    assert contents(other) == files
+    assert here.sent == {"AcquireDirectory": 1, "WriteBack": 1, "ReturnDirectories": 1}
+
+
+def lock_and_unlock(here, handle):
+    for kind in k.EXCLUSIVE, k.UNLOCKED:
+        here.ask(k.SetLock(handle, 7, 0, LOCK_END - 1, kind, 1, True, is_waiting=False), here.node("open"))
+
+
+@pytest.mark.guarantee("Write-back keeps the order of changes")
+@pytest.mark.parametrize(
+    "barrier",
+    [
+        lambda here, handle: here.ask(k.Fsync(handle)),
+        lambda here, handle: here.ask(k.Write(handle, 0, memoryview(b"x"), 0, os.O_DSYNC)),
+        lambda here, _: here.sync(),
+        lambda here, _: here.ask(k.GetXattr(STORED, 128)),
+        lambda here, _: here.filesystem.close(),
+        lambda here, _: here.ask(k.Link(here.node("open"), "direct")),
+        lock_and_unlock,
+    ],
+    ids=["fsync", "O_DSYNC", "directory", "dfs umount", "umount", "direct mutation", "unlock"],
+)
+def test_a_barrier_waits_for_all_earlier_changes(cluster, here, barrier):
+    handle = here.open("open")
+    here.sync()
+    here.put("earlier", b"data")
+    assert "earlier" not in stored(cluster)
+    barrier(here, handle)
+    assert stored(cluster)["earlier"] == 4
+
+
+@pytest.mark.parametrize("copy", [lambda it: it.fetch_state(io.BytesIO()), lambda it: it.take_backup()])
+def test_a_copy_of_the_metadata_recalls_first(cluster, here, admin, copy):
+    here.put("f", b"data")
+    with contextlib.suppress(errors.DfsError):  # masters in process write no checkpoints
+        copy(admin.admin)
+    assert stored(cluster) == {"f": 4}
+
+
+def test_idle_delegations_are_written_back_and_returned(cluster, here, monkeypatch):
+    monkeypatch.setattr("dfs.mount.write_back.sender.WRITE_BACK_AFTER_S", 0.01)
+    monkeypatch.setattr("dfs.mount.write_back.sender.RETURN_AFTER_S", 0.1)
+    here.put("f", b"data")
+    wait_until(lambda: not cluster.masters[0].state.parts.delegates, 30, "the delegation is returned")
+    assert stored(cluster) == {"f": 4}
+
+
+def test_nothing_is_deferred_without_a_lease_or_under_a_lock(cluster, here, monkeypatch):
+    handle = here.open("open")
+    with monkeypatch.context() as patch:
+        patch.setattr("dfs.mount.write_back.delegate.boot_s", lambda: 1e12)
+        here.put("after a suspend", b"1")
+        assert stored(cluster)["after a suspend"] == 1
+    here.ask(k.SetLock(handle, 7, 0, LOCK_END - 1, k.EXCLUSIVE, 1, True, is_waiting=False), here.node("open"))
+    here.put("under a lock", b"1")
+    assert stored(cluster)["under a lock"] == 1
+
+
+def test_nothing_is_deferred_before_the_upgrade_is_finished(tmp_path):
+    with cluster_at_level(tmp_path, 3) as cluster:
+        here = Mount(cluster)
+        here.put("f", b"data")
+        here.end()
+        assert stored(cluster) == {"f": 4}
+
+
+@both_credentials
+@pytest.mark.parametrize("limit", [{"names": 10}, {"stored_size": 3000}])
+def test_a_quota_fails_the_call_that_exceeds_it(here, admin, limit):
+    admin.quotas.set("/", **limit)
+    for number in range(10):
+        here.put(f"f{number}", b"x" * 100)
+    with pytest.raises(errors.QuotaExceeded):
+        here.put("too much", b"x")
+    assert here.sent["WriteBack"]
+    assert admin.stat("/").size == 1000
+
+
+@pytest.mark.guarantee("Write-back keeps the order of changes")
+def test_no_change_overtakes_a_failed_batch(cluster, here, other):
+    other.put(b"data", "/source")
+    here.put("copy", b"data")
+    here.on_batch = fail
+    assert errno_of(here, k.FsyncDirectory(0)) == errno_of(here, k.Unlink("source")) == errno.EIO
+    assert (stored(cluster), here.filesystem._files.failed_paths()) == ({"source": 4}, ["/copy"])
+    here.reconnect()
+    here.ask(k.Unlink("source"))
+    assert contents(other) == {"copy": b"data"}
+
+
+@pytest.mark.guarantee("Requests are applied exactly once")
+@pytest.mark.parametrize("is_killed", [False, True])
+def test_a_batch_whose_reply_is_lost_is_applied_once(here, other, is_killed):
+    def lose_reply(send):
+        send()
+        raise errors.DeadlineExceeded("no reply", may_have_happened="yes")
+
+    here.put("log", b"once", os.O_WRONLY | os.O_APPEND)
+    here.on_batch = lose_reply
+    assert errno_of(here, k.FsyncDirectory(0)) == errno.ETIMEDOUT
+    last = here.successor() if is_killed else here
+    here.reconnect()
+    last.ask(k.FsyncDirectory(0))
+    assert contents(other) == {"log": b"once"}
+    last.end()
+
+
+@pytest.mark.guarantee("Requests are applied exactly once")
+@pytest.mark.parametrize(
+    ("request_for", "expected"),
+    [
+        (lambda _: k.Create("g", os.O_RDWR | os.O_EXCL, 0o100644, 0), {"f": b"old", "g": b""}),
+        (lambda _: k.Rename("f", k.ROOT, "g", 0), {"g": b"old"}),
+        (lambda _: k.Unlink("f"), {}),
+        (k.Flush, {"f": b"old"}),
+    ],
+    ids=["create", "rename", "unlink", "close"],
+)
+def test_a_change_is_applied_once_wherever_the_daemon_dies(cluster, other, monkeypatch, request_for, expected):
+    for step in itertools.count(1):
+        first = Mount(cluster)
+        first.put("f", b"old")
+        handle = first.open("log", os.O_WRONLY | os.O_APPEND)
+        first.write(handle, b"once")
+        has_died = first.dies(monkeypatch, step, request_for(handle))
+        second = first.successor()
+        if has_died:
+            second.ask(request_for(handle), again=first.unique)
+        second.filesystem.close()
+        second.end()
+        assert contents(other) == expected | {"log": b"once"}, step
+        for name in (*expected, "log"):
+            other.delete(f"/{name}")
+        if not has_died:
+            break
+    assert step > 3
+
+
+@both_credentials
+@pytest.mark.guarantee("A revoked mount overwrites nothing")
+def test_changes_without_a_conflict_survive_a_revocation(here, other):
+    here.put("temporary", b"mine")
+    here.ask(setattr_(k.SET_MODE, mode=0o600), here.node("temporary"))
+    here.ask(k.Rename("temporary", k.ROOT, "f", 0))
+    here.cut_off()
+    other.put(b"theirs", "/g")
+    here.reconnect()
+    here.sync()
+    assert contents(other) == {"f": b"mine", "g": b"theirs"}
+
+
+@both_credentials
+@pytest.mark.guarantee("A revoked mount overwrites nothing")
+def test_rejected_changes_are_reported_and_their_data_is_in_the_trash(here, other):
+    other.put(b"intact", "/target")
+    handle = here.open("temporary")
+    here.put("f", b"mine")
+    here.write(handle, b"replacement")
+    here.ask(k.Flush(handle))
+    here.ask(k.Release(handle))
+    still_open = here.open("open")
+    here.cut_off()
+    other.put(b"theirs", "/f")
+    here.reconnect()
+    wait_until(lambda: here.sender.delegate is None or here.sender.delegate.is_ending, 30, "the mount knows")
+    assert errno_of(here, k.Rename("temporary", k.ROOT, "target", 0)) == errno.EIO
+    second = here.successor()
+    second.write(still_open, b"written later")
+    assert errno_of(second, k.Flush(still_open)) == errno.ESTALE
+    assert errno_of(second, k.FsyncDirectory(0)) == errno.EIO
+    second.ask(k.FsyncDirectory(0))
+    second.end()
+    for entry in list(other.list_trash()):
+        other.undelete(entry.path)
+    assert {name.split("-")[0]: data for name, data in contents(other).items()} == {
+        "f": b"theirs",
+        "target": b"intact",
+        "temporary": b"",
+        "f.rejected": b"mine",
+        "temporary.rejected": b"replacement",
+        "open.lost": b"written later",
+    }
+
+
+def change_randomly(here, rng):
+    def place():
+        path = rng.choice(["", "", "d", "e", "d/e"])
+        return resolve(here, path) if path else k.ROOT
+
+    directory, (name, other_name), (inner, other_inner) = place(), rng.sample("abc", 2), rng.sample("de", 2)
+    file = k.node_of(here.ask(k.Lookup(name), directory))
+    either, data = rng.choice([file, directory]), rng.randbytes(rng.choice([0, 10, 5000, 70_000]))
+    rng.choice(
+        [
+            lambda: here.put(name, data, directory=directory),
+            lambda: here.put(name, data, os.O_WRONLY | os.O_APPEND, directory),
+            lambda: here.put(name, data, os.O_WRONLY, directory),
+            lambda: here.ask(k.MakeDirectory(inner, 0o777, 0o22), directory),
+            lambda: here.ask(k.MakeSymlink("s", "target"), directory),
+            lambda: here.ask(k.MakeNode("s", 0o10666, 0, 0o22), directory),
+            lambda: here.ask(k.Unlink(rng.choice([name, "s"])), directory),
+            lambda: here.ask(k.RemoveDirectory(inner), directory),
+            lambda: here.ask(k.Rename(name, place(), other_name, rng.choice([0, 0, 1, 2])), directory),
+            lambda: here.ask(k.Rename(inner, place(), other_inner, 0), directory),
+            lambda: here.ask(k.Link(file, other_name), place()),
+            lambda: here.ask(setattr_(k.SET_MODE, mode=rng.choice([0o600, 0o2775, 0o4755])), either),
+            lambda: here.ask(setattr_(k.SET_UID | k.SET_MTIME, uid=rng.choice([0, 7]), mtime_s=-5), either),
+            lambda: here.ask(k.SetXattr(rng.choice(["user.a", "trusted.b", acl.ACCESS]), ACL, 0), either),
+            lambda: here.ask(k.SetXattr(acl.DEFAULT, ACL, 0), directory),
+            lambda: here.ask(k.RemoveXattr(rng.choice(["user.a", acl.DEFAULT])), either),
+        ]
+    )()
+
+
+def comparable(status):
+    is_directory = status is not None and status.kind is Kind.DIRECTORY
+    return replace(status, size=0, stored_size=0, file_count=0, directory_count=0) if is_directory else status
+
+
+@pytest.mark.parametrize("seed", range(int(os.environ.get("SEEDS", "3"))))
+def test_the_masters_store_exactly_what_the_mount_has_computed(cluster, admin, monkeypatch, seed):
+    if seed % 3:
+        key = admin.keys.create("k", "/", "read,list,append,write", owner=(7, 8) if seed % 3 == 2 else None)
+        access = ClusterAccess(admin.access.cluster, admin.access.masters, key=admin.keys.key_file(key).key)
+        monkeypatch.setattr(cluster, "access", lambda: access)
+    here, rng, parts, compared = Mount(cluster), random.Random(seed), cluster.masters[0].state.parts, 0
+    here.put("first", b"")
+    for _ in range(80):
+        for _ in range(rng.randrange(8)):
+            with contextlib.suppress(errors.DfsError, OSError):
+                change_randomly(here, rng)
+        here.client.write_back.sync()
+        known = {} if here.sender.delegate is None else dict(here.sender.delegate.view._statuses)
+        for path, status in known.items():
+            found = None
+            with contextlib.suppress(errors.NotFound):
+                found = stat_path(parts, path, with_xattrs=True)
+            if status is None or status.link_count == 1:
+                assert comparable(status) == comparable(found), path
+                compared += 1
+    here.end()
+    assert compared > 100
+    assert here.sent["WriteBack"] > 20
