@@ -193,7 +193,7 @@ class Sender:
         for queued in rejected:
             change = queued.change
             log.error("mount_change_rejected", action=change.action.name.lower(), paths=change.paths, code=reply.reason)
-        if not reply.is_exact:
+        if reply.must_return:
             self.end()
             self._invalidate([entry for queued in done for entry in queued.entries])
         with self.lock:

@@ -48,7 +48,7 @@ class DeferredChange(p.Part, frozen=True, array_like=True, gc=False):
     expected: tuple[Expected, ...]  # for each path; checked after a revocation
     time_us: int
     number: int = 0  # the new inode or version, from the allowance
-    attributes: p.NewAttributes = p.NewAttributes()
+    attributes: p.NewAttributes | None = None
     link: bytes = b""
     extent: p.NewExtent | None = None
 
@@ -113,7 +113,7 @@ class WriteBackReply(Message, frozen=True, array_like=True):
 
     count: int
     allowance: Allowance
-    is_exact: bool  # every change has had the result that the mount computed
+    must_return: bool  # the delegate must end, and the changes may have had other results than it computed
     rejected_from: int | None = None  # counts the changes before the first rejected one
     reason: str = ""  # the error code of that change
 

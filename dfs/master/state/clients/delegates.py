@@ -34,7 +34,7 @@ class Delegate(msgspec.Struct, array_like=True, gc=False):
     size: int = 0
     numbers: tuple[tuple[int, int], ...] = ()
     count: int = 0  # this and the next three: see `WriteBackReply`
-    is_exact: bool = True
+    must_return: bool = False
     rejected_from: int | None = None
     reason: str = ""
     silent_ms: int = 0  # by the lease clock of the locks
@@ -111,7 +111,7 @@ class DelegateTable(dict[bytes, Delegate]):
     def revoke(self, delegate: Delegate) -> None:
         self._set(delegate, ())
         delegate.names = delegate.size = 0
-        delegate.is_exact = False
+        delegate.must_return = True
 
     def revoke_key(self, key_id: bytes) -> None:
         for delegate in self.values():

@@ -85,8 +85,8 @@ def replenish(parts: StateParts, delegate: Delegate) -> None:
     """Raise an allowance by at most half of what is left under each limit. It never shrinks: it may be in use."""
     delegate.silent_ms, key = 0, parts.keys.get(delegate.id[:-ID_SIZE])
     if key is not None and key.status(parts.calendar_ms + KEY_EXPIRY_MARGIN_MS) != "active":
-        delegate.is_exact = False  # the mount then returns its delegations
-    if not delegate.is_exact:
+        delegate.must_return = True
+    if delegate.must_return:
         return
     names = min(ALLOWED_NAMES_MAX - delegate.names, NODES_MAX * 99 // 100 - parts.node_count)
     size = ALLOWED_SIZE_MAX - delegate.size

@@ -28,7 +28,7 @@ from dfs.master.state.queries.confinement import Subtree
 from dfs.master.state.tree.nodes import File, Node
 from dfs.net import messages as m
 from dfs.net.attributes import ID_MAX, make_attributes
-from dfs.net.parts import CallId
+from dfs.net.parts import CallId, NewAttributes
 
 TIME_AHEAD_MAX_MS: Final = 1000  # how far the time of a change may be ahead of the cluster time
 
@@ -73,7 +73,7 @@ def write_back(parts: StateParts, command: m.WriteBack, execute: Execute | None 
         parts.chunks.dereference(chunk.handle, command.replication, parts.clock_ms)
     replenish(parts, delegate)
     return m.WriteBackReply(
-        delegate.count, delegate.allowance, delegate.is_exact, delegate.rejected_from, delegate.reason
+        delegate.count, delegate.allowance, delegate.must_return, delegate.rejected_from, delegate.reason
     )
 
 
@@ -133,13 +133,13 @@ def _apply(
     finally:
         parts.now_us, parts.replication, parts.namespace.reserved_id = max(now_us, time_us), replication, None
     delegate.time_us = time_us
-    delegate.is_exact &= time_us == change.time_us
+    delegate.must_return |= time_us != change.time_us
     if number is not None:
         delegate.numbers = tuple((max(start, number + 1), end) for start, end in delegate.numbers if number + 1 < end)
 
 
 def _as_mutation(call: CallId, change: m.DeferredChange) -> m.Mutation:
-    path, new = change.paths[0], change.attributes
+    path, new = change.paths[0], change.attributes or NewAttributes()
     match change.action:
         case m.Action.CREATE_FILE:
             return m.CreateFile(call, path, new, is_exclusive=True, link=change.link)

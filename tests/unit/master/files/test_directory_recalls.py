@@ -22,7 +22,7 @@ pytestmark = pytest.mark.guarantee("Other clients see deferred changes")
 
 # These are taken from the messages, so that an incomplete declaration fails too.
 PATH_FIELDS = {"path", "paths", "source", "sources", "target", "files", "entries", "ranges", "removed"}
-WITHOUT_PATHS = {m.ChunkReport, m.Heartbeat, m.FindFiles, m.TransferLeadership}  # only the field names match
+WITHOUT_PATHS = {m.ChunkReport, m.DrainDisk, m.Heartbeat, m.FindFiles, m.TransferLeadership}  # only the names match
 FIELDS = [
     (kind, field)
     for kind in OPERATIONS
@@ -51,6 +51,7 @@ def request_with(user, kind, field, path):
     made, defaults = sample(kind), dict(zip(kind.__struct_fields__[::-1], kind.__struct_defaults__[::-1], strict=False))
     made = replace(made, **{name: value for name, value in defaults.items() if name not in PATH_FIELDS})
     values = {"chunks": (), "attributes": NewAttributes(), "takes_inline": True, "delegate": b"x" * 16}
+    values |= {"run": b"r" * 16, "is_repack": False}
     for name in PATH_FIELDS.intersection(kind.__struct_fields__):
         wanted, old = path if name == field else "/data/other/f", getattr(made, name)
         if isinstance(old, str):

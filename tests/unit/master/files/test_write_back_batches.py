@@ -44,7 +44,7 @@ def test_a_batch_that_overlaps_an_earlier_one_applies_only_its_new_changes(world
     appends = [mount.change(Action.APPEND, "/data/d/f") for _ in range(3)]
     mount.write_back(*appends[:2])
     reply = mount.write_back(*appends, start=0)
-    assert (reply.count, reply.is_exact, sizes(world)) == (3, True, {"f": 15})
+    assert (reply.count, reply.must_return, sizes(world)) == (3, False, {"f": 15})
     assert world.state.parts.find("/data/d/f").version == appends[2].number
 
 
@@ -92,7 +92,7 @@ def test_a_late_change_recalls_the_next_delegate_and_gets_the_current_time(world
 
 @pytest.mark.parametrize("time_us", [-5, 1 << 62])
 def test_the_clock_of_a_mount_cannot_move_times_far(world, mount, time_us):
-    assert not mount.write_back(mount.change(Action.CREATE_FILE, "/data/d/g", time_us=time_us)).is_exact
+    assert mount.write_back(mount.change(Action.CREATE_FILE, "/data/d/g", time_us=time_us)).must_return
     parts = world.state.parts
     assert mount.grant.time_us <= parts.find("/data/d/g").ctime_us <= parts.now_us <= (parts.calendar_ms + 1000) * 1000
 
