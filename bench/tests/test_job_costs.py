@@ -35,7 +35,7 @@ DEFAULT = {
 }
 RELAXED = DEFAULT | {everyday.READ_TREE: (0, 0), everyday.READ_AGAIN: (0, 0)}
 # With write-back, the mutations of the whole job. No timer sends a batch here.
-WRITTEN_BACK = {everyday.UNTAR: 0, everyday.REMOVE: 0, everyday.CLONE: 0}
+WRITTEN_BACK = {everyday.UNTAR: 3, everyday.REMOVE: 2, everyday.CLONE: 15}
 MODES = ("default", "defaults", DEFAULT, {}), ("relaxed", RELAXED_OPTIONS, RELAXED, WRITTEN_BACK)
 
 

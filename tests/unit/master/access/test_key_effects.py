@@ -26,6 +26,7 @@ pytestmark = pytest.mark.guarantee("A key without the write right can add data a
 APPEND, READ_LIST_APPEND = m.KeyRights.APPEND, m.KeyRights.READ | m.KeyRights.LIST | m.KeyRights.APPEND
 UPLOADS = "/data/.s3-uploads"
 LOCKS = {m.LockFile, m.UnlockFile, m.KeepLocks, m.AcquireDelegation, m.ReturnDelegation}  # these change no entry
+WRITE_BACK = {m.AcquireDirectory, m.WriteBack, m.ReturnDirectories}  # of no use without the write right
 
 
 @pytest.fixture
@@ -139,7 +140,9 @@ def populate(world: World, user: User) -> tuple[list[str], str]:
 
 
 def test_no_sequence_of_requests_destroys_replaces_or_hides_anything() -> None:
-    kinds = sorted({kind for kind in MUTATIONS if OPERATIONS[kind].rights} - LOCKS, key=lambda kind: kind.__name__)
+    kinds = sorted(
+        {kind for kind in MUTATIONS if OPERATIONS[kind].rights} - LOCKS - WRITE_BACK, key=lambda kind: kind.__name__
+    )
     accepted: Counter[type[m.Message]] = Counter()
     for seed in range(6):
         with World() as world:

@@ -68,7 +68,7 @@ NEWER = {
     "unknown command": _entry(0x08FF, "/b"),
     "message that became a command": _entry(m.Ping.type_code),
     "extra field": _entry(m.MakeDirectory.type_code, CALL, "/b", False, None, "key=7"),
-    "extra nested field": _entry(m.MakeDirectory.type_code, [*CALL, b"", "key 7"], "/b", False),
+    "extra nested field": _entry(m.MakeDirectory.type_code, [*CALL, b"", b"", "key 7"], "/b", False),
     "extra field after empty ones": _entry(m.MakeDirectory.type_code, CALL, "/b", False, None, 0, "", 7),
     "extra envelope field": msgspec.msgpack.encode([5_000, SetBalance.type_code, b"\x91\x00", 1]),
     "changed field type": _entry(m.MakeDirectory.type_code, CALL, ["/b", "/c"]),
