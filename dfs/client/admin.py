@@ -216,7 +216,8 @@ class ClusterAdmin(Caller):
     def _wait_until_leader(self, master: MasterAnswer, deadline: Deadline) -> None:
         while True:
             try:
-                self._masters.ask(master.address, m.Stat("/"), m.StatReply, deadline.no_later_than(ATTEMPT_TIMEOUT_S))
+                probe = m.Stat("/", without_totals=True)
+                self._masters.ask(master.address, probe, m.StatReply, deadline.no_later_than(ATTEMPT_TIMEOUT_S))
             except (NotLeader, NoQuorum, ConnectionFailed, DeadlineExceeded, Overloaded) as error:
                 if deadline.has_passed:
                     raise NoQuorum(f"master {master.name} did not take over as leader: {error}") from error

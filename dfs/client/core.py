@@ -87,6 +87,10 @@ class Core(Caller):
         ask = self.masters.call_any if self.stale_ms else self.masters.call
         return ask(message, reply, Deadline.after(self.timeout_s))
 
+    def entry(self, path: str, *, with_xattrs: bool = False) -> FileStatus:
+        """Return the status of an entry itself, without recalling the delegations on which only its totals depend."""
+        return self.ask(m.Stat(path, is_itself=True, with_xattrs=with_xattrs, without_totals=True), m.StatReply).status
+
     def leader_channel(self) -> LeaderChannel:
         """Return the fast path for read requests from the running event loop. It bypasses the interceptors."""
         if self._leader_channel is None:

@@ -112,7 +112,7 @@ class LocksTask:
         last_term, last_s = self._last
         term, now_s = self._last = self._leadership.status().term, self._leadership.clock.monotonic()
         parts = self._state.parts
-        if term == last_term and (parts.locks.holder_count or parts.unlinked.is_in_use or parts.delegates):
+        if term == last_term and (parts.locks.holder_count or parts.unlinked.is_in_use or parts.delegates.holders):
             passed_ms = round(1000 * min(now_s - last_s, LOCKS_STEP_MAX_S))
             idle_ms = RETENTION_MS if self._state.level >= LEVEL_LOCK_RETENTION else HOLDER_LEASE_MS
             await self._leadership.propose_or_raise(ExpireLocks(idle_ms, passed_ms, HOLDERS_BATCH))

@@ -106,7 +106,7 @@ class Filesystem:
         self._feed = ChangeFeed(client, self._nodes, notify)
         self._write_back = client.write_back
         if is_async and not info.is_append_only:
-            sender = Sender(client.core, handover, info.chunk_size, self._feed.invalidate)
+            sender = Sender(client.core, handover, self._nodes, info.chunk_size, self._feed.invalidate)
             credentials = Credentials() if info.owners is None else Credentials(is_key=True, owner=info.owners.owner)
             client.write_back.enable(sender, self._nodes, handover.calls, credentials, memory_size)
         names = Names(client, self._nodes, self._contents, self._feed.expire, StaleRetries(handover), info.owners)

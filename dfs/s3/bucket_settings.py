@@ -21,7 +21,6 @@ from dfs.client import DfsClient
 from dfs.client.namespace import core_of
 from dfs.errors import InvalidName, LinkLoop, NoAttribute, NotADirectory, NotFound
 from dfs.http.messages import require_thread
-from dfs.net import messages as m
 from dfs.net.parts import BUCKET_XATTRS, FileStatus, Kind, NewAttributes
 
 SettingKind: TypeAlias = Literal["policy", "cors", "lifecycle", "tagging"]
@@ -46,7 +45,7 @@ SettingTable: TypeAlias = Mapping[SettingKind, Setting]
 
 def bucket_status(node: DfsClient, path: str) -> FileStatus:
     """Return the current status of a bucket's directory with its extended attributes, without following a link."""
-    return core_of(node).ask(m.Stat(path, 0, is_itself=True, with_xattrs=True), m.StatReply).status
+    return core_of(node).entry(path, with_xattrs=True)
 
 
 def settings_of(status: FileStatus) -> SettingTable:

@@ -78,7 +78,7 @@ class Context:
     def find_bucket(self) -> FileStatus | None:
         """Return the status of the highest directory of the bucket that the key may use, or None if there is none."""
         try:
-            status = self.client.lstat(self.visible_root(self.bucket.root))
+            status = core_of(self.client).entry(self.visible_root(self.bucket.root))
         except (NotFound, NotADirectory, LinkLoop):
             return None
         return status if status.kind is Kind.DIRECTORY else None

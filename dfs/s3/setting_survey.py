@@ -13,6 +13,7 @@ from typing import Final
 
 from dfs import paths
 from dfs.client import DfsClient
+from dfs.client.namespace import core_of
 from dfs.errors import DfsError, InvalidName, LinkLoop, NotADirectory, NotFound
 from dfs.health.observation import BucketSetting
 from dfs.log import get_logger
@@ -52,7 +53,7 @@ def survey_settings(node: DfsClient) -> list[BucketSetting]:
 
 def _roots(node: DfsClient) -> list[str]:
     """Return the recorded roots and, last because it may hold many files, the default root."""
-    xattrs = node.stat(paths.ROOT, with_xattrs=True).xattrs
+    xattrs = core_of(node).entry(paths.ROOT, with_xattrs=True).xattrs
     recorded = {paths.decode_name(value) for name, value in xattrs if name.startswith(_ROOT_PREFIX)}
     return [*sorted(recorded - {paths.ROOT}), paths.ROOT]
 

@@ -20,7 +20,7 @@ from dfs.net.directory_keys import IMPLICIT
 from dfs.net.parts import TIME_NOW, FileStatus, Kind, NewAttributes, split_time
 
 _NOTHING: Final = NewAttributes()
-_ABSENT: Final = m.Expected()
+_EXTENTS_MAX: Final = 32  # a longer list may count towards the limit of the cluster
 _TYPES: Final = (stat.S_IFREG, stat.S_IFDIR, stat.S_IFLNK, stat.S_IFIFO, stat.S_IFSOCK)
 
 
@@ -76,7 +76,7 @@ def _create(context: Context, message: m.CreateFile | m.MakeDirectory) -> Plan:
     empty = FileStatus(path, kind, len(link), 0, 0, number, number * is_file, made.replication, 0, link=link)
     status = _changed(context, empty, made, _mtime_ns(context, new))
     action = m.Action.CREATE_FILE if is_file else m.Action.MAKE_DIRECTORY
-    change = m.DeferredChange(action, (path,), (_ABSENT,), context.time_us, number, new, link)
+    change = m.DeferredChange(action, (path,), (_expected(None, directory.inode),), context.time_us, number, new, link)
     updates = (path, status), _touched(context, directory)
     return Plan(change, m.StatReply(as_replied(status)), updates, (view.entry(path, number),))
 
@@ -91,7 +91,7 @@ def _write(context: Context, message: m.CommitFile | m.AppendExtents) -> Plan:
         action, new = m.Action.APPEND, NewAttributes(mtime_us=mtime_us, mtime_rest_ns=rest_ns)
         size, count, is_expected = size + old.size, count + old.extent_count, message.seen == (old.version, old.size)
     is_plain = stat.S_ISREG(old.mode) and not old.hole_size and old.replication == context.replication
-    if not (is_expected and is_plain) or old.version >= context.number:
+    if not (is_expected and is_plain) or old.version >= context.number or count > _EXTENTS_MAX:
         raise Undecided
     new = new or _NOTHING
     made = rules.without_content_xattrs(rules.changed(_attributes(old), new))
@@ -140,7 +140,8 @@ def _rename(context: Context, message: m.Rename) -> Plan:
     if message.whiteout or (replaced and (replaced is old or replaced.kind is not Kind.FILE or not message.overwrite)):
         raise Undecided
     status = replace(old, path=target, ctime_us=context.time_us)
-    change = m.DeferredChange(m.Action.RENAME, (source, target), (_expected(old), _expected(replaced)), context.time_us)
+    expected = _expected(old), _expected(replaced, new_directory.inode)
+    change = m.DeferredChange(m.Action.RENAME, (source, target), expected, context.time_us)
     updates = (source, None), (target, status), _touched(context, directory), _touched(context, new_directory)
     entries = view.entry(source, old.inode), view.entry(target, (replaced or old).inode)
     return Plan(change, m.StatReply(as_replied(status)), updates, entries)
@@ -201,8 +202,10 @@ def _attributes(status: FileStatus) -> rules.Attributes:
     return rules.Attributes(status.mode, status.uid, status.gid, status.replication, status.link, status.xattrs)
 
 
-def _expected(status: FileStatus | None) -> m.Expected:
-    return _ABSENT if status is None else m.Expected(status.inode, status.version, status.mode, status.uid, status.gid)
+def _expected(status: FileStatus | None, directory: int = 0) -> m.Expected:
+    if status is None:
+        return m.Expected(directory=directory)
+    return m.Expected(status.inode, status.version, status.mode, status.uid, status.gid, directory)
 
 
 def _mtime_ns(context: Context, new: NewAttributes) -> int:

@@ -14,12 +14,15 @@ from typing import Final
 import msgspec
 
 from dfs import paths
+from dfs.mount.cache.nodes import Nodes
 from dfs.mount.handover.state import QUEUE_END, QUEUED, REJECTIONS, HandoverState
 from dfs.net import messages as m
 from dfs.small_data import PACK_SIZE
 
 REJECTIONS_MAX: Final = 20_000  # paths and versions that are remembered; the oldest are forgotten
-WHOLE_MOUNT: Final = ""  # stands for all rejections among the paths of `Rejections`
+# These stand for all rejections among the paths of `Rejections`:
+WHOLE_MOUNT: Final = "mount"  # for the fsync of a directory, and for the unmount
+NEXT_CALL: Final = "next"  # for the next change of a name, or the next fsync
 
 _encode: Final = msgspec.msgpack.Encoder().encode
 
@@ -41,7 +44,9 @@ class Queue:
         self._records, self._calls = handover.records, handover.calls
         self.changes: deque[Queued] = deque()
         self.size = 0  # bytes of all records
-        self._ends: dict[int, int] = {}  # by inode: the end of the queue after its last change, or that of an entry
+        # By inode: how far the queue must be sent before the masters know all about it and its entries. A removal
+        # replaces this dictionary, so a reader can keep the one from before its request.
+        self.ends: dict[int, int] = {}
         self._contents: dict[int, bytes] = {}  # by version
         marker = next(handover.latest(QUEUE_END), None)
         self._end_slot = None if marker is None else marker.slot
@@ -73,13 +78,9 @@ class Queue:
         self.size += size
         self.end += 1
         for directory, _, inode in queued.entries:
-            self._ends[directory] = self._ends[inode] = self.end
+            self.ends[directory] = self.ends[inode] = self.end
         if queued.change.action is m.Action.REPLACE_CONTENT:
             self._contents[queued.change.number] = queued.data
-
-    def end_for(self, inode: int) -> int:
-        """Return how far the queue must be sent before the masters know all about an inode and its entries."""
-        return self._ends.get(inode, 0)
 
     def content(self, version: int) -> bytes | None:
         """Return the whole content of a version, if that is in the queue."""
@@ -102,11 +103,11 @@ class Queue:
             self.size -= queued.size
             self.start += 1
             self._contents.pop(queued.change.number, None)
-        self._ends = {inode: end for inode, end in self._ends.items() if end > self.start}
+        self.ends = {inode: end for inode, end in self.ends.items() if end > self.start}
 
 
 class Rejections:
-    """Not thread-safe. A rejection is reported once for its file, once for its name, and once for the whole mount."""
+    """Not thread-safe. A rejection is reported once for each of the request paths that it concerns."""
 
     def __init__(self, handover: HandoverState) -> None:
         self._handover = handover
@@ -119,11 +120,13 @@ class Rejections:
     def __bool__(self) -> bool:
         return bool(self._unreported)
 
-    def add(self, rejected: Sequence[Queued]) -> None:
+    def add(self, rejected: Sequence[Queued], nodes: Nodes) -> None:
         entries = [entry for queued in rejected for entry in queued.entries]
         found = [path for at, name, inode in entries for path in (paths.at_inode(at, name), paths.at_inode(inode))]
+        directories = filter(None, map(nodes.by_number, {at for at, _, _ in entries}))
+        found += {one.parent.entry_path(one.name) for node in directories for one in node.lineage() if one.parent}
         versions = [queued.change.number for queued in rejected if queued.change.number]
-        self._unreported = dict.fromkeys([*self._unreported, *found, WHOLE_MOUNT][-REJECTIONS_MAX:])
+        self._unreported = dict.fromkeys([*self._unreported, *found, WHOLE_MOUNT, NEXT_CALL][-REJECTIONS_MAX:])
         self.versions = dict.fromkeys([*self.versions, *versions][-REJECTIONS_MAX:])
         self._save()
 

@@ -3,7 +3,7 @@
 1. A mutation is deferred if its result is certain (dfs.mount.write_back.plan), and it depends on no lock.
 2. Any other mutation is *direct*. It waits until the queue is empty, so the masters get all changes in order. The view
    is not used while it runs, and forgets what it names.
-3. A read that the view cannot answer waits for the changes of its inode.
+3. A read that the view cannot answer waits for the changes of its inode, and is repeated if its reply lacks others.
 """
 
 from __future__ import annotations
@@ -27,12 +27,12 @@ from dfs.mount.handover.calls import CallJournal
 from dfs.mount.write_back.activity import Activity
 from dfs.mount.write_back.delegate import Delegate
 from dfs.mount.write_back.plan import WITHOUT_DATA, Context, Credentials, plan
-from dfs.mount.write_back.queue import WHOLE_MOUNT, Queued
+from dfs.mount.write_back.queue import NEXT_CALL, WHOLE_MOUNT, Queued
 from dfs.mount.write_back.sender import Sender
 from dfs.mount.write_back.view import Undecided, Unloaded, View, as_replied, split_request_path
 from dfs.net import messages as m
 from dfs.net.blocking.channel import expect
-from dfs.net.parts import CallId, Kind, LocatedExtent
+from dfs.net.parts import CallId, FileStatus, Kind, LocatedExtent
 from dfs.small_data import MOUNT_PACKED_SIZE_MAX
 
 QUEUED_CHANGES_MAX: Final = 2048  # a recall must be able to send them all in time
@@ -95,8 +95,8 @@ class Router(Interceptor):
         self._report_rejection(request_path)
 
     def _report_rejection(self, request_path: str) -> None:
-        if self._take_rejection(request_path):
-            raise errors.Fenced("changes were rejected after this mount lost a directory delegation; see its log")
+        if self._take_rejection(request_path) | self._take_rejection(NEXT_CALL):
+            raise errors.Fenced("the masters have rejected deferred changes; see mount_change_rejected in the log")
 
     def _take_rejection(self, request_path: str) -> bool:
         if not (self.is_enabled and self.sender.rejections):
@@ -110,9 +110,7 @@ class Router(Interceptor):
     def close(self) -> None:
         """Send all changes and return the delegations, after the unmount."""
         if self.is_enabled:
-            with suppress(errors.DfsError):
-                self.sender.give_back(Deadline.after(self._timeout_s))
-            self.sender.stop()
+            self.sender.close(Deadline.after(self._timeout_s))
         for path in self.unsent_paths():
             log.error("mount_bytes_lost", path=path)
 
@@ -132,7 +130,7 @@ class Router(Interceptor):
         if isinstance(message, m.LockFile | m.AcquireDelegation):
             self._flush_for(message, deadline)
             return self._change(build, reply, deadline)
-        if self.sender.rejections:
+        if self.sender.rejections and not self._journal.pending:
             self._check_name(message)
         if type(message) in WITHOUT_DATA and (answer := self.defer(message, deadline=deadline)) is not None:
             return expect(answer, reply)
@@ -142,11 +140,12 @@ class Router(Interceptor):
         return self._send_direct(message, reply, deadline)
 
     def _check_name(self, message: m.Mutation) -> None:
-        """Keep a program from publishing a file whose content was rejected, above all in place of an intact one."""
+        """Keep a program from building on rejected changes, above all by replacing or removing an intact file."""
         if isinstance(message, m.Rename | m.Exchange | m.Link):
             self._report_rejection(message.source)
-        elif isinstance(message, m.CreateFile | m.MakeDirectory):
-            self._take_rejection(message.path)
+        elif isinstance(message, m.CreateFile | m.MakeDirectory | m.Delete | m.RemoveDirectory):
+            self._report_rejection(NEXT_CALL)
+            self._take_rejection(message.path)  # the name gets another entry, or none
 
     def _send_direct(self, message: m.Mutation, reply: type[T], deadline: Deadline) -> T:
         if self._displaces_subtree(message):
@@ -298,12 +297,18 @@ class Router(Interceptor):
     # --- reads ----------------------------------------------------------------------------------------------
 
     def _route_read(self, message: m.Message, reply: type[T], deadline: Deadline, *, is_patient: bool = True) -> T:
-        if self.is_enabled and self.sender.delegate is not None:
-            if isinstance(message, m.Stat | m.ListDirectory) and (found := self._locally(_read, message, deadline)):
-                return expect(found, reply)
-            self._flush_for(message, deadline)
-            if type(message) in _READS and (delegate := self.sender.delegate) is not None:
-                message = replace(message, under=delegate.note.id)
+        if not self.is_enabled or self.sender.delegate is None:
+            return self._ask(message, reply, deadline, is_patient=is_patient)
+        if isinstance(message, m.Stat | m.ListDirectory) and (found := self._locally(_read, message, deadline)):
+            return expect(found, reply)
+        self._flush_for(message, deadline)
+        if type(message) in _READS and (delegate := self.sender.delegate) is not None:
+            message = replace(message, under=delegate.note.id)
+        unsent = self.sender.queue.ends
+        answer = self._ask(message, reply, deadline, is_patient=is_patient)
+        if not (end := max((unsent.get(status.inode, 0) for status in _statuses_in(answer)), default=0)):
+            return answer
+        self.sender.flush(deadline, end)
         return self._ask(message, reply, deadline, is_patient=is_patient)
 
     def _flush_for(self, message: m.Message, deadline: Deadline) -> None:
@@ -323,7 +328,7 @@ class Router(Interceptor):
                 return
             case _:
                 return
-        self.sender.flush(deadline, self.sender.queue.end_for(inode) if inode else None)
+        self.sender.flush(deadline, self.sender.queue.ends.get(inode, 0) if inode else None)
 
     def locate(self, path: str) -> m.LocateReply | None:
         """Return a file with its content inline, if that is in the queue."""
@@ -350,7 +355,14 @@ def _read(delegate: Delegate, message: m.Stat | m.ListDirectory) -> m.Message:
     return m.StatReply(status if message.with_xattrs else as_replied(status))
 
 
+def _statuses_in(reply: m.Message) -> tuple[FileStatus, ...]:
+    if isinstance(reply, m.StatReply):
+        return (reply.status,)
+    return reply.entries if isinstance(reply, m.ListDirectoryReply) else ()
+
+
 def _paths_of(message: Any) -> tuple[str, ...]:
+    """Return the paths of a request. One of an unknown form counts as concerning everything."""
     if hasattr(message, "path"):
         return (message.path,)
     if isinstance(message, m.Concat):

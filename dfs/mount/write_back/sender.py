@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 import threading
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import Final
 
 import msgspec
@@ -21,6 +22,7 @@ from dfs.client.write.upload import NO_CALL
 from dfs.clock import Deadline, boot_s
 from dfs.ids import new_session_id
 from dfs.log import get_logger
+from dfs.mount.cache.nodes import Nodes
 from dfs.mount.handover.state import DELEGATE, HandoverState
 from dfs.mount.status import GONE
 from dfs.mount.write_back.delegate import Delegate, DelegateNote, lease_s
@@ -44,11 +46,12 @@ class Sender:
         self,
         core: Core,
         handover: HandoverState,
+        nodes: Nodes,
         chunk_size: int,
         invalidate: Callable[[Sequence[tuple[int, str, int]]], None],
     ) -> None:
         """`invalidate` drops the cached entries whose changes may have had another result than was computed."""
-        self._core, self._handover, self._invalidate = core, handover, invalidate
+        self._core, self._handover, self._nodes, self._invalidate = core, handover, nodes, invalidate
         self.pack_size = min(chunk_size, PACK_SIZE)
         self.lock = threading.RLock()
         self.changed = threading.Condition(self.lock)
@@ -66,6 +69,15 @@ class Sender:
         """Finish the work of the previous daemon, if any."""
         if self.delegate is not None:
             _start(self._run, self.delegate)
+
+    def close(self, deadline: Deadline) -> None:
+        """Send all changes and return the delegations. Retry until the deadline, unless only the return fails."""
+        with self.lock:
+            self.end()
+            self.changed.wait_for(lambda: not self.queue, deadline.remaining_s())
+            with suppress(errors.DfsError):
+                self.give_back(deadline)
+            self.stop()
 
     def stop(self) -> None:
         """End the threads without sending anything more."""
@@ -198,7 +210,7 @@ class Sender:
             self._invalidate([entry for queued in done for entry in queued.entries])
         with self.lock:
             if rejected:
-                self.rejections.add(rejected)
+                self.rejections.add(rejected, self._nodes)
             self.queue.remove(len(done))
             delegate.allow(reply.allowance, self.queue.changes)
             self.failure = None
@@ -245,7 +257,7 @@ def _start(work: Callable[[Delegate], None], delegate: Delegate) -> None:
 def _for_waiter(failure: errors.DfsError) -> errors.DfsError:
     """Return the error for a call that was not sent because of a failed batch. It says nothing about its own file."""
     text = f"earlier changes could not be written back: {failure.message}"
-    if isinstance(failure, GONE):
+    if isinstance(failure, GONE) or failure.retry is errors.Retry.UNKNOWN:
         return errors.DfsError(text)
     details = {name: value for name, value in failure.details.items() if name != errors.MAY_HAVE_HAPPENED}
     return m.ErrorReply(failure.code, text, details).error()

@@ -44,13 +44,14 @@ def as_replied(status: FileStatus) -> FileStatus:
 
 
 class _Directory:
-    """`names` includes all entries that are known, and with `is_complete` all that exist."""
+    """`names` includes all entries that are known, and with `is_complete` all that exist. `absent` has paths."""
 
-    __slots__ = ("inode", "is_complete", "is_listed", "names", "root")
+    __slots__ = ("absent", "inode", "is_complete", "is_listed", "names", "root")
 
     def __init__(self, inode: int, root: int) -> None:
         self.inode, self.root = inode, root
         self.names: set[str] = set()
+        self.absent: set[str] = set()
         self.is_listed = self.is_complete = False
 
 
@@ -152,12 +153,16 @@ class View:
             if status is not None and status.inode == old.inode:
                 return
             self._paths.pop(old.inode, None)
-            self._directories.pop(path, None)
+            if (removed := self._directories.pop(path, None)) is not None:  # another directory may get its path
+                self.generation += 1
+                for inner in removed.absent:
+                    self._statuses.pop(inner, None)
         above, name = _split(path)
         if not name or (parent := self._directories.get(above)) is None:
             return
         if status is None:
             parent.names.discard(name)
+            parent.absent.add(path)
             return
         parent.names.add(name)
         self._paths[status.inode] = path

@@ -130,6 +130,7 @@ class Stat(Message, frozen=True, array_like=True):
     is_itself: bool = False  # do not follow a symbolic link in the last component
     with_xattrs: bool = False
     under: bytes = b""  # as in CallId
+    without_totals: bool = False  # those of a directory may lack the unsent changes of mounts
 
 
 @message(0x0111)

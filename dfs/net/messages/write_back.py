@@ -38,6 +38,7 @@ class Expected(p.Part, frozen=True, array_like=True, gc=False):
     mode: int = 0
     uid: int = 0
     gid: int = 0
+    directory: int = 0  # the inode of the directory in which the change creates the entry, if it does
 
 
 class DeferredChange(p.Part, frozen=True, array_like=True, gc=False):

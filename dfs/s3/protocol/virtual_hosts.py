@@ -15,6 +15,7 @@ from typing import Final
 
 from dfs import paths
 from dfs.client import DfsClient
+from dfs.client.namespace import core_of
 from dfs.errors import LinkLoop, NotADirectory, NotFound
 from dfs.http.messages import require_thread
 from dfs.net.parts import Kind
@@ -54,7 +55,7 @@ class VirtualHosts:
     def _is_bucket(self, name: str, _period: int) -> bool:
         require_thread()
         try:
-            return self._node.lstat(paths.join(self._root, name)).kind is Kind.DIRECTORY
+            return core_of(self._node).entry(paths.join(self._root, name)).kind is Kind.DIRECTORY
         except (NotFound, NotADirectory, LinkLoop):
             return False
 

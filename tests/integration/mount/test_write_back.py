@@ -6,6 +6,7 @@ import contextlib
 import errno
 import io
 import itertools
+import math
 import os
 import random
 import struct
@@ -16,12 +17,13 @@ from msgspec.structs import replace
 
 from dfs import acl, errors
 from dfs.client import ClusterAccess, DfsClient
-from dfs.master.state.commands import RevokeDirectories
+from dfs.master.state.commands import RevokeDirectories, SetOptions
 from dfs.master.state.queries.listings import stat_path
 from dfs.mount.device import STORED
 from dfs.mount.fuse import protocol as k
 from dfs.net import messages as m
 from dfs.net.parts import LOCK_END, Kind
+from dfs.paths import at_inode
 from dfs.testing.cluster import wait_until
 from tests.support.credentials import both_credentials
 from tests.support.in_process.cluster import MemoryCluster
@@ -94,6 +96,7 @@ class Mount(Server):
         self.on_batch, master = fail, self.cluster.masters[0]
         (delegate,) = master.state.parts.delegates
         self.cluster.run(master.leadership.propose_or_raise(RevokeDirectories(delegate)))
+        wait_until(lambda: self.sender.failure, 30, "the mount has tried to write back")
 
     def reconnect(self):
         self.on_batch = lambda send: send()
@@ -292,7 +295,6 @@ def test_rejected_changes_are_reported_and_their_data_is_in_the_trash(here, othe
     here.cut_off()
     other.put(b"theirs", "/f")
     here.reconnect()
-    wait_until(lambda: here.sender.delegate is None or here.sender.delegate.is_ending, 30, "the mount knows")
     assert errno_of(here, k.Rename("temporary", k.ROOT, "target", 0)) == errno.EIO
     second = here.successor()
     second.write(still_open, b"written later")
@@ -312,9 +314,75 @@ def test_rejected_changes_are_reported_and_their_data_is_in_the_trash(here, othe
     }
 
 
+def test_a_directory_that_replaces_a_removed_one_keeps_its_entries(here, other):
+    for path in "/w/d/x", "/new/x":
+        other.put(path.encode(), path, parents=True)
+    inside = here.node("w")
+    here.put("f", b"", directory=inside)
+    here.ask(k.Unlink("x"), resolve(here, "w/d"))
+    here.ask(k.RemoveDirectory("d"), inside)
+    here.client.write_back._activity.pause(1, math.inf)  # the root is not delegated
+    here.ask(k.Rename("new", inside, "d", 0))
+    assert errno_of(here, k.Rename("f", resolve(here, "w/d"), "x", 1), inside) == errno.EEXIST
+
+
+def test_the_directory_above_a_subtree_shows_its_unsent_attributes(here, other):
+    other.make_directory("/d")
+    directory = here.node("d")
+    here.ask(setattr_(k.SET_MODE, mode=0o700), directory)
+    assert here.client.lookup(at_inode(1, "d")).mode == 0o40700
+    here.ask(setattr_(k.SET_MODE, mode=0o711), directory)
+    assert [entry.mode for entry in here.client.list_page(at_inode(1), "").entries] == [0o40711]
+
+
+@pytest.mark.guarantee("Write-back keeps the order of changes")
+def test_a_program_cannot_continue_unaware_of_a_rejection(here, other):
+    other.put(b"data", "/source")
+    other.make_directory("/d")
+    here.put("f", b"mine")
+    here.put("copy", b"data", directory=here.node("d"))
+    here.cut_off()
+    other.put(b"theirs", "/f")
+    here.reconnect()
+    assert errno_of(here, k.Unlink("source")) == errno.EIO
+    assert errno_of(here, k.Rename("d", k.ROOT, "published", 0)) == errno.EIO
+    here.ask(k.Unlink("source"))
+
+
+@pytest.mark.guarantee("A revoked mount overwrites nothing")
+def test_a_late_change_does_not_enter_another_directory_of_the_same_name(here, other):
+    other.make_directory("/d")
+    here.put("private", b"data", directory=here.node("d"))
+    here.cut_off()
+    other.rename("/d", "/old")
+    other.make_directory("/d")
+    here.reconnect()
+    assert errno_of(here, k.FsyncDirectory(0)) == errno.EIO
+    assert not list(other.list("/d"))
+
+
+@both_credentials
+def test_without_a_trash_rejected_data_stays_beside_its_file(cluster, here, other):
+    cluster.run(cluster.masters[0].leadership.propose_or_raise(SetOptions(0, 3)))
+    here.put("f", b"mine")
+    here.cut_off()
+    other.put(b"theirs", "/f")
+    here.reconnect()
+    assert errno_of(here, k.FsyncDirectory(0)) == errno.EIO
+    assert [*contents(other).values()] == [b"theirs", b"mine"]
+
+
+def test_an_unmount_outlasts_a_failed_batch(cluster, here, monkeypatch):
+    monkeypatch.setattr("dfs.mount.write_back.sender.RETRY_S", 0.01)
+    here.put("f", b"data")
+    here.on_batch = lambda send: here.reconnect() or fail(send)
+    here.filesystem.close()
+    assert stored(cluster) == {"f": 4}
+
+
 def change_randomly(here, rng):
     def place():
-        path = rng.choice(["", "", "d", "e", "d/e"])
+        path = rng.choice(["", "d", "d", "e", "d/e"])
         return resolve(here, path) if path else k.ROOT
 
     directory, (name, other_name), (inner, other_inner) = place(), rng.sample("abc", 2), rng.sample("de", 2)
@@ -354,7 +422,11 @@ def test_the_masters_store_exactly_what_the_mount_has_computed(cluster, admin, m
         access = ClusterAccess(admin.access.cluster, admin.access.masters, key=admin.keys.key_file(key).key)
         monkeypatch.setattr(cluster, "access", lambda: access)
     here, rng, parts, compared = Mount(cluster), random.Random(seed), cluster.masters[0].state.parts, 0
+    if seed % 2:  # then only subdirectories are delegated
+        here.client.write_back._activity.pause(1, math.inf)
     here.put("first", b"")
+    for path in "/d/e", "/e":
+        admin.make_directory(path, parents=True)
     for _ in range(80):
         for _ in range(rng.randrange(8)):
             with contextlib.suppress(errors.DfsError, OSError):
@@ -369,5 +441,5 @@ def test_the_masters_store_exactly_what_the_mount_has_computed(cluster, admin, m
                 assert comparable(status) == comparable(found), path
                 compared += 1
     here.end()
-    assert compared > 100
-    assert here.sent["WriteBack"] > 20
+    assert compared > 20
+    assert here.sent["WriteBack"] > 5

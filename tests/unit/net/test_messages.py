@@ -62,7 +62,9 @@ def test_header_of_the_wrong_shape_is_refused(fields: object) -> None:
 
 
 def test_field_of_a_newer_version_is_ignored() -> None:
-    assert decode(Stat.type_code, msgspec.msgpack.encode(["/a", 5, False, False, b"", "new", 7])) == Stat("/a", 5)
+    assert decode(Stat.type_code, msgspec.msgpack.encode(["/a", 5, False, False, b"", False, "new", 7])) == Stat(
+        "/a", 5
+    )
 
 
 def test_field_that_an_older_version_does_not_send_takes_its_default() -> None:
@@ -90,7 +92,7 @@ def test_text_that_is_not_unicode_is_refused() -> None:
 
 def test_encoding_is_deterministic() -> None:
     assert encode(Done()) == b"\x90"
-    assert encode(Stat("/é")) == encode(Stat("/é")) == b"\x95\xa3/\xc3\xa9\x00\xc2\xc2\xc4\x00"
+    assert encode(Stat("/é")) == encode(Stat("/é")) == b"\x96\xa3/\xc3\xa9\x00\xc2\xc2\xc4\x00\xc2"
     with pytest.raises(ProtocolError):
         decode(StatReply.type_code, encode(Ping()))
 

@@ -16,7 +16,7 @@ from dfs.master.state.operations.rights import ANY, APPEND, LIST, READ, WRITE, N
 from dfs.master.state.parts import NODES_MAX, StateParts
 from dfs.master.state.tree.nodes import Directory
 from dfs.net import messages as m
-from dfs.paths import is_below, shown
+from dfs.paths import ROOT, is_below, shown
 
 ALLOWED_NAMES_MAX: Final = 2048
 ALLOWED_SIZE_MAX: Final = 32 * 1024 * 1024  # bytes, without replicas
@@ -88,7 +88,9 @@ def replenish(parts: StateParts, delegate: Delegate) -> None:
         delegate.must_return = True
     if delegate.must_return:
         return
-    names = min(ALLOWED_NAMES_MAX - delegate.names, NODES_MAX * 99 // 100 - parts.node_count)
+    names = min(
+        ALLOWED_NAMES_MAX - delegate.names, NODES_MAX * 99 // 100 - parts.node_count - parts.delegates.reserved(ROOT)[0]
+    )
     size = ALLOWED_SIZE_MAX - delegate.size
     for path in {path for subtree in delegate.directories for path in parts.quotas.paths_above(subtree)}:
         directory = parts.namespace.find(path)

@@ -82,7 +82,7 @@ def begin_restored(parts: StateParts) -> None:
 def end_incarnation(parts: StateParts, base_ms: int) -> None:
     """Record that the state lacks the changes after `base_ms`. Call this before `began_ms` is replaced."""
     parts.locks.forget_all()
-    reserved = (numbers for delegate in parts.delegates.values() for numbers in delegate.numbers)
+    reserved = [numbers for one in parts.delegates.values() for numbers in one.numbers][-SKIPPED_MAX // 2 :]
     parts.lineage.skipped = (*parts.lineage.skipped, *reserved)[-SKIPPED_MAX:]  # the lost state may have used them
     parts.delegates.forget(*parts.delegates)
     gaps = gaps_of(parts, 0) if parts.began_ms else parts.lineage.gaps

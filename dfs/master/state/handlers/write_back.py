@@ -9,23 +9,24 @@ from __future__ import annotations
 
 import stat
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any, Final, TypeAlias
 
 from dfs import paths
-from dfs.errors import Conflict, DfsError, Fenced, InvalidArgument, InvalidName, LimitExceeded, Overloaded
+from dfs.errors import Conflict, DfsError, Fenced, InvalidArgument, LimitExceeded, Overloaded
 from dfs.feature_level import LEVEL_WRITE_BACK
 from dfs.ids import ID_SIZE
 from dfs.master.state.clients.delegates import Delegate
 from dfs.master.state.content import extents as packing
 from dfs.master.state.content.extents import Packable
-from dfs.master.state.handlers.content_commands import check_content, check_replication, write_stored
+from dfs.master.state.handlers.content_commands import check_content, check_replication, resolve_file, write_stored
 from dfs.master.state.handlers.directory_delegations import replenish
 from dfs.master.state.operations import effects, identities
 from dfs.master.state.operations.declarations import COMMANDS, Handler, mutation, select
 from dfs.master.state.operations.rights import APPEND, WRITE, Need, Rights
 from dfs.master.state.parts import StateParts
 from dfs.master.state.queries.confinement import Subtree
-from dfs.master.state.tree.nodes import File, Node
+from dfs.master.state.tree.nodes import File
 from dfs.net import messages as m
 from dfs.net.attributes import ID_MAX, make_attributes
 from dfs.net.parts import CallId, NewAttributes
@@ -62,12 +63,10 @@ def write_back(parts: StateParts, command: m.WriteBack, execute: Execute | None 
         try:
             if delegate.rejected_from is None:
                 _apply(parts, delegate, command.call, change, extents, execute)
-        except Overloaded:
+            if delegate.rejected_from is not None and extents:
+                _save(parts, delegate, command.call, change, extents[0], execute)
+        except Overloaded:  # the mount sends the rest again
             break
-        except DfsError as error:
-            _fence(parts, delegate, error.code)
-        if delegate.rejected_from is not None and extents:
-            _save_in_trash(parts, delegate, change, extents[0])
         delegate.count += 1
     for chunk in command.chunks:
         parts.chunks.dereference(chunk.handle, command.replication, parts.clock_ms)
@@ -106,7 +105,7 @@ def _apply(
     extents: list[Packable],
     execute: Execute,
 ) -> None:
-    """Apply one change with its own time and number. An error changes nothing."""
+    """Apply one change with its own time and number, or fence the delegate. Raise only `Overloaded`."""
 
     def handle(_: StateParts, found: Any) -> m.Message:
         _require_unchanged(parts, delegate, change, found)
@@ -116,7 +115,8 @@ def _apply(
 
     number = change.number if change.is_creation or change.is_write else None
     if number is not None and not any(start <= number < end for start, end in delegate.numbers):
-        raise InvalidArgument(f"the inode or version {number} is not reserved for this mount")
+        _fence(parts, delegate, InvalidArgument.code)
+        return
     parts.begin_change()
     allowance, now_us, replication = (delegate.names, delegate.size), parts.now_us, parts.replication
     if delegate.directories:  # a late change gets the current time, so that incremental backups find it
@@ -127,9 +127,12 @@ def _apply(
     delegate.size = max(0, delegate.size - (extents[0][2] if extents else 0))
     try:
         execute(_as_mutation(call, change), handle)
-    except DfsError:
+    except Overloaded:
         delegate.names, delegate.size = allowance
         raise
+    except DfsError as error:
+        _fence(parts, delegate, error.code)
+        return
     finally:
         parts.now_us, parts.replication, parts.namespace.reserved_id = max(now_us, time_us), replication, None
     delegate.time_us = time_us
@@ -165,36 +168,62 @@ def _require_unchanged(parts: StateParts, delegate: Delegate, change: m.Deferred
         if delegate.directories:
             is_unchanged = parts.delegates.subtree_of(path) in delegate.directories
         else:
-            is_unchanged = _expected_of(effects.find(parts, path)) == expected
+            is_unchanged = _is_as_expected(parts, path, expected)
         if not is_unchanged or select(found, field) != (path,):  # a directory may have become a symbolic link
             raise Conflict(f"{paths.shown(path)} was changed by another client")
 
 
-def _expected_of(node: Node | None) -> m.Expected:
+def _is_as_expected(parts: StateParts, path: str, expected: m.Expected) -> bool:
+    node, directory = effects.find(parts, path), effects.find(parts, paths.parent(path))
+    inode = expected.directory and (0 if directory is None else directory.inode)
     if node is None:
-        return m.Expected()
+        return expected == m.Expected(directory=inode)
     attributes, version = node.attributes, node.version if isinstance(node, File) else 0
-    return m.Expected(node.inode, version, attributes.mode, attributes.uid, attributes.gid)
+    return expected == m.Expected(node.inode, version, attributes.mode, attributes.uid, attributes.gid, inode)
 
 
-def _save_in_trash(parts: StateParts, delegate: Delegate, change: m.DeferredChange, extent: Packable) -> None:
-    """Keep the data of a rejected change as a deleted file that only its owner can read. Never fails."""
+def _save(
+    parts: StateParts, delegate: Delegate, call: CallId, change: m.DeferredChange, extent: Packable, execute: Execute
+) -> None:
+    """Keep the data of a rejected change in a file that only its owner can read. Raise only `Overloaded`.
+
+    The file goes to the trash. If that is disabled, it gets a live name if the quotas allow it.
+    """
     key, seen = parts.keys.get(delegate.id[:-ID_SIZE]), change.expected[0]
     root = paths.ROOT if key is None else key.root
-    path = paths.saved_path(change.paths[0], "rejected", seen.inode, change.number)
-    try:
-        for name in paths.split(path):
-            paths.check_canonical(name)
-        parts.namespace.check_changeable(path)
-        if not paths.is_below(paths.parent(path), root):
-            raise InvalidName("the path is outside the directory of the access key")
-    except DfsError:
-        path = paths.saved_path(paths.join(root, "unnamed"), "rejected", seen.inode, change.number)
+    path = _saved_path(parts, root, change)
     uid, gid = (key and key.owner) or (min(max(0, seen.uid), ID_MAX), min(max(0, seen.gid), ID_MAX))
     attributes = make_attributes(stat.S_IFREG | seen.mode & stat.S_IRWXU, uid, gid, parts.replication)
-    inode = parts.namespace.allocate_id()
-    file = File(inode, inode, parts.now_us, parts.now_us, attributes, extent[2], packing.pack([extent]))
+    file = File(0, 0, parts.now_us, parts.now_us, attributes, extent[2], packing.pack([extent]))
+
+    def link(_: StateParts, found: m.CommitFile) -> m.Message:
+        resolved = resolve_file(parts, found, found.path)
+        parts.require_room(len(resolved.missing) + 1, file.size * file.replication, resolved)
+        parts.namespace.create_file(resolved, file, parts.now_us)
+        return m.Done()
+
+    try:
+        if not parts.trash_keep_ms:
+            execute(m.CommitFile(call, path, (), (), 0, parents=True), link)
+    except Overloaded:
+        raise
+    except DfsError:
+        pass
     parts.chunks.reference(extent[0], file.replication)
-    trash_id = parts.namespace.add_to_trash(path, file, parts.clock_ms)
-    if key is not None:
-        parts.trash.charge(key.key_id, trash_id, Subtree(parts, key.root).space_quota())
+    if not file.inode:
+        file.inode = file.version = parts.namespace.allocate_id()
+        trash_id = parts.namespace.add_to_trash(path, file, parts.clock_ms)
+        if key is not None:
+            parts.trash.charge(key.key_id, trash_id, Subtree(parts, root).space_quota())
+
+
+def _saved_path(parts: StateParts, root: str, change: m.DeferredChange) -> str:
+    """Return a valid path below `root` for the data of a rejected change."""
+    suffix = "rejected", change.expected[0].inode, change.number
+    with suppress(DfsError):
+        for name in paths.split(path := paths.saved_path(change.paths[0], *suffix)):
+            paths.check_canonical(name)
+        parts.namespace.check_changeable(path)
+        if paths.is_below(paths.parent(path), root):
+            return path
+    return paths.saved_path(paths.join(root, "unnamed"), *suffix)

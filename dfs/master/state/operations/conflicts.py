@@ -30,8 +30,9 @@ def recall_for(parts: StateParts, sent: m.Message, resolved: m.Message, key: m.K
 
 
 def _visible_below(delegates: DelegateTable, request: m.Message, path: str, *, is_shallow: bool) -> list[str]:
-    """The status of a directory has the totals of its subtree. Only mounts, which send inode paths, ignore them."""
-    if not is_shallow or (isinstance(request, m.Stat | m.ListDirectory) and not request.path.startswith(INODE_MARK)):
+    """The status of a directory has the totals of its subtree. Mounts, which send inode paths, ignore them."""
+    has_totals = isinstance(request, m.Stat | m.ListDirectory) and not request.path.startswith(INODE_MARK)
+    if not is_shallow or (has_totals and not getattr(request, "without_totals", False)):
         return delegates.subtrees_below(path)
     if isinstance(request, m.ListDirectory):
         return [subtree for subtree in delegates.subtrees_below(path) if parent(subtree) == path]

@@ -122,6 +122,7 @@ def test_another_mount_recalls_only_what_it_would_see(world):
     world.admin.do(m.CreateSnapshot, "/data/above/tree", "s")
     mount = Delegate(world.admin).acquire("/data/above/tree")
     world.admin.do(m.Stat, above)
+    world.admin.do(m.Stat, "/data/above", without_totals=True)
     world.admin.do(m.ListDirectory, data, "", 10)
     world.admin.do(m.Stat, "/data/above/tree/.snapshot/s/f")
     world.admin.put("/data/above/tree2")
