@@ -63,6 +63,7 @@ KEEP_SIZE = 8 * 1024 * 1024  # limit in bytes on those entries; tens of thousand
 BACKLOG_HIGH = 8 * 1024 * 1024  # bytes queued for a follower at which replication to it is paused
 BACKLOG_LOW = 1024 * 1024  # bytes queued at which replication resumes
 CHECKPOINT_BACKLOG = 4 * 1024 * 1024  # bytes of a checkpoint that may be queued for a follower
+APPLY_BATCH_SIZE = 1024  # bytes of new entries after which a busy follower applies; about a dozen small commands
 _NEVER_S = float("inf")
 _ENDLESS = 1 << 60  # disables a limit of the library; dfs enforces its own
 _log = get_logger(__name__)
@@ -196,6 +197,7 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
         self._paused: set[str] = set()  # slow followers, which the library sees as disconnected
         self._is_stopped = False
         self._has_new_acks = False  # an acknowledgement arrived since the last tick, so the commit index may advance
+        self._size_at_tick = 0  # journal.appended_size at the last tick
         self._installation: Installation | None = None  # a received checkpoint that is being loaded
         self._leftover: Loading | None = None  # an installed checkpoint whose previous state is being freed
         self._nodes: dict[str, Any] = {peer: MasterHandle(peer) for peer in peers}  # other voters and learners
@@ -322,7 +324,7 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
     def tick(self) -> None:
         """Run one pysyncobj tick: elect, commit, apply and append. Call again while `has_more_work` is true."""
         self._check_running()
-        self._has_new_acks = False
+        self._has_new_acks, self._size_at_tick = False, self.journal.appended_size
         self._onTick(0)
         if self._installation is not None:
             self._install_step(self._installation)
@@ -343,11 +345,14 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
     @property
     def is_turn_due(self) -> bool:
         """Whether `tick` has work to do now. Timers do not count, since they run every heartbeat interval anyway."""
-        if self.has_more_work or self.may_campaign:
+        if self.needs_full_turn:
             return True
-        return self.is_leader and (
-            self.sent_index < self.journal.last_index
-            or (self._has_new_acks and self.commit_index < self.journal.last_index)
+        last, committed, applied = self.journal.last_index, self.commit_index, self.applied_index
+        if self.is_leader:
+            return applied < committed or self.sent_index < last or (self._has_new_acks and committed < last)
+        # While entries keep arriving, a follower applies several at once, because most of the cost is CPU cache misses.
+        return applied < committed and (
+            committed == last or self.journal.appended_size - self._size_at_tick >= APPLY_BATCH_SIZE
         )
 
     @property

@@ -452,6 +452,8 @@ class RaftNode:
             self.wake()
         else:
             self.transport.flush()
+            if engine.has_more_work:
+                self.schedule_turn()
 
     def _compare_states(self, now_s: float) -> None:
         checksums = self.filter.checksums

@@ -8,6 +8,7 @@ import pytest
 from pysyncobj.config import SERIALIZER_STATE
 
 from dfs.raft import library_storage
+from dfs.raft.engine import APPLY_BATCH_SIZE
 from dfs.raft.storage.journal import INLINE_SYNC_S
 from dfs.raft.wire import Append, ReadRound, Vote
 from tests.support.sim.raft.single import SingleNode, append, entries, journal_directory
@@ -109,3 +110,19 @@ def test_serializer_states_match_the_library() -> None:
     states = SERIALIZER_STATE.NOT_SERIALIZING, SERIALIZER_STATE.SERIALIZING
     states += SERIALIZER_STATE.SUCCESS, SERIALIZER_STATE.FAILED
     assert states == (library_storage.IDLE, library_storage.WRITING, library_storage.WRITTEN, library_storage.FAILED)
+
+
+def test_busy_follower_applies_small_entries_in_batches(node: SingleNode) -> None:
+    node.get("b", append(1, entries(2, 3), previous_term=0, commit=2))
+    assert not node.engine.is_turn_due
+    last = 3 + APPLY_BATCH_SIZE // len(node.journal.entries[-1][0])
+    node.get("b", append(3, entries(4, last), commit=3))
+    assert node.engine.is_turn_due
+    node.engine.tick()
+    node.get("b", append(last, entries(last + 1, last + 1), commit=last))
+    assert not node.engine.is_turn_due
+
+
+def test_follower_applies_a_fully_committed_log_immediately(node: SingleNode) -> None:
+    node.get("b", append(1, entries(2, 3), previous_term=0, commit=3))
+    assert node.engine.is_turn_due
