@@ -104,7 +104,8 @@ class LinkSession:
         self._hello = b""
         self._transcript = b""
         self._buffer = bytearray()
-        self._send_key = self._receive_key = b""
+        self._send_hash: hashlib.blake2b  # keyed by the handshake, and copied for each frame
+        self._receive_hash: hashlib.blake2b
         self._sent = self._received = 0
         self.peer = wanted
         self.features = 0  # announced by the peer
@@ -127,7 +128,7 @@ class LinkSession:
         return (self._take_bodies() if self.is_up else []), answer
 
     def seal(self, body: bytes) -> bytes:
-        mac = self._mac(self._send_key, self._sent, body)
+        mac = self._mac(self._send_hash, self._sent, body)
         self._sent += 1
         return b"".join((_SIZE.pack(len(body) + _MAC_SIZE), body, mac))
 
@@ -202,7 +203,8 @@ class LinkSession:
 
     def _derive_keys(self) -> None:
         keys = self._proof(b"key of the dialer"), self._proof(b"key of the acceptor")
-        self._send_key, self._receive_key = keys if self._is_dialer else keys[::-1]
+        hashes = [hashlib.blake2b(key=key, digest_size=_MAC_SIZE) for key in keys]
+        self._send_hash, self._receive_hash = hashes if self._is_dialer else hashes[::-1]
         self.is_up = True
 
     def _open_single_frame(self, data: bytes) -> bytes | None:
@@ -210,7 +212,7 @@ class LinkSession:
         body = data[_SIZE.size : -_MAC_SIZE]
         if data[: _SIZE.size] != _SIZE.pack(len(body) + _MAC_SIZE):
             return None
-        if not hmac.compare_digest(self._mac(self._receive_key, self._received, body), data[-_MAC_SIZE:]):
+        if not hmac.compare_digest(self._mac(self._receive_hash, self._received, body), data[-_MAC_SIZE:]):
             return None
         self._received += 1
         return body
@@ -225,7 +227,7 @@ class LinkSession:
             if len(buffer) < end:
                 break
             body = bytes(buffer[start + _SIZE.size : end - _MAC_SIZE])
-            mac = self._mac(self._receive_key, self._received, body)
+            mac = self._mac(self._receive_hash, self._received, body)
             if not hmac.compare_digest(mac, bytes(buffer[end - _MAC_SIZE : end])):
                 raise AuthenticationFailed("a Raft frame failed authentication: it was corrupted or forged in transit")
             self._received += 1
@@ -235,8 +237,10 @@ class LinkSession:
         return bodies
 
     @staticmethod
-    def _mac(key: bytes, counter: int, body: bytes) -> bytes:
-        return hashlib.blake2b(counter.to_bytes(8, "little") + body, key=key, digest_size=_MAC_SIZE).digest()
+    def _mac(keyed: hashlib.blake2b, counter: int, body: bytes) -> bytes:
+        mac = keyed.copy()
+        mac.update(counter.to_bytes(8, "little") + body)
+        return mac.digest()
 
 
 def _secret_mismatch(*, own: int, other: int) -> AuthenticationFailed:
