@@ -12,6 +12,7 @@ BENCHMARKS: Final = {
     "aging": "space and speed of a cluster after a long mixed workload",
     "chunk_server_scale": "a chunk server's start-up time and memory with many replicas",
     "extents": "CPU time of commands on a file with many extents",
+    "idle_mounts": "the speed of one writer with and without many idle mounts",
     "linear": "a master's CPU time per item with few and with many files",
     "many_files": "storing millions of small files in a real cluster, and restarting it",
     "many_servers": "the leader's CPU time with many chunk servers",

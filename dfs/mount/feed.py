@@ -1,6 +1,8 @@
 """Follows the masters' change feed, and invalidates the kernel's dentries and attributes for each remote change.
 
 This lets the kernel cache them for long. While the feed is down, everything expires within a second.
+
+One thread polls. A second one adds newly cached inodes to the leader's watch, which also applies to the running poll.
 """
 
 from __future__ import annotations
@@ -14,8 +16,9 @@ from contextlib import suppress
 from typing import Final
 
 from dfs.clock import Deadline
-from dfs.errors import DfsError
+from dfs.errors import DfsError, Unsupported
 from dfs.log import get_logger
+from dfs.mount.cache.interest import Interest
 from dfs.mount.cache.nodes import Node, Nodes
 from dfs.mount.cache.sweep import Sweeper
 from dfs.mount.fuse import protocol as k
@@ -33,6 +36,9 @@ UNAFFECTED_PAUSE_S: Final = 0.04  # after changes that affect nothing in the ker
 REPEAT_S: Final = 0.5  # each invalidation is repeated, because an older reply may have been on its way to the kernel
 CATCH_UP_S: Final = 2.0  # the longest wait for the invalidations of earlier changes
 CATCH_UP_POLL_S: Final = 0.01
+REGISTER_PAUSE_S: Final = 0.03  # between two registrations, so that more inodes share one
+REWATCH_S: Final = 60.0  # the least age at which a watch is replaced because unrelated changes arrive
+SURPLUS_MAX: Final = 50_000  # a watch is also replaced when it has this many inodes more than twice the cache
 
 log = get_logger(__name__)
 
@@ -51,6 +57,10 @@ class ChangeFeed:
         self._is_cached = True  # the kernel may hold long-lived entries, possibly from the previous daemon
         self._repeats: deque[tuple[float, int, Notification]] = deque()  # with the time at which each is due
         self._has_ended = threading.Event()
+        self._lock = threading.RLock()  # guards the position in the feed, and gaps
+        self._registering = threading.Lock()  # held during a `WatchInodes` call; taken before `_lock`
+        self._has_pending = threading.Event()
+        self._watched_s = -math.inf  # when a watch was last requested, if that was after the last gap
 
     def subscribe(self) -> None:
         """Poll for the first time. The reply is a gap, so what a mount has cached before it must be fetched again."""
@@ -58,13 +68,15 @@ class ChangeFeed:
             self.poll()
 
     def start(self) -> None:
-        """Start the background thread. Requires a kernel with `Feature.HAS_EXPIRE_ONLY`."""
+        """Start the background threads. Requires a kernel with `Feature.HAS_EXPIRE_ONLY`."""
         self._is_started = True
         threading.Thread(target=self._run, name="dfs-mount-feed", daemon=True).start()
+        threading.Thread(target=self._run_registrations, name="dfs-mount-watch", daemon=True).start()
 
     def close(self) -> None:
         """Stop after the current poll."""
         self._has_ended.set()
+        self._has_pending.set()
         self._invalidator.close()
 
     def expire(self, directory: Node, name: str) -> None:
@@ -84,8 +96,12 @@ class ChangeFeed:
         if not self._is_started:
             return
         asked_s, deadline, is_complete = time.monotonic(), Deadline.after(CATCH_UP_S), False
+        if (interest := self._nodes.freshness.interest) is not None:
+            interest.exclude_running_requests()
+        self.register()
         with suppress(DfsError):
-            reply = self._client.changes_since(self._feed, self._last, 0, TIMEOUT_S)
+            feed, last, watch = self._position()
+            reply = self._client.changes_since(feed, last, 0, TIMEOUT_S, watch)
             is_complete = not reply.is_gap
             self._invalidate(reply)  # the polling thread gets these changes too, and it handles a gap
         while not ((is_complete or self._polled_s >= asked_s) and self._sweeper.is_idle):
@@ -112,18 +128,97 @@ class ChangeFeed:
         finally:
             self._nodes.track(math.inf)
 
+    def _run_registrations(self) -> None:
+        while not self._has_ended.is_set():
+            self._has_pending.wait()
+            self._has_pending.clear()
+            try:
+                self.register()
+            except Exception:
+                log.exception("mount_feed_crashed")
+                self._disconnect("internal error")
+            self._has_ended.wait(REGISTER_PAUSE_S)
+
+    def _position(self) -> tuple[int, int, int]:
+        """Return the feed, the last change and the watch for a poll."""
+        with self._lock:
+            interest = self._nodes.freshness.interest
+            return self._feed, self._last, 0 if interest is None else interest.watch
+
     def poll(self) -> bool:
         """Wait for the next changes, and invalidate what they affect. Return whether all of them were unrelated."""
-        asked_s, reply = time.monotonic(), self._client.changes_since(self._feed, self._last, WAIT_MS, TIMEOUT_S)
-        if reply.is_gap:
-            self._gap(time.monotonic())
-        self._is_cached = True
-        sent = self._invalidate(reply)
-        self._repeats.extend((time.monotonic() + REPEAT_S, *one) for one in sent)
-        self._feed, self._last, self._polled_s = reply.feed, reply.last, asked_s
+        has_changes = not self._is_started and self.register()
+        asked_s, (feed, last, watch) = time.monotonic(), self._position()
+        reply = self._client.changes_since(feed, last, 0 if has_changes else WAIT_MS, TIMEOUT_S, watch)
+        sent = self._invalidate_twice(reply)
+        with self._lock:
+            if reply.is_gap or feed != self._feed:  # a registration may have failed meanwhile
+                self._gap(time.monotonic())
+            self._feed, self._last, self._polled_s, self._is_cached = reply.feed, reply.last, asked_s, True
+            if (interest := self._nodes.freshness.interest) is not None:
+                interest.advance(reply.last)
         while self._repeats and self._repeats[0][0] <= time.monotonic():
             self._invalidator.send(*self._repeats.popleft()[1:])
-        return bool(reply.inodes) and not sent and not reply.is_gap
+        is_unrelated = bool(reply.inodes) and not sent and not reply.is_gap
+        if self._needs_new_watch(is_unrelated=is_unrelated):
+            self._replace_watch()
+        return is_unrelated
+
+    def _needs_new_watch(self, *, is_unrelated: bool) -> bool:
+        if not self._client.adapter.has_inodes:
+            return False
+        if self._watched_s == -math.inf or (is_unrelated and time.monotonic() - self._watched_s >= REWATCH_S):
+            return True
+        interest = self._nodes.freshness.interest
+        return interest is not None and len(interest.since_s) > 2 * self._nodes.cached_count + SURPLUS_MAX
+
+    def _replace_watch(self) -> None:
+        """Ask the leader to report only what is cached now. Only the polling thread calls this, between two polls."""
+        with self._registering:
+            with self._lock:
+                if not self._feed:
+                    return
+                previous, self._watched_s = self._nodes.freshness.interest, time.monotonic()
+                interest = previous or Interest(self._feed, self._last, self._has_pending.set)
+                inodes = self._nodes.reset_interest(interest)
+            try:
+                reply = self._client.watch_inodes(interest.feed, 0, interest.watch, inodes, TIMEOUT_S, is_new=True)
+                interest.watch = reply.watch
+            except Unsupported:  # a leader of an earlier release reports all changes
+                if previous is not None:
+                    raise
+                self._nodes.freshness.interest = None
+
+    def register(self) -> bool:
+        """Add the newly cached inodes to the watch, and invalidate those that have changed. Return whether any has."""
+        with self._registering:
+            if (interest := self._nodes.freshness.interest) is None or self._has_ended.is_set():
+                return False
+            inodes, after = interest.take()
+            if not inodes:
+                return False
+            try:
+                reply = self._client.watch_inodes(interest.feed, after, interest.watch, inodes, TIMEOUT_S)
+            except DfsError as error:
+                self._abandon(interest, error.message)
+                return False
+            if reply.is_gap:
+                self._abandon(interest, "the leader does not have the recent changes")
+                return False
+            interest.advance(reply.last)
+            return self._invalidate_twice(reply)
+
+    def _abandon(self, interest: Interest, reason: str) -> None:
+        """Treat a failed registration as an outage, unless a gap has invalidated its inodes already."""
+        with self._lock:
+            if interest is self._nodes.freshness.interest:
+                self._disconnect(reason)
+
+    def _invalidate_twice(self, reply: m.FollowChangesReply) -> bool:
+        """Queue the invalidations for a reply, and schedule their repetition. Return whether there are any."""
+        sent = self._invalidate(reply)
+        self._repeats.extend([(time.monotonic() + REPEAT_S, *one) for one in sent])
+        return bool(sent)
 
     def _invalidate(self, reply: m.FollowChangesReply) -> list[tuple[int, Notification]]:
         """Queue the invalidations for the changes in a reply, and return them with their queues."""
@@ -160,10 +255,11 @@ class ChangeFeed:
 
     def _disconnect(self, reason: str) -> None:
         """Invalidate everything, once per outage, because changes may go unreported."""
-        if self._is_cached:
-            log.info("mount_changes_lost", reason=reason)
-            self._gap(math.inf)
-            self._feed, self._last, self._is_cached = 0, 0, False
+        with self._lock:
+            if self._is_cached:
+                log.info("mount_changes_lost", reason=reason)
+                self._gap(math.inf)
+                self._feed, self._last, self._is_cached = 0, 0, False
 
     def _gap(self, tracked_s: float) -> None:
         """Record a gap, and invalidate the kernel's long-lived entries that no earlier gap has invalidated."""
@@ -172,4 +268,4 @@ class ChangeFeed:
         self._sweeper.sweep(max(self._gap_s, now_s - TRACKED_VALID_S - REPEAT_S) if self._is_cached else now_s)
         if self._feed:
             self._sweeper.sweep(now_s - REPEAT_S, delay_s=REPEAT_S)
-        self._gap_s = now_s
+        self._gap_s, self._watched_s = now_s, -math.inf

@@ -7,5 +7,14 @@ from typing import Final
 from dfs.net import messages as m
 
 # Sent on a timer, or when a reply is late.
-_PERIODIC: Final = (m.FollowChanges, m.FollowRecalls, m.GetMasterStatus, m.Heartbeat, m.KeepLocks, m.KeepOpen, m.Ping)
+_PERIODIC: Final = (
+    m.FollowChanges,
+    m.FollowRecalls,
+    m.GetMasterStatus,
+    m.Heartbeat,
+    m.KeepLocks,
+    m.KeepOpen,
+    m.Ping,
+    m.WatchInodes,
+)
 PERIODIC: Final = frozenset(kind.__name__ for kind in _PERIODIC)

@@ -22,6 +22,7 @@ from dfs.net import messages as m
 from dfs.paths import INODE_MARK, ROOT, is_below, parent
 
 CHANGES_MAX: Final = 10_000  # changes retained per feed
+RANGES_MAX: Final = 100_000  # in the watches of one feed
 
 
 class KeyFeeds:
@@ -39,10 +40,17 @@ class KeyFeeds:
         """Wait for changes at or below `root`, and return them. Leader only."""
         self._leadership.require()
         if root not in self._feeds:
-            self._feeds[root] = RecentChanges(secrets.randbits(62) + 1, self._leadership, self._clock, CHANGES_MAX)
+            feed = secrets.randbits(62) + 1
+            self._feeds[root] = RecentChanges(feed, self._leadership, self._clock, CHANGES_MAX, RANGES_MAX)
             for path in _ancestors(root):
                 self._below[path].add(root)
         return await self._feeds[root].follow(message, deadline)
+
+    def watch(self, root: str, message: m.WatchInodes) -> m.FollowChangesReply:
+        """Create or extend a watch in the feed of `root`, where inodes outside `root` match nothing. Leader only."""
+        self._leadership.require()
+        feed = self._feeds.get(root)
+        return m.FollowChangesReply(0, 0, (), True) if feed is None else feed.watch(message)
 
     def drop_idle(self) -> None:
         """Drop the feeds that have no subscriber."""

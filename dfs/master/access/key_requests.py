@@ -25,7 +25,7 @@ class KeyRequests:
     def component(self) -> Component:
         return Component(
             reads={m.GetKey: self._get_key, m.ListKeys: self._list_keys},
-            handlers={m.FollowChanges: self._follow_changes},
+            handlers={m.FollowChanges: self._follow_changes, m.WatchInodes: self._watch_inodes},
         )
 
     @read(
@@ -57,3 +57,9 @@ class KeyRequests:
         self._access_control.valid_key(context.caller)  # it may have expired during the wait
         authorize_caller(self._state.parts, message, context.caller)
         return reply
+
+    @request(m.WatchInodes, paths={}, rights=on_root(LIST), is_audited=False, is_counted=False)
+    async def _watch_inodes(self, message: m.WatchInodes, context: RequestContext) -> m.Message:
+        if context.caller.is_node:
+            return self._changes.watch(message)
+        return self._access_control.feeds.watch(self._access_control.valid_key(context.caller).root, message)

@@ -9,6 +9,7 @@ which it was *requested*. It reflects all changes that completed before then. Th
 | --- | --- |
 | This mount changes an inode | Those about the inode, unless the cache is updated with the result of the change. |
 | The change feed reports an inode | Those about the inode. |
+| The mount starts to watch an inode | Those about the inode from before the replay; see `dfs.mount.cache.interest`. |
 | The feed has a gap | All. |
 | The daemon restarts | All: an inherited reply has the time `NEVER`. |
 | A program opens or locks a file | Those about the file. An open with `nocto` is not an event. |
@@ -25,6 +26,7 @@ import math
 import time
 from typing import Final, Protocol
 
+from dfs.mount.cache.interest import Interest
 from dfs.mount.status import NO_VERSION, Version
 
 NEVER: Final = -math.inf  # the request time of a reply that must not be used
@@ -38,6 +40,7 @@ class Subject(Protocol):
     inode: int
     changed_s: float  # when the last change by this mount completed
     remote_change_s: float  # when the change feed last reported it, or one of its entries
+    watched_s: float  # the change feed may have omitted its changes before this time
     committed_version: Version  # of the last commit by this mount
 
 
@@ -45,6 +48,7 @@ class Freshness:
     """The events of one mount. The node table's lock serializes the methods that record one; queries need no lock."""
 
     def __init__(self) -> None:
+        self.interest: Interest | None = None  # None if the feed has reported all inodes since its last gap
         self._tracked_s = math.inf  # since when the feed has had no gap
         self._gap_s = 0.0  # when the feed last failed or resumed
         self._resumed_s = 0.0  # when it last resumed
@@ -56,6 +60,7 @@ class Freshness:
     def track(self, since_s: float) -> None:
         """Record a gap in the feed, after which it is complete from `since_s` on; `inf` while it is down."""
         self._gap_s, self._tracked_s = time.monotonic(), since_s
+        self.interest = None
         if since_s != math.inf:
             self._resumed_s = self._gap_s
 
@@ -77,7 +82,7 @@ class Freshness:
 
     def is_latest(self, asked_s: float, node: Subject) -> bool:
         """Return whether a reply may be cached: no event concerning its node has occurred since the request."""
-        return asked_s >= node.changed_s and self.is_undisturbed(asked_s, node)
+        return asked_s >= node.changed_s and asked_s >= node.watched_s and self.is_undisturbed(asked_s, node)
 
     def is_current(self, asked_s: float) -> bool:
         """Return whether a cached reply may be used. A change of its node removes or updates it in the cache."""
@@ -87,6 +92,8 @@ class Freshness:
 
     def is_listed_current(self, asked_s: float, inode: int) -> bool:
         """Return whether the status of an inode may be taken from a listing that is itself current."""
+        if (interest := self.interest) is not None and asked_s < interest.since_s.get(inode, math.inf):
+            return False
         return asked_s >= self.last_change_s(inode)
 
     def is_tracked(self, asked_s: float, *nodes: Subject) -> bool:
@@ -94,7 +101,7 @@ class Freshness:
         if asked_s < self._tracked_s:
             return False
         for node in nodes:  # noqa: SIM110 - a hot path, and `all` is slower
-            if asked_s < node.remote_change_s:
+            if asked_s < node.remote_change_s or asked_s < node.watched_s:
                 return False
         return True
 
@@ -102,7 +109,7 @@ class Freshness:
 
     def is_content_current(self, asked_s: float, node: Subject) -> bool:
         """Return whether an open file may still be read at the version of a reply, from the daemon or its pages."""
-        return asked_s >= node.remote_change_s and asked_s >= self._resumed_s
+        return asked_s >= node.remote_change_s and asked_s >= node.watched_s and asked_s >= self._resumed_s
 
 
 def is_end_current(asked_s: float) -> bool:

@@ -27,6 +27,7 @@ from dfs import paths
 from dfs.clock import random_fraction
 from dfs.errors import Conflict
 from dfs.mount.cache.freshness import NEVER, Freshness
+from dfs.mount.cache.interest import ALWAYS, Interest
 from dfs.mount.cache.kernel_size import KernelSize
 from dfs.mount.cache.size_bounds import SizeBounds
 from dfs.mount.fuse.protocol import ROOT
@@ -68,6 +69,9 @@ class Listing:
         self.asked_s = asked_s
         self.after = after
         self.last = last
+
+    def inodes(self) -> list[int]:
+        return [status.inode for status in self.entries.values() if status is not None]
 
     def covers(self, name: str) -> bool:
         """Return whether the name is in the listed range, so that a missing entry means that it does not exist."""
@@ -127,6 +131,7 @@ class Node:
         "slot",
         "touched_s",
         "validated",
+        "watched_s",
     )
 
     def __init__(self, node_id: int, parent: Node | None, name: str, kind: Kind, inode: int) -> None:
@@ -153,6 +158,7 @@ class Node:
         self.atime_ns: int | None = None  # as set by utimensat(2); the cluster does not store it
         self.changed_s = 0.0  # when the last local change completed; a status requested earlier is stale
         self.remote_change_s = 0.0  # when the change feed last reported it or one of its entries
+        self.watched_s = ALWAYS  # the change feed may have omitted its changes before this time
         self.is_uncached = False  # the kernel requests its attributes on each use, and gets no invalidations
         # Regular files
         self.is_open = False
@@ -366,12 +372,21 @@ class Nodes:
     # --- references -----------------------------------------------------------------------------------------
 
     def refer(
-        self, parent: Node, name: str, status: FileStatus, *, is_unique: bool = True, is_durable: bool = False
+        self,
+        parent: Node,
+        name: str,
+        status: FileStatus,
+        *,
+        is_unique: bool = True,
+        is_durable: bool = False,
+        asked_s: float = math.inf,
+        is_new: bool = False,
     ) -> Node:
         """Return the node of an entry, and count one more reference by the kernel.
 
         Unless `is_unique`, a node with the same inode under another name is a different file. `is_durable`: the
-        cluster's inode numbers are unique.
+        cluster's inode numbers are unique. `asked_s`: when `status` was requested; by default, now. `is_new`: this
+        mount has just created the inode.
         """
         with self._lock:
             node = parent.children.get(name)
@@ -380,6 +395,7 @@ class Nodes:
                 node = self._by_inode.get(status.inode) if is_unique and not is_in_snapshot else None
                 if node is None or node.copy_inode or node.orphan is not None:
                     node = self._add(parent, name, status, is_in_snapshot=is_in_snapshot, is_durable=is_durable)
+                    self._watch(node, asked_s, is_new=is_new)
                 self._link(parent, name, node)
                 self._clear_seen(node)
                 node.references += 1
@@ -390,18 +406,20 @@ class Nodes:
                     self._handover.records.set_extra(node.slot, node.references)
             return node
 
-    def refer_by_inode(self, status: FileStatus) -> Node:
+    def refer_by_inode(self, status: FileStatus, asked_s: float = math.inf) -> Node:
         """Return the node of an inode that was reached without a name, and count one more reference by the kernel."""
         with self._lock:
             node = self._by_inode.get(status.inode) or self._add(None, "", status, is_durable=True)
+            self._watch(node, asked_s)
             node.references += 1
             self._save(node)
             return node
 
-    def add_unnamed(self, directory: Node, status: FileStatus) -> Node:
+    def add_unnamed(self, directory: Node, status: FileStatus, asked_s: float = math.inf) -> Node:
         """Return a new node, with one reference, for a file that was created without a name."""
         with self._lock:
             node = self._add(directory, "", status, is_durable=True)  # O_TMPFILE requires feature level 3
+            self._watch(node, asked_s, is_new=True)
             node.references = 1
             self.unlinked.add(node)
             self._save(node)
@@ -423,6 +441,11 @@ class Nodes:
         else:
             self._index(node)
         return node
+
+    def _watch(self, node: Node, asked_s: float, *, is_new: bool = False) -> None:
+        """Make the change feed report a node. Every new node needs this. The caller holds the lock."""
+        if (interest := self.freshness.interest) is not None:
+            node.watched_s = interest.add(node.inode, asked_s, is_new=is_new)
 
     def _link(self, parent: Node, name: str, node: Node) -> None:
         """Make a name the most recent one of a node. The caller holds the lock."""
@@ -476,6 +499,7 @@ class Nodes:
             self._unindex(root)
             root.inode, root.listing = status.inode, None
             self._bind_root()
+            self._watch(root, math.inf)
 
     # --- for the path adapter -------------------------------------------------------------------------------
 
@@ -646,6 +670,8 @@ class Nodes:
         with self._lock:
             if directory.changes != changes:
                 return
+            if (interest := self.freshness.interest) is not None:
+                interest.add_all(listing.inodes(), listing.asked_s)
             directory.listing = listing
             self._listed_count += len(listing.entries) - self._listed.pop(directory.id, 0)
             self._listed[directory.id] = len(listing.entries)
@@ -668,6 +694,33 @@ class Nodes:
         """Record since when the change feed has had no gap (`inf` while it is down)."""
         with self._lock:
             self.freshness.track(since_s)
+
+    def watch_listed(self, entries: Iterable[FileStatus], asked_s: float) -> None:
+        """Make the change feed report entries that the caller keeps. `Freshness.is_listed_current` requires this."""
+        with self._lock:
+            if (interest := self.freshness.interest) is not None:
+                interest.add_all((status.inode for status in entries), asked_s)
+
+    @property
+    def cached_count(self) -> int:
+        """The number of nodes and of entries in cached listings."""
+        return len(self._nodes) + self._listed_count
+
+    def reset_interest(self, interest: Interest) -> list[int]:
+        """Set `interest` to the inodes that are cached now, and return them. It grows with the cache until a gap."""
+        with self._lock:
+            inodes = [node.inode for node in self._nodes.values()]
+            for node in self._nodes.values():
+                if (listing := node.listing) is not None:
+                    inodes += listing.inodes()
+            if self.root.is_in_snapshot:
+                inodes.append(0)  # the creation and removal of snapshots
+            if interest is self.freshness.interest:
+                interest.retain(inodes)
+            else:
+                interest.since_s = dict.fromkeys(inodes, ALWAYS)
+                self.freshness.interest = interest
+            return inodes
 
     def changed_remotely(self, inode: int) -> list[Node]:
         """Discard what is cached about an inode that another client has changed; return its nodes."""

@@ -153,6 +153,7 @@ class Prefetcher:
         try:
             page = self._client.core.ask(m.ListDirectory(parent.path, previous, directory.window), m.ListDirectoryReply)
             if any(status.path == name for status in page.entries[: SKIPPED_MAX + 1]):
+                self._nodes.watch_listed(page.entries, asked_s)
                 files = self._locate(path, [one for one in page.entries if one.path >= name], asked_s, changes)
                 is_cut = any(file.reply.has_more for file in files.values())  # by the limit on inline data
                 directory.window_end = max(files) if is_cut else page.entries[-1].path

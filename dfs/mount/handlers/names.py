@@ -111,7 +111,9 @@ class Names:
         """Return the reply for an entry whose status was requested at `asked_s`, and count the kernel's reference."""
         adapter = self._client.adapter
         is_unique = adapter.is_unique(parent, name, status.inode)
-        node = self._nodes.refer(parent, name, status, is_unique=is_unique, is_durable=adapter.has_inodes)
+        node = self._nodes.refer(
+            parent, name, status, is_unique=is_unique, is_durable=adapter.has_inodes, asked_s=asked_s
+        )
         if status.link_count > 1 and not node.aliases:
             node.validated = status.link_count, status.ctime_us
         return self._referenced(parent, node, status, asked_s)
@@ -248,7 +250,7 @@ class Names:
     def _lookup_handle(self, node_id: int, name: str) -> bytes:
         asked_s = time.monotonic()
         status = file_handles.resolve(self._client, self._nodes, node_id, name)
-        node = self._nodes.refer_by_inode(status)
+        node = self._nodes.refer_by_inode(status, asked_s)
         if name == "." and node.id != node_id:  # a second node would have its own page cache and dirty data
             self._nodes.forget(node.id, 1)
             raise errors.Conflict(f"inode {status.inode} has another file handle on this mount")
@@ -349,9 +351,11 @@ class Names:
         """Return the reply and the node for an entry that this mount has created. An empty name means O_TMPFILE."""
         if name:
             self._nodes.entry_added(parent, name, status)
-            node = self._nodes.refer(parent, name, status, is_durable=self._client.adapter.has_inodes)
+            node = self._nodes.refer(
+                parent, name, status, is_durable=self._client.adapter.has_inodes, asked_s=asked_s, is_new=True
+            )
         else:
-            node = self._nodes.add_unnamed(parent, status)
+            node = self._nodes.add_unnamed(parent, status, asked_s)
         node.no_xattrs_s, node.attributes_s = NEVER if status.xattrs else asked_s, asked_s
         self._nodes.cache(node, status, asked_s)
         return k.entry(node.id, self.attributes(node, status), self._valid_s(status, asked_s, parent, node)), node

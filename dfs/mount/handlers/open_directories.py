@@ -189,6 +189,7 @@ class OpenDirectories:
     def _fetch(self, node: Node, after: str) -> _Page:
         asked_s, changes = time.monotonic(), node.changes
         reply = self._client.list_page(node.path, after)
+        self._nodes.watch_listed(reply.entries, asked_s)
         if not after and not reply.has_more:
             self._nodes.cache_listing(node, Listing(reply.entries, asked_s), changes)
         return _Page(after, reply.entries, reply.has_more, asked_s, changes)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import io
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple, Self, TypeVar
 
 from msgspec.structs import replace
@@ -36,6 +36,7 @@ from dfs.mount.status import GONE, growing
 from dfs.mount.write_back.router import Router
 from dfs.net import messages as m
 from dfs.net.blocking.channel import expect
+from dfs.net.messages.changes import coarsened
 from dfs.net.parts import (
     FileLock,
     FileStatus,
@@ -200,11 +201,21 @@ class MountClient:
         """Return a reader of the version that committing `changes` made of the version of `reader`. No I/O."""
         return self.core.download.successor(reader, path, status, changed_spans(changes))
 
-    def changes_since(self, feed: int, after: int, wait_ms: int, timeout_s: float) -> m.FollowChangesReply:
+    def changes_since(
+        self, feed: int, after: int, wait_ms: int, timeout_s: float, watch: int = 0
+    ) -> m.FollowChangesReply:
         """Wait for changes by other clients after the sequence number `after` of a feed."""
-        message = m.FollowChanges(feed, after, self.core.calls.session_id, wait_ms)
+        message = m.FollowChanges(feed, after, self.core.calls.session_id, wait_ms, watch)
         reply = self.core.masters.call(message, m.FollowChangesReply, Deadline.after(timeout_s), is_patient=False)
         return self.adapter.with_inodes(reply)
+
+    def watch_inodes(
+        self, feed: int, after: int, watch: int, inodes: Iterable[int], timeout_s: float, *, is_new: bool = False
+    ) -> m.FollowChangesReply:
+        """Add inodes to a watch and return their changes since `after`, or replace the watch if `is_new`."""
+        ranges, shift = coarsened(set(inodes))
+        message = m.WatchInodes(feed, after, self.core.calls.session_id, watch, tuple(ranges), shift, is_new)
+        return self.core.masters.call(message, m.FollowChangesReply, Deadline.after(timeout_s), is_patient=False)
 
     def space(self, path: str) -> Space:
         """Return the space for files below a path: that of the cluster, limited by the quotas that apply."""

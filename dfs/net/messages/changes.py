@@ -5,8 +5,10 @@ from __future__ import annotations
 from dfs.ids import SessionId
 from dfs.net.messages.base import Message, message
 
-__all__ = ["FOLLOW_WAIT_MAX_MS", "FollowChanges", "FollowChangesReply"]
+__all__ = ["FOLLOW_WAIT_MAX_MS", "FollowChanges", "FollowChangesReply", "WatchInodes"]
 FOLLOW_WAIT_MAX_MS = 1000  # if the leader takes longer to reply, it may be partitioned
+WATCH_RANGES_MAX = 8192  # per request and per watch; each takes about 100 bytes of the leader's memory
+WATCH_SHIFT_MAX = 64  # one range then has all inodes
 
 
 @message(0x01A0)
@@ -21,6 +23,7 @@ class FollowChanges(Message, frozen=True, array_like=True):
     after: int
     session: SessionId  # changes made by this session are omitted
     wait_ms: int
+    watch: int = 0  # from `WatchInodes`; if the leader has this watch, it omits `paths` and the changes of other inodes
 
 
 @message(0x01A1)
@@ -39,3 +42,32 @@ class FollowChangesReply(Message, frozen=True, array_like=True):
     # added or removed. With directory 0 and no name, the content or the attributes of the inode changed. The name
     # `.snapshot` with inode 0 means that a snapshot of the directory was created or removed.
     inodes: tuple[tuple[int, str, int], ...] = ()
+    watch: int = 0  # the ID of the request's watch; 0 if the leader does not have it
+
+
+@message(0x01A2)
+class WatchInodes(Message, frozen=True, array_like=True):
+    """Add inodes to a watch of a feed. Reply: FollowChangesReply, with their changes after number `after`.
+
+    With `is_new`, replace the watch (0: none) by a new one that has only these inodes; the reply has its ID and no
+    changes. A change concerns both its directory and its inode, so inode 0 selects the changes of all snapshots.
+    """
+
+    feed: int
+    after: int
+    session: SessionId  # changes made by this session are omitted
+    watch: int
+    inode_ranges: tuple[int, ...]  # the values of `inode >> shift`
+    shift: int
+    is_new: bool
+
+
+def coarsened(ranges: set[int], shift: int = 0, ranges_max: int = WATCH_RANGES_MAX) -> tuple[set[int], int]:
+    """Return at most `ranges_max` ranges that cover the given ones, and their shift.
+
+    Inode numbers are sequential, so the files of one tree tend to share ranges.
+    """
+    while len(ranges) > ranges_max:
+        step = ((len(ranges) - 1) // ranges_max).bit_length()
+        ranges, shift = {one >> step for one in ranges}, shift + step
+    return ranges, shift

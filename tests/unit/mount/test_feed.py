@@ -27,6 +27,8 @@ NOTIFICATION = b"".join(protocol.invalidate_entry(protocol.ROOT, "name"))
 class Masters:
     """Returns or raises the given replies in turn."""
 
+    adapter = SimpleNamespace(has_inodes=False)
+
     def __init__(self, *answers: m.FollowChangesReply | Exception) -> None:
         self.answers = list(answers)
 

@@ -75,6 +75,7 @@ def cases(user: User, d: str, inode: int) -> list[tuple[str, m.Message]]:
         ("l", m.SurveyFiles(d, "", 0, 10, takes_inline=True)),
         ("l", m.ListTrash()),
         ("l", m.FollowChanges(0, 0, user.session, 0)),
+        ("l", m.WatchInodes(0, 0, user.session, 0, (), 0, True)),
         ("l", m.FindFiles((m.SeenFile("/", (inode,)),))),
         ("r", m.TraceExtents((), ())),
         ("r", m.CheckVersion(1)),
