@@ -1,8 +1,8 @@
-"""The thread pool that reads FUSE requests and replies to them.
+"""Reads FUSE requests, dispatches them to their handlers, and replies.
 
-Every request gets a reply, even after a bug, because a process that waits for one cannot be killed. One thread always
-reads from the kernel, so slow requests block neither other requests nor INTERRUPT. A process that is killed while it
-waits gets its reply immediately; its operation may still complete.
+Every request gets a reply, even after a bug, because a process that waits for one cannot be killed. Another thread
+reads from the kernel while a handler blocks, so slow requests delay neither other requests nor INTERRUPT. A process
+that is killed while it waits gets its reply immediately; its operation may still complete.
 """
 
 from __future__ import annotations
@@ -13,8 +13,8 @@ import os
 import sys
 import threading
 import time
-from collections import deque
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -25,14 +25,18 @@ from dfs.mount.device import RESTART
 from dfs.mount.filesystem import Filesystem
 from dfs.mount.fuse import protocol as k
 from dfs.mount.fuse.error_numbers import error_number
+from dfs.mount.fuse.threads import RequestThreads
 
 CRASHES_MAX: Final = 8  # a request fails with EIO after this many daemons have died while handling it
-THREADS_MAX: Final = 64  # concurrent requests; further ones are queued
+BULK_SIZE: Final = 128 * 1024  # bytes of a request or reply from which copying it in parallel is worth a thread switch
 TICK_S: Final = 1.0  # between checks for old dirty data
 WATCH_S: Final = 0.05  # between checks whether an interrupted process is being killed
 EXITING: Final = 0x4  # PF_EXITING, in the flags of /proc/PID/stat
 KILLED: Final = 1 << 8  # SIGKILL in the mask of pending signals; the kernel sets it for every fatal signal
 FLUSH: Final = 25  # the opcode that releases a process's locks, so it is handled even for a killed one
+# Opcodes that no process waits for, with RELEASE and RELEASEDIR. Even a sequential program sends its next request while
+# they are handled, which is no reason to switch threads.
+_ASYNCHRONOUS: Final = k.NO_REPLY | {18, 29}
 _ENDED: Final = (errno.ENODEV, errno.ECONNABORTED, errno.EBADF)  # the file system is unmounted
 _TRANSIENT: Final = (errno.EINTR, errno.EAGAIN, errno.ENOENT)
 _PLAIN: Final = frozenset(  # the fast path: frequent requests that need no call journal unless they are resent
@@ -78,10 +82,7 @@ class Server:
         self._fd = fd
         self._filesystem = filesystem
         self._restart = restart
-        self._lock = threading.Lock()
-        self._thread_count = 0
-        self._free_count = 0  # idle threads
-        self._backlog: deque[bytes] = deque()  # requests that wait for a thread
+        self._threads = RequestThreads(fd, self._serve)
         self._waiting: dict[int, int] = {}  # by request ID: the calling thread, until it has its reply
         self._interrupted: dict[int, float] = {}  # by request ID: when its process received a signal
         self._has_ended = threading.Event()
@@ -91,8 +92,7 @@ class Server:
         """Start serving. A successor first has the kernel resend the unanswered requests."""
         if is_successor:
             notify(self._fd, k.resend())  # before any thread reads a request, which would then arrive twice
-        with self._lock:
-            self._start_thread()
+        self._threads.start()
 
     def run(self, wait_s: float = math.inf) -> None:
         """Serve until the unmount, or for at most `wait_s`. Then commit all dirty data."""
@@ -109,17 +109,12 @@ class Server:
 
     # --- threads --------------------------------------------------------------------------------------------
 
-    def _start_thread(self) -> None:
-        """Start a request thread. The caller holds the lock."""
-        threading.Thread(target=self._serve, name="dfs-mount", daemon=True).start()
-        self._thread_count += 1
-        self._free_count += 1
-
     def _serve(self) -> None:
         """Read and handle requests until the unmount."""
         buffer = bytearray(k.REQUEST_SIZE_MAX)
         view = memoryview(buffer)
-        while True:
+        words = view.cast("I")
+        while self._threads.wait_for_turn():
             try:
                 size = os.readv(self._fd, [buffer])
             except OSError as error:
@@ -127,38 +122,26 @@ class Server:
                     continue
                 if error.errno not in _ENDED:
                     log.exception("mount_device_failed")
+                self._threads.end()
                 self._has_ended.set()
                 self._tick.set()
                 return
-            if int.from_bytes(view[4:8], sys.byteorder) in k.NO_REPLY:  # these never block
+            opcode = words[1]
+            if self._threads.pause_reading(is_delayed=opcode in _ASYNCHRONOUS) or opcode in k.NO_REPLY:
                 self._handle(view[:size])
-                continue
-            with self._lock:
-                if self._free_count == 1 and self._thread_count >= THREADS_MAX:
-                    self._enqueue(view[:size])
-                    continue
-                self._free_count -= 1
-                if not self._free_count and self._thread_count < THREADS_MAX:
-                    try:
-                        self._start_thread()
-                    except RuntimeError as error:  # no thread reads until a request completes
-                        log.warning("mount_has_no_more_threads", count=self._thread_count, reason=str(error))
-            self._handle(view[:size])
-            while True:
-                with self._lock:  # atomic, so that no request is queued while this thread becomes idle
-                    if not self._backlog:
-                        self._free_count += 1
-                        break
-                    data = self._backlog.popleft()
-                is_wanted = int.from_bytes(data[8:16], sys.byteorder) in self._waiting  # else its process was killed
-                if is_wanted or int.from_bytes(data[4:8], sys.byteorder) == FLUSH:
-                    self._handle(memoryview(data))
+            else:
+                self._enqueue(view[:size])
 
     def _enqueue(self, data: memoryview) -> None:
-        """Queue a request until a thread is free. The caller holds the lock."""
+        """Queue a request until a thread is free."""
         unique, thread = int.from_bytes(data[8:16], sys.byteorder), int.from_bytes(data[32:36], sys.byteorder)
         self._waiting[unique] = thread
-        self._backlog.append(bytes(data))
+        self._threads.submit(partial(self._handle_queued, unique, bytes(data)))
+
+    def _handle_queued(self, unique: int, data: bytes) -> None:
+        is_wanted = unique in self._waiting  # else its process was killed
+        if is_wanted or int.from_bytes(data[4:8], sys.byteorder) == FLUSH:
+            self._handle(memoryview(data))
 
     # --- one request ----------------------------------------------------------------------------------------
 
@@ -229,6 +212,7 @@ class Server:
             number = error_number(error)
             record = log.warning if is_out_of_space(error) else log.debug  # ENOSPC cannot say who can free space
             record("mount_request_failed", request=type(body).__name__, number=number, reason=str(error))
+            self._threads.resume_reading()
             self._send(k.failure(header.unique, number))
             return
         except Exception:  # the process needs a reply even after a bug
@@ -239,7 +223,11 @@ class Server:
             is_wanted = self._waiting.pop(header.unique, None) is not None
         if answer is None:  # a blocked lock request; the lock thread replies
             return
-        if not is_wanted or not self._send(k.reply(header.unique, *answer)):
+        reply = k.reply(header.unique, *answer)
+        if header.opcode not in _ASYNCHRONOUS and header.size + (body.size if type(body) is k.Read else 0) < BULK_SIZE:
+            self._threads.resume_reading()  # before the reply, or the caller's next request would wake another thread
+        if not is_wanted or not self._send(reply):
+            self._threads.pause_reading()
             self._filesystem.undo(header, body, answer)
 
     def _send(self, parts: list[bytes | bytearray | memoryview]) -> bool:

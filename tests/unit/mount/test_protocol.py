@@ -9,7 +9,7 @@ import pytest
 
 from dfs.errors import ProtocolError, VersionMismatch
 from dfs.mount.fuse import protocol as k
-from dfs.mount.server import THREADS_MAX
+from dfs.mount.fuse.threads import THREADS_MAX
 
 RECORDED = Path(__file__).parents[2] / "data" / "mount_requests.txt"
 REQUESTS = {

@@ -22,10 +22,11 @@ import pytest
 
 from dfs.errors import NotEnoughServers, NotFound
 from dfs.mount.fuse import protocol as k
-from dfs.mount.server import THREADS_MAX, Server, is_exiting
+from dfs.mount.fuse.threads import THREADS_MAX
+from dfs.mount.server import Server, is_exiting
 from dfs.testing.cluster import wait_until
 
-LOOKUP, OPEN, FORGET, UNLINK, FLUSH, INTERRUPT, UNKNOWN = 1, 14, 2, 10, 25, 36, 4000
+LOOKUP, OPEN, FORGET, UNLINK, RELEASE, FLUSH, INTERRUPT, UNKNOWN = 1, 14, 2, 10, 18, 25, 36, 4000
 
 
 def request(kind: int, unique: int, body: bytes = b"", *, thread: int = 0) -> bytes:
@@ -144,6 +145,55 @@ def test_requests_without_a_reply_get_none(kernel: Kernel) -> None:
     assert kernel.forgotten == [k.Forget(((1, 2),))]
 
 
+def test_one_thread_serves_a_sequential_program(kernel: Kernel) -> None:
+    threads = set()
+
+    def look_up(header: k.Header, body: k.Body) -> tuple[bytes, ...]:
+        threads.add(threading.get_ident())
+        os.sched_yield()
+        return kernel.look_up(header, body)
+
+    kernel.handlers[k.Lookup] = look_up
+    for unique in range(1, 100):
+        kernel.send(request(LOOKUP, unique, b"name\0" if unique % 2 else b"missing\0"))
+        assert kernel.answer()[0] == unique
+    assert len(threads) == 1
+
+
+@pytest.mark.parametrize("opcode", [OPEN, RELEASE, FORGET])
+@pytest.mark.parametrize("is_spinning", [False, True])
+def test_another_thread_reads_while_a_handler_is_busy(kernel: Kernel, opcode: int, is_spinning: bool) -> None:
+    def block(*_: object) -> tuple[bytes, ...]:
+        while not kernel.go_on.is_set():
+            if not is_spinning:
+                kernel.go_on.wait()
+        return ()
+
+    kernel.handlers[k.Open] = kernel.handlers[k.Release] = kernel.filesystem.forget = block
+    for unique in (1, 3):
+        kernel.send(request(opcode, unique, bytes(24)))
+        kernel.send(request(LOOKUP, unique + 1, b"name\0"))
+        assert kernel.answer() == (unique + 1, 0, b"name!")
+
+
+def test_another_thread_reads_while_an_undo_blocks(kernel: Kernel) -> None:
+    is_undoing = threading.Event()
+    kernel.handlers[k.Open] = lambda _header, _body: (bytes(16 << 20),)  # more than the socket accepts
+    kernel.filesystem.undo = lambda *_: is_undoing.set() or kernel.go_on.wait()
+    kernel.send(request(OPEN, 1, bytes(8)))
+    assert kernel.answer() == (1, errno.EIO, b"")
+    assert is_undoing.wait(30)
+    kernel.send(request(LOOKUP, 2, b"name\0"))
+    assert kernel.answer() == (2, 0, b"name!")
+
+
+def test_another_thread_reads_even_if_the_device_cannot_be_polled(kernel: Kernel) -> None:
+    kernel.server._threads._standby._device = -1
+    kernel.send(request(OPEN, 1, bytes(8)))
+    kernel.send(request(LOOKUP, 2, b"name\0"))
+    assert kernel.answer() == (2, 0, b"name!")
+
+
 def test_one_thread_always_reads_however_many_requests_block(kernel: Kernel) -> None:
     count = THREADS_MAX + 5
     for unique in range(1, count + 1):
@@ -177,15 +227,15 @@ def test_a_killed_process_gets_its_reply_immediately(kernel: Kernel) -> None:
 
 
 def test_a_queued_request_is_never_overlooked(kernel: Kernel, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("dfs.mount.server.THREADS_MAX", 2)
+    monkeypatch.setattr("dfs.mount.fuse.threads.THREADS_MAX", 2)
 
-    class Slow(deque[bytes]):
-        def append(self, data: bytes) -> None:
+    class Slow(deque[Any]):
+        def append(self, work: Any) -> None:
             kernel.go_on.set()
             time.sleep(0.2)  # without the lock, the other thread would become idle now
-            super().append(data)
+            super().append(work)
 
-    kernel.server._backlog = Slow()
+    kernel.server._threads._backlog = Slow()
     for unique in (1, 2):
         kernel.send(request(OPEN, unique, bytes(8)))
     kernel.ours.settimeout(5)
@@ -195,7 +245,7 @@ def test_a_queued_request_is_never_overlooked(kernel: Kernel, monkeypatch: pytes
 def test_the_flush_of_a_killed_process_is_handled_from_the_queue(
     kernel: Kernel, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("dfs.mount.server.THREADS_MAX", 2)
+    monkeypatch.setattr("dfs.mount.fuse.threads.THREADS_MAX", 2)
     closed = threading.Event()
     kernel.handlers[k.Flush] = lambda _header, _body: closed.set() or ()
     kernel.send(request(OPEN, 1, bytes(8)))
