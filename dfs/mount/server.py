@@ -40,7 +40,8 @@ _ASYNCHRONOUS: Final = k.NO_REPLY | {18, 29}
 _ENDED: Final = (errno.ENODEV, errno.ECONNABORTED, errno.EBADF)  # the file system is unmounted
 _TRANSIENT: Final = (errno.EINTR, errno.EAGAIN, errno.ENOENT)
 _PLAIN: Final = frozenset(  # the fast path: frequent requests that need no call journal unless they are resent
-    {k.Lookup, k.GetAttributes, k.Open, k.Read, k.Write, k.Flush, k.Release, k.OpenDirectory, k.ReadDirectory}
+    {k.Lookup, k.GetAttributes, k.Open, k.Read, k.Write, k.Flush, k.Release}
+    | {k.OpenDirectory, k.ReadDirectory, k.ReleaseDirectory}
 )
 
 log = get_logger(__name__)

@@ -21,6 +21,8 @@ _NUMBERS: Final[tuple[tuple[tuple[type[Exception], ...], int], ...]] = (
 
 def error_number(error: BaseException) -> int:
     """Return the errno for an error, or EIO if it has none."""
+    if type(error) is OSError:  # fast path: the kernel asks for a missing extended attribute of each new file
+        return error.errno or errno.EIO
     if isinstance(error, errors.LimitExceeded) and "links" in error.details:
         return errno.EMLINK
     if errors.is_out_of_space(error):

@@ -371,7 +371,7 @@ _U64: Final = struct.Struct("=Q")
 _U64X2: Final = struct.Struct("=QQ")
 _U32X2: Final = struct.Struct("=II")
 _INIT: Final = struct.Struct("=IIII")
-_SETATTR: Final = struct.Struct("=IIQQQQQQIIIIIIII")
+_SETATTR: Final = struct.Struct("=I4xQQ8xqq8xII4xI4xII4x")  # times before 1970 are negative
 _U32X4: Final = struct.Struct("=IIII")
 _READ: Final = struct.Struct("=QQI")
 _WRITE: Final = struct.Struct("=QQIIQII")
@@ -410,7 +410,7 @@ def _names(data: memoryview, count: int) -> list[str]:
 
 
 def _name(data: memoryview) -> str:
-    name, end, _ = bytes(data).partition(b"\0")
+    name, end, _ = data.tobytes().partition(b"\0")
     if not end:
         raise ProtocolError("FUSE request has 0 names, expected 1")
     return decode_name(name)
@@ -435,9 +435,9 @@ def _batch_forget(data: memoryview, _header: Header) -> Forget:
 
 
 def _setattr(data: memoryview, _header: Header) -> SetAttributes:
-    valid, _, handle, size, _, atime, mtime, _, atime_ns, mtime_ns, _, mode, _, uid, gid, _ = _SETATTR.unpack_from(data)
-    atime, mtime = (second - (second >> 63 << 64) for second in (atime, mtime))  # before 1970 they are negative
-    return SetAttributes(valid, handle, size, atime * 10**9 + atime_ns, mtime * 10**9 + mtime_ns, mode, uid, gid)
+    valid, handle, size, atime, mtime, atime_ns, mtime_ns, mode, uid, gid = _SETATTR.unpack_from(data)
+    atime_ns, mtime_ns = atime * 10**9 + atime_ns, mtime * 10**9 + mtime_ns
+    return _new(SetAttributes, (valid, handle, size, atime_ns, mtime_ns, mode, uid, gid))
 
 
 def _mknod(data: memoryview, _header: Header) -> MakeNode:
@@ -464,14 +464,14 @@ def _rename2(data: memoryview, _header: Header) -> Rename:
 
 def _create(data: memoryview, _header: Header) -> Create:
     flags, mode, umask, _ = _U32X4.unpack_from(data)
-    return Create(_name(data[16:]), flags, mode, umask)
+    return _new(Create, (_name(data[16:]), flags, mode, umask))
 
 
 def _write(data: memoryview, _header: Header) -> Write:
     handle, offset, size, write_flags, _, flags, _ = _WRITE.unpack_from(data)
     if len(data) != _WRITE.size + size:
         raise ProtocolError(f"WRITE declares {size} bytes, but carries {len(data) - _WRITE.size}")
-    return Write(handle, offset, data[_WRITE.size :], write_flags, flags)
+    return _new(Write, (handle, offset, data[_WRITE.size :], write_flags, flags))
 
 
 def _setxattr(data: memoryview, _header: Header) -> SetXattr:
@@ -485,7 +485,7 @@ def _setxattr(data: memoryview, _header: Header) -> SetXattr:
 
 def _getxattr(data: memoryview, _header: Header) -> GetXattr:
     (size,) = _U32.unpack_from(data)
-    return GetXattr(_name(data[8:]), size)
+    return _new(GetXattr, (_name(data[8:]), size))
 
 
 def _readdir(data: memoryview, *, is_plus: bool) -> ReadDirectory:
@@ -519,13 +519,13 @@ _FIXED: Final[dict[int, tuple[type[Body], struct.Struct]]] = {  # by opcode: req
     51: (CreateTemporary, struct.Struct("=III4x")),
 }
 _PARSERS: Final[dict[int, Callable[[memoryview, Header], Body]]] = {
-    1: lambda data, _: Lookup(_name(data)),
+    1: lambda data, _: _new(Lookup, (_name(data),)),
     2: _forget,
     4: _setattr,
     6: lambda data, _: MakeSymlink(*_names(data, 2)),
     8: _mknod,
     9: _mkdir,
-    10: lambda data, _: Unlink(_name(data)),
+    10: lambda data, _: _new(Unlink, (_name(data),)),
     11: lambda data, _: RemoveDirectory(_name(data)),
     12: _rename,
     13: lambda data, _: Link(_U64.unpack_from(data)[0], _name(data[8:])),
@@ -581,7 +581,10 @@ IO_SIZE: Final = 64 * 1024  # st_blksize
 
 def reply(unique: int, *parts: bytes | bytearray | memoryview) -> list[bytes | bytearray | memoryview]:
     """Return the buffers of a successful reply, for one writev(2)."""
-    return [_REPLY.pack(_REPLY.size + sum(map(len, parts)), 0, unique), *parts]
+    size = _REPLY.size
+    for part in parts:  # faster than `sum` for the usual one or two parts
+        size += len(part)
+    return [_REPLY.pack(size, 0, unique), *parts]
 
 
 def failure(unique: int, number: int) -> list[bytes | bytearray | memoryview]:

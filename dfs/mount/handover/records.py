@@ -30,6 +30,7 @@ _NUMBERS_AT: Final = 8
 _LENGTH_INDEX: Final = 1  # in 8-byte words from the start of the slot
 _EXTRA_INDEX: Final = 4
 _BODY_AT: Final = _HEADER.size
+_SMALL_SIZE: Final = 1024  # the size classes of smaller records are precomputed
 
 
 class Record(NamedTuple):
@@ -83,7 +84,8 @@ class Records:
     def put(self, kind: int, key: int, extra: int = 0, body: Buffer = b"", *, room: int = 0) -> int:
         """Add a record and return its slot. `room` reserves bytes for `extend`."""
         length = len(body)
-        size_class = _class_of(_BODY_AT + length + room)
+        size = _BODY_AT + length + room
+        size_class = _SMALL_CLASSES[size] if size < _SMALL_SIZE else _class_of(size)
         with self._lock:
             self._last = number = self._last + 1
             free = self._free[size_class]
@@ -98,7 +100,8 @@ class Records:
                 self._end += _size_of(size_class)
                 self._map[slot + 1] = size_class  # before any later slot is used
         if length:
-            self._view[slot + _BODY_AT : slot + _BODY_AT + length] = body
+            start = slot + _BODY_AT
+            self._map[start : start + length] = body
         _NUMBERS.pack_into(self._map, slot + _NUMBERS_AT, length, key, number, extra)
         self._map[slot] = kind
         return slot
@@ -116,7 +119,7 @@ class Records:
     def drop(self, slots: Iterable[int]) -> None:
         """Free the slots of records."""
         for slot in slots:
-            _, size_class, length, _, _, _ = _HEADER.unpack_from(self._map, slot)
+            size_class, length = self._map[slot + 1], self._numbers[slot // 8 + _LENGTH_INDEX]
             self._map[slot] = 0
             if length < LARGE_SIZE:
                 self._free[size_class].append(slot)
@@ -158,3 +161,6 @@ def _class_of(size: int) -> int:
 
 def _size_of(size_class: int) -> int:
     return 3 << (size_class // 2 - 1) if size_class % 2 else 1 << (size_class // 2)
+
+
+_SMALL_CLASSES: Final = tuple(map(_class_of, range(_SMALL_SIZE)))
