@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import importlib.util
 import sys
 from dataclasses import replace
 from pathlib import Path
@@ -12,7 +11,7 @@ from typing import Final
 import msgspec
 from rich.console import Console
 
-from bench import pair, s3, scale
+from bench import mounts, pair, s3, scale
 from bench.demo import Failure
 from bench.groups import GROUPS, Plan, measure
 from bench.harness.network import Network, network_namespaces
@@ -40,8 +39,9 @@ def parsed() -> argparse.Namespace:
         prog="python -m bench",
         description="Benchmark dfs against local baselines such as cp and a raw socket. When run as root, it measures "
         "remote clients (in a separate network namespace) as well as clients on the servers' host.",
-        epilog="`python -m bench scale --help` lists the benchmarks of single components at scale, and "
-        "`python -m bench s3 --help` describes the S3 benchmark.",
+        epilog="`python -m bench scale --help` lists the benchmarks of single components at scale, "
+        "`python -m bench mounts --help` describes the comparison with MooseFS, and "
+        "`python -m bench s3 --help` the S3 benchmark.",
     )
     parser.add_argument("--preset", choices=PRESETS, help="workload sizes (default: full, or page with --page)")
     parser.add_argument("--rounds", type=int, help="number of measured rounds, excluding the warm-up")
@@ -56,8 +56,6 @@ def parsed() -> argparse.Namespace:
         help="run the same workloads in DIR, a mount of another file system (the peer). Its idle servers use CPU time "
         "during the whole run",
     )
-    parser.add_argument("--peer", metavar="NAME", default="", help="name and version of the peer, for the page")
-    parser.add_argument("--peer-note", metavar="TEXT", default="", help="how the peer is configured, for the page")
     parser.add_argument(
         "--page", type=Path, metavar="FILE", help="run only the workloads of the performance page and write it to FILE"
     )
@@ -65,16 +63,14 @@ def parsed() -> argparse.Namespace:
     given = parser.parse_args()
     if given.pair is not None and (given.against is not None or given.page is not None):
         parser.error("--pair cannot be combined with --against or --page")
-    if given.page is not None and given.only is not None:
-        parser.error("--page cannot be combined with --only")
+    if given.page is not None and (given.only is not None or given.against is not None):
+        parser.error("--page cannot be combined with --only or --against")
     if given.pair is not None and not (given.pair / "dfs" / "__init__.py").is_file():
         parser.error(f"{given.pair} is not a checkout of dfs")
     if given.rounds is not None and given.rounds < 1:
         parser.error("--rounds must be at least 1")
     if given.against is not None and not given.against.is_dir():
         parser.error(f"{given.against} is not a directory")
-    if given.page is not None and importlib.util.find_spec("matplotlib") is None:
-        parser.error("--page requires matplotlib; `make performance` installs it")
     return given
 
 
@@ -100,7 +96,7 @@ def run(given: argparse.Namespace, console: Console) -> None:
             other.save(given.json.with_stem(f"{given.json.stem}-other"))
             pair.show(this, other, console)
             return
-        report = msgspec.structs.replace(measure(plan), peer=given.peer, peer_note=given.peer_note)
+        report = measure(plan)
         report.save(given.json)
     if given.page is not None:
         report = msgspec.structs.replace(report, memory_per_file=memory_per_file(plan.sizes.master_files))
@@ -114,6 +110,9 @@ def main() -> None:
         scale.run(sys.argv[2:])
     if sys.argv[1:2] == ["s3"]:
         s3.main(sys.argv[2:])
+        return
+    if sys.argv[1:2] == ["mounts"]:
+        mounts.main(sys.argv[2:])
         return
     given = parsed()
     exit_on_signals()

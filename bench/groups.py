@@ -41,6 +41,8 @@ GROUPS: Final[dict[str, Group]] = {
 }
 UNSYNCED: Final = frozenset({"put"})  # groups that run with `fsync = no`; the others share one default cluster
 MASTERS, CHUNK_SERVERS = 3, 4
+MASTER_NAMES: Final = tuple(f"m{number + 1}" for number in range(MASTERS))
+CHUNK_SERVER_NAMES: Final = tuple(f"c{number + 1}" for number in range(CHUNK_SERVERS))
 SPACE_FACTOR = 12  # peak disk use in large files: the source, 2 x 3 replicas, 3 local copies and uncollected garbage
 
 
@@ -83,7 +85,7 @@ def cluster_in(parent: Path, network: Network, **settings: str) -> Iterator[Clus
 
     The cluster's logs are printed after a failure, but not after an interrupt.
     """
-    names = [f"m{number + 1}" for number in range(MASTERS)] + [f"c{number + 1}" for number in range(CHUNK_SERVERS)]
+    hosts = {name: network.host(name) for name in (*MASTER_NAMES, *CHUNK_SERVER_NAMES)}
     directory = Path(tempfile.mkdtemp(prefix="dfs-bench-", dir=parent))
     cluster = ClusterUnderTest(
         directory,
@@ -91,8 +93,8 @@ def cluster_in(parent: Path, network: Network, **settings: str) -> Iterator[Clus
         chunk_servers=CHUNK_SERVERS,
         chunk_size=64 * MIB,
         settings={**SETTINGS, **settings},
-        hosts=dict.fromkeys(names, network.address),
-        launchers=dict.fromkeys(names, network.launcher()) if network.servers else None,
+        hosts={name: host.address for name, host in hosts.items()},
+        launchers={name: host.launcher() for name, host in hosts.items()} if network.servers else None,
         has_metrics=True,
     )
     try:

@@ -80,6 +80,7 @@ class Machine(msgspec.Struct, frozen=True):
     kernel: str
     file_system: str
     python: str
+    is_python_optimized: bool = False  # it reports a build with profile-guided optimization
 
 
 class Report(msgspec.Struct, frozen=True):
@@ -91,9 +92,10 @@ class Report(msgspec.Struct, frozen=True):
     options: dict[str, Option]
     figures: tuple[Figure, ...]
     calibrations: tuple[Calibration, ...]
-    peer: str = ""  # name of the file system given with --against
+    peer: str = ""  # name of the file system that dfs is compared with
     peer_note: str = ""  # its configuration
     memory_per_file: float = 0.0  # resident bytes of a master; 0 if not measured
+    round_trips_s: dict[str, float] = msgspec.field(default_factory=dict)  # by group, if measured
     schema: int = SCHEMA
 
     def figure(self, key: Key) -> Figure | None:

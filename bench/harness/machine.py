@@ -13,6 +13,7 @@ import resource
 import statistics
 import struct
 import subprocess
+import sysconfig
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -162,6 +163,7 @@ def describe(directory: Path) -> Machine:
         kernel=platform.release(),
         file_system=file_system(directory),
         python=platform.python_version(),
+        is_python_optimized="--enable-optimizations" in (sysconfig.get_config_var("CONFIG_ARGS") or ""),
     )
 
 

@@ -11,8 +11,8 @@ from __future__ import annotations
 import ctypes
 import os
 import sys
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Final
 
@@ -21,10 +21,21 @@ import msgspec
 from bench.harness.signals import signals_blocked
 from tests.support.chaos.namespaces import Namespaces, is_permitted
 
-__all__ = ["Network", "enter", "is_permitted", "network_namespaces"]
+__all__ = ["CLIENTS", "SERVERS", "Host", "Network", "enter", "is_permitted", "network_namespaces", "separate_hosts"]
 SERVERS, CLIENTS = "servers", "clients"
 _NETNS_DIRECTORY: Final = Path("/run/netns")  # where `ip netns add` puts them
 _CLONE_NEWNET: Final = 0x40000000  # linux/sched.h
+
+
+class Host(msgspec.Struct, frozen=True):
+    """A network namespace and its address."""
+
+    namespace: str
+    address: str
+
+    def launcher(self) -> tuple[str, ...]:
+        """Return the command prefix that starts a process on this host. Its mounts are visible to all hosts."""
+        return ("/usr/bin/env", "nsenter", f"--net={_NETNS_DIRECTORY / self.namespace}") if self.namespace else ()
 
 
 class Network(msgspec.Struct, frozen=True):
@@ -33,10 +44,10 @@ class Network(msgspec.Struct, frozen=True):
     servers: str = ""
     clients: str = ""
     address: str = "127.0.0.1"  # of the servers
+    hosts: dict[str, Host] = msgspec.field(default_factory=dict)  # by name: nodes that have their own namespace
 
-    def launcher(self) -> tuple[str, ...]:
-        """Return the command prefix that starts a process in the servers' namespace."""
-        return ("/usr/bin/env", "ip", "netns", "exec", self.servers) if self.servers else ()
+    def host(self, node: str) -> Host:
+        return self.hosts.get(node, Host(self.servers, self.address))
 
 
 @contextmanager
@@ -46,19 +57,23 @@ def network_namespaces() -> Iterator[Network]:
         print("network namespaces require root and iproute2: all clients run on the servers' host", file=sys.stderr)
         yield Network()
         return
-    with signals_blocked():
-        spaces = Namespaces((SERVERS, CLIENTS)).__enter__()
-    try:
-        servers, clients = (spaces.launcher(name)[-1] for name in (SERVERS, CLIENTS))
-        print(f"remote clients run in the network namespace {clients}", file=sys.stderr, flush=True)
-        yield Network(servers, clients, spaces.address(SERVERS))
-    finally:
+    with separate_hosts((SERVERS, CLIENTS)) as hosts:
+        print(f"remote clients run in the network namespace {hosts[CLIENTS].namespace}", file=sys.stderr, flush=True)
+        yield Network(hosts[SERVERS].namespace, hosts[CLIENTS].namespace, hosts[SERVERS].address)
+
+
+@contextmanager
+def separate_hosts(names: Sequence[str]) -> Iterator[dict[str, Host]]:
+    """Create a namespace for each name, on one bridge, and remove them on exit."""
+    with ExitStack() as stack:
         with signals_blocked():
-            spaces.close()
+            spaces = Namespaces(names).__enter__()
+            stack.callback(signals_blocked()(spaces.close))
+        yield {name: Host(spaces.launcher(name)[-1], spaces.address(name)) for name in names}
 
 
 def enter(namespace: str) -> None:
-    """Move this process, which must be single-threaded, into a network namespace permanently."""
+    """Move the calling thread, and the threads that it starts later, into a network namespace permanently."""
     if not namespace:
         return
     fd = os.open(_NETNS_DIRECTORY / namespace, os.O_RDONLY)

@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from bench.groups import cluster_in
+from bench.harness import moosefs
 from bench.harness.aims import AIMS, MOUNTED
 from bench.harness.clients import ONCE, Limit, Step, run_clients
 from bench.harness.figures import Report
@@ -20,7 +21,7 @@ from bench.harness.network import is_permitted, network_namespaces
 from bench.harness.rounds import TINY
 from bench.harness.targets import Endpoint, clients_of
 from bench.report import page
-from bench.workloads.everyday import runnable_jobs
+from bench.workloads.everyday import JOBS, runnable_jobs
 from bench.workloads.mount import is_mountable
 from dfs.config import MIB
 from dfs.errors import DfsError
@@ -78,23 +79,33 @@ def test_every_workload_is_measured_with_its_baselines(tmp_path: Path) -> None:
 
 @pytest.mark.timeout(300)
 def test_page_has_every_row_and_can_be_rendered_again_from_the_json(tmp_path: Path) -> None:
-    pytest.importorskip("matplotlib")
-    peer, json, path = tmp_path / "peer", tmp_path / "bench.json", tmp_path / "performance.md"
-    peer.mkdir()
-    with started(tmp_path, "--rounds", "2", "--against", str(peer), "--json", str(json), "--page", str(path)) as run:
+    json, path = tmp_path / "bench.json", tmp_path / "performance.md"
+    with started(tmp_path, "--rounds", "2", "--json", str(json), "--page", str(path)) as run:
         _, error = run.communicate(timeout=280)
     assert run.returncode == 0, error
     report, text = Report.load(json), path.read_text(encoding="utf-8")
     assert len(page.results(report, page.library_rows(report.options))) == 7
-    compared = [result for result in page.results(report, page.mount_rows(report.options)) if result.ratios]
-    assert len(compared) == (len(runnable_jobs()) if is_mountable() else 0)
     assert report.memory_per_file > 0
     assert str(tmp_path) not in text
     path.unlink()
     page.main([str(json), str(path)])
     assert path.read_text(encoding="utf-8") == text
-    assert list(peer.iterdir()) == []
     assert left_behind(tmp_path, error) == []
+
+
+@pytest.mark.timeout(300)
+@pytest.mark.skipif(
+    not (is_mountable() and REMOTE and Path("/dev/net/tun").exists()), reason="requires root, FUSE and TUN"
+)
+@pytest.mark.skipif(len(runnable_jobs()) < len(JOBS), reason="requires tar, diff and git")
+def test_mounts_run_every_job_on_a_delayed_network(tmp_path: Path) -> None:
+    json, modes = tmp_path / "bench.json", ["async", *(["moosefs"] if moosefs.is_installed() else [])]
+    with started(tmp_path, "mounts", "--links", "delayed", "--modes", *modes, "--json", str(json)) as run:
+        out, error = run.communicate(timeout=280)
+    assert run.returncode == 0, error
+    assert len({figure.key for figure in Report.load(json).figures}) == len(JOBS) * len(modes)
+    assert "The measured round trip" in out
+    assert list(tmp_path.glob("dfs-*")) == []
 
 
 @pytest.mark.timeout(300)

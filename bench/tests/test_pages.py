@@ -10,52 +10,54 @@ import pytest
 
 from bench.harness.aims import RELAXED
 from bench.harness.figures import Figure, Key, Machine, Report
-from bench.harness.network import Network
 from bench.harness.rounds import PAGE
-from bench.report import page, s3_section
+from bench.report import mount_section, page, s3_section
 from bench.report.markdown import HAND_WRITTEN, S3_SECTION
 from bench.workloads import everyday
 
 MACHINE = Machine(2, "a processor", 8 << 30, "6.1.0", "ext4", "3.11.2")
-OWN = Figure("everyday", Key(everyday.UNTAR, "dfs"), "files", (2_001.0, 3_004.0, 400.0))
-PEER = Figure("everyday", Key(everyday.UNTAR, "peer"), "files", (1_000.5, 2_000.0, 400.0))
-ASYNC = Figure("everyday", Key(everyday.UNTAR, RELAXED), "files", (4_002.0, 6_000.0, 800.0))
+OWN = Figure("delayed", Key(everyday.UNTAR, "dfs"), "files", (2_001.0, 3_004.0, 400.0))
+PEER = Figure("delayed", Key(everyday.UNTAR, "peer"), "files", (1_000.5, 2_000.0, 400.0))
+ASYNC = Figure("delayed", Key(everyday.UNTAR, RELAXED), "files", (4_002.0, 6_000.0, 800.0))
 
 
 def report(*figures: Figure) -> Report:
-    return Report("2026-01-01T00:00:00+00:00", "abc1234", MACHINE, asdict(PAGE), figures, (), peer="OtherFS 1.0")
+    return Report(
+        "2026-01-01T00:00:00+00:00",
+        "abc1234",
+        MACHINE,
+        asdict(PAGE),
+        figures,
+        (),
+        peer="OtherFS 1.0",
+        round_trips_s={"delayed": 0.00052},
+    )
 
 
 def test_row_shows_medians_ranges_and_the_median_of_per_round_ratios() -> None:
-    text = page.page(report(OWN, PEER), "chart.svg")
-    assert "| 2,000 files/s (400 to 3,000) | 1,000 files/s (400 to 2,000) | **1.50** (1.00 to 2.00) |" in text
+    _, round_trip, table = mount_section.results(report(OWN, ASYNC, PEER))
+    assert "0.52 ms" in round_trip
+    heading, _, row = table.splitlines()
+    assert heading == "| Job | OtherFS 1.0 | Default | Ratio | `close=async,nocto` | Ratio |"
+    assert "| 1,000 files/s (400 to 2,000) | 2,000 files/s (400 to 3,000) | **1.50** (1.00 to 2.00) |" in row
+    assert row.endswith("| 4,000 files/s (800 to 6,000) | **3.00** (2.00 to 4.00) |")
+    assert mount_section.summary_table(report(OWN, ASYNC, PEER)).endswith("| 1.50 | 3.00 |")
 
 
-def test_relaxed_options_have_their_own_table() -> None:
-    text = page.page(report(OWN, ASYNC, PEER), "chart.svg")
-    assert "| Job | dfs with `close=async,nocto` | Ratio to OtherFS 1.0 |" in text
-    assert "| 4,000 files/s (800 to 6,000) | **3.00** (2.00 to 4.00) |" in text
-
-
-@pytest.mark.parametrize("subject", ["peer", RELAXED])
-def test_only_the_mount_is_compared_with_the_peer_and_with_relaxed_options(subject: str) -> None:
-    compared = {key.workload for key in page.required_keys(PAGE, Network()) if key.subject == subject}
-    assert compared == {job.workload for job in everyday.JOBS}
-
-
-def test_page_without_a_peer_has_no_chart(tmp_path: Path) -> None:
-    page.write(report(OWN), tmp_path / "page.md")
-    assert [path.name for path in tmp_path.iterdir()] == ["page.md"]
-    text = (tmp_path / "page.md").read_text(encoding="utf-8")
-    assert "| 2,000 files/s (400 to 3,000) |\n" in text
-    assert ".svg" not in text
+def test_results_of_one_mode_are_shown_but_not_published(tmp_path: Path) -> None:
+    assert mount_section.results(report(OWN))[-1].startswith("| Job | Default |\n")
+    with pytest.raises(ValueError, match="all modes"):
+        mount_section.write(report(OWN), tmp_path / "page.md")
 
 
 @pytest.mark.timeout(300)  # matplotlib builds its font cache on first use
 def test_chart_is_linked_and_reproducible(tmp_path: Path) -> None:
     pytest.importorskip("matplotlib")
-    for name in ("first", "second"):
-        page.write(report(OWN, ASYNC, PEER), tmp_path / f"{name}.md")
+    for name, old in ("first", ""), ("second", "## Mount\n\n### Old\n\n"):
+        (path := tmp_path / f"{name}.md").write_text(f"# Title\n\n{old}## Next\n", encoding="utf-8")
+        mount_section.write(report(OWN, ASYNC, PEER), path)
+        section = mount_section.section(report(OWN, ASYNC, PEER), f"{name}.svg")
+        assert path.read_text(encoding="utf-8") == f"# Title\n\n{section}\n\n## Next\n"
     assert "](first.svg)" in (tmp_path / "first.md").read_text(encoding="utf-8")
     chart = (tmp_path / "first.svg").read_bytes()
     assert chart == (tmp_path / "second.svg").read_bytes()
@@ -67,11 +69,12 @@ def test_chart_is_linked_and_reproducible(tmp_path: Path) -> None:
 def test_regeneration_keeps_the_other_sections_of_the_real_page(tmp_path: Path) -> None:
     published = (Path(__file__).parents[2] / "docs/reference/performance.md").read_text(encoding="utf-8")
     kept = published[published.index(S3_SECTION if S3_SECTION in published else HAND_WRITTEN) :]
+    mount = published[published.index("## Mount") : published.index("\n\n## Client library")]
     path = tmp_path / "page.md"
     path.write_text(published, encoding="utf-8")
     for _ in range(2):
         page.write(report(OWN), path)
-        assert path.read_text(encoding="utf-8") == f"{page.page(report(OWN), 'page.svg')}\n{kept}"
+        assert path.read_text(encoding="utf-8") == f"{page.page(report(OWN), mount)}\n{kept}"
 
 
 def test_invalid_report_leaves_the_page_unchanged(tmp_path: Path) -> None:
@@ -103,4 +106,4 @@ def test_each_generator_replaces_only_its_own_part_of_the_page(tmp_path: Path, h
     rest = f"\n{S3_SECTION}\n\n{s3_section.section(latest)}\n{hand_written}"
     assert path.read_text(encoding="utf-8") == f"# Old\n{rest}"
     page.write(report(OWN), path)
-    assert path.read_text(encoding="utf-8") == page.page(report(OWN), "page.svg") + rest
+    assert path.read_text(encoding="utf-8") == page.page(report(OWN)) + rest

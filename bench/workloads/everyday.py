@@ -65,9 +65,9 @@ class Meter:
         before = None if self._cluster is None else read_counters(self._cluster)
         began_s = time.perf_counter()
         yield
+        sync_file(self._work)  # with close=async, the last changes are not committed yet
         self.rate = operations / (time.perf_counter() - began_s)
         if self._cluster is not None and before is not None:
-            sync_file(self._work)  # with close=async, the last commits are still running
             self.cost = read_counters(self._cluster).since(before, operations)
 
 
@@ -119,6 +119,10 @@ def write_large(inputs: Inputs, work: Path, meter: Meter) -> None:
 
 def read_large(inputs: Inputs, work: Path, meter: Meter) -> None:
     DirectoryTarget(work).evict("/large")
+    read_large_without_eviction(inputs, work, meter)
+
+
+def read_large_without_eviction(inputs: Inputs, work: Path, meter: Meter) -> None:
     with meter.timing(inputs.sizes.large / MIB):
         _run(work, "dd", "if=large", f"of={os.devnull}", "bs=1M")
 

@@ -73,9 +73,9 @@ def mounted(site: Site) -> Iterator[list[Measure]]:
 
 
 @contextmanager
-def dfs_mount(site: Site, mount_point: Path, options: str = "defaults") -> Iterator[None]:
-    """Mount a new directory of the cluster, with the daemon in the clients' network namespace."""
-    network, path = site.network.clients, f"/{site.directory.name}-{mount_point.name}"
+def dfs_mount(site: Site, mount_point: Path, options: str = "defaults", path: str = "") -> Iterator[None]:
+    """Mount `path` or a new directory of the cluster, with the daemon in the clients' network namespace."""
+    network, path = site.network.clients, path or f"/{site.directory.name}-{mount_point.name}"
     launcher = ["nsenter", f"--net=/run/netns/{network}"] if network else []
     command = [*launcher, sys.executable, "-P", "-m", "dfs", "mount", "--foreground", "--path", path, str(mount_point)]
     command += ["-o", options]

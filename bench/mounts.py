@@ -1,0 +1,160 @@
+"""`python -m bench mounts`: compare both modes of the dfs mount with MooseFS, with and without network delay."""
+
+from __future__ import annotations
+
+import argparse
+import datetime as dt
+import importlib.util
+import sys
+import tempfile
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import asdict, replace
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+from bench.demo import Failure, directory_with_space
+from bench.groups import CHUNK_SERVER_NAMES, MASTER_NAMES, cluster_in
+from bench.harness import moosefs
+from bench.harness.aims import DFS, PEER, RELAXED, RELAXED_OPTIONS
+from bench.harness.delay import delayed, round_trip_s
+from bench.harness.figures import Calibration, Figure, Report
+from bench.harness.machine import commit, describe, spread
+from bench.harness.network import CLIENTS, SERVERS, Network, is_permitted, separate_hosts
+from bench.harness.rounds import TINY, Site, Sizes, run_group
+from bench.harness.signals import exit_on_signals
+from bench.report import mount_section
+from bench.report.table import machine_line, noise_lines
+from bench.workloads.everyday import prepare
+from bench.workloads.mount import dfs_mount, is_mountable
+from bench.workloads.mount_comparison import JOBS, Mounter, compared, missing_programs, with_prerequisites
+from dfs.config import GIB, MIB
+from dfs.errors import DfsError
+
+PRESETS: Final = {
+    "page": Sizes(warm_ups=0, sources=300, large=128 * MIB, overwrites=200, commits=40),
+    "quick": Sizes(rounds=1, warm_ups=0, sources=150, large=32 * MIB, overwrites=50, commits=20),
+    "tiny": TINY,
+}
+MODES: Final = {"default": DFS, "async": RELAXED, "moosefs": PEER}
+LINKS: Final = {"loopback": 0.0, "delayed": 0.0005}  # round-trip times in seconds
+
+
+def parsed(arguments: Sequence[str]) -> argparse.Namespace:
+    parser = argparse.ArgumentParser(
+        prog="python -m bench mounts",
+        description="Run everyday jobs on mounts of temporary dfs and MooseFS clusters, in turns. Requires root, FUSE "
+        f"and iproute2, and Debian's packages {moosefs.PACKAGES}.",
+    )
+    for option, choices, text in (
+        ("--jobs", JOBS, "a job that uses the files of another one also selects that one"),
+        ("--modes", MODES, f"async is a dfs mount with {RELAXED_OPTIONS}"),
+        ("--links", LINKS, f"delayed has a round trip of {LINKS['delayed'] * 1000:g} ms between any two nodes"),
+    ):
+        parser.add_argument(option, nargs="+", choices=list(choices), help=f"{text} (default: all)")
+    parser.add_argument("--preset", choices=PRESETS, default="page", help="workload sizes (default: page)")
+    parser.add_argument("--rounds", type=int, help="number of rounds")
+    parser.add_argument(
+        "--json", type=Path, metavar="FILE", default=Path("build/bench-mounts.json"), help="where to save the results"
+    )
+    parser.add_argument("--load", type=Path, metavar="FILE", help="use saved results instead of measuring")
+    parser.add_argument("--page", type=Path, metavar="FILE", help="replace the Mount section of this performance page")
+    given = parser.parse_args(arguments)
+    if given.page is not None and (given.jobs or given.modes or given.links):
+        parser.error("--page cannot be combined with --jobs, --modes or --links")
+    if given.page is not None and not given.page.is_file():
+        parser.error(f"{given.page} is not a file")
+    if given.page is not None and importlib.util.find_spec("matplotlib") is None:
+        parser.error("--page requires matplotlib, from the extra `bench`")
+    if given.rounds is not None and given.rounds < 1:
+        parser.error("--rounds must be at least 1")
+    return given
+
+
+def measure(sizes: Sizes, jobs: Collection[str], subjects: Collection[str], links: Collection[str]) -> Report:
+    """Run the jobs on new clusters for each link. The group of a figure is the name of its link."""
+    _check_requirements(jobs, subjects)
+    figures: list[Figure] = []
+    calibrations: list[Calibration] = []
+    round_trips_s = {}
+    parent = directory_with_space(2 * GIB + moosefs.REPLICAS * len(subjects) * (sizes.rounds + 1) * sizes.large)
+    with tempfile.TemporaryDirectory(prefix="dfs-bench-", dir=parent) as directory:
+        spread(Path(directory))
+        inputs = prepare(Path(directory, "inputs"), sizes)
+        for link in dict.fromkeys(links):
+            with _network(LINKS[link]) as network, cluster_in(Path(directory), network, fsync="yes") as cluster:
+                site = Site(cluster, cluster.folder.parent, None, sizes, network)
+                with _mounters(site, subjects) as mounters:
+                    found, probes = run_group(link, partial(compared, mounters, jobs, inputs), site)
+                    round_trips_s[link] = round_trip_s(network.host(CLIENTS), network.host(MASTER_NAMES[0]))
+            figures += found
+            calibrations += probes
+    return Report(
+        dt.datetime.now(dt.UTC).isoformat(timespec="seconds"),
+        commit(),
+        describe(parent),
+        asdict(sizes),
+        tuple(figures),
+        tuple(calibrations),
+        peer=moosefs.name_and_version() if PEER in subjects else "",
+        round_trips_s=round_trips_s,
+    )
+
+
+def _check_requirements(jobs: Collection[str], subjects: Collection[str]) -> None:
+    if not is_mountable() or not is_permitted():
+        raise Failure("this benchmark requires root, /dev/fuse and iproute2")
+    if PEER in subjects and not moosefs.is_installed():
+        raise Failure(f"MooseFS is not installed; install {moosefs.PACKAGES}, or use --modes default async")
+    if missing := missing_programs(jobs):
+        raise Failure(f"install {' and '.join(missing)}, or select other jobs with --jobs")
+
+
+@contextmanager
+def _network(target_s: float) -> Iterator[Network]:
+    """Create a host for the mounts and one for all servers or, with a round-trip time, one for each server."""
+    servers = (*MASTER_NAMES, *CHUNK_SERVER_NAMES) if target_s else (SERVERS,)
+    with separate_hosts((CLIENTS, *servers)) as hosts, ExitStack() as stack:
+        if target_s:
+            stack.enter_context(delayed(list(hosts.values()), target_s))
+        first = hosts[servers[0]]
+        yield Network(first.namespace, hosts[CLIENTS].namespace, first.address, hosts)
+
+
+@contextmanager
+def _mounters(site: Site, subjects: Collection[str]) -> Iterator[dict[str, Mounter]]:
+    """Start MooseFS if it is selected, and yield the function that mounts each subject."""
+    host = site.network.host
+    chunk_servers = [host(name) for name in CHUNK_SERVER_NAMES]
+    peer = moosefs.MooseFs(site.directory / "moosefs", host(MASTER_NAMES[0]), chunk_servers, host(CLIENTS))
+    mounters: dict[str, Mounter] = {
+        DFS: partial(dfs_mount, site, path="/default"),
+        RELAXED: partial(dfs_mount, site, options=RELAXED_OPTIONS, path="/relaxed"),
+        PEER: peer.mounted,
+    }
+    with ExitStack() as stack:
+        if PEER in subjects:
+            stack.enter_context(peer.running())
+        yield {subject: mounters[subject] for subject in subjects}
+
+
+def main(arguments: Sequence[str]) -> None:
+    given = parsed(arguments)
+    sizes = PRESETS[given.preset]
+    sizes = replace(sizes, rounds=given.rounds or sizes.rounds)
+    subjects = [MODES[mode] for mode in given.modes or MODES]
+    exit_on_signals()
+    try:
+        if given.load is None:
+            report = measure(sizes, with_prerequisites(given.jobs or JOBS), subjects, given.links or LINKS)
+            report.save(given.json)
+            print(f"results saved to {given.json}", file=sys.stderr)
+        elif not (report := Report.load(given.load)).round_trips_s:
+            sys.exit(f"FAILED: {given.load} has the results of another benchmark")
+        if given.page is not None:
+            mount_section.write(report, given.page)
+    except (Failure, DfsError, OSError, ValueError) as error:
+        sys.exit(f"FAILED: {error}")
+    print(*mount_section.results(report), mount_section.summary_table(report), sep="\n\n", end="\n\n")
+    print(machine_line(report.machine), mount_section.python_build(report), *noise_lines(report), sep="\n")
