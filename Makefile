@@ -91,7 +91,7 @@ bench: $(VENV)/.run ## benchmark dfs against cp, the disk and the network: QUICK
 	@$(BIN)/python -m bench $(if $(QUICK),--preset quick) $(if $(ONLY),--only $(ONLY)) \
 		$(if $(AGAINST),--against $(AGAINST)) $(if $(PAIR),--pair $(PAIR)) $(ARGS)
 
-performance: $(VENV)/.run ## regenerate docs/reference/performance.md on an idle machine, as root (6 minutes)
+performance: $(VENV)/.run ## regenerate the library sections of docs/reference/performance.md on an idle machine, as root
 	@$(INSTALL) -e '.[bench]'
 	@$(BIN)/python -m bench $(if $(QUICK),--preset quick) --page $(or $(PAGE),docs/reference/performance.md) $(ARGS)
 
