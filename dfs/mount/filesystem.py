@@ -30,7 +30,7 @@ from dfs.mount.handover.state import HandoverState, MountNote
 from dfs.mount.options import CACHED_INODES
 from dfs.mount.remote.client import MountClient
 from dfs.mount.remote.delegations import DelegatingHolder
-from dfs.mount.remote.fencing import Scope, Sessions, changing, session_of
+from dfs.mount.remote.fencing import Scope, Sessions, current_change, session_of
 from dfs.mount.remote.lease import OpenFileLease
 from dfs.mount.write_back.plan import Credentials
 from dfs.mount.write_back.sender import Sender
@@ -248,8 +248,11 @@ def _fenced(handler: Handler) -> Handler:
     """Return a handler whose mutations depend on the locks of the caller's session."""
 
     def handle(header: k.Header, body: k.Body) -> tuple[bytes | bytearray | memoryview, ...] | None:
-        with changing(Scope(None, Sessions(session_of(header.pid)))):
+        token = current_change.set(Scope(None, Sessions(session_of(header.pid))))  # as `changing`, which is slower
+        try:
             return handler(header, body)
+        finally:
+            current_change.reset(token)
 
     return handle
 

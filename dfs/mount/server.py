@@ -34,9 +34,9 @@ WATCH_S: Final = 0.05  # between checks whether an interrupted process is being 
 EXITING: Final = 0x4  # PF_EXITING, in the flags of /proc/PID/stat
 KILLED: Final = 1 << 8  # SIGKILL in the mask of pending signals; the kernel sets it for every fatal signal
 FLUSH: Final = 25  # the opcode that releases a process's locks, so it is handled even for a killed one
-# Opcodes that no process waits for, with RELEASE and RELEASEDIR. Even a sequential program sends its next request while
-# they are handled, which is no reason to switch threads.
-_ASYNCHRONOUS: Final = k.NO_REPLY | {18, 29}
+# RELEASE and RELEASEDIR, for which no process waits. Even a sequential program sends its next request while they are
+# handled, which is no reason to switch threads.
+_ASYNCHRONOUS: Final = frozenset({18, 29})
 _ENDED: Final = (errno.ENODEV, errno.ECONNABORTED, errno.EBADF)  # the file system is unmounted
 _TRANSIENT: Final = (errno.EINTR, errno.EAGAIN, errno.ENOENT)
 _PLAIN: Final = frozenset(  # the fast path: frequent requests that need no call journal unless they are resent
@@ -127,8 +127,8 @@ class Server:
                 self._has_ended.set()
                 self._tick.set()
                 return
-            opcode = words[1]
-            if self._threads.pause_reading(is_delayed=opcode in _ASYNCHRONOUS) or opcode in k.NO_REPLY:
+            opcode = words[1]  # the requests without a reply never block
+            if opcode in k.NO_REPLY or self._threads.pause_reading(is_delayed=opcode in _ASYNCHRONOUS):
                 self._handle(view[:size])
             else:
                 self._enqueue(view[:size])

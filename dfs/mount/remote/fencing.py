@@ -148,6 +148,8 @@ class OrdinaryLocks(HolderListener):
 
     def token(self, change: Scope) -> tuple[bytes, bool]:
         """Return the holder ID of the locks on which a change depends, or b"", and whether one of them is lost."""
+        if not (self._files or self._inherited):
+            return b"", False
         if self._inherited or any(found.scope.overlaps(change) for found in tuple(self._files.values())):
             self._holder.await_renewal()
         with self._lock:

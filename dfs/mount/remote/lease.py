@@ -64,7 +64,7 @@ class OpenFileLease:
 
     def note_deletion(self) -> None:
         """Report soon if an open file has lost its name, because the machine may be suspended at any time."""
-        if self._unlinked:
+        if self._unlinked and not self._is_due.is_set():
             self._is_due.set()
 
     def renew(self) -> None:

@@ -160,7 +160,7 @@ def test_one_thread_serves_a_sequential_program(kernel: Kernel) -> None:
     assert len(threads) == 1
 
 
-@pytest.mark.parametrize("opcode", [OPEN, RELEASE, FORGET])
+@pytest.mark.parametrize("opcode", [OPEN, RELEASE])
 @pytest.mark.parametrize("is_spinning", [False, True])
 def test_another_thread_reads_while_a_handler_is_busy(kernel: Kernel, opcode: int, is_spinning: bool) -> None:
     def block(*_: object) -> tuple[bytes, ...]:
@@ -169,7 +169,7 @@ def test_another_thread_reads_while_a_handler_is_busy(kernel: Kernel, opcode: in
                 kernel.go_on.wait()
         return ()
 
-    kernel.handlers[k.Open] = kernel.handlers[k.Release] = kernel.filesystem.forget = block
+    kernel.handlers[k.Open] = kernel.handlers[k.Release] = block
     for unique in (1, 3):
         kernel.send(request(opcode, unique, bytes(24)))
         kernel.send(request(LOOKUP, unique + 1, b"name\0"))
