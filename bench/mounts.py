@@ -33,7 +33,7 @@ from dfs.config import GIB, MIB
 from dfs.errors import DfsError
 
 PRESETS: Final = {
-    "page": Sizes(warm_ups=0, sources=200, large=64 * MIB, overwrites=100, commits=25),
+    "page": Sizes(warm_ups=0, sources=600, large=64 * MIB, overwrites=100, commits=40),
     "quick": Sizes(rounds=1, warm_ups=0, sources=100, large=32 * MIB, overwrites=50, commits=20),
     "tiny": TINY,
 }

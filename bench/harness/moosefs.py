@@ -54,7 +54,8 @@ class MooseFs:
     def mounted(self, mount_point: Path) -> Iterator[None]:
         mount_point.mkdir(exist_ok=True)
         log = self._directory / f"{mount_point.name}.log"
-        with _process(self._client, log, "mfsmount", "-f", "-H", self._master.address, mount_point) as check:
+        command = ("mfsmount", "-f", "-o", "mfsnice=0", "-H", self._master.address)
+        with _process(self._client, log, *command, mount_point) as check:
             try:
                 wait_until(lambda: check() and mount_point.is_mount(), WAIT_S, "MooseFS is mounted")
                 yield

@@ -60,9 +60,12 @@ def section(report: Report, chart: str) -> str:
     method = (
         (
             f"dfs has {MASTERS} masters, and MooseFS has one. Both have {CHUNK_SERVERS} chunk servers and 3 replicas. "
-            "MooseFS has its default settings, except that its servers run at normal priority, like those of dfs."
+            "MooseFS has its default settings, except that its processes run at normal priority, like those of dfs."
         ),
-        "All mounts run in a different network namespace than the servers, so all data travels over TCP.",
+        (
+            "All mounts run in a different network namespace than the servers, so all data travels over TCP. "
+            "For loopback, a bridge connects the namespaces."
+        ),
         (
             "For the delay, each server has its own namespace too, and a relay process holds every IP packet of both "
             "systems, including those between servers. The relay shares the CPUs with them, which slows large "

@@ -35,7 +35,8 @@ JOBS: Final = {
 }
 READS: Final = ("read", "reread", "read-large")
 # The jobs of a turn run on one mount without a pause, so that its caches do not expire while others are measured.
-TURNS: Final = (("untar", "rm"), ("clone", "status"), READS, ("write-large", "overwrite"), ("sqlite",))
+# The tree is removed in a later turn, so that the job does not inherit the delegation under which it was extracted.
+TURNS: Final = (("untar",), ("clone", "status"), ("rm",), READS, ("write-large", "overwrite"), ("sqlite",))
 PREREQUISITES: Final = {"rm": "untar", "status": "clone", "reread": "read", "overwrite": "write-large"}
 STORED_BY: Final = {"read": "untar", "read-large": "write-large"}
 
