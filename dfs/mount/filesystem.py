@@ -26,6 +26,7 @@ from dfs.mount.handlers.locks import LockRequests
 from dfs.mount.handlers.names import Handler, Names
 from dfs.mount.handlers.open_directories import OpenDirectories
 from dfs.mount.handlers.open_files import Notify, OpenFiles
+from dfs.mount.handlers.rejections import RejectionReports
 from dfs.mount.handover.state import HandoverState, MountNote
 from dfs.mount.options import CACHED_INODES
 from dfs.mount.remote.client import MountClient
@@ -33,6 +34,7 @@ from dfs.mount.remote.delegations import DelegatingHolder
 from dfs.mount.remote.fencing import Scope, Sessions, current_change, session_of
 from dfs.mount.remote.lease import OpenFileLease
 from dfs.mount.write_back.plan import Credentials
+from dfs.mount.write_back.rejections import Rejections
 from dfs.mount.write_back.sender import Sender
 from dfs.net.messages import KeyRights
 from dfs.net.parts import Kind
@@ -106,7 +108,9 @@ class Filesystem:
         self._feed = ChangeFeed(client, self._nodes, notify)
         self._write_back = client.write_back
         if is_async and not info.is_append_only:
-            sender = Sender(client.core, handover, self._nodes, info.chunk_size, self._feed.invalidate)
+            sender = Sender(
+                client.core, handover, Rejections(handover, self._nodes), info.chunk_size, self._feed.invalidate
+            )
             credentials = Credentials() if info.owners is None else Credentials(is_key=True, owner=info.owners.owner)
             client.write_back.enable(sender, self._nodes, handover.calls, credentials, memory_size)
         names = Names(client, self._nodes, self._contents, self._feed.expire, StaleRetries(handover), info.owners)
@@ -145,6 +149,9 @@ class Filesystem:
         }
         self.handlers |= {body: _fenced(self.handlers[body]) for body in _MUTATING}
         self.handlers |= {body: _followed(self.handlers[body], self._lease.note_deletion) for body in _DELETING}
+        if client.write_back.is_enabled:
+            reports = RejectionReports(client.write_back.sender.rejections, self._nodes, handover.calls)
+            self.handlers |= reports.around(self.handlers, _MUTATING)
         self._locks = LockRequests(
             self._holder,
             self._nodes,

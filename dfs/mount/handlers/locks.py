@@ -153,6 +153,7 @@ class LockRequests:
                 except BaseException:
                     self._deferred.add(lock, content)
                     raise
+            self._try_write_back()
             self._release_lock(lock)
             return ()
         self._await_cancelled(_owner_of(lock))
@@ -258,6 +259,8 @@ class LockRequests:
         owners = self._with_locks(owners)
         content = None if node is None else self._contents.get(node)
         has_failed = bool(owners) and content is not None and content.is_dirty and not content.commit_quietly()
+        if owners:
+            self._try_write_back()
         for owner in owners:
             with self._changed:
                 for taking in self._taking:
@@ -266,6 +269,10 @@ class LockRequests:
                 self._deferred.add(FileLock(*owner, False, 0, LOCK_END), content)
             else:
                 self._release_owner(*owner)
+
+    def _try_write_back(self) -> None:
+        with suppress(DfsError):  # deferred changes depend on no lock, and the next holder recalls them
+            self._write_back()
 
     def interrupt(self, unique: int) -> None:
         """Cancel a blocked request because its process received a signal."""
@@ -446,7 +453,5 @@ class LockRequests:
 
     def _release_lock(self, lock: FileLock) -> None:
         """Release a lock, and wake the requests that are blocked on its file."""
-        with suppress(DfsError):  # these changes depend on no lock, and the next holder recalls them
-            self._write_back()
         self._holder.give_up(lock)
         self._wake(lock.inode)

@@ -511,7 +511,7 @@ class OpenFiles:
     def sync(self, file: OpenFile, caller: k.Header) -> None:
         """Make a file durable, and with it all earlier deferred changes."""
         file.commit(caller)
-        self._client.write_back.sync(file.node.path)
+        self._client.write_back.flush()
 
     def _fsync_directory(self, header: k.Header, _body: k.Body) -> tuple[bytes, ...]:
         """With close=async, make all changes durable. Otherwise those of the namespace already are."""
@@ -522,7 +522,7 @@ class OpenFiles:
             except errors.QuotaExceeded:
                 if self._nodes[header.node] in content.node.lineage():  # other directories do not concern the caller
                     raise
-        self._client.write_back.sync()
+        self._client.write_back.flush()
         return ()
 
     def commit_all(self) -> None:
@@ -530,7 +530,7 @@ class OpenFiles:
         for content in tuple(self._contents.values()):
             if not self._drop_if_deleted(content):
                 content.commit()
-        self._client.write_back.sync()
+        self._client.write_back.flush()
 
     def failed_paths(self) -> list[str]:
         """Return the cluster paths of the files whose last commit has failed."""

@@ -1,38 +1,31 @@
-"""The changes that the masters have not confirmed, and the rejections that no program has been told of.
+"""The changes that the masters have not confirmed.
 
-Both are in the handover state. A change has an index, and exists once the recorded end of the queue has passed it. The
+They are in the handover state. A change has an index, and exists once the recorded end of the queue has passed it. The
 call journal's record of its reply takes effect at the same instant, so a resent request is never applied twice.
 """
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Sequence
 from itertools import islice
 from typing import Final
 
 import msgspec
 
-from dfs import paths
-from dfs.mount.cache.nodes import Nodes
-from dfs.mount.handover.state import QUEUE_END, QUEUED, REJECTIONS, HandoverState
+from dfs.mount.handover.state import QUEUE_END, QUEUED, HandoverState
 from dfs.net import messages as m
 from dfs.small_data import PACK_SIZE
-
-REJECTIONS_MAX: Final = 20_000  # paths and versions that are remembered; the oldest are forgotten
-# These stand for all rejections among the paths of `Rejections`:
-WHOLE_MOUNT: Final = "mount"  # for the fsync of a directory, and for the unmount
-NEXT_CALL: Final = "next"  # for the next change of a name, or the next fsync
 
 _encode: Final = msgspec.msgpack.Encoder().encode
 
 
 class Queued(msgspec.Struct, array_like=True, gc=False):
-    """A deferred change, its data, and the `entries` of its plan. The other fields describe its record."""
+    """A deferred change, its data, the `entries` of its plan, who made it, and the slot and size of its record."""
 
     change: m.DeferredChange
     data: bytes
     entries: tuple[tuple[int, str, int], ...]
+    sessions: tuple[int, ...]
     slot: int = 0
     size: int = 0
 
@@ -104,39 +97,3 @@ class Queue:
             self.start += 1
             self._contents.pop(queued.change.number, None)
         self.ends = {inode: end for inode, end in self.ends.items() if end > self.start}
-
-
-class Rejections:
-    """Not thread-safe. A rejection is reported once for each of the request paths that it concerns."""
-
-    def __init__(self, handover: HandoverState) -> None:
-        self._handover = handover
-        record = next(handover.latest(REJECTIONS), None)
-        unreported, versions = ((), ()) if record is None else msgspec.msgpack.decode(record.body)
-        self._slot = None if record is None else record.slot
-        self._unreported: dict[str, None] = dict.fromkeys(unreported)  # request paths
-        self.versions: dict[int, None] = dict.fromkeys(versions)  # which programs have seen, and which do not exist
-
-    def __bool__(self) -> bool:
-        return bool(self._unreported)
-
-    def add(self, rejected: Sequence[Queued], nodes: Nodes) -> None:
-        entries = [entry for queued in rejected for entry in queued.entries]
-        found = [path for at, name, inode in entries for path in (paths.at_inode(at, name), paths.at_inode(inode))]
-        directories = filter(None, map(nodes.by_number, {at for at, _, _ in entries}))
-        found += {one.parent.entry_path(one.name) for node in directories for one in node.lineage() if one.parent}
-        versions = [queued.change.number for queued in rejected if queued.change.number]
-        self._unreported = dict.fromkeys([*self._unreported, *found, WHOLE_MOUNT, NEXT_CALL][-REJECTIONS_MAX:])
-        self.versions = dict.fromkeys([*self.versions, *versions][-REJECTIONS_MAX:])
-        self._save()
-
-    def take(self, request_path: str) -> bool:
-        """Return whether a change at a path was rejected, and count that as reported."""
-        if request_path not in self._unreported:
-            return False
-        del self._unreported[request_path]
-        self._save()
-        return True
-
-    def _save(self) -> None:
-        self._slot = self._handover.replace(self._slot, REJECTIONS, 0, ([*self._unreported], [*self.versions]))

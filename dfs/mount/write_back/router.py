@@ -27,7 +27,7 @@ from dfs.mount.handover.calls import CallJournal
 from dfs.mount.write_back.activity import Activity
 from dfs.mount.write_back.delegate import Delegate
 from dfs.mount.write_back.plan import WITHOUT_DATA, Context, Credentials, plan
-from dfs.mount.write_back.queue import NEXT_CALL, WHOLE_MOUNT, Queued
+from dfs.mount.write_back.queue import Queued
 from dfs.mount.write_back.sender import Sender
 from dfs.mount.write_back.view import Undecided, Unloaded, View, as_replied, split_request_path
 from dfs.net import messages as m
@@ -55,9 +55,15 @@ class _Full(Exception):
 class Router(Interceptor):
     """Thread-safe. It passes all requests on until `enable`."""
 
-    def __init__(self, timeout_s: float, may_defer: Callable[[], bool]) -> None:
-        """`may_defer` returns False if the current thread's mutation must reach the masters before it returns."""
-        self._timeout_s, self._may_defer = timeout_s, may_defer
+    def __init__(
+        self,
+        timeout_s: float,
+        may_defer: Callable[[], bool],
+        current_change: Callable[[], tuple[int | None, tuple[int, ...]]],
+    ) -> None:
+        """`may_defer` returns False if the current thread's mutation must reach the masters before it returns.
+        `current_change` returns the file that it commits, if any, and the sessions that have made it."""
+        self._timeout_s, self._may_defer, self._current_change = timeout_s, may_defer, current_change
         self._ask: Ask
         self._change: Mutate
         self.is_enabled = False
@@ -89,21 +95,6 @@ class Router(Interceptor):
         if self.is_enabled and self.sender.queue:
             self.sender.flush(Deadline.after(self._timeout_s))
 
-    def sync(self, request_path: str = WHOLE_MOUNT) -> None:
-        """Flush, and report once that a change of a file, or any change, was rejected."""
-        self.flush()
-        self._report_rejection(request_path)
-
-    def _report_rejection(self, request_path: str) -> None:
-        if self._take_rejection(request_path) | self._take_rejection(NEXT_CALL):
-            raise errors.Fenced("the masters have rejected deferred changes; see mount_change_rejected in the log")
-
-    def _take_rejection(self, request_path: str) -> bool:
-        if not (self.is_enabled and self.sender.rejections):
-            return False
-        with self.sender.lock:
-            return self.sender.rejections.take(request_path)
-
     def is_rejected(self, version: int) -> bool:
         return self.is_enabled and version in self.sender.rejections.versions
 
@@ -130,8 +121,6 @@ class Router(Interceptor):
         if isinstance(message, m.LockFile | m.AcquireDelegation):
             self._flush_for(message, deadline)
             return self._change(build, reply, deadline)
-        if self.sender.rejections and not self._journal.pending:
-            self._check_name(message)
         if type(message) in WITHOUT_DATA and (answer := self.defer(message, deadline=deadline)) is not None:
             return expect(answer, reply)
         if self._journal.has_recorded(message):  # it was first sent before the queued changes
@@ -139,19 +128,18 @@ class Router(Interceptor):
             return self._change(build, reply, deadline)
         return self._send_direct(message, reply, deadline)
 
-    def _check_name(self, message: m.Mutation) -> None:
-        """Keep a program from building on rejected changes, above all by replacing or removing an intact file."""
-        if isinstance(message, m.Rename | m.Exchange | m.Link):
-            self._report_rejection(message.source)
-        elif isinstance(message, m.CreateFile | m.MakeDirectory | m.Delete | m.RemoveDirectory):
-            self._report_rejection(NEXT_CALL)
-            self._take_rejection(message.path)  # the name gets another entry, or none
+    def _require_informed(self) -> tuple[int, ...]:
+        """Stop a request whose caller does not know of a rejection yet. Return the sessions that make the change."""
+        inode, sessions = self._current_change()
+        if inode is None and self.sender.rejections.marks:  # otherwise a commit, whose data must not be given up
+            self.sender.rejections.require_unmarked(sessions)
+        return sessions
 
     def _send_direct(self, message: m.Mutation, reply: type[T], deadline: Deadline) -> T:
         if self._displaces_subtree(message):
             self.sender.give_back(deadline)
         with self._exclusively(deadline):
-            self._check_name(message)
+            self._require_informed()
             delegate, time_us = self.sender.delegate, 0
             under = b"" if delegate is None or not delegate.view.roots else delegate.note.id
             try:
@@ -217,6 +205,7 @@ class Router(Interceptor):
         view, queue, number = delegate.view, self.sender.queue, delegate.next_number()
         if self.sender.failure is not None:
             raise Undecided
+        sessions = self._require_informed()
         is_full = len(queue) >= QUEUED_CHANGES_MAX or queue.size >= self._queued_size_max
         if is_full or not number or len(view) >= VIEW_ENTRIES_MAX:
             raise _Full
@@ -224,7 +213,7 @@ class Router(Interceptor):
         planned = plan(Context(view, self._credentials, replication, time_us, number, len(data)), message)
         if not delegate.spend(planned.change, len(data)):
             raise _Full
-        self.sender.add(Queued(planned.change, data, planned.entries), message, planned.reply)
+        self.sender.add(Queued(planned.change, data, planned.entries, sessions), message, planned.reply)
         for path, status in planned.updates:
             view.put(path, status, is_new=True)
         return planned.reply

@@ -22,11 +22,11 @@ from dfs.client.write.upload import NO_CALL
 from dfs.clock import Deadline, boot_s
 from dfs.ids import new_session_id
 from dfs.log import get_logger
-from dfs.mount.cache.nodes import Nodes
 from dfs.mount.handover.state import DELEGATE, HandoverState
 from dfs.mount.status import GONE
 from dfs.mount.write_back.delegate import Delegate, DelegateNote, lease_s
-from dfs.mount.write_back.queue import Queue, Queued, Rejections
+from dfs.mount.write_back.queue import Queue, Queued
+from dfs.mount.write_back.rejections import Rejections
 from dfs.net import messages as m
 from dfs.small_data import PACK_SIZE
 
@@ -46,16 +46,16 @@ class Sender:
         self,
         core: Core,
         handover: HandoverState,
-        nodes: Nodes,
+        rejections: Rejections,
         chunk_size: int,
         invalidate: Callable[[Sequence[tuple[int, str, int]]], None],
     ) -> None:
         """`invalidate` drops the cached entries whose changes may have had another result than was computed."""
-        self._core, self._handover, self._nodes, self._invalidate = core, handover, nodes, invalidate
+        self._core, self._handover, self._invalidate = core, handover, invalidate
         self.pack_size = min(chunk_size, PACK_SIZE)
         self.lock = threading.RLock()
         self.changed = threading.Condition(self.lock)
-        self.queue, self.rejections = Queue(handover), Rejections(handover)
+        self.queue, self.rejections = Queue(handover), rejections
         self.delegate: Delegate | None = None
         self.failure: errors.DfsError | None = None  # of the last attempt
         self._attempts = self._failed_attempt = 0
@@ -210,7 +210,7 @@ class Sender:
             self._invalidate([entry for queued in done for entry in queued.entries])
         with self.lock:
             if rejected:
-                self.rejections.add(rejected, self._nodes)
+                self.rejections.add(rejected)
             self.queue.remove(len(done))
             delegate.allow(reply.allowance, self.queue.changes)
             self.failure = None

@@ -361,6 +361,50 @@ def test_a_late_change_does_not_enter_another_directory_of_the_same_name(here, o
     assert not list(other.list("/d"))
 
 
+def reject_after(here, other, change):
+    here.put("conflict", b"mine")
+    change()
+    here.cut_off()
+    other.put(b"theirs", "/conflict")
+    here.reconnect()
+    here.client.write_back.flush()
+
+
+def in_another_session(here, monkeypatch, body, node=k.ROOT):
+    with monkeypatch.context() as patch:
+        patch.setattr("dfs.mount.handlers.rejections.session_of", lambda _: 12345)
+        return errno_of(here, body, node)
+
+
+def test_a_file_whose_rename_was_rejected_is_not_overwritten_unawares(here, other):
+    other.put(b"the only copy", "/doc")
+    reject_after(here, other, lambda: here.ask(k.Rename("doc", k.ROOT, "doc.bak", 0)))
+    assert errno_of(here, k.MakeDirectory("takes the report of the session", 0o755, 0)) == errno.EIO
+    assert errno_of(here, k.Open(os.O_WRONLY | os.O_TRUNC), here.node("doc")) == errno.EIO
+
+
+def test_neither_the_daemon_nor_another_session_takes_the_report(here, other, monkeypatch):
+    other.put(b"data", "/source")
+    reject_after(here, other, lambda: here.write(here.open("log"), b"dirty"))
+    (content,) = here.filesystem._contents.values()
+    assert not content.commit_quietly()
+    assert in_another_session(here, monkeypatch, k.FsyncDirectory(0)) == errno.EIO
+    assert errno_of(here, k.Unlink("source")) == errno.EIO
+    assert [*contents(other)] == ["conflict", "source"]
+
+
+def test_the_fsync_of_the_directory_reports_a_rejection_also_after_a_crash(here, other):
+    other.make_directory("/d")
+    directory = here.node("d")
+    reject_after(here, other, lambda: here.put("f", b"", directory=directory))
+    assert errno_of(here, k.FsyncDirectory(0)) == errno_of(here, k.FsyncDirectory(0), directory) == errno.EIO
+    second = here.successor()
+    with pytest.raises(errors.Fenced):
+        second.ask(k.FsyncDirectory(0), directory, again=here.unique)
+    second.ask(k.FsyncDirectory(0), directory)
+    second.end()
+
+
 @both_credentials
 def test_without_a_trash_rejected_data_stays_beside_its_file(cluster, here, other):
     cluster.run(cluster.masters[0].leadership.propose_or_raise(SetOptions(0, 3)))
@@ -431,7 +475,9 @@ def test_the_masters_store_exactly_what_the_mount_has_computed(cluster, admin, m
         for _ in range(rng.randrange(8)):
             with contextlib.suppress(errors.DfsError, OSError):
                 change_randomly(here, rng)
-        here.client.write_back.sync()
+        here.client.write_back.flush()
+        assert not here.sender.rejections.versions
+        assert not here.sender.rejections.marks
         known = {} if here.sender.delegate is None else dict(here.sender.delegate.view._statuses)
         for path, status in known.items():
             found = None

@@ -1,0 +1,76 @@
+"""Reports rejected deferred changes with EIO: before a request that could build on them, and after one that syncs."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable, Iterator, Mapping
+from functools import partial
+
+from dfs.errors import Fenced
+from dfs.mount.cache.nodes import Nodes
+from dfs.mount.device import STORED
+from dfs.mount.fuse import protocol as k
+from dfs.mount.handlers.names import Handler
+from dfs.mount.handover.calls import CallJournal
+from dfs.mount.remote.fencing import session_of
+from dfs.mount.write_back.rejections import INODE, SESSION, WHOLE_MOUNT, Rejections, Subject
+from dfs.net.parts import Kind
+
+_Answer = tuple[bytes | bytearray | memoryview, ...] | None
+
+
+class RejectionReports:
+    """Thread-safe."""
+
+    def __init__(self, rejections: Rejections, nodes: Nodes, calls: CallJournal) -> None:
+        self._rejections, self._nodes, self._calls = rejections, nodes, calls
+
+    def around(
+        self, handlers: Mapping[type[k.Body], Handler], mutating: Iterable[type[k.Body]]
+    ) -> dict[type[k.Body], Handler]:
+        """Return the handlers that replace some of `handlers`."""
+        wrapped: dict[type[k.Body], Handler] = {}
+        for body in (*mutating, k.Open):
+            wrapped[body] = partial(self._change, handlers[body])
+        for body in (k.Fsync, k.FsyncDirectory, k.Write, k.GetXattr):
+            wrapped[body] = partial(self._sync, handlers[body])
+        return wrapped
+
+    def _change(self, handler: Handler, header: k.Header, body: k.Body) -> _Answer:
+        if (self._rejections.marks or header.unique & k.RESENT) and not self._calls.pending:  # else it was executed
+            self._report(header, body)
+        try:
+            return handler(header, body)
+        except Fenced:  # the rejection may have arrived meanwhile
+            self._report(header, body)
+            raise
+
+    def _sync(self, handler: Handler, header: k.Header, body: k.Body) -> _Answer:
+        answer = handler(header, body)
+        if self._rejections.marks or header.unique & k.RESENT:
+            self._report(header, body)
+        return answer
+
+    def _report(self, header: k.Header, body: k.Body) -> None:
+        self._rejections.report(header.unique, list(self._subjects(header, body)))
+
+    def _subjects(self, header: k.Header, body: k.Body) -> Iterator[Subject]:
+        node = self._nodes.get(header.node)
+        match body:
+            case k.Open() if not body.flags & (os.O_ACCMODE | os.O_TRUNC):
+                return
+            case k.Write() if not body.flags & os.O_DSYNC:
+                return
+            case k.GetXattr() if body.name != STORED:
+                return
+            case k.FsyncDirectory() | k.GetXattr():
+                yield WHOLE_MOUNT
+            case k.Rename():
+                node = node and node.children.get(body[0])
+            case k.Link():
+                node = self._nodes.get(body[0])
+            case _ if node is not None and node.kind is Kind.DIRECTORY:  # its mark is for its fsync or rename
+                node = None
+        yield SESSION, session_of(header.pid)
+        if node is not None:
+            yield INODE, node.inode

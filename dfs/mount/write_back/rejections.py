@@ -1,0 +1,80 @@
+"""The rejected changes of which programs have not been told yet. They are in the handover state.
+
+A rejection leaves a mark on each subject that it concerns. A FUSE request fails if one of its subjects has a mark, and
+removes that mark (dfs.mount.handlers.rejections). The daemon's own work never removes one.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Iterable, Sequence
+from typing import Final, TypeAlias
+
+import msgspec
+
+from dfs.errors import Fenced
+from dfs.mount.cache.nodes import Nodes
+from dfs.mount.fuse.protocol import RESENT
+from dfs.mount.handover.state import REJECTIONS, HandoverState
+from dfs.mount.write_back.queue import Queued
+
+REMEMBERED_MAX: Final = 20_000  # marks, and versions; the oldest are forgotten
+FAILED_REQUESTS_MAX: Final = 64  # as many as can be unanswered when a daemon dies
+
+Subject: TypeAlias = tuple[str, int]
+SESSION: Final = "session"  # of a process that made a rejected change
+INODE: Final = "inode"  # of a changed entry, or of a directory above it
+WHOLE_MOUNT: Final[Subject] = ("mount", 0)
+
+
+class _Note(msgspec.Struct, array_like=True):
+    marks: tuple[Subject, ...] = ()
+    versions: tuple[int, ...] = ()
+    failed_requests: tuple[int, ...] = ()
+
+
+class Rejections:
+    """Thread-safe."""
+
+    def __init__(self, handover: HandoverState, nodes: Nodes) -> None:
+        self._handover, self._nodes, self._lock = handover, nodes, threading.Lock()
+        record = next(handover.latest(REJECTIONS), None)
+        note = _Note() if record is None else msgspec.msgpack.decode(record.body, type=_Note)
+        self._slot = None if record is None else record.slot
+        self.marks = dict.fromkeys(note.marks)
+        self.versions = dict.fromkeys(note.versions)  # which programs have seen, and which do not exist
+        self._failed_requests = note.failed_requests
+
+    def add(self, rejected: Sequence[Queued]) -> None:
+        inodes = {inode for queued in rejected for entry in queued.entries for inode in (entry[0], entry[2])}
+        inodes |= {one.inode for node in map(self._nodes.by_number, inodes) if node for one in node.lineage()}
+        sessions = {session for queued in rejected for session in queued.sessions}
+        marks = *((INODE, inode) for inode in inodes), *((SESSION, session) for session in sessions), WHOLE_MOUNT
+        versions = (queued.change.number for queued in rejected if queued.change.number)
+        with self._lock:
+            self.marks = dict.fromkeys([*self.marks, *marks][-REMEMBERED_MAX:])
+            self.versions = dict.fromkeys([*self.versions, *versions][-REMEMBERED_MAX:])
+            self._save()
+
+    def require_unmarked(self, sessions: Iterable[int]) -> None:
+        """Raise `Fenced` if one of these sessions has a mark, and leave it."""
+        if any((SESSION, session) in self.marks for session in sessions):
+            raise _error()
+
+    def report(self, request: int, subjects: Iterable[Subject]) -> None:
+        """Remove the marks of a request's subjects, and raise `Fenced` if it had any, also when it is resent."""
+        with self._lock:
+            if marked := self.marks.keys() & subjects:
+                self.marks = {subject: None for subject in self.marks if subject not in marked}
+                self._failed_requests = (*self._failed_requests, request | RESENT)[-FAILED_REQUESTS_MAX:]
+                self._save()
+            if marked or request in self._failed_requests:
+                raise _error()
+
+    def _save(self) -> None:
+        note = _Note(tuple(self.marks), tuple(self.versions), self._failed_requests)
+        self._slot = self._handover.replace(self._slot, REJECTIONS, 0, note)
+
+
+def _error() -> Fenced:
+    return Fenced("the masters have rejected deferred changes; see mount_change_rejected in the log of the mount")
