@@ -10,8 +10,10 @@ from tests.support.chaos import mounts
 from tests.support.swarm import seeds
 from tests.support.swarm.configuration import INTERFACES, MEMBERSHIP, ROTATION, S3_FEATURES, draw
 from tests.support.swarm.history import EVENT
+from tests.support.swarm.patches import EAGER_WRITE_BACK
 
-SEEDS = (4, 9, 126)
+WRITE_BACK_SEED = 9
+SEEDS = (4, WRITE_BACK_SEED, 126)
 
 pytestmark = pytest.mark.timeout(900)
 
@@ -26,6 +28,16 @@ def test_features_work_together(seed: int, tmp_path: Path) -> None:
     assert {kind.split()[0] for kind in result.done} >= set(configuration.interfaces)
     assert {f"{EVENT} {event}" for event in configuration.events} <= set(result.done)
     assert ("admin await expiry" in result.done) == ("expiry" in configuration.features)
+    if seed == WRITE_BACK_SEED and configuration.mounts:
+        assert all(result.write_back.values()), result.write_back
+
+
+def test_write_back_seed_defers_under_faults_and_revokes() -> None:
+    configuration = draw(WRITE_BACK_SEED, can_mount=True)
+    assert all("close=async" in mount.options for mount in configuration.mounts.values())
+    assert set(configuration.thresholds) >= set(EAGER_WRITE_BACK)
+    assert set(configuration.faults) >= {"pause-mount", "cut-mount"}
+    assert configuration.revocations
 
 
 def test_seeds_cover_recovery_membership_and_rotation() -> None:

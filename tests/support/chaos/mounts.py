@@ -125,6 +125,14 @@ class Mount:
                 if mark and os.fsencode(self.point) in Path(f"/proc/{pid}/cmdline").read_bytes():  # else a reused pid
                     mark.send(number)
 
+    @contextlib.contextmanager
+    def paused(self) -> Iterator[None]:
+        self.signal_daemon(signal.SIGSTOP)
+        try:
+            yield
+        finally:
+            self.signal_daemon(signal.SIGCONT)
+
     def crash(self) -> None:
         """Kill the daemon and wait for its successor."""
         count = len(self._daemon_pids())

@@ -41,9 +41,9 @@ def main() -> int:
             seed, begun_s = next(numbers), time.monotonic()
             configuration, keep = draw(seed, can_mount=can_mount), KEPT / f"swarm-{seed}"
             result = results[seed] = seeds.run(configuration, keep)
-            counts = (
-                f"{sum(result.done.values())} operations, {result.faults} faults, {time.monotonic() - begun_s:.0f} s"
-            )
+            totals = {"operations": sum(result.done.values()), "faults": result.faults, **result.write_back}
+            totals["s"] = round(time.monotonic() - begun_s)
+            counts = ", ".join(f"{count} {name}" for name, count in totals.items())
             text = seeds.describe_failure(configuration, result, keep) if result.failures else f"seed {seed} passed"
             print(f"{text} ({counts})\n", *(f"  known: {name}\n" for name in result.known), sep="", end="", flush=True)
             if time.monotonic() >= end_s:

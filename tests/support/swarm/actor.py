@@ -92,6 +92,7 @@ class Actor:
         self.trashed: set[str] = set()  # every path that it has ever tried to delete
         self.seen: list[str] = []  # paths of all actors, from listings
         self.interleave: Callable[[], None] = lambda: None  # performs another step in the middle of a listing
+        self.bursting: Mounted | None = None  # the only interface of the steps of a burst
         self._history, self._previous = history, dict[str, object]()
         self._sizes = self.rng.sample(SIZES, 3)
 
@@ -107,6 +108,8 @@ class Actor:
 
     def interface(self, call: str, rights: str) -> tuple[Any, str]:
         """Pick an interface and a style for a call. Now and then, the interface lacks the rights."""
+        if self.bursting is not None:
+            return self.bursting, self.bursting.styles(call)[0]
         able = [one for one in self.interfaces if one.styles(call)]
         if self.rng.random() > 0.05:
             able = [one for one in able if one.rights >= set(rights.split())]
@@ -172,12 +175,11 @@ class Actor:
         *,
         names: dict[str, File | None] | None = None,
         contents: Sequence[tuple[File, bytes]] = (),
-        is_committed: bool | None = None,
+        is_committed: bool = True,
         **fields: Any,
     ) -> Iterator[None]:
         """Record the block as an operation with these effects, and apply them to the model if it succeeds."""
         names, files = names or {}, [file for file, _ in contents]
-        is_committed = via.commits(style) if is_committed is None else is_committed
         fields["names"] = {path: file.id if file else ABSENT for path, file in names.items()}
         fields["contents"] = [(file.id, content) for file, content in contents]
         fields["commits"] = tuple(file.id for file in files if is_committed)

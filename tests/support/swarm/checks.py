@@ -21,7 +21,7 @@ from msgspec import structs
 from dfs.chaos.verdict import RunLog
 from dfs.net.messages import GetClusterStatusReply
 from tests.differential.mount_worker import digest
-from tests.support.swarm.configuration import COPIES, COUNTER, LOGS, LOSSES, TIMEOUT_S, Configuration
+from tests.support.swarm.configuration import COPIES, COUNTER, HELD, LOGS, LOSSES, ROOT, TIMEOUT_S, Configuration
 from tests.support.swarm.history import ABSENT, ANONYMOUS, EVENT, Error, Grant, Operation, is_log_record, shorten
 
 BYTES = "no acknowledged byte is wrong"
@@ -94,6 +94,12 @@ def space_violations(status: GetClusterStatusReply, *, keeps_strays: bool = Fals
 
 def crash_violations(name: str, log: str) -> list[Violation]:
     return [Violation(DAEMONS, f"{name}: {text}") for text in _TRACEBACK.findall(log)[:1]]
+
+
+def rejection_violations(name: str, log: str) -> list[Violation]:
+    """Check the log of a mount that answers recalls in time. Only the holders have unsent changes at a restore."""
+    lines = [line for line in log.splitlines() if "mount_change_rejected" in line and f"{ROOT}/{HELD}/" not in line]
+    return [Violation(BYTES, f"{name}: {line}") for line in lines[:1]]
 
 
 def is_mixture(content: bytes, versions: Sequence[bytes]) -> bool:
@@ -191,9 +197,7 @@ class _Checker:
     def _log_problems(self, read: Operation, appends: list[Operation]) -> Iterator[str]:
         fresh_s = read.begun_s if read.fresh_s is None else read.fresh_s
         begun = [one for one in appends if one.begun_s < read.ended_s]
-        # The mounts are synced before the final read, which must therefore have the records of `close=async` too.
-        is_synced = read.actor < 0 and not any(one.error and one.name == "fsync directory" for one in self._operations)
-        required = [one for one in begun if not one.error and (one.is_committed or is_synced) and one.ended_s < fresh_s]
+        required = [one for one in begun if not one.error and one.is_committed and one.ended_s < fresh_s]
         lines = Counter(read.content.splitlines(keepends=True))
         for one in required:
             if one.record not in lines:
@@ -297,9 +301,18 @@ class _Checker:
                 return (
                     one.ended_s - one.begun_s >= TIMEOUT_S
                     or self._is_during_outage(one)
+                    or self._reports_lost_changes(one)
                     or (one.via in ("s3", ANONYMOUS) and one.name == "read" and self._is_changing(one))
                 )
         return False
+
+    def _reports_lost_changes(self, one: Operation) -> bool:
+        """A restore rejects what the holders have left unsent. The next `fsync` of a directory reports that."""
+        if (one.name, one.message) != ("fsync directory", "EIO"):
+            return False
+        earlier = [other for other in self._operations if other.ended_s < one.begun_s]
+        last = [other for other in earlier if other.kind == one.kind or (other.via == EVENT and other.name in LOSSES)]
+        return bool(last) and last[-1].via == EVENT and "close=async" in self._configuration.mounts[one.via].options
 
     def _is_changing(self, read: Operation) -> bool:
         """Return whether the name or the file may have changed during a read. A mount must keep an open file usable."""

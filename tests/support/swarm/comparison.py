@@ -23,7 +23,7 @@ def writable_mounts(actor: Actor) -> list[Mounted]:
 
 
 def sync_mounts(actor: Actor) -> None:
-    """Commit the records of `close=async`."""
+    """Make all deferred changes durable. This fails if one was rejected."""
     for mount in writable_mounts(actor):
         with contextlib.suppress(Skip), actor.record("fsync directory", mount, "", ""):
             mount.sync(".")

@@ -10,12 +10,13 @@ from collections.abc import Iterable, Iterator
 
 import msgspec
 
-from tests.support.swarm.patches import THRESHOLDS
+from tests.support.swarm.patches import EAGER_WRITE_BACK, THRESHOLDS
 
 ROOT = "/swarm"  # the directory of the keys, the mounts and the buckets
 SHARED = "shared"  # has the logs and the counter
 CROWD = "crowd"  # a long directory that all actors change and list
 HELD = "held"  # has a directory for each holder (holders.py)
+BURSTS = "bursts"  # has a directory for each burst of changes
 LOGS = (f"{SHARED}/log0", f"{SHARED}/log1")
 COUNTER = f"{SHARED}/counter"
 EXPIRING, TAGGED = "tmp-", "tagged-"  # the prefixes of the keys in a home that expire: always, or with a tag
@@ -41,7 +42,10 @@ MOUNT_OPTIONS = {
 NODE_FAULTS = tuple(
     f"{action}-{target}" for action in ("kill", "pause", "restart") for target in ("leader", "follower", "server")
 )
-MOUNT_FAULTS = ("kill-mount", "pause-mount", "restart-mount")
+MOUNT_FAULTS = ("kill-mount", "pause-mount", "restart-mount", "cut-mount")
+SILENCES = ("pause", "cut", "kill")  # of a mount, beyond the recall timeout; it does not return from an "abort"
+CONFLICTS = ("put", "delete", "chmod")  # what another client does meanwhile to a file with unsent changes
+HARMLESS = ("read", "unrelated")
 COPIES = ("backup", "export", "disk-snapshot")
 LOSSES = ("restore", "import-export", "roll-back")  # each returns the masters to the copy
 RECOVERIES = (*zip(COPIES, LOSSES, strict=True), ("export", "import-export", "import-export"))
@@ -74,10 +78,11 @@ class Configuration(msgspec.Struct, frozen=True, kw_only=True):
     mounts: dict[str, MountSetup] = {}
     actors: tuple[Credential, ...] = ()  # for the library, the command line, S3 and the dashboard
     features: tuple[str, ...] = ()
-    thresholds: dict[str, float] = {}
+    thresholds: dict[str, int | float] = {}
     delays: tuple[float, float] = (0.0, 0.0)  # the share of late replies, and their longest delay in seconds
     faults: tuple[str, ...] = ()
-    events: tuple[str, ...] = ()  # in order, after the faults
+    revocations: tuple[tuple[str, str], ...] = ()  # after the faults: a silence, and what another client does in it
+    events: tuple[str, ...] = ()  # in order, after the revocations
     masters: int = 1
     chunk_size: int = 128 * 1024
     settings: dict[str, str] = {}
@@ -105,6 +110,7 @@ class Configuration(msgspec.Struct, frozen=True, kw_only=True):
         yield f"features: {', '.join(self.features) or 'none'}; quota {self.quota_size}; crowd {self.crowd_size}"
         yield "thresholds: " + ", ".join(f"{key.split()[-1]}={value}" for key, value in self.thresholds.items())
         yield f"faults: {', '.join(self.faults) or 'none'}"
+        yield f"revocations: {', '.join(map(' and '.join, self.revocations)) or 'none'}"
         yield f"events: {', '.join(self.events) or 'none'}"
         yield f"delays: {self.delays[0]:.0%} of replies up to {self.delays[1]} s late"
         settings = {"masters": self.masters, "chunk_size": self.chunk_size} | self.settings
@@ -146,6 +152,7 @@ def draw(seed: int, *, can_mount: bool) -> Configuration:
     possible = [name for name in possible if name != "expiry" or "reset-time" not in events]  # which changes all ages
     features = subset(possible, rng("features").choice((0.3, 0.6, 0.9)))
     shrunk = subset(map(" ".join, THRESHOLDS), rng("thresholds").choice((0, 0.2, 0.5, 1)))
+    shrunk += EAGER_WRITE_BACK if rng("eager write-back").random() < 0.7 else ()
     masters = rng("masters").choice((1, 3))
     faults = subset((*NODE_FAULTS, *(MOUNT_FAULTS if mounts else ())), rng("faults").choice((0, 0.2, 0.5)))
     settings = {
@@ -170,6 +177,7 @@ def draw(seed: int, *, can_mount: bool) -> Configuration:
         thresholds={key: rng(f"{key} value").choice(THRESHOLDS[tuple(key.rsplit(" ", 1))]) for key in shrunk},
         delays=rng("delays").choice(((0.0, 0.0), (0.0, 0.0), (0.3, 0.01), (0.1, 0.1), (0.05, 0.4))),
         faults=tuple(fault for fault in faults if masters > 1 or not fault.endswith("follower")),
+        revocations=_revocations(rng("revocations")) if can_mount else (),
         events=events,
         masters=masters,
         chunk_size=rng("chunk size").choice((128 * 1024, 128 * 1024, 1024 * 1024)),
@@ -178,6 +186,14 @@ def draw(seed: int, *, can_mount: bool) -> Configuration:
         uses_flock=not mounts or rng("flock").random() < 0.5,
         crowd_size=rng("crowd").choice((10, 300, 300)),
     )
+
+
+def _revocations(rng: random.Random) -> tuple[tuple[str, str], ...]:
+    if rng.random() < 0.5:
+        return ()
+    intrusions = [*rng.sample(CONFLICTS, 2), rng.choice(HARMLESS)]
+    rng.shuffle(intrusions)
+    return *zip(rng.sample(SILENCES, len(SILENCES)), intrusions, strict=True), ("abort", "put")
 
 
 def _events(rng: random.Random) -> tuple[str, ...]:

@@ -86,10 +86,6 @@ class Interface:
     def styles(self, call: str) -> tuple[str, ...]:
         return self.STYLES.get(call) or (self.styles("copy") if call == "copy from snapshot" else ())
 
-    def commits(self, style: str) -> bool:
-        """Return whether data is visible to all clients when a write in this style returns."""
-        return True
-
 
 def paused(names: Iterator[str], pause: Callable[[], None]) -> list[str]:
     found = []
@@ -436,14 +432,12 @@ class Mounted(Interface):
         super().__init__(name, ("read", "list") if "ro" in setup.options else setup.credential.rights)
         self.point, self._options = point, setup.options
         self.has_close_to_open = "nocto" not in setup.options
+        self.writes_back = "close=async" in setup.options and "write" in self.rights
 
     def styles(self, call: str) -> tuple[str, ...]:
         if call in ("descriptor", "lock") and self.rights == {"read", "list", "append"}:
             return ()  # these steps expect the open to fail without the write right
         return () if call == "lock" and "locks=local" in self._options else super().styles(call)
-
-    def commits(self, style: str) -> bool:
-        return style == "fsync" or "close=async" not in self._options
 
     @contextlib.contextmanager
     def opened(self, path: str, flags: int, style: str = "") -> Iterator[int]:

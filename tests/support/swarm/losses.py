@@ -112,7 +112,7 @@ class Losses:
         """Write through a descriptor from before the restore. That must fail if it has shown lost content."""
         content = self._actor.data()
         contents = [(restored, content + restored.content[len(content) :])]
-        with self._actor.change("old pwrite", descriptor.mount, "", "", "", contents=contents, is_committed=True):
+        with self._actor.change("old pwrite", descriptor.mount, "", "", "", contents=contents):
             try:
                 write_all(descriptor.fd, content, 0)
                 os.fsync(descriptor.fd)

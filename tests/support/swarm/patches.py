@@ -21,6 +21,8 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
+from tests.support.swarm import probes
+
 CLIENTS = "dfs.client dfs.mount"
 # The small values of each constant, by its packages and name.
 THRESHOLDS: dict[tuple[str, str], tuple[float, ...]] = {
@@ -47,7 +49,6 @@ THRESHOLDS: dict[tuple[str, str], tuple[float, ...]] = {
     (CLIENTS, "CHANGED_MAX"): (4,),
     (CLIENTS, "ABSENT_MAX"): (2,),
     (CLIENTS, "LISTED_MAX"): (10,),
-    (CLIENTS, "BATCH_FILES_MAX"): (2,),
     ("dfs.small_data", "MOUNT_PACKED_SIZE_MAX"): (2000,),
     (CLIENTS, "GAP_SIZE_MAX"): (4096,),
     (CLIENTS, "DENSE_COUNT_MIN"): (2,),
@@ -59,10 +60,29 @@ THRESHOLDS: dict[tuple[str, str], tuple[float, ...]] = {
     (CLIENTS, "WASTE_MAX"): (8192,),
     (CLIENTS, "CHECK_FIRST_SIZE"): (1000,),
     (CLIENTS, "RANGE_SIZE_MAX"): (4096,),
+    ("dfs.mount", "ACQUIRE_AFTER_CHANGES"): (0, 1),
+    ("dfs.mount", "REFUSED_PAUSE_S"): (0.0, 0.05),
+    ("dfs.mount", "WRITE_BACK_AFTER_S"): (0.002, 0.5, 0.5),  # the long one leaves the changes to a recall
+    ("dfs.mount", "RETURN_AFTER_S"): (0.05, 3.0),
+    ("dfs.mount", "QUEUED_CHANGES_MAX"): (2, 8),
+    ("dfs.mount", "VIEW_ENTRIES_MAX"): (4, 20),
+    ("dfs.net", "WRITE_BACK_CHANGES_MAX"): (2, 8),
+    ("dfs.net", "DELEGATED_DIRECTORIES_MAX"): (1, 2),
+    ("dfs.master", "CONTESTED_S"): (0.1, 0.3),
+    ("dfs.master.state", "NUMBERS_MIN"): (2, 8),
+    ("dfs.master.state", "ALLOWED_NAMES_MAX"): (1, 5),
+    ("dfs.master.state", "ALLOWED_SIZE_MAX"): (10_000, 100_000),
     ("dfs.s3", "SMALL_SIZE"): (1000,),
     ("dfs.s3", "REOPEN_SIZE"): (1000,),
     ("dfs.s3", "PIECE_SIZE"): (64 * 1024,),
 }
+# Only with all of these does a mount defer many changes in a directory that other clients keep entering.
+EAGER_WRITE_BACK = (
+    "dfs.mount ACQUIRE_AFTER_CHANGES",
+    "dfs.mount REFUSED_PAUSE_S",
+    "dfs.mount WRITE_BACK_AFTER_S",
+    "dfs.master CONTESTED_S",
+)
 RESERVE_AGE_S = 5.0  # for which a client uses the chunks that it has preallocated
 DAY_S = 1.0  # for lifecycle rules
 EXPIRY_PAUSE_S = 0.4  # between listing objects and deleting them
@@ -80,6 +100,7 @@ SHORT_DAYS = (
     ("dfs.s3", "LIFECYCLE_INTERVAL_S", "constant", DAY_S / 4),
     ("dfs.s3", "expired_entries", "pause after", EXPIRY_PAUSE_S),
 )
+MOUNT_PROBES = (("dfs.mount.write_back", "Queue", "observe queue", None), ("dfs.net", "Channel", "allow cuts", None))
 LEASE_INTERVAL_S = 1.0  # between two steps of the masters' lease clock
 FAST_FORWARD_MS = 7 * 24 * 3600 * 1000  # per step; the open files of a killed mount are retained long after its lease
 CLOCKS_AHEAD = "clocks-ahead"  # while a run's directory has this file, all clocks are `CLOCK_JUMP_MS` ahead
@@ -130,11 +151,17 @@ def environment(
     wanted += [("dfs.clock", "SystemClock", "jump", str(directory / CLOCKS_AHEAD))] if has_clock_jump else []
     wanted += [("dfs.net", "Channel", "delay", delays)] if delays[0] else []
     wanted += SHORT_DAYS if has_short_days else []
-    patches = [(module, name, *rest) for packages, name, *rest in wanted for module in modules_defining(packages, name)]
-    write_sitecustomize(directory, patches)
+    wanted += [*MOUNT_PROBES, ("dfs.master", "Recalls", "observe recalls", str(directory))]
     environ = {name: value for name, value in os.environ.items() if not name.startswith("DFS_")}
     environ.pop("PYTHONDONTWRITEBYTECODE", None)  # each process would compile dfs again
-    return environ | {"PYTHONPATH": str(directory), "DFS_SETTINGS": str(directory / "metadata.json")}
+    return environ | {"PYTHONPATH": python_path(directory, wanted), "DFS_SETTINGS": str(directory / "metadata.json")}
+
+
+def python_path(directory: Path, wanted: list[tuple[str, str, str, Any]]) -> str:
+    """Return a `PYTHONPATH` that applies patches, each given as its packages, name, kind and argument."""
+    patches = [(module, name, *rest) for packages, name, *rest in wanted for module in modules_defining(packages, name)]
+    write_sitecustomize(directory, patches)
+    return os.pathsep.join((str(directory), str(Path(__file__).parents[3])))
 
 
 def write_sitecustomize(directory: Path, patches: list[tuple[str, str, str, Any]]) -> None:
@@ -236,4 +263,7 @@ _PATCHES: dict[str, Callable[..., None]] = {
     "fast forward": _fast_forward,
     "jump": _jump,
     "delay": _delay_replies,
+    "observe queue": probes.observe_queue,
+    "observe recalls": probes.observe_recalls,
+    "allow cuts": probes.allow_cuts,
 }

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -10,11 +11,14 @@ import msgspec
 
 from dfs.chaos.verdict import RunLog
 from tests.support.swarm.checks import Violation
+from tests.support.swarm.configuration import MOUNTS
 from tests.support.swarm.history import EVENT, Operation
 from tests.support.swarm.known_failures import known_as
+from tests.support.swarm.probes import RECALLS, MountProbe, count_of
 
 CONFIGURATION, RESULT, OPERATIONS = "configuration.json", "result.json", "operations.txt"  # in a run's directory
 FAST_FORWARD = "fast-forward"
+LOG_FILES = ("*.log", "cluster/run/*.log")
 VIOLATIONS_SHOWN = 5  # one bug usually causes many
 OPERATIONS_SHOWN = 15  # per violation
 
@@ -26,6 +30,7 @@ class Result(msgspec.Struct, frozen=True):
     known: dict[str, int] = {}
     done: dict[str, int] = {}
     faults: int = 0
+    write_back: dict[str, int] = {}  # see `_write_back_counts`
 
 
 def summarize(
@@ -44,7 +49,20 @@ def summarize(
     failures = ["\n".join(_explain(one, operations, run_log)) for one in new[:VIOLATIONS_SHOWN]]
     failures += [f"and {len(new) - VIOLATIONS_SHOWN} more"] if len(new) > VIOLATIONS_SHOWN else []
     done = Counter(f"{one.via} {one.name}" for one in operations if not one.error)
-    return Result(failures, Counter(name for _, name in known if name), done, len(run_log.moments))
+    return Result(
+        failures, Counter(name for _, name in known if name), done, len(run_log.moments), _write_back_counts(directory)
+    )
+
+
+def _write_back_counts(directory: Path) -> dict[str, int]:
+    """The changes written back are those of the actors' mounts."""
+    logs = b"".join(path.read_bytes() for pattern in LOG_FILES for path in directory.glob(pattern))
+    return {
+        "changes written back": sum(count_of(MountProbe(directory / name).sent) for name in MOUNTS),
+        "recalls": count_of(directory / RECALLS),
+        "revocations": len(re.findall(rb"delegations_revoked .*directories=", logs)),
+        "changes rejected": logs.count(b"mount_change_rejected"),
+    }
 
 
 def _paths(operation: Operation) -> set[str]:

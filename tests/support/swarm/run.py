@@ -40,12 +40,13 @@ from tests.support.chaos.mounts import Mount
 from tests.support.chaos.run import UnrestrictedRun
 from tests.support.frontends.s3 import running_gateway
 from tests.support.frontends.web import running_dashboard
-from tests.support.swarm import checks, expiry, history
+from tests.support.swarm import checks, expiry, history, revocations
 from tests.support.swarm import configuration as c
 from tests.support.swarm.checks import DAEMONS, Violation
 from tests.support.swarm.events import Events
 from tests.support.swarm.history import Operation
 from tests.support.swarm.interfaces import S3, s3_credentials
+from tests.support.swarm.probes import MountProbe
 from tests.support.swarm.report import CONFIGURATION, FAST_FORWARD, RESULT, summarize
 from tests.support.swarm.steps import COUNTER_FORMAT, access_list
 from tests.support.swarm.worker import Setup, chosen_credentials, key_file
@@ -67,6 +68,7 @@ CHAOS_ROOT = "/chaos"
 LOAD = Load(think_s=0.5, copy_s=2.0)
 LASTS_S, PAUSE_S = (0.3, 2.0), (0.3, 2.0)  # of a fault, and of the pause after it
 WAIT_S = 180.0  # for the cluster to start, and for space to return
+UNSENT_WAIT_S = 1.5  # for a moment at which a fault of a mount finds unsent changes
 QUOTA_WAIT_S = 15.0  # a lock whose commit exceeds the quota stays held, so the actors may not end by themselves
 WORKER_WAIT_S = 600.0  # after that, its pending operations count as hung
 
@@ -89,6 +91,7 @@ def run_seed(configuration: c.Configuration, directory: Path) -> tuple[list[Oper
             mounts, setup = _start_interfaces(clients, cluster, configuration, directory)
             with _worker(setup) as worker:
                 run_log, violations = _inject_faults(cluster, configuration, mounts, directory)
+                revocations.perform(cluster, admin, configuration, directory)
                 events.perform()
                 _finish(worker, QUOTA_WAIT_S)
                 violations += _lift_quota(admin, configuration)
@@ -101,7 +104,9 @@ def run_seed(configuration: c.Configuration, directory: Path) -> tuple[list[Oper
         violations += _check_space(admin, configuration, directory)
         violations += [Violation(DAEMONS, f"{name} has exited") for name in cluster.local.died()]
     for log in [*directory.glob("*.log"), *cluster.config.run_dir.glob("*.log")]:
-        violations += checks.crash_violations(log.name, log.read_text(encoding="utf-8", errors="replace"))
+        text = log.read_text(encoding="utf-8", errors="replace")
+        violations += checks.crash_violations(log.name, text)
+        violations += checks.rejection_violations(log.name, text) if log.stem in c.MOUNTS else []
     operations = history.load(directory)
     return operations, checks.check_history(operations, configuration, run_log) + violations, run_log
 
@@ -111,7 +116,7 @@ def run_seed(configuration: c.Configuration, directory: Path) -> tuple[list[Oper
 
 def _populate(admin: DfsClient, configuration: c.Configuration, directory: Path) -> None:
     """Create the directories, keys and initial files, and record the files as the first operation."""
-    for name in (c.SHARED, c.CROWD, c.HELD):
+    for name in (c.SHARED, c.CROWD, c.HELD, c.BURSTS):
         admin.make_directory(f"{c.ROOT}/{name}", parents=True)
     shared = NewAttributes(mode=0o775 | stat.S_ISGID, gid=c.GROUP, xattrs=((acl.DEFAULT, access_list(1000, 6)),))
     for number in range(c.ACTORS):
@@ -144,7 +149,7 @@ def _start_interfaces(
     for name, setup in configuration.mounts.items():
         key = key_file(directory, name) if setup.credential.is_key else None
         options = ",".join((f"timeout={c.TIMEOUT_S:g}s", *setup.options))
-        mounts.append(Mount(cluster, directory / name, (), key, c.ROOT, options))
+        mounts.append(Mount(cluster, directory / name, MountProbe(directory / name).launcher, key, c.ROOT, options))
         stack.callback(mounts[-1].abort)
     if "s3" in configuration.interfaces:
         to_log = ("/bin/sh", "-c", 'exec "$@" 2>"$0"', str(directory / "s3.log"))
@@ -237,13 +242,17 @@ def _disturb_mounts(
 ) -> list[tuple[str, str, float, float]]:
     rng, done = random.Random(f"swarm {configuration.seed} mount faults"), []
     kinds = [name for name in configuration.faults if name in c.MOUNT_FAULTS]
-    kinds = [name for name in kinds if name == "pause-mount" or mounts[0].can_restart]
+    kinds = [name for name in kinds if name in ("pause-mount", "cut-mount") or mounts[0].can_restart]
     while kinds and not stop.wait(rng.uniform(0.5, 3.0)):
-        fault, mount, begun_s = rng.choice(kinds), rng.choice(mounts), time.monotonic()
-        if fault == "pause-mount":
-            mount.signal_daemon(signal.SIGSTOP)
-            stop.wait(rng.uniform(*LASTS_S))
-            mount.signal_daemon(signal.SIGCONT)
+        fault, mount = rng.choice(kinds), rng.choice(mounts)
+        probe = MountProbe(mount.point)
+        if "close=async" in configuration.mounts[mount.point.name].options:
+            with contextlib.suppress(DeadlineExceeded):
+                wait_until(probe.unsent.exists, UNSENT_WAIT_S, "the mount has unsent changes", interval_s=0.005)
+        begun_s = time.monotonic()
+        if fault in ("pause-mount", "cut-mount"):
+            with mount.paused() if fault == "pause-mount" else probe.cut_off():
+                stop.wait(rng.uniform(*LASTS_S))
         else:
             (mount.crash if fault == "kill-mount" else mount.restart)()
         done.append((fault, mount.point.name, begun_s, time.monotonic()))
@@ -269,7 +278,7 @@ def _check_space(admin: DfsClient, configuration: c.Configuration, directory: Pa
     (directory / FAST_FORWARD).touch()
     for snapshot in list(admin.snapshots.list()):
         admin.snapshots.remove(snapshot.directory, snapshot.name)
-    for path in filter(admin.exists, (c.ROOT, CHAOS_ROOT, LOST_TAILS_DIRECTORY)):
+    for path in filter(admin.exists, (c.ROOT, CHAOS_ROOT, revocations.ROOT, LOST_TAILS_DIRECTORY)):
         admin.delete(path, recursive=True, skip_trash=True)
     admin.empty_trash()
     with contextlib.suppress(DeadlineExceeded):

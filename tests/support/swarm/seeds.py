@@ -12,10 +12,10 @@ import msgspec
 
 from tests.support.swarm import patches
 from tests.support.swarm.configuration import Configuration
-from tests.support.swarm.report import CONFIGURATION, FAST_FORWARD, OPERATIONS, RESULT, Result
+from tests.support.swarm.report import CONFIGURATION, FAST_FORWARD, LOG_FILES, OPERATIONS, RESULT, Result
 
 OUTPUT = "output.txt"
-KEPT_FILES = (OPERATIONS, OUTPUT, "*.history", "*.log", "cluster/run/*.log")
+KEPT_FILES = (OPERATIONS, OUTPUT, "*.history", *LOG_FILES)
 
 
 def run(configuration: Configuration, keep: Path) -> Result:

@@ -5,14 +5,16 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import os
+import shutil
 import struct
 import time
 from collections.abc import Callable
 from typing import NamedTuple
 
 from dfs import acl
+from tests.support.swarm import sequences
 from tests.support.swarm.actor import Actor, Descriptor, File, Skip, expect
-from tests.support.swarm.configuration import ACTORS, COUNTER, CROWD, GROUP, LOGS, ROOT, home_of
+from tests.support.swarm.configuration import ACTORS, BURSTS, COUNTER, CROWD, GROUP, LOGS, ROOT, home_of
 from tests.support.swarm.console import Console
 from tests.support.swarm.history import Error, log_record
 from tests.support.swarm.interfaces import S3, Failure, Interface, Mounted, lock, read_all, write_all
@@ -135,7 +137,8 @@ def _put(actor: Actor, path: str) -> None:
         if isinstance(via, S3):
             expect(lambda: actor.admin.client.stat(f"{ROOT}/{path}").size, lambda: len(content), 0)
     sets_group = style == "sync" and os.geteuid() == 0
-    if not old and not sets_group and path.startswith(actor.home) and "acls" in actor.configuration.features:
+    inherits = not old and not sets_group and path.startswith(actor.home) and "acls" in actor.configuration.features
+    if inherits and not actor.bursting:  # the check would recall the delegation
         with actor.record("inherit group", via, style, path):
             expect(lambda: actor.admin.client.stat(f"{ROOT}/{path}").gid, lambda: GROUP, 0)
 
@@ -327,6 +330,72 @@ def restore_file(actor: Actor) -> None:
             via.client.snapshots.restore(f"{ROOT}/{home}", name, inner)
 
 
+# --- bursts of changes that a mount defers, after which another client enters
+
+
+def _write_back_mount(actor: Actor) -> Mounted:
+    return actor.pick([one for one in actor.interfaces if isinstance(one, Mounted) and one.writes_back])
+
+
+@step(3)
+def burst_in_home(actor: Actor) -> None:
+    mount, features = _write_back_mount(actor), ("", *actor.configuration.features)
+    actor.prepare(mount, *actor.paths)
+    actor.bursting = mount
+    for perform in actor.rng.choices((put, put, put, append, rename, delete, read_own), k=actor.rng.randint(4, 12)):
+        with contextlib.suppress(Skip):
+            perform(actor)
+    actor.bursting = None
+    entering = (read_own, read_archive, put, copy, rename, delete, take_or_remove_snapshot, restore_file)
+    if actor.rng.random() < 0.7:
+        with contextlib.suppress(Skip):
+            actor.pick([one for one in STEPS if one.perform in entering and one.feature in features]).perform(actor)
+    list_directory(actor, *actor.interface("list", "list"), actor.home)
+
+
+@step(1.5)
+def burst_in_new_directory(actor: Actor) -> None:
+    """No other actor uses the directory, so it is delegated whatever the thresholds are."""
+    mount, seed = _write_back_mount(actor), actor.rng.getrandbits(48)
+    path, changes = f"{BURSTS}/{seed}", sequences.generate(seed)[: actor.rng.randint(5, sequences.LENGTH)]
+    try:
+        with actor.record("burst", mount, "", path, detail=str(changes)):
+            sequences.perform(mount.point / path, changes)
+            if actor.rng.random() < 0.5:
+                _require_equal(sequences.mounted_tree(mount.point / path), changes[-1].tree)
+        _enter(actor, path, changes[-1])
+    finally:
+        with actor.record("remove tree", mount, "", path):
+            if (mount.point / path).exists():
+                shutil.rmtree(mount.point / path)
+    with actor.record("find removed tree", actor.admin, "", path):
+        _require_equal(actor.admin.client.exists(f"{ROOT}/{path}"), expected=False)
+
+
+def _enter(actor: Actor, path: str, last: sequences.Change) -> None:
+    """The first request must see the last change. Only a mount may lag, because it caches names."""
+    client, stored, name = actor.admin.client, f"{ROOT}/{path}", last.names[-1]
+    readers = [one for one in actor.interfaces if "read" in one.rights and not isinstance(one, Mounted)]
+    if "snapshots" in actor.configuration.features and actor.rng.random() < 0.3:
+        with actor.record("enter", actor.admin, "snapshot", path):
+            client.snapshots.create(stored, "burst")
+            try:
+                _require_equal(sequences.stored_tree(client, f"{stored}/.snapshot/burst"), last.tree)
+            finally:
+                client.snapshots.remove(stored, "burst")
+    elif readers and name in sequences.FILES and name in last.tree:
+        via, entry = actor.pick(readers), last.tree[name]
+        with actor.record("enter", via, style := actor.pick(via.styles("read")), path):
+            _require_equal(entry._replace(content=via.read(style, f"{path}/{name}")), entry)
+    with actor.record("enter", actor.admin, "", path):
+        _require_equal(sequences.stored_tree(client, stored), last.tree)
+
+
+def _require_equal(found: object, expected: object) -> None:
+    if found != expected:
+        raise Failure(Error.WRONG, f"expected {expected}, found {found}")
+
+
 # --- descriptors that stay open on a mount while other interfaces change their files
 
 
@@ -343,7 +412,7 @@ def open_descriptor(actor: Actor) -> None:
 
 def close_descriptor(actor: Actor, descriptor: Descriptor) -> None:
     file, mount = descriptor.file, descriptor.mount
-    commits = (file.id,) if file.dirty_on is mount and mount.commits("close") else ()
+    commits = (file.id,) if file.dirty_on is mount else ()
     if not commits and not actor.model.paths_of(file):  # no name through which to commit it later
         actor.commit(file)
     actor.model.descriptors.remove(descriptor)
@@ -391,7 +460,7 @@ def read_descriptor(actor: Actor) -> None:
 def append_record(actor: Actor) -> None:
     path, (via, style) = actor.pick(LOGS), actor.interface("append record", "append")
     record = log_record(next(actor.numbers), min(actor.size(), RECORD_SIZE_MAX))
-    with actor.record("append record", via, style, path, "append", record=record, is_committed=via.commits(style)):
+    with actor.record("append record", via, style, path, "append", record=record, is_committed=True):
         via.append(style, path, record)
 
 

@@ -1,0 +1,171 @@
+"""Silence a mount that has unsent changes until its delegations are revoked, and check what becomes of the changes.
+
+The mount is a separate one, because a rejection affects all of its programs. It sends a batch only when it must.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import multiprocessing
+import random
+import stat
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+from dfs.client import DfsClient
+from dfs.net.parts import NewAttributes
+from dfs.testing.cluster import ClusterUnderTest
+from tests.support.chaos.mounts import Mount
+from tests.support.swarm import configuration as c
+from tests.support.swarm import history, patches, sequences
+from tests.support.swarm.actor import expect
+from tests.support.swarm.history import Error, Operation
+from tests.support.swarm.interfaces import Failure
+from tests.support.swarm.probes import SHORT_RECALLS, MountProbe
+from tests.support.swarm.report import FAST_FORWARD
+from tests.support.swarm.sequences import Change, Entry, Tree
+
+NAME = "revoked"  # of the mount and its key
+ROOT = f"/{NAME}"
+WAIT_S = 180.0
+ATTEMPTS_MAX = 10  # to leave changes unsent; an actor that lists the trash recalls every delegation
+THRESHOLDS = {"dfs.mount WRITE_BACK_AFTER_S": WAIT_S, "dfs.mount RETURN_AFTER_S": WAIT_S}
+OTHER_CONTENT, OTHER_MODE = b"of another client", stat.S_IFREG | 0o755  # no sequence has these
+
+
+def perform(cluster: ClusterUnderTest, admin: DfsClient, configuration: c.Configuration, directory: Path) -> None:
+    """Record each of the configuration's revocations as an operation, up to the first that fails."""
+    if not configuration.revocations:
+        return
+    rng = random.Random(f"swarm {configuration.seed} revocation choices")
+    with (
+        multiprocessing.get_context("spawn").Pool(1) as pool,  # the harness itself never touches a mount
+        _mounted(cluster, admin, configuration, directory) as mount,
+        (directory / f"{NAME}.history").open("ab") as file,
+    ):
+        rounds = _Rounds(admin, mount, rng, lambda call, *given: pool.apply_async(call, given).get(WAIT_S))
+        for silence, intrusion in configuration.revocations:
+            style = f"{silence}, {intrusion}"
+            operation = Operation(name="revoke", via=history.EVENT, style=style, begun_s=time.monotonic())
+            try:
+                rounds.run(silence, intrusion, operation)
+            except (AssertionError, Failure) as error:
+                operation.error, operation.message = Error.WRONG, str(error)
+            operation.ended_s = time.monotonic()
+            file.write(history.encode(operation))
+            if operation.error:
+                return
+
+
+@contextlib.contextmanager
+def _mounted(
+    cluster: ClusterUnderTest, admin: DfsClient, configuration: c.Configuration, directory: Path
+) -> Iterator[Mount]:
+    admin.make_directory(ROOT)
+    point, site, key = directory / NAME, directory / f"{NAME}-site", None
+    if any(credential.is_key for credential in configuration.actors):
+        admin.keys.key_file(admin.keys.create(NAME, ROOT, c.ALL_RIGHTS)).write(key := directory / f"{NAME}.key")
+    site.mkdir()
+    shared = {name: value for name, value in configuration.thresholds.items() if "dfs.mount" not in name}
+    environ = patches.environment(site, shared | THRESHOLDS, configuration.delays, directory / FAST_FORWARD)
+    launcher = (*MountProbe(point).launcher, f"PYTHONPATH={environ['PYTHONPATH']}")
+    mount = Mount(cluster, point, launcher, key, ROOT, f"timeout={c.TIMEOUT_S:g}s,close=async")
+    try:
+        mount.wait_started(wait_s=WAIT_S)
+        yield mount
+    finally:
+        mount.abort()
+        (directory / SHORT_RECALLS).symlink_to(ROOT)  # for the delegations that it still had
+
+
+class _Rounds:
+    """`call` runs a function in the process that uses the mount."""
+
+    def __init__(self, admin: DfsClient, mount: Mount, rng: random.Random, call: Callable[..., Any]) -> None:
+        self._admin, self._mount, self._rng, self._call = admin, mount, rng, call
+        self._probe = MountProbe(mount.point)
+
+    def run(self, silence: str, intrusion: str, operation: Operation) -> None:
+        name, changes = self._defer()
+        path, trees = f"{ROOT}/{name}", [Tree(), *(change.tree for change in changes)]
+        with self._silenced(silence):
+            if not self._admin.exists(path):  # even its creation is unsent
+                found, intrusion = Tree(), "read"
+            else:
+                found = sequences.stored_tree(self._admin, path)
+            assert found in trees, f"{path} has {found}, which is not the result of a prefix of {changes}"
+            sent = trees.index(found)
+            theirs = self._intrude(intrusion, path, found, changes[sent:])
+        end = next((n for n in range(sent, len(changes)) if theirs.keys() & set(changes[n].names)), len(changes))
+        operation.detail = f"{path}: another client made {theirs}; late {changes[sent:end]}; rejected {changes[end:]}"
+        if silence == "abort":
+            return
+        errors = [self._sync(), self._sync()]
+        assert errors == ["EIO" if changes[end:] else "", ""], f"two calls of fsync had the errors {errors}"
+        expected = {name: entry for name, entry in (trees[end] | theirs).items() if entry is not None}
+        expect(lambda: sequences.stored_tree(self._admin, path), lambda: expected, 0)
+        expect(lambda: self._mounted_tree(name), lambda: expected)
+        self._check_trash(path, changes[end:])
+
+    def _defer(self) -> tuple[str, list[Change]]:
+        for _ in range(ATTEMPTS_MAX):
+            changes = sequences.generate(seed := self._rng.getrandbits(48))
+            self._call(sequences.perform, self._mount.point / str(seed), changes)
+            if self._probe.unsent.exists():
+                break
+        return str(seed), changes
+
+    @contextlib.contextmanager
+    def _silenced(self, silence: str) -> Iterator[None]:
+        mount, link = self._mount, self._mount.point.with_name(SHORT_RECALLS)
+        with contextlib.ExitStack() as stack:
+            if silence == "abort":
+                mount.abort()
+            else:
+                stack.enter_context(self._probe.cut_off() if silence == "cut" else mount.paused())
+            if silence == "kill" and mount.can_restart:
+                stack.callback(mount.crash)  # the successor finds the delegations revoked
+            link.symlink_to(ROOT)
+            stack.callback(link.unlink)
+            yield
+
+    def _intrude(self, intrusion: str, directory: str, tree: Tree, unsent: list[Change]) -> dict[str, Entry | None]:
+        """Change a file, if possible one that an unsent change names, and return what it is afterwards."""
+        if intrusion == "read":
+            return {}
+        named = sorted({name for change in unsent for name in change.names if name in sequences.FILES})
+        name = self._rng.choice(named) if named and intrusion != "unrelated" else "unrelated"
+        path = f"{directory}/{name}"
+        if name in tree and intrusion == "delete":
+            self._admin.delete(path)
+            return {name: None}
+        if name in tree and intrusion == "chmod":
+            self._admin.set_attributes(path, NewAttributes(mode=stat.S_IMODE(OTHER_MODE)))
+            return {name: tree[name]._replace(mode=OTHER_MODE)}
+        return {name: Entry(self._admin.put(OTHER_CONTENT, path, overwrite=True).mode, OTHER_CONTENT)}
+
+    def _sync(self) -> str:
+        try:
+            self._call(sequences.sync, self._mount.point)
+        except OSError as error:
+            return errno.errorcode[error.errno]
+        return ""
+
+    def _mounted_tree(self, name: str) -> Tree | str:
+        try:
+            return self._call(sequences.mounted_tree, self._mount.point / name)
+        except OSError as error:  # the kernel may still have a rejected name
+            return str(error)
+
+    def _check_trash(self, directory: str, rejected: list[Change]) -> None:
+        saved = []
+        for entry in list(self._admin.list_trash()):
+            name, is_rejected, _ = entry.path.removeprefix(f"{directory}/").partition(".rejected-")
+            if is_rejected and "/" not in name:
+                self._admin.undelete(entry.path)
+                saved.append((name, bytes(self._admin.read_file(entry.path)[1])))
+        expected = [(change.names[0], change.data) for change in rejected if change.data]
+        assert saved == expected, f"the trash has {[(name, len(data)) for name, data in saved]}"
