@@ -26,7 +26,9 @@ from dfs.errors import DeadlineExceeded
 from dfs.mount.changes.commit_plan import GAP_SIZE_MAX
 from dfs.testing.cluster import wait_until
 from tests.differential.differences import intended
+from tests.differential.mount_faults import WRITE_BACK, FaultyMount
 from tests.differential.mount_steps import NAMES, STAFF, USERS, Case, Step
+from tests.differential.mount_worker import digest
 
 WAIT_S = 30.0  # for a change to reach another mount; less than the minute for which the kernel caches attributes
 SHRINK_S = 60.0
@@ -90,6 +92,7 @@ class Runner:
 
     def __init__(self, base: Path, outside: Path, client: DfsClient) -> None:
         self.base, self.outside, self.client = base, outside, client
+        self.faulty: FaultyMount  # set by the tests that use `WRITE_BACK`
         self._numbers = itertools.count()
         self._idle: list[Worker] = []
 
@@ -177,9 +180,14 @@ class Run:
             self._mounted.append(stack.enter_context(runner.worker(roots[mount], Path(f"{outside}-mount"), uid)))
 
     def steps(self) -> None:
+        pending: list[Step] = []
         for step in self._case.steps:
-            if not self._is_excluded(step):
+            if step.name == "interrupt":
+                pending.append(step)
+            elif not self._is_excluded(step):
                 self._step(step)
+                if pending and self._runner.faulty.probe.unsent.exists():
+                    self._interrupt(pending.pop(0))
 
     def finish(self) -> None:
         """Compare the trees on the mount in use, and on a mount that has nothing of this case in its caches."""
@@ -191,6 +199,8 @@ class Run:
             if worker.call("open_files"):
                 self._step(Step(index, "exit"))
         self._expect_tree(self._active)
+        if WRITE_BACK in self._case.mounts:
+            self._enter()
         self._commit()
         self._expect_committed(self._uncached)
 
@@ -225,6 +235,36 @@ class Run:
         if (expected, found) == ("ENOENT", "EACCES") and self._is_in_removed_directory(step):
             found = expected if intended("mount-remote-rmdir") else found
         self._compare(step, f"{step.process} {USERS[uid]} on {mount}", expected, found)
+
+    def _interrupt(self, step: Step) -> None:
+        for action in step.arguments:
+            self._lines.append(f"({action}, with unsent changes)")
+            if action == "enter":
+                self._enter()
+            else:
+                self._runner.faulty.inject(action)
+
+    def _enter(self) -> None:
+        """Without any fsync or waiting, the library must see all names, and everything about the closed files."""
+        client, root = self._runner.client, f"/{self.name}"
+        stored = {
+            os.fsdecode(paths.encode_name(path.removeprefix(f"{root}/"))): (path, status)
+            for path, status in client.walk(root)
+        }
+        names = sorted(name[2:] for name in self._local_inspector.call("inodes", ()) if name != ".")
+        self._compare(Step(0, "walk"), "library", names, sorted(stored))
+        opened = {one.call("stat_field", fd, "st_ino") for one in self._local for fd in one.call("open_files")}
+        for name, (path, status) in stored.items():
+            local = (self._root / name).lstat()
+            expected, found = [local.st_mode, local.st_uid, local.st_gid], [status.mode, status.uid, status.gid]
+            if stat.S_ISREG(local.st_mode):
+                is_truncating = not local.st_size and status.size and intended("mount-delayed-truncation")
+                if local.st_ino in opened or is_truncating:
+                    continue
+                expected += [local.st_nlink, digest((self._root / name).read_bytes())]
+                found += [status.link_count, digest(bytes(client.read_file(path)[1]))]
+            if found != expected:
+                self._compare(Step(0, "read_file", (name,)), "library", expected, found)
 
     def _is_in_removed_directory(self, step: Step) -> bool:
         return step.is_relative and self._local[step.process].call("stat_field", "fddir", "st_nlink") == 0
@@ -281,8 +321,6 @@ class Run:
     def _commit(self) -> None:
         """Do what a program must do before it expects another machine to see its changes."""
         results = [self._mounted[index].call("fsync_writable") for index in self._processes_on(self._active)]
-        if self._active == "async":
-            results.append(self._inspector(self._active).call("fsync_directory"))
         if any(results):
             raise DifferenceError("commit", [*self._lines, f"fsync fails: {results}"])
 

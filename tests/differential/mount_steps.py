@@ -13,7 +13,7 @@ import pkgutil
 import random
 import shlex
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cache
 from typing import Any, NamedTuple
 
@@ -49,6 +49,7 @@ MODES = ("644", "600", "755", "666", "777", "444", "640", "664", "6777", "4755",
 DIRECTORY_MODES = ("777", "777", "755", "2777", "1777", "2775", "700")
 XATTRS = ("user.one", "user.one", "user.two", "trusted.one", "security.one")
 ALL_XATTRS = (*XATTRS, "system.posix_acl_access", "system.posix_acl_default", "security.capability")
+FAULTS = ("kill", "pause", "cut")
 PROGRAMS = ("sh", "cp", "dd", "install", "sed", "tar", "rsync")
 
 
@@ -63,7 +64,8 @@ class Step(NamedTuple):
     """One call of `mount_worker`, made by the process with this index.
 
     The runner itself implements "snapshot", "restore" and "remote". The arguments of "remote" are another call, which
-    root makes through a different mount while the process's own mount may have dirty data.
+    root makes through a different mount while the process's own mount may have dirty data. An "interrupt" takes
+    place as soon as the write-back mount has unsent changes. Its arguments are faults, and "enter" for a second client.
     """
 
     process: int
@@ -104,6 +106,14 @@ def generate(seed: int, mounts: tuple[str, ...], *, with_programs: bool = False)
     processes = tuple(Process(uid, index % len(mounts)) for index, uid in enumerate(users))
     steps = _Generator(rng, processes).steps(30 if with_programs else 90, with_programs=with_programs)
     return Case(mounts, processes, tuple(steps))
+
+
+def interrupted(case: Case, seed: int) -> Case:
+    """Add each fault, and a second client that enters during some of the faults and between them."""
+    rng, steps = random.Random(f"{seed} interruptions"), list(case.steps)
+    for actions in [*(rng.choice([(fault,), (fault, "enter")]) for fault in FAULTS), *[("enter",)] * 3]:
+        steps.insert(rng.randrange(len(steps) * 3 // 4), Step(0, "interrupt", actions))
+    return replace(case, steps=tuple(steps))
 
 
 class _Generator:

@@ -408,15 +408,6 @@ def fsync_writable() -> None:
             os.fsync(number)
 
 
-@call
-def fsync_directory() -> None:
-    number = os.open(".", os.O_RDONLY)
-    try:
-        os.fsync(number)
-    finally:
-        os.close(number)
-
-
 def walk(path: str, names: Sequence[str]) -> Iterator[tuple[str, os.stat_result]]:
     """Also look up `names` that are not listed, which finds stale directory entries in the kernel's cache."""
     status = os.lstat(path)

@@ -16,9 +16,22 @@ import pytest
 
 from dfs.testing.cluster import ClusterUnderTest, wait_until
 from tests.differential.differences import intended, seeds
+from tests.differential.mount_faults import WRITE_BACK, FaultyMount, master_launcher
 from tests.differential.mount_runner import MOUNTS, WAIT_S, Runner
-from tests.differential.mount_steps import ALICE, CHUNK_SIZE, PROGRAMS, STAFF, Case, generate
+from tests.differential.mount_steps import (
+    ALICE,
+    CHUNK_SIZE,
+    FAULTS,
+    PROGRAMS,
+    STAFF,
+    Case,
+    Process,
+    Step,
+    generate,
+    interrupted,
+)
 from tests.support.mount.fuse_mounts import cut, require_permission, why_not_mountable
+from tests.support.swarm.probes import count_of
 
 TMPFS = Path("/dev/shm")
 SETUPS = [("sync",), ("async",), ("low-memory",), ("sync", "low-memory"), ("async", "sync")]
@@ -35,7 +48,10 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterUnderTe
     base = tmp_path_factory.mktemp("differential-mount")
     require_permission(base / "probe")
     settings = {"replication": "1", "fsync": "no", "dead_after": "5 m", "repair_after": "10 m"}
-    with ClusterUnderTest(base, masters=1, chunk_servers=1, chunk_size=CHUNK_SIZE, settings=settings) as started:
+    launchers = {"m1": master_launcher(tmp_path_factory.mktemp("master-patches"))}
+    with ClusterUnderTest(
+        base, masters=1, chunk_servers=1, chunk_size=CHUNK_SIZE, settings=settings, launchers=launchers
+    ) as started:
         yield started
 
 
@@ -73,6 +89,16 @@ def runner(cluster: ClusterUnderTest) -> Iterator[Runner]:
         yield found
 
 
+@pytest.fixture(scope="module")
+def faulty(
+    cluster: ClusterUnderTest, runner: Runner, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[FaultyMount]:
+    runner.faulty = FaultyMount(cluster, runner.base, tmp_path_factory.mktemp("mount-patches"))
+    with contextlib.closing(runner.faulty):
+        runner.faulty.mount.wait_started()
+        yield runner.faulty
+
+
 def require_reference(runner: Runner) -> None:
     """Skip the tests if the local file system lacks a feature that they compare."""
     (runner.base / "probe").write_text("probe")
@@ -108,17 +134,38 @@ def test_system_calls_match_a_local_directory(runner: Runner, seed: int) -> None
     check(runner, generate(seed, SETUPS[seed % len(SETUPS)]), seed)
 
 
-@pytest.mark.parametrize("seed", seeds(10))
-def test_programs_match_a_local_directory(runner: Runner, seed: int) -> None:
+def require_programs(runner: Runner) -> None:
     if missing := [program for program in PROGRAMS if shutil.which(program) is None]:
         pytest.skip(f"not installed: {', '.join(missing)}")
     if runner.base.stat().st_dev == runner.outside.stat().st_dev:
         pytest.skip(f"moves between file systems require {TMPFS} to differ from that of {runner.base.parent}")
+
+
+@pytest.mark.parametrize("seed", seeds(10))
+def test_programs_match_a_local_directory(runner: Runner, seed: int) -> None:
+    require_programs(runner)
     check(runner, generate(seed, SETUPS[seed % len(SETUPS)], with_programs=True), seed)
 
 
+@pytest.mark.parametrize("seed", seeds(6))
+def test_write_back_matches_a_local_directory_under_faults(runner: Runner, faulty: FaultyMount, seed: int) -> None:
+    if with_programs := seed % 3 == 2:
+        require_programs(runner)
+    mounts, count = (WRITE_BACK, "async") if seed % 2 else (WRITE_BACK,), count_of(faulty.probe.sent)
+    check(runner, interrupted(generate(seed, mounts, with_programs=with_programs), seed), seed)
+    assert count_of(faulty.probe.sent) > count, "no change was deferred"
+
+
+@pytest.mark.parametrize("fault", FAULTS)
+def test_second_client_sees_what_was_unsent_at_a_fault(runner: Runner, faulty: FaultyMount, fault: str) -> None:
+    writes = [Step(0, "sh", (f"mkdir d{n}; echo {n} >d{n}/a; mv d{n}/a b",)) for n in range(10)]
+    count = faulty.injected[fault]
+    check(runner, Case((WRITE_BACK,), (Process(0),), (Step(0, "interrupt", (fault, "enter")), *writes)), 0)
+    assert faulty.injected[fault] > count, "the mount never had unsent changes"
+
+
 def test_trees_match_after_a_remount(cluster: ClusterUnderTest, runner: Runner) -> None:
-    """With close=async, `dfs umount` is the only thing that waits for the last commits."""
+    """With close=async, `dfs umount` must write back the last changes."""
     with contextlib.ExitStack() as stack:
         runs = [stack.enter_context(runner.running(generate(seed, ("async",)))) for seed in seeds(3)[:10]]
         for run in runs:
