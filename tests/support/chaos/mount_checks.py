@@ -14,7 +14,7 @@ from collections.abc import Collection, Iterator, Sequence
 
 from dfs.chaos.verdict import Guarantee, RunLog
 from dfs.formatting import count_text
-from tests.support.chaos.mount_history import ASYNC_MOUNT, PENDING, WRITERS, Operation, mount_of, token_of
+from tests.support.chaos.mount_history import PENDING, WRITERS, Operation, mount_of, token_of
 
 IDENTITY = "mounts: a descriptor stays on its own file"
 VISIBILITY = "mounts: fsynced and closed writes are durable and visible"
@@ -59,8 +59,7 @@ def _guarantee(name: str, checked: str, violations: Iterator[str]) -> Guarantee:
 
 
 def _is_commit(one: Operation) -> bool:
-    is_durable = one.name == "fsync" or (one.name == "close" and one.mount != ASYNC_MOUNT)
-    return is_durable and bool(one.sequence) and not one.error
+    return one.name in ("fsync", "close") and bool(one.sequence) and not one.error
 
 
 def _kept_paths(one: Operation) -> set[str]:

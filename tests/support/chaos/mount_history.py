@@ -14,7 +14,7 @@ from pathlib import Path
 import msgspec
 
 MOUNTS = ("mount1", "mount2")
-ASYNC_MOUNT = "mount2"  # has close=async, so only fsync commits
+ASYNC_MOUNT = "mount2"  # has close=async, so it defers changes under directory delegations
 WRITERS = 4  # writer n uses mount n % 2, so the slots of the two mounts alternate in each file
 STRIDES = (128, 4096, 40_960)  # distance between blocks: all in one page, one page each, spread over two chunks
 MARKER = "id"  # the symbolic link in each workload directory whose target identifies the directory

@@ -86,6 +86,7 @@ class Writer:
             self._sync("close", file, os.close)
         if self._directory is not None:
             os.close(self._directory.fd)
+        self._sync_mount()
 
     @contextlib.contextmanager
     def _record(self, name: str, descriptor: _Descriptor | None = None, **fields: Any) -> Iterator[Operation]:
@@ -220,11 +221,17 @@ class Writer:
             self._rename(staged, self._rng.choice(FILE_PATHS))
 
     def _create_batch(self) -> None:
-        """Create files without fsync, then sync their directory. With close=async, they are committed in a pack."""
-        paths = tuple(self._unique(KEPT) for _ in range(BATCH_FILES))
-        with self._record("create batch", path=KEPT, entries=paths):
+        """Fill a new directory without fsync. With close=async, the mount defers these changes."""
+        directory = self._unique(KEPT)
+        paths = tuple(self._unique(directory) for _ in range(BATCH_FILES))
+        with self._record("create batch", path=directory, entries=paths):
+            (self._root / directory).mkdir()
             for path in paths:
                 self._create(path, is_synced=False)
+
+    def _sync_mount(self) -> None:
+        """Make the deferred changes durable, because the mount is killed before the final read."""
+        with self._record("fsync directory", path=KEPT):
             fd = os.open(self._root / KEPT, os.O_RDONLY | os.O_DIRECTORY)
             try:
                 os.fsync(fd)
