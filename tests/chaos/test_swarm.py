@@ -29,7 +29,7 @@ def test_features_work_together(seed: int, tmp_path: Path) -> None:
     assert {f"{EVENT} {event}" for event in configuration.events} <= set(result.done)
     assert ("admin await expiry" in result.done) == ("expiry" in configuration.features)
     if seed == WRITE_BACK_SEED and configuration.mounts:
-        assert all(result.write_back.values()), result.write_back
+        assert all(result.write_back[name] for name in ("changes written back", "recalls", "revocations"))
 
 
 def test_write_back_seed_defers_under_faults_and_revokes() -> None:

@@ -81,8 +81,8 @@ class Configuration(msgspec.Struct, frozen=True, kw_only=True):
     thresholds: dict[str, int | float] = {}
     delays: tuple[float, float] = (0.0, 0.0)  # the share of late replies, and their longest delay in seconds
     faults: tuple[str, ...] = ()
-    revocations: tuple[tuple[str, str], ...] = ()  # after the faults: a silence, and what another client does in it
-    events: tuple[str, ...] = ()  # in order, after the revocations
+    revocations: tuple[tuple[str, str], ...] = ()  # first: a silence, and what another client does meanwhile
+    events: tuple[str, ...] = ()  # in order, after the faults
     masters: int = 1
     chunk_size: int = 128 * 1024
     settings: dict[str, str] = {}

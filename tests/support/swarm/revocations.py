@@ -7,9 +7,11 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import multiprocessing
+import pickle
 import random
 import stat
+import subprocess
+import sys
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -31,7 +33,7 @@ from tests.support.swarm.sequences import Change, Entry, Tree
 NAME = "revoked"  # of the mount and its key
 ROOT = f"/{NAME}"
 WAIT_S = 180.0
-ATTEMPTS_MAX = 10  # to leave changes unsent; an actor that lists the trash recalls every delegation
+ATTEMPTS_MAX = 10  # to leave changes unsent; small limits make the mount send them early
 THRESHOLDS = {"dfs.mount WRITE_BACK_AFTER_S": WAIT_S, "dfs.mount RETURN_AFTER_S": WAIT_S}
 OTHER_CONTENT, OTHER_MODE = b"of another client", stat.S_IFREG | 0o755  # no sequence has these
 
@@ -42,17 +44,16 @@ def perform(cluster: ClusterUnderTest, admin: DfsClient, configuration: c.Config
         return
     rng = random.Random(f"swarm {configuration.seed} revocation choices")
     with (
-        multiprocessing.get_context("spawn").Pool(1) as pool,  # the harness itself never touches a mount
         _mounted(cluster, admin, configuration, directory) as mount,
         (directory / f"{NAME}.history").open("ab") as file,
     ):
-        rounds = _Rounds(admin, mount, rng, lambda call, *given: pool.apply_async(call, given).get(WAIT_S))
+        rounds = _Rounds(admin, mount, rng)
         for silence, intrusion in configuration.revocations:
             style = f"{silence}, {intrusion}"
             operation = Operation(name="revoke", via=history.EVENT, style=style, begun_s=time.monotonic())
             try:
                 rounds.run(silence, intrusion, operation)
-            except (AssertionError, Failure) as error:
+            except (AssertionError, Failure, OSError) as error:
                 operation.error, operation.message = Error.WRONG, str(error)
             operation.ended_s = time.monotonic()
             file.write(history.encode(operation))
@@ -81,11 +82,18 @@ def _mounted(
         (directory / SHORT_RECALLS).symlink_to(ROOT)  # for the delegations that it still had
 
 
-class _Rounds:
-    """`call` runs a function in the process that uses the mount."""
+def _call(function: Callable[..., Any], *arguments: object) -> Any:
+    """Call a function in another process, because the harness itself never touches a mount."""
+    command, call = [sys.executable, "-S", "-P", "-m", sequences.__name__], pickle.dumps((function, arguments))
+    result = pickle.loads(subprocess.check_output(command, input=call, timeout=WAIT_S))
+    if isinstance(result, OSError):
+        raise result
+    return result
 
-    def __init__(self, admin: DfsClient, mount: Mount, rng: random.Random, call: Callable[..., Any]) -> None:
-        self._admin, self._mount, self._rng, self._call = admin, mount, rng, call
+
+class _Rounds:
+    def __init__(self, admin: DfsClient, mount: Mount, rng: random.Random) -> None:
+        self._admin, self._mount, self._rng = admin, mount, rng
         self._probe = MountProbe(mount.point)
 
     def run(self, silence: str, intrusion: str, operation: Operation) -> None:
@@ -113,7 +121,7 @@ class _Rounds:
     def _defer(self) -> tuple[str, list[Change]]:
         for _ in range(ATTEMPTS_MAX):
             changes = sequences.generate(seed := self._rng.getrandbits(48))
-            self._call(sequences.perform, self._mount.point / str(seed), changes)
+            _call(sequences.perform, self._mount.point / str(seed), changes)
             if self._probe.unsent.exists():
                 break
         return str(seed), changes
@@ -149,14 +157,14 @@ class _Rounds:
 
     def _sync(self) -> str:
         try:
-            self._call(sequences.sync, self._mount.point)
+            _call(sequences.sync, self._mount.point)
         except OSError as error:
             return errno.errorcode[error.errno]
         return ""
 
     def _mounted_tree(self, name: str) -> Tree | str:
         try:
-            return self._call(sequences.mounted_tree, self._mount.point / name)
+            return _call(sequences.mounted_tree, self._mount.point / name)
         except OSError as error:  # the kernel may still have a rejected name
             return str(error)
 

@@ -86,12 +86,12 @@ def run_seed(configuration: c.Configuration, directory: Path) -> tuple[list[Oper
         cluster.up(WAIT_S)
         admin = stack.enter_context(cluster.client(timeout_s=c.TIMEOUT_S))
         _populate(admin, configuration, directory)
+        revocations.perform(cluster, admin, configuration, directory)
         events = Events(cluster, admin, configuration, directory)
         with contextlib.ExitStack() as clients:
             mounts, setup = _start_interfaces(clients, cluster, configuration, directory)
             with _worker(setup) as worker:
                 run_log, violations = _inject_faults(cluster, configuration, mounts, directory)
-                revocations.perform(cluster, admin, configuration, directory)
                 events.perform()
                 _finish(worker, QUOTA_WAIT_S)
                 violations += _lift_quota(admin, configuration)

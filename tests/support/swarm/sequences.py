@@ -1,10 +1,15 @@
-"""Sequences of changes that a mount can defer, with the directory's content after each of them."""
+"""Sequences of changes that a mount can defer, with the directory's content after each of them.
+
+As a program, the module makes the pickled call on its standard input, and prints the pickled result.
+"""
 
 from __future__ import annotations
 
 import os
+import pickle
 import random
 import stat
+import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -107,3 +112,16 @@ def sync(directory: Path) -> None:
         os.fsync(fd)
     finally:
         os.close(fd)
+
+
+def main() -> None:
+    function, arguments = pickle.load(sys.stdin.buffer)
+    try:
+        result = function(*arguments)
+    except OSError as error:
+        result = error
+    pickle.dump(result, sys.stdout.buffer)
+
+
+if __name__ == "__main__":
+    main()
