@@ -94,10 +94,10 @@ def test_committed_write_must_be_visible_to_a_later_open(commit: str, reader: in
     assert violated(*committed, read(4, reader, (FILE, 0), opened_s=2.2)) == [], "the open overlaps the commit"
 
 
-@pytest.mark.parametrize(("commit", "expected"), [("fsync", [VISIBILITY]), ("close", [])])
-def test_only_fsync_commits_on_the_asynchronous_mount(commit: str, expected: list[str]) -> None:
+@pytest.mark.parametrize("commit", ["fsync", "close"])
+def test_close_is_visible_on_the_write_back_mount_too(commit: str) -> None:
     history = call("write", 1, REMOTE, sequence=5), call(commit, 2, REMOTE, sequence=5)
-    assert violated(*history, read(4, FINAL, (FILE, 0), opened_s=3)) == expected
+    assert violated(*history, read(4, FINAL, (FILE, 0), opened_s=3)) == [VISIBILITY]
 
 
 def test_lost_or_empty_file_of_a_batch_is_found() -> None:
