@@ -34,7 +34,7 @@ from dfs.errors import (
 )
 from dfs.log import configure, get_logger
 from dfs.mount.access_key import options_for, pinned
-from dfs.mount.device import ROOT, UNMOUNT_WAIT_S, detach, mount, mounts, set_readahead
+from dfs.mount.device import ROOT, UNMOUNT_WAIT_S, UNSTORED, detach, mount, mounts, set_readahead
 from dfs.mount.filesystem import Filesystem
 from dfs.mount.fuse import protocol as k
 from dfs.mount.fuse.inode_sizes import InodeSizes
@@ -87,7 +87,7 @@ def check_mount_point(mount_point: Path, *, is_fake: bool = False) -> Path:
 def _is_dead(mount_point: Path) -> bool:
     """Return whether the daemon of a mount has exited. An unreachable cluster does not count."""
     try:
-        mount_point.stat()
+        os.getxattr(mount_point, UNSTORED)  # the kernel would answer `stat` from its cache
     except OSError as error:  # "Transport endpoint is not connected"
         return error.errno == errno.ENOTCONN
     return False

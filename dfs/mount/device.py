@@ -270,18 +270,20 @@ def _wait_until_stored(mount_point: Path) -> None:
     asking.join()
     for error in errors:
         if error.errno not in _CANNOT_ASK:
-            raise LocalFileError(
-                f"{str(mount_point)!r} is still mounted: "
-                f"cannot commit its dirty data ({error.strerror}){_unstored(mount_point)}."
-                " Remove the cause and try again, or risk losing that data with: dfs umount --lazy"
-            )
+            raise LocalFileError(f"{str(mount_point)!r} is still mounted: {_failure_text(mount_point, error)}")
 
 
-def _unstored(mount_point: Path) -> str:
+def _failure_text(mount_point: Path, error: OSError) -> str:
     try:
-        return f" of {os.getxattr(mount_point, UNSTORED).decode(errors='replace')}"
+        unstored = os.getxattr(mount_point, UNSTORED).decode(errors="replace")
     except OSError:  # a daemon of an earlier release
-        return ""
+        unstored = None
+    if unstored == "" and error.errno == errno.EIO:
+        return "some of its changes were rejected. Check the log of the mount and the trash, then try again"
+    return (
+        f"cannot commit its dirty data ({error.strerror}){f' of {unstored}' if unstored else ''}."
+        " Remove the cause and try again, or risk losing that data with: dfs umount --lazy"
+    )
 
 
 def detach(mount_point: Path) -> None:

@@ -42,4 +42,7 @@ def is_number_lost(core: Core, number: int) -> bool:
 
 
 def lost_error(path: str) -> Conflict:
-    return Conflict(f"the open version of {path!r} was lost when the metadata was restored; open the file again")
+    return Conflict(
+        f"the open version of {path!r} was lost when the metadata was restored or a deferred change was rejected; "
+        "open the file again"
+    )

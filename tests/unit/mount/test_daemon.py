@@ -10,7 +10,6 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -38,17 +37,13 @@ def detached(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[Path]:
 
 
 def answer(monkeypatch: pytest.MonkeyPatch, folder: Path, number: int) -> None:
-    """Make the next `stat` of a directory fail."""
-    stat = Path.stat
+    """Make requests to the daemon fail. `stat` still succeeds, as it does from the kernel's cache."""
 
-    def fail(path: Path, **named: Any) -> os.stat_result:
-        if path == folder:
-            monkeypatch.setattr(Path, "stat", stat)
-            raise OSError(number, os.strerror(number))
-        return stat(path, **named)
+    def fail(path: Path, _name: str) -> bytes:
+        assert path == folder
+        raise OSError(number, os.strerror(number))
 
-    monkeypatch.setattr(daemon.Path, "resolve", lambda path: Path(os.path.realpath(path)))
-    monkeypatch.setattr(Path, "stat", fail)
+    monkeypatch.setattr(os, "getxattr", fail)
 
 
 def test_mount_with_an_unreachable_cluster_is_not_detached(
@@ -243,3 +238,14 @@ def test_inaccessible_fuse_device_gives_a_hint(tmp_path: Path, monkeypatch: pyte
     monkeypatch.setattr(device, "DEVICE", tmp_path)  # even root cannot open a directory for writing
     with pytest.raises(ConfigError, match="chmod 666"):
         device.mount(tmp_path, "memory:/")
+
+
+def test_unmount_names_rejected_changes(tmp_path, monkeypatch):
+    def getxattr(_path, name):
+        if name == device.STORED:
+            raise OSError(errno.EIO, os.strerror(errno.EIO))
+        return b""
+
+    monkeypatch.setattr(os, "getxattr", getxattr)
+    with pytest.raises(LocalFileError, match="still mounted: some of its changes were rejected"):
+        device._wait_until_stored(tmp_path)
