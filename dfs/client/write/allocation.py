@@ -63,6 +63,13 @@ class ChunkReserve:
         self._reserves: dict[int, _Reserve] = {}  # by replication
         self._inline_sizes: dict[int, int] = {}  # by replication: the latest `inline_size_max` from the masters
         self.keeper = Keeper(masters)
+        self._is_write_back = False
+
+    def for_write_back(self) -> ChunkReserve:
+        """Return a separate reserve, whose requests set `Allocate.is_write_back`."""
+        other = ChunkReserve(self.masters, self.health)
+        other._is_write_back, other._inline_sizes = True, self._inline_sizes
+        return other
 
     def chunk_size(self, replication: int, deadline: Deadline) -> int:
         """Return the cluster's chunk size."""
@@ -126,7 +133,7 @@ class ChunkReserve:
         `exclusions` lists alternative sets of servers to avoid; use the first that leaves enough servers. If none does,
         exclude nothing: a server that failed recently is better than no server.
         """
-        asked_s = boot_s()
+        asked_s, wanted = boot_s(), replace(wanted, is_write_back=self._is_write_back)
         reply: m.AllocateReply | None = None
         for excluded in dict.fromkeys(tuple(servers[: m.EXCLUDE_MAX]) for servers in exclusions if servers):
             request = replace(wanted, exclude=excluded)

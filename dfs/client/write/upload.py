@@ -97,6 +97,11 @@ class Upload(Caller):
         self._may_store_holes = may_store_holes
         self._parallel = min(2, parallel)  # concurrent chunks; each already involves several servers
 
+    def for_write_back(self) -> Upload:
+        """Return an uploader for the batches of a mount, which the refused uploads of its access key cannot block."""
+        reserve = self._reserve.for_write_back()
+        return Upload(self._masters, self._calls, self._timeout_s, self._writer, reserve, 1, self._may_store_holes)
+
     def store(
         self,
         source: Path | BinaryIO,

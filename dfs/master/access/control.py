@@ -200,7 +200,7 @@ class AccessControl:
             self._in_progress_count -= 1
             if not self._in_progress[key.key_id]:
                 del self._in_progress[key.key_id]
-            self._limits.record(key, reply)
+            self._limits.record(key, request, reply)
             reply = self._audited(request, context, with_denials(key, request, reply))
             return self._grants.restrict(caller, redacted(key, reply), key.expires_ms)
 

@@ -35,13 +35,22 @@ log = get_logger(__name__)
 
 
 @dataclass(slots=True)
+class _Uncommitted:
+    chunks: deque[tuple[ChunkHandle, int]] = field(default_factory=deque)  # with the stored size last seen
+    size: int = 0
+
+
+@dataclass(slots=True)
 class _Usage:
     """What one key has used since this master became the leader."""
 
     puts: OrderedDict[int, float] = field(default_factory=OrderedDict)  # writer ID -> last keepalive, oldest first
     appended: set[int] = field(default_factory=set)  # inodes of the files that the key opened for record append
-    uncommitted: deque[tuple[ChunkHandle, int]] = field(default_factory=deque)  # with the stored size last seen
-    uncommitted_size: int = 0
+    uncommitted: _Uncommitted = field(default_factory=_Uncommitted)
+    written_back: _Uncommitted = field(default_factory=_Uncommitted)  # separate: its `close` has already succeeded
+
+    def uncommitted_for(self, request: m.Allocate) -> _Uncommitted:
+        return self.written_back if request.is_write_back else self.uncommitted
 
 
 class KeyLimits:
@@ -64,17 +73,19 @@ class KeyLimits:
             case m.AbandonWrites():
                 self._usage[key.key_id].puts.pop(self._state.parts.writers.writer_of(request.first) or 0, None)
             case m.Allocate():
-                self._check_uncommitted(key)
+                self._check_uncommitted(key, self._usage[key.key_id].uncommitted_for(request))
             case m.OpenTail():
                 self._check_appenders(key)
 
-    def record(self, key: m.KeyRecord, reply: m.Message) -> None:
+    def record(self, key: m.KeyRecord, request: m.Message, reply: m.Message) -> None:
         """Count what a successful request has used."""
-        match reply:
-            case m.AllocateReply() if Subtree(self._state.parts, key.root).space_quota():
-                self._usage[key.key_id].uncommitted.extend((chunk.handle, 0) for chunk in reply.chunks)
-            case m.OpenTailReply():
-                self._usage[key.key_id].appended.add(reply.inode)
+        match request, reply:
+            case m.Allocate() as wanted, m.AllocateReply(chunks=chunks) if Subtree(
+                self._state.parts, key.root
+            ).space_quota():
+                self._usage[key.key_id].uncommitted_for(wanted).chunks.extend((chunk.handle, 0) for chunk in chunks)
+            case _, m.OpenTailReply(inode=inode):
+                self._usage[key.key_id].appended.add(inode)
 
     def record_early_expiry(self, expired: EarlyExpiry) -> None:
         if (earlier := self._expired.get(expired.key_id)) is not None:
@@ -113,31 +124,31 @@ class KeyLimits:
                 "(idle ones expire after a day)"
             )
 
-    def _check_uncommitted(self, key: m.KeyRecord) -> None:
+    def _check_uncommitted(self, key: m.KeyRecord, usage: _Uncommitted) -> None:
         """Keep a key from filling the disks with chunks that it never commits, which no quota would count."""
-        usage, quota = self._usage[key.key_id], Subtree(self._state.parts, key.root).space_quota()
+        quota = Subtree(self._state.parts, key.root).space_quota()
         self._recheck(usage, RECHECKED_MAX)
-        if 0 < UNCOMMITTED_QUOTAS * quota < usage.uncommitted_size:
+        if 0 < UNCOMMITTED_QUOTAS * quota < usage.size:
             self._recheck(usage, 16 * RECHECKED_MAX)
-        if 0 < UNCOMMITTED_QUOTAS * quota < usage.uncommitted_size:
+        if 0 < UNCOMMITTED_QUOTAS * quota < usage.size:
             raise QuotaExceeded(
-                f"the quota of {key.root!r} cannot hold the {usage.uncommitted_size} bytes, including replicas, of the "
+                f"the quota of {key.root!r} cannot hold the {usage.size} bytes, including replicas, of the "
                 f"unfinished puts of access key {key.name!r}; interrupted puts expire after {KEEP_WITHIN_S // 60} "
                 "minutes",
                 directory=key.root,
             )
-        if len(usage.uncommitted) >= KEY_ALLOCATIONS_MAX:
+        if len(usage.chunks) >= KEY_ALLOCATIONS_MAX:
             raise Overloaded(f"access key {key.name!r} has {KEY_ALLOCATIONS_MAX} uncommitted chunks, its limit")
 
-    def _recheck(self, usage: _Usage, limit: int) -> None:
+    def _recheck(self, usage: _Uncommitted, limit: int) -> None:
         """Update the sizes of up to `limit` of a key's uncommitted chunks, in rotation."""
         state, unused_before_ms = self._state, self._state.parts.clock_at(self._clock.wall_ms()) - UNUSED_AFTER_MS
-        for _ in range(min(limit, len(usage.uncommitted))):
-            handle, size = usage.uncommitted.popleft()
-            usage.uncommitted_size -= size
+        for _ in range(min(limit, len(usage.chunks))):
+            handle, size = usage.chunks.popleft()
+            usage.size -= size
             if handle in state.parts.chunks or state.parts.chunks.is_garbage(handle):
                 continue
             size = 0 if state.parts.is_abandoned(handle) else self._unclaimed.stored_size(handle)
             if size or allocated_ms(handle) >= unused_before_ms:
-                usage.uncommitted.append((handle, size))
-                usage.uncommitted_size += size
+                usage.chunks.append((handle, size))
+                usage.size += size

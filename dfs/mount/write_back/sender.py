@@ -52,6 +52,7 @@ class Sender:
     ) -> None:
         """`invalidate` drops the cached entries whose changes may have had another result than was computed."""
         self._core, self._handover, self._invalidate = core, handover, invalidate
+        self._upload = core.upload.for_write_back()
         self.pack_size = min(chunk_size, PACK_SIZE)
         self.lock = threading.RLock()
         self.changed = threading.Condition(self.lock)
@@ -187,7 +188,7 @@ class Sender:
 
     def _send(self, note: DelegateNote, batch: list[Queued]) -> m.WriteBackReply:
         """Store the data in shared chunks. A very small file gets an inline chunk, so reading it needs no server."""
-        upload, name = self._core.upload, batch[0].change.paths[0]
+        upload, name = self._upload, batch[0].change.paths[0]
         contents = (queued.data for queued in batch)
         packs, placed = build_packs(contents, self.pack_size, upload.inline_size_max(note.replication))
         chunks = tuple(upload.store_small_file(data, name, note.replication) for data in packs)

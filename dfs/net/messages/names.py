@@ -236,6 +236,7 @@ class Allocate(Message, frozen=True, array_like=True):
     is_kept: bool = False  # the client will send KeepWrites, and the upload is abandoned if it stops
     first: ChunkHandle = ChunkHandle(b"")  # the first chunk of this upload; if empty, each chunk is its own upload
     receipt: bytes = b""  # of `first`, from an access key
+    is_write_back: bool = False  # an access key has a separate limit on such uncommitted chunks
 
 
 @message(0x0117)

@@ -301,7 +301,9 @@ def test_rejected_changes_are_reported_and_their_data_is_in_the_trash(here, othe
     assert errno_of(second, k.Flush(still_open)) == errno.ESTALE
     assert errno_of(second, k.FsyncDirectory(0)) == errno.EIO
     second.ask(k.FsyncDirectory(0))
+    second.filesystem.close()
     second.end()
+    assert set(contents(other)) == {"f", "target", "temporary"}
     for entry in list(other.list_trash()):
         other.undelete(entry.path)
     assert {name.split("-")[0]: data for name, data in contents(other).items()} == {
@@ -312,6 +314,17 @@ def test_rejected_changes_are_reported_and_their_data_is_in_the_trash(here, othe
         "temporary.rejected": b"replacement",
         "open.lost": b"written later",
     }
+
+
+@both_credentials
+def test_uncommitted_uploads_of_a_key_do_not_block_its_batches(cluster, here, admin, other):
+    admin.quotas.set("/", stored_size=100_000)
+    here.put("f", data := random.Random(1).randbytes(10_000))
+    for key in cluster.masters[0].state.parts.keys:
+        cluster.masters[0].access_control._limits._usage[key.key_id].uncommitted.size = 10**9
+    here.client.core.upload._reserve.forget()
+    here.sync()
+    assert contents(other) == {"f": data}
 
 
 def test_a_directory_that_replaces_a_removed_one_keeps_its_entries(here, other):

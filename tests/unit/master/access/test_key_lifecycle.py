@@ -314,6 +314,9 @@ def test_quota_limits_uncommitted_data(world: World) -> None:
     world.run(world.server.beat(added=[world.server.put(chunk.handle, 2001, 7)]))
     assert "unfinished puts" in greedy.send(m.Allocate, 1).text
     other.do(m.Allocate, 1)
+    (batch,) = greedy.do(m.Allocate, 1, is_write_back=True).chunks
+    world.run(world.server.beat(added=[world.server.put(batch.handle, 2001, 7)]))
+    assert "unfinished puts" in greedy.send(m.Allocate, 1, is_write_back=True).text
     greedy.do(m.AbandonWrites, chunk.handle, chunk.receipt)
     greedy.do(m.Allocate, 1)
 
