@@ -125,7 +125,7 @@ class MasterState:
             elif isinstance(command, m.Mutation):
                 reply = self._apply_once(command, declared.handler)
             else:
-                reply = self._run(command, declared, declared.handler)
+                reply = self._run(command, declared.handler)
             if parts.namespace.changes:
                 self._report_changes(command.call.session if isinstance(command, m.Mutation) else b"")
             if (expired := parts.step()) is not None and self.on_early_expiry is not None:
@@ -159,7 +159,7 @@ class MasterState:
         handler = partial(_refuse_delete, key) if origin.is_trash_full else partial(_as_key, key, declared.handler)
         if isinstance(command, m.Mutation):
             return self._apply_once(command, handler, key)
-        return self._run(authorize(parts, key, command), declared, handler)
+        return self._run(authorize(parts, key, command), handler)
 
     def _apply_once(self, command: m.Mutation, handler: Handler, key: m.KeyRecord | None = None) -> m.Message:
         parts = self._parts
@@ -197,7 +197,8 @@ class MasterState:
     def _execute_deferred(self, key: m.KeyRecord | None, command: m.Mutation, handler: Handler) -> m.Message:
         return self._execute(command, handler if key is None else partial(_as_key, key, handler), key)
 
-    def _run(self, command: m.Message, declared: Command, handler: Handler) -> m.Message:
+    def _run(self, command: m.Message, handler: Handler) -> m.Message:
+        declared = COMMANDS[type(command)]
         self._parts.begin_change()
         if self.on_share is not None and declared.shares:
             self.on_share(declared.shared(command))
