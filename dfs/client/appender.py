@@ -96,11 +96,12 @@ class Appender:
         create: bool = True,
         identity: bytes | None = None,
         inode: int = 0,
+        seen: int = 0,
     ) -> None:
         """Create an appender; it contacts the cluster here only if `identity` is given.
 
         `identity` resumes an earlier appender of this file and can raise the errors of `OpenTail`. A nonzero `inode`
-        restricts the appender to that file, even if another file takes over the path.
+        restricts the appender to that file, even if another file takes over the path. For `seen`, see `OpenTail`.
         """
         if identity is not None and len(identity) != ID_SIZE:
             raise errors.InvalidArgument(f"appender identity must be {ID_SIZE} bytes, got {len(identity)}")
@@ -113,6 +114,7 @@ class Appender:
         self._target: _Target | None = None
         self._record_size_max = 0
         self._inode = inode  # set by the first reply, so that a retry cannot reach another file at the path
+        self._seen = seen
         self.tail_serial = 0  # of the tail that records were last sent to; see `OpenTailReply.serial`
         self._acknowledged = 0  # sequence number of the last acknowledged record
         self._is_in_doubt = identity is not None  # later records were sent and may be in the file
@@ -383,6 +385,7 @@ class Appender:
             self._inode,
             failed_tail.room,
             creator().creator,
+            0 if self._acknowledged else self._seen,  # after the first record, the sequence numbers reveal a loss
         )
         try:
             reply = self._masters.call(request, m.OpenTailReply, deadline)

@@ -107,10 +107,17 @@ class Core(Caller):
             self.require_attributes()
         return with_creator(attributes)
 
-    def appender(self, path: str, *, create: bool, identity: bytes | None, inode: int = 0) -> Appender:
-        """Return an appender of records. A nonzero `inode` is a precondition."""
+    def appender(self, path: str, *, create: bool, identity: bytes | None, inode: int = 0, seen: int = 0) -> Appender:
+        """Return an appender of records. `inode` and `seen` are the preconditions of `OpenTail`."""
         return Appender(
-            self.masters, self.pool, path, timeout_s=self.timeout_s, create=create, identity=identity, inode=inode
+            self.masters,
+            self.pool,
+            path,
+            timeout_s=self.timeout_s,
+            create=create,
+            identity=identity,
+            inode=inode,
+            seen=seen,
         )
 
     def adopt(self, file: DfsFile) -> DfsFile:

@@ -35,6 +35,7 @@ from dfs.master.state.operations.declarations import request
 from dfs.master.state.operations.lookups import follow
 from dfs.master.state.operations.request_paths import followed
 from dfs.master.state.operations.rights import ANY, APPEND, NODE_ONLY, on_path
+from dfs.master.state.queries import lineage
 from dfs.master.state.queries.files import names_of
 from dfs.master.state.queries.listings import stat_path
 from dfs.master.state.tree.tails import TailRecord, named_paths
@@ -542,6 +543,8 @@ class TailCoordinator:
                 f"{shown(message.path)} was replaced: the file that was being appended to was moved or removed; check "
                 "that file for the last records, then open a new appender"
             )
+        if message.seen and lineage.is_lost(self._state.parts, message.seen):
+            raise errors.Conflict(f"the open version of {shown(message.path)} was lost when the metadata was restored")
 
     def _file(self, message: m.OpenTail) -> tuple[int, int, int, int]:
         """Return the file's inode, version, size and replication, or zeros if the file is to be created."""

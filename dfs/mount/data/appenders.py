@@ -28,6 +28,14 @@ IDLE_S: Final = 10.0
 log = get_logger(__name__)
 
 
+class LogFile(NamedTuple):
+    """The target of a record. `seen` is the latest version or tail serial number that its writer has used."""
+
+    path: str
+    inode: int
+    seen: int
+
+
 class StoredRecord(NamedTuple):
     offset: int | None  # None if an earlier attempt has stored it
     tail_serial: int
@@ -56,33 +64,28 @@ class Appenders:
         return is_log and size <= self._record_size_max and not is_fenced
 
     def append(
-        self,
-        inode: int,
-        path: str,
-        data: bytes,
-        before_send: Callable[[bytes, int], None],
-        require_kept: Callable[[], None],
+        self, file: LogFile, data: bytes, before_send: Callable[[bytes, int], None], require_kept: Callable[[], None]
     ) -> StoredRecord:
         """Append one record exactly once. The caller serializes the records of a file.
 
         `before_send` is called first, with the appender's identity and the record's sequence number. `require_kept` is
-        called before a new appender is used, which would not notice that earlier records are missing.
+        called before a new appender is used, to detect the losses that `file.seen` does not reveal.
         """
-        if (inode, path) in self._kept:
+        if (file.inode, file.path) in self._kept:
             try:
-                return self._append(inode, path, data, before_send)
+                return self._append(file, data, before_send)
             except (AppenderUnknown, Conflict) as error:  # a restore may have lost the appender's earlier records
                 if error.may_have_happened:
                     raise
         require_kept()
-        return self._append(inode, path, data, before_send)
+        return self._append(file, data, before_send)
 
-    def _append(self, inode: int, path: str, data: bytes, before_send: Callable[[bytes, int], None]) -> StoredRecord:
-        key = inode, path
+    def _append(self, file: LogFile, data: bytes, before_send: Callable[[bytes, int], None]) -> StoredRecord:
+        key = file.inode, file.path
         with self._lock:
             kept = self._kept.get(key)
             if kept is None:
-                kept = self._kept[key] = _Cached(self._client.appender_to(path, inode))
+                kept = self._kept[key] = _Cached(self._client.appender_to(*file))
             kept.user_count += 1
             self._kept.move_to_end(key)
         try:
@@ -100,9 +103,9 @@ class Appenders:
                 kept.user_count -= 1
                 kept.used_s = time.monotonic()
 
-    def append_again(self, inode: int, path: str, data: bytes, identity: bytes, number: int) -> StoredRecord:
+    def append_again(self, file: LogFile, data: bytes, identity: bytes, number: int) -> StoredRecord:
         """Repeat the append of a record with this identity and sequence number, through a new appender."""
-        with self._client.appender_to(path, inode, identity) as appender:
+        with self._client.appender_to(*file, identity) as appender:
             if appender.last_sequence >= number:
                 return StoredRecord(None, 0)  # resuming has sealed its tail
             offset = appender.append(data).result()

@@ -36,7 +36,7 @@ from dfs.mount.cache.nodes import Node, Nodes
 from dfs.mount.changes.changes import Changes
 from dfs.mount.changes.dirty_ranges import DirtyRanges
 from dfs.mount.changes.truncation import Layout
-from dfs.mount.data.appenders import Appenders
+from dfs.mount.data.appenders import Appenders, LogFile
 from dfs.mount.data.layers import NOTHING_NEW, Layers
 from dfs.mount.data.memory import Memory
 from dfs.mount.data.reader import Reader
@@ -487,14 +487,14 @@ class Commit:
                 layers.appended.record = identity, sequence
                 self._journal.save_state()
 
-        base, path = layers.base, self._node.path
+        file = LogFile(self._node.path, layers.base.inode, max(layers.base.version, self._tail_serial))
         self._client.write_back.flush()  # records bypass the masters, and must not overtake earlier changes
         if layers.appended.record is not None:
             self._require_kept()
-            offset, serial = appenders.append_again(base.inode, path, data, *layers.appended.record)
+            offset, serial = appenders.append_again(file, data, *layers.appended.record)
         else:
             try:
-                offset, serial = appenders.append(base.inode, path, data, save, self._require_kept)
+                offset, serial = appenders.append(file, data, save, self._require_kept)
             except DfsError as error:
                 if not error.may_have_happened:
                     layers.appended.record = None
@@ -502,7 +502,7 @@ class Commit:
         layers.appended.record, self._tail_serial = None, serial or self._tail_serial
         if offset is None:
             with suppress(DfsError):  # the record is stored, so this must not cause a retry
-                return self._client.lookup(path)
+                return self._client.lookup(file.path)
         return structs.replace(layers.base, size=(layers.base.size if offset is None else offset) + len(data))
 
     def _touch(self) -> None:

@@ -282,6 +282,6 @@ class MountClient:
 
     # --- appends ----------------------------------------------------------------------------------------------
 
-    def appender_to(self, path: str, inode: int, identity: bytes | None = None) -> Appender:
+    def appender_to(self, path: str, inode: int, seen: int, identity: bytes | None = None) -> Appender:
         """Return an appender of records to an existing file. `identity` continues an earlier appender."""
-        return self.core.appender(path, create=False, identity=identity, inode=inode)
+        return self.core.appender(path, create=False, identity=identity, inode=inode, seen=seen)

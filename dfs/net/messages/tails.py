@@ -28,7 +28,8 @@ class OpenTail(Message, frozen=True, array_like=True):
 
     `broken` is a tail that failed for the client, and is sealed first. `failed` lists addresses to exclude from the new
     chain. If `inode` is not 0, the call fails with `Conflict` or `NotFound` unless the path has that inode. `room` is
-    the number of bytes that the tail must be able to accept.
+    the number of bytes that the tail must be able to accept. `seen` is a version of the file or the serial number of an
+    earlier tail; the call fails with `Conflict` if a restore has lost it.
     """
 
     path: str
@@ -38,6 +39,7 @@ class OpenTail(Message, frozen=True, array_like=True):
     inode: int = 0
     room: int = 0
     creator: tuple[int, int] | None = None  # UID and GID if the file is created
+    seen: int = 0
 
 
 @message(0x0151)

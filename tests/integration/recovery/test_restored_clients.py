@@ -240,6 +240,22 @@ def test_lost_records_are_noticed_although_another_client_has_appended_more(clus
     assert client.read_file("/log")[1] == OLD * EXTENTS_MIN + other + b"new\n"
 
 
+@pytest.mark.parametrize("lost", [b"record\n", bytes(EXTENT_SIZE_MAX + 1)], ids=["tail", "version"])
+def test_restore_just_before_the_first_record_of_an_appender_is_noticed(cluster, client, mount, monkeypatch, lost):
+    handle, restore, appender_to = open_log(client, mount), take_copy(cluster), mount.client.appender_to
+    commit(mount, handle, lost)
+    mount.filesystem._files._appenders.close_idle(0)
+
+    def after_restore(*arguments):
+        restore()
+        return appender_to(*arguments)
+
+    monkeypatch.setattr(mount.client, "appender_to", after_restore)
+    with pytest.raises(errors.Conflict, match="lost when the metadata was restored"):
+        commit(mount, handle, b"after a gap\n")
+    assert (client.read_file("/log")[1], saved(client)) == (OLD * EXTENTS_MIN, [b"after a gap\n"])
+
+
 def test_log_continues_if_the_copy_has_its_tail(cluster, client, mount):
     handle = open_log(client, mount)
     client.append_record("/log", b"one\n")
