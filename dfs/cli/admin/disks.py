@@ -149,7 +149,7 @@ def _stray_lines(counts: Sequence[StrayCount], *, is_plan: bool) -> Iterator[str
             yield f"{server.name}: {verb} {count_text(server.count, 'stray replica')} ({size_text(server.size)})"
         if server.kept_count:
             kept = count_text(server.kept_count, "stray replica")
-            yield f"{server.name}: keeping {kept}: in use, or kept until the next metadata backup"
+            yield f"{server.name}: keeping {kept}: in use, or pinned by the last metadata backup or a recent export"
         if server.failure:
             yield f"{server.name}: skipped: {output.escape_controls(server.failure)}"
     for tail in _lost_tails(counts):

@@ -56,6 +56,7 @@ class Events:
         self._image: dict[Path, bytes] = {}  # the files of the masters
         self._copied_ms, self._resumed_s = 0, 0.0
         self._copied_tails: set[Path] = set()
+        self._exported_tails: set[Path] = set()
 
     def perform(self) -> None:
         for event in self._configuration.events:
@@ -104,13 +105,11 @@ class Events:
         with (self._directory / "events.history").open("ab") as file:
             file.write(history.encode(operation))
 
-    def _dfs(self, *arguments: str, retry_on: str = "", before_retry: Callable[[], None] = lambda: None) -> bytes:
+    def _dfs(self, *arguments: str, retry_on: str = "") -> bytes:
         """Run a command, again while its error matches `retry_on`, and return its output."""
         results = []
 
         def is_final() -> bool:
-            if results:
-                before_retry()
             results.append(done := self._cluster.run_cli(*arguments, timeout_s=WAIT_S))
             return not (done.returncode and retry_on and re.search(retry_on.encode(), done.stdout + done.stderr))
 
@@ -139,6 +138,7 @@ class Events:
     def export(self) -> None:
         self._dfs("admin", "export", self._export)
         self._note_copy()
+        self._exported_tails |= self._copied_tails
 
     def disk_snapshot(self) -> None:
         self.export()  # pins the chunks, which a snapshot of the masters' disks cannot do
@@ -219,16 +219,23 @@ class Events:
         handles = {path.stem for path in self._tails() if _begins_with(path, LOST)}  # the holders' lost records
         handles -= {path.stem for path in self._copied_tails}
 
-        def back_up() -> None:  # a stray can be kept until the next backup
-            self._cluster.run_cli("admin", "backup", timeout_s=WAIT_S)
-
-        causes = r"other servers may have more|keeping \d+ stray"
-        self._dfs("admin", "delete-strays", "--yes", retry_on=causes, before_retry=back_up)
+        wait_until(self._try_deleting_strays, WAIT_S, "the strays are deleted", interval_s=RETRY_S)
         with self._checking("save lost tails"):
             saved = [path for path, _ in self._admin.walk(LOST_TAILS_DIRECTORY)] if handles else []
             for handle in handles:
                 starts = [self._admin.read_file(path)[1][: len(LOST)] for path in saved if handle in path]
                 assert starts == [LOST], f"the lost tail {handle} was saved as {starts}"
+
+    def _try_deleting_strays(self) -> bool:
+        """A backup pins strays until the next one. An export pins the tails that it has open until the run ends."""
+        done = self._cluster.run_cli("admin", "delete-strays", "--yes", timeout_s=WAIT_S)
+        text = (done.stdout + done.stderr).decode()
+        kept, is_unsure = sum(map(int, re.findall(r"keeping (\d+) stray", text))), "other servers may have more" in text
+        assert not done.returncode or kept or is_unsure, f"dfs admin delete-strays: {text}"
+        pinned = sum(path.exists() for path in self._exported_tails)
+        if kept > pinned:
+            self._cluster.run_cli("admin", "backup", timeout_s=WAIT_S)
+        return kept <= pinned and not is_unsure
 
     # --- disks and clocks
 
