@@ -108,11 +108,7 @@ class Filesystem:
         self._feed = ChangeFeed(client, self._nodes, notify)
         self._write_back = client.write_back
         if is_async and not info.is_append_only:
-            sender = Sender(
-                client.core, handover, Rejections(handover, self._nodes), info.chunk_size, self._feed.invalidate
-            )
-            credentials = Credentials() if info.owners is None else Credentials(is_key=True, owner=info.owners.owner)
-            client.write_back.enable(sender, self._nodes, handover.calls, credentials, memory_size)
+            self._enable_write_back(client, handover, info, memory_size)
         names = Names(client, self._nodes, self._contents, self._feed.expire, StaleRetries(handover), info.owners)
         self._directories = OpenDirectories(client, self._nodes, names, handover, notify)
         self._files = OpenFiles(
@@ -140,18 +136,9 @@ class Filesystem:
         self._evictor = Evictor(self._nodes, notify, cached_inodes)
         io = FileIo(client, self._nodes, names, self._files, handover, is_append_only=info.is_append_only)
         attributes = AttributeRequests(self._nodes, names, self._files, io, self._contents)
-        self.handlers: dict[type[k.Body], Handler] = {
-            **names.handlers,
-            **self._directories.handlers,
-            **self._files.handlers,
-            **io.handlers,
-            **attributes.handlers,
-        }
-        self.handlers |= {body: _fenced(self.handlers[body]) for body in _MUTATING}
-        self.handlers |= {body: _followed(self.handlers[body], self._lease.note_deletion) for body in _DELETING}
-        if client.write_back.is_enabled:
-            reports = RejectionReports(client.write_back.sender.rejections, self._nodes, handover.calls)
-            self.handlers |= reports.around(self.handlers, _MUTATING)
+        self.handlers = self._wrapped(
+            names.handlers | self._directories.handlers | self._files.handlers | io.handlers | attributes.handlers
+        )
         self._locks = LockRequests(
             self._holder,
             self._nodes,
@@ -167,6 +154,23 @@ class Filesystem:
         )
         self.handlers |= self._locks.handlers
         self._holder.start()
+
+    def _enable_write_back(
+        self, client: MountClient, handover: HandoverState, info: MountNote, memory_size: int
+    ) -> None:
+        rejections = Rejections(handover, self._nodes)
+        sender = Sender(client.core, handover, rejections, info.chunk_size, self._feed.invalidate)
+        credentials = Credentials() if info.owners is None else Credentials(is_key=True, owner=info.owners.owner)
+        self._write_back.enable(sender, self._nodes, handover.calls, credentials, memory_size)
+
+    def _wrapped(self, handlers: dict[type[k.Body], Handler]) -> dict[type[k.Body], Handler]:
+        """Add fencing, the lease of unlinked files and the reports of rejected changes to the handlers."""
+        handlers |= {body: _fenced(handlers[body]) for body in _MUTATING}
+        handlers |= {body: _followed(handlers[body], self._lease.note_deletion) for body in _DELETING}
+        if self._write_back.is_enabled:
+            reports = RejectionReports(self._write_back.sender.rejections, self._nodes, self._calls)
+            handlers |= reports.around(handlers, _MUTATING)
+        return handlers
 
     def _restore_handles(self, handover: HandoverState) -> dict[int, int]:
         """Reopen the previous daemon's handles. Return them by the request that opened each, which may be resent."""

@@ -49,8 +49,8 @@ class _Usage:
     uncommitted: _Uncommitted = field(default_factory=_Uncommitted)
     written_back: _Uncommitted = field(default_factory=_Uncommitted)  # separate: its `close` has already succeeded
 
-    def uncommitted_for(self, request: m.Allocate) -> _Uncommitted:
-        return self.written_back if request.is_write_back else self.uncommitted
+    def uncommitted_for(self, request: m.Message) -> _Uncommitted:
+        return self.written_back if isinstance(request, m.Allocate) and request.is_write_back else self.uncommitted
 
 
 class KeyLimits:
@@ -79,13 +79,10 @@ class KeyLimits:
 
     def record(self, key: m.KeyRecord, request: m.Message, reply: m.Message) -> None:
         """Count what a successful request has used."""
-        match request, reply:
-            case m.Allocate() as wanted, m.AllocateReply(chunks=chunks) if Subtree(
-                self._state.parts, key.root
-            ).space_quota():
-                self._usage[key.key_id].uncommitted_for(wanted).chunks.extend((chunk.handle, 0) for chunk in chunks)
-            case _, m.OpenTailReply(inode=inode):
-                self._usage[key.key_id].appended.add(inode)
+        if isinstance(reply, m.OpenTailReply):
+            self._usage[key.key_id].appended.add(reply.inode)
+        elif isinstance(reply, m.AllocateReply) and Subtree(self._state.parts, key.root).space_quota():
+            self._usage[key.key_id].uncommitted_for(request).chunks.extend((chunk.handle, 0) for chunk in reply.chunks)
 
     def record_early_expiry(self, expired: EarlyExpiry) -> None:
         if (earlier := self._expired.get(expired.key_id)) is not None:

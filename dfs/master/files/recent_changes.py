@@ -1,7 +1,7 @@
 """A feed of recently changed paths, which clients use to invalidate cached names and attributes.
 
 The feed is not replicated. Each master records the commands that it applies, and only while a client is subscribed. A
-client that switches to another master, or falls too far behind, is told that there is a gap. A client with a watch
+client that switches to another master, or falls too far behind, is notified of a gap. A client with a watch
 (dfs.master.files.watches) gets only the changes of the inodes in it, and no other change ends its poll.
 """
 

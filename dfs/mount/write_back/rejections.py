@@ -1,4 +1,4 @@
-"""The rejected changes of which programs have not been told yet. They are in the handover state.
+"""The rejected changes that have not been reported to programs yet. They are in the handover state.
 
 A rejection leaves a mark on each subject that it concerns. A FUSE request fails if one of its subjects has a mark, and
 removes that mark (dfs.mount.handlers.rejections). The daemon's own work never removes one.
