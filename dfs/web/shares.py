@@ -47,6 +47,7 @@ _TITLES: Final = {
     "link_expired": "This link has expired",
     "link_revoked": "This link has been revoked",
     "not_found": "This file is no longer available",
+    "conflict": "The file has just changed",
 }
 _PAGE: Final = """<!doctype html>
 <html lang="en">
@@ -173,6 +174,8 @@ class ShareLinks:
             raise _revoked(link) from None
         except (errors.NotFound, errors.NotADirectory, errors.IsADirectory, errors.LinkLoop, errors.AccessDenied):
             raise WebError(404, "not_found", f"It was moved, deleted or replaced. {_ASK_AGAIN}") from None
+        except errors.Conflict:
+            raise WebError(409, "conflict", "Reload this page to download its new content.") from None
         except errors.DfsError as error:
             log.warning("share_link_failed", path=link.path, code=error.code, reason=error.message)
             raise WebError(503, "unavailable", "The storage cluster cannot read it now. Try again later.") from None

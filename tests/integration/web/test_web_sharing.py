@@ -20,7 +20,7 @@ from dfs.net.messages import LIST_LIMIT_MAX
 from dfs.net.parts import NewAttributes
 from dfs.testing.cluster import wait_until
 from dfs.upload_names import UPLOADS
-from dfs.web import archives
+from dfs.web import archives, shares
 from dfs.web.sessions import Sessions
 from dfs.web.shares import SHARE_LIFETIME_MAX_S
 from tests.support.frontends.archives import extract, readers_that_accept
@@ -94,6 +94,20 @@ def test_link_sends_the_file_as_an_attachment_with_ranges(client, home, user):
     client.put(b"newer content", path, overwrite=True)
     resumed = fetch(url, Range="bytes=3-", If_Range=whole.headers["ETag"])
     assert (resumed.status, resumed.body) == (200, b"newer content")
+
+
+def test_file_that_changes_at_the_start_of_a_download_is_not_reported_as_an_outage(client, home, user, monkeypatch):
+    client.append_record(path := f"{home}/log", b"record\n")
+    request, send_file = Request("GET", "", urlsplit(share(user(), path)).query, {}, iter(())), shares.send_file
+
+    def after_change(*arguments):
+        client.append(b"seals the tail\n", path)
+        return send_file(*arguments)
+
+    monkeypatch.setattr(shares, "send_file", after_change)
+    with closing(shares.ShareLinks(client, "", lambda *_: None)) as links:
+        response = links.download(request)
+    assert (response.status, b"The file has just changed" in response.body) == (409, True)
 
 
 @NO_EXTRA_ACCESS

@@ -16,7 +16,7 @@ from tests.support.swarm.configuration import ROOT
 from tests.support.swarm.history import Error
 from tests.support.swarm.interfaces import Failure, Interface, meaning, paused
 
-_LINK_ERRORS = {404: Error.MISSING, 503: Error.UNAVAILABLE}  # a share link answers with a page, which has no code
+_LINK_ERRORS = {404: Error.MISSING, 409: Error.CONFLICT, 503: Error.UNAVAILABLE}  # a share link's page has no code
 
 
 class Console(Interface):

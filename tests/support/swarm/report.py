@@ -18,7 +18,7 @@ from tests.support.swarm.probes import RECALLS, MountProbe, count_of
 
 CONFIGURATION, RESULT, OPERATIONS = "configuration.json", "result.json", "operations.txt"  # in a run's directory
 FAST_FORWARD = "fast-forward"
-LOG_FILES = ("*.log", "cluster/run/*.log")
+LOG_FILES = ("*.log", "cluster/web.log", "cluster/run/*.log")
 VIOLATIONS_SHOWN = 5  # one bug usually causes many
 OPERATIONS_SHOWN = 15  # per violation
 

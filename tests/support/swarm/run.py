@@ -47,7 +47,7 @@ from tests.support.swarm.events import Events
 from tests.support.swarm.history import Operation
 from tests.support.swarm.interfaces import S3, s3_credentials
 from tests.support.swarm.probes import MountProbe
-from tests.support.swarm.report import CONFIGURATION, FAST_FORWARD, RESULT, summarize
+from tests.support.swarm.report import CONFIGURATION, FAST_FORWARD, LOG_FILES, RESULT, summarize
 from tests.support.swarm.steps import COUNTER_FORMAT, access_list
 from tests.support.swarm.worker import Setup, chosen_credentials, key_file
 
@@ -103,7 +103,7 @@ def run_seed(configuration: c.Configuration, directory: Path) -> tuple[list[Oper
         events.conclude()
         violations += _check_space(admin, configuration, directory)
         violations += [Violation(DAEMONS, f"{name} has exited") for name in cluster.local.died()]
-    for log in [*directory.glob("*.log"), *cluster.config.run_dir.glob("*.log")]:
+    for log in (path for pattern in LOG_FILES for path in directory.glob(pattern)):
         text = log.read_text(encoding="utf-8", errors="replace")
         violations += checks.crash_violations(log.name, text)
         violations += checks.rejection_violations(log.name, text) if log.stem in c.MOUNTS else []
