@@ -81,8 +81,17 @@ class Console(Interface):
         return paused(names(), pause)
 
     def put(self, style: str, path: str, content: bytes, *, exists: bool) -> None:
-        version = self._call("GET", "stat", path).json["version"] if exists else 0
-        self._call("PUT", "file", path, content, version=version)
+        """Confirm the replacement again if it has sealed the file's records, which gives them a new version."""
+        version = self._version(path) if exists else 0
+        try:
+            self._call("PUT", "file", path, content, version=version)
+        except Failure as failure:
+            if failure.error is not Error.CONFLICT or not exists or (sealed := self._version(path)) == version:
+                raise
+            self._call("PUT", "file", path, content, version=sealed)
+
+    def _version(self, path: str) -> int:
+        return self._call("GET", "stat", path).json["version"]
 
     def delete(self, style: str, path: str) -> None:
         self._call("POST", "delete", path)
