@@ -122,6 +122,8 @@ def _put(actor: Actor, path: str) -> None:
     via, style = actor.interface("put", rights)
     if isinstance(via, Mounted) and old and not old.content:  # a mount fills the file in place
         rights = "append"
+    if isinstance(via, Console) and old and not old.content and "write" not in via.rights:
+        raise Skip  # so does an upload, depending on the file's links and attributes
     if style == "sync":
         rights += " read list"
     if old and old.dirty_on is not via:
