@@ -168,7 +168,7 @@ class Filesystem:
         handlers |= {body: _fenced(handlers[body]) for body in _MUTATING}
         handlers |= {body: _followed(handlers[body], self._lease.note_deletion) for body in _DELETING}
         if self._write_back.is_enabled:
-            reports = RejectionReports(self._write_back.sender.rejections, self._nodes, self._calls)
+            reports = RejectionReports(self._write_back.sender.rejections, self._nodes, self._contents, self._calls)
             handlers |= reports.around(handlers, _MUTATING)
         return handlers
 

@@ -184,10 +184,11 @@ class Commit:
             self.require_usable()
             try:
                 self._run()
-            except GONE:
-                with suppress(DfsError):  # the next attempt checks again
-                    self.check_lost()
-                self.require_usable()
+            except DfsError as error:
+                if isinstance(error, GONE) or self.is_rejected:
+                    with suppress(DfsError):  # the next attempt checks again
+                        self.check_lost()
+                    self.require_usable()
                 raise
 
     def _run(self) -> None:
@@ -241,7 +242,7 @@ class Commit:
                 self._freeze()
         self._services.background.submit(self.run_quietly, self._commit_frozen)
 
-    # --- a base that a restore has lost ---------------------------------------------------------------------
+    # --- a base that a restore or a rejection has lost ------------------------------------------------------
 
     def require_usable(self) -> None:
         if self.is_stale:
@@ -255,7 +256,17 @@ class Commit:
         serial = self._tail_serial
         return serial > self._layers.base.version and self._client.committer.is_tail_lost(serial)
 
+    @property
+    def is_rejected(self) -> bool:
+        """Whether the base was rejected at its write-back, or the uncommitted changes may depend on one that was."""
+        write_back, layers = self._client.write_back, self._layers
+        if write_back.is_rejected(layers.base.version):
+            return True
+        return write_back.has_unreported_rejection(self.scope) and layers.is_dirty
+
     def _is_lost(self) -> bool:
+        if self.is_rejected:
+            return True
         return self.are_records_lost() or self._client.committer.is_lost(self._node.path, self._layers.base)
 
     def _require_kept(self) -> None:
@@ -489,6 +500,8 @@ class Commit:
 
         file = LogFile(self._node.path, layers.base.inode, max(layers.base.version, self._tail_serial))
         self._client.write_back.flush()  # records bypass the masters, and must not overtake earlier changes
+        if self.is_rejected:
+            raise lost_error(self._node.shown_path)
         if layers.appended.record is not None:
             self._require_kept()
             offset, serial = appenders.append_again(file, data, *layers.appended.record)

@@ -175,6 +175,7 @@ class Content:
         """
         if status.inode != self.status.inode:
             raise Conflict(f"{status.path!r} has been replaced by another file")
+        self.check_rejected()
         is_older = version_of(status) < version_of(self.status) and asked_s >= self.node.changed_s
         is_newer = version_of(status) > version_of(self.status)
         if is_older or is_distant(self.status, status) or (is_newer and self._commit.are_records_lost()):
@@ -209,13 +210,18 @@ class Content:
 
     @property
     def is_stale(self) -> bool:
-        """Whether a restore of the masters has lost the base."""
+        """Whether a restore of the masters or a rejected change has made this content unusable."""
         return self._commit.is_stale
 
     def check_lost(self) -> None:
         """Ask the masters whether the base is lost, and become stale if it is."""
         if not self.is_stale:
             self._commit.check_lost()
+
+    def check_rejected(self) -> None:
+        """Become stale if the base or the uncommitted changes depend on a rejected change."""
+        if self._commit.is_rejected:
+            self.check_lost()
 
     def require_usable(self) -> None:
         """Raise `Conflict` if this content is stale."""

@@ -36,7 +36,7 @@ from dfs.mount.handover.records import Record
 from dfs.mount.handover.state import HandleNote, HandoverState, RecoveredFile
 from dfs.mount.legacy.packs import Pack
 from dfs.mount.remote.client import MountClient, status_of
-from dfs.mount.remote.fencing import Scope, session_of
+from dfs.mount.remote.fencing import Scope, Sessions, session_of
 from dfs.mount.status import GONE, NO_VERSION, GrowingStatus, Version, version_of
 from dfs.net.parts import DEVICE_XATTR, FileStatus, NewAttributes
 
@@ -209,6 +209,8 @@ class OpenFiles:
         """Open the file that CREATE has found, or let the kernel retry if it has to check permissions first."""
         found, asked_s = self._names.find(parent, name, is_fresh=True)
         if found is None or not stat.S_ISREG(found.mode) or header.uid not in (0, self._names.owners.shown(found)[0]):
+            raise self._names.retry(header, parent)
+        if self._client.write_back.has_unreported_rejection(Scope(found.inode, Sessions())):  # OPEN reports it
             raise self._names.retry(header, parent)
         entry = self._names.entry(parent, name, found, asked_s)
         node = self._nodes[k.node_of(entry)]
@@ -494,7 +496,7 @@ class OpenFiles:
         if not file.is_writable:  # a reader neither waits for other handles' writes nor gets their errors
             return ()
         is_first, file.is_emptied = file.is_emptied, False
-        is_only_emptied = is_first and not file.content.has_dirty_data
+        is_only_emptied = is_first and not file.content.has_dirty_data and not file.content.is_stale
         names = dict.fromkeys((file.node.name, *(name for _, name in file.node.aliases)))
         file.is_flush_deferred = is_only_emptied and any(has_descriptor(header.pid, name) for name in names)
         file.content.end_append(header.pid)

@@ -7,7 +7,8 @@ from collections.abc import Iterable, Iterator, Mapping
 from functools import partial
 
 from dfs.errors import Fenced
-from dfs.mount.cache.nodes import Nodes
+from dfs.mount.cache.nodes import Node, Nodes
+from dfs.mount.data.content import Content
 from dfs.mount.device import STORED
 from dfs.mount.fuse import protocol as k
 from dfs.mount.handlers.names import Handler
@@ -22,8 +23,10 @@ _Answer = tuple[bytes | bytearray | memoryview, ...] | None
 class RejectionReports:
     """Thread-safe."""
 
-    def __init__(self, rejections: Rejections, nodes: Nodes, calls: CallJournal) -> None:
-        self._rejections, self._nodes, self._calls = rejections, nodes, calls
+    def __init__(
+        self, rejections: Rejections, nodes: Nodes, contents: Mapping[Node, Content], calls: CallJournal
+    ) -> None:
+        self._rejections, self._nodes, self._contents, self._calls = rejections, nodes, contents, calls
 
     def around(
         self, handlers: Mapping[type[k.Body], Handler], mutating: Iterable[type[k.Body]]
@@ -52,10 +55,14 @@ class RejectionReports:
         return answer
 
     def _report(self, header: k.Header, body: k.Body) -> None:
-        self._rejections.report(header.unique, list(self._subjects(header, body)))
+        marked = [subject for subject in self._subjects(header, body) if subject in self._rejections.marks]
+        if marked:
+            for content in tuple(self._contents.values()):  # without the marks, its data would be committed
+                content.check_rejected()
+        self._rejections.report(header.unique, marked)
 
     def _subjects(self, header: k.Header, body: k.Body) -> Iterator[Subject]:
-        node = self._nodes.get(header.node)
+        nodes = [self._nodes.get(header.node)]
         match body:
             case k.Open() if not body.flags & (os.O_ACCMODE | os.O_TRUNC):
                 return
@@ -66,11 +73,16 @@ class RejectionReports:
             case k.FsyncDirectory() | k.GetXattr():
                 yield WHOLE_MOUNT
             case k.Rename():
-                node = node and node.children.get(body[0])
+                nodes = [self._child(header.node, body.name), self._child(body.new_parent, body.new_name)]
             case k.Link():
-                node = self._nodes.get(body[0])
-            case _ if node is not None and node.kind is Kind.DIRECTORY:  # its mark is for its fsync or rename
-                node = None
+                nodes = [self._nodes.get(body.node)]
+            case k.CopyRange():
+                nodes = [self._nodes.get(body.target_node)]
+            case _ if nodes[0] is not None and nodes[0].kind is Kind.DIRECTORY:  # its mark is for its fsync or rename
+                nodes = []
         yield SESSION, session_of(header.pid)
-        if node is not None:
-            yield INODE, node.inode
+        yield from ((INODE, node.inode) for node in nodes if node is not None)
+
+    def _child(self, directory_id: int, name: str) -> Node | None:
+        directory = self._nodes.get(directory_id)
+        return None if directory is None else directory.children.get(name)

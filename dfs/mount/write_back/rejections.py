@@ -1,7 +1,8 @@
 """The rejected changes that have not been reported to programs yet. They are in the handover state.
 
 A rejection leaves a mark on each subject that it concerns. A FUSE request fails if one of its subjects has a mark, and
-removes that mark (dfs.mount.handlers.rejections). The daemon's own work never removes one.
+removes that mark (dfs.mount.handlers.rejections). The daemon's own work never removes one. While a file or one of its
+writers has a mark, its dirty data may depend on a rejected change, and is saved in the trash instead of committed.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from dfs.errors import Fenced
 from dfs.mount.cache.nodes import Nodes
 from dfs.mount.fuse.protocol import RESENT
 from dfs.mount.handover.state import REJECTIONS, HandoverState
+from dfs.mount.remote.fencing import Scope
 from dfs.mount.write_back.queue import Queued
 
 REMEMBERED_MAX: Final = 20_000  # marks, and versions; the oldest are forgotten
@@ -56,9 +58,16 @@ class Rejections:
             self.versions = dict.fromkeys([*self.versions, *versions][-REMEMBERED_MAX:])
             self._save()
 
-    def require_unmarked(self, sessions: Iterable[int]) -> None:
-        """Raise `Fenced` if one of these sessions has a mark, and leave it."""
-        if any((SESSION, session) in self.marks for session in sessions):
+    def is_marked(self, scope: Scope) -> bool:
+        """Return whether the file or one of the sessions of a change has a mark."""
+        marks = self.marks
+        return bool(marks) and (
+            (INODE, scope.inode) in marks or any((SESSION, session) in marks for session in scope.sessions.ids)
+        )
+
+    def require_unmarked(self, scope: Scope) -> None:
+        """Raise `Fenced` if `is_marked`, and leave the marks."""
+        if self.is_marked(scope):
             raise _error()
 
     def report(self, request: int, subjects: Iterable[Subject]) -> None:

@@ -24,6 +24,7 @@ from dfs.ids import ID_SIZE, ChunkHandle
 from dfs.log import get_logger
 from dfs.mount.cache.nodes import Node, Nodes
 from dfs.mount.handover.calls import CallJournal
+from dfs.mount.remote.fencing import Scope, current_change
 from dfs.mount.write_back.activity import Activity
 from dfs.mount.write_back.delegate import Delegate
 from dfs.mount.write_back.plan import WITHOUT_DATA, Context, Credentials, plan
@@ -55,15 +56,9 @@ class _Full(Exception):
 class Router(Interceptor):
     """Thread-safe. It passes all requests on until `enable`."""
 
-    def __init__(
-        self,
-        timeout_s: float,
-        may_defer: Callable[[], bool],
-        current_change: Callable[[], tuple[int | None, tuple[int, ...]]],
-    ) -> None:
-        """`may_defer` returns False if the current thread's mutation must reach the masters before it returns.
-        `current_change` returns the file that it commits, if any, and the sessions that have made it."""
-        self._timeout_s, self._may_defer, self._current_change = timeout_s, may_defer, current_change
+    def __init__(self, timeout_s: float, may_defer: Callable[[], bool]) -> None:
+        """`may_defer` returns False if the current thread's mutation must reach the masters before it returns."""
+        self._timeout_s, self._may_defer = timeout_s, may_defer
         self._ask: Ask
         self._change: Mutate
         self.is_enabled = False
@@ -98,6 +93,9 @@ class Router(Interceptor):
     def is_rejected(self, version: int) -> bool:
         return self.is_enabled and version in self.sender.rejections.versions
 
+    def has_unreported_rejection(self, scope: Scope) -> bool:
+        return self.is_enabled and self.sender.rejections.is_marked(scope)
+
     def close(self) -> None:
         """Send all changes and return the delegations, after the unmount."""
         if self.is_enabled:
@@ -128,18 +126,18 @@ class Router(Interceptor):
             return self._change(build, reply, deadline)
         return self._send_direct(message, reply, deadline)
 
-    def _require_informed(self) -> tuple[int, ...]:
-        """Stop a request whose caller does not know of a rejection yet. Return the sessions that make the change."""
-        inode, sessions = self._current_change()
-        if inode is None and self.sender.rejections.marks:  # otherwise a commit, whose data must not be given up
-            self.sender.rejections.require_unmarked(sessions)
-        return sessions
+    def _check_rejections(self) -> tuple[int, ...]:
+        """Stop a mutation that may depend on an unreported rejection. Return the sessions that make it."""
+        if (scope := current_change.get()) is None:
+            return ()
+        self.sender.rejections.require_unmarked(scope)
+        return scope.sessions.ids
 
     def _send_direct(self, message: m.Mutation, reply: type[T], deadline: Deadline) -> T:
         if self._displaces_subtree(message):
             self.sender.give_back(deadline)
         with self._exclusively(deadline):
-            self._require_informed()
+            self._check_rejections()
             delegate, time_us = self.sender.delegate, 0
             under = b"" if delegate is None or not delegate.view.roots else delegate.note.id
             try:
@@ -205,7 +203,7 @@ class Router(Interceptor):
         view, queue, number = delegate.view, self.sender.queue, delegate.next_number()
         if self.sender.failure is not None:
             raise Undecided
-        sessions = self._require_informed()
+        sessions = self._check_rejections()
         is_full = len(queue) >= QUEUED_CHANGES_MAX or queue.size >= self._queued_size_max
         if is_full or not number or len(view) >= VIEW_ENTRIES_MAX:
             raise _Full

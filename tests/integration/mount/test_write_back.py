@@ -32,6 +32,7 @@ from tests.support.mount.daemon import Server
 from tests.support.mount.requests import errno_of, resolve, setattr_
 
 NEVER = 3600.0
+APPEND = os.O_WRONLY | os.O_APPEND
 ACL_ENTRIES = (1, 7, -1), (2, 6, 9), (4, 5, -1), (16, 7, -1), (32, 0, -1)
 ACL = acl.VERSION + b"".join(struct.pack("<HHi", *entry) for entry in ACL_ENTRIES)
 
@@ -78,6 +79,9 @@ class Mount(Server):
 
     def open(self, name, flags=os.O_RDWR, directory=k.ROOT):
         return int.from_bytes(self.ask(k.Create(name, flags, 0o100644, 0), directory)[-16:-8], "little")
+
+    def reopen(self, name, flags=os.O_RDWR):
+        return int.from_bytes(self.ask(k.Open(flags), self.node(name))[:8], "little")
 
     def put(self, name, data, flags=os.O_WRONLY | os.O_TRUNC, directory=k.ROOT):
         handle = self.open(name, flags, directory)
@@ -292,12 +296,12 @@ def test_rejected_changes_are_reported_and_their_data_is_in_the_trash(here, othe
     here.ask(k.Flush(handle))
     here.ask(k.Release(handle))
     still_open = here.open("open")
+    here.write(still_open, b"uncommitted")
     here.cut_off()
     other.put(b"theirs", "/f")
     here.reconnect()
     assert errno_of(here, k.Rename("temporary", k.ROOT, "target", 0)) == errno.EIO
     second = here.successor()
-    second.write(still_open, b"written later")
     assert errno_of(second, k.Flush(still_open)) == errno.ESTALE
     assert errno_of(second, k.FsyncDirectory(0)) == errno.EIO
     second.ask(k.FsyncDirectory(0))
@@ -312,7 +316,7 @@ def test_rejected_changes_are_reported_and_their_data_is_in_the_trash(here, othe
         "temporary": b"",
         "f.rejected": b"mine",
         "temporary.rejected": b"replacement",
-        "open.lost": b"written later",
+        "open.lost": b"uncommitted",
     }
 
 
@@ -389,11 +393,86 @@ def in_another_session(here, monkeypatch, body, node=k.ROOT):
         return errno_of(here, body, node)
 
 
-def test_a_file_whose_rename_was_rejected_is_not_overwritten_unawares(here, other):
+@pytest.mark.parametrize("call", ["open", "create", "rename", "copy"])
+def test_a_file_whose_rename_was_rejected_is_not_overwritten_unawares(here, other, call):
     other.put(b"the only copy", "/doc")
+    other.put(b"new", "/new")
+    source, target = here.reopen("new"), here.reopen("doc")
     reject_after(here, other, lambda: here.ask(k.Rename("doc", k.ROOT, "doc.bak", 0)))
     assert errno_of(here, k.MakeDirectory("takes the report of the session", 0o755, 0)) == errno.EIO
-    assert errno_of(here, k.Open(os.O_WRONLY | os.O_TRUNC), here.node("doc")) == errno.EIO
+    body, node, number = {
+        "open": (k.Open(os.O_WRONLY | os.O_TRUNC), here.node("doc"), errno.EIO),
+        "create": (k.Create("doc", os.O_WRONLY | os.O_TRUNC, 0o100644, 0), k.ROOT, errno.ESTALE),  # OPEN follows
+        "rename": (k.Rename("new", k.ROOT, "doc", 0), k.ROOT, errno.EIO),
+        "copy": (k.CopyRange(source, 0, here.node("doc"), target, 0, 3, 0), here.node("new"), errno.EIO),
+    }[call]
+    assert (errno_of(here, body, node), contents(other)["doc"]) == (number, b"the only copy")
+
+
+def lost_data(client):
+    lost = [entry.path for entry in client.list_trash() if ".lost-" in entry.path]
+    return [client.read_file(client.undelete(path).path)[1] for path in lost]
+
+
+@pytest.mark.guarantee("A revoked mount overwrites nothing")
+@pytest.mark.parametrize("flags", [os.O_RDWR, APPEND], ids=["write", "append"])
+@pytest.mark.parametrize("opened", [None, os.O_RDONLY, os.O_WRONLY], ids=["alone", "reader", "writer"])
+def test_a_rejected_version_does_not_mix_with_that_of_another_client(here, other, flags, opened):
+    other.put(b"", "/f")
+    handle = here.reopen("f", flags)
+    here.write(handle, b"mine")
+    here.ask(k.Flush(handle))
+    here.cut_off()
+    other.put(b"theirs", "/f", overwrite=True)
+    here.reconnect()
+    here.client.write_back.flush()
+    if opened is not None:
+        with contextlib.suppress(errors.DfsError):
+            here.reopen("f", opened)
+    with contextlib.suppress(errors.Conflict):
+        here.write(handle, b"more")
+    assert (errno_of(here, k.Flush(handle)), contents(other)["f"]) == (errno.ESTALE, b"theirs")
+
+
+@pytest.mark.guarantee("A revoked mount overwrites nothing")
+@pytest.mark.parametrize("flags", [os.O_RDWR, os.O_RDWR | os.O_TRUNC, APPEND], ids=["write", "replace", "record"])
+@pytest.mark.parametrize("is_reported", [False, True])
+def test_data_under_a_rejected_lock_file_goes_to_the_trash(here, other, monkeypatch, flags, is_reported):
+    monkeypatch.setattr("dfs.mount.data.appenders.EXTENTS_MIN", 1)
+    other.put(b"old", "/data")
+    here.put("data.lock", b"", os.O_WRONLY | os.O_EXCL)
+    handle = here.reopen("data", flags)
+    here.write(handle, b"mine")
+    here.cut_off()
+    other.put(b"", "/data.lock")
+    other.put(b"theirs", "/data", overwrite=True)
+    here.reconnect()
+    if is_reported:
+        assert errno_of(here, k.Unlink("data.lock")) == errno.EIO
+    assert errno_of(here, k.Flush(handle)) == errno.ESTALE
+    assert (contents(other)["data"], lost_data(other)) == (b"theirs", [b"mine"])
+
+
+def test_data_is_not_stored_without_a_rejected_chmod(here, other):
+    other.put(b"", "/f")
+    handle = here.reopen("f")
+    reject_after(here, other, lambda: here.ask(setattr_(k.SET_MODE, mode=0o600), here.node("f")))
+    assert errno_of(here, k.MakeDirectory("takes the report of the session", 0o755, 0)) == errno.EIO
+    here.write(handle, b"secret")
+    assert errno_of(here, k.Flush(handle)) == errno.ESTALE
+    assert (contents(other)["f"], lost_data(other)) == (b"", [b"secret"])
+
+
+def test_a_rejection_leaves_the_data_of_other_sessions_alone(here, other, monkeypatch):
+    other.put(b"", "/f")
+    with monkeypatch.context() as patch:
+        for module in "open_files", "file_io":
+            patch.setattr(f"dfs.mount.handlers.{module}.session_of", lambda _: 12345)
+        here.write(handle := here.reopen("f"), b"unrelated")
+    reject_after(here, other, lambda: None)
+    assert errno_of(here, k.Unlink("conflict")) == errno.EIO
+    here.ask(k.Flush(handle))
+    assert contents(other)["f"] == b"unrelated"
 
 
 def test_neither_the_daemon_nor_another_session_takes_the_report(here, other, monkeypatch):
