@@ -262,7 +262,7 @@ class Commit:
         write_back, layers = self._client.write_back, self._layers
         if write_back.is_rejected(layers.base.version):
             return True
-        return write_back.has_unreported_rejection(self.scope) and layers.is_dirty
+        return write_back.has_unreported_rejection(self._node.inode, self.scope.sessions.ids) and layers.is_dirty
 
     def _is_lost(self) -> bool:
         if self.is_rejected:

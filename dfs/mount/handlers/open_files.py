@@ -36,7 +36,7 @@ from dfs.mount.handover.records import Record
 from dfs.mount.handover.state import HandleNote, HandoverState, RecoveredFile
 from dfs.mount.legacy.packs import Pack
 from dfs.mount.remote.client import MountClient, status_of
-from dfs.mount.remote.fencing import Scope, Sessions, session_of
+from dfs.mount.remote.fencing import Scope, session_of
 from dfs.mount.status import GONE, NO_VERSION, GrowingStatus, Version, version_of
 from dfs.net.parts import DEVICE_XATTR, FileStatus, NewAttributes
 
@@ -210,7 +210,7 @@ class OpenFiles:
         found, asked_s = self._names.find(parent, name, is_fresh=True)
         if found is None or not stat.S_ISREG(found.mode) or header.uid not in (0, self._names.owners.shown(found)[0]):
             raise self._names.retry(header, parent)
-        if self._client.write_back.has_unreported_rejection(Scope(found.inode, Sessions())):  # OPEN reports it
+        if self._client.write_back.has_unreported_rejection(found.inode):  # OPEN reports it
             raise self._names.retry(header, parent)
         entry = self._names.entry(parent, name, found, asked_s)
         node = self._nodes[k.node_of(entry)]

@@ -64,6 +64,10 @@ def skip_run(reader: DfsFile, offset: int, *, of_holes: bool) -> int:
     return offset if of_holes else max(offset, reader.size)
 
 
+def _current_change() -> tuple[int | None, tuple[int, ...]]:
+    return (None, ()) if (scope := current_change.get()) is None else (scope.inode, scope.sessions.ids)
+
+
 class Space(NamedTuple):
     """Capacity and free space, in bytes of file content and in inodes."""
 
@@ -103,7 +107,9 @@ class MountClient:
     ) -> None:
         self.access, self._journal = access, journal
         self.adapter = PathAdapter(journal, timeout_s, self._rescue)
-        self.write_back = Router(timeout_s, lambda: self.adapter.has_inodes and not self.delegations.fence())
+        self.write_back = Router(
+            timeout_s, lambda: self.adapter.has_inodes and not self.delegations.fence(), _current_change
+        )
         # A request passes through these from top to bottom. Exactly-once replay depends on their order.
         in_order = (
             # One request by inode can become several calls by path. Each needs a token and a record of its own.

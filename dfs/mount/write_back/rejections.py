@@ -17,7 +17,6 @@ from dfs.errors import Fenced
 from dfs.mount.cache.nodes import Nodes
 from dfs.mount.fuse.protocol import RESENT
 from dfs.mount.handover.state import REJECTIONS, HandoverState
-from dfs.mount.remote.fencing import Scope
 from dfs.mount.write_back.queue import Queued
 
 REMEMBERED_MAX: Final = 20_000  # marks, and versions; the oldest are forgotten
@@ -58,16 +57,14 @@ class Rejections:
             self.versions = dict.fromkeys([*self.versions, *versions][-REMEMBERED_MAX:])
             self._save()
 
-    def is_marked(self, scope: Scope) -> bool:
-        """Return whether the file or one of the sessions of a change has a mark."""
+    def is_marked(self, inode: int | None, sessions: Iterable[int]) -> bool:
+        """Return whether a file or one of these sessions has a mark."""
         marks = self.marks
-        return bool(marks) and (
-            (INODE, scope.inode) in marks or any((SESSION, session) in marks for session in scope.sessions.ids)
-        )
+        return bool(marks) and ((INODE, inode) in marks or any((SESSION, session) in marks for session in sessions))
 
-    def require_unmarked(self, scope: Scope) -> None:
+    def require_unmarked(self, inode: int | None, sessions: Iterable[int]) -> None:
         """Raise `Fenced` if `is_marked`, and leave the marks."""
-        if self.is_marked(scope):
+        if self.is_marked(inode, sessions):
             raise _error()
 
     def report(self, request: int, subjects: Iterable[Subject]) -> None:

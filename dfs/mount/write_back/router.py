@@ -24,7 +24,6 @@ from dfs.ids import ID_SIZE, ChunkHandle
 from dfs.log import get_logger
 from dfs.mount.cache.nodes import Node, Nodes
 from dfs.mount.handover.calls import CallJournal
-from dfs.mount.remote.fencing import Scope, current_change
 from dfs.mount.write_back.activity import Activity
 from dfs.mount.write_back.delegate import Delegate
 from dfs.mount.write_back.plan import WITHOUT_DATA, Context, Credentials, plan
@@ -56,9 +55,15 @@ class _Full(Exception):
 class Router(Interceptor):
     """Thread-safe. It passes all requests on until `enable`."""
 
-    def __init__(self, timeout_s: float, may_defer: Callable[[], bool]) -> None:
-        """`may_defer` returns False if the current thread's mutation must reach the masters before it returns."""
-        self._timeout_s, self._may_defer = timeout_s, may_defer
+    def __init__(
+        self,
+        timeout_s: float,
+        may_defer: Callable[[], bool],
+        current_change: Callable[[], tuple[int | None, tuple[int, ...]]],
+    ) -> None:
+        """`may_defer` returns False if the current thread's mutation must reach the masters before it returns.
+        `current_change` returns the file that it commits, if any, and the sessions that have made it."""
+        self._timeout_s, self._may_defer, self._current_change = timeout_s, may_defer, current_change
         self._ask: Ask
         self._change: Mutate
         self.is_enabled = False
@@ -93,8 +98,8 @@ class Router(Interceptor):
     def is_rejected(self, version: int) -> bool:
         return self.is_enabled and version in self.sender.rejections.versions
 
-    def has_unreported_rejection(self, scope: Scope) -> bool:
-        return self.is_enabled and self.sender.rejections.is_marked(scope)
+    def has_unreported_rejection(self, inode: int, sessions: tuple[int, ...] = ()) -> bool:
+        return self.is_enabled and self.sender.rejections.is_marked(inode, sessions)
 
     def close(self) -> None:
         """Send all changes and return the delegations, after the unmount."""
@@ -128,10 +133,9 @@ class Router(Interceptor):
 
     def _check_rejections(self) -> tuple[int, ...]:
         """Stop a mutation that may depend on an unreported rejection. Return the sessions that make it."""
-        if (scope := current_change.get()) is None:
-            return ()
-        self.sender.rejections.require_unmarked(scope)
-        return scope.sessions.ids
+        inode, sessions = self._current_change()
+        self.sender.rejections.require_unmarked(inode, sessions)
+        return sessions
 
     def _send_direct(self, message: m.Mutation, reply: type[T], deadline: Deadline) -> T:
         if self._displaces_subtree(message):

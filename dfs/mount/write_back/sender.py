@@ -203,9 +203,8 @@ class Sender:
         start = self.queue.start - delegate.note.start
         done = batch[: reply.count - start]
         rejected = [] if reply.rejected_from is None else done[max(0, reply.rejected_from - start) :]
-        for queued in rejected:
-            change = queued.change
-            log.error("mount_change_rejected", action=change.action.name.lower(), paths=change.paths, code=reply.reason)
+        for position, queued in enumerate(rejected, reply.count - len(rejected)):
+            _log_rejection(queued.change, reply.reason, is_first=position == reply.rejected_from)
         if reply.must_return:
             self.end()
             self._invalidate([entry for queued in done for entry in queued.entries])
@@ -253,6 +252,12 @@ class Sender:
 
 def _start(work: Callable[[Delegate], None], delegate: Delegate) -> None:
     threading.Thread(target=work, args=(delegate,), name="dfs-mount-write-back", daemon=True).start()
+
+
+def _log_rejection(change: m.DeferredChange, code: str, *, is_first: bool) -> None:
+    names = dict(zip(("path", "target"), change.paths, strict=False))
+    reason = "the masters could not apply it" if is_first else "an earlier change was rejected"
+    log.error("mount_change_rejected", action=change.action.name.lower(), **names, code=code, reason=reason)
 
 
 def _for_waiter(failure: errors.DfsError) -> errors.DfsError:
