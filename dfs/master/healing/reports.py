@@ -474,6 +474,8 @@ class Reports:
 
         def is_wanted(replica: ReplicaReport) -> bool | None:
             verdict = self._classify(server_id, replica)
+            if verdict is Verdict.YOUNG:  # its garbage record is gone, and did not list this server
+                self.unclaimed.record(server_id, replica.handle, replica.length)
             if verdict is Verdict.GARBAGE and self.pins.is_pinned(replica.handle):
                 return False  # the garbage task queues it again when the pin is released
             if verdict is Verdict.ORPHAN and has_too_many_orphans:

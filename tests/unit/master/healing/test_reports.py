@@ -389,6 +389,24 @@ def test_reported_garbage_keeps_its_grace_after_a_leader_change() -> None:
     run(test())
 
 
+def test_unlisted_replica_that_outlives_its_garbage_record_is_still_counted() -> None:
+    async def test() -> None:
+        trio, servers = await started(4, garbage_grace_s=5.0)
+        (handle,) = await stored(trio, servers, "/f")
+        listed = trio.leader.state.parts.chunks.view(handle).servers
+        (unlisted,) = (server for server in servers if server.server_id not in listed)
+        await released(trio, "/f")
+        await trio.leader.reports.recheck_unclaimed()
+        unlisted.put(handle, MIB, 7)  # a copy that ends after the deletion
+        await unlisted.report()
+        for server in servers:
+            await server.beat(removed=[] if server is unlisted else [handle])
+        await rest(trio, servers, 6)
+        assert trio.leader.reports.unclaimed.stored_size(handle) == MIB
+
+    run(test())
+
+
 # --- full reports -----------------------------------------------------------------------------------
 
 
