@@ -50,7 +50,7 @@ def section(report: Report, chart: str) -> str:
         "By default, dfs fsyncs data and metadata before it acknowledges them.",
         (
             f"With `{RELAXED_OPTIONS}`, changes become durable in the background, and `open` can use cached metadata. "
-            "`fsync` and locks keep their guarantees. See the [mount guide](../guide/mount.md)."
+            "`fsync` and locks keep their guarantees. See [Write-back](../guide/write-back.md)."
         ),
         (
             "MooseFS does not sync to disk by default, even when a program calls `fsync`, so its acknowledged writes "
@@ -111,7 +111,9 @@ def results(report: Report) -> list[str]:
             if subject != PEER:
                 columns.append(["Ratio", *(ratio_cell(_ratios(report, link, job, subject)) for job in labels)])
         measured = f"The measured round trip from a mount to a master is {round_trip_s * 1000:.2f} ms."
-        blocks += [f"### {link.capitalize()} network", measured, _table_of(columns)]
+        if noise := next((figure.noisy for figure in report.figures if figure.group == link and figure.noisy), ""):
+            measured += f" The run failed the benchmark's noise check, so the ratios are only estimates: {noise}."
+        blocks += [f"### {link.capitalize()} network", paragraph(measured), _table_of(columns)]
     return blocks
 
 
