@@ -622,7 +622,11 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
     def _SyncObj__getCurrentLogIndex(self) -> int:
         return self.journal.entries[-1][1]
 
-    def _SyncObj__getEntries(self, first: int | None, count: int | None = None, _size: int | None = None) -> list[Any]:
+    def _SyncObj__getEntries(self, first: int | None, count: int | None = None, size: int | None = None) -> list[Any]:
+        if count is None and size is None:
+            # A follower truncates its log only if this call returns more than one entry. A longer slice can be cut to
+            # one entry by its size limit.
+            count = 2
         position = -1 if first is None else first - self.journal.first_index
         if position < 0:
             return []

@@ -20,6 +20,7 @@ from dfs.raft.storage.checkpoint import (
     CheckpointSender,
     write_checkpoint,
 )
+from dfs.raft.storage.journal import SLICE_SIZE_MAX
 from dfs.raft.wire import (
     Append,
     AppendPiece,
@@ -110,6 +111,15 @@ def test_resent_or_older_message_truncates_nothing(node: Node) -> None:
 def test_real_conflict_is_truncated(node: Node) -> None:
     filled(node)
     node.get("b", append(6, [entry(7, 3, b"new")], term=3))
+    assert node.journal.entries[-1] == entry(7, 3, b"new")
+
+
+@pytest.mark.parametrize("large", [6, 7, 8])
+def test_conflict_next_to_a_large_entry_is_truncated(node: Node, large: int) -> None:
+    old = [(bytes(SLICE_SIZE_MAX), index, 1) if index == large else entry(index, 1) for index in range(2, 11)]
+    node.get("b", append(1, old, previous_term=0))
+    node.get("b", append(6, [entry(7, 3, b"new")], term=3))
+    assert not node.failures
     assert node.journal.entries[-1] == entry(7, 3, b"new")
 
 
