@@ -57,4 +57,5 @@ LEVEL_BUCKET_SETTINGS: Final = 4  # a snapshot restore keeps the current S3 sett
 LEVEL_EXPIRY: Final = 4  # `ExpireObjects`; a directory records when it was moved, and an undelete sets the ctime
 LEVEL_OBJECT_LINKS: Final = 4  # a conditional put of an object leaves its other hard links unchanged
 LEVEL_WRITE_BACK: Final = 4  # directory delegations (dfs.master.state.clients.delegates)
+LEVEL_MIRRORS: Final = 4  # a directory receives the snapshots of another cluster (dfs.net.messages.mirrors)
 LEVEL_SUMMARIES: Final = 4  # a master that supports this level answers `SummarizeState`, whatever the cluster's level

@@ -48,6 +48,7 @@ class Attributes(msgspec.Struct, frozen=True, gc=False):
     replication: int  # 0 for a directory
     link: bytes = b""  # target of a symbolic link
     xattrs: tuple[tuple[str, bytes], ...] = ()  # sorted by name
+    origin: int = 0  # of a mirrored file: the version of its original. A change of content clears it.
 
     @property
     def is_regular(self) -> bool:
@@ -66,10 +67,11 @@ def make_attributes(
     replication: int,
     link: bytes = b"",
     xattrs: tuple[tuple[str, bytes], ...] = (),
+    origin: int = 0,
 ) -> Attributes:
-    """Return an `Attributes` object, interned unless it has a link target or xattrs."""
-    if link or xattrs:
-        return Attributes(mode, uid, gid, replication, link, xattrs)
+    """Return an `Attributes` object, interned unless it has a link target, xattrs or an origin."""
+    if link or xattrs or origin:
+        return Attributes(mode, uid, gid, replication, link, xattrs, origin)
     return plain(mode, uid, gid, replication)
 
 
@@ -147,7 +149,7 @@ def creator_of(new: NewAttributes | None) -> tuple[int, int]:
 def with_replication(old: Attributes, replication: int) -> Attributes:
     if old.replication == replication:
         return old
-    return make_attributes(old.mode, old.uid, old.gid, replication, old.link, old.xattrs)
+    return make_attributes(old.mode, old.uid, old.gid, replication, old.link, old.xattrs, old.origin)
 
 
 def with_bucket_settings(old: Attributes, source: Attributes) -> Attributes:
@@ -160,11 +162,13 @@ def with_bucket_settings(old: Attributes, source: Attributes) -> Attributes:
 
 
 def without_content_xattrs(old: Attributes) -> Attributes:
-    """Return `old` without the extended attributes that describe one version of the content, such as an ETag."""
-    if not old.xattrs:
+    """Return `old` without the attributes that describe one version of the content, such as an ETag."""
+    if not old.xattrs and not old.origin:
         return old
     kept = tuple(xattr for xattr in old.xattrs if not xattr[0].startswith(CONTENT_XATTRS))
-    return old if kept == old.xattrs else make_attributes(old.mode, old.uid, old.gid, old.replication, old.link, kept)
+    if kept == old.xattrs and not old.origin:
+        return old
+    return make_attributes(old.mode, old.uid, old.gid, old.replication, old.link, kept)
 
 
 def changed(old: Attributes, new: NewAttributes | None) -> Attributes:
@@ -184,7 +188,7 @@ def changed(old: Attributes, new: NewAttributes | None) -> Attributes:
         mode, xattrs = _reconcile_acl(mode, xattrs, access, new)
     if xattrs and (mode, uid, gid, xattrs) == (old.mode, old.uid, old.gid, old.xattrs):
         return old  # it may be shared
-    return make_attributes(mode, uid, gid, old.replication, old.link, xattrs)
+    return make_attributes(mode, uid, gid, old.replication, old.link, xattrs, old.origin)
 
 
 def _reconcile_acl(

@@ -17,6 +17,7 @@ BUCKET_XATTRS: Final = "trusted.dfs.s3."  # prefix of the attributes that hold t
 CONTENT_XATTRS: Final = "system.dfs.content."  # prefix of the attributes that a change of content removes (level 3)
 DEVICE_XATTR: Final = "system.dfs.device"  # the device number of a special file, as "major:minor"; 0:0 if absent
 SYSTEM_XATTRS: Final = "system."  # prefix of the extended attributes that the kernel interprets, such as ACLs
+TRUSTED_XATTRS: Final = "trusted."  # prefix of those that access keys cannot see, and that mirrors do not receive
 
 
 class Part(msgspec.Struct, frozen=True, array_like=True):

@@ -14,10 +14,20 @@ from dfs.errors import RESTORING, UNSEALED_FILE, Overloaded, QuotaExceeded
 from dfs.master.state.tree.nodes import Directory
 from dfs.net import messages as m
 from dfs.net.lock_ranges import inode_for_key
-from dfs.net.parts import DiskReport, FileFailure, FileLock, FileStatus, Kind, QuotaStatus, ServerStatus, SpaceStatus
+from dfs.net.parts import (
+    SYSTEM_XATTRS,
+    TRUSTED_XATTRS,
+    DiskReport,
+    FileFailure,
+    FileLock,
+    FileStatus,
+    Kind,
+    QuotaStatus,
+    ServerStatus,
+    SpaceStatus,
+)
 from dfs.paths import ROOT, is_below, shown
 
-_HIDDEN_XATTRS: Final = "trusted."
 _QUOTA_TEXT: Final = (
     "a quota that applies to {} has too little room left; remove some files, or ask the administrator to raise it"
 )
@@ -33,6 +43,9 @@ def redacted(key: m.KeyRecord, reply: m.Message) -> m.Message:
             return reply if status is reply.status and is_open == reply.is_open else m.StatReply(status, is_open)
         case m.ListDirectoryReply() if any(entry.xattrs for entry in reply.entries):
             return replace(reply, entries=tuple(_status(key, entry) for entry in reply.entries))
+        case m.DiffDirectoriesReply():
+            found = [replace(it, old=_entry(key, it.old), new=_entry(key, it.new)) for it in reply.differences]
+            return replace(reply, differences=tuple(found), roots=tuple(_compared(key, it) for it in reply.roots))
         case m.DeleteReply() if reply.kind is Kind.DIRECTORY and not key.rights & m.KeyRights.LIST:
             return replace(reply, file_count=0, size=0)
         case m.CompactReply():  # copies elsewhere may have been moved with the file
@@ -64,8 +77,19 @@ def _status(key: m.KeyRecord, status: FileStatus) -> FileStatus:
     if status.kind is Kind.DIRECTORY and not key.rights & m.KeyRights.LIST.value:
         status = replace(status, size=0, stored_size=0, file_count=0, directory_count=0)
     if status.xattrs:
-        status = replace(status, xattrs=tuple(item for item in status.xattrs if not item[0].startswith(_HIDDEN_XATTRS)))
+        status = replace(status, xattrs=tuple(item for item in status.xattrs if not item[0].startswith(TRUSTED_XATTRS)))
     return status
+
+
+def _entry(key: m.KeyRecord, entry: m.DiffEntry | None) -> m.DiffEntry | None:
+    return replace(entry, status=_compared(key, entry.status)) if entry and entry.status.xattrs else entry
+
+
+def _compared(key: m.KeyRecord, status: FileStatus) -> FileStatus:
+    """Without the read right, a comparison shows only the extended attributes that a listing does."""
+    if key.rights & m.KeyRights.READ:
+        return _status(key, status)
+    return replace(status, xattrs=tuple(item for item in status.xattrs if item[0].startswith(SYSTEM_XATTRS)))
 
 
 def _quota(key: m.KeyRecord, quota: QuotaStatus) -> QuotaStatus:

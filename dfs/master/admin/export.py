@@ -102,7 +102,7 @@ _ATTRIBUTES = (
         lambda xattrs: {name: value.hex() for name, value in xattrs},
         lambda xattrs: tuple((name, bytes.fromhex(value)) for name, value in xattrs.items()),
     ),
-    *map(ExportField, ("mtime_rest_ns", "extra_links", "moved_us")),
+    *map(ExportField, ("mtime_rest_ns", "extra_links", "moved_us", "origin")),
 )
 _PAGED_KEYS = ("root_page", "extent_count", "layout_version")  # replace "extents" in a file with a paged list
 
@@ -314,7 +314,7 @@ class _Importer:
                 return rows.Nodes, node
             attributes = {field.key: field.decode(record[field.key]) for field in _ATTRIBUTES if field.key in record}
             if self._level >= LEVEL_INODES:
-                row_type = rows.InodeRow if "moved_us" in attributes else rows.UnmovedRow
+                row_type = rows.InodeRow if attributes.keys() & {"moved_us", "origin"} else rows.UnmovedRow
                 return rows.InodeNodes, row_type(node, **attributes)
             return rows.FullNodes, rows.FullNodeRow(node, **attributes)
         if record["type"] not in _BY_NAME:

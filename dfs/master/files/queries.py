@@ -15,6 +15,7 @@ from dfs.master.state.operations.declarations import read
 from dfs.master.state.operations.lookups import LITERAL, follow
 from dfs.master.state.operations.rights import ANY, LIST, READ, WRITE, Need, Rights, need_to_put, on_path, on_root
 from dfs.master.state.queries.confinement import Subtree
+from dfs.master.state.queries.differences import diff_directories, diff_file
 from dfs.master.state.queries.listings import (
     list_directories,
     list_directory,
@@ -24,6 +25,7 @@ from dfs.master.state.queries.listings import (
     list_tree,
     stat_path,
 )
+from dfs.master.state.queries.mirrors import list_mirrors, list_origins
 from dfs.master.state.queries.object_listing import list_objects
 from dfs.master.state.queries.open_files import check_version, find_files
 from dfs.net import messages as m
@@ -46,6 +48,10 @@ class NamespaceQueries:
                 m.ListObjects: self._list_objects,
                 m.ListTrash: self._list_trash,
                 m.ListSnapshots: self._list_snapshots,
+                m.DiffDirectories: self._diff_directories,
+                m.DiffFile: self._diff_file,
+                m.ListOrigins: self._list_origins,
+                m.ListMirrors: self._list_mirrors,
                 m.ListQuotas: self._list_quotas,
                 m.ListLocks: self._list_locks,
                 m.FindFiles: self._find_files,
@@ -115,6 +121,32 @@ class NamespaceQueries:
         return m.ListSnapshotsReply(
             *list_snapshots(self._state.parts, query.path, (query.after_directory, query.after_name))
         )
+
+    @read(
+        m.DiffDirectories,
+        paths={"old": follow(), "new": follow()},
+        rights=Rights(lambda it: [Need(LIST, it.old), Need(LIST, it.new)]),
+        is_counted=True,
+    )
+    def _diff_directories(self, query: m.DiffDirectories) -> m.Message:
+        return diff_directories(self._state.parts, query)
+
+    @read(
+        m.DiffFile,
+        paths={"old": follow(), "new": follow()},
+        rights=Rights(lambda it: [Need(READ, it.old), Need(READ, it.new)]),
+        is_counted=True,
+    )
+    def _diff_file(self, query: m.DiffFile) -> m.Message:
+        return diff_file(self._state.parts, query)
+
+    @read(m.ListOrigins, paths={"path": follow(is_shallow=True)}, rights=on_path(LIST), is_counted=False)
+    def _list_origins(self, query: m.ListOrigins) -> m.Message:
+        return list_origins(self._state.parts, query)
+
+    @read(m.ListMirrors, paths={"path": follow(is_shallow=True)}, rights=on_path(LIST), is_counted=False)
+    def _list_mirrors(self, query: m.ListMirrors) -> m.Message:
+        return list_mirrors(self._state.parts, query)
 
     @read(
         m.ListQuotas,

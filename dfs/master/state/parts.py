@@ -53,7 +53,7 @@ from dfs.master.state.tree.nodes import Directory, File, Node, node_below, store
 from dfs.master.state.tree.quotas import QUOTAS, REMOVED_QUOTAS, QuotaTable, growths
 from dfs.master.state.tree.restore import Restore, RestoreStep
 from dfs.master.state.tree.sharing import Sharing
-from dfs.master.state.tree.snapshots import SNAPSHOT_ROOTS, SnapshotTable
+from dfs.master.state.tree.snapshots import SNAPSHOT_ORIGINS, SNAPSHOT_ROOTS, SnapshotTable
 from dfs.master.state.tree.tails import APPENDERS, TAIL_SERIALS, TAILS
 from dfs.master.state.tree.trash import TRASH, TRASH_CHARGES, TRASH_EXCESSES, ReleaseQueue, Trash
 from dfs.master.state.tree.unlinked import RETAINED_FILES, UNLINKED, UnlinkedList
@@ -75,6 +75,7 @@ TABLES: Final[tuple[BoundTable | Trees, ...]] = (
     owned_by("chunks", GARBAGE),
     owned_by("trash", TRASH),
     owned_by("snapshots", SNAPSHOT_ROOTS),
+    owned_by("snapshots", SNAPSHOT_ORIGINS),
     owned_by("schedules", SCHEDULES),
     owned_by("quotas", QUOTAS),
     owned_by("quotas", REMOVED_QUOTAS),

@@ -90,9 +90,10 @@ class UnmovedRow(FullNodeRow, frozen=True, array_like=True, gc=False):
 
 
 class InodeRow(UnmovedRow, frozen=True, array_like=True, gc=False):
-    """The form in which these rows are read. It is written only for a directory that was moved (feature level 4)."""
+    """The form in which these rows are read. It is written only if one of its fields is set (feature level 4)."""
 
     moved_us: int = 0
+    origin: int = 0
 
 
 def shared_row(depth: int, run: SharedRun) -> UnmovedRow:

@@ -78,10 +78,11 @@ def node_rows(parts: StateParts) -> Iterator[tuple[int, AnyNodeRow]]:
             if parts.level < LEVEL_INODES:
                 yield row_size, FullNodeRow(row, node.mtime_us % 1000, *more)
                 continue
-            if isinstance(node, Directory) and node.moved_us:
-                yield row_size, InodeRow(row, node.mtime_us % 1000, *more, node.mtime_rest_ns, moved_us=node.moved_us)
+            extra_links, moved_us = (node.link_count - 1, 0) if isinstance(node, File) else (0, node.moved_us)
+            if moved_us or attrs.origin:
+                rest = node.mtime_rest_ns, extra_links, None, moved_us, attrs.origin
+                yield row_size, InodeRow(row, node.mtime_us % 1000, *more, *rest)
                 continue
-            extra_links = node.link_count - 1 if isinstance(node, File) else 0
             yield row_size, UnmovedRow(row, node.mtime_us % 1000, *more, node.mtime_rest_ns, extra_links)
 
     trashed = (entry.node for _, entry in parts.trash.items())
@@ -226,8 +227,9 @@ class TreeLoader:
         except KeyError:
             raise ValueError("a file uses an unknown chunk") from None
         version = row.inode if row.version == row.inode else row.version
+        origin = full.origin if isinstance(full, InodeRow) else 0
         attributes = make_attributes(
-            full.mode or FILE_MODE, full.uid, full.gid, row.replication, full.link, full.xattrs
+            full.mode or FILE_MODE, full.uid, full.gid, row.replication, full.link, full.xattrs, origin
         )
         self.parts.has_links |= bool(full.link)
         mtime_us = time_us(row.mtime_ms, full.mtime_rest_us)

@@ -142,6 +142,30 @@ def cut(page: Page, start: int, stop: int) -> list[Piece]:
     return pieces
 
 
+def compare(old: Page, new: Page, start: int) -> Iterator[tuple[int, bytes | None]]:
+    """Divide `new` from `start` on into runs. Yield the length of each, and its chunk, or None if `old` has the same.
+
+    A subtree that both have at the same offset is one run.
+    """
+    left, right = cut(old, start, old.size)[::-1], cut(new, start, new.size)[::-1]
+    while right:
+        before, after = left[-1] if left else None, right[-1]
+        if isinstance(after, Page) and before is after:
+            del left[-1], right[-1]
+            yield after.size, None
+        elif isinstance(before, Page) and before.height >= _height(after):
+            left += reversed(_opened(left.pop()))
+        elif isinstance(after, Page):
+            right += reversed(_opened(right.pop()))
+        else:
+            assert not isinstance(before, Page), "a page is higher than an extent"
+            length = after[2] if before is None else min(before[2], after[2])
+            for pieces, first in ((left, before), (right, after)):
+                if first is not None:
+                    pieces[-1:] = [clip(Extent(*first), 0, length, first[2])] if first[2] > length else []
+            yield length, None if before is not None and before[:2] == after[:2] else after[0]
+
+
 def build(pieces: Sequence[Piece]) -> Page:
     """Return the root of a tree with the extents of `pieces`. Only the pages along the seams are new."""
     height = -1  # that of an extent

@@ -93,7 +93,7 @@ def create_file(parts: StateParts, command: m.CreateFile) -> m.StatReply:
         if isinstance(resolved.node, Directory):
             raise IsADirectory(f"{shown(command.path)} is a directory")
         return _reply(parts, resolved)
-    _check_type(kind, command.link)
+    check_type(kind, command.link)
     default = default_mode(kind)
     attributes = new_entry(parts.namespace.inheritance_at(resolved), default, parts.replication, new, command.link)
     mtime_us = modification_us(parts, 0, new)
@@ -110,7 +110,7 @@ def _reply(parts: StateParts, resolved: ResolvedPath) -> m.StatReply:
     return m.StatReply(reply.status, is_open=True) if parts.tails.at(resolved.path) is not None else reply
 
 
-def _check_type(kind: int, link: bytes) -> None:
+def check_type(kind: int, link: bytes) -> None:
     if kind not in _TYPES:
         raise InvalidArgument(f"file type {kind:#o} is not a regular file, symbolic link, FIFO, socket or device")
     if (kind == stat.S_IFLNK) != bool(link):

@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import Final
 
 from dfs.master.state.handlers import (  # noqa: F401
-    atomic_commits,
     attribute_commands,
     backup_commands,
     batch_commands,
@@ -18,6 +17,7 @@ from dfs.master.state.handlers import (  # noqa: F401
     key_commands,
     link_commands,
     lock_commands,
+    mirror_commands,
     object_commands,
     relocation,
     schedule_commands,

@@ -150,6 +150,16 @@ class EntryTable(Generic[NodeT]):
         for names, nodes in zip(self._names, self._nodes, strict=True):
             yield from zip(decode_names(names), nodes, strict=True)
 
+    def unshared_items(self, other: EntryTable[NodeT], after: str) -> Iterator[tuple[str, NodeT]]:
+        """Yield the entries after the name `after`, except those in blocks that `other` contains too."""
+        if other is self:
+            return
+        shared = set(map(id, other._nodes))
+        for block in range(self._block(after.encode("utf-8", "surrogatepass")), len(self._names)):
+            if id(nodes := self._nodes[block]) not in shared:
+                entries = zip(decode_names(self._names[block]), nodes, strict=True)
+                yield from (entry for entry in entries if entry[0] > after)
+
     def nodes(self) -> Iterator[NodeT]:
         for nodes in self._nodes:
             yield from nodes
@@ -320,6 +330,11 @@ class File(msgspec.Struct, gc=False):
     @property
     def replication(self) -> int:
         return self.attributes.replication
+
+    @property
+    def content_id(self) -> int:
+        """The number that the file has in common with its copies in mirrors, until one of them is written."""
+        return self.attributes.origin or self.version
 
 
 @dataclass(slots=True, eq=False)

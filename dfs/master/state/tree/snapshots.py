@@ -6,7 +6,7 @@ The snapshots of one directory are the entries of its *snapshot directory*, whic
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -16,6 +16,7 @@ from dfs.errors import NotFound
 from dfs.master.state.table import Table, require
 from dfs.master.state.tree.namespace import descend
 from dfs.master.state.tree.nodes import Directory, Node, account
+from dfs.net.messages.mirrors import Origin
 from dfs.net.parts import SnapshotStatus
 from dfs.paths import check_name, is_below, shown
 
@@ -28,6 +29,7 @@ class SnapshotDirectory:
 
     content: Directory
     created_ms: dict[str, int] = field(default_factory=dict)
+    origins: dict[str, Origin] = field(default_factory=dict)  # of those that were pulled from another cluster
 
 
 class SnapshotTable:
@@ -39,6 +41,7 @@ class SnapshotTable:
         self.size = 0  # bytes of the files in all snapshots
         self.stored_size = 0
         self.awaiting_trees: deque[SnapshotRow] = deque()  # while a checkpoint is being loaded
+        self.awaiting_origins: dict[tuple[str, str], Origin] = {}  # the same, by directory and name
 
     def snapshot_dir(self, path: str) -> SnapshotDirectory | None:
         return self._snapshot_dirs.get(path)
@@ -62,6 +65,10 @@ class SnapshotTable:
         if not isinstance(root, Directory):
             raise NotFound(f"{shown(path)} has no snapshot {shown(name)}; see `dfs snapshot ls`")
         return root
+
+    def origins(self, path: str) -> Mapping[str, Origin]:
+        """Return the origins of a directory's pulled snapshots, by name."""
+        return self._snapshot_dirs[path].origins if path in self._snapshot_dirs else {}
 
     def find(self, path: str, inner: Sequence[str], shown_path: str) -> Node:
         """Return the node at the components `inner` below `path`/.snapshot; raise `NotFound` or `NotADirectory`."""
@@ -109,6 +116,9 @@ class SnapshotTable:
         snapshot_dir.content.entries_changed(created_ms * 1000)
         self._count(root, 1)
 
+    def set_origin(self, path: str, name: str, origin: Origin) -> None:
+        self._snapshot_dirs[path].origins[name] = origin
+
     def remove(self, path: str, name: str, now_ms: int) -> Directory:
         """Remove a snapshot and return its root. The snapshot directory is removed with its last snapshot."""
         root, snapshot_dir = self.get(path, name), self._snapshot_dirs[path]
@@ -116,6 +126,7 @@ class SnapshotTable:
         account((snapshot_dir.content,), root, -1)
         snapshot_dir.content.entries_changed(now_ms * 1000)
         del snapshot_dir.created_ms[name]
+        snapshot_dir.origins.pop(name, None)
         if not snapshot_dir.created_ms:
             del self._snapshot_dirs[path]
         self._count(root, -1)
@@ -148,6 +159,8 @@ class SnapshotTable:
         require(row.name not in snapshot_dir.created_ms, "duplicate snapshot")
         self.add(row.directory, row.name, root, row.created_ms)
         snapshot_dir.content.entries_changed(1000 * row.shelf_ms)
+        if (origin := self.awaiting_origins.pop((row.directory, row.name), None)) is not None:
+            snapshot_dir.origins[row.name] = origin
 
     def check_invariants(self) -> None:
         """Raise AssertionError if the counters or creation times do not match the snapshots."""
@@ -199,4 +212,42 @@ SNAPSHOT_ROOTS: Final = Table[SnapshotTable, SnapshotRow](
     rows=_rows,
     restore=_restore,
     check_invariants=SnapshotTable.check_invariants,
+)
+
+
+class OriginRow(msgspec.Struct, frozen=True, array_like=True):
+    """The origin of a snapshot that was pulled from another cluster."""
+
+    directory: str
+    name: str
+    origin: Origin
+
+
+class OriginRows(msgspec.Struct, frozen=True, array_like=True, tag=195):
+    rows: list[OriginRow]  # sorted by directory and name
+
+
+def _origin_rows(snapshots: SnapshotTable) -> Iterator[tuple[int, OriginRow]]:
+    for path, snapshot_dir in snapshots.snapshot_dirs():
+        for name, origin in sorted(snapshot_dir.origins.items()):
+            yield 96 + len(path) + len(name) + len(origin.source), OriginRow(path, name, origin)
+
+
+def _restore_origin(snapshots: SnapshotTable, row: OriginRow) -> None:
+    snapshots.awaiting_origins[row.directory, row.name] = row.origin
+
+
+def _check_origins(snapshots: SnapshotTable) -> None:
+    assert not snapshots.awaiting_origins, "a checkpoint has the origin of a snapshot that does not exist"
+    for path, snapshot_dir in snapshots.snapshot_dirs():
+        assert snapshot_dir.origins.keys() <= snapshot_dir.created_ms.keys(), f"{path}: an origin has no snapshot"
+
+
+SNAPSHOT_ORIGINS: Final = Table[SnapshotTable, OriginRow](
+    piece=OriginRows,
+    export_name="snapshot_origin",
+    export_fields={},
+    rows=_origin_rows,
+    restore=_restore_origin,
+    check_invariants=_check_origins,
 )

@@ -1,0 +1,59 @@
+"""The identity of snapshots across clusters, and the status of mirrors, which follows from their snapshots."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from hashlib import blake2b
+from itertools import islice
+
+from dfs.errors import NotADirectory
+from dfs.master.state.parts import StateParts
+from dfs.master.state.tree.nodes import File
+from dfs.master.state.tree.snapshots import SnapshotDirectory
+from dfs.net import messages as m
+from dfs.paths import is_below, shown
+
+
+def list_origins(parts: StateParts, query: m.ListOrigins) -> m.ListOriginsReply:
+    if isinstance(parts.find(query.path), File):
+        raise NotADirectory(f"{shown(query.path)} is a file; only directories have snapshots")
+    snapshots = parts.snapshots.snapshot_dir(query.path)
+    if snapshots is None:
+        return m.ListOriginsReply((), False, parts.calendar_ms)
+    roots, has_more = snapshots.content.entries.page(query.after, m.MIRRORS_PAGE_MAX)
+    found = []
+    for name, root in roots:
+        status, origin = parts.snapshots.status(query.path, name), snapshots.origins.get(name)
+        facts = f"{name}/{status.created_ms}/{root.inode}/{root.ctime_us}/{status.file_count}/{status.size}"
+        own_id = blake2b(facts.encode(), digest_size=16).hexdigest()
+        found.append(m.IdentifiedSnapshot(status, own_id if origin is None else origin.snapshot_id, origin))
+    return m.ListOriginsReply(tuple(found), has_more, parts.calendar_ms)
+
+
+def mirror_statuses(parts: StateParts) -> Iterator[m.MirrorStatus]:
+    """Yield the status of each directory that has pulled snapshots, sorted by path."""
+    return (mirror_status(path, found) for path, found in parts.snapshots.snapshot_dirs() if found.origins)
+
+
+def list_mirrors(parts: StateParts, query: m.ListMirrors) -> m.ListMirrorsReply:
+    parts.find(query.path)
+    wanted = (it for it in mirror_statuses(parts) if it.directory > query.after and is_below(it.directory, query.path))
+    return m.ListMirrorsReply(tuple(islice(wanted, m.MIRRORS_PAGE_MAX)), next(wanted, None) is not None)
+
+
+def mirror_status(path: str, snapshots: SnapshotDirectory) -> m.MirrorStatus:
+    origins = snapshots.origins
+    latest = max(origins.values(), key=lambda origin: origin.serial)
+    name = max(origins.keys() - {m.PULL_PROGRESS}, key=lambda name: origins[name].serial, default="")
+    pulled_ms = snapshots.created_ms.get(name, 0)
+    return m.MirrorStatus(
+        directory=path,
+        source=latest.source,
+        snapshot=name,
+        taken_ms=min(origins[name].taken_ms, pulled_ms) if name else latest.began_ms,  # the source's clock may be ahead
+        pulled_ms=pulled_ms,
+        max_age_s=latest.max_age_s,
+        is_incomplete=m.PULL_PROGRESS in origins,
+        is_promoted=latest.is_promoted,
+        saved_count=sum(name.startswith(m.LOCAL_CHANGES) for name in snapshots.created_ms),
+    )

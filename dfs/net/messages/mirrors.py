@@ -1,0 +1,256 @@
+"""Requests that compare snapshots, and those with which a mirror stores the snapshots of another cluster.
+
+A *pull* changes the live directory in batches. Each batch requires that the directory still equals the snapshot
+PULL_PROGRESS, and replaces that snapshot, so it cannot overwrite a change of another client (docs/internals/mirror.md).
+"""
+
+from __future__ import annotations
+
+import enum
+from typing import Final
+
+from dfs.net import parts as p
+from dfs.net.messages.base import Message, Mutation, message
+
+# --- comparison
+
+DIFF_PAIRS_MAX: Final = 256  # pairs of directories in one DiffDirectories
+
+DirectoryPair = tuple[str | None, str | None]  # relative paths in the old and the new tree; None is an empty directory
+
+
+class DiffEntry(p.Part, frozen=True, array_like=True, gc=False):
+    """A file or directory. `content_id` is a file's version, or for a mirrored file the version of its original."""
+
+    status: p.FileStatus
+    content_id: int = 0
+    is_open: bool = False  # as in StatReply
+
+
+class Difference(p.Part, frozen=True, array_like=True, gc=False):
+    """One name in both directories of `pairs[pair]`. The `path` of each status is that name."""
+
+    pair: int
+    name: str
+    old: DiffEntry | None
+    new: DiffEntry | None
+
+
+@message(0x0C00)
+class DiffDirectories(Message, frozen=True, array_like=True):
+    """List the entries that differ in pairs of directories below `old` and `new`, sorted by pair and name.
+
+    The first pair starts after the name `after`. Subdirectories are listed if their contents may differ, but are not
+    entered. No symbolic link below `old` or `new` is followed.
+    """
+
+    old: str
+    new: str
+    pairs: tuple[DirectoryPair, ...]
+    after: str = ""
+
+
+@message(0x0C01)
+class DiffDirectoriesReply(Message, frozen=True, array_like=True):
+    """The first `pair_count` pairs are complete, and the next continues after the name `after`."""
+
+    differences: tuple[Difference, ...]
+    pair_count: int
+    after: str
+    roots: tuple[p.FileStatus, p.FileStatus]  # of `old` and `new`
+
+
+class ChangedRange(p.Part, frozen=True, array_like=True, gc=False):
+    """Bytes of a new file that it does not share with the old one."""
+
+    offset: int
+    length: int
+    is_hole: bool = False
+
+
+@message(0x0C02)
+class DiffFile(Message, frozen=True, array_like=True):
+    """List the ranges from `offset` on in which the file `new` has other extents than `old`.
+
+    Fails with `Conflict` unless the files have these versions. With `old_version` 0, the old file counts as empty.
+    """
+
+    old: str
+    new: str
+    old_version: int
+    new_version: int
+    offset: int = 0
+
+
+@message(0x0C03)
+class DiffFileReply(Message, frozen=True, array_like=True):
+    ranges: tuple[ChangedRange, ...]
+    next_offset: int | None  # None on the last page
+
+
+# --- the snapshots of a mirror
+
+PULL_PROGRESS: Final = "pull-incomplete"  # the snapshot that exists until a pull is finished
+LOCAL_CHANGES: Final = "local-changes-"  # prefix of the snapshots that save what other clients changed in a mirror
+MIRRORS_PAGE_MAX: Final = 250  # entries in a ListMirrorsReply or ListOriginsReply
+
+
+class Retention(p.Part, frozen=True, array_like=True):
+    """The pulled snapshots that a mirror keeps: the `last` ones, and the first of that many hours, days and weeks."""
+
+    last: int = 0
+    hourly: int = 0
+    daily: int = 0
+    weekly: int = 0
+
+
+class Origin(p.Part, frozen=True, array_like=True):
+    """Where a pulled snapshot came from, and the settings of that pull."""
+
+    source: str  # CLUSTER:DIRECTORY
+    snapshot_id: str
+    taken_ms: int  # by the source's clock
+    retention: Retention
+    max_age_s: int
+    serial: int = 0  # set by the masters; increases with every step of a pull
+    began_ms: int = 0  # set by the masters: the first attempt since the last finished pull
+    is_promoted: bool = False
+
+
+class IdentifiedSnapshot(p.Part, frozen=True, array_like=True):
+    """A snapshot with an ID that only its mirrored copies share. A name can recur."""
+
+    status: p.SnapshotStatus
+    snapshot_id: str
+    origin: Origin | None
+
+
+@message(0x0C04)
+class ListOrigins(Message, frozen=True, array_like=True):
+    """List the snapshots of one directory with their IDs, sorted by name, after the name `after`."""
+
+    path: str
+    after: str = ""
+
+
+@message(0x0C05)
+class ListOriginsReply(Message, frozen=True, array_like=True):
+    entries: tuple[IdentifiedSnapshot, ...]
+    has_more: bool
+    time_ms: int  # the cluster time; a snapshot is later only if that was reset
+
+
+class MirrorStatus(p.Part, frozen=True, array_like=True):
+    """A directory that receives the snapshots of `source`. Its age counts from `taken_ms`."""
+
+    directory: str
+    source: str
+    snapshot: str  # the last one that was pulled completely, or ""
+    taken_ms: int  # when the source took it; without one, when pulling began
+    pulled_ms: int  # 0 without a snapshot
+    max_age_s: int
+    is_incomplete: bool  # a pull is running or was interrupted
+    is_promoted: bool
+    saved_count: int  # snapshots with local changes
+
+
+@message(0x0C06)
+class ListMirrors(Message, frozen=True, array_like=True):
+    """List the mirrors at and below `path`, sorted by directory, after the directory `after`."""
+
+    path: str
+    after: str = ""
+
+
+@message(0x0C07)
+class ListMirrorsReply(Message, frozen=True, array_like=True):
+    entries: tuple[MirrorStatus, ...]
+    has_more: bool
+
+
+# --- pulling
+
+PULLED_CHANGES_MAX: Final = 500  # in one ApplyPull: about 40 ms of a master's time
+MODIFIED_LOCALLY: Final = "modified_locally"  # detail of a Conflict: the directory differs from the expected snapshot
+
+
+class PullAction(enum.IntEnum):
+    """What a pulled change does at its path. None follows a symbolic link, inherits attributes or uses the trash."""
+
+    DIRECTORY = 1  # create a directory, also in place of a file, or set the attributes of the existing one
+    FILE = 2  # create or replace a file of any type; other hard links keep the old file
+    LINK = 3  # create or replace a hard link to `source`
+    REMOVE = 4
+    SET_ASIDE = 5  # move the directory that `donor` is a snapshot of here, if it is still in the mirror
+    PLACE = 6  # move the directory `source` here, if it exists; an entry that was here moves to `source`
+
+
+class PulledChange(p.Part, frozen=True, array_like=True, gc=False):
+    """One change of a mirror. `path` and `source` are relative to its directory, and `donor` to its `.snapshot`.
+
+    A file consists of the content of `source`, which is removed, followed by `extents`. An extent with KEPT_NUMBER
+    stands for the bytes at the same offset of the file `donor`, which must have `donor_content_id`.
+    """
+
+    action: PullAction
+    path: str
+    source: str = ""
+    attributes: p.NewAttributes | None = None  # all of them, with the file type; existing `trusted.*` ones are kept
+    link: bytes = b""
+    content_id: int = 0
+    extents: tuple[p.NewExtent, ...] = ()
+    donor: str = ""
+    donor_content_id: int = 0
+
+
+@message(0x0C08)
+class BeginPull(Mutation, frozen=True, array_like=True):
+    """Start or resume a pull, and fence any other. Reply: PullReply.
+
+    The directory must be unchanged since the snapshot `expected`, or be empty if that is "". `serial` is the highest
+    among its pulled snapshots.
+    """
+
+    path: str
+    serial: int
+    expected: str
+    origin: Origin
+
+
+@message(0x0C09)
+class ApplyPull(Mutation, frozen=True, array_like=True):
+    """Apply changes in order, up to the first that fails. Reply: PullReply.
+
+    Fails with `Fenced` unless `serial` is that of the last reply.
+    """
+
+    path: str
+    serial: int
+    changes: tuple[PulledChange, ...]
+    chunks: tuple[p.NewChunk, ...]
+    replication: int
+
+
+@message(0x0C0A)
+class PullReply(Message, frozen=True, array_like=True):
+    serial: int
+    failure: p.FileFailure | None = None
+
+
+@message(0x0C0B)
+class FinishPull(Mutation, frozen=True, array_like=True):
+    """Replace the snapshot PULL_PROGRESS with an equal one named `name`. Reply: SnapshotReply."""
+
+    path: str
+    serial: int
+    name: str
+
+
+@message(0x0C0C)
+class SetMirror(Mutation, frozen=True, array_like=True):
+    """Change the given settings of a mirror, or promote it, and fence a running pull. Reply: ListMirrorsReply."""
+
+    path: str
+    retention: Retention | None = None
+    max_age_s: int = 0
+    promote: bool = False
