@@ -29,7 +29,6 @@ from dfs.chunk.storage.replicas import Replica
 from dfs.chunk.storage.store import FileStore
 from dfs.chunk.storage.volumes.records import read_skipping_bad_pages
 from dfs.chunk.tails.service import TailService, tail_files, tail_handle
-from dfs.chunk.token_bucket import TokenBucket
 from dfs.errors import Conflict, DfsError, DiskFailed, DiskFull, NotFound
 from dfs.formatting import count_text, shell_quote
 from dfs.ids import ChunkHandle
@@ -37,6 +36,7 @@ from dfs.log import get_logger
 from dfs.net import messages as m
 from dfs.system.file_handle import write_at
 from dfs.system.files import opened_fd, sync_directory
+from dfs.token_bucket import TokenBucket
 
 PERIOD_S: Final = 1.0  # between two passes over a draining disk
 BATCH_SIZE: Final = 8 * 1024 * 1024  # bytes of replicas per move; small replicas share its fsyncs

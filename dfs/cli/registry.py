@@ -68,7 +68,7 @@ COMMANDS: Final[dict[str, Entry]] = {
         ("concat", "files.content", "Concatenate files without copying data."),
         ("compact", "files.content", "Defragment files by merging small extents."),
         ("setrep", "files.attributes", "Set the replication factor."),
-        ("snapshot", "files.snapshot", "Create, list, compare and restore snapshots."),
+        ("snapshot", "files.snapshot", "Create, list, compare, restore and mirror snapshots."),
         ("quota", "files.quota", "Limit the entries and bytes under a directory."),
         ("undelete", "files.trash", "Restore files or directories from the trash."),
         ("trash", "files.trash", "List or empty the trash."),

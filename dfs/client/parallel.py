@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 import threading
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
 from typing import TypeVar
@@ -117,7 +117,7 @@ def _no_thread(error: RuntimeError) -> Overloaded:
 
 def in_order(
     work: Callable[[T], R], items: Iterable[T], cancellation: Cancellation, *, workers: int, window: int
-) -> Iterator[R]:
+) -> Generator[R, None, None]:
     """Yield `work(item)` for each item in order, using up to `workers` threads and at most `window` items ahead.
 
     A single item runs on the calling thread. If one item fails, the others are cancelled and joined before the error

@@ -6,10 +6,15 @@ import enum
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
+from functools import partial
 
 from dfs import paths
+from dfs.client.diff import trees
+from dfs.client.diff.pages import MasterDiffer, changed_ranges
+from dfs.client.diff.trees import Listing as Listing  # noqa: PLC0414 - part of the API
 from dfs.client.rpc.masters import Caller, Calls, Masters
 from dfs.errors import InvalidArgument, NotFound, Unsupported
+from dfs.feature_level import LEVEL_MIRRORS
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus, Kind, SnapshotStatus
 
@@ -105,20 +110,68 @@ class Snapshots(Caller):
     def changes(self, directory: str, old: str, new: str = "") -> Iterator[Change]:
         """Yield the changes from snapshot `old` to snapshot `new` (default: the live directory), sorted by path.
 
-        Both trees are listed in full, with one request per directory and 1,000 entries. Renames are detected by inode
-        number.
+        Content, mode, owner, extended attributes and the mtime of files are compared, and renames are detected by inode
+        number. The cost follows the number of changes. A comparison with the live directory is not atomic.
         """
+        differ, is_root_modified = self._differ(directory, old, new)
+        if is_root_modified:
+            yield Change(ChangeKind.MODIFIED, ".", Kind.DIRECTORY, old_path=".")
+        yield from _changes(differ)
+
+    def changed_paths(self, directory: str, old: str, new: str = "", *, existing: bool = False) -> Iterator[str]:
+        """Yield each relative path that was created, modified or deleted, sorted; `existing` omits the deleted ones.
+
+        Unlike `changes`, this includes the contents of created, deleted and renamed directories.
+        """
+        differ, is_root_modified = self._differ(directory, old, new)
+        if is_root_modified:
+            yield "."
+        yield from sorted(
+            path
+            for path, before, after in trees.by_path(differ)
+            if (not existing if after is None else before is None or trees.is_modified(before, after))
+        )
+
+    def changed_ranges(self, old_file: str, new_file: str) -> Iterator[m.ChangedRange]:
+        """Yield the byte ranges of `new_file` that it does not share with `old_file`, usually its path in a snapshot.
+
+        All other bytes equal those at the same offset of `old_file`. No data is read, so a range that was rewritten
+        with the same bytes counts as changed. Entries other than regular files have no content.
+        """
+        before, after = (
+            self._ask(m.Stat(paths.normalise(it), is_itself=True), m.StatReply) for it in (old_file, new_file)
+        )
+        old, new = before.status, after.status
+        if new.extent_count:
+            path, version = (old.path, old.version) if old.extent_count else (new.path, 0)
+            yield from changed_ranges(self._ask, m.DiffFile(path, new.path, version, new.version))
+
+    def mirrors(self, path: str = "/") -> Iterator[m.MirrorStatus]:
+        """Yield the mirrors at and below a directory, sorted by directory. `dfs.mirror.pull` creates one."""
+        path, after = paths.normalise(path), ""
+        while True:
+            try:
+                reply = self._ask(m.ListMirrors(path, after), m.ListMirrorsReply)
+            except Unsupported:  # the masters predate mirrors
+                return
+            yield from reply.entries
+            if not reply.has_more:
+                return
+            after = reply.entries[-1].directory
+
+    def _differ(self, directory: str, old: str, new: str) -> tuple[trees.Differ, bool]:
+        """Return the comparison of two snapshots, and whether the attributes of the directory itself differ."""
         if old == new:
             raise InvalidArgument(f"cannot compare snapshot {old!r} with itself; specify two different snapshots")
         before = self.path(directory, old)
         after = self.path(directory, new) if new else paths.normalise(directory)
-        yield from compare_trees(
-            lambda inner: self._list_directory(paths.join(before, inner) if inner else before),
-            lambda inner: self._list_directory(paths.join(after, inner) if inner else after),
-        )
+        if self._has_feature_level(LEVEL_MIRRORS):
+            differ = MasterDiffer(self._ask, before, after)
+            return differ, trees.is_modified(*map(m.DiffEntry, differ.roots()))
+        return trees.listing_differ(partial(self._list_below, before), partial(self._list_below, after)), False
 
-
-Listing = Callable[[str], Iterator[FileStatus]]  # lists a relative path ("" is the root), sorted by name
+    def _list_below(self, root: str, inner: str) -> Iterator[FileStatus]:
+        return self._list_directory(paths.join(root, inner) if inner else root)
 
 
 class ChangeKind(enum.Enum):
@@ -135,84 +188,31 @@ class Change:
     """One difference between two trees.
 
     `path` is relative and refers to the new tree, except for a deletion. `source` is the old path of a renamed entry.
-    The contents of a created or deleted directory are not listed separately.
+    The contents of a created or deleted directory are not listed separately, unless they were moved.
     """
 
     kind: ChangeKind
     path: str
     entry_kind: Kind
     source: str = ""
-
-
-@dataclass(slots=True)
-class _Found:
-    """Entries found in only one tree, keyed by (inode, path), and the changes already classified."""
-
-    created: dict[tuple[int, str], FileStatus] = field(default_factory=dict)
-    deleted: dict[tuple[int, str], FileStatus] = field(default_factory=dict)
-    changes: list[Change] = field(default_factory=list)
+    old_path: str = field(default="", compare=False)  # of a modified entry
 
 
 def compare_trees(old: Listing, new: Listing) -> list[Change]:
     """Return the differences sorted by path. Memory use depends on their number, not on the size of the trees."""
-    found = _Found()
-    pairs = [("", "")]
-    while pairs:
-        while pairs:
-            _compare_directories(*pairs.pop(), old, new, found, pairs)
-        _match_renames(found, pairs)
-    changes = found.changes
-    changes += [Change(ChangeKind.CREATED, path, status.kind) for (_, path), status in found.created.items()]
-    changes += [Change(ChangeKind.DELETED, path, status.kind) for (_, path), status in found.deleted.items()]
-    return sorted(changes, key=lambda change: (change.path, change.kind.value))
+    return _changes(trees.listing_differ(old, new))
 
 
-def _compare_directories(
-    old_path: str, new_path: str, old: Listing, new: Listing, found: _Found, pairs: list[tuple[str, str]]
-) -> None:
-    """Compare the entries of one directory, adding the subdirectories present in both trees to `pairs`."""
-    before, after = old(old_path), new(new_path)
-    left, right = next(before, None), next(after, None)
-    while left is not None or right is not None:
-        if right is None or (left is not None and left.path < right.path):
-            assert left is not None, "the name must exist in at least one of the two trees"
-            found.deleted[left.inode, _join(old_path, left.path)] = left
-            left = next(before, None)
-        elif left is None or right.path < left.path:
-            found.created[right.inode, _join(new_path, right.path)] = right
-            right = next(after, None)
-        else:
-            _compare_entries(_join(old_path, left.path), _join(new_path, right.path), left, right, found, pairs)
-            left, right = next(before, None), next(after, None)
-
-
-def _compare_entries(
-    old_path: str, new_path: str, left: FileStatus, right: FileStatus, found: _Found, pairs: list[tuple[str, str]]
-) -> None:
-    """Compare two entries that have the same name or were matched as a rename."""
-    if left.kind is not right.kind:
-        found.deleted[left.inode, old_path] = left
-        found.created[right.inode, new_path] = right
-    elif left.kind is Kind.DIRECTORY:
-        pairs.append((old_path, new_path))
-    elif (left.version, left.replication, left.mtime_ns) != (right.version, right.replication, right.mtime_ns):
-        # A version is unique in the cluster. Unlike the inode number, it survives a restore.
-        found.changes.append(Change(ChangeKind.MODIFIED, new_path, Kind.FILE))
-
-
-def _match_renames(found: _Found, pairs: list[tuple[str, str]]) -> None:
-    """Turn pairs of a deletion and a creation of the same inode into renames, and compare the two."""
-    old_paths: dict[tuple[int, Kind], list[str]] = {}  # several for a file with hard links
-    for (inode, path), status in reversed(found.deleted.items()):
-        old_paths.setdefault((inode, status.kind), []).append(path)
-    for (inode, new_path), status in list(found.created.items()):
-        if not (candidates := old_paths.get((inode, status.kind))):
-            continue
-        old_path = candidates.pop()
-        left, right = found.deleted.pop((inode, old_path)), found.created.pop((inode, new_path))
-        found.changes.append(Change(ChangeKind.RENAMED, new_path, right.kind, old_path))
-        _compare_entries(old_path, new_path, left, right, found, pairs)
-
-
-def _join(directory: str, name: str) -> str:
-    return f"{directory}/{name}" if directory else name
+def _changes(differ: trees.Differ) -> list[Change]:
+    found = []
+    for old, new, is_renamed in trees.with_renames(differ, prefers_names=True):
+        if old is not None and new is not None:
+            if is_renamed:
+                found.append(Change(ChangeKind.RENAMED, new.path, new.entry.status.kind, old.path))
+            if trees.is_modified(old.entry, new.entry):
+                found.append(Change(ChangeKind.MODIFIED, new.path, new.entry.status.kind, old_path=old.path))
+        elif new is not None:
+            found.append(Change(ChangeKind.CREATED, new.path, new.entry.status.kind))
+        elif old is not None:
+            found.append(Change(ChangeKind.DELETED, old.path, old.entry.status.kind))
+    return sorted(found, key=lambda change: (change.path, change.kind.value))

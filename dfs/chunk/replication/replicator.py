@@ -20,7 +20,6 @@ from dfs.checksum import CRC_SIZE, block_count
 from dfs.chunk.replication.chain import PeerConnections
 from dfs.chunk.replication.salvage import file_sources, good_blocks
 from dfs.chunk.storage.replicas import ChunkStore, ReplicaWriter
-from dfs.chunk.token_bucket import TokenBucket
 from dfs.clock import SYSTEM_CLOCK, Deadline
 from dfs.ids import ChunkHandle, id_text
 from dfs.log import get_logger
@@ -28,6 +27,7 @@ from dfs.net import messages as m
 from dfs.net.blocking.channel import Channel, expect
 from dfs.net.parts import COPY_PREEMPTED, CopyFailure, CopyReplica
 from dfs.net.security.auth import ClusterKey
+from dfs.token_bucket import TokenBucket
 
 PIECE_SIZE = 1024 * 1024  # bytes per read request
 IN_FLIGHT_MAX = 4  # pipelined read requests per copy, so that the source never waits for the next one

@@ -18,13 +18,13 @@ import msgspec
 from dfs.checksum import BLOCK_SIZE, combine_blocks, first_bad_block
 from dfs.chunk.storage.replicas import ChunkStore, Pace, ReplicaReader, checksums_of
 from dfs.chunk.storage.writeback import drop_pages
-from dfs.chunk.token_bucket import TokenBucket
 from dfs.clock import SYSTEM_CLOCK, Clock
 from dfs.errors import ChunkNotFound, DfsError
 from dfs.ids import ChunkHandle, id_text
 from dfs.log import get_logger
 from dfs.net.parts import ScrubStatus
 from dfs.system.files import Sync, replace_file
+from dfs.token_bucket import TokenBucket
 
 FILE_COST = 64 * 1024  # bytes charged against the rate for opening a replica, to account for seeks
 BUSY_STREAMS = 4  # the server counts as busy with this many active reads and writes

@@ -2,26 +2,29 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Any, Final
 
 import click
 
 from dfs.cli import output
 from dfs.cli.context import Cli
+from dfs.cli.files.pull import promote_command, pull_command
 from dfs.cli.files.schedule import schedule_command
 from dfs.cli.group import Command, SubcommandGroup, human_option, json_option, pass_cli
 from dfs.cli.operands import REMOTE
 from dfs.client.snapshots import Change, ChangeKind, name_for_now
 from dfs.documents import snapshot_json
+from dfs.net.messages import ChangedRange
 from dfs.net.parts import Kind
-from dfs.paths import from_local
+from dfs.paths import from_local, join
 
 _SIGNS: Final = {ChangeKind.CREATED: "+", ChangeKind.DELETED: "-", ChangeKind.MODIFIED: "M", ChangeKind.RENAMED: "R"}
 
 
 @click.group("snapshot", cls=SubcommandGroup, default="ls")
 def snapshot_command() -> None:
-    """Create, schedule, list, compare and restore directory snapshots.
+    """Create, schedule, list, compare, restore and mirror directory snapshots.
 
     A snapshot is created instantly and uses no space until the directory changes. Its contents are available read-only
     under DIRECTORY/.snapshot/NAME.
@@ -29,6 +32,8 @@ def snapshot_command() -> None:
 
 
 snapshot_command.add_command(schedule_command)
+snapshot_command.add_command(pull_command)
+snapshot_command.add_command(promote_command)
 
 
 @snapshot_command.command("create", cls=Command)
@@ -76,26 +81,70 @@ def snapshot_ls(cli: Cli, directory: str | None, human: bool, as_json: bool) -> 
 @click.argument("directory", type=REMOTE)
 @click.argument("old", type=from_local)
 @click.argument("new", type=from_local, required=False)
+@click.option("--ranges", "with_ranges", is_flag=True, help="Add the changed byte ranges of modified files.")
+@click.option("--paths", "as_paths", is_flag=True, help="Print only paths, including the contents of directories.")
+@click.option("--existing", is_flag=True, help="With --paths: omit deleted paths.")
+@click.option(
+    "-0", "--null", "is_raw", is_flag=True, help="With --paths: print them unescaped, each terminated by NUL."
+)
 @json_option
 @pass_cli
-def snapshot_diff(cli: Cli, directory: str, old: str, new: str | None, as_json: bool) -> None:
+def snapshot_diff(
+    cli: Cli,
+    directory: str,
+    old: str,
+    new: str | None,
+    with_ranges: bool,
+    as_paths: bool,
+    existing: bool,
+    is_raw: bool,
+    as_json: bool,
+) -> None:
     """Show the changes in DIRECTORY from snapshot OLD to snapshot NEW (default: the current state).
 
-    + created, - deleted, M modified, R renamed. A created or deleted directory is listed without its contents.
+    + created, - deleted, M modified (content or attributes), R renamed. A created or deleted directory is listed
+    without its contents.
     """
-    changes = cli.client.snapshots.changes(cli.resolve(directory), old, new or "")
+    if as_paths and with_ranges:
+        raise click.UsageError("--paths and --ranges cannot be used together")
+    if (existing or is_raw) and not as_paths:
+        raise click.UsageError("--existing and -0 need --paths")
+    snapshots, directory = cli.client.snapshots, cli.resolve(directory)
+    if as_paths:
+        _print_paths(snapshots.changed_paths(directory, old, new or "", existing=existing), is_raw, as_json)
+        return
+
+    def ranges_of(change: Change) -> list[ChangedRange] | None:
+        if not with_ranges or (change.kind, change.entry_kind) != (ChangeKind.MODIFIED, Kind.FILE):
+            return None
+        before, after = snapshots.path(directory, old), snapshots.path(directory, new) if new else directory
+        return list(snapshots.changed_ranges(join(before, change.old_path), join(after, change.path)))
+
+    changes = snapshots.changes(directory, old, new or "")
     if as_json:
-        output.print_json_array(map(_change_json, changes))
+        output.print_json_array(_change_json(change, ranges_of(change)) for change in changes)
         return
     for change in changes:
         path = output.display(change.path) + ("/" if change.entry_kind is Kind.DIRECTORY else "")
         source = f"{output.display(change.source)} -> " if change.source else ""
         output.line(f"{_SIGNS[change.kind]}  {source}{path}")
+        output.lines(f"     {it.length} bytes at {it.offset}{' (hole)' * it.is_hole}" for it in ranges_of(change) or ())
 
 
-def _change_json(change: Change) -> dict[str, Any]:
+def _print_paths(found: Iterable[str], is_raw: bool, as_json: bool) -> None:
+    if is_raw:
+        for path in found:
+            output.raw(path)
+    elif as_json:
+        output.print_json_array(found)
+    else:
+        output.lines(map(output.display, found))
+
+
+def _change_json(change: Change, ranges: list[ChangedRange] | None) -> dict[str, Any]:
     kind = change.entry_kind.name.lower()
-    return {"change": change.kind.value, "path": change.path, "type": kind, "source": change.source or None}
+    more = {} if ranges is None else {"ranges": [output.fields(it, "offset length is_hole") for it in ranges]}
+    return {"change": change.kind.value, "path": change.path, "type": kind, "source": change.source or None, **more}
 
 
 @snapshot_command.command("restore", cls=Command)

@@ -35,7 +35,7 @@ from dfs.net.parts import CallId, FileStatus, Kind, NewChunk, PackedFile
 
 T = TypeVar("T", bound=m.Message)
 Commit = m.CommitFile | m.AppendExtents | m.WriteRange  # the mutations that add stored chunks to a file
-Batch = m.CommitMany | m.CommitTogether | m.WriteBack  # those that add them to several files
+Batch = m.CommitMany | m.CommitTogether | m.WriteBack | m.ApplyPull  # those that add them to several files
 NO_CALL = CallId(SessionId(b""), 0, 0)  # placeholder until the commit is sent
 CHUNK_TRIES_MIN = 6  # minimum number of chains tried before failing early
 RESTART_S = 10.0  # keep retrying for this long when all chunk servers refuse, as during a restart

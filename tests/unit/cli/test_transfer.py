@@ -16,8 +16,8 @@ import pytest
 from click.testing import Result
 from msgspec import structs
 
+from dfs.cli.progress import Progress
 from dfs.cli.transfer import cluster_directories as own_folders
-from dfs.cli.transfer.runner import Progress
 from dfs.client import DfsClient
 from dfs.client.local_files import StreamChunk
 from dfs.client.repacking import RepackReport
@@ -356,7 +356,7 @@ class Terminal(io.StringIO):
 
 def test_progress_bar_only_for_long_transfers_on_a_terminal(monkeypatch: pytest.MonkeyPatch) -> None:
     now_s = [100.0]
-    monkeypatch.setattr("dfs.cli.transfer.runner.time", SimpleNamespace(monotonic=lambda: now_s[0]))
+    monkeypatch.setattr("dfs.cli.progress.time", SimpleNamespace(monotonic=lambda: now_s[0]))
     for stderr, seconds, has_bar in ((Terminal(), 2.0, True), (Terminal(), 0.5, False), (io.StringIO(), 2.0, False)):
         monkeypatch.setattr("sys.stderr", stderr)
         with Progress("put", 100) as progress:
@@ -369,7 +369,7 @@ def test_progress_bar_only_for_long_transfers_on_a_terminal(monkeypatch: pytest.
 
 def test_progress_bar_and_summary_show_the_same_speed(monkeypatch: pytest.MonkeyPatch) -> None:
     now_s = [100.0]
-    monkeypatch.setattr("dfs.cli.transfer.runner.time", SimpleNamespace(monotonic=lambda: now_s[0]))
+    monkeypatch.setattr("dfs.cli.progress.time", SimpleNamespace(monotonic=lambda: now_s[0]))
     stderr = Terminal()
     monkeypatch.setattr("sys.stderr", stderr)
     with Progress("put", 10 << 20) as progress:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dfs.chunk.token_bucket import BURST_S, TokenBucket
+from dfs.token_bucket import BURST_S, TokenBucket
 
 
 def test_zero_rate_is_unlimited() -> None:

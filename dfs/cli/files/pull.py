@@ -1,0 +1,194 @@
+"""The commands `snapshot pull` and `snapshot promote`."""
+
+from __future__ import annotations
+
+import dataclasses
+import signal
+import sys
+import time
+from collections.abc import Callable
+from contextlib import ExitStack
+from typing import Any, Final
+
+import click
+
+from dfs import mirror, paths
+from dfs.cli import output
+from dfs.cli.context import Cli, without_address
+from dfs.cli.exit_codes import EXIT_FAILED, CommandError, describe, report
+from dfs.cli.group import Command, json_option, pass_cli
+from dfs.cli.operands import REMOTE
+from dfs.cli.progress import Progress
+from dfs.cli.quantities import Count, Duration, Size
+from dfs.client import DfsClient
+from dfs.errors import ConfigError, DfsError, Fenced, InvalidArgument
+from dfs.formatting import names_text
+from dfs.net.parts import SnapshotStatus
+from dfs.system.signals import handled
+
+REPORT_S: Final = 60.0  # between two lines of progress, if stderr is not a terminal
+_COUNT: Final = Count(min=0)
+
+
+@click.command("pull", cls=Command)
+@click.option("--from", "source_key", required=True, metavar="KEY_FILE", help="A key of the source with read and list.")
+@click.argument("source")
+@click.argument("target", type=REMOTE)
+@click.option("--follow", is_flag=True, help="Keep pulling new snapshots, and retry after errors.")
+@click.option("--interval", "interval_s", type=Duration(), default="30s", help="Between two checks (default: 30s).")
+@click.option("--verify", is_flag=True, help="Compare all files with the source, and copy again those that differ.")
+@click.option("--bwlimit", "rate", type=Size(), default=0, help="Bytes of file data per second, such as 10M.")
+@click.option("--max-age", "max_age_s", type=Duration(), help="Report a mirror older than this (default: 26h).")
+@click.option("--keep", "last", type=_COUNT, metavar="N", help="Keep the last N pulled snapshots.")
+@click.option("--hourly", type=_COUNT, metavar="N", help="Keep the first snapshot of N hours.")
+@click.option("--daily", type=_COUNT, metavar="N", help="Keep the first snapshot of N days.")
+@click.option("--weekly", type=_COUNT, metavar="N", help="Keep the first snapshot of N weeks.")
+@click.option("--force", is_flag=True, help="Pull into a TARGET that was promoted or has another source.")
+@click.option("-q", "--quiet", is_flag=True, help="Print only warnings and errors.")
+@json_option
+@pass_cli
+def pull_command(
+    cli: Cli,
+    /,
+    source_key: str,
+    source: str,
+    target: str,
+    follow: bool,
+    interval_s: float,
+    verify: bool,
+    rate: int,
+    max_age_s: float | None,
+    force: bool,
+    quiet: bool,
+    as_json: bool,
+    **counts: int | None,
+) -> None:
+    """Mirror the newest snapshot of SOURCE in another cluster to TARGET, and take the same snapshot there.
+
+    Only changes are transferred, and an interrupted pull resumes. Local changes in TARGET are saved in a snapshot and
+    then reverted. The retention and --max-age stay in effect for later pulls. The default retention is --keep 12
+    --hourly 24 --daily 30 --weekly 12; if you give any of these, the others are 0.
+    """
+    if follow and force:
+        raise click.UsageError("--force cannot be used with --follow, which would undo a promotion; pull once first")
+    given = {name: count for name, count in counts.items() if count is not None}
+    options: dict[str, Any] = {"rate": rate, "force": force, "retention": mirror.Retention(**given) if given else None}
+    options["max_age_s"] = None if max_age_s is None else int(max_age_s)
+
+    def pull_once(verifies: bool) -> mirror.PullResult:
+        started_s = time.monotonic()
+        with DfsClient.connect(key_file=source_key, timeout_s=cli.timeout_s) as remote, _Events(cli, quiet) as events:
+            directory = paths.normalise(paths.from_local(without_address(source)), remote.access.root)
+            sites = remote, directory, cli.client, cli.resolve(target)
+            result = mirror.pull(*sites, verify=verifies, events=events, **options)
+        if result.is_new or verifies or not follow:
+            _print(result, time.monotonic() - started_s, as_json, quiet=quiet, is_verified=verifies, follow=follow)
+        return result
+
+    if follow:
+        _follow(cli, pull_once, interval_s, verify=verify)
+    elif (result := pull_once(verify)).differences:
+        raise CommandError(_differences_text(result), EXIT_FAILED)
+
+
+def _follow(cli: Cli, pull_once: Callable[[bool], mirror.PullResult], interval_s: float, *, verify: bool) -> None:
+    """Pull until a signal, or an error that needs another command line. Repeated errors are reported once."""
+    last_error = verified = ""
+    with handled(lambda *_: sys.exit(0), [signal.SIGTERM]):
+        while True:
+            try:
+                result = pull_once(False)
+                if verify and result.snapshot != verified:
+                    result = pull_once(True)
+                    verified = result.snapshot
+                if result.differences:
+                    report(cli.command, output.escape_controls(_differences_text(result)))
+                if last_error:
+                    report(cli.command, "the mirror is up to date again")
+                last_error = ""
+            except (ConfigError, Fenced, InvalidArgument):
+                raise
+            except DfsError as error:
+                if describe(error) != last_error:
+                    report(cli.command, f"{describe(error)} (retrying)")
+                last_error = describe(error)
+            time.sleep(interval_s)
+
+
+def _differences_text(result: mirror.PullResult) -> str:
+    count, names = output.count_text(len(result.differences), "path"), names_text(map(paths.shown, result.differences))
+    return f"{count} differed from the source: {names}; snapshot {result.snapshot!r} has new copies"
+
+
+def _print(
+    result: mirror.PullResult, seconds: float, as_json: bool, *, quiet: bool, is_verified: bool, follow: bool
+) -> None:
+    name = output.display(result.snapshot)
+    if as_json:
+        document = {**dataclasses.asdict(result), "seconds": round(seconds, 3)}
+        output.line(output.json_text(document, indent=None if follow else 2))
+    elif not quiet:
+        amounts = f"{output.count_text(result.change_count, 'change')}, {output.size_text(result.received_size)}"
+        pulled = f"pulled {name} ({amounts} in {output.duration_text(seconds)})"
+        output.line(pulled if result.is_new else f"the source's newest snapshot is already here: {name}")
+        if is_verified and not result.differences:
+            output.line(f"verified {name}")
+        output.lines(f"removed {output.display(removed)}" for removed in result.removed)
+    sys.stdout.flush()
+
+
+class _Events(mirror.PullEvents, ExitStack):
+    """Shows a progress bar on a terminal, and otherwise one line per minute."""
+
+    def __init__(self, cli: Cli, is_quiet: bool) -> None:
+        super().__init__()
+        self._command, self._is_quiet = cli.command, is_quiet
+        self._progress = self.enter_context(Progress("verify", None))
+        self._size, self._reported_s = 0, time.monotonic()
+
+    def started(self, snapshot: SnapshotStatus, base: str, is_first: bool) -> None:
+        self.close()
+        total = snapshot.size if is_first else None
+        self._progress = self.enter_context(Progress(output.display(snapshot.name), total))
+        if not (base or is_first or self._is_quiet):
+            self._note("no common snapshot can be used, so all entries are compared")
+
+    def received(self, size: int) -> None:
+        if self._is_quiet:
+            return
+        self._size += size
+        self._progress.advance(size)
+        if time.monotonic() - self._reported_s >= REPORT_S and not sys.stderr.isatty():
+            self._reported_s = time.monotonic()
+            self._note(f"received {output.size_text(self._size)}")
+
+    def saved(self, snapshot: str) -> None:
+        self._note(f"warning: the target has local changes; they are saved in snapshot {snapshot}, and reverted")
+
+    def _note(self, text: str) -> None:
+        self._progress.note(f"dfs: {self._command}: {text}")
+
+
+@click.command("promote", cls=Command)
+@click.argument("directory", type=REMOTE)
+@json_option
+@pass_cli
+def promote_command(cli: Cli, directory: str, as_json: bool) -> None:
+    """End the mirror DIRECTORY, to use it in place of its source.
+
+    A running pull stops, an unfinished one is rolled back, and later ones need --force. The snapshots stay.
+    """
+    path = cli.resolve(directory)
+    done = mirror.promote(cli.client, path)
+    if as_json:
+        output.print_json(dataclasses.asdict(done))
+    elif done.snapshot:
+        state = "it was rolled back to" if done.is_rolled_back else "its last pull was"
+        snapshot = f"snapshot {output.display(done.snapshot)} of {output.local_time(done.taken_ms)}"
+        output.line(f"promoted {output.display(path)}; {state} {snapshot}")
+    else:
+        output.line(f"promoted {output.display(path)}")
+    if not done.snapshot:
+        cli.warn_once("no pull was finished, so the directory has only a part of the source's files")
+    if done.saved:
+        cli.warn_once(f"the rollback reverted local changes; they are saved in snapshot {done.saved}")

@@ -1,0 +1,1 @@
+"""The comparison of two directory trees."""

@@ -1,0 +1,147 @@
+"""One attempt to pull one snapshot: begin, apply the plan, check the result, and finish."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Iterator
+from dataclasses import dataclass
+from typing import Final
+
+from dfs import paths
+from dfs.client.snapshots import name_for_now
+from dfs.errors import Conflict, LimitExceeded, NotFound
+from dfs.formatting import shell_quote
+from dfs.mirror import plan
+from dfs.mirror.history import Base, History
+from dfs.mirror.reader import SourceReader
+from dfs.mirror.site import Site
+from dfs.mirror.transfer import Transfer
+from dfs.net import messages as m
+from dfs.net.parts import FileStatus, Kind
+
+STAGING_PREFIX: Final = ".dfs-pull-"
+SAVED_MAX = 100  # snapshots with local changes; they never expire, and a cluster's snapshots are limited
+CTIME_AHEAD_MS: Final = 2000  # how far the ctime of a file in a snapshot can be after the snapshot's time
+
+
+@dataclass(kw_only=True)
+class Attempt:
+    """`history` is that of the target."""
+
+    source: Site
+    target: Site
+    reader: SourceReader
+    history: History
+    wanted: m.IdentifiedSnapshot
+    base: Base | None
+    damaged: Collection[str]
+    on_saved: Callable[[str], None]
+    change_count: int = 0
+
+    def run(self, origin: m.Origin) -> str:
+        """Return the name of the new snapshot."""
+        _, root = self.source.differ("", self.wanted.status.name).roots()
+        transfer = self._transfer(self._begin(origin))
+        transfer.apply([plan.put_directory("", root)])
+        if self.base is None or not self._apply_changes(transfer, self.base):
+            transfer.apply(self._counted(self._planner(transfer, "", "").steps()))
+        if (staging := _status(self.target, m.PULL_PROGRESS, transfer.staging)) is not None:
+            removal = plan.remove(self.target.differ("", m.PULL_PROGRESS), transfer.staging, staging)
+            transfer.apply([*removal, plan.put_directory("", root)])
+        if not self.has_snapshots():
+            raise Conflict("a snapshot was removed during the pull")
+        if _totals(self.target.core.entry(self.target.path(m.PULL_PROGRESS))) != _totals(root):
+            raise Conflict(f"the copy of {paths.shown(root.path)} has other totals than its original; report this bug")
+        directory, name = self.target.directory, self.target.history().free_name(self.wanted.status.name)
+        self.target.core.change(lambda call: m.FinishPull(call, directory, transfer.serial, name), m.SnapshotReply)
+        return name
+
+    def has_snapshots(self) -> bool:
+        """Return whether the snapshots that this attempt reads still exist."""
+        theirs, base = self.source.history(), self.base
+        has_base = base is None or (theirs.has(base.source) and self.target.history().has(base.target))
+        return has_base and theirs.has(self.wanted)
+
+    def _begin(self, origin: m.Origin) -> int:
+        """Return the serial of the pull. If others have changed the mirror, first save it in a snapshot."""
+        target, latest, known = self.target, self.history.latest, self.history.origin
+        directory, serial = target.directory, 0 if known is None else known.serial
+
+        def begin(expected: str) -> int:
+            reply = target.core.change(lambda call: m.BeginPull(call, directory, serial, expected, origin), m.PullReply)
+            return reply.serial
+
+        try:
+            return begin("" if latest is None else latest.status.name)
+        except Conflict as error:
+            if m.MODIFIED_LOCALLY not in error.details:
+                raise
+        if self.history.saved_count >= SAVED_MAX:
+            raise LimitExceeded(
+                f"the mirror {paths.shown(directory)} has local changes, and {SAVED_MAX} snapshots with earlier ones; "
+                f"stop writing to it, and remove some: dfs snapshot ls {shell_quote(directory)}"
+            )
+        saved = target.client.snapshots.create(directory, self.history.free_name(name_for_now(m.LOCAL_CHANGES))).name
+        if latest is None or target.differs(latest.status.name, saved):
+            self.on_saved(saved)
+            return begin(saved)
+        try:
+            return begin(saved)
+        finally:
+            target.client.snapshots.remove(directory, saved)
+
+    def _transfer(self, serial: int) -> Transfer:
+        name, cluster = self.wanted.status.name, self.target.client.cluster_status()
+        staging = f"{STAGING_PREFIX}{self.target.core.entry(self.target.path(m.PULL_PROGRESS)).inode}"
+        while _status(self.source, name, staging) is not None:
+            staging += "_"
+        status = _status(self.target, m.PULL_PROGRESS, staging)
+        has_drafts = status is not None and status.kind is Kind.DIRECTORY and not self.damaged
+        drafts = self.target.differ("", m.PULL_PROGRESS)([(None, staging)] if has_drafts else [])
+        return Transfer(
+            source=self.source,
+            target=self.target,
+            reader=self.reader,
+            snapshot_path=self.source.path(name),
+            base_path="" if self.base is None else self.source.path(self.base.source.status.name),
+            staging=staging,
+            drafts={found.name: found.new for found in drafts if found.new is not None},
+            chunk_size=cluster.chunk_size,
+            replication=self.target.core.replication or cluster.replication,
+            serial=serial,
+        )
+
+    def _apply_changes(self, transfer: Transfer, base: Base) -> bool:
+        """Apply the changes since a base. Return False if a full comparison must follow."""
+        planner = self._planner(transfer, base.source.status.name, base.target.status.name)
+        planner.base_us = (base.source.status.created_ms + CTIME_AHEAD_MS) * 1000
+        planner.renames = plan.find_renames(planner.source)
+        moves = plan.move_directories(planner.renames, planner.base_name, transfer.staging, transfer.serial)
+        transfer.apply(moves)
+        self.change_count += sum(old.entry.status.kind is Kind.DIRECTORY for old in planner.renames.values())
+        transfer.apply(self._counted(planner.steps()))
+        return not planner.may_lack_links
+
+    def _planner(self, transfer: Transfer, source_base: str, target_base: str) -> plan.Planner:
+        return plan.Planner(
+            source=self.source.differ(source_base, self.wanted.status.name),
+            target=self.target.differ(target_base, m.PULL_PROGRESS),
+            staging=transfer.staging,
+            base_name=target_base,
+            damaged=self.damaged,
+        )
+
+    def _counted(self, steps: Iterable[plan.Step]) -> Iterator[plan.Step]:
+        for step in steps:
+            self.change_count += 1
+            yield step
+
+
+def _status(site: Site, snapshot: str, name: str) -> FileStatus | None:
+    try:
+        return site.core.entry(paths.join(site.path(snapshot), name))
+    except NotFound:
+        return None
+
+
+def _totals(status: FileStatus) -> tuple[int, int, int]:
+    return status.file_count, status.directory_count, status.size

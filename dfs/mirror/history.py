@@ -1,0 +1,101 @@
+"""Decide which snapshot to pull, against which base, under which name, and which ones to keep. Pure."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from itertools import chain, count
+from typing import Final, NamedTuple
+
+from dfs.net import messages as m
+
+HOUR_MS: Final = 3_600_000
+DAY_MS: Final = 24 * HOUR_MS
+MONDAY_MS: Final = 4 * DAY_MS  # the first Monday of 1970
+_STEM_MAX: Final = 60  # characters of a name that leave room for a suffix
+
+
+class Base(NamedTuple):
+    """A snapshot that both sides have."""
+
+    source: m.IdentifiedSnapshot
+    target: m.IdentifiedSnapshot
+
+
+@dataclass(frozen=True, slots=True)
+class History:
+    """The snapshots of one directory at the cluster time `time_ms`."""
+
+    snapshots: tuple[m.IdentifiedSnapshot, ...] = ()
+    time_ms: int = 0
+
+    def complete(self) -> list[m.IdentifiedSnapshot]:
+        """Return the snapshots that can be pulled or serve as a base, oldest first.
+
+        One from the future was taken before the cluster time was reset, so it counts as old.
+        """
+        found = [it for it in self.snapshots if not (it.status.name == m.PULL_PROGRESS or _has_local_changes(it))]
+        return sorted(found, key=lambda it: (it.status.created_ms <= self.time_ms, it.status.created_ms, _serial(it)))
+
+    def pulled(self) -> list[m.IdentifiedSnapshot]:
+        """Return the snapshots that pulls have finished, in that order."""
+        return sorted((it for it in self.complete() if it.origin is not None), key=_serial)
+
+    @property
+    def latest(self) -> m.IdentifiedSnapshot | None:
+        """The state in which the last pull left the directory, whether or not it finished."""
+        return max((it for it in self.snapshots if it.origin is not None), key=_serial, default=None)
+
+    @property
+    def origin(self) -> m.Origin | None:
+        latest = self.latest
+        return None if latest is None else latest.origin
+
+    @property
+    def unfinished_id(self) -> str | None:
+        latest = self.latest
+        return latest.snapshot_id if latest is not None and latest.status.name == m.PULL_PROGRESS else None
+
+    @property
+    def saved_count(self) -> int:
+        return sum(map(_has_local_changes, self.snapshots))
+
+    def has(self, snapshot: m.IdentifiedSnapshot) -> bool:
+        return any((it.status, it.snapshot_id) == (snapshot.status, snapshot.snapshot_id) for it in self.snapshots)
+
+    def current_copy(self, wanted: m.IdentifiedSnapshot, source: str) -> m.IdentifiedSnapshot | None:
+        """Return the copy of a source's snapshot, if that leaves a pull nothing to do."""
+        origin = self.origin
+        if origin is None or origin.is_promoted or origin.source != source or self.unfinished_id is not None:
+            return None
+        return next((it for it in reversed(self.pulled()) if it.snapshot_id == wanted.snapshot_id), None)
+
+    def base(self, source: History) -> Base | None:
+        """Return the newest of the source's snapshots that this directory has too. Either may be the original."""
+        own = {it.snapshot_id: it for it in sorted(self.complete(), key=_serial)}
+        return next((Base(it, own[it.snapshot_id]) for it in source.complete()[::-1] if it.snapshot_id in own), None)
+
+    def free_name(self, name: str) -> str:
+        taken = {it.status.name for it in self.snapshots}
+        return next(it for it in chain([name], (f"{name[:_STEM_MAX]}.{n}" for n in count(1))) if it not in taken)
+
+    def expired(self, retention: m.Retention) -> list[str]:
+        """Return the names of the pulled snapshots that `retention` does not keep. The last one always stays.
+
+        A period keeps its first snapshot, by this cluster's clock, so the source cannot displace it with later ones.
+        """
+        pulled = [it.status for it in self.pulled()]
+        kept = {status.name for status in pulled[-max(1, retention.last) :]}
+        for number, length_ms in (retention.hourly, HOUR_MS), (retention.daily, DAY_MS), (retention.weekly, 7 * DAY_MS):
+            firsts: dict[int, str] = {}
+            for status in pulled:
+                firsts.setdefault((status.created_ms - MONDAY_MS) // length_ms, status.name)
+            kept.update(list(firsts.values())[::-1][:number])
+        return [status.name for status in pulled if status.name not in kept]
+
+
+def _serial(snapshot: m.IdentifiedSnapshot) -> int:
+    return 0 if snapshot.origin is None else snapshot.origin.serial
+
+
+def _has_local_changes(snapshot: m.IdentifiedSnapshot) -> bool:
+    return snapshot.status.name.startswith(m.LOCAL_CHANGES)

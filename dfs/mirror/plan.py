@@ -1,0 +1,229 @@
+"""Plan the changes that make a mirror equal to a snapshot of its source. Pure.
+
+Both sides are compared with a *base* that they have in common, and only names that differ from it on either side are
+examined. Without a common snapshot the base is empty. One algorithm thus serves the first pull, later ones, resumption
+and the reversal of local changes. Rename detection only saves work: any base directory gives a correct result.
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections import defaultdict
+from collections.abc import Container, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from itertools import groupby
+from typing import NamedTuple
+
+from dfs.client.diff.trees import Differ, Located, child, entries_below, is_directory, with_renames
+from dfs.net import messages as m
+from dfs.net.parts import TRUSTED_XATTRS, FileStatus, NewAttributes, split_time
+
+Action = m.PullAction
+
+
+class Write(NamedTuple):
+    """Store the source's file `entry` at `path`. `earlier` is another version of it in the source's base."""
+
+    path: str
+    entry: m.DiffEntry
+    donor: str = ""  # a file of the target with the content of `earlier`, or else of `entry`; relative to `.snapshot`
+    earlier: Located | None = None
+
+
+class Edit(NamedTuple):
+    """A change that needs no data. It updates up to `link_count` names."""
+
+    change: m.PulledChange
+    link_count: int = 1
+
+
+Step = Write | Edit
+
+
+def attributes_of(status: FileStatus) -> NewAttributes:
+    """Return the attributes that a mirror keeps."""
+    time_us, rest_ns = split_time(status.mtime_ns)
+    xattrs = status.xattrs and tuple([it for it in status.xattrs if not it[0].startswith(TRUSTED_XATTRS)])
+    return NewAttributes(status.mode, status.uid, status.gid, time_us, xattrs, mtime_rest_ns=rest_ns)
+
+
+def put_directory(path: str, status: FileStatus | None = None) -> Edit:
+    """Without a status, only root can enter the directory."""
+    return Edit(m.PulledChange(Action.DIRECTORY, path, attributes=None if status is None else attributes_of(status)))
+
+
+def find_renames(source: Differ) -> dict[str, Located]:
+    """Return the entry in the base for each path that the source has renamed something to."""
+    matches = with_renames(source, prefers_names=False)
+    return {it.new.path: it.old for it in matches if it.is_renamed and it.old is not None and it.new is not None}
+
+
+def move_directories(renames: Mapping[str, Located], base_name: str, staging: str, serial: int) -> Iterator[Step]:
+    """Yield the steps that repeat the renames of directories. They pass through `staging`, because they can cycle."""
+    moved = sorted(path for path, old in renames.items() if is_directory(old.entry))
+    aside = {path: f"{staging}/{serial}-{number}" for number, path in enumerate(moved)}
+    if moved:
+        yield put_directory(staging)
+    for path in moved:
+        yield Edit(m.PulledChange(Action.SET_ASIDE, aside[path], donor=f"{base_name}/{renames[path].path}"))
+    for path in moved:
+        yield Edit(m.PulledChange(Action.PLACE, path, aside[path]))
+
+
+def remove(target: Differ, path: str, status: FileStatus) -> Iterator[Step]:
+    """Yield the steps that remove an entry.
+
+    Hard links go one by one. In a removed tree they would count until it is freed, which changes the other names.
+    """
+    for inner, entry in entries_below(target, path) if status.file_count else ():
+        if entry.status.link_count > 1:
+            yield Edit(m.PulledChange(Action.REMOVE, inner), entry.status.link_count)
+    yield Edit(m.PulledChange(Action.REMOVE, path), status.link_count)
+
+
+class _Directory(NamedTuple):
+    path: str
+    base: str | None
+    exists: bool  # at the target, before the plan
+
+
+class _Name(NamedTuple):
+    """A name that differs from the base. On a side where it does not, the other side's base entry stands in."""
+
+    path: str
+    wanted: m.DiffEntry
+    present: m.DiffEntry | None
+    earlier: Located | None
+    has_same_inode: bool  # at the source, as in the base
+    is_untouched: bool  # the same on both sides
+
+
+@dataclass(kw_only=True)
+class Planner:
+    """`source` and `target` compare the base with the wanted snapshot and with the target's current state.
+
+    The steps may be applied while they are planned: none changes a name that the planner has yet to read.
+    """
+
+    source: Differ
+    target: Differ
+    staging: str  # a name that is left alone
+    base_name: str = ""  # at the target; "" if there is no base
+    base_us: int = 0  # no file in the source's base has a later ctime
+    renames: Mapping[str, Located] = field(default_factory=dict)
+    damaged: Container[str] = ()  # paths whose present content must not be used
+    may_lack_links: bool = False  # set by `steps` if only a plan without a base can find all names of a file
+    _linked: defaultdict[int, list[_Name]] = field(default_factory=lambda: defaultdict(list))  # by source inode
+
+    def steps(self) -> Iterator[Step]:
+        level = [_Directory("", "" if self.base_name else None, exists=True)]
+        while level:
+            directories, level = level, []
+            for directory, remote, local in self._differences(directories):
+                yield from self._reconcile(directory, remote, local, level)
+        kept: set[int] = set()
+        for names in self._linked.values():
+            yield from self._link(names, kept)
+
+    def _differences(
+        self, directories: Sequence[_Directory]
+    ) -> Iterator[tuple[_Directory, m.Difference | None, m.Difference | None]]:
+        remote = self.source([(it.base, it.path) for it in directories])
+        local = self.target([(it.base, it.path if it.exists else None) for it in directories])
+        merged = heapq.merge(
+            ((it.pair, it.name, 0, it) for it in remote),
+            ((it.pair, it.name, 1, it) for it in local if not _is_same_file(it.old, it.new)),
+        )
+        for (index, _), group in groupby(merged, key=lambda item: item[:2]):
+            sides = {side: found for _, _, side, found in group}
+            yield directories[index], sides.get(0), sides.get(1)
+
+    def _reconcile(
+        self, parent: _Directory, remote: m.Difference | None, local: m.Difference | None, below: list[_Directory]
+    ) -> Iterator[Step]:
+        either = remote or local
+        assert either is not None, "a name differs on neither side"
+        path, old = child(parent.path, either.name), either.old
+        wanted, present = old if remote is None else remote.new, old if local is None else local.new
+        if path == self.staging:
+            return
+        if present is not None and (wanted is None or present.status.kind is not wanted.status.kind):
+            yield from remove(self.target, path, present.status)
+            present = None
+        if wanted is None:
+            return
+        earlier = self.renames.get(path)
+        if earlier is None and old is not None and old.status.kind is wanted.status.kind:
+            earlier = Located(child(parent.base, either.name), old)
+        if is_directory(wanted):
+            if present is None or attributes_of(present.status) != attributes_of(wanted.status):
+                yield put_directory(path, wanted.status)
+            below.append(_Directory(path, None if earlier is None else earlier.path, present is not None))
+            return
+        has_same_inode = old is not None and old.status.inode == wanted.status.inode
+        present = None if path in self.damaged else present
+        name = _Name(path, wanted, present, earlier, has_same_inode, has_same_inode and local is None)
+        if wanted.status.link_count > 1 and remote is not None:
+            self._linked[wanted.status.inode].append(name)
+            return
+        self.may_lack_links |= wanted.status.link_count > 1
+        if present is None or not _is_equal(present, wanted) or not (name.is_untouched or _has_one_name(present)):
+            yield self._write([name])
+
+    def _write(self, names: Sequence[_Name]) -> Write:
+        """Return the cheapest way to store a file under the first of its names."""
+        path, wanted = names[0].path, names[0].wanted
+        versions = [name.earlier for name in names if name.earlier is not None]
+        for earlier in versions:
+            if _has_same_content(earlier.entry, wanted):
+                return Write(path, wanted, f"{self.base_name}/{earlier.path}")
+        for name in names:
+            present = name.present
+            if present and _has_same_content(present, wanted) and present.status.mtime_ns == wanted.status.mtime_ns:
+                return Write(path, wanted, f"{m.PULL_PROGRESS}/{name.path}")
+        for earlier in versions:
+            if earlier.entry.status.extent_count:
+                return Write(path, wanted, f"{self.base_name}/{earlier.path}", earlier)
+        return Write(path, wanted)
+
+    def _link(self, names: Sequence[_Name], kept: set[int]) -> Iterator[Step]:
+        """Yield the steps for the names of one file. `kept` has the target's inodes that other files keep."""
+        status = names[0].wanted.status
+        # A change of the file shows under all its names. Otherwise, these names may have arrived with their directory.
+        has_changed = status.ctime_us > self.base_us or any(name.has_same_inode for name in names)
+        self.may_lack_links |= bool(self.base_name) and not has_changed and len(names) < status.link_count
+        equal = {it.path: it.present.status.inode for it in names if it.present and _is_equal(it.present, it.wanted)}
+        if self.base_name:
+            done = [name.path for name in names if name.is_untouched and name.path in equal]
+        else:
+            inode = next((inode for inode in equal.values() if inode not in kept), 0)
+            done = [path for path in equal if equal[path] == inode]
+            kept.add(inode)
+        if not done:
+            yield self._write(names)
+            done = [names[0].path]
+        for path in sorted({name.path for name in names}.difference(done)):
+            yield Edit(m.PulledChange(Action.LINK, path, done[0]), len(names))
+
+
+def _has_one_name(entry: m.DiffEntry) -> bool:
+    return entry.status.link_count == 1
+
+
+def _has_same_content(one: m.DiffEntry, other: m.DiffEntry) -> bool:
+    return (one.content_id, one.status.size, one.status.link) == (
+        other.content_id,
+        other.status.size,
+        other.status.link,
+    )
+
+
+def _is_equal(one: m.DiffEntry, other: m.DiffEntry) -> bool:
+    return _has_same_content(one, other) and attributes_of(one.status) == attributes_of(other.status)
+
+
+def _is_same_file(old: m.DiffEntry | None, new: m.DiffEntry | None) -> bool:
+    """Whether a file of the target has changed only in what is not mirrored, such as its link count."""
+    if old is None or new is None or is_directory(new):
+        return False
+    return old.status.inode == new.status.inode and _is_equal(old, new)

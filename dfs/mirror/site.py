@@ -1,0 +1,52 @@
+"""A directory in one of the two clusters, and the queries about its snapshots."""
+
+from __future__ import annotations
+
+from dfs import paths
+from dfs.client import DfsClient
+from dfs.client.diff.pages import MasterDiffer
+from dfs.client.diff.trees import by_path, is_modified
+from dfs.client.namespace import core_of
+from dfs.errors import Unsupported
+from dfs.feature_level import LEVEL_MIRRORS
+from dfs.mirror.history import History
+from dfs.net import messages as m
+
+
+class Site:
+    """`role` is "source" or "target"."""
+
+    def __init__(self, client: DfsClient, directory: paths.AnyPath, role: str) -> None:
+        self.client, self.core, self.directory = client, core_of(client), paths.normalise(directory)
+        if not self.core.has_feature_level(LEVEL_MIRRORS):
+            raise Unsupported(
+                f"the {role} cluster needs feature level {LEVEL_MIRRORS} for a mirror; upgrade all its nodes, then run "
+                "`dfs admin finish-upgrade`"
+            )
+
+    def path(self, snapshot: str) -> str:
+        return self.client.snapshots.path(self.directory, snapshot)
+
+    def differ(self, old: str, new: str) -> MasterDiffer:
+        """Compare two snapshots. If `old` is "", only empty directories can be compared with `new`."""
+        return MasterDiffer(self.core.ask, self.path(old or new), self.path(new))
+
+    def history(self) -> History:
+        found: list[m.IdentifiedSnapshot] = []
+        while True:
+            request = m.ListOrigins(self.directory, found[-1].status.name if found else "")
+            reply = self.core.ask(request, m.ListOriginsReply)
+            found += reply.entries
+            if not reply.has_more:
+                return History(tuple(found), reply.time_ms)
+
+    def differs(self, old: str, new: str) -> bool:
+        """Return whether two snapshots differ in more than ctimes and link counts."""
+        differ = self.differ(old, new)
+        return _differs(*map(m.DiffEntry, differ.roots())) or any(_differs(*pair) for _, *pair in by_path(differ))
+
+
+def _differs(old: m.DiffEntry | None, new: m.DiffEntry | None) -> bool:
+    if old is None or new is None or is_modified(old, new):
+        return True
+    return (old.status.inode, old.status.mtime_ns) != (new.status.inode, new.status.mtime_ns)

@@ -1,0 +1,113 @@
+"""Compare a pulled snapshot with its original in full, without relying on content IDs."""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Iterator, Mapping
+from itertools import groupby
+from typing import Final
+
+from dfs import paths
+from dfs.checksum import combine, crc32c
+from dfs.client.diff.trees import Differ, entries_below
+from dfs.client.parallel import Cancellation
+from dfs.client.read.open_file import extent_at
+from dfs.errors import ChunkCorrupt, ChunkNotFound, DfsError
+from dfs.mirror.plan import attributes_of
+from dfs.mirror.reader import SourceReader, grouped
+from dfs.mirror.site import Site
+from dfs.net.messages import LOCATE_FILES_MAX
+from dfs.net.parts import CRC_HIDDEN, FileStatus, Kind
+from dfs.small_data import PACK_SIZE, PACKED_FILE_SIZE_MAX
+
+_LOST: Final = (ChunkCorrupt, ChunkNotFound)
+
+
+class Verification:
+    """Small files are compared byte by byte, and others by CRC32C, for which the source sends only partial chunks."""
+
+    def __init__(self, source: Site, original: str, target: Site, copy: str, reader: SourceReader) -> None:
+        self._source, self._target, self._reader = source, target, reader
+        self._original, self._copy = source.differ("", original), target.differ("", copy)
+        self._found: list[str] = []
+
+    def run(self) -> list[str]:
+        """Return the sorted relative paths that differ, or whose data the target has lost."""
+        if _facts(self._original.roots()[1]) != _facts(self._copy.roots()[1]):
+            self._found.append(".")
+        size_max = min(PACKED_FILE_SIZE_MAX, self._reader.slice_size)
+        for group in grouped(self._compare_entries(), lambda file: (1, file[1].size), (LOCATE_FILES_MAX, PACK_SIZE)):
+            self._compare_small({path: status for path, status in group if status.size <= size_max})
+            self._found += [path for path, it in group if it.size > size_max and not self._has_checksum(path, it)]
+        return sorted(self._found)
+
+    def _compare_entries(self) -> Iterator[tuple[str, FileStatus]]:
+        """Compare names, attributes and hard links; yield the files whose content remains to be compared."""
+        merged = heapq.merge(_entries(self._original, 0), _entries(self._copy, 1))
+        for (_, names), group in groupby(merged, key=lambda item: item[0]):
+            (*_, status, first_name), *others = group
+            if [(_facts(it[2]), it[3]) for it in others] != [(_facts(status), first_name)]:
+                self._found.append("/".join(names))
+            elif status.extent_count:
+                yield "/".join(names), status
+
+    def _compare_small(self, files: Mapping[str, FileStatus]) -> None:
+        wanted = {paths.join(self._original.new, path): status for path, status in files.items()}
+        copies = self._target.client.read_many(paths.join(self._copy.new, path) for path in files)
+        for path, original, (_, copy) in zip(
+            files, self._reader.read_files(wanted, Cancellation()), copies, strict=True
+        ):
+            if isinstance(copy, DfsError) and not isinstance(copy, _LOST):
+                raise copy
+            if copy != original:
+                self._found.append(path)
+
+    def _has_checksum(self, path: str, status: FileStatus) -> bool:
+        """Read the target's data, except for holes, which can be of any size."""
+        total = 0
+        try:
+            for run, crc, has_data in _extents(self._target, copy := paths.join(self._copy.new, path)):
+                if has_data or crc is None:
+                    for piece in self._target.client.read(copy, offset=run.start, length=len(run)):
+                        total = crc32c(piece, total)
+                else:
+                    total = combine(total, crc, len(run))
+        except _LOST:
+            return False
+        return total == self._source_checksum(paths.join(self._original.new, path), status)
+
+    def _source_checksum(self, path: str, status: FileStatus) -> int:
+        total = 0
+        for is_unknown, group in groupby(_extents(self._source, path), key=lambda extent: extent[1] is None):
+            if is_unknown:
+                for piece in self._reader.read_ranges(path, status, (run for run, _, _ in group), Cancellation()):
+                    total = crc32c(piece, total)
+            else:
+                for run, crc, _ in group:
+                    total = combine(total, crc or 0, len(run))
+        return total
+
+
+def _extents(site: Site, path: str) -> Iterator[tuple[range, int | None, bool]]:
+    """Yield the byte range of each extent, its CRC if the masters know it, and whether it is not a hole."""
+    with site.client.open(path) as file:
+        offset = 0
+        while offset < file.size:
+            located = extent_at(file, offset)
+            extent, run = located.extent, range(offset, located.offset + located.extent.length)
+            is_known = len(run) == extent.chunk_length and extent.chunk_crc != CRC_HIDDEN
+            yield run, extent.chunk_crc if is_known else None, any(extent.handle)
+            offset = run.stop
+
+
+def _entries(differ: Differ, side: int) -> Iterator[tuple[tuple[int, list[str]], int, FileStatus, str]]:
+    """Yield (sort key, `side`, status, first name of the inode) for each entry of a snapshot, in order."""
+    first_names: dict[int, str] = {}
+    for path, entry in entries_below(differ):
+        status = entry.status
+        first_name = first_names.setdefault(status.inode, path) if status.link_count > 1 else path
+        yield (path.count("/"), path.split("/")), side, status, first_name
+
+
+def _facts(status: FileStatus) -> object:
+    return attributes_of(status), status.kind is Kind.FILE and (status.size, status.hole_size, status.link)

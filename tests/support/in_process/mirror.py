@@ -1,0 +1,180 @@
+"""Two in-process clusters for the tests of mirrors, with generated histories and an independent comparison."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import stat
+import struct
+from collections import Counter
+
+from dfs import acl, errors
+from dfs.client import DfsClient, Kind, NewAttributes
+from dfs.client.core import Core
+from dfs.client.namespace import core_of
+from dfs.client.rpc.interceptors import Interceptor
+from dfs.mirror import pull
+from dfs.net import messages as m
+
+NAMES = ("a", "b", "c", "d", "é\n")
+SIZES = (0, 1, 100, 100, 5000, 40_000, 300_000)
+NO_ID = 0xFFFFFFFF
+ACL = acl.VERSION + b"".join(
+    struct.pack("<HHI", *entry)
+    for entry in ((1, 7, NO_ID), (2, 5, 1234), (4, 5, NO_ID), (16, 5, NO_ID), (32, 0, NO_ID))
+)
+
+
+class Killed(BaseException):
+    """Ends a pull like the death of its process."""
+
+
+class Requests(Interceptor):
+    """Counts the requests to the masters of both clusters, and calls `before` with each."""
+
+    def __init__(self):
+        self.counts = Counter()
+        self.before = lambda _message: None
+
+    def wrap_ask(self, ask):
+        def seen(message, *arguments, **options):
+            self.counts[type(message).__name__] += 1
+            self.before(message)
+            return ask(message, *arguments, **options)
+
+        return seen
+
+    wrap_send = wrap_ask
+
+    def at(self, number, action, kind=m.Message):
+        """Call `action` once, before request `number` of a kind."""
+        numbers = itertools.count()
+        self.before = lambda message: isinstance(message, kind) and next(numbers) == number and action()
+
+    def kill_at(self, number, kind=m.Message):
+        numbers, is_dead = itertools.count(), False
+
+        def before(message):
+            nonlocal is_dead
+            is_dead = is_dead or (isinstance(message, kind) and next(numbers) == number)
+            if is_dead and not isinstance(message, m.KeepWrites | m.AbandonWrites):
+                raise Killed
+
+        self.before = before
+
+
+class Sites:
+    """The directory `root` in both clusters. `source` and `target` have the cluster secrets."""
+
+    def __init__(self, source, target, root):
+        self.source, self.target, self.root = source, target, root
+        self.key = source.keys.create(root[1:], root, "read,list")
+        self.requests = Requests()
+        self._numbers = itertools.count(1000)
+
+    def snapshot(self):
+        return self.source.snapshots.create(self.root, f"s{next(self._numbers)}").name
+
+    def names(self):
+        return [snapshot.name for snapshot in self.target.snapshots.list(self.root)]
+
+    def pull(self, **options):
+        self.requests.counts.clear()
+        with (
+            self.source.as_key(self.key) as keyed,
+            self._observed(keyed) as source,
+            self._observed(self.target) as target,
+        ):
+            try:
+                return pull(source, self.root, target, self.root, **options)
+            finally:
+                self.requests.before = lambda _message: None
+
+    def _observed(self, like):
+        client = DfsClient.__new__(DfsClient)
+        client._attach(Core(like.access, timeout_s=30, interceptors=[self.requests]))
+        return client
+
+    def mirror(self, **options):
+        """Take a snapshot, pull it and compare."""
+        self.snapshot()
+        return self.checked(self.pull(**options))
+
+    def checked(self, result):
+        expected = picture(self.source, self.source.snapshots.path(self.root, result.source_snapshot))
+        assert picture(self.target, self.target.snapshots.path(self.root, result.snapshot)) == expected
+        assert not [*self.target.snapshots.changes(self.root, result.snapshot)]
+        assert m.PULL_PROGRESS not in self.names()
+        return result
+
+
+def picture(client, root):
+    """Return all that a mirror keeps of a tree, by relative path, using only listings and reads."""
+    statuses, todo = {"": client.stat(root, with_xattrs=True)}, [""]
+    for directory in todo:
+        for entry in client.list(root + directory, with_xattrs=True):
+            statuses[f"{directory}/{entry.path}"] = entry
+            todo += [f"{directory}/{entry.path}"] * (entry.kind is Kind.DIRECTORY)
+    contents = client.get_many([root + path for path, status in statuses.items() if stat.S_ISREG(status.mode)])
+    first_names = {}
+    return {
+        path: (
+            (oct(it.mode), it.uid, it.gid, it.mtime_ns, it.link, it.hole_size, it.xattrs),
+            first_names.setdefault(it.inode, path),
+            hash(contents.get(root + path)),
+        )
+        for path, it in statuses.items()
+    }
+
+
+def change_randomly(client, root, rng, count):
+    """Make random changes in `root` and in a directory beside it, to and from which entries are moved and linked."""
+    outside = client.make_directory(f"{root}-outside", parents=True).path
+    for _ in range(count):
+        entries = dict(itertools.chain(client.walk(root), client.walk(outside)))
+        with contextlib.suppress(
+            errors.NotFound,
+            errors.AlreadyExists,
+            errors.IsADirectory,
+            errors.NotADirectory,
+            errors.InvalidArgument,
+            errors.LinkLoop,
+        ):
+            rng.choice(_changes(client, root, outside, entries, rng))()
+
+
+def _changes(client, root, outside, entries, rng):
+    directories = [path for path, status in entries.items() if status.kind is Kind.DIRECTORY]
+    new = f"{rng.choice([root, root, outside, *directories])}/{rng.choice(NAMES)}"
+    file = rng.choice([path for path, status in entries.items() if stat.S_ISREG(status.mode)] or [new])
+    one, other = (rng.choice([*entries] or [new]) for _ in range(2))
+    directory, data = rng.choice(directories or [new]), rng.randbytes(rng.choice(SIZES))
+    snapshots = [it.name for it in client.snapshots.list(root)] or ["none"]
+
+    def set_attributes(path, **fields):
+        return lambda: client.set_attributes(path, NewAttributes(**fields))
+
+    return [
+        *[lambda: client.put(data, new, overwrite=True, mtime_ms=1000)] * 4,
+        *[lambda: client.make_directory(new)] * 4,
+        *[lambda: client.link(file, new, overwrite=True)] * 4,
+        *[lambda: client.rename(directory, new, overwrite=True)] * 3,
+        *[lambda: client.rename(one, new, overwrite=True)] * 2,
+        lambda: client.link(one, new, follow_symlinks=False),
+        lambda: core_of(client).change(lambda call: m.Exchange(call, one, other), m.StatReply),
+        lambda: client.put(rng.randbytes(client.stat(file).size), file, overwrite=True, mtime_ms=1000),
+        lambda: client.write_at(file, rng.randrange(100_000), data[:5000]),
+        lambda: client.truncate(file, rng.randrange(400_000)),
+        lambda: client.punch_hole(file, rng.randrange(50_000), 1 + rng.randrange(50_000)),
+        lambda: client.delete(one, recursive=True, skip_trash=rng.random() < 0.5),
+        lambda: client.undelete(new),
+        lambda: client.copy(one, new, recursive=True),
+        lambda: client.symlink(rng.choice([outside, *NAMES]), new),
+        lambda: client.create_file(new, NewAttributes(mode=stat.S_IFIFO | 0o600)),
+        lambda: client.snapshots.restore(root, rng.choice(snapshots), rng.choice(NAMES)),
+        set_attributes(rng.choice([root, one]), mode=rng.randrange(0o10000), uid=rng.randrange(3), gid=5),
+        set_attributes(one, mtime_us=rng.randrange(-(10**15), 10**15), mtime_rest_ns=7),
+        set_attributes(one, xattrs=((rng.choice(["user.a", "security.b"]), data[:9]),), drops_xattrs=True),
+        set_attributes(file, xattrs=((acl.ACCESS, ACL), ("system.dfs.content.s3", b"etag"))),
+        set_attributes(directory, xattrs=((acl.DEFAULT, ACL),)),
+    ]

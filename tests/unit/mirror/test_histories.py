@@ -1,0 +1,102 @@
+"""Mirrors of generated histories, with interruptions, expired bases and local changes. SEEDS=500 runs more."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from random import Random
+
+import pytest
+
+from dfs.client.diff import trees
+from dfs.client.snapshots import ChangeKind
+from dfs.master.state.queries import differences
+from dfs.master.state.tree import nodes
+from dfs.mirror import attempt, transfer
+from dfs.net import messages as m
+from tests.support.in_process.mirror import Killed, change_randomly, picture
+
+SEEDS = range(int(os.environ.get("SEEDS", "4")))
+
+
+def lower_limits(monkeypatch, rng):
+    limits = [
+        (m, "PULLED_CHANGES_MAX", 2),
+        (m, "DIFF_PAIRS_MAX", 2),
+        (m, "MIRRORS_PAGE_MAX", 2),
+        (differences, "COMPARED_MAX", 3),
+        (differences, "EXTENT_STEPS_MAX", 1),
+        (transfer, "EXTENTS_PER_CHANGE", 2),
+        (attempt, "CTIME_AHEAD_MS", 1),
+        (nodes, "BLOCK_MAX", 2),
+        (trees, "SMALL_TREE", 0),
+        (trees, "SEARCHED_MAX", 6),
+    ]
+    for limit in limits:
+        if rng.random() < 0.5:
+            monkeypatch.setattr(*limit)
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_each_pull_equals_its_source(sites, seed, monkeypatch, caplog):
+    rng = Random(seed)
+    lower_limits(monkeypatch, rng)
+    change_randomly(sites.source, sites.root, rng, 40)
+    sites.mirror()
+    for _ in range(6):
+        change_randomly(sites.source, sites.root, rng, rng.choice([1, 4, 15]))
+        if rng.random() < 0.4:
+            sites.snapshot()
+            sites.requests.kill_at(rng.randrange(1, 5), m.ApplyPull | m.FinishPull)
+            with contextlib.suppress(Killed):
+                sites.pull()
+            change_randomly(sites.source, sites.root, rng, rng.choice([0, 4]))
+        for snapshot in [*sites.source.snapshots.list(sites.root)][rng.choice([0, -1, -1, 99, 99, 99]) :]:
+            sites.source.snapshots.remove(sites.root, snapshot.name)
+        before = picture(sites.target, sites.root)
+        change_randomly(sites.target, sites.root, rng, local_count := rng.choice([0, 0, 1, 5]))
+        local = picture(sites.target, sites.root)
+        result = sites.mirror(verify=rng.random() < 0.3)
+        assert not result.differences
+        assert len(result.saved) <= bool(local_count)
+        if local != before:
+            assert picture(sites.target, f"{sites.root}/.snapshot/{result.saved[0]}") == local
+    assert not [record for record in caplog.records if record.name.startswith("dfs.mirror")]  # no fallback hid a bug
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_the_diff_explains_every_difference(sites, seed, monkeypatch):
+    rng, client, root = Random(seed), sites.source, sites.root
+    lower_limits(monkeypatch, rng)
+    change_randomly(client, root, rng, 40)
+    for _ in range(3):
+        name, old = sites.snapshot(), compared(client, root)
+        change_randomly(client, root, rng, 10)
+        new = compared(client, root)
+        differing = {path for path in old.keys() | new.keys() if old.get(path) != new.get(path)}
+        assert {*client.snapshots.changed_paths(root, name)} == differing
+        assert {*client.snapshots.changed_paths(root, name, existing=True)} == differing & new.keys()
+        changes = [*client.snapshots.changes(root, name)]
+        sources = {path: source_of(path, changes) for path in new}
+        modified = {path for path, source in sources.items() if source is not None and old[source] != new[path]}
+        assert {it.path for it in changes if it.kind is ChangeKind.MODIFIED} == modified
+        gone = old.keys() - sources.values()
+        deleted = {path for path in gone if path.rpartition("/")[0] not in gone}
+        assert {it.path for it in changes if it.kind is ChangeKind.DELETED} == deleted
+
+
+def compared(client, root):
+    found = {}
+    for path, ((mode, uid, gid, mtime, *rest), _, _) in picture(client, root).items():
+        version = client.lstat(root + path).version
+        found[path[1:] or "."] = mode, uid, gid, version and mtime, rest, version
+    return found
+
+
+def source_of(path, changes):
+    """Return the old path of an entry according to the changes, or None if it is new."""
+    for change in changes:
+        if change.path == path and change.kind in (ChangeKind.RENAMED, ChangeKind.CREATED):
+            return change.source or None
+    parent, _, name = path.rpartition("/")
+    return (above := source_of(parent, changes)) and f"{above}/{name}" if parent else name
