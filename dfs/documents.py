@@ -78,11 +78,41 @@ def snapshot_json(snapshot: SnapshotStatus) -> Json:
 
 
 def schedule_json(schedule: ScheduleStatus) -> Json:
+    from dfs.net.messages import period_length_s  # noqa: PLC0415 - keeps the startup of the command line short
+
     return {
         **fields(schedule, "directory period keep snapshot_count due_ms"),
+        "period_s": period_length_s(schedule.period),
         "due": utc_time(schedule.due_ms),
         "newest": schedule.newest or None,
         "error": schedule.error or None,
+    }
+
+
+def mirror_age_s(mirror: MirrorStatus, now_ms: int) -> float:
+    return max(0, now_ms - mirror.taken_ms) / 1000
+
+
+def mirror_state(mirror: MirrorStatus, now_ms: int) -> str:
+    """Return the first that applies of promoted, stale, incomplete and ok."""
+    if mirror.is_promoted:
+        return "promoted"
+    if mirror_age_s(mirror, now_ms) > mirror.max_age_s:
+        return "stale"
+    return "incomplete" if mirror.is_incomplete else "ok"
+
+
+def mirror_json(mirror: MirrorStatus, now_ms: int) -> Json:
+    return {
+        **fields(mirror, "directory source"),
+        "state": mirror_state(mirror, now_ms),
+        "snapshot": mirror.snapshot or None,
+        "age_s": None if mirror.is_promoted else mirror_age_s(mirror, now_ms),
+        "max_age_s": mirror.max_age_s,
+        "taken": utc_time(mirror.taken_ms),
+        "pulled": utc_time(mirror.pulled_ms) if mirror.pulled_ms else None,
+        "pulled_ms": mirror.pulled_ms or None,
+        **fields(mirror, "taken_ms is_incomplete is_promoted saved_count"),
     }
 
 

@@ -85,11 +85,13 @@ def revoke_key(call: Call) -> Json:
 
 
 class _Schedule(msgspec.Struct, forbid_unknown_fields=True):
-    """The numbers of snapshots to keep. An empty field leaves its period unchanged."""
+    """The numbers of snapshots to keep, and the interval for `keep`. An empty field leaves its value unchanged."""
 
     hourly: str = ""
     daily: str = ""
     weekly: str = ""
+    keep: str = ""
+    every_minutes: str = ""
 
 
 def list_snapshots(call: Call) -> Json:
@@ -117,14 +119,17 @@ def set_schedule(call: Call) -> Json:
     """Without `confirmed`, refuse to lower a number, because the leader then deletes the oldest snapshots."""
     snapshots, fields = call.client.snapshots, msgspec.structs.asdict(call.body(_Schedule))
     keeps = {period: _parsed(parse_number, text) for period, text in fields.items()}
-    if all(keep is None for keep in keeps.values()):
-        raise bad_request("a schedule needs a number of hourly, daily or weekly snapshots to keep")
+    minutes = keeps.pop("every_minutes")
+    if minutes is None and all(keep is None for keep in keeps.values()):
+        raise bad_request("a schedule needs a number of snapshots to keep")
     current = snapshots.set_schedule(call.path)  # changes nothing
-    lowered = [f"{keep} {one.period}" for one in current if (keep := keeps[one.period]) and keep < one.keep]
+    wanted = ((one, keeps.get(one.period, keeps["keep"])) for one in current)
+    lowered = [f"{keep} {one.period}" for one, keep in wanted if keep and keep < one.keep]
     if lowered and "confirmed" not in call.query:
         message = f"the schedule will permanently delete its older snapshots, and keep {' and '.join(lowered)}"
         raise WebError(409, "needs_confirmation", message)
-    return _schedules_json(call.path, snapshots.set_schedule(call.path, **keeps))
+    every_s = None if minutes is None else 60 * minutes
+    return _schedules_json(call.path, snapshots.set_schedule(call.path, every_s=every_s, **keeps))
 
 
 def remove_schedule(call: Call) -> Json:

@@ -10,16 +10,18 @@ from dfs.cli import output
 from dfs.cli.context import Cli
 from dfs.cli.group import Command, SubcommandGroup, json_option, pass_cli
 from dfs.cli.operands import REMOTE
+from dfs.cli.quantities import Duration
 from dfs.documents import schedule_json
-from dfs.net.messages import SCHEDULE_KEEP_MAX, ScheduleStatus
+from dfs.errors import InvalidArgument
+from dfs.net.messages import SCHEDULE_KEEP_MAX, ScheduleStatus, interval_period
 
 
 @click.group("schedule", cls=SubcommandGroup, default="ls")
 def schedule_command() -> None:
-    """Take hourly, daily or weekly snapshots automatically, and remove the old ones.
+    """Take snapshots every few minutes, hourly, daily or weekly, and remove the old ones.
 
-    The leader takes a snapshot at the start of each hour, day or week in UTC. A schedule follows its directory through
-    renames, and removes only the snapshots that it took.
+    The leader takes a snapshot at the start of each interval, hour, day or week in UTC. A schedule follows its
+    directory through renames, and removes only the snapshots that it took.
     """
 
 
@@ -28,24 +30,45 @@ def _keep_option(period: str) -> Callable[[Callable[..., None]], Callable[..., N
     return click.option(f"--{period}", type=click.IntRange(0, SCHEDULE_KEEP_MAX), metavar="N", help=text)
 
 
+def _check_interval(_context: click.Context, _option: click.Parameter, every_s: float | None) -> float | None:
+    if every_s is not None:
+        try:
+            interval_period(every_s)
+        except InvalidArgument as error:
+            raise click.BadParameter(error.message) from None
+    return every_s
+
+
 @schedule_command.command("set", cls=Command)
 @click.argument("directory", type=REMOTE)
+@click.option(
+    "--every",
+    "every_s",
+    type=Duration(),
+    callback=_check_interval,
+    help="Take a snapshot at this interval, in whole minutes from 1m to 24h.",
+)
+@click.option(
+    "--keep",
+    type=click.IntRange(0, SCHEDULE_KEEP_MAX),
+    metavar="N",
+    help="Keep the newest N snapshots of --every; 0 stops taking them.",
+)
 @_keep_option("hourly")
 @_keep_option("daily")
 @_keep_option("weekly")
 @json_option
 @pass_cli
-def schedule_set(
-    cli: Cli, directory: str, hourly: int | None, daily: int | None, weekly: int | None, as_json: bool
-) -> None:
+def schedule_set(cli: Cli, /, directory: str, every_s: float | None, as_json: bool, **keeps: int | None) -> None:
     """Create or change the snapshot schedules of DIRECTORY. Periods that are not given stay unchanged.
 
-    A new schedule takes its first snapshot within seconds. A lower N takes effect with the next snapshot.
+    A new schedule takes its first snapshot within seconds. A lower N takes effect with the next snapshot. A directory
+    has one interval schedule: creating it needs both --every and --keep, and either one changes it.
     """
-    if hourly is None and daily is None and weekly is None:
-        raise click.UsageError("specify at least one of --hourly, --daily and --weekly")
+    if every_s is None and all(keep is None for keep in keeps.values()):
+        raise click.UsageError("specify at least one of --every, --keep, --hourly, --daily and --weekly")
     path = cli.resolve(directory)
-    _print(cli.client.snapshots.set_schedule(path, hourly=hourly, daily=daily, weekly=weekly), as_json)
+    _print(cli.client.snapshots.set_schedule(path, every_s=every_s, **keeps), as_json)
 
 
 @schedule_command.command("ls", cls=Command)

@@ -4,11 +4,12 @@ import { change, destroy, directoryField, directoryLink, listing, rowButton, too
 import { get, post } from "./api.js";
 import { confirmDialog } from "./dialogs.js";
 import { h } from "./dom.js";
-import { name, number, size, time } from "./format.js";
+import { duration, name, number, size, time } from "./format.js";
 import { join, snapshotsOf } from "./paths.js";
 import { button, link, prose, wrapped } from "./widgets.js";
 
 const PERIODS = { hourly: "Hourly", daily: "Daily", weekly: "Weekly" };
+const intervalOf = (entry) => entry?.schedules.find((one) => !(one.period in PERIODS));
 const described = (snapshot) => `${name(snapshot.name)} of ${name(snapshot.directory)}`;
 
 const create = (state) => change(state, {
@@ -42,9 +43,11 @@ async function saveSchedule(path, keeps) {
 
 const schedule = (state, existing) => change(state, {
   title: existing ? `Schedule of ${name(existing.directory)}` : "Create a schedule",
-  message: "Snapshots are taken at the start of each hour, day or week in UTC. Enter how many to keep; 0 stops taking them.",
+  message: "Snapshots are taken at the start of each hour, day, week or interval in UTC. Enter how many to keep; 0 stops taking them.",
   fields: [!existing && directoryField(state.query.path), ...Object.entries(PERIODS).map(([period, label]) =>
-    ({ name: period, label, inputmode: "numeric", value: existing && (existing.schedules.find((one) => one.period === period)?.keep ?? 0) }))],
+    ({ name: period, label, inputmode: "numeric", value: existing && (existing.schedules.find((one) => one.period === period)?.keep ?? 0) })),
+    { name: "every_minutes", label: "Interval in minutes", inputmode: "numeric", placeholder: "None", value: intervalOf(existing) && intervalOf(existing).period_s / 60 },
+    { name: "keep", label: "Interval snapshots", inputmode: "numeric", value: intervalOf(existing)?.keep }],
   action: "Save",
   run: ({ path = existing.directory, ...keeps }) => saveSchedule(path, keeps),
   done: ({ directory }) => `Saved the schedule of ${name(directory)}.`,
@@ -68,11 +71,12 @@ const snapshotRow = (state) => (snapshot) => [
 ];
 
 const scheduleRow = (state) => (entry) => {
-  const { directory, schedules } = entry, subject = `the schedule of ${name(directory)}`;
+  const { directory, schedules } = entry, interval = intervalOf(entry), subject = `the schedule of ${name(directory)}`;
   const kept = (one) => (one ? [number(one.snapshot_count), h("span.muted", ` of ${number(one.keep)}`)] : h("span.muted", "–"));
   return [
     [directoryLink(directory), h("p.note.narrow", schedules.map((one) => `${number(one.keep)} ${one.period}`).join(", ")),
       schedules.map((one) => (one.error ? h("p.note.failure", prose(`the ${one.period} schedule is failing: ${one.error}`)) : null))],
+    [kept(interval), interval && h("span.muted", `, every ${duration(interval.period_s)}`)],
     ...Object.keys(PERIODS).map((period) => kept(schedules.find((one) => one.period === period))),
     h("span.muted", time(Math.max(Date.now(), Math.min(...schedules.map((one) => one.due_ms))))),
     h("div.buttons", rowButton("Edit", subject, () => schedule(state, entry)), rowButton("Remove", subject, () => unschedule(state, entry), { class: "danger" })),
@@ -88,7 +92,7 @@ export const snapshots = {
       id: "schedules",
       title: "Schedules",
       pageKey: "schedule_page",
-      columns: ["Directory|grow", ...Object.values(PERIODS).map((label) => `${label}|num wide`), "Next|num wide", "|num"],
+      columns: ["Directory|grow", "Interval|num wide", ...Object.values(PERIODS).map((label) => `${label}|num wide`), "Next|num wide", "|num"],
       row: scheduleRow(state),
       none: "There are no snapshot schedules.",
       note: "A schedule deletes only the snapshots that it took.",

@@ -11,7 +11,8 @@ from click.testing import CliRunner
 
 from dfs.cli.context import Cli
 from dfs.cli.group import cli
-from dfs.errors import InvalidArgument, LimitExceeded, NotADirectory, NotFound, ReadOnly
+from dfs.errors import InvalidArgument, LimitExceeded, NotADirectory, NotFound, ReadOnly, Unsupported
+from dfs.feature_level import LEVEL_INTERVALS
 from dfs.health.checks.schedules import check_schedules
 from dfs.health.codes import Level
 from dfs.health.observation import Observation
@@ -42,8 +43,8 @@ class World:
         for master in self.cluster.masters:
             monkeypatch.setattr(master.leadership, "now_ms", lambda: self.now_ms)
 
-    def run(self, hours=0.0):
-        self.now_ms += int(hours * HOUR_MS)
+    def run(self, hours=0.0, minutes=0):
+        self.now_ms += int(hours * HOUR_MS) + 60_000 * minutes
         master = self.cluster.master(self.leader)
         self.cluster.run(master.schedules.run_once())
         master.state.check_invariants()
@@ -209,6 +210,72 @@ def test_schedule_commands(world, tmp_path):
     assert dfs("ls").output.splitlines()[1].split()[:4] == ["daily", "7", "1", "daily-20400101-2230"]
     assert dfs("rm", "/d").output == "removed the daily schedule of /d; kept 1 snapshot\n"
     assert "has no snapshot schedule" in dfs("rm", "/d").output
+    assert [dfs("set", "/d", "--every", text, "--keep", "1").exit_code for text in ("90s", "0m", "5")] == [2, 2, 2]
+    (found,) = json.loads(dfs("set", "/d", "--every", "5m", "--keep", "12", "--json").output)
+    assert (found["period"], found["period_s"], found["keep"]) == ("every-5m", 300, 12)
+    assert dfs("rm", "/d").output == "removed the every-5m schedule of /d; kept 0 snapshots\n"
+    assert dfs().output == "there are no snapshot schedules\n"
+
+
+def test_interval_schedule_runs_beside_the_others_and_avoids_taken_names(world):
+    for name in ("every-5m-20400101-2240", "every-5m-20400101-2240.1"):
+        world.snapshots.create("/d", name)
+    world.snapshots.set_schedule("/d", every_s=300, keep=2, hourly=1)
+    for _ in range(14):
+        world.run(minutes=1)
+    times = ("2235", "2240", "2240.1", "2240.2")
+    assert world.names() == [*(f"every-5m-20400101-{time}" for time in times), "hourly-20400101-2231"]
+    state = world.cluster.master("m1").state
+    imported = load_export(export_lines(state.dump(), cluster="c", log_index=1), "the export")
+    assert [*imported.parts.schedules] == [*state.parts.schedules]
+
+
+def test_changed_interval_applies_at_once_and_expires_the_earlier_snapshots(world):
+    world.snapshots.set_schedule("/d", every_s=6 * 3600, keep=5)
+    world.run()
+    world.snapshots.set_schedule("/d", every_s=60)
+    world.run(minutes=1)
+    assert world.names() == ["every-1m-20400101-2231", "every-6h-20400101-2230"]
+    world.snapshots.set_schedule("/d", keep=1)
+    world.run(minutes=1)
+    world.now_ms += 60_000
+    world.snapshots.set_schedule("/d", every_s=1800)  # while a snapshot is due
+    world.run()
+    world.run(minutes=26)
+    assert world.names() == ["every-30m-20400101-2233"]
+
+
+def test_invalid_interval_schedule_changes_nothing(world):
+    intervals = [(every_s, 1) for every_s in (None, 0, -60, 90, 60.5, 86_460, float("nan"), float("inf"))]
+    for every_s, keep in [*intervals, (60, None), (60, -1), (60, 1001)]:
+        with pytest.raises(InvalidArgument):
+            world.snapshots.set_schedule("/d", hourly=1, every_s=every_s, keep=keep)
+    with pytest.raises(InvalidArgument):
+        world.snapshots._change(lambda call: m.SetSchedules(call, "/d", 1, 1, 1, 1, 1), m.ListSchedulesReply)
+    assert not [*world.snapshots.schedules()]
+
+
+def test_request_of_released_clients_neither_changes_nor_returns_an_interval_schedule(world):
+    world.snapshots.set_schedule("/d", every_s=300, keep=2, daily=1)
+    assert not world.snapshots._change(lambda call: m.SetSchedule(call, "/d", 0, 0, 0), m.ListSchedulesReply).entries
+    assert [one.period for one in world.snapshots.schedules()] == ["every-5m"]
+
+
+def test_only_interval_schedules_wait_for_their_feature_level(tmp_path, monkeypatch):
+    monkeypatch.setattr("dfs.master.admin.upgrade.LEVEL", LEVEL_INTERVALS - 1)
+    with MemoryCluster(tmp_path) as cluster, cluster.client() as client:
+        with pytest.raises(Unsupported, match="finish-upgrade"):
+            client.snapshots.set_schedule("/", every_s=300, keep=2, hourly=1)
+        client.snapshots.set_schedule("/", daily=1)
+        assert [one.period for one in client.snapshots.remove_schedule("/")] == ["daily"]
+        assert not [*client.snapshots.schedules()]
+
+
+@pytest.mark.parametrize(("period", "minutes"), [("every-1m", 2), ("every-5m", 5), ("every-6h", 10), ("daily", 10)])
+def test_lateness_depends_on_the_period(period, minutes):
+    found = [m.ScheduleStatus("/d", period, 1, 0, "", due_ms=0)]
+    seen = [Observation(schedules=found, asked_ms=(60_000 * minutes + more, 0)) for more in (0, 1)]
+    assert [one.level for observation in seen for one in check_schedules(observation)] == [Level.OK, Level.WARN]
 
 
 @pytest.mark.long

@@ -125,6 +125,20 @@ def test_schedule_is_created_changed_and_removed(client, page, home, odd):
     assert keeps() == {}
 
 
+def test_interval_schedule_is_created_and_changed(client, page, home):
+    page.open(f"snapshots?path={home}")
+    page.press("Create schedule")
+    page.submit("Save", Interval_in_minutes="5")
+    page.shows("dialog .notice", "specify both")
+    page.submit("Save", Interval_snapshots="12")
+    page.shows("#schedules", "of 12, every 5 min")
+    page.press(f"Edit the schedule of {home}")
+    page.submit("Save", Interval_snapshots="3")
+    page.press("Keep fewer")
+    page.shows("#schedules", "of 3, every 5 min")
+    assert [(one.period, one.keep) for one in client.snapshots.remove_schedule(home)] == [("every-5m", 3)]
+
+
 def test_quota_is_set_changed_and_removed(client, page, home, odd):
     def limits():
         return [(quota.stored_size, quota.names) for quota in client.quotas.list(odd)]

@@ -14,12 +14,11 @@ from typing import Final
 import msgspec
 
 from dfs.master.state.table import Table, require
-from dfs.net.messages import SCHEDULE_PERIODS
+from dfs.net.messages import SCHEDULE_INTERVAL, SCHEDULE_PERIODS, period_kind, period_length_s
 
-SCHEDULES_MAX: Final = 3_000  # per cluster; a directory has up to three
-_HOUR_MS: Final = 3_600_000
-_LENGTHS_MS: Final = {"hourly": _HOUR_MS, "daily": 24 * _HOUR_MS, "weekly": 7 * 24 * _HOUR_MS}
-_MONDAY_MS: Final = 4 * 24 * _HOUR_MS  # 1970-01-05
+SCHEDULES_MAX: Final = 3_000  # per cluster; a directory has up to four
+_KINDS: Final = (SCHEDULE_INTERVAL, *SCHEDULE_PERIODS)
+_MONDAY_MS: Final = 4 * 86_400_000  # 1970-01-05, from which all periods are counted
 
 
 @dataclass(slots=True)
@@ -34,8 +33,15 @@ class Schedule:
 
     def period_end_ms(self, now_ms: int) -> int:
         """Return the start of the period after the one that contains `now_ms`."""
-        length_ms = _LENGTHS_MS[self.period]
+        length_ms = 1000 * period_length_s(self.period)
         return now_ms - (now_ms - _MONDAY_MS) % length_ms + length_ms
+
+    def set_period(self, period: str, now_ms: int) -> None:
+        """Change the interval. A snapshot that is due stays due; otherwise the next one starts the next new period."""
+        if period != self.period:
+            self.period = period
+            if self.due_ms > now_ms:
+                self.due_ms = self.period_end_ms(now_ms)
 
     def name_at(self, now_ms: int) -> str:
         """Return the name for a snapshot that is taken at `now_ms`, such as hourly-20260131-0900."""
@@ -44,7 +50,7 @@ class Schedule:
 
 
 class ScheduleTable:
-    """The snapshot schedules, by directory inode and period, in the order of their creation."""
+    """The snapshot schedules, by directory inode and kind of period, in the order of their creation."""
 
     def __init__(self) -> None:
         self._schedules: dict[tuple[int, str], Schedule] = {}
@@ -56,17 +62,17 @@ class ScheduleTable:
         return iter(self._schedules.values())
 
     def get(self, inode: int, period: str) -> Schedule | None:
-        return self._schedules.get((inode, period))
+        return self._schedules.get((inode, period_kind(period)))
 
     def of(self, inode: int) -> list[Schedule]:
-        """Return the schedules of a directory, shortest period first."""
-        return [found for period in SCHEDULE_PERIODS if (found := self.get(inode, period)) is not None]
+        """Return the schedules of a directory in the order interval, hourly, daily, weekly."""
+        return [found for kind in _KINDS if (found := self._schedules.get((inode, kind))) is not None]
 
     def add(self, schedule: Schedule) -> None:
-        self._schedules[schedule.inode, schedule.period] = schedule
+        self._schedules[schedule.inode, period_kind(schedule.period)] = schedule
 
     def remove(self, inode: int, period: str) -> None:
-        self._schedules.pop((inode, period), None)
+        self._schedules.pop((inode, period_kind(period)), None)
 
     def forget_snapshot(self, inode: int, name: str) -> None:
         """Record that a snapshot was removed. A user's later snapshot with the same name belongs to no schedule."""
@@ -76,7 +82,7 @@ class ScheduleTable:
 
     def check_invariants(self) -> None:
         for schedule in self:
-            assert schedule.period in SCHEDULE_PERIODS, f"{schedule} has an unknown period"
+            assert period_length_s(schedule.period), f"{schedule} has an unknown period"
             assert schedule.keep > 0, f"{schedule} keeps no snapshot"
 
 
@@ -103,7 +109,7 @@ def _rows(schedules: ScheduleTable) -> Iterator[tuple[int, ScheduleRow]]:
 
 
 def _restore(schedules: ScheduleTable, row: ScheduleRow) -> None:
-    require(row.period in SCHEDULE_PERIODS and row.keep > 0, "invalid snapshot schedule")
+    require(period_length_s(row.period) > 0 and row.keep > 0, "invalid snapshot schedule")
     schedules.add(Schedule(row.inode, row.period, row.keep, row.due_ms, row.snapshots))
 
 

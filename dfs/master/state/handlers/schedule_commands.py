@@ -13,7 +13,7 @@ from collections.abc import Iterator, Sequence
 from itertools import count
 
 from dfs.errors import InvalidArgument, LimitExceeded, TailOpen
-from dfs.feature_level import LEVEL_SCHEDULES
+from dfs.feature_level import LEVEL_INTERVALS, LEVEL_SCHEDULES
 from dfs.master.state.cluster.schedules import SCHEDULES_MAX, Schedule
 from dfs.master.state.handlers.snapshot_commands import add_snapshot, check_new_snapshot, drop_snapshot, live_directory
 from dfs.master.state.operations.declarations import Change, leader_command, mutation
@@ -48,25 +48,56 @@ class RunSchedule(m.Message, frozen=True, array_like=True):
     is_user_change=True,
 )
 def set_schedule(parts: StateParts, command: m.SetSchedule) -> m.ListSchedulesReply:
+    same = m.SetSchedules(command.call, command.path, command.hourly, command.daily, command.weekly, 0, -1)
+    entries = set_schedules(parts, same).entries
+    return m.ListSchedulesReply(tuple(entry for entry in entries if entry.period in m.SCHEDULE_PERIODS))
+
+
+@mutation(
+    m.SetSchedules,
+    since=LEVEL_INTERVALS,
+    paths={"path": follow()},
+    rights=NODE_ONLY,
+    seals=False,
+    changes={},
+    shares=(),
+    is_user_change=True,
+)
+def set_schedules(parts: StateParts, command: m.SetSchedules) -> m.ListSchedulesReply:
     parts.require_index()  # the index build may still change inode numbers
     inode, table = live_directory(parts, command.path).inode, parts.schedules
-    keeps: dict[str, int] = {period: getattr(command, period) for period in m.SCHEDULE_PERIODS}
-    for period, keep in keeps.items():
-        if not -1 <= keep <= m.SCHEDULE_KEEP_MAX:
-            raise InvalidArgument(f"the number of {period} snapshots must be 0 to {m.SCHEDULE_KEEP_MAX}, got {keep}")
-    if (
-        len(table) + sum(keep > 0 and table.get(inode, period) is None for period, keep in keeps.items())
-        > SCHEDULES_MAX
-    ):
+    keeps = _wanted_keeps(command, table.get(inode, m.SCHEDULE_INTERVAL))
+    added = sum(keep > 0 and table.get(inode, period) is None for period, keep in keeps.items())
+    if len(table) + added > SCHEDULES_MAX:
         raise LimitExceeded(f"the cluster has reached its limit of {SCHEDULES_MAX} snapshot schedules; remove some")
     for period, keep in keeps.items():
         if keep == 0:
             table.remove(inode, period)
-        elif keep > 0 and (known := table.get(inode, period)) is not None:
-            known.keep = keep
+        elif (known := table.get(inode, period)) is not None:
+            known.keep = keep if keep > 0 else known.keep
+            known.set_period(period, parts.calendar_ms)
         elif keep > 0:
             table.add(Schedule(inode, period, keep, parts.calendar_ms))
     return m.ListSchedulesReply(tuple(_status(command.path, schedule) for schedule in table.of(inode)))
+
+
+def _wanted_keeps(command: m.SetSchedules, interval: Schedule | None) -> dict[str, int]:
+    """Validate a command against the directory's interval schedule, and return the numbers to keep by period."""
+    keeps: dict[str, int] = {period: getattr(command, period) for period in m.SCHEDULE_PERIODS}
+    is_incomplete = command.keep == -1 if command.every_s else command.keep not in (-1, 0)
+    if interval is None and is_incomplete:
+        raise InvalidArgument(
+            f"{shown(command.path)} has no interval schedule; specify both the interval and the number of snapshots "
+            "to keep"
+        )
+    if command.every_s:
+        keeps[m.interval_period(command.every_s)] = command.keep
+    elif interval is not None:
+        keeps[interval.period] = command.keep
+    for period, keep in keeps.items():
+        if not -1 <= keep <= m.SCHEDULE_KEEP_MAX:
+            raise InvalidArgument(f"the number of {period} snapshots must be 0 to {m.SCHEDULE_KEEP_MAX}, got {keep}")
+    return keeps
 
 
 def _snapshots_path(command: RunSchedule) -> Sequence[str]:
