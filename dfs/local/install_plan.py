@@ -25,6 +25,7 @@ UNIT_FILES: Final = (
     "dfs-master@.service",
     "dfs-chunk@.service",
     "dfs-mount@.service",
+    "dfs-pull@.service",
     "dfs-s3.service",
     "dfs-web.service",
 )

@@ -5,11 +5,14 @@ from __future__ import annotations
 import re
 import shlex
 from pathlib import Path
+from string import Template
 
 import pytest
 from click.testing import CliRunner
 
+from dfs.cli.context import Cli
 from dfs.cli.exit_codes import EXIT_CONFIG, EXIT_FAILED, EXIT_UNREACHABLE
+from dfs.cli.files.pull import pull_command
 from dfs.cli.group import cli
 from dfs.mount.options import MountOptions, parse_options
 
@@ -63,3 +66,16 @@ def test_mount_unit_stops_after_its_users_and_before_the_local_servers() -> None
     assert "\nSlice=" not in units["dfs-mount@"]
     for name in ("dfs-master@", "dfs-chunk@"):
         assert "\nBefore=system-dfs\\x2dmount.slice\n" in units[name]
+
+
+def test_pull_unit_accepts_its_example_settings() -> None:
+    text = (ROOT / "deploy" / "dfs-pull@.service").read_text("utf-8")
+    settings = dict(re.findall(r"(?m)^#   (\w+)=(.*)$", text))
+    (line,) = re.findall(r"(?m)^ExecStart=\S+ snapshot pull --config \S+ (.*)$", text)
+    given = pull_command.make_context("pull", Template(line).substitute(settings).split(), obj=Cli()).params
+    assert (given["follow"], given["source"], given["target"]) == (True, settings["SOURCE"], settings["TARGET"])
+
+
+def test_pull_unit_has_the_sandbox_of_the_gateway() -> None:
+    pull, gateway = ((ROOT / "deploy" / f"dfs-{name}.service").read_text("utf-8") for name in ("pull@", "s3"))
+    assert pull.endswith(gateway[gateway.index("NoNewPrivileges=") :])
