@@ -205,6 +205,15 @@ groups:
           summary: "{{ $labels.instance }} has not reached the leader for {{ $value }} s"
           action: "Search its log for leader_lost, which lists the masters that it tried"
 
+      # --- mirrors
+      - alert: DfsMirrorStale
+        expr: max by (job, directory) (dfs_mirror_age_seconds > dfs_mirror_max_age_seconds)
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: 'The mirror {{ $labels.directory | printf "%q" }} is {{ $value | humanizeDuration }} old'
+          action: "Check the log of dfs snapshot pull, and run dfs snapshot schedule ls on the source cluster"
+
       # --- S3 gateway
       - alert: DfsS3ExpiryStalled
         expr: time() - dfs_s3_expiry_last_pass_timestamp_seconds > 2 * 86400

@@ -1,4 +1,4 @@
-"""The JSON documents of files, snapshots, quotas, access keys and space, for the `--json` options and the dashboard.
+"""The JSON documents of files, snapshots, mirrors, quotas, access keys and space, for `--json` and the dashboard.
 
 Their keys are stable.
 """
@@ -12,7 +12,7 @@ from dfs.formatting import utc_time
 from dfs.paths import decode_name
 
 if TYPE_CHECKING:
-    from dfs.net.messages import CompactionStatus, GetClusterStatusReply, KeyRecord, ScheduleStatus
+    from dfs.net.messages import CompactionStatus, GetClusterStatusReply, KeyRecord, MirrorStatus, ScheduleStatus
     from dfs.net.parts import FileStatus, QuotaStatus, SnapshotStatus, TrashEntry
     from dfs.net.security.access_key import AccessKey
 

@@ -44,6 +44,8 @@ class Code(enum.Enum):
     BACKUP_FAILING = "backup_failing", "backup", _WARN, _NONE
     SCHEDULE_FAILING = "schedule_failing", "schedule", _FAIL, _NONE
     SCHEDULE_LATE = "schedule_late", "schedule", _WARN, _NONE
+    MIRROR_STALE = "mirror_stale", "mirror", _FAIL, _DEGRADED
+    MIRROR_LOCAL_CHANGES = "mirror_local_changes", "mirror", _WARN, _NONE
 
     # masters
     NO_LEADER = "no_leader", "quorum", _FAIL, _DEGRADED

@@ -12,7 +12,7 @@ from dfs.client import DfsClient
 from dfs.clock import SYSTEM_CLOCK, Deadline
 from dfs.config import ClusterConfig, host_of, is_loopback
 from dfs.errors import Conflict, DfsError, NoQuorum
-from dfs.feature_level import LEVEL_TLS
+from dfs.feature_level import LEVEL_MIRRORS, LEVEL_TLS
 from dfs.formatting import count_text, names_text
 from dfs.health.observation import (
     Encryption,
@@ -41,9 +41,10 @@ class Extra(enum.Flag):
     ENCRYPTION = enum.auto()
     REPORT = enum.auto()
     SCHEDULES = enum.auto()
+    MIRRORS = enum.auto()
     RAFT_PORTS = enum.auto()
     PINGS = enum.auto()
-    ALL = PROBES | ENCRYPTION | REPORT | SCHEDULES | RAFT_PORTS | PINGS
+    ALL = PROBES | ENCRYPTION | REPORT | SCHEDULES | MIRRORS | RAFT_PORTS | PINGS
 
 
 def observe(
@@ -99,13 +100,16 @@ def _ask_masters(client: DfsClient, seen: Observation) -> Observation:
 
 def _ask_leader(client: DfsClient, seen: Observation, extras: Extra) -> Observation:
     try:
-        seen = replace(seen, cluster=client.cluster_status())
+        cluster = client.cluster_status()
+        seen = replace(seen, cluster=cluster)
         if seen.leader is None:  # it may just have been elected
             seen = _ask_masters(client, seen)
         if Extra.REPORT in extras:
             seen = replace(seen, report=client.inspection.report())
         if Extra.SCHEDULES in extras:
             seen = replace(seen, schedules=[*client.snapshots.schedules()])
+        if Extra.MIRRORS in extras and not client.access.uses_key:
+            seen = replace(seen, mirrors=[*client.snapshots.mirrors()] if cluster.level >= LEVEL_MIRRORS else [])
     except DfsError as error:
         return replace(seen, error=error)
     return seen

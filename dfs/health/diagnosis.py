@@ -6,7 +6,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from dfs.health.checks import backups, buckets, chunks, clocks, masters, nodes, schedules, servers, state
+from dfs.health.checks import backups, buckets, chunks, clocks, masters, mirrors, nodes, schedules, servers, state
 from dfs.health.codes import Code, Effect
 from dfs.health.findings import Finding
 from dfs.health.observation import Observation, is_running
@@ -20,6 +20,7 @@ _CHECKS: Final = (  # in the order of their findings: causes before their effect
     chunks.check_chunks,
     backups.check_backups,
     schedules.check_schedules,
+    mirrors.check_mirrors,
     buckets.check_bucket_settings,
     clocks.check_clocks,
     clocks.check_cluster_time,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from msgspec.structs import asdict
 
-from dfs.documents import Json, fields, usage_json
+from dfs.documents import Json, fields, mirror_json, usage_json
 from dfs.health.codes import Level
 from dfs.health.diagnosis import Diagnosis
 from dfs.health.observation import Encryption
@@ -24,6 +24,7 @@ def status_json(diagnosis: Diagnosis) -> Json:
         **fields(diagnosis, "problems notes reasons"),
         "findings": findings_json(diagnosis),
         "masters": masters,
+        "mirrors": None if seen.mirrors is None else [mirror_json(mirror, seen.now_ms) for mirror in seen.mirrors],
     }
     if cluster is None:
         return {**value, "chunk_servers": None, "space": None, "error": seen.error.message if seen.error else None}

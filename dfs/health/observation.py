@@ -9,7 +9,7 @@ from dfs.config import ClusterConfig
 from dfs.errors import AuthenticationFailed, DfsError, TokenInvalid, VersionMismatch
 from dfs.feature_level import LEVEL_TLS
 from dfs.formatting import names_text
-from dfs.net.messages import GetClusterStatusReply, GetReportReply, KeyRecord, MemberList, ScheduleStatus
+from dfs.net.messages import GetClusterStatusReply, GetReportReply, KeyRecord, MemberList, MirrorStatus, ScheduleStatus
 from dfs.net.parts import MasterStatus, ServerStatus
 from dfs.net.probes import NodeAnswer
 
@@ -76,6 +76,7 @@ class Observation:
     raft_errors: Mapping[str, DfsError] = field(default_factory=dict)  # from connecting to the masters' Raft ports
     report: GetReportReply | None = None
     schedules: Sequence[ScheduleStatus] = ()
+    mirrors: Sequence[MirrorStatus] | None = None  # None if unknown
     encryption: Encryption | None = None
     bucket_settings: Sequence[BucketSetting] = ()  # from dfs.s3.setting_survey
 
@@ -84,6 +85,11 @@ class Observation:
         """The master that reports itself as the leader; if several do, the one with the highest term."""
         leaders = [master for master in self.masters if master.role == "leader"]
         return max(leaders, key=lambda master: master.term, default=None)
+
+    @property
+    def now_ms(self) -> int:
+        """The leader's wall-clock time, so that all observers agree on an age; without it, the observer's."""
+        return leader.clock_ms if (leader := self.leader) and leader.clock_ms else self.asked_ms[0]
 
     @property
     def servers(self) -> Sequence[ServerStatus]:

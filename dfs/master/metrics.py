@@ -8,19 +8,21 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Final
 
 from msgspec.structs import astuple
 
 import dfs
+from dfs.documents import mirror_age_s
 from dfs.health.diagnosis import diagnose
 from dfs.health.observation import Observation
 from dfs.health.selections import LEADER_EXPORTS, MASTER_EXPORTS
 from dfs.log import unexpected
 from dfs.master.assembly import Master
+from dfs.master.state.queries.mirrors import mirror_statuses
 from dfs.master.state.queries.space import space_status
-from dfs.net.messages import BackupStatus, CompactionStatus, GetClusterStatusReply
+from dfs.net.messages import BackupStatus, CompactionStatus, GetClusterStatusReply, MirrorStatus
 from dfs.net.metrics_port import Family, counter, gauge, histogram
 from dfs.net.parts import HealingStatus
 from dfs.raft.storage.journal import CHECKPOINTS, SYNCS
@@ -69,9 +71,11 @@ class MasterMetrics:
             yield gauge("dfs_master_disk_capacity_bytes", "Size of the disk of data_dir.", status.disk_capacity)
             yield gauge("dfs_master_disk_free_bytes", "Free space on the disk of data_dir.", status.disk_free)
         view = self._master.cluster_status.current() if self._leadership.is_leader else None
+        mirrors = [] if view is None else [*mirror_statuses(self._state.parts)]  # a follower may be out of date
         if view is not None:
             yield from self._servers(view)
-        yield findings_family(Observation([status], cluster=view, config=self._leadership.config))
+            yield from mirror_families(mirrors, status.clock_ms)
+        yield findings_family(Observation([status], cluster=view, config=self._leadership.config, mirrors=mirrors))
 
     def _raft(self) -> Iterator[Family]:
         status, checkpoint, stale_s = self._leadership.status(), self._log.checkpoint_file(), self._log.staleness_s()
@@ -197,6 +201,18 @@ def backup_families(backup: BackupStatus) -> Iterator[Family]:
     missing = max(0, backup.copies_wanted - len(backup.servers)) if size else 0
     yield gauge("dfs_backup_missing_copies", "Copies of the newest metadata backup that are unavailable.", missing)
     yield gauge("dfs_garbage_pinned_bytes", "Garbage that a metadata backup or an export pins.", backup.pinned_size)
+
+
+def mirror_families(mirrors: Sequence[MirrorStatus], now_ms: int) -> Iterator[Family]:
+    active = [mirror for mirror in mirrors if not mirror.is_promoted]
+    ages = _by("directory", {it.directory: mirror_age_s(it, now_ms) for it in active})
+    yield gauge("dfs_mirror_age_seconds", "Time since the source took the last completely pulled snapshot.", *ages)
+    limits = _by("directory", {it.directory: it.max_age_s for it in active})
+    yield gauge("dfs_mirror_max_age_seconds", "Age above which the mirror is stale.", *limits)
+    incomplete = _by("directory", {it.directory: it.is_incomplete for it in active})
+    yield gauge("dfs_mirror_incomplete", "1 if a pull is running or was interrupted.", *incomplete)
+    saved = _by("directory", {it.directory: it.saved_count for it in mirrors})
+    yield gauge("dfs_mirror_saved_snapshots", "Snapshots that save local changes of the mirror.", *saved)
 
 
 def compaction_families(status: CompactionStatus) -> Iterator[Family]:

@@ -11,6 +11,7 @@ from dfs.cli import exit_codes, output
 from dfs.cli.cluster.compaction import compaction_lines
 from dfs.cli.context import Cli
 from dfs.cli.group import command, json_option, pass_cli
+from dfs.cli.mirror_table import mirror_table
 from dfs.cli.output import count_text, duration_text, size_text, table
 from dfs.health.checks.backups import backup_text
 from dfs.health.checks.chunks import lost_count
@@ -37,7 +38,8 @@ def status_command(cli: Cli, as_json: bool) -> None:
     Without a quorum, shows the masters that respond. Exit codes: 0 healthy, 1 degraded, 4 unreachable.
     """
     client, config = cli.client, cli.client_config()
-    seen = observe(client, config, Extra.PROBES | Extra.ENCRYPTION, log_reasons=local_log_reasons(config))
+    extras = Extra.PROBES | Extra.ENCRYPTION | Extra.MIRRORS
+    seen = observe(client, config, extras, log_reasons=local_log_reasons(config))
     diagnosis = diagnose(seen)
     if as_json:
         output.print_json({**status_json(diagnosis), "encryption": encryption_json(seen.encryption)})
@@ -58,7 +60,7 @@ def _exit_code(diagnosis: Diagnosis) -> int:
 
 def _lines(diagnosis: Diagnosis) -> Iterator[str]:
     seen, verdict, problems = diagnosis.seen, diagnosis.verdict, "; ".join(diagnosis.problems)
-    yield output.coloured(verdict, _COLOUR[verdict]) + (f": {problems}" if problems else "")
+    yield output.coloured(verdict, _COLOUR[verdict]) + (f": {output.escape_controls(problems)}" if problems else "")
     yield from group_by_message(diagnosis.reasons)
     yield from dict.fromkeys(finding.todo for finding in diagnosis.select(STATUS_EXPLAINS))
     yield ""
@@ -71,6 +73,9 @@ def _lines(diagnosis: Diagnosis) -> Iterator[str]:
     yield from map(output.escape_controls, diagnosis.notes)
     if seen.encryption is not None:
         yield f"encryption: {seen.encryption.text}"
+    if seen.mirrors:
+        yield ""
+        yield from mirror_table(seen.mirrors, seen.now_ms)
 
 
 def _master_lines(seen: Observation) -> Iterator[str]:

@@ -153,6 +153,21 @@ function background({ status: { healing, compaction, backup } }) {
   ];
 }
 
+function mirrors({ status }) {
+  if (!status.mirrors?.length) return null;
+  const isStale = (mirror) => mirror.state === "stale";
+  const rows = status.mirrors.toSorted((a, b) => isStale(b) - isStale(a)).map((mirror) => [
+    [h("a", { href: link("snapshots", { path: mirror.directory }) }, wrapped(mirror.directory)), h("p.note", "From ", wrapped(mirror.source)),
+      mirror.saved_count > 0 && h("p.note", `Local changes are saved in ${count(mirror.saved_count, "snapshot")}`)],
+    badge(mirror.state),
+    mirror.snapshot ? name(mirror.snapshot) : h("span.muted", "None yet"),
+    mirror.is_promoted ? "–" : duration(mirror.age_s),
+    mirror.is_promoted ? "–" : duration(mirror.max_age_s),
+  ]);
+  return card("Mirrors", count(rows.length, "directory", "directories"),
+    table("mirrors", ["Directory|grow", "State", "Last snapshot|wide", "Age|num", "Maximum age|num wide"], rows));
+}
+
 function breakdown({ df }) {
   const chunks = df.usage_age_s === null ? [["Chunks", df.chunk_stored_size, "Files, trash and snapshots; not surveyed yet"]] : [
     ["Files", df.live_stored_size, `${count(df.file_count, "file")}, ${size(df.live_size)} without replicas`],
@@ -203,7 +218,7 @@ export const overview = {
 export const nodes = { title: "Servers", render: ({ cluster }) => [masters(cluster), cluster.df ? servers(cluster) : unknown("Chunk servers")] };
 export const durability = {
   title: "Durability",
-  render: ({ cluster }) => (cluster.df ? [matrix(cluster), h("div.pair", repair(cluster), background(cluster))] : unknown("Durability")),
+  render: ({ cluster }) => (cluster.df ? [matrix(cluster), mirrors(cluster), h("div.pair", repair(cluster), background(cluster))] : unknown("Durability")),
 };
 export const space = {
   title: "Space",

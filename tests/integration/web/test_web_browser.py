@@ -9,6 +9,7 @@ import pytest
 
 from dfs.testing.cluster import WAIT_S, wait_until
 from dfs.web.files import PAGE_SIZE
+from tests.support.doubles.mirrors import make_mirror
 from tests.support.frontends.web import new_code
 
 DATA = random.Random(0).randbytes(6 * 1024 * 1024)
@@ -45,6 +46,17 @@ def test_views_agree_with_status_after_a_chunk_server_is_killed(cluster, page):
     cluster.start("c2")
     page.shows("#verdict", "healthy")
     wait_until(lambda: not page.texts("#chunks-3-2"), WAIT_S, "the page shows no under-replicated chunks")
+
+
+def test_stale_mirror_is_shown_with_escaped_names(client, page, home):
+    make_mirror(client, home, age_s=86_400, source="main:/<b>\u202e")
+    try:
+        page.shows("#advice", "mirror_stale")
+        page.press("Durability")
+        page.shows("#mirrors .badge.bad", "stale")
+        assert page.texts("#mirrors .note") == ["From main:/<b>\\u202e"]
+    finally:
+        client.snapshots.remove(home, "s1")
 
 
 def test_page_reports_that_all_masters_are_down_and_recovers(cluster, page):

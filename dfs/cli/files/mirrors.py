@@ -1,0 +1,32 @@
+"""The `snapshot mirrors` command."""
+
+from __future__ import annotations
+
+import click
+
+from dfs.cli import output
+from dfs.cli.context import Cli
+from dfs.cli.group import Command, json_option, pass_cli
+from dfs.cli.mirror_table import mirror_table
+from dfs.cli.operands import REMOTE
+from dfs.clock import SYSTEM_CLOCK
+from dfs.documents import mirror_json
+
+
+@click.command("mirrors", cls=Command)
+@click.argument("directory", required=False, type=REMOTE)
+@json_option
+@pass_cli
+def mirrors_command(cli: Cli, directory: str | None, as_json: bool) -> None:
+    """List the mirrors at and below DIRECTORY (default: /) with their age.
+
+    AGE is the time since the source took the last snapshot that was pulled completely. A mirror is stale when that
+    exceeds MAX AGE, and incomplete during a pull or after an interrupted one. SAVED counts the snapshots with local
+    changes.
+    """
+    mirrors = [*cli.client.snapshots.mirrors(cli.root if directory is None else cli.resolve(directory))]
+    now_ms = SYSTEM_CLOCK.wall_ms()
+    if as_json:
+        output.print_json_array(mirror_json(mirror, now_ms) for mirror in mirrors)
+    else:
+        output.lines(mirror_table(mirrors, now_ms) if mirrors else ["there are no mirrors"])
