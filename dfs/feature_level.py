@@ -46,6 +46,7 @@ LEVEL_INHERITANCE: Final = 4  # new entries inherit the group and default ACL of
 LEVEL_REMOVED_QUOTAS: Final = 4  # the quota of a removed directory can return (dfs.master.state.tree.quotas)
 LEVEL_EMPTIED_DIRECTORIES: Final = 4  # deleting an object never makes its directory a key
 LEVEL_FAILURE_DETAILS: Final = 4  # the failure of one file in a batch names the directory of the exceeded quota
+LEVEL_INTERVALS: Final = 4  # snapshot schedules with an interval in minutes
 LEVEL_WHITEOUTS: Final = 4  # a rename can leave a whiteout
 LEVEL_EARLY_TIMES: Final = 4  # times before 1970
 LEVEL_ID_SKIPS: Final = 4  # a master that starts to lead skips the identifiers that a lost state may have issued

@@ -448,7 +448,7 @@ class DfsClient(NamespaceCalls):
     @property
     def snapshots(self) -> Snapshots:
         """The snapshot operations. A snapshot's content is readable under `DIRECTORY/.snapshot/NAME`."""
-        return Snapshots(self._masters, self._calls, self._timeout_s, self.list)
+        return Snapshots(self._masters, self._calls, self._timeout_s, self.list, self.stat)
 
     @property
     def quotas(self) -> Quotas:

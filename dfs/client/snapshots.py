@@ -28,10 +28,15 @@ class Snapshots(Caller):
     """Directory snapshots, available as `DfsClient.snapshots`. `directory` is always the live directory's path."""
 
     def __init__(
-        self, masters: Masters, calls: Calls, timeout_s: float, list_directory: Callable[[str], Iterator[FileStatus]]
+        self,
+        masters: Masters,
+        calls: Calls,
+        timeout_s: float,
+        list_directory: Callable[[str], Iterator[FileStatus]],
+        stat: Callable[[str], FileStatus] | None = None,
     ) -> None:
         super().__init__(masters, calls, timeout_s)
-        self._list_directory = list_directory
+        self._list_directory, self._stat = list_directory, stat
 
     def path(self, directory: str, name: str) -> str:
         """Return the path under which a snapshot's content can be read."""
@@ -71,27 +76,43 @@ class Snapshots(Caller):
             after = reply.entries[-1].directory, reply.entries[-1].name
 
     def set_schedule(
-        self, directory: str, *, hourly: int | None = None, daily: int | None = None, weekly: int | None = None
+        self,
+        directory: str,
+        *,
+        hourly: int | None = None,
+        daily: int | None = None,
+        weekly: int | None = None,
+        every_s: float | None = None,
+        keep: int | None = None,
     ) -> tuple[m.ScheduleStatus, ...]:
         """Make the leader snapshot a directory once per hour, day or week, and keep that many of each kind.
 
-        None leaves a schedule unchanged, and 0 removes it but keeps its snapshots. A schedule never removes a snapshot
-        that it did not take. Return the directory's schedules. Raise `Unsupported` below feature level 3.
+        The interval schedule takes a snapshot every `every_s` (whole minutes, up to a day) and keeps `keep` of them.
+        None leaves a value unchanged. Keeping 0 removes a schedule but not its snapshots. A schedule never removes a
+        snapshot that it did not take. Return the directory's schedules. Raise `Unsupported` below feature level 3, or
+        below level 4 for an interval schedule.
         """
-        if any(keep is not None and keep < 0 for keep in (hourly, daily, weekly)):
+        counts = hourly, daily, weekly, keep
+        if any(count is not None and count < 0 for count in counts):
             raise InvalidArgument("the number of snapshots to keep must not be negative")
-        directory, keeps = (
-            paths.normalise(directory),
-            [-1 if keep is None else keep for keep in (hourly, daily, weekly)],
-        )
-        return self._change(lambda call: m.SetSchedule(call, directory, *keeps), m.ListSchedulesReply).entries
+        path = paths.normalise(directory)
+        hours, days, weeks, kept = (-1 if count is None else count for count in counts)
+        interval_s = 0 if every_s is None else m.period_length_s(m.interval_period(every_s))
+        try:
+            return self._change(
+                lambda call: m.SetSchedules(call, path, hours, days, weeks, interval_s, kept), m.ListSchedulesReply
+            ).entries
+        except Unsupported:  # below LEVEL_INTERVALS
+            if interval_s or keep:
+                raise
+        return self._change(lambda call: m.SetSchedule(call, path, hours, days, weeks), m.ListSchedulesReply).entries
 
     def remove_schedule(self, directory: str) -> tuple[m.ScheduleStatus, ...]:
         """Remove and return the schedules of a directory, keeping their snapshots; raise `NotFound` if it has none."""
         removed = self.set_schedule(directory)
         if not removed:
             raise NotFound(f"{paths.shown(directory)} has no snapshot schedule; see `dfs snapshot schedule ls`")
-        self.set_schedule(directory, hourly=0, daily=0, weekly=0)
+        self.set_schedule(directory, hourly=0, daily=0, weekly=0, keep=0)
         return removed
 
     def schedules(self, path: str = "/") -> Iterator[m.ScheduleStatus]:
@@ -145,6 +166,8 @@ class Snapshots(Caller):
         if new.extent_count:
             path, version = (old.path, old.version) if old.extent_count else (new.path, 0)
             yield from changed_ranges(self._ask, m.DiffFile(path, new.path, version, new.version))
+        if after.is_open and self._stat is not None and (size := self._stat(new.path).size) > new.size:
+            yield m.ChangedRange(new.size, size - new.size)  # records that are not sealed yet
 
     def mirrors(self, path: str = "/") -> Iterator[m.MirrorStatus]:
         """Yield the mirrors at and below a directory, sorted by directory. `dfs.mirror.pull` creates one."""

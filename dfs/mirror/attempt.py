@@ -70,11 +70,16 @@ class Attempt:
             reply = target.core.change(lambda call: m.BeginPull(call, directory, serial, expected, origin), m.PullReply)
             return reply.serial
 
-        try:
-            return begin("" if latest is None else latest.status.name)
-        except Conflict as error:
-            if m.MODIFIED_LOCALLY not in error.details:
-                raise
+        unchanged = [
+            "" if latest is None else latest.status.name,
+            *([self.base.target.status.name] if self.base else []),
+        ]
+        for name in dict.fromkeys(unchanged):
+            try:
+                return begin(name)
+            except Conflict as error:
+                if m.MODIFIED_LOCALLY not in error.details:
+                    raise
         if self.history.saved_count >= SAVED_MAX:
             raise LimitExceeded(
                 f"the mirror {paths.shown(directory)} has local changes, and {SAVED_MAX} snapshots with earlier ones; "

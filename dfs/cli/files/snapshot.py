@@ -9,6 +9,7 @@ import click
 
 from dfs.cli import output
 from dfs.cli.context import Cli
+from dfs.cli.files.mirrors import mirrors_command
 from dfs.cli.files.pull import promote_command, pull_command
 from dfs.cli.files.schedule import schedule_command
 from dfs.cli.group import Command, SubcommandGroup, human_option, json_option, pass_cli
@@ -34,6 +35,7 @@ def snapshot_command() -> None:
 snapshot_command.add_command(schedule_command)
 snapshot_command.add_command(pull_command)
 snapshot_command.add_command(promote_command)
+snapshot_command.add_command(mirrors_command)
 
 
 @snapshot_command.command("create", cls=Command)

@@ -28,20 +28,22 @@ from dfs.client.transactions import Transaction
 from dfs.client.unpacking import UnpackEvents, UnpackItem
 from dfs.client.writer import DfsWriter
 from dfs.errors import ERRORS, DfsError
-from dfs.net.messages import KeyRecord, ScheduleStatus
+from dfs.mirror import Promotion, PullEvents, PullResult, Retention, promote, pull
+from dfs.net.messages import ChangedRange, KeyRecord, MirrorStatus, ScheduleStatus
 from dfs.net.parts import FileStatus, MasterStatus, NewAttributes, QuotaStatus, SnapshotStatus, TrashEntry
 
 DOCUMENT = Path(__file__).parents[3] / "docs" / "reference" / "library.md"
 BEGIN, END = "<!-- reference: generated -->\n", "<!-- end of reference -->"
-CLASSES: dict[str, tuple[type, ...]] = {
+CLASSES = {
     "Connect": (ClusterAccess, ReadRules),
     "Files and directories": (DfsClient, NamespaceCalls, LockCalls, AttributeCalls, NewAttributes),
     "Objects returned by the client": (DfsFile, DfsWriter, Transaction, Appender, Snapshots, Quotas, ObjectTree),
     "Argument and result types": (
         *(FileStatus, FileChecksum, TrashEntry, SnapshotStatus, Change, QuotaStatus, ReadCounts, RepackReport),
-        *(ScheduleStatus, KeyPage, FileRange),
+        *(ChangedRange, ScheduleStatus, KeyPage, FileRange),
         *(PackItem, PackEvents, UnpackItem, UnpackEvents),
     ),
+    "Mirrors": (pull, promote, Retention, PullEvents, PullResult, Promotion, MirrorStatus),
     "For administrators": (
         *(ClusterAdmin, ServerAdmin, Inspection, Keys),
         *(MasterStatus, MasterAnswer, HandOver, NodeAnswer, KeyRecord),
@@ -91,6 +93,8 @@ def fields(cls: type) -> str:
 
 
 def described(cls: type) -> str:
+    if inspect.isfunction(cls):
+        return f"### dfs.mirror.{cls.__name__}\n\n`{signature(cls.__name__, cls)}`\n\n{text_of(cls)}"
     call = f"`{signature(cls.__name__, cls)}`" if cls is DfsClient else ""
     parts = (f"### {cls.__name__}", call, text_of(cls), fields(cls), "\n".join(members(cls)))
     return "\n\n".join(part for part in parts if part)

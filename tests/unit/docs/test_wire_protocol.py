@@ -42,6 +42,7 @@ RANGES = {
     0x08: "In the replicated log only; rejected at every port",
     0x0A: "Added at feature level 4",
     0x0B: "Added at feature level 4: gateways and access keys",
+    0x0C: "Added at feature level 4: snapshot diffs and mirrors",
 }
 
 

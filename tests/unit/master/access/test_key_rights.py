@@ -29,7 +29,7 @@ FLAGS = {"r": m.KeyRights.READ, "l": m.KeyRights.LIST, "a": m.KeyRights.APPEND, 
 RIGHTS = ["r", "l", "a", "aw", "rl", "ra", "raw", "la", "law", "rla", "rlaw"]  # write always comes with append
 HOLDER, HANDLE = b"h" * 16, ChunkHandle(b"c" * 16)
 CHUNKS = content()[0]
-PATH_FIELDS = {"path", "paths", "source", "sources", "target", "files", "entries", "ranges", "removed"}
+PATH_FIELDS = {"path", "paths", "source", "sources", "target", "files", "entries", "ranges", "removed", "old", "new"}
 # These follow no links.
 LITERAL = (m.LocateFiles, m.ListObjects, m.PutDirectory, m.ComposeFile, m.DeleteMany, m.ExpireObjects, m.CheckPut)
 
@@ -70,6 +70,10 @@ def cases(user: User, d: str, inode: int) -> list[tuple[str, m.Message]]:
         ("l", m.ListDirectories(d)),
         ("l", m.ListSnapshots(d)),
         ("l", m.ListSchedules(d)),
+        ("l", m.ListOrigins(d)),
+        ("l", m.ListMirrors(d)),
+        ("l", m.DiffDirectories(d, d, ((None, ""),))),
+        ("r", m.DiffFile(f, f, 0, 1)),
         ("l", m.ListQuotas(d)),
         ("", m.ListQuotas(d, is_effective=True)),
         ("l", m.SurveyFiles(d, "", 0, 10, takes_inline=True)),

@@ -21,7 +21,7 @@ from tests.support.sample_messages import sample
 pytestmark = pytest.mark.guarantee("Other clients see deferred changes")
 
 # These are taken from the messages, so that an incomplete declaration fails too.
-PATH_FIELDS = {"path", "paths", "source", "sources", "target", "files", "entries", "ranges", "removed"}
+PATH_FIELDS = {"path", "paths", "source", "sources", "target", "files", "entries", "ranges", "removed", "old", "new"}
 WITHOUT_PATHS = {m.ChunkReport, m.DrainDisk, m.Heartbeat, m.FindFiles, m.TransferLeadership}  # only the names match
 FIELDS = [
     (kind, field)
@@ -30,7 +30,7 @@ FIELDS = [
     for field in kind.__struct_fields__
     if field in PATH_FIELDS
 ]
-SHALLOW = {m.MakeDirectory, m.SetAttributes, m.CreateTemporary, m.AcquireDirectory}
+SHALLOW = {m.MakeDirectory, m.SetAttributes, m.CreateTemporary, m.AcquireDirectory, m.ListOrigins, m.ListMirrors}
 
 
 @pytest.fixture
