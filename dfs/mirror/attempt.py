@@ -8,9 +8,10 @@ from typing import Final
 
 from dfs import paths
 from dfs.client.snapshots import name_for_now
-from dfs.errors import Conflict, LimitExceeded, NotFound
+from dfs.errors import Conflict, LimitExceeded
 from dfs.formatting import shell_quote
 from dfs.mirror import plan
+from dfs.mirror.drafts import Drafts
 from dfs.mirror.history import Base, History
 from dfs.mirror.reader import SourceReader
 from dfs.mirror.site import Site
@@ -18,7 +19,6 @@ from dfs.mirror.transfer import Transfer
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus, Kind
 
-STAGING_PREFIX: Final = ".dfs-pull-"
 SAVED_MAX = 100  # snapshots with local changes; they never expire, and a cluster's snapshots are limited
 CTIME_AHEAD_MS: Final = 2000  # how far the ctime of a file in a snapshot can be after the snapshot's time
 
@@ -41,11 +41,11 @@ class Attempt:
         """Return the name of the new snapshot."""
         _, root = self.source.differ("", self.wanted.status.name).roots()
         transfer = self._transfer(self._begin(origin))
-        transfer.apply([plan.put_directory("", root)])
+        transfer.apply([plan.put_directory("", root), *transfer.drafts.stale])
         if self.base is None or not self._apply_changes(transfer, self.base):
             transfer.apply(self._counted(self._planner(transfer, "", "").steps()))
-        if (staging := _status(self.target, m.PULL_PROGRESS, transfer.staging)) is not None:
-            removal = plan.remove(self.target.differ("", m.PULL_PROGRESS), transfer.staging, staging)
+        if (staging := self.target.status(m.PULL_PROGRESS, transfer.drafts.directory)) is not None:
+            removal = plan.remove(self.target.differ("", m.PULL_PROGRESS), transfer.drafts.directory, staging)
             transfer.apply([*removal, plan.put_directory("", root)])
         if not self.has_snapshots():
             raise Conflict("a snapshot was removed during the pull")
@@ -96,20 +96,13 @@ class Attempt:
 
     def _transfer(self, serial: int) -> Transfer:
         name, cluster = self.wanted.status.name, self.target.client.cluster_status()
-        staging = f"{STAGING_PREFIX}{self.target.core.entry(self.target.path(m.PULL_PROGRESS)).inode}"
-        while _status(self.source, name, staging) is not None:
-            staging += "_"
-        status = _status(self.target, m.PULL_PROGRESS, staging)
-        has_drafts = status is not None and status.kind is Kind.DIRECTORY and not self.damaged
-        drafts = self.target.differ("", m.PULL_PROGRESS)([(None, staging)] if has_drafts else [])
         return Transfer(
             source=self.source,
             target=self.target,
             reader=self.reader,
             snapshot_path=self.source.path(name),
             base_path="" if self.base is None else self.source.path(self.base.source.status.name),
-            staging=staging,
-            drafts={found.name: found.new for found in drafts if found.new is not None},
+            drafts=Drafts(self.source, name, self.target),
             chunk_size=cluster.chunk_size,
             replication=self.target.core.replication or cluster.replication,
             serial=serial,
@@ -120,7 +113,7 @@ class Attempt:
         planner = self._planner(transfer, base.source.status.name, base.target.status.name)
         planner.base_us = (base.source.status.created_ms + CTIME_AHEAD_MS) * 1000
         planner.renames = plan.find_renames(planner.source)
-        moves = plan.move_directories(planner.renames, planner.base_name, transfer.staging, transfer.serial)
+        moves = plan.move_directories(planner.renames, planner.base_name, transfer.drafts.directory, transfer.serial)
         transfer.apply(moves)
         self.change_count += sum(old.entry.status.kind is Kind.DIRECTORY for old in planner.renames.values())
         transfer.apply(self._counted(planner.steps()))
@@ -130,7 +123,7 @@ class Attempt:
         return plan.Planner(
             source=self.source.differ(source_base, self.wanted.status.name),
             target=self.target.differ(target_base, m.PULL_PROGRESS),
-            staging=transfer.staging,
+            staging=transfer.drafts.directory,
             base_name=target_base,
             damaged=self.damaged,
         )
@@ -139,13 +132,6 @@ class Attempt:
         for step in steps:
             self.change_count += 1
             yield step
-
-
-def _status(site: Site, snapshot: str, name: str) -> FileStatus | None:
-    try:
-        return site.core.entry(paths.join(site.path(snapshot), name))
-    except NotFound:
-        return None
 
 
 def _totals(status: FileStatus) -> tuple[int, int, int]:

@@ -7,10 +7,11 @@ from dfs.client import DfsClient
 from dfs.client.diff.pages import MasterDiffer
 from dfs.client.diff.trees import by_path, is_modified
 from dfs.client.namespace import core_of
-from dfs.errors import Unsupported
+from dfs.errors import AccessDenied, InvalidName, LinkLoop, NotADirectory, NotFound, Unsupported
 from dfs.feature_level import LEVEL_MIRRORS
 from dfs.mirror.history import History
 from dfs.net import messages as m
+from dfs.net.parts import FileStatus
 
 
 class Site:
@@ -30,6 +31,13 @@ class Site:
     def differ(self, old: str, new: str) -> MasterDiffer:
         """Compare two snapshots. If `old` is "", only empty directories can be compared with `new`."""
         return MasterDiffer(self.core.ask, self.path(old or new), self.path(new))
+
+    def status(self, snapshot: str, relative: str) -> FileStatus | None:
+        """Return the status of an entry of a snapshot, or None if the path leads nowhere."""
+        try:
+            return self.core.entry(paths.join(self.path(snapshot), relative))
+        except (NotFound, NotADirectory, LinkLoop, AccessDenied, InvalidName):
+            return None
 
     def history(self) -> History:
         found: list[m.IdentifiedSnapshot] = []

@@ -1,7 +1,6 @@
 """Carry out the steps of a plan: copy the data of several batches concurrently, and commit the batches in order.
 
-The data of a batch becomes one chunk. A file that takes several batches grows as a *draft* in the staging directory,
-where a later pull finds it by its content ID.
+The data of a batch becomes one chunk.
 """
 
 from __future__ import annotations
@@ -19,6 +18,7 @@ from dfs import paths
 from dfs.client.diff.pages import changed_ranges
 from dfs.client.parallel import Cancellation, in_order
 from dfs.client.write.upload import NO_CALL
+from dfs.mirror.drafts import Drafts, draft_attributes
 from dfs.mirror.plan import Edit, Step, Write, attributes_of, put_directory
 from dfs.mirror.reader import SourceReader, grouped
 from dfs.mirror.site import Site
@@ -57,8 +57,7 @@ class Transfer:
     reader: SourceReader
     snapshot_path: str  # at the source
     base_path: str
-    staging: str
-    drafts: dict[str, m.DiffEntry]  # the entries of `staging`, by name
+    drafts: Drafts
     chunk_size: int
     replication: int
     serial: int
@@ -90,18 +89,18 @@ class Transfer:
             yield _Item(step.change, _weight(step.change, step.link_count))
             return
         entry, status, path = step.entry, step.entry.status, paths.join(self.snapshot_path, step.path)
-        draft, start = f"{self.staging}/{entry.content_id}", self._drafted_size(entry)
+        draft, start = self.drafts.take(step)
         limits = EXTENTS_PER_CHANGE, self._batch_size
         groups = grouped(self._runs(step, path, start), lambda run: (1, len(run[1]) * (run[0] == _DATA)), limits)
         for runs in groups if status.extent_count else [[]]:
             is_first, is_last = not runs or not runs[0][1].start, not runs or runs[-1][1].stop == status.size
             if is_first and not is_last:
-                yield from self._items(put_directory(self.staging))
+                yield from self._items(put_directory(self.drafts.directory))
             change = m.PulledChange(
                 m.PullAction.FILE,
                 path=step.path if is_last else draft,
                 source="" if is_first else draft,
-                attributes=attributes_of(status),
+                attributes=attributes_of(status) if is_last else draft_attributes(step),
                 link=status.link,
                 content_id=entry.content_id,
                 extents=tuple([NewExtent(number, 0, len(run)) for number, run in runs]),
@@ -110,12 +109,6 @@ class Transfer:
             )
             ranges = [run for number, run in runs if number == _DATA]
             yield _Item(change, _weight(change, status.link_count), path, status, ranges)
-
-    def _drafted_size(self, entry: m.DiffEntry) -> int:
-        """Return how much of a file an earlier pull has stored. Only one file can use a draft."""
-        draft = self.drafts.pop(str(entry.content_id), None)
-        is_usable = draft is not None and draft.content_id == entry.content_id and draft.status.size < entry.status.size
-        return draft.status.size if draft is not None and is_usable else 0
 
     def _runs(self, write: Write, path: str, start: int) -> Iterator[tuple[int, range]]:
         """Divide a file from `start` on into data, holes and kept ranges. No data exceeds the size of a batch."""
