@@ -81,6 +81,7 @@ LONG = (
     "tests/unit/master/state/tree/test_inodes.py::test_every_step_",
     "tests/unit/raft/test_stock.py",
     "tests/unit/support/test_fuzzed_parsers.py",
+    "tests/unit/mirror/test_histories.py",
 )
 # Exceptions, so that `make test` also kills real masters and uses real mounts.
 QUICK = (

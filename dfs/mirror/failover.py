@@ -13,11 +13,11 @@ from dfs.paths import AnyPath
 
 @dataclass(frozen=True, slots=True)
 class Promotion:
-    """The result of `promote`. Without a `snapshot`, no pull was ever finished, and the directory is incomplete."""
+    """The result of `promote`. Without `snapshot` and `rolled_back_to`, the directory is incomplete."""
 
     snapshot: str  # the last one that was pulled
     taken_ms: int  # when the source took it
-    is_rolled_back: bool = False
+    rolled_back_to: str = ""  # the snapshot with the state before an unfinished pull, or ""
     saved: str = ""  # a new snapshot with the local changes that the rollback reverted, or ""
 
 
@@ -30,12 +30,15 @@ def promote(target: DfsClient, directory: AnyPath) -> Promotion:
     (status,) = site.core.change(
         lambda call: m.SetMirror(call, site.directory, promote=True), m.ListMirrorsReply
     ).entries
-    if not status.is_incomplete or not status.snapshot:
+    history = site.history()
+    names = {it.status.name for it in history.snapshots}
+    previous = history.origin.previous if history.origin and history.origin.previous in names else status.snapshot
+    if not status.is_incomplete or not previous:
         return Promotion(status.snapshot, status.taken_ms)
-    saved = name_for_now(m.LOCAL_CHANGES)
-    snapshots.restore(site.directory, status.snapshot, safety_name=saved)
+    saved = history.free_name(name_for_now(m.LOCAL_CHANGES))
+    snapshots.restore(site.directory, previous, safety_name=saved)
     if not site.differs(m.PULL_PROGRESS, saved):
         snapshots.remove(site.directory, saved)
         saved = ""
     snapshots.remove(site.directory, m.PULL_PROGRESS)
-    return Promotion(status.snapshot, status.taken_ms, is_rolled_back=True, saved=saved)
+    return Promotion(status.snapshot, status.taken_ms, previous, saved)

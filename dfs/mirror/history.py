@@ -79,12 +79,14 @@ class History:
         return next(it for it in chain([name], (f"{name[:_STEM_MAX]}.{n}" for n in count(1))) if it not in taken)
 
     def expired(self, retention: m.Retention) -> list[str]:
-        """Return the names of the pulled snapshots that `retention` does not keep. The last one always stays.
+        """Return the names of the pulled snapshots that `retention` does not keep. The last and the newest stay.
 
         A period keeps its first snapshot, by this cluster's clock, so the source cannot displace it with later ones.
         """
         pulled = [it.status for it in self.pulled()]
         kept = {status.name for status in pulled[-max(1, retention.last) :]}
+        by_age = sorted(self.pulled(), key=lambda it: 0 if it.origin is None else it.origin.taken_ms)
+        kept.update(it.status.name for it in by_age[-1:])  # not the last one if the source went back in time
         for number, length_ms in (retention.hourly, HOUR_MS), (retention.daily, DAY_MS), (retention.weekly, 7 * DAY_MS):
             firsts: dict[int, str] = {}
             for status in pulled:

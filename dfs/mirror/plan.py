@@ -26,6 +26,7 @@ class Write(NamedTuple):
 
     path: str
     entry: m.DiffEntry
+    link_count: int  # of the file that it replaces
     donor: str = ""  # a file of the target with the content of `earlier`, or else of `entry`; relative to `.snapshot`
     earlier: Located | None = None
 
@@ -97,6 +98,10 @@ class _Name(NamedTuple):
     has_same_inode: bool  # at the source, as in the base
     is_untouched: bool  # the same on both sides
 
+    @property
+    def present_links(self) -> int:
+        return 0 if self.present is None else self.present.status.link_count
+
 
 @dataclass(kw_only=True)
 class Planner:
@@ -161,30 +166,36 @@ class Planner:
             below.append(_Directory(path, None if earlier is None else earlier.path, present is not None))
             return
         has_same_inode = old is not None and old.status.inode == wanted.status.inode
-        present = None if path in self.damaged else present
         name = _Name(path, wanted, present, earlier, has_same_inode, has_same_inode and local is None)
         if wanted.status.link_count > 1 and remote is not None:
             self._linked[wanted.status.inode].append(name)
             return
         self.may_lack_links |= wanted.status.link_count > 1
-        if present is None or not _is_equal(present, wanted) or not (name.is_untouched or _has_one_name(present)):
+        if not self._is_current(name) or (name.present_links > 1 and not name.is_untouched):
             yield self._write([name])
 
     def _write(self, names: Sequence[_Name]) -> Write:
         """Return the cheapest way to store a file under the first of its names."""
         path, wanted = names[0].path, names[0].wanted
         versions = [name.earlier for name in names if name.earlier is not None]
+        link_count = names[0].present_links
+        for name in names:
+            present = self._intact(name)
+            if present and _has_same_content(present, wanted) and present.status.mtime_ns == wanted.status.mtime_ns:
+                return Write(path, wanted, link_count, f"{m.PULL_PROGRESS}/{name.path}")
         for earlier in versions:
             if _has_same_content(earlier.entry, wanted):
-                return Write(path, wanted, f"{self.base_name}/{earlier.path}")
-        for name in names:
-            present = name.present
-            if present and _has_same_content(present, wanted) and present.status.mtime_ns == wanted.status.mtime_ns:
-                return Write(path, wanted, f"{m.PULL_PROGRESS}/{name.path}")
+                return Write(path, wanted, link_count, f"{self.base_name}/{earlier.path}")
         for earlier in versions:
             if earlier.entry.status.extent_count:
-                return Write(path, wanted, f"{self.base_name}/{earlier.path}", earlier)
-        return Write(path, wanted)
+                return Write(path, wanted, link_count, f"{self.base_name}/{earlier.path}", earlier)
+        return Write(path, wanted, link_count)
+
+    def _intact(self, name: _Name) -> m.DiffEntry | None:
+        return None if name.path in self.damaged else name.present
+
+    def _is_current(self, name: _Name) -> bool:
+        return (present := self._intact(name)) is not None and is_equal(present, name.wanted)
 
     def _link(self, names: Sequence[_Name], kept: set[int]) -> Iterator[Step]:
         """Yield the steps for the names of one file. `kept` has the target's inodes that other files keep."""
@@ -192,7 +203,7 @@ class Planner:
         # A change of the file shows under all its names. Otherwise, these names may have arrived with their directory.
         has_changed = status.ctime_us > self.base_us or any(name.has_same_inode for name in names)
         self.may_lack_links |= bool(self.base_name) and not has_changed and len(names) < status.link_count
-        equal = {it.path: it.present.status.inode for it in names if it.present and _is_equal(it.present, it.wanted)}
+        equal = {it.path: it.present.status.inode for it in names if it.present and self._is_current(it)}
         if self.base_name:
             done = [name.path for name in names if name.is_untouched and name.path in equal]
         else:
@@ -202,12 +213,9 @@ class Planner:
         if not done:
             yield self._write(names)
             done = [names[0].path]
-        for path in sorted({name.path for name in names}.difference(done)):
-            yield Edit(m.PulledChange(Action.LINK, path, done[0]), len(names))
-
-
-def _has_one_name(entry: m.DiffEntry) -> bool:
-    return entry.status.link_count == 1
+        for name in names:
+            if name.path not in done:
+                yield Edit(m.PulledChange(Action.LINK, name.path, done[0]), status.link_count + name.present_links)
 
 
 def _has_same_content(one: m.DiffEntry, other: m.DiffEntry) -> bool:
@@ -218,7 +226,7 @@ def _has_same_content(one: m.DiffEntry, other: m.DiffEntry) -> bool:
     )
 
 
-def _is_equal(one: m.DiffEntry, other: m.DiffEntry) -> bool:
+def is_equal(one: m.DiffEntry, other: m.DiffEntry) -> bool:
     return _has_same_content(one, other) and attributes_of(one.status) == attributes_of(other.status)
 
 
@@ -226,4 +234,4 @@ def _is_same_file(old: m.DiffEntry | None, new: m.DiffEntry | None) -> bool:
     """Whether a file of the target has changed only in what is not mirrored, such as its link count."""
     if old is None or new is None or is_directory(new):
         return False
-    return old.status.inode == new.status.inode and _is_equal(old, new)
+    return old.status.inode == new.status.inode and is_equal(old, new)

@@ -19,7 +19,7 @@ from dfs.mirror.reader import SourceReader
 from dfs.mirror.site import Site
 from dfs.mirror.verification import Verification
 from dfs.net import messages as m
-from dfs.net.parts import SnapshotStatus
+from dfs.net.parts import NewAttributes, SnapshotStatus
 from dfs.paths import AnyPath, shown
 
 RETENTION: Final = m.Retention(last=12, hourly=24, daily=30, weekly=12)
@@ -27,6 +27,7 @@ MAX_AGE_S: Final = 26 * 3600  # suits a daily schedule
 ATTEMPTS_MAX: Final = 100  # each keeps the progress of the earlier ones
 SAVED_PER_PULL_MAX: Final = 3  # with more local changes than this during one pull, a client is still writing
 _OVERTAKEN: Final = (errors.Conflict, errors.NotFound, errors.NotADirectory, errors.IsADirectory)
+_GENERAL: Final = (errors.Fenced, errors.NoQuorum, errors.OutcomeUnknown, ConnectionError, TimeoutError)
 
 log = get_logger(__name__)
 
@@ -91,6 +92,11 @@ def pull(
     return puller.run(verify=verify)
 
 
+def _concerns_snapshot(error: errors.DfsError) -> bool:
+    """Whether a newer snapshot may avoid an error, such as an exceeded quota or an unreadable chunk."""
+    return "handle" in error.details or not (isinstance(error, _GENERAL) or m.MODIFIED_LOCALLY in error.details)
+
+
 class _Puller:
     def __init__(self, source: Site, target: Site, rate: int, events: PullEvents | None) -> None:
         self._source, self._target, self._events = source, target, events or PullEvents()
@@ -114,7 +120,7 @@ class _Puller:
         try:
             known = target.history().origin
         except errors.NotFound:
-            target.client.make_directory(target.directory, parents=True)
+            target.client.make_directory(target.directory, parents=True, attributes=NewAttributes(drops_xattrs=True))
             known = None
         self._retention = retention or (RETENTION if known is None else known.retention)
         self._max_age_s = max_age_s or (MAX_AGE_S if known is None else known.max_age_s)
@@ -159,8 +165,8 @@ class _Puller:
         if unfinished and any(it.snapshot_id == unfinished for it in self._source_history().complete()[:-1]):
             try:
                 self._pull(unfinished)
-            except errors.DfsError as error:  # such as lost data, which must not block the snapshots without it
-                if isinstance(error, errors.Fenced) or m.MODIFIED_LOCALLY in error.details:
+            except errors.DfsError as error:
+                if not _concerns_snapshot(error):
                     raise
                 log.warning("pull_not_resumed", directory=self._target.directory, reason=error.message)
 

@@ -45,7 +45,7 @@ class SourceReader:
             return page
 
         def read_alone(path: str) -> bytes:
-            with self._open(path, files[path]) as file:
+            with self._open(path, files[path], range(files[path].size)) as file:
                 return file.read_at(0, file.size)
 
         for group in self._slices(files, lambda path: files[path].size, cancellation):
@@ -55,17 +55,18 @@ class SourceReader:
                 yield content
 
     def read_ranges(
-        self, path: str, status: FileStatus, ranges: Iterable[range], cancellation: Cancellation
+        self, path: str, status: FileStatus, ranges: Sequence[range], cancellation: Cancellation
     ) -> Iterator[bytes]:
         """Yield the bytes of the ranges in order."""
         size = self.slice_size
         pieces = (whole[start : start + size] for whole in ranges for start in range(0, len(whole), size))
-        with self._open(path, status) as file:
+        with self._open(path, status, ranges[0]) as file:
             for group in self._slices(pieces, len, cancellation):
                 yield from file.read_ranges([(piece.start, len(piece)) for piece in group])
 
-    def _open(self, path: str, status: FileStatus) -> DfsFile:
-        file = self._core.download.open(path)
+    def _open(self, path: str, status: FileStatus, wanted: range) -> DfsFile:
+        """Locate only `wanted`, because the reply would include the inline data of unchanged extents."""
+        file = self._core.download.open(path, wanted)
         try:
             _require_version(path, status, file.version, file.size)
         except Conflict:

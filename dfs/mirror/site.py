@@ -5,11 +5,12 @@ from __future__ import annotations
 from dfs import paths
 from dfs.client import DfsClient
 from dfs.client.diff.pages import MasterDiffer
-from dfs.client.diff.trees import by_path, is_modified
+from dfs.client.diff.trees import by_path
 from dfs.client.namespace import core_of
 from dfs.errors import AccessDenied, InvalidName, LinkLoop, NotADirectory, NotFound, Unsupported
 from dfs.feature_level import LEVEL_MIRRORS
 from dfs.mirror.history import History
+from dfs.mirror.plan import is_equal
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus
 
@@ -49,12 +50,10 @@ class Site:
                 return History(tuple(found), reply.time_ms)
 
     def differs(self, old: str, new: str) -> bool:
-        """Return whether two snapshots differ in more than ctimes and link counts."""
+        """Return whether two snapshots differ in anything that a pull reverts."""
         differ = self.differ(old, new)
         return _differs(*map(m.DiffEntry, differ.roots())) or any(_differs(*pair) for _, *pair in by_path(differ))
 
 
 def _differs(old: m.DiffEntry | None, new: m.DiffEntry | None) -> bool:
-    if old is None or new is None or is_modified(old, new):
-        return True
-    return (old.status.inode, old.status.mtime_ns) != (new.status.inode, new.status.mtime_ns)
+    return old is None or new is None or old.status.inode != new.status.inode or not is_equal(old, new)

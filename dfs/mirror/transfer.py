@@ -108,7 +108,7 @@ class Transfer:
                 donor_content_id=(step.earlier or step).entry.content_id,
             )
             ranges = [run for number, run in runs if number == _DATA]
-            yield _Item(change, _weight(change, status.link_count), path, status, ranges)
+            yield _Item(change, _weight(change, step.link_count), path, status, ranges)
 
     def _runs(self, write: Write, path: str, start: int) -> Iterator[tuple[int, range]]:
         """Divide a file from `start` on into data, holes and kept ranges. No data exceeds the size of a batch."""

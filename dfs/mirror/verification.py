@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import heapq
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import groupby
 from typing import Final
 
 from dfs import paths
 from dfs.checksum import combine, crc32c
+from dfs.client.batch_reads import located_pages
 from dfs.client.diff.trees import Differ, entries_below
 from dfs.client.parallel import Cancellation
 from dfs.client.read.open_file import extent_at
@@ -16,7 +17,7 @@ from dfs.errors import ChunkCorrupt, ChunkNotFound, DfsError
 from dfs.mirror.plan import attributes_of
 from dfs.mirror.reader import SourceReader, grouped
 from dfs.mirror.site import Site
-from dfs.net.messages import LOCATE_FILES_MAX
+from dfs.net.messages import LOCATE_FILES_MAX, LocateFiles, LocateManyReply
 from dfs.net.parts import CRC_HIDDEN, FileStatus, Kind
 from dfs.small_data import PACK_SIZE, PACKED_FILE_SIZE_MAX
 
@@ -37,8 +38,11 @@ class Verification:
             self._found.append(".")
         size_max = min(PACKED_FILE_SIZE_MAX, self._reader.slice_size)
         for group in grouped(self._compare_entries(), lambda file: (1, file[1].size), (LOCATE_FILES_MAX, PACK_SIZE)):
-            self._compare_small({path: status for path, status in group if status.size <= size_max})
-            self._found += [path for path, it in group if it.size > size_max and not self._has_checksum(path, it)]
+            lost = {path[len(self._copy.new) + 1 :] for path in self._without_replicas(dict(group))}
+            self._found += lost
+            files = [(path, status) for path, status in group if path not in lost]
+            self._compare_small({path: status for path, status in files if status.size <= size_max})
+            self._found += [path for path, it in files if it.size > size_max and not self._has_checksum(path, it)]
         return sorted(self._found)
 
     def _compare_entries(self) -> Iterator[tuple[str, FileStatus]]:
@@ -62,6 +66,16 @@ class Verification:
             if copy != original:
                 self._found.append(path)
 
+    def _without_replicas(self, files: Iterable[str]) -> Iterator[str]:
+        """Yield the full paths of the copies that no live server holds. Reading each would take a whole timeout."""
+
+        def locate(batch: Sequence[str]) -> LocateManyReply:
+            return self._target.core.ask(LocateFiles(tuple(batch)), LocateManyReply)
+
+        for _, page in located_pages(locate, (paths.join(self._copy.new, path) for path in files)):
+            held = [bool(it.content) or any(page.servers[n].is_alive for n in it.replicas) for it in page.chunks]
+            yield from (file.path for file in page.files if not all(held[it.chunk] for it in file.extents))
+
     def _has_checksum(self, path: str, status: FileStatus) -> bool:
         """Read the target's data, except for holes, which can be of any size."""
         total = 0
@@ -80,7 +94,7 @@ class Verification:
         total = 0
         for is_unknown, group in groupby(_extents(self._source, path), key=lambda extent: extent[1] is None):
             if is_unknown:
-                for piece in self._reader.read_ranges(path, status, (run for run, _, _ in group), Cancellation()):
+                for piece in self._reader.read_ranges(path, status, [run for run, _, _ in group], Cancellation()):
                     total = crc32c(piece, total)
             else:
                 for run, crc, _ in group:

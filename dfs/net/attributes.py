@@ -48,7 +48,7 @@ class Attributes(msgspec.Struct, frozen=True, gc=False):
     replication: int  # 0 for a directory
     link: bytes = b""  # target of a symbolic link
     xattrs: tuple[tuple[str, bytes], ...] = ()  # sorted by name
-    origin: int = 0  # of a mirrored file: the version of its original. A change of content clears it.
+    origin: int = 0  # of a mirrored file: the content ID of its original. A change of content clears it.
 
     @property
     def is_regular(self) -> bool:

@@ -7,7 +7,7 @@ import signal
 import sys
 import time
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from typing import Any, Final
 
 import click
@@ -21,7 +21,7 @@ from dfs.cli.operands import REMOTE
 from dfs.cli.progress import Progress
 from dfs.cli.quantities import Count, Duration, Size
 from dfs.client import DfsClient
-from dfs.errors import ConfigError, DfsError, Fenced, InvalidArgument
+from dfs.errors import ConfigError, DfsError, Fenced, InvalidArgument, NotFound
 from dfs.formatting import names_text
 from dfs.net.parts import SnapshotStatus
 from dfs.system.signals import handled
@@ -77,6 +77,8 @@ def pull_command(
 
     def pull_once(verifies: bool) -> mirror.PullResult:
         started_s = time.monotonic()
+        if follow:
+            _require_mirror(cli.client, cli.resolve(target))
         with DfsClient.connect(key_file=source_key, timeout_s=cli.timeout_s) as remote, _Events(cli, quiet) as events:
             directory = paths.normalise(paths.from_local(without_address(source)), remote.access.root)
             sites = remote, directory, cli.client, cli.resolve(target)
@@ -89,6 +91,16 @@ def pull_command(
         _follow(cli, pull_once, interval_s, verify=verify)
     elif (result := pull_once(verify)).differences:
         raise CommandError(_differences_text(result), EXIT_FAILED)
+
+
+def _require_mirror(client: DfsClient, path: str) -> None:
+    """Keep a forgotten service from reverting a directory that was promoted, and has no pulled snapshots left."""
+    with suppress(NotFound):
+        path = client.realpath(path)
+        if all(it.directory != path for it in client.snapshots.mirrors(path)) and any(client.list(path, limit=1)):
+            raise Fenced(
+                f"{paths.shown(path)} has files and is not a mirror; to replace them, pull once without --follow"
+            )
 
 
 def _follow(cli: Cli, pull_once: Callable[[bool], mirror.PullResult], interval_s: float, *, verify: bool) -> None:
@@ -182,13 +194,12 @@ def promote_command(cli: Cli, directory: str, as_json: bool) -> None:
     done = mirror.promote(cli.client, path)
     if as_json:
         output.print_json(dataclasses.asdict(done))
-    elif done.snapshot:
-        state = "it was rolled back to" if done.is_rolled_back else "its last pull was"
-        snapshot = f"snapshot {output.display(done.snapshot)} of {output.local_time(done.taken_ms)}"
-        output.line(f"promoted {output.display(path)}; {state} {snapshot}")
     else:
-        output.line(f"promoted {output.display(path)}")
-    if not done.snapshot:
+        last = f"; the last pulled snapshot is {output.display(done.snapshot)} of {output.local_time(done.taken_ms)}"
+        output.line(f"promoted {output.display(path)}{last if done.snapshot else ''}")
+        if done.rolled_back_to:
+            output.line(f"rolled back an unfinished pull to snapshot {output.display(done.rolled_back_to)}")
+    if not done.snapshot and not done.rolled_back_to:
         cli.warn_once("no pull was finished, so the directory has only a part of the source's files")
     if done.saved:
         cli.warn_once(f"the rollback reverted local changes; they are saved in snapshot {done.saved}")

@@ -20,7 +20,7 @@ DirectoryPair = tuple[str | None, str | None]  # relative paths in the old and t
 
 
 class DiffEntry(p.Part, frozen=True, array_like=True, gc=False):
-    """A file or directory. `content_id` is a file's version, or for a mirrored file the version of its original."""
+    """A file or directory. `content_id` identifies one version of a file, and its copies in mirrors."""
 
     status: p.FileStatus
     content_id: int = 0
@@ -115,6 +115,7 @@ class Origin(p.Part, frozen=True, array_like=True):
     serial: int = 0  # set by the masters; increases with every step of a pull
     began_ms: int = 0  # set by the masters: the first attempt since the last finished pull
     is_promoted: bool = False
+    previous: str = ""  # set by the masters: the snapshot with the state before that attempt, or ""
 
 
 class IdentifiedSnapshot(p.Part, frozen=True, array_like=True):

@@ -18,7 +18,6 @@ def clusters(tmp_path_factory):
         return MemoryCluster(tmp_path_factory.mktemp("site"), chunk_servers=1, replication=1, chunk_size=128 * 1024)
 
     with start() as source, start() as target:
-        target.masters[0].state.parts.namespace.next_id += 1 << 40  # as the first leader of a real cluster does
         yield source, target
         target.masters[0].state.check_invariants()
 

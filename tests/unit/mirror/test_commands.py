@@ -103,3 +103,12 @@ def test_the_manual_fails_over_and_back(sites, run):
     assert (", 0 B in" in resumed.stdout, resumed.stderr) == (True, "")
     assert picture(a, "/projects") == picture(b, "/mirrors/projects") == expected
     assert not next(b.snapshots.mirrors("/mirrors")).is_promoted
+
+
+def test_follow_does_not_take_over_a_directory_with_files(sites, run):
+    """A promoted mirror becomes such a directory when its pulled snapshots are removed."""
+    root = sites.root
+    run(sites.source, f"dfs key create unit --path {root} --rights read,list --output k", f"dfs snapshot create {root}")
+    sites.target.put(b"mine", f"{root}/f", parents=True)
+    assert "without --follow" in run(sites.target, f"dfs snapshot pull --from k {root} {root} --follow", code=1).stderr
+    assert sites.target.exists(f"{root}/f")

@@ -162,7 +162,7 @@ def test_promotion_rolls_back_an_unfinished_pull_and_refuses_later_ones(mirrored
     assert picture(target, root) == before
     assert target.exists(f"{root}/.snapshot/{done.saved}/early")
     target.put(b"mine", f"{root}/late")
-    assert not promote(target, root).is_rolled_back
+    assert not promote(target, root).rolled_back_to
     with pytest.raises(errors.Fenced, match="--force"):
         mirrored.pull()
     assert target.exists(f"{root}/late")
@@ -170,7 +170,7 @@ def test_promotion_rolls_back_an_unfinished_pull_and_refuses_later_ones(mirrored
 
 
 def test_verification_finds_and_replaces_wrong_and_lost_data(sites, clusters, monkeypatch):
-    source, root, store = sites.source, sites.root, clusters[1].chunk_servers[0].store
+    source, root, server = sites.source, sites.root, clusters[1].chunk_servers[0]
     source.put_many({f"{root}/small": b"x" * 5000, f"{root}/large": os.urandom(1_100_000)})
     sites.snapshot()
     with monkeypatch.context() as patched:
@@ -178,7 +178,8 @@ def test_verification_finds_and_replaces_wrong_and_lost_data(sites, clusters, mo
         patched.setattr(SourceReader, "read_ranges", lambda *given: [bytes(len(it)) for it in given[3]])
         sites.pull()
     assert sites.checked(sites.pull(verify=True)).differences == ("large", "small")
-    store.delete(core_of(sites.target).ask(m.Locate(f"{root}/large"), m.LocateReply).extents[0].handle)
+    handle = core_of(sites.target).ask(m.Locate(f"{root}/large"), m.LocateReply).extents[0].handle
+    clusters[1].masters[0].state.parts.chunks.drop_replica(handle, server.store.server_id)
     assert sites.checked(sites.pull(verify=True)).differences == ("large",)
     assert sites.pull(verify=True).differences == ()
 
@@ -271,3 +272,66 @@ def test_mistakes_are_refused_before_anything_changes(sites):
     other = source.snapshots.create(source.make_directory(f"{root}-2").path, "s").directory
     with pytest.raises(errors.Fenced, match="to change its source"):
         pull(source, other, target, root)
+
+
+@EXACT
+def test_equal_versions_in_two_clusters_are_different_content(sites, clusters):
+    source, target, path = sites.source, sites.target, f"{sites.root}/f"
+    target.make_directory(sites.root)
+    namespaces = [cluster.masters[0].state.parts.namespace for cluster in clusters]
+    namespaces[0].next_id = namespaces[1].next_id = max(it.next_id for it in namespaces)  # as in two new clusters
+    assert source.put(b"one", path, mtime_ms=1).version == target.put(b"two", path, mtime_ms=1).version
+    assert sites.mirror().received_size == 3
+
+
+def test_replacing_hard_links_counts_towards_the_size_of_a_batch(sites, monkeypatch):
+    names, sizes = [f"{sites.root}/{number}" for number in range(40)], []
+    sites.source.touch(names[0])
+    for name in names[1:]:
+        sites.source.link(names[0], name)
+    sites.mirror()
+    sites.source.put_many(dict.fromkeys(names, b""), overwrite=True)
+    monkeypatch.setattr(m, "PULLED_CHANGES_MAX", 50)
+    sites.requests.before = lambda it: sizes.append(len(getattr(it, "changes", ())))
+    sites.mirror()
+    assert max(sizes) == 4
+
+
+def test_a_path_that_no_snapshot_could_hold_does_not_block_a_promotion(mirrored):
+    path = (mirrored.root + f"/{'x' * 200}" * 21)[: 4096 - len("/.snapshot/s1000")]
+    mirrored.source.put(b"x", path, parents=True)
+    with pytest.raises(errors.InvalidName, match="cannot pull 'xxx"):
+        mirrored.mirror()
+    assert promote(mirrored.target, mirrored.root).rolled_back_to == "s1000"
+
+
+@SAVES
+def test_a_promotion_returns_to_the_state_before_the_unfinished_pull(mirrored):
+    mirrored.target.put(b"mine", f"{mirrored.root}/a/f", overwrite=True)
+    before = picture(mirrored.target, mirrored.root)
+    interrupt(mirrored)
+    mirrored.requests.kill_at(1, STEPS)
+    with pytest.raises(Killed):
+        mirrored.pull()
+    assert promote(mirrored.target, mirrored.root).rolled_back_to.startswith(m.LOCAL_CHANGES)
+    assert picture(mirrored.target, mirrored.root) == before
+
+
+def test_an_outage_does_not_abandon_the_unfinished_snapshot(mirrored):
+    def fail():
+        raise errors.NoQuorum("no leader")
+
+    names = [interrupt(mirrored), change(mirrored)]
+    mirrored.requests.at(0, fail, m.DiffDirectories)
+    with pytest.raises(errors.NoQuorum):
+        mirrored.pull()
+    mirrored.checked(mirrored.pull())
+    assert mirrored.names()[1:] == names
+
+
+@CONFINED
+def test_an_older_snapshot_does_not_expire_a_newer_one(mirrored):
+    names = [change(mirrored), change(mirrored)]
+    mirrored.source.snapshots.remove(mirrored.root, mirrored.pull(retention=Retention(last=1)).snapshot)
+    mirrored.checked(mirrored.pull())
+    assert mirrored.names() == names

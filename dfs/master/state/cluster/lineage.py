@@ -7,12 +7,14 @@ processes. Each master therefore skips all counters ahead the first time that it
 
 from __future__ import annotations
 
+from hashlib import blake2b
 from typing import Final
 
 import msgspec
 
 from dfs.master.state.table import Table
 from dfs.master.state.tree.namespace import FIRST_ID
+from dfs.master.state.tree.nodes import File
 
 IDS_PER_MS: Final = 1000  # ten times the fastest rate of allocation; the result is exact in JSON until the year 2255
 SKIP_MIN: Final = 1 << 32
@@ -37,10 +39,29 @@ class Lineage:
         self.gaps = row.gaps  # (base_ms, began_ms) of each earlier incarnation, oldest first
         self.skipped = row.skipped  # the ranges of inode numbers and versions that skips have passed over
         self.branches = row.branches  # (`change_count`, new counter) at each skip; see `StateSummary.branch_of`
+        self.content_salt = row.content_salt  # see `content_id`; a restore keeps it
+
+    def choose_salt(self, clock_ms: int, incarnation: int) -> None:
+        digest = blake2b(f"{clock_ms} {incarnation}".encode(), digest_size=8).digest()
+        self.content_salt = int.from_bytes(digest, "big") >> 12  # exact in JSON
+
+    def content_id(self, file: File) -> int:
+        """Return the number that a file has in common with its copies in mirrors, until one of them is written.
+
+        The salt separates the numbers of different clusters, whose versions all start at the same value.
+        """
+        return file.attributes.origin or file.version ^ self.content_salt
 
     def rows(self) -> list[LineageRow]:
         row = LineageRow(
-            self.first_id, self.change_count, self.changed_ms, self.base_ms, self.gaps, self.skipped, self.branches
+            self.first_id,
+            self.change_count,
+            self.changed_ms,
+            self.base_ms,
+            self.gaps,
+            self.skipped,
+            self.branches,
+            self.content_salt,
         )
         return [] if row == _INITIAL else [row]
 
@@ -63,6 +84,7 @@ class LineageRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
     gaps: tuple[tuple[int, int], ...] = ()
     skipped: tuple[tuple[int, int], ...] = ()
     branches: tuple[tuple[int, int], ...] = ()
+    content_salt: int = 0
 
 
 class LineageRows(msgspec.Struct, frozen=True, array_like=True, tag=140):

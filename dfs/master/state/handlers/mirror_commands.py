@@ -7,12 +7,14 @@ from __future__ import annotations
 
 import stat
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from itertools import islice
+from typing import Final
 
 from msgspec.structs import replace
 
 from dfs import paths
-from dfs.errors import Conflict, DfsError, Fenced, InvalidArgument, IsADirectory, LimitExceeded, NotFound
+from dfs.errors import Conflict, DfsError, Fenced, InvalidArgument, InvalidName, IsADirectory, LimitExceeded, NotFound
 from dfs.feature_level import LEVEL_MIRRORS
 from dfs.master.state import file_extents
 from dfs.master.state.content import extent_tree, extents
@@ -30,10 +32,13 @@ from dfs.master.state.queries.mirrors import mirror_status
 from dfs.master.state.tree.detached import is_detached
 from dfs.master.state.tree.namespace import ResolvedPath
 from dfs.master.state.tree.nodes import Directory, File, Node, stored_size_of
+from dfs.master.state.tree.path_bounds import check_names
 from dfs.net import messages as m
 from dfs.net.attributes import Attributes, changed, make_attributes
 from dfs.net.parts import HOLE_NUMBER, KEPT_NUMBER, TRUSTED_XATTRS, FileFailure, NewAttributes
 from dfs.paths import shown
+
+_SAVED_NAME: Final = f"{m.LOCAL_CHANGES}YYYYMMDD-HHMMSS.mmm"
 
 
 @mutation(
@@ -57,8 +62,10 @@ def begin_pull(parts: StateParts, command: m.BeginPull) -> m.PullReply:
     _require_unchanged(parts, path, command.expected)
     if (interrupted := origins.get(m.PULL_PROGRESS)) is None:
         check_new_snapshot(parts, path, m.PULL_PROGRESS, directory)
-    began_ms = parts.calendar_ms if interrupted is None else interrupted.began_ms
-    return m.PullReply(_record(parts, path, m.PULL_PROGRESS, replace(origin, began_ms=began_ms)))
+        origin = replace(origin, began_ms=parts.calendar_ms, previous=command.expected)
+    else:
+        origin = replace(origin, began_ms=interrupted.began_ms, previous=interrupted.previous)
+    return m.PullReply(_record(parts, path, m.PULL_PROGRESS, origin))
 
 
 def _shared_files(command: m.ApplyPull) -> Sequence[str]:
@@ -165,7 +172,7 @@ def _require_unchanged(parts: StateParts, path: str, name: str) -> None:
         saved = parts.snapshots.get(path, name)
         is_unchanged = live.entries is saved.entries and live.ctime_us == saved.ctime_us
     else:
-        is_unchanged = not len(live.entries)
+        is_unchanged = not len(live.entries) and not live.attributes.xattrs
     if not is_unchanged:
         text = f"another client is changing the mirror {shown(path)}; stop it, and pull again"
         raise Conflict(text, **{m.MODIFIED_LOCALLY: "yes"})
@@ -191,6 +198,8 @@ class _Editor:
     def apply(self, change: m.PulledChange, stored: Sequence[Packable]) -> None:
         if not change.path and change.action is not m.PullAction.DIRECTORY:
             raise InvalidArgument("a pull cannot replace or remove the directory of its mirror")
+        if change.path and change.action is not m.PullAction.REMOVE:
+            paths.split(self._in_snapshot(change.path))
         if change.action is m.PullAction.PLACE:
             self._place(change)
             return
@@ -215,6 +224,10 @@ class _Editor:
         if is_detached(path):
             raise InvalidArgument("a pull cannot address files by inode")
         return path
+
+    def _in_snapshot(self, relative: str) -> str:
+        """Return a path that must be within the limits, or no snapshot could save the mirror before a rollback."""
+        return self._path(f"{paths.SNAPSHOTS}/{_SAVED_NAME}/{relative}")
 
     def _locate(self, relative: str) -> ResolvedPath:
         return self._namespace.locate(self._path(relative))
@@ -241,12 +254,15 @@ class _Editor:
     def _set_aside(self, resolved: ResolvedPath, change: m.PulledChange) -> None:
         path = self._namespace.path_of(self._donor(change).inode)
         if path is not None and not is_detached(path) and paths.is_below(paths.parent(path), self._root):
-            tree_commands.rename(self._parts, m.Rename(self._call, path, resolved.path))
+            with suppress(InvalidName):  # the pull then copies the entries from the base
+                check_names(self._in_snapshot(change.path), self._namespace.find(path))
+                tree_commands.rename(self._parts, m.Rename(self._call, path, resolved.path))
 
     def _place(self, change: m.PulledChange) -> None:
         source, names = self._locate(change.source), change.path.split("/")
         if source.node is None:
             return
+        check_names(self._in_snapshot(change.path), source.node)
         for depth in range(1, len(names)):
             if not isinstance((above := self._locate("/".join(names[:depth]))).node, Directory):
                 self._put_directory(above, NewAttributes())
@@ -263,7 +279,7 @@ class _Editor:
             raise IsADirectory(f"{shown(resolved.path)} is a directory")
         file = self._empty_file(change, old)
         draft = self._locate(change.source) if change.source else None
-        start = file if draft is None else _require_content(draft.node, change.content_id, change.source)
+        start = file if draft is None else self._require_content(draft.node, change.content_id, change.source)
         pieces = [] if draft is None else file_extents.pieces_of(parts.chunks, start)
         pieces += self._pieces(change, stored, start.size)
         if pieces and not file.attributes.is_regular:
@@ -292,7 +308,7 @@ class _Editor:
     def _pieces(self, change: m.PulledChange, stored: Sequence[Packable], offset: int) -> Iterator[Piece]:
         for extent, piece in zip(change.extents, stored, strict=True):
             if extent.chunk == KEPT_NUMBER:
-                donor = _require_content(self._donor(change), change.donor_content_id, change.donor)
+                donor = self._require_content(self._donor(change), change.donor_content_id, change.donor)
                 if offset + extent.length > donor.size:
                     raise InvalidArgument(f"a kept range is beyond the end of {shown(change.donor)}")
                 yield from file_extents.pieces_of(self._parts.chunks, donor, offset, offset + extent.length)
@@ -300,11 +316,10 @@ class _Editor:
                 yield piece
             offset += extent.length
 
-
-def _require_content(node: Node | None, content_id: int, path: str) -> File:
-    if not isinstance(node, File) or node.content_id != content_id:
-        raise Conflict(f"{shown(path)} does not have the content that the pull expected")
-    return node
+    def _require_content(self, node: Node | None, content_id: int, path: str) -> File:
+        if not isinstance(node, File) or self._parts.lineage.content_id(node) != content_id:
+            raise Conflict(f"{shown(path)} does not have the content that the pull expected")
+        return node
 
 
 def _with_trusted(new: Attributes, old: Node | None) -> Attributes:

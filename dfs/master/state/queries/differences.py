@@ -38,7 +38,9 @@ def diff_directories(parts: StateParts, query: m.DiffDirectories) -> m.DiffDirec
             work -= 1
             is_open = old is not new and _is_being_appended(parts, query.new, new_path, name)
             if is_open or not _is_same(old, new):
-                found.append(m.Difference(index, name, _entry(name, old), _entry(name, new, is_open=is_open)))
+                found.append(
+                    m.Difference(index, name, _entry(parts, name, old), _entry(parts, name, new, is_open=is_open))
+                )
                 room -= _size(name, old) + _size(name, new)
             if work <= 0 or room <= 0:
                 return m.DiffDirectoriesReply(tuple(found), index, name, roots)
@@ -101,10 +103,10 @@ def _is_being_appended(parts: StateParts, root: str, directory: str | None, name
     return len(parts.tails) > 0 and parts.tails.at(join(join(root, directory) if directory else root, name)) is not None
 
 
-def _entry(name: str, node: Node | None, *, is_open: bool = False) -> m.DiffEntry | None:
+def _entry(parts: StateParts, name: str, node: Node | None, *, is_open: bool = False) -> m.DiffEntry | None:
     if node is None:
         return None
-    content_id = node.content_id if isinstance(node, File) else 0
+    content_id = parts.lineage.content_id(node) if isinstance(node, File) else 0
     return m.DiffEntry(status_of(name, node, with_xattrs=True), content_id, is_open)
 
 

@@ -331,11 +331,6 @@ class File(msgspec.Struct, gc=False):
     def replication(self) -> int:
         return self.attributes.replication
 
-    @property
-    def content_id(self) -> int:
-        """The number that the file has in common with its copies in mirrors, until one of them is written."""
-        return self.attributes.origin or self.version
-
 
 @dataclass(slots=True, eq=False)
 class Directory:
