@@ -6,9 +6,11 @@ from dataclasses import dataclass
 
 from dfs.client import DfsClient
 from dfs.client.snapshots import name_for_now
+from dfs.errors import HasSnapshots
+from dfs.formatting import shell_quote
 from dfs.mirror.site import Site
 from dfs.net import messages as m
-from dfs.paths import AnyPath
+from dfs.paths import AnyPath, shown
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,7 +38,14 @@ def promote(target: DfsClient, directory: AnyPath) -> Promotion:
     if not status.is_incomplete or not previous:
         return Promotion(status.snapshot, status.taken_ms)
     saved = history.free_name(name_for_now(m.LOCAL_CHANGES))
-    snapshots.restore(site.directory, previous, safety_name=saved)
+    try:
+        snapshots.restore(site.directory, previous, safety_name=saved)
+    except HasSnapshots:
+        raise HasSnapshots(
+            f"{shown(site.directory)} is promoted, but its unfinished pull cannot be rolled back while subdirectories "
+            "have snapshots; remove those and promote again, or use a copy: "
+            f"dfs cp -r {shell_quote(site.path(previous))} NEW_DIRECTORY"
+        ) from None
     if not site.differs(m.PULL_PROGRESS, saved):
         snapshots.remove(site.directory, saved)
         saved = ""

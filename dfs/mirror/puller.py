@@ -9,10 +9,11 @@ from typing import Final
 
 from msgspec.structs import astuple
 
-from dfs import errors, paths
+from dfs import errors
 from dfs.client import DfsClient
 from dfs.formatting import shell_quote
 from dfs.log import get_logger
+from dfs.mirror import guards
 from dfs.mirror.attempt import Attempt
 from dfs.mirror.history import History
 from dfs.mirror.reader import SourceReader
@@ -37,6 +38,9 @@ class PullEvents:
 
     def started(self, snapshot: SnapshotStatus, base: str, is_first: bool) -> None:
         """An attempt begins. `base` is "" without a common snapshot; with `is_first`, no pull has come before it."""
+
+    def verifying(self) -> None:
+        """The verification begins."""
 
     def received(self, size: int) -> None:
         """Bytes of file data have arrived. Called from any thread."""
@@ -77,16 +81,14 @@ def pull(
 
     `source` needs the rights read and list, and `target` the cluster secret. After an error, call this again to resume.
     `rate` limits file data, in bytes per second. `retention` and `max_age_s` stay in effect for later pulls. `force`
-    allows a target that was promoted or has another source. Raise `NotFound` if the source has no snapshots, and
-    `Fenced` if another pull takes over.
+    allows a target that was promoted, has another source or has unrelated files. Raise `NotFound` if the source has no
+    snapshots, and `Fenced` if `force` is needed or another pull takes over.
     """
     numbers = rate, max_age_s or 0, *astuple(retention or RETENTION)
     if not all(isinstance(number, int) and 0 <= number < 1 << 53 for number in numbers) or max_age_s == 0:
         raise errors.InvalidArgument(
             "the rate and retention must be integers from 0, and the maximum age from 1 second"
         )
-    if target.access.uses_key:
-        raise errors.AccessDenied("a pull needs the cluster secret of the target, because keys cannot take snapshots")
     puller = _Puller(Site(source, source_directory, "source"), Site(target, target_directory, "target"), rate, events)
     puller.prepare(retention, max_age_s, force=force)
     return puller.run(verify=verify)
@@ -109,19 +111,16 @@ class _Puller:
     def prepare(self, retention: m.Retention | None, max_age_s: int | None, *, force: bool) -> None:
         """Refuse what cannot work before anything changes, then create the target and choose its settings."""
         source, target = self._source, self._target
-        if source.client.access.uses_key and not source.client.keys.own().rights & m.KeyRights.READ:
-            raise errors.AccessDenied("the source's access key needs the rights read and list")
-        is_nested = paths.is_below(*sorted((source.directory, target.directory), key=len, reverse=True))
-        if is_nested and set(source.client.access.masters) & set(target.client.access.masters):
-            raise errors.InvalidArgument(
-                "the source and the target overlap in one cluster; run the pull with the second site's cluster.ini"
-            )
-        self._source_history()
-        try:
+        guards.check_sites(source, target)
+        newest = self._source_history().complete()[-1]
+        known = None
+        with suppress(errors.NotFound):
             known = target.history().origin
-        except errors.NotFound:
+        if known is None:
+            guards.check_not_nested(target)
             target.client.make_directory(target.directory, parents=True, attributes=NewAttributes(drops_xattrs=True))
-            known = None
+            if not force:
+                guards.check_related(source, newest.status.name, target)
         self._retention = retention or (RETENTION if known is None else known.retention)
         self._max_age_s = max_age_s or (MAX_AGE_S if known is None else known.max_age_s)
         self._overridden = known.serial if known is not None and force else 0
@@ -131,6 +130,7 @@ class _Puller:
         self._resume()
         self._pull()
         if verify:
+            self._events.verifying()
             check = Verification(self._source, result.source_snapshot, self._target, result.snapshot, self._reader)
             result.differences = tuple(check.run())
             if result.differences:

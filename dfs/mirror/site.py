@@ -7,7 +7,7 @@ from dfs.client import DfsClient
 from dfs.client.diff.pages import MasterDiffer
 from dfs.client.diff.trees import by_path
 from dfs.client.namespace import core_of
-from dfs.errors import AccessDenied, InvalidName, LinkLoop, NotADirectory, NotFound, Unsupported
+from dfs.errors import AccessDenied, DfsError, InvalidName, LinkLoop, NotADirectory, NotFound, Unsupported
 from dfs.feature_level import LEVEL_MIRRORS
 from dfs.mirror.history import History
 from dfs.mirror.plan import is_equal
@@ -20,7 +20,11 @@ class Site:
 
     def __init__(self, client: DfsClient, directory: paths.AnyPath, role: str) -> None:
         self.client, self.core, self.directory = client, core_of(client), paths.normalise(directory)
-        if not self.core.has_feature_level(LEVEL_MIRRORS):
+        try:
+            has_level = self.core.has_feature_level(LEVEL_MIRRORS)
+        except DfsError as error:  # both clusters may have the same name
+            raise type(error)(f"{role}: {error.message}", **error.details) from None
+        if not has_level:
             raise Unsupported(
                 f"the {role} cluster needs feature level {LEVEL_MIRRORS} for a mirror; upgrade all its nodes, then run "
                 "`dfs admin finish-upgrade`"

@@ -21,8 +21,9 @@ from dfs.cli.operands import REMOTE
 from dfs.cli.progress import Progress
 from dfs.cli.quantities import Count, Duration, Size
 from dfs.client import DfsClient
-from dfs.errors import ConfigError, DfsError, Fenced, InvalidArgument, NotFound
-from dfs.formatting import names_text
+from dfs.errors import ConfigError, DfsError, Fenced, InvalidArgument, NotADirectory, NotFound
+from dfs.formatting import names_text, shell_quote
+from dfs.mirror.guards import is_same_cluster
 from dfs.net.parts import SnapshotStatus
 from dfs.system.signals import handled
 
@@ -35,15 +36,15 @@ _COUNT: Final = Count(min=0)
 @click.argument("source")
 @click.argument("target", type=REMOTE)
 @click.option("--follow", is_flag=True, help="Keep pulling new snapshots, and retry after errors.")
-@click.option("--interval", "interval_s", type=Duration(), default="30s", help="Between two checks (default: 30s).")
-@click.option("--verify", is_flag=True, help="Compare all files with the source, and copy again those that differ.")
+@click.option("--interval", "interval_s", type=Duration(), default="30s", help="With --follow (default: 30s).")
+@click.option("--verify", is_flag=True, help="Compare both snapshots in full, and copy again what differs.")
 @click.option("--bwlimit", "rate", type=Size(), default=0, help="Bytes of file data per second, such as 10M.")
 @click.option("--max-age", "max_age_s", type=Duration(), help="Report a mirror older than this (default: 26h).")
 @click.option("--keep", "last", type=_COUNT, metavar="N", help="Keep the last N pulled snapshots.")
 @click.option("--hourly", type=_COUNT, metavar="N", help="Keep the first snapshot of N hours.")
 @click.option("--daily", type=_COUNT, metavar="N", help="Keep the first snapshot of N days.")
 @click.option("--weekly", type=_COUNT, metavar="N", help="Keep the first snapshot of N weeks.")
-@click.option("--force", is_flag=True, help="Pull into a TARGET that was promoted or has another source.")
+@click.option("--force", is_flag=True, help="Accept a promoted TARGET, another source, or unrelated files.")
 @click.option("-q", "--quiet", is_flag=True, help="Print only warnings and errors.")
 @json_option
 @pass_cli
@@ -83,6 +84,8 @@ def pull_command(
             directory = paths.normalise(paths.from_local(without_address(source)), remote.access.root)
             sites = remote, directory, cli.client, cli.resolve(target)
             result = mirror.pull(*sites, verify=verifies, events=events, **options)
+            if is_same_cluster(remote, cli.client):
+                cli.warn_once("the source is in this cluster, so the mirror does not protect against its loss")
         if result.is_new or verifies or not follow:
             _print(result, time.monotonic() - started_s, as_json, quiet=quiet, is_verified=verifies, follow=follow)
         return result
@@ -91,6 +94,16 @@ def pull_command(
         _follow(cli, pull_once, interval_s, verify=verify)
     elif (result := pull_once(verify)).differences:
         raise CommandError(_differences_text(result), EXIT_FAILED)
+    elif not result.is_new:
+        _warn_if_changed(cli, cli.resolve(target), result.snapshot)
+
+
+def _warn_if_changed(cli: Cli, path: str, snapshot: str) -> None:
+    with suppress(NotFound, NotADirectory):  # an entry was removed during the comparison
+        if not any(cli.client.snapshots.changed_paths(path, snapshot)):
+            return
+    command = f"dfs snapshot diff {shell_quote(path)} {shell_quote(snapshot)}"
+    cli.warn_once(f"the directory itself differs from the snapshot; see: {command}")
 
 
 def _require_mirror(client: DfsClient, path: str) -> None:
@@ -155,7 +168,7 @@ class _Events(mirror.PullEvents, ExitStack):
     def __init__(self, cli: Cli, is_quiet: bool) -> None:
         super().__init__()
         self._command, self._is_quiet = cli.command, is_quiet
-        self._progress = self.enter_context(Progress("verify", None))
+        self._progress = self.enter_context(Progress("", None))
         self._size, self._reported_s = 0, time.monotonic()
 
     def started(self, snapshot: SnapshotStatus, base: str, is_first: bool) -> None:
@@ -164,6 +177,10 @@ class _Events(mirror.PullEvents, ExitStack):
         self._progress = self.enter_context(Progress(output.display(snapshot.name), total))
         if not (base or is_first or self._is_quiet):
             self._note("no common snapshot can be used, so all entries are compared")
+
+    def verifying(self) -> None:
+        self.close()
+        self._progress = self.enter_context(Progress("verify", None))
 
     def received(self, size: int) -> None:
         if self._is_quiet:
@@ -199,7 +216,9 @@ def promote_command(cli: Cli, directory: str, as_json: bool) -> None:
         output.line(f"promoted {output.display(path)}{last if done.snapshot else ''}")
         if done.rolled_back_to:
             output.line(f"rolled back an unfinished pull to snapshot {output.display(done.rolled_back_to)}")
-    if not done.snapshot and not done.rolled_back_to:
+    if done.snapshot:
+        _warn_if_changed(cli, path, done.snapshot)
+    elif not done.rolled_back_to:
         cli.warn_once("no pull was finished, so the directory has only a part of the source's files")
     if done.saved:
         cli.warn_once(f"the rollback reverted local changes; they are saved in snapshot {done.saved}")

@@ -105,6 +105,17 @@ def test_the_manual_fails_over_and_back(sites, run):
     assert not next(b.snapshots.mirrors("/mirrors")).is_promoted
 
 
+def test_local_changes_that_stay_are_reported(sites, run):
+    root = sites.root
+    run(sites.source, f"dfs key create idle --path {root} --rights read,list --output k")
+    sites.mirror()
+    pull = f"dfs snapshot pull --from k {root} {root} --verify"
+    assert run(sites.target, pull).stderr == ""
+    sites.target.put(b"mine", f"{root}/f")
+    for line in pull, f"dfs snapshot promote {root}":
+        assert f"dfs snapshot diff {root} s1000" in run(sites.target, line).stderr
+
+
 def test_follow_does_not_take_over_a_directory_with_files(sites, run):
     """A promoted mirror becomes such a directory when its pulled snapshots are removed."""
     root = sites.root

@@ -84,7 +84,9 @@ def test_a_local_change_at_any_step_is_saved(mirrored):
 def test_a_directory_with_files_is_saved_before_its_first_pull(sites):
     sites.target.put(b"mine", f"{sites.root}/f", parents=True)
     sites.target.append_record(f"{sites.root}/f", b" too")
-    (saved,) = sites.mirror().saved
+    with pytest.raises(errors.Fenced, match="--force"):
+        sites.mirror()
+    (saved,) = sites.mirror(force=True).saved
     assert sites.target.read_file(f"{sites.root}/.snapshot/{saved}/f")[1] == b"mine too"
 
 
@@ -272,6 +274,22 @@ def test_mistakes_are_refused_before_anything_changes(sites):
     other = source.snapshots.create(source.make_directory(f"{root}-2").path, "s").directory
     with pytest.raises(errors.Fenced, match="to change its source"):
         pull(source, other, target, root)
+    for nested in "/", f"{root}/inner":
+        with pytest.raises(errors.InvalidArgument, match="overlaps the mirror"):
+            pull(source, other, target, nested, force=True)
+
+
+def test_a_mirror_without_its_snapshots_is_compared_in_full(mirrored):
+    mirrored.target.snapshots.remove(mirrored.root, *mirrored.names())
+    result = mirrored.mirror()
+    assert (result.base, result.received_size) == ("", 0)
+
+
+def test_a_promotion_that_cannot_roll_back_names_the_alternative(mirrored):
+    mirrored.target.snapshots.create(f"{mirrored.root}/a", "own")
+    interrupt(mirrored)
+    with pytest.raises(errors.HasSnapshots, match=f"dfs cp -r {mirrored.root}/.snapshot/s1000 "):
+        promote(mirrored.target, mirrored.root)
 
 
 @EXACT

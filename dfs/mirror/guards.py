@@ -1,0 +1,47 @@
+"""The mistakes that a pull refuses before it changes anything."""
+
+from __future__ import annotations
+
+from dfs import errors
+from dfs.client import DfsClient
+from dfs.mirror.site import Site
+from dfs.net import messages as m
+from dfs.paths import is_below, shown
+
+
+def is_same_cluster(source: DfsClient, target: DfsClient) -> bool:
+    return not set(source.access.masters).isdisjoint(target.access.masters)
+
+
+def check_sites(source: Site, target: Site) -> None:
+    if target.client.access.uses_key:
+        raise errors.AccessDenied("a pull needs the cluster secret of the target, because keys cannot take snapshots")
+    if source.client.access.uses_key and not source.client.keys.own().rights & m.KeyRights.READ:
+        raise errors.AccessDenied("the source's access key needs the rights read and list")
+    if is_same_cluster(source.client, target.client) and _overlap(source.directory, target.directory):
+        raise errors.InvalidArgument(
+            "the source and the target overlap in one cluster; run the pull with the second site's cluster.ini"
+        )
+
+
+def check_not_nested(target: Site) -> None:
+    """Check a directory that is not a mirror yet. Nested mirrors would revert each other's changes."""
+    for other in target.client.snapshots.mirrors():
+        if not other.is_promoted and _overlap(other.directory, target.directory):
+            raise errors.InvalidArgument(
+                f"{shown(target.directory)} overlaps the mirror {shown(other.directory)}; choose another directory"
+            )
+
+
+def check_related(source: Site, snapshot: str, target: Site) -> None:
+    """Check that a directory that is not a mirror yet is empty, or could be an earlier copy of the source."""
+    names = {entry.path for entry in target.client.list(target.directory, limit=m.LIST_LIMIT_MAX)}
+    if names and names.isdisjoint(entry.path for entry in source.client.list(source.path(snapshot))):
+        raise errors.Fenced(
+            f"{shown(target.directory)} has files, and none of its names is in the source; to save them in a snapshot "
+            "and replace them, pull once with --force"
+        )
+
+
+def _overlap(one: str, other: str) -> bool:
+    return is_below(one, other) or is_below(other, one)
