@@ -28,7 +28,10 @@ BEGIN = Step("during", "target", "BeginPull")
 APPLY = Step("during", "target", "ApplyPull", 3)
 FINISH = Step("during", "target", "FinishPull")
 
-pytestmark = pytest.mark.timeout(1800 if IS_LONG else 400)
+pytestmark = [
+    pytest.mark.guarantee("A pulled snapshot equals its original"),
+    pytest.mark.timeout(1800 if IS_LONG else 400),
+]
 
 
 @pytest.fixture(scope="class")
@@ -93,6 +96,7 @@ class TestWithoutBackups:
         assert not differences(mirror.sites.source.mounted(mirror.source) / ".snapshot/s1", snapshots / "s1")
         assert "same-size-and-mtime" in differences(snapshots / "s1", snapshots / mirror.newest)
 
+    @pytest.mark.guarantee("A pull costs what changed")
     def test_only_changed_data_crosses_the_link(self, new_mirror: Mirror) -> None:
         mirror, history, size = new_mirror, new_mirror.history, 8 * CHUNK_SIZE
         history.advance()
