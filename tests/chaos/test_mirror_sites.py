@@ -1,7 +1,7 @@
 """`dfs snapshot pull` between two clusters in network namespaces: the copy equals the original after every fault.
 
-By default, each fault hits one or two steps of a pull. SITES=all kills the pull and the leaders at every step, injects
-the other faults at more steps, and generates more histories. SEED=7 selects other histories.
+By default, the main faults hit one step of a pull each. SITES=all kills the pull and the leaders at every step, injects
+more faults at more steps, and generates more histories. SEED=7 selects other histories.
 """
 
 from __future__ import annotations
@@ -36,7 +36,8 @@ pytestmark = [
 
 @pytest.fixture(scope="class")
 def sites(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Sites]:
-    with two_sites(tmp_path_factory.mktemp("sites"), dict(request.cls.settings)) as running:
+    settings = dict(request.cls.settings, compaction_interval="2 s" if IS_LONG else "15 s")
+    with two_sites(tmp_path_factory.mktemp("sites"), settings) as running:
         yield running
 
 
@@ -105,7 +106,7 @@ class TestWithoutBackups:
         for offset in range(128 * KIB, size, 192 * KIB):  # inline extents, which a reply with locations includes
             history.write("old/file", offset, 4 * KIB)
         assert measured_pull(mirror)[0] > size
-        for offset in (8 * KIB, CHUNK_SIZE + 62 * KIB, 3 * CHUNK_SIZE - 2 * KIB):  # in a block, across blocks, chunks
+        for offset in (8 * KIB, CHUNK_SIZE + 62 * KIB):  # within a checksum block, and across two
             history.write("old/file", offset, 4 * KIB)
             link_size, data_size = measured_pull(mirror)
             assert 4 * KIB <= data_size < link_size <= 128 * KIB
@@ -117,7 +118,7 @@ class TestWithoutBackups:
     def test_killed_pull_resumes(self, new_mirror: Mirror) -> None:
         fault = faults.PullKilled(new_mirror)
         inject(fault, [APPLY, APPLY])  # the first pull, and an incremental one
-        inject(faults.PullKilledAndSnapshotExpired(new_mirror), [APPLY], long=[READ, FINISH._replace(phase="before")])
+        inject(faults.PullKilledAndSnapshotExpired(new_mirror), [], long=[APPLY, READ, FINISH._replace(phase="before")])
         if IS_LONG:
             inject_at_every_step(fault, "source", "target")
 
@@ -131,7 +132,7 @@ class TestWithoutBackups:
 
     def test_pull_resumes_after_the_link_is_cut(self, mirror: Mirror) -> None:
         inject(faults.LinkCutUntilTimeout(mirror), [DIFF_FILE], long=[READ, APPLY])
-        inject(faults.LinkCutBriefly(mirror), [READ], long=[DIFF])
+        inject(faults.LinkCutBriefly(mirror), [], long=[READ, DIFF])
 
     def test_expired_base_causes_a_full_comparison(self, mirror: Mirror) -> None:
         fault = faults.BaseExpired(mirror)

@@ -30,7 +30,6 @@ SETTINGS = {
     "replication": "1",
     "client_timeout": "60 s",
     "trash_keep": "0 s",
-    "compaction_interval": "2 s",
     "compaction_min_gain": "1 B",
 }
 
