@@ -16,6 +16,7 @@ BENCHMARKS: Final = {
     "linear": "a master's CPU time per item with few and with many files",
     "many_files": "storing millions of small files in a real cluster, and restarting it",
     "many_servers": "the leader's CPU time with many chunk servers",
+    "mirror": "`dfs snapshot pull` and rsync between two clusters",
     "raft": "throughput, latency and failover of the Raft log",
     "serve": "the start-up time and idle memory of `dfs serve`",
     "state_scale": "a master's memory, checkpoints and restart with a million files",

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 import signal
 import subprocess
 import sys
@@ -189,6 +190,16 @@ def test_s3_benchmark_measures_a_peer_and_deletes_only_its_own_bucket(tmp_path: 
     assert "| Request | Clients | dfs | Peer 1.0 | Ratio |" in text
     assert "- Peer 1.0: one replica.\n" in text
     assert key.secret_key not in text + json.read_text(encoding="utf-8") + error
+    assert list(tmp_path.glob("dfs-*")) == []
+
+
+@pytest.mark.skipif(not is_mountable() or not shutil.which("rsync"), reason="requires root, /dev/fuse and rsync")
+@pytest.mark.timeout(300)
+def test_mirror_benchmark_times_and_checks_both_tools(tmp_path: Path) -> None:
+    options = "--files=30", "--first-files=5", "--rounds=1", "--changes=10", "--nodes=1", f"--directory={tmp_path}"
+    output = subprocess.check_output([sys.executable, "-m", "bench", "scale", "mirror", *options], cwd=ROOT, text=True)
+    for figure in ("first_pull_s", "small_first_speedup", "median_speedup", "target_leader_bytes_per_file"):
+        assert f'"{figure}"' in output
     assert list(tmp_path.glob("dfs-*")) == []
 
 

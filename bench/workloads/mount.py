@@ -23,7 +23,7 @@ from bench.harness.signals import signals_blocked
 from bench.harness.targets import Endpoint, Target
 from bench.workloads.calls import LARGE_SHARE, CallBenchmarks, Work, names, random_reads, small_files
 from dfs.mount.device import DEVICE
-from dfs.testing.cluster import wait_until
+from dfs.testing.cluster import ClusterUnderTest, wait_until
 
 MOUNT_WAIT_S: Final = 30.0
 WRITTEN_SHARE: Final = 16  # the repeatedly written and read file is this many times smaller than the large file
@@ -75,12 +75,21 @@ def mounted(site: Site) -> Iterator[list[Measure]]:
 @contextmanager
 def dfs_mount(site: Site, mount_point: Path, options: str = "defaults", path: str = "") -> Iterator[None]:
     """Mount `path` or a new directory of the cluster, with the daemon in the clients' network namespace."""
-    network, path = site.network.clients, path or f"/{site.directory.name}-{mount_point.name}"
+    path = path or f"/{site.directory.name}-{mount_point.name}"
+    with cluster_mount(site.cluster, path, mount_point, options, site.network.clients):
+        yield
+
+
+@contextmanager
+def cluster_mount(
+    cluster: ClusterUnderTest, path: str, mount_point: Path, options: str = "defaults", network: str = ""
+) -> Iterator[None]:
+    """Create and mount a directory of a cluster. `network` is the daemon's network namespace."""
     launcher = ["nsenter", f"--net=/run/netns/{network}"] if network else []
     command = [*launcher, sys.executable, "-P", "-m", "dfs", "mount", "--foreground", "--path", path, str(mount_point)]
     command += ["-o", options]
-    environ = {**os.environ, "DFS_CONFIG": str(site.cluster.config_path)}
-    with site.cluster.client() as client:
+    environ = {**os.environ, "DFS_CONFIG": str(cluster.config_path)}
+    with cluster.client() as client:
         client.make_directory(path, parents=True)
     process = subprocess.Popen(command, env=environ, stdout=subprocess.DEVNULL)
     try:
