@@ -1,4 +1,4 @@
-"""Runs commands, and the code blocks of docs/guide/existing-tools.md, in the namespaces that `run` has entered."""
+"""Runs commands, and the code blocks of the guide, in the namespaces that `run` has entered."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ SCRATCH = Path("/srv/scratch")
 TIMEOUT_S = 400  # for one script; NFS-Ganesha can refuse requests for 90 seconds after it starts
 
 
-def blocks(heading: str) -> list[str]:
-    """Return the fenced code blocks of a section of the page."""
-    section = PAGE.read_text("utf-8").split(f"\n## {heading}\n")[1].split("\n## ")[0]
+def blocks(heading: str, page: Path = PAGE) -> list[str]:
+    """Return the fenced code blocks of a section of a page."""
+    section = page.read_text("utf-8").split(f"\n## {heading}\n")[1].split("\n## ")[0]
     return re.findall(r"^```\w*\n(.*?)^```", section, re.DOTALL | re.MULTILINE)
 
 
@@ -32,6 +32,7 @@ def sh(script: str, cwd: Path = SCRATCH) -> str:
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
         text=True,
+        errors="backslashreplace",
         timeout=TIMEOUT_S,
         check=False,
     )

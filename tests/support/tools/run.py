@@ -1,4 +1,4 @@
-"""Run the recipes of docs/guide/existing-tools.md on a real cluster, in private mount, network and PID namespaces."""
+"""Run the recipes of existing-tools.md and offsite-s3.md on a cluster in private mount, network and PID namespaces."""
 
 from __future__ import annotations
 
@@ -10,10 +10,11 @@ import sys
 import tempfile
 from pathlib import Path
 
+from tests.support.tools import offsite, recipes
 from tests.support.tools.guest import running_guest
 from tests.support.tools.host import SCRATCH, sh
-from tests.support.tools.recipes import RECIPES
 
+RECIPES = recipes.RECIPES | offsite.RECIPES
 PACKAGES = {
     "smbd": "samba samba-vfs-modules",
     "smbclient": "smbclient",
