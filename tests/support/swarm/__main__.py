@@ -1,4 +1,4 @@
-"""Run the swarm test: `python -m tests.support.swarm [--seed N] [--minutes M] [--jobs J]`."""
+"""Run the swarm test: `python -m tests.support.swarm [--seed N] [--minutes M] [--jobs J] [--feature NAME]`."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from pathlib import Path
 
 from tests.support.chaos import mounts
 from tests.support.swarm import seeds
-from tests.support.swarm.configuration import draw
+from tests.support.swarm.configuration import FEATURES, S3_FEATURES, draw
 from tests.support.swarm.report import Result
 
 KEPT = Path("build")  # receives the operations and logs of failed runs
@@ -30,6 +30,7 @@ def main() -> int:
     )
     parser.add_argument("--minutes", type=float, default=0.0, help="keep starting further seeds for this long")
     parser.add_argument("--jobs", type=int, default=1, help="how many seeds run at the same time")
+    parser.add_argument("--feature", choices=(*FEATURES, *S3_FEATURES), help="skip the seeds without this feature")
     given = parser.parse_args()
     if not (can_mount := mounts.is_permitted()):
         print(f"skipping the mounts, which require {mounts.REQUIREMENTS}")
@@ -40,8 +41,11 @@ def main() -> int:
         while not stop.is_set():
             seed, begun_s = next(numbers), time.monotonic()
             configuration, keep = draw(seed, can_mount=can_mount), KEPT / f"swarm-{seed}"
+            if given.feature and given.feature not in configuration.features:
+                continue
             result = results[seed] = seeds.run(configuration, keep)
             totals = {"operations": sum(result.done.values()), "faults": result.faults, **result.write_back}
+            totals["pulls"] = result.done.get("mirror pull", 0)
             totals["s"] = round(time.monotonic() - begun_s)
             counts = ", ".join(f"{count} {name}" for name, count in totals.items())
             text = seeds.describe_failure(configuration, result, keep) if result.failures else f"seed {seed} passed"

@@ -28,7 +28,18 @@ AMPLE_QUOTA_SIZE = 1 << 30  # bytes that no run can reach
 
 MOUNTS = ("mount1", "mount2")
 INTERFACES = {"library": 0.7, "cli": 0.5, "s3": 0.5, "web": 0.4, "mount1": 0.8, "mount2": 0.7}  # probabilities
-FEATURES = ("quotas", "trash", "snapshots", "hard links", "appends", "locks", "acls", "compaction", "descriptors")
+FEATURES = (
+    "quotas",
+    "trash",
+    "snapshots",
+    "hard links",
+    "appends",
+    "locks",
+    "acls",
+    "compaction",
+    "descriptors",
+    "mirror",
+)
 S3_FEATURES = ("public reads", "expiry", "chosen credentials")
 MOUNT_OPTIONS = {
     "close=async": 0.5,

@@ -9,7 +9,7 @@ import re
 import shutil
 import signal
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from dfs.chunk.storage.identity import TAIL_SUFFIX
@@ -58,16 +58,23 @@ class Events:
         self._copied_tails: set[Path] = set()
         self._exported_tails: set[Path] = set()
 
-    def perform(self) -> None:
-        for event in self._configuration.events:
-            if event in (*c.COPIES, *c.LOSSES):
-                self._stages.run(Stage.PAUSE, Stage.BEFORE_COPY if event in c.COPIES else Stage.BEFORE_LOSS)
-            begun_s = time.monotonic()
-            getattr(self, event.replace("-", "_"))()
-            self._record(Operation(name=event, via=history.EVENT, begun_s=begun_s))
-            if event in (*c.COPIES, *c.LOSSES):
-                self._stages.run(Stage.AFTER_COPY if event in c.COPIES else Stage.RESTORED)
-            self._stages.run(Stage.WORK)
+    def perform(self, pulling: Callable[[], contextlib.AbstractContextManager[None]]) -> None:
+        """The mirror pauses from the copy to the last loss, because its snapshots would seal the holders' tails."""
+        events = self._configuration.events
+        recovery = [index for index, event in enumerate(events) if event in (*c.COPIES, *c.LOSSES)]
+        for index, event in enumerate(events):
+            with contextlib.nullcontext() if recovery and recovery[0] <= index <= recovery[-1] else pulling():
+                self._perform(event)
+
+    def _perform(self, event: str) -> None:
+        if event in (*c.COPIES, *c.LOSSES):
+            self._stages.run(Stage.PAUSE, Stage.BEFORE_COPY if event in c.COPIES else Stage.BEFORE_LOSS)
+        begun_s = time.monotonic()
+        getattr(self, event.replace("-", "_"))()
+        self._record(Operation(name=event, via=history.EVENT, begun_s=begun_s))
+        if event in (*c.COPIES, *c.LOSSES):
+            self._stages.run(Stage.AFTER_COPY if event in c.COPIES else Stage.RESTORED)
+        self._stages.run(Stage.WORK)
 
     def conclude(self) -> None:
         """Check what the clients cannot see, after they have ended. Then release all pins, so that space returns."""

@@ -40,7 +40,7 @@ from tests.support.chaos.mounts import Mount
 from tests.support.chaos.run import UnrestrictedRun
 from tests.support.frontends.s3 import running_gateway
 from tests.support.frontends.web import running_dashboard
-from tests.support.swarm import checks, expiry, history, revocations
+from tests.support.swarm import checks, expiry, history, mirror, revocations
 from tests.support.swarm import configuration as c
 from tests.support.swarm.checks import DAEMONS, Violation
 from tests.support.swarm.events import Events
@@ -88,11 +88,13 @@ def run_seed(configuration: c.Configuration, directory: Path) -> tuple[list[Oper
         _populate(admin, configuration, directory)
         revocations.perform(cluster, admin, configuration, directory)
         events = Events(cluster, admin, configuration, directory)
+        puller = mirror.Mirror(cluster, admin, configuration, directory)
         with contextlib.ExitStack() as clients:
             mounts, setup = _start_interfaces(clients, cluster, configuration, directory)
             with _worker(setup) as worker:
-                run_log, violations = _inject_faults(cluster, configuration, mounts, directory)
-                events.perform()
+                with puller.pulling():
+                    run_log, violations = _inject_faults(cluster, configuration, mounts, directory)
+                events.perform(puller.pulling)
                 _finish(worker, QUOTA_WAIT_S)
                 violations += _lift_quota(admin, configuration)
                 has_ended = _finish(worker, WORKER_WAIT_S)
@@ -100,6 +102,7 @@ def run_seed(configuration: c.Configuration, directory: Path) -> tuple[list[Oper
                 with _worker(setup, "inspect") as worker:
                     if not _finish(worker, WORKER_WAIT_S):
                         violations.append(Violation(checks.AGREEMENT, "the comparison did not end"))
+        puller.conclude()
         events.conclude()
         violations += _check_space(admin, configuration, directory)
         violations += [Violation(DAEMONS, f"{name} has exited") for name in cluster.local.died()]
@@ -133,6 +136,8 @@ def _populate(admin: DfsClient, configuration: c.Configuration, directory: Path)
     if configuration.quota_size:
         admin.quotas.set(c.ROOT, stored_size=configuration.quota_size)
     credentials = {"all": c.Credential(True), **dict(enumerate(configuration.actors))}
+    if mirror.FEATURE in configuration.features:
+        credentials[mirror.FEATURE] = mirror.CREDENTIAL
     for holder, credential in (
         credentials | {name: one.credential for name, one in configuration.mounts.items()}
     ).items():
@@ -278,7 +283,7 @@ def _check_space(admin: DfsClient, configuration: c.Configuration, directory: Pa
     (directory / FAST_FORWARD).touch()
     for snapshot in list(admin.snapshots.list()):
         admin.snapshots.remove(snapshot.directory, snapshot.name)
-    for path in filter(admin.exists, (c.ROOT, CHAOS_ROOT, revocations.ROOT, LOST_TAILS_DIRECTORY)):
+    for path in filter(admin.exists, (c.ROOT, CHAOS_ROOT, mirror.TARGET, revocations.ROOT, LOST_TAILS_DIRECTORY)):
         admin.delete(path, recursive=True, skip_trash=True)
     admin.empty_trash()
     with contextlib.suppress(DeadlineExceeded):
