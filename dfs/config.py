@@ -162,6 +162,7 @@ class ClusterConfig:
     compaction_rate: int = 20 * MIB  # bytes per second that background compaction may copy; 0 = no limit
     compaction_interval_s: float = 15.0  # pause between background passes
     compaction_min_gain: int = 256 * 1024  # bytes that a background pass must be worth
+    erasure_rate: int = 50 * MIB  # bytes of data per second that are converted to erasure groups; 0 = no limit
     trash_keep_s: float = 3 * 86400.0
     garbage_grace_s: float = 600.0
     orphan_grace_s: float = 86400.0
@@ -386,6 +387,7 @@ _CLUSTER_VALUES: dict[str, tuple[str, Callable[[str], object]]] = {  # key in th
     "compaction_rate": ("compaction_rate", parse_rate),
     "compaction_interval": ("compaction_interval_s", _positive_duration),
     "compaction_min_gain": ("compaction_min_gain", parse_size),
+    "erasure_rate": ("erasure_rate", parse_rate),
     "trash_keep": ("trash_keep_s", parse_duration),
     "garbage_grace": ("garbage_grace_s", parse_duration),
     "orphan_grace": ("orphan_grace_s", _positive_duration),

@@ -59,4 +59,5 @@ LEVEL_EXPIRY: Final = 4  # `ExpireObjects`; a directory records when it was move
 LEVEL_OBJECT_LINKS: Final = 4  # a conditional put of an object leaves its other hard links unchanged
 LEVEL_WRITE_BACK: Final = 4  # directory delegations (dfs.master.state.clients.delegates)
 LEVEL_MIRRORS: Final = 4  # a directory receives the snapshots of another cluster (dfs.net.messages.mirrors)
+LEVEL_ERASURE: Final = 4  # erasure policies and groups (docs/internals/erasure.md)
 LEVEL_SUMMARIES: Final = 4  # a master that supports this level answers `SummarizeState`, whatever the cluster's level

@@ -321,6 +321,25 @@ class DeleteReplica(Part, frozen=True, array_like=True):
     token: bytes = b""  # READ token, for VerifyReplica
 
 
+class GroupMember(Part, frozen=True, array_like=True):
+    """A chunk of an erasure group, and the addresses of the servers that have it and are not known to be dead."""
+
+    handle: ChunkHandle
+    length: int = 0
+    crc: int = 0
+    token: bytes = b""  # READ token
+    sources: tuple[str, ...] = ()  # responsive servers with a registered replica
+    fallbacks: tuple[str, ...] = ()  # late or unreachable servers, and those with a damaged replica
+
+
+class GroupLayout(Part, frozen=True, array_like=True):
+    """An erasure group with the code `data_count`+len(`parity`). A short group has fewer data members."""
+
+    data_count: int
+    data: tuple[GroupMember, ...]
+    parity: tuple[GroupMember, ...]
+
+
 class CopyReplica(Part, frozen=True, array_like=True):
     """An order to fetch a sealed chunk from one of the chunk servers in `sources`, verify it and store it.
 
@@ -333,6 +352,7 @@ class CopyReplica(Part, frozen=True, array_like=True):
     sources: tuple[str, ...]  # addresses of servers that have a replica, the preferred one first
     token: bytes  # READ token
     is_urgent: bool = False  # only one live replica is left: copy it first, without a rate limit
+    group: GroupLayout | None = None  # the chunk is computed from the other members if no source has it intact
 
 
 COPY_PREEMPTED = "gave_way"  # the order was preempted by an urgent one; this is not a failure or an error code
@@ -518,6 +538,24 @@ class SurveyedFile(Part, frozen=True, array_like=True):
     extents: tuple[SurveyedExtent, ...]
 
 
+class SurveyedMember(Part, frozen=True, array_like=True):
+    """A member of an erasure group. `replicas` are indexes into `servers` of the reply, the home first."""
+
+    handle: ChunkHandle
+    replicas: tuple[int, ...]
+    token: bytes = b""
+
+
+class SurveyedGroup(Part, frozen=True, array_like=True):
+    """The erasure group of a chunk, and the further losses that the chunk survives; -1 if it is unreadable."""
+
+    code: str
+    server_losses: int
+    rack_losses: int
+    replication: int  # the highest of all files that use the chunk
+    members: tuple[SurveyedMember, ...] = ()  # data, then parity; empty for an access key
+
+
 class SurveyedChunk(Part, frozen=True, array_like=True):
     """A chunk with its registered replicas. `goal` is the highest replication of all files that use it.
 
@@ -534,6 +572,7 @@ class SurveyedChunk(Part, frozen=True, array_like=True):
     is_open: bool = False
     is_inline: bool = False
     damaged: tuple[int, ...] = ()  # servers that have only a damaged replica, as indexes like `replicas`
+    group: SurveyedGroup | None = None  # `goal` is then 1, unless the chunk is returning to replication
 
 
 class ClientTraffic(Part, frozen=True, array_like=True):

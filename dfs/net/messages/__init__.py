@@ -12,13 +12,13 @@ from dfs.net.messages.chunks import *
 from dfs.net.messages.compaction import *
 from dfs.net.messages.delegations import *
 from dfs.net.messages.disks import *
+from dfs.net.messages.erasure import *
 from dfs.net.messages.keys import *
 from dfs.net.messages.members import *
 from dfs.net.messages.mirrors import *
 from dfs.net.messages.names import *
 from dfs.net.messages.objects import *
 from dfs.net.messages.open_files import *
-from dfs.net.messages.relocations import *
 from dfs.net.messages.repair import *
 from dfs.net.messages.schedules import *
 from dfs.net.messages.servers import *

@@ -16,6 +16,7 @@ from dfs.net import parts as p
 from dfs.net.messages.backups import BackupStatus
 from dfs.net.messages.base import Message, Mutation, message
 from dfs.net.messages.compaction import CompactionStatus
+from dfs.net.messages.erasure import ErasureStatus
 from dfs.net.messages.members import MemberList
 from dfs.net.messages.repair import RollbackStatus
 
@@ -60,6 +61,7 @@ class GetClusterStatusReply(Message, frozen=True, array_like=True):
     rollback: RollbackStatus | None = None  # the masters went back in time, so no replica is deleted
     time_ahead_ms: int = 0  # how far the time of the replicated state is ahead of the clocks
     lost_tail_count: int = 0  # tails of another incarnation that may hold records; `stray_count` omits them
+    erasure: ErasureStatus = ErasureStatus()
 
     @property
     def is_state_missing(self) -> bool:

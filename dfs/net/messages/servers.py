@@ -95,6 +95,7 @@ class HeartbeatReply(Message, frozen=True, array_like=True):
     damaged_orders: tuple[DeleteDamaged, ...] = ()
     mark: HistoryMark | None = None  # for the server to store and to present in later heartbeats
     masters: tuple[str, ...] = ()  # the client addresses of all masters, once the membership has changed
+    has_groups: bool = False  # erasure coding is in use, so the server may be asked for chunks that it must decode
 
 
 @message(0x0304)

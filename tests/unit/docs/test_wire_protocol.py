@@ -43,6 +43,7 @@ RANGES = {
     0x0A: "Added at feature level 4",
     0x0B: "Added at feature level 4: gateways and access keys",
     0x0C: "Added at feature level 4: snapshot diffs and mirrors",
+    0x0D: "Added at feature level 4: erasure coding",
 }
 
 

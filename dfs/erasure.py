@@ -1,0 +1,66 @@
+"""Erasure codes, and the losses that a group of chunks survives (docs/internals/erasure.md). Pure."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Hashable, Iterable
+from typing import Final, NamedTuple
+
+from dfs.errors import InvalidArgument
+
+DATA_COUNT_MIN: Final = 2
+DATA_COUNT_MAX: Final = 8
+PARITY_COUNT_MAX: Final = 3
+AFTER_DEFAULT_S: Final = 86_400.0  # how long data stays replicated, unless its policy says otherwise
+DESCRIPTION_SIZE_MAX: Final = 256 * 1024  # bytes by which a parity chunk may exceed the longest data member
+UNREADABLE: Final = -1  # in place of a number of losses: too few members are left already
+
+
+class Code(NamedTuple):
+    """A Reed-Solomon code: up to `data_count` chunks share `parity_count` parity chunks."""
+
+    data_count: int
+    parity_count: int
+
+    def __str__(self) -> str:
+        return f"{self.data_count}+{self.parity_count}"
+
+    @classmethod
+    def parse(cls, text: str) -> Code:
+        """Parse a code such as "4+2"; raise `InvalidArgument` unless it is supported."""
+        found = re.fullmatch(r"([0-9]{1,3})\+([0-9]{1,3})", text)
+        if found is None:
+            raise InvalidArgument(f"invalid erasure code {text!r}; expected data+parity chunks, such as 4+2")
+        return cls(int(found[1]), int(found[2])).checked()
+
+    def checked(self) -> Code:
+        if not (DATA_COUNT_MIN <= self.data_count <= DATA_COUNT_MAX and 1 <= self.parity_count <= PARITY_COUNT_MAX):
+            raise InvalidArgument(
+                f"unsupported erasure code {self}: a code has {DATA_COUNT_MIN} to {DATA_COUNT_MAX} data chunks and "
+                f"1 to {PARITY_COUNT_MAX} parity chunks"
+            )
+        return self
+
+    @property
+    def width(self) -> int:
+        """The number of servers that a full group needs."""
+        return self.data_count + self.parity_count
+
+    def covers(self, replication: int) -> bool:
+        """Whether a group survives as many server losses as this many replicas."""
+        return replication <= self.parity_count + 1
+
+
+def losses_tolerated(domains: Iterable[Hashable], needed: int) -> int:
+    """Return how many servers or racks a group can lose in the worst case, or `UNREADABLE`.
+
+    `domains` has the server or the rack of each available member. `needed` is the number of data members.
+    """
+    counts = sorted(Counter(domains).values(), reverse=True)
+    left, losses = sum(counts), UNREADABLE
+    for count in counts:
+        if left < needed:
+            break
+        left, losses = left - count, losses + 1
+    return losses
