@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections import Counter
 from collections.abc import Hashable, Iterable
+from functools import lru_cache
 from typing import Final, NamedTuple
 
 from dfs.errors import InvalidArgument
@@ -27,6 +28,7 @@ class Code(NamedTuple):
         return f"{self.data_count}+{self.parity_count}"
 
     @classmethod
+    @lru_cache(64)  # all groups of a code share one object
     def parse(cls, text: str) -> Code:
         """Parse a code such as "4+2"; raise `InvalidArgument` unless it is supported."""
         found = re.fullmatch(r"([0-9]{1,3})\+([0-9]{1,3})", text)

@@ -22,7 +22,7 @@ from dfs.feature_level import LEVEL
 from dfs.ids import ChunkHandle, ServerId
 from dfs.master.state.cluster.backups import Pin
 from dfs.net import messages as m
-from dfs.net.parts import AppenderState, Part
+from dfs.net.parts import AppenderState, NewChunk, Part
 from dfs.net.security.caller import Caller
 
 ORPHAN_GRACE_MS = 24 * 60 * 60 * 1000  # the default until a leader proposes its configured value
@@ -388,6 +388,45 @@ class PinInodes(m.Message, frozen=True, array_like=True):
 
     inodes: tuple[int, ...]
     holder: bytes = b""
+
+
+class NewGroup(Part, frozen=True, array_like=True):
+    """An erasure group: its data and parity chunks, the home of each, and the server that has verified the parity."""
+
+    code: str
+    members: tuple[ChunkHandle, ...]
+    homes: tuple[ServerId, ...]
+    verifier: ServerId
+
+
+@m.message(0x0890)
+class FormGroups(m.Message, frozen=True, array_like=True):
+    """Atomically dissolve the erasure groups `replaced`, and create `groups` with the parity `chunks`. Reply: Done.
+
+    Fails with `Conflict` if a chunk would survive fewer server losses than its files ask for.
+    """
+
+    groups: tuple[NewGroup, ...]
+    chunks: tuple[NewChunk, ...]
+    replaced: tuple[ChunkHandle, ...]
+
+
+@m.message(0x0891)
+class MoveHomes(m.Message, frozen=True, array_like=True):
+    """Give members of erasure groups new homes. Reply: Done.
+
+    A move is skipped if the server has no replica of the member, or is the home of another member of its group.
+    """
+
+    moves: tuple[tuple[ChunkHandle, ServerId], ...]
+
+
+@m.message(0x0892)
+class ExpandMembers(m.Message, frozen=True, array_like=True):
+    """Start or cancel the return of members of erasure groups to their files' replication factor. Reply: Done."""
+
+    handles: tuple[ChunkHandle, ...]
+    is_expanding: bool
 
 
 @m.message(0x0877)

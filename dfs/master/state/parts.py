@@ -32,6 +32,7 @@ from dfs.master.state.clients.locks import FENCED_HOLDERS, HOLDERS, LOCKS, LockT
 from dfs.master.state.clients.sessions import SESSIONS, WRITERS, SessionTable, WriterTable
 from dfs.master.state.cluster.backups import BACKUPS, KEPT_COPIES, Backups, KeptCopies
 from dfs.master.state.cluster.clocks import CALENDAR, CLOCK
+from dfs.master.state.cluster.erasure_policies import ERASURE_POLICIES, PolicyTable
 from dfs.master.state.cluster.history import HISTORY, History
 from dfs.master.state.cluster.lineage import LINEAGE, Lineage
 from dfs.master.state.cluster.schedules import SCHEDULES, ScheduleTable
@@ -39,6 +40,7 @@ from dfs.master.state.cluster.server_registry import SERVER_MODES, SERVERS, Serv
 from dfs.master.state.commands import BALANCE_AUTOMATIC, ORPHAN_GRACE_MS
 from dfs.master.state.content.chunkmap import CHUNKS, FREE_STEP_MAX, GARBAGE, INLINE_CHUNKS, PAGES, ChunkMap
 from dfs.master.state.content.extents import EXTENTS_MAX
+from dfs.master.state.content.group_rows import GROUPS
 from dfs.master.state.legacy.holds import HOLDS, HoldTable
 from dfs.master.state.legacy.index_build import IndexBuild
 from dfs.master.state.legacy.moves import MoveLog
@@ -106,6 +108,8 @@ TABLES: Final[tuple[BoundTable | Trees, ...]] = (
     owned_by_state(PROGRESS, "index_build", "_restore"),
     owned_by_state(PENDING_INODES, "index_build", "_restore"),
     owned_by("delegates", DELEGATES),
+    owned_by("chunks", GROUPS),
+    owned_by("erasure_policies", ERASURE_POLICIES),
 )
 BOUND_TABLES: Final = tuple(entry for entry in TABLES if isinstance(entry, BoundTable))
 HEADER_FIELDS: Final = (  # stored in the first record of a checkpoint
@@ -145,6 +149,7 @@ class StateParts:
         self.has_links = False  # until a symbolic link exists, path resolution skips looking for links
         self.snapshots = SnapshotTable()
         self.schedules = ScheduleTable()
+        self.erasure_policies = PolicyTable()
         self.servers = ServerRegistry()
         self.sessions = SessionTable()
         self.tails = self.namespace.tails
@@ -213,6 +218,10 @@ class StateParts:
     def balance(self) -> tuple[int, int]:
         """The balancer's mode and threshold, as set by `SetBalance`."""
         return self.balance_mode, self.balance_threshold_ppm
+
+    @property
+    def uses_erasure(self) -> bool:
+        return bool(self.erasure_policies or self.chunks.groups)
 
     def has_idle_sessions(self, idle_ms: int) -> bool:
         return self.sessions.has_idle(idle_ms, self.clock_ms)
@@ -316,6 +325,11 @@ class StateParts:
             and root.stored_size + self.trash.size + self.unlinked.totals.size + stored_size > SIZE_TOTAL_MAX
         ):
             raise LimitExceeded(error_texts.TOTAL_SIZE_EXCEEDED(limit=SIZE_TOTAL_MAX, held=self.trash.size))
+
+    def rename_directory(self, source: str, target: str) -> None:
+        """Update the tables that refer to directories by path."""
+        for table in (self.snapshots, self.quotas, self.erasure_policies):
+            table.rename(source, target)
 
     def forget_directory(self, path: str, node: Node) -> None:
         """End the quotas at and below a removed directory. If it goes to the trash, it must be there already."""

@@ -3,10 +3,15 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
+import msgspec
+
+from dfs.erasure import Code
 from dfs.ids import ChunkHandle, ServerId
 from dfs.net.parts import FileStatus
+
+NO_HOME: Final = ServerId(b"")  # of a member whose home has lost its replica
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,8 +44,29 @@ class ExtentsView(NamedTuple):
     first_extent: int = -1  # the index of the first extent, if the window was selected by byte range
 
 
+class Group(msgspec.Struct, gc=False):
+    """An erasure group. Only the chunk map changes it."""
+
+    code: Code
+    members: tuple[ChunkHandle, ...]  # up to `code.data_count` data chunks, then the parity chunks
+    changed_ms: int  # when it was formed or a home last moved
+    released_ms: int = 0  # when a data member last lost all its references
+
+    @property
+    def id(self) -> ChunkHandle:
+        return self.members[-self.code.parity_count]
+
+    @property
+    def data(self) -> tuple[ChunkHandle, ...]:
+        return self.members[: -self.code.parity_count]
+
+    @property
+    def parity(self) -> tuple[ChunkHandle, ...]:
+        return self.members[-self.code.parity_count :]
+
+
 class ChunkView(NamedTuple):
-    """A sealed chunk. `goal` is the highest replication factor of any file that references it."""
+    """A sealed chunk. `goal` is the number of replicas that it should have."""
 
     length: int
     crc: int
@@ -48,6 +74,14 @@ class ChunkView(NamedTuple):
     servers: tuple[ServerId, ...]  # servers with a registered replica, sorted by ID
     reference_count: int  # extents that reference it
     is_inline: bool = False  # its data is in the replicated state; some servers may already have a replica too
+    group: Group | None = None
+    home: ServerId = NO_HOME  # the server whose replica the group relies on
+    member_replication: int = 0
+
+    @property
+    def replication(self) -> int:
+        """The highest replication factor of the files that use the chunk; 0 for parity and for an unused member."""
+        return self.goal if self.group is None else self.member_replication
 
 
 class GarbageChunk(NamedTuple):

@@ -1,6 +1,7 @@
 """The chunk map: the replica locations and reference count of every sealed chunk.
 
 A chunk that loses its last reference is tracked as garbage until every server has confirmed deleting its replica.
+A member of an erasure group stays in the map until the group is dissolved, because the other members need it.
 
 The map is designed for millions of chunks. Python's garbage collector tracks none of the records, a chunk takes 150
 bytes including its key and dict slot, and the map is sharded so that neither a resize nor a scan causes a long pause.
@@ -12,23 +13,26 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from itertools import islice
-from typing import Final, TypeVar
+from typing import Final, TypeAlias, TypeVar
 
 import msgspec
 
 from dfs.ids import ID_SIZE, ChunkHandle, ServerId, id_text
 from dfs.master.state.content import extents
 from dfs.master.state.content.extent_pages import PageRow, PageRows, PageTable
+from dfs.master.state.content.groups import GroupTable, Slot, slot_of
 from dfs.master.state.content.inline import INLINE, InlineTable, is_inline, on_servers
 from dfs.master.state.table import ExportField, Table, hex_field, hex_list_field, require
-from dfs.master.state.views import ChunkView, GarbageChunk
+from dfs.master.state.views import NO_HOME, ChunkView, GarbageChunk, Group
 from dfs.net.frames import PAYLOAD_SIZE_MAX
 
 CHUNK_LENGTH_MAX = PAYLOAD_SIZE_MAX  # bytes
 SETS_PER_PIECE = 300  # replica sets checked before yielding to the event loop: about 3 ms
 FREE_STEP_MAX = 4_000  # objects of a replaced state that are freed per step: about 1 ms
 KeyT = TypeVar("KeyT")
+Tally: TypeAlias = tuple[int, int, int, int, int]  # registered, live and target replicas; chunk count; bytes
 _INTERNED_SHARDS = 16
 _SHARDS = 256  # indexed by the first byte of the handle, which is random
 
@@ -40,6 +44,7 @@ class ReplicaSet(msgspec.Struct, gc=False):
     goal: int
     count: int = 0
     size: int = 0
+    is_coded: bool = False  # they are members of erasure groups, and so need fewer replicas
 
 
 class Chunk(msgspec.Struct, gc=False):
@@ -49,6 +54,23 @@ class Chunk(msgspec.Struct, gc=False):
     crc: int
     reference_count: int
     replicas: ReplicaSet
+
+
+class Member(Chunk, gc=False):
+    """A chunk in an erasure group. With `is_expanding`, it regains its replicas in order to leave the group."""
+
+    group: Group
+    home: ServerId
+    is_expanding: bool = False
+
+    def slot(self) -> Slot:
+        factor = self.replicas.goal
+        is_replicated = factor and (self.is_expanding or not self.group.code.covers(factor))
+        return slot_of(self.home, self.replicas.servers, factor, factor if is_replicated else 1)
+
+    def view(self) -> ChunkView:
+        home, servers, factor, goal = self.slot()
+        return ChunkView(self.length, self.crc, goal, servers, self.reference_count, False, self.group, home, factor)
 
 
 class Garbage(msgspec.Struct, gc=False):
@@ -106,6 +128,7 @@ class ChunkMap:
         self._shards: tuple[dict[ChunkHandle, Chunk], ...] = tuple({} for _ in range(_SHARDS))
         self._count = 0
         self._sets: dict[int, dict[tuple[ServerId, ...], ReplicaSet]] = {}  # goal -> servers -> set
+        self._coded_sets: dict[int, dict[tuple[ServerId, ...], ReplicaSet]] = {}  # the same, for members
         self._ids: dict[ServerId, ServerId] = {}  # interned server IDs
         self._by_factor: dict[ChunkHandle, dict[int, int]] = {}  # handle -> replication factor -> references
         self._garbage: dict[ChunkHandle, Garbage] = {}
@@ -113,6 +136,7 @@ class ChunkMap:
         self.garbage_stored_size = 0
         self.inline = InlineTable()
         self.pages = PageTable()
+        self.groups = GroupTable()
         self.interned = InternTable()  # emptied after a checkpoint was loaded
         self.on_release: Callable[[ChunkHandle], None] | None = None  # called before a chunk leaves the map
 
@@ -143,6 +167,8 @@ class ChunkMap:
         chunk = self._find(handle)
         if chunk is None:
             return None
+        if type(chunk) is Member:
+            return chunk.view()
         replicas = chunk.replicas
         servers = replicas.servers
         if is_inline(servers):
@@ -203,12 +229,12 @@ class ChunkMap:
         item = self._garbage.get(handle)
         return item is not None and server_id in item.servers
 
-    def tallies(self, live: Collection[ServerId] | None) -> Iterator[tuple[int, int, int, int, int]]:
+    def tallies(self, live: Collection[ServerId] | None) -> Iterator[Tally]:
         """Yield (registered replicas, live replicas, target replicas, chunk count, bytes), grouped by the first three.
 
         The cost is linear in the number of distinct server combinations: 45 ms for 115,000, which a large cluster of
         100 servers can have. Chunks stored on the masters (inline) are reported with a target of 0 and with their real
-        target as the live count, so they never appear under-replicated.
+        target as the live count, so they never appear under-replicated. Members of erasure groups are omitted.
         """
         dead = frozenset(() if live is None else self._ids.keys() - frozenset(live))
         for goal, sets in self._sets.items():
@@ -228,15 +254,15 @@ class ChunkMap:
             for (count, live_count), (chunk_count, size) in totals.items():
                 yield count, live_count, goal, chunk_count, size
 
-    def live_replica_counts(self, live: Collection[ServerId], most: int) -> list[int]:
+    def live_replica_counts(self, live: Collection[ServerId], most: int, coded: Iterable[Tally] = ()) -> list[int]:
         """Return a histogram of chunks by live replica count. The last bucket counts those with `most` or more."""
         counts = [0] * (most + 1)
-        for _, alive, _, count, _ in self.tallies(live):
+        for _, alive, _, count, _ in (*self.tallies(live), *coded):
             counts[min(alive, most)] += count
         return counts
 
     def sets_to_heal(self) -> Iterator[list[ReplicaSet]]:
-        """Yield batches of replica sets (chunks grouped by servers and replication factor), except for inline chunks.
+        """Yield batches of replica sets (chunks with the same servers and factor), except inline and coded ones.
 
         The chunk map may change between batches.
         """
@@ -246,8 +272,12 @@ class ChunkMap:
             yield [replicas for replicas in piece if replicas.count and not is_inline(replicas.servers)]
 
     def sets_on(self, server_id: ServerId) -> list[ReplicaSet]:
-        """Return the replica sets that include a server. O(replica sets)."""
+        """Return the replica sets that include a server, without the coded ones. O(replica sets)."""
         return [found for sets in self._sets.values() for found in sets.values() if server_id in found.servers]
+
+    def coded_sets(self) -> list[ReplicaSet]:
+        """Return the replica sets of the members of erasure groups."""
+        return [found for sets in self._coded_sets.values() for found in sets.values()]
 
     def select(
         self, handles: Iterable[ChunkHandle], wanted: Mapping[tuple[tuple[ServerId, ...], int], KeyT]
@@ -256,7 +286,7 @@ class ChunkMap:
         found = []
         for handle in handles:
             chunk = self._find(handle)
-            if chunk is not None:
+            if chunk is not None and not chunk.replicas.is_coded:
                 key = wanted.get((chunk.replicas.servers, chunk.replicas.goal))
                 if key is not None:
                     found.append((handle, key))
@@ -264,7 +294,7 @@ class ChunkMap:
 
     def replica_count_of(self, server_id: ServerId) -> int:
         """Count the chunks that have a registered replica on a server. O(replica sets)."""
-        return sum(replicas.count for replicas in self.sets_on(server_id))
+        return sum(it.count for it in (*self.sets_on(server_id), *self.coded_sets()) if server_id in it.servers)
 
     def garbage_count_of(self, server_id: ServerId) -> int:
         return self._garbage_counts.get(server_id, 0)
@@ -323,19 +353,26 @@ class ChunkMap:
 
     def dereference(self, handle: ChunkHandle, replication: int, now_ms: int) -> None:
         """Drop a reference. Dropping the last one turns the chunk into garbage."""
-        shard = self._shards[handle[0]]
-        chunk = shard[handle]
+        chunk = self._shards[handle[0]][handle]
         self._recount(handle, chunk, replication, -1)
-        if chunk.reference_count == 0:
-            if self.on_release is not None:
-                self.on_release(handle)
-            self._leave(chunk.replicas, chunk.length)
-            del shard[handle]
-            self._count -= 1
-            if is_inline(chunk.replicas.servers):
-                self.inline.drop(handle)
-            if servers := on_servers(chunk.replicas.servers):
-                self.add_garbage(GarbageChunk(handle, chunk.length, servers, now_ms))
+        if chunk.reference_count:
+            return
+        if type(chunk) is Member:
+            chunk.group.released_ms = now_ms
+            self._move(chunk, chunk.replicas.servers, 0)
+        else:
+            self._release(handle, chunk, now_ms)
+
+    def _release(self, handle: ChunkHandle, chunk: Chunk, now_ms: int) -> None:
+        if self.on_release is not None:
+            self.on_release(handle)
+        self._leave(chunk.replicas, chunk.length)
+        del self._shards[handle[0]][handle]
+        self._count -= 1
+        if is_inline(chunk.replicas.servers):
+            self.inline.drop(handle)
+        if servers := on_servers(chunk.replicas.servers):
+            self.add_garbage(GarbageChunk(handle, chunk.length, servers, now_ms))
 
     def add_garbage(self, item: GarbageChunk) -> None:
         self._garbage[item.handle] = Garbage(item.length, item.servers, item.since_ms)
@@ -417,20 +454,29 @@ class ChunkMap:
             self._recount(handle, chunk, new, 1)
             self._recount(handle, chunk, old, -1)
 
-    def _intern(self, servers: tuple[ServerId, ...], goal: int) -> ReplicaSet:
-        sets = self._sets.get(goal)
-        if sets is None:
-            sets = self._sets[goal] = {}
+    def _sets_of(self, is_coded: bool) -> dict[int, dict[tuple[ServerId, ...], ReplicaSet]]:
+        return self._coded_sets if is_coded else self._sets
+
+    def _intern(self, servers: tuple[ServerId, ...], goal: int, is_coded: bool = False) -> ReplicaSet:
+        sets = self._sets_of(is_coded).setdefault(goal, {})
         replicas = sets.get(servers)
         if replicas is None:
             servers = tuple(self._ids.setdefault(server_id, server_id) for server_id in servers)
-            replicas = sets[servers] = ReplicaSet(servers, goal)
+            replicas = sets[servers] = ReplicaSet(servers, goal, is_coded=is_coded)
         return replicas
 
     def _move(self, chunk: Chunk, servers: tuple[ServerId, ...], goal: int) -> None:
-        """Move a chunk to the group of chunks that have these servers and this replication factor."""
+        """Give a chunk these servers and this replication factor."""
+        if type(chunk) is Member:
+            with self._reshaping(chunk.group):
+                self._join(chunk, servers, goal)
+                chunk.home = chunk.home if chunk.home in servers else NO_HOME
+        else:
+            self._join(chunk, servers, goal)
+
+    def _join(self, chunk: Chunk, servers: tuple[ServerId, ...], goal: int) -> None:
         before = chunk.replicas
-        chunk.replicas = replicas = self._intern(servers, goal)
+        chunk.replicas = replicas = self._intern(servers, goal, type(chunk) is Member)
         replicas.count += 1
         replicas.size += chunk.length
         self._leave(before, chunk.length)
@@ -440,16 +486,84 @@ class ChunkMap:
         replicas.count -= 1
         replicas.size -= length
         if not replicas.count:
-            sets = self._sets[replicas.goal]
-            del sets[replicas.servers]
-            if not sets:
-                del self._sets[replicas.goal]
+            by_goal = self._sets_of(replicas.is_coded)
+            del by_goal[replicas.goal][replicas.servers]
+            if not by_goal[replicas.goal]:
+                del by_goal[replicas.goal]
+
+    # --- erasure groups
+
+    def group_of(self, handle: ChunkHandle) -> Group | None:
+        chunk = self._find(handle)
+        return chunk.group if type(chunk) is Member else None
+
+    def members(self, group: Group) -> list[Member]:
+        return list(map(self._member, group.members))
+
+    def member_views(self, group: Group) -> dict[ChunkHandle, ChunkView]:
+        return {handle: self._member(handle).view() for handle in group.members}
+
+    def slots(self, group: Group) -> list[Slot]:
+        return [member.slot() for member in self.members(group)]
+
+    def form_group(self, group: Group, homes: Sequence[ServerId]) -> None:
+        """Add a group. Its members must be in the map, and in no other group."""
+        for handle, home in zip(group.members, homes, strict=True):
+            old = self._shards[handle[0]][handle]
+            self._replace(
+                handle,
+                Member(old.length, old.crc, old.reference_count, old.replicas, group, self._ids.get(home, NO_HOME)),
+            )
+        self.groups.add(group)
+        self.groups.count(group, self._sized_slots(group), 1)
+
+    def dissolve_group(self, group: Group, now_ms: int) -> None:
+        """Remove a group. Its parity and its unused members become garbage."""
+        self.groups.count(group, self._sized_slots(group), -1)
+        self.groups.remove(group)
+        for handle, old in zip(group.members, self.members(group), strict=True):
+            chunk = Chunk(old.length, old.crc, old.reference_count, old.replicas)
+            self._replace(handle, chunk)
+            if not chunk.reference_count:
+                self._release(handle, chunk, now_ms)
+
+    def set_home(self, handle: ChunkHandle, server_id: ServerId, now_ms: int) -> None:
+        member = self._member(handle)
+        with self._reshaping(member.group):
+            member.home, member.group.changed_ms = self._ids[server_id], now_ms
+
+    def set_expanding(self, handle: ChunkHandle, *, is_expanding: bool) -> None:
+        member = self._member(handle)
+        with self._reshaping(member.group):
+            member.is_expanding = is_expanding
+
+    def _member(self, handle: ChunkHandle) -> Member:
+        member = self._shards[handle[0]][handle]
+        assert type(member) is Member, "the chunk is in no group"
+        return member
+
+    def _replace(self, handle: ChunkHandle, chunk: Chunk) -> None:
+        self._shards[handle[0]][handle] = chunk
+        self._join(chunk, chunk.replicas.servers, chunk.replicas.goal)
+
+    def _sized_slots(self, group: Group) -> list[tuple[Slot, int]]:
+        return [(member.slot(), member.length) for member in self.members(group)]
+
+    @contextmanager
+    def _reshaping(self, group: Group) -> Iterator[None]:
+        """Enclose a change of a member, which may give its group another shape."""
+        self.groups.count(group, self._sized_slots(group), -1)
+        yield
+        self.groups.count(group, self._sized_slots(group), 1)
+
+    # --- freeing and checking
 
     def free_in_steps(self) -> Iterator[None]:
         """Free the map in steps of about 1 ms per million chunks. The map is unusable after the first step."""
         for shard in self._shards:
             shard.clear()
             yield
+        yield from self.groups.free_in_steps(FREE_STEP_MAX)
         while self._garbage:
             for _ in range(min(FREE_STEP_MAX, len(self._garbage))):
                 self._garbage.popitem()
@@ -459,7 +573,11 @@ class ChunkMap:
 
     def check_references(self, expected: dict[ChunkHandle, dict[int, int]]) -> None:
         """Raise AssertionError unless the reference counts match `expected` (handle -> factor -> references)."""
-        chunks = dict(self.chunks())
+        chunks = {
+            handle: chunk
+            for handle, chunk in self.chunks()
+            if not chunk.replicas.is_coded or chunk.reference_count or chunk.replicas.goal
+        }
         assert expected.keys() == chunks.keys(), (
             f"chunks used but unknown: {[id_text(h) for h in expected.keys() - chunks.keys()]}, "
             f"known but unused: {[id_text(h) for h in chunks.keys() - expected.keys()]}"
@@ -475,21 +593,24 @@ class ChunkMap:
         """Raise AssertionError unless the replica sets, the inline data and the garbage match their counters."""
         chunks = dict(self.chunks())
         assert len(chunks) == self._count, f"{len(chunks)} chunks are stored, the counter is {self._count}"
-        tallies: dict[tuple[int, tuple[ServerId, ...]], tuple[int, int]] = {}
+        tallies: dict[tuple[bool, int, tuple[ServerId, ...]], tuple[int, int]] = {}
         for handle, chunk in chunks.items():
             text, goal = id_text(handle), chunk.replicas.goal
             servers = chunk.replicas.servers
-            assert self._sets[goal].get(servers) is chunk.replicas, f"{text}: its replica set is not the interned one"
+            is_coded = type(chunk) is Member
+            assert self._sets_of(is_coded)[goal].get(servers) is chunk.replicas, (
+                f"{text}: its replica set is not interned"
+            )
             assert list(servers) == sorted(set(servers)), f"{text}: servers are unsorted or duplicated"
-            number, size = tallies.get((goal, servers), (0, 0))
-            tallies[goal, servers] = number + 1, size + chunk.length
+            number, size = tallies.get((is_coded, goal, servers), (0, 0))
+            tallies[is_coded, goal, servers] = number + 1, size + chunk.length
         inline = {handle: chunk.length for handle, chunk in chunks.items() if is_inline(chunk.replicas.servers)}
         lengths = {handle: len(content) for handle, content in self.inline.items()}
         assert inline == lengths, f"inline chunks have lengths {inline}, their data has {lengths}"
         assert sum(lengths.values()) == self.inline.size, f"the inline size counter, {self.inline.size}, is wrong"
         kept = {
-            (goal, servers): (replicas.count, replicas.size)
-            for goal, sets in self._sets.items()
+            (replicas.is_coded, goal, servers): (replicas.count, replicas.size)
+            for goal, sets in (*self._sets.items(), *self._coded_sets.items())
             for servers, replicas in sets.items()
         }
         assert kept == tallies, f"tallies are {kept}, the chunks add up to {tallies}"
@@ -502,6 +623,13 @@ class ChunkMap:
         assert counts == self._garbage_counts, f"garbage by server is {self._garbage_counts}, adds up to {counts}"
         since = [item.since_ms for item in self._garbage.values()]
         assert since == sorted(since), "garbage is not ordered oldest first"
+
+    def check_groups(self) -> None:
+        """Raise AssertionError unless the groups, their members and their shapes agree."""
+        members = {handle: chunk.group.id for handle, chunk in self.chunks() if type(chunk) is Member}
+        listed = [(handle, group.id) for group in self.groups for handle in group.members]
+        assert sorted(members.items()) == sorted(listed), "the groups and their members disagree"
+        self.groups.check_shapes((group, self._sized_slots(group)) for group in self.groups)
 
 
 # --- checkpoint rows

@@ -114,8 +114,7 @@ def exchange(parts: StateParts, command: m.Exchange) -> m.StatReply:
     parts.namespace.unlink(second, parts.now_us)
     first.aliases, second.aliases = second.aliases, first.aliases
     for source, target in ((first.path, _ASIDE), (second.path, first.path), (_ASIDE, second.path)):
-        parts.snapshots.rename(source, target)
-        parts.quotas.rename(source, target)
+        parts.rename_directory(source, target)
     _place(parts, first, other)
     _place(parts, second, one)
     return stat_reply(second)

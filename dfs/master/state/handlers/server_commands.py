@@ -15,9 +15,10 @@ from dfs.master.state.clients.sessions import ALL_WRITERS, WRITER_ID_MAX, WRITER
 from dfs.master.state.cluster.backups import Pin
 from dfs.master.state.handlers.backup_commands import pin_export, record_collection, record_losses
 from dfs.master.state.handlers.content_commands import check_replication
-from dfs.master.state.handlers.hold_commands import hold_all
+from dfs.master.state.handlers.legacy.hold_commands import hold_all
 from dfs.master.state.operations.declarations import leader_command
 from dfs.master.state.parts import TIME_MAX_MS, StateParts
+from dfs.master.state.queries.groups import may_trim
 from dfs.master.state.views import RegisteredServer
 from dfs.net.messages import Done, EmptyTrashReply
 
@@ -55,10 +56,10 @@ def forget_server(parts: StateParts, command: commands.ForgetServer) -> Done:
 
 @leader_command(commands.TrimReplicas, since=LEVEL_FIRST, changes={}, shares=(), is_user_change=False)
 def trim_replicas(parts: StateParts, command: commands.TrimReplicas) -> Done:
-    """Unregister surplus replicas. Each chunk is rechecked here, so none falls below its replication factor."""
+    """Unregister surplus replicas. Each chunk is rechecked here, so none survives fewer losses than promised."""
     for handle in command.handles:
         chunk = parts.chunks.view(handle)
-        if chunk is not None and command.server_id in chunk.servers and len(chunk.servers) > chunk.goal:
+        if chunk is not None and may_trim(parts, chunk, command.server_id):
             parts.chunks.drop_replica(handle, command.server_id)
     return Done()
 

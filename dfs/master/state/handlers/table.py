@@ -12,8 +12,8 @@ from dfs.master.state.handlers import (  # noqa: F401
     content_commands,
     delegations,
     directory_delegations,
+    erasure_commands,
     history_commands,
-    hold_commands,
     key_commands,
     link_commands,
     lock_commands,
@@ -28,6 +28,7 @@ from dfs.master.state.handlers import (  # noqa: F401
     tree_steps,
     write_back,
 )
+from dfs.master.state.handlers.legacy import hold_commands  # noqa: F401
 from dfs.master.state.operations.declarations import COMMANDS
 from dfs.net import messages as m
 

@@ -196,8 +196,7 @@ def rename(parts: StateParts, command: m.Rename) -> m.StatReply:
     mark_moved(parts, node)
     parts.namespace.changed(target)
     if isinstance(node, Directory):
-        parts.snapshots.rename(command.source, command.target)
-        parts.quotas.rename(command.source, command.target)
+        parts.rename_directory(command.source, command.target)
     if whiteout is not None:
         parts.namespace.create_file(resolved, whiteout, parts.now_us)
     return stat_reply(target)

@@ -2,19 +2,25 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 
 from dfs.ids import ServerId
+from dfs.master.state.content.chunkmap import Tally
 from dfs.master.state.parts import NODES_MAX, StateParts
 from dfs.net.parts import SpaceStatus
 
 
-def space_status(parts: StateParts, live: Collection[ServerId] | None) -> SpaceStatus:
-    """Return space usage and replication counters in O(replica sets). `live=None` treats all servers as live."""
+def space_status(parts: StateParts, live: Collection[ServerId] | None, coded: Iterable[Tally] = ()) -> SpaceStatus:
+    """Return space usage and replication counters in O(replica sets). `live=None` treats all servers as live.
+
+    `coded` is the health of the members of erasure groups, which only the leader assesses.
+    """
     root = parts.namespace.root
-    stored = under = under_live = missing = single = 0
-    for registered, alive, goal, count, size in parts.chunks.tallies(live):
-        stored += registered * size
+    replicated = list(parts.chunks.tallies(live))
+    stored = sum([registered * size for registered, _, _, _, size in replicated])
+    stored += sum([len(row.servers) * row.size for row in parts.chunks.coded_sets()])
+    under = under_live = missing = single = 0
+    for registered, alive, goal, count, _ in (*replicated, *coded):
         under += count if registered < goal else 0
         under_live += count if alive < goal else 0
         missing += 0 if alive else count

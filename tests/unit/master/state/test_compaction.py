@@ -13,7 +13,7 @@ from dfs.master.compaction.survey import Survey
 from dfs.master.state.commands import BeginTail, CommitTail, ForgetGarbage, HoldFile
 from dfs.master.state.content import extents
 from dfs.master.state.file_extents import extents_in
-from dfs.master.state.handlers import hold_commands
+from dfs.master.state.handlers.legacy import hold_commands
 from dfs.master.state.handlers.relocation import RelocateExtents
 from dfs.master.state.queries.files import regular_file
 from dfs.master.state.queries.listings import list_tree

@@ -1,0 +1,67 @@
+"""The table of erasure policies.
+
+A policy belongs to a path. It follows renames, and outlives its directory, so that it still applies after an undelete
+or a snapshot restore, and so that deleting a directory never makes its snapshots take more space.
+"""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+import msgspec
+
+from dfs.erasure import Code
+from dfs.master.state.table import Table, require
+from dfs.paths import is_below
+
+POLICIES_MAX: Final = 1_000  # per cluster; each rename of a directory examines all of them
+
+
+class Policy(NamedTuple):
+    code: Code
+    after_ms: int
+
+
+class PolicyTable(dict[str, Policy]):
+    """Erasure policies by path."""
+
+    def nearest(self, path: str) -> str | None:
+        """Return the path of the policy that applies to `path`, if any."""
+        return max((known for known in self if is_below(path, known)), key=len, default=None)
+
+    def rename(self, source: str, target: str) -> None:
+        """Move the policies at and below a renamed directory to their new paths."""
+        for path in [known for known in self if is_below(known, source)]:
+            self[target + path[len(source) :]] = self.pop(path)
+
+    def check_invariants(self) -> None:
+        assert len(self) <= POLICIES_MAX, f"there are {len(self)} erasure policies"
+
+
+class PolicyRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The erasure policy of a path."""
+
+    path: str
+    code: str
+    after_ms: int
+
+
+class PolicyRows(msgspec.Struct, frozen=True, array_like=True, tag=201):
+    rows: list[PolicyRow]  # sorted by path; absent before LEVEL_ERASURE
+
+
+def _restore(policies: PolicyTable, row: PolicyRow) -> None:
+    require(row.after_ms >= 0, "the delay of an erasure policy is negative")
+    policies[row.path] = Policy(Code.parse(row.code), row.after_ms)
+
+
+ERASURE_POLICIES: Final = Table[PolicyTable, PolicyRow](
+    piece=PolicyRows,
+    export_name="erasure_policy",
+    export_fields={},
+    rows=lambda table: (
+        (32 + len(path), PolicyRow(path, str(it.code), it.after_ms)) for path, it in sorted(table.items())
+    ),
+    restore=_restore,
+    check_invariants=PolicyTable.check_invariants,
+)

@@ -1,0 +1,1 @@
+"""Handlers that serve only clients of earlier releases."""

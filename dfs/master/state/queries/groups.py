@@ -1,0 +1,47 @@
+"""The conditions under which a chunk may rely on its erasure group, or on its replicas again."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+
+from dfs.erasure import Code
+from dfs.ids import ServerId
+from dfs.master.state.cluster.topology import rack_limit, rack_sizes, staying_servers
+from dfs.master.state.parts import StateParts
+from dfs.master.state.views import ChunkView, Group
+
+
+def are_homes_safe(parts: StateParts, code: Code, homes: Sequence[ServerId]) -> bool:
+    """Whether each member has a staying server of its own, and no rack has too many."""
+    servers = [server for server in map(parts.servers.get, set(homes)) if server and not server.is_leaving]
+    if len(servers) < len(homes):
+        return False
+    most = max(Counter(server.rack for server in servers).values())
+    return most <= code.parity_count or most <= rack_limit(
+        rack_sizes(parts.servers.all()), code.parity_count, len(homes)
+    )
+
+
+def is_backed_up(parts: StateParts, changed_ms: int) -> bool:
+    """Whether the newest durable backup contains a change. A restore from an earlier one would not know the parity."""
+    newest = parts.backups.newest
+    return newest is not None and newest.incarnation == parts.writers.incarnation and newest.taken_ms > changed_ms
+
+
+def is_protecting(parts: StateParts, group: Group) -> bool:
+    """Whether the members of a group can do without their other replicas."""
+    homes = [member.home for member in parts.chunks.members(group)]
+    return are_homes_safe(parts, group.code, homes) and is_backed_up(parts, group.changed_ms)
+
+
+def may_trim(parts: StateParts, chunk: ChunkView, server_id: ServerId) -> bool:
+    """Whether a server's replica of a chunk is surplus."""
+    if server_id not in chunk.servers or len(chunk.servers) <= chunk.goal:
+        return False
+    return chunk.group is None or (server_id != chunk.home and is_protecting(parts, chunk.group))
+
+
+def replicas_to_leave(parts: StateParts, chunk: ChunkView) -> int:
+    """Return how many replicas a member needs before it may leave its group."""
+    return min(chunk.replication, max(1, len(staying_servers(parts.servers.all())))) if chunk.replication else 0
