@@ -35,6 +35,8 @@ from dfs.master.compaction.compactor import Compactor
 from dfs.master.compaction.mover import Mover
 from dfs.master.component import Component
 from dfs.master.dispatcher import Dispatcher
+from dfs.master.erasure.builder import GroupBuilder
+from dfs.master.erasure.coordinator import ErasureCoordinator
 from dfs.master.files.chunk_locator import ChunkLocator
 from dfs.master.files.chunk_requests import ChunkRequests
 from dfs.master.files.delegation_policy import DelegationPolicy
@@ -136,6 +138,8 @@ class Master:
         self.inline = InlineChunks(state, locator, leadership, key, clock, reports, view)
         self.writers = OpenWrites(state, reports, leadership, clock)
         self.compactor = Compactor(state, leadership, Mover(state, view, locator, leadership, key))
+        builder = GroupBuilder(state, view, reports, self.monitor, locator, leadership, key, rng)
+        self.erasure = ErasureCoordinator(state, view, reports, self.monitor, leadership, self.compactor, builder)
         self.released_readers = ReleasedReaders(state, leadership, key)
         feed = (crc32(name.encode()) & 0xFFFFF) << 43 | clock.own_ms()  # unique to this master process
         self.changes = RecentChanges(feed, leadership, clock)
@@ -145,7 +149,7 @@ class Master:
         # Administration
         self.master_status = MasterStatusReporter(state, leadership, self.log)
         self.cluster_status = ClusterStatusReporter(
-            state, view, reports, self.monitor, self.backups, self.compactor, self.tails
+            state, view, reports, self.monitor, self.backups, self.compactor, self.tails, self.erasure
         )
         self.administration = ServerAdministration(
             state, view, self.monitor, reports, leadership, self.cluster_status.depends_on
@@ -202,6 +206,7 @@ class Master:
             RecentRelocations().component(),
             reports.component(),
             self.compactor.component(),
+            self.erasure.component(),
             self.access_control.component(),
             # Components that intercept reads for clients of earlier releases
             self.released_readers.component(),
@@ -220,8 +225,8 @@ class Master:
             self.upgrade.component(),
             MasterAdmin(self.log, leadership, self.backups).component(),
             MemberAdministration(state, leadership, self.log, key).component(),
-            Diagnosis(state, view, reports, leadership, key, self.inline).component(),
-            Statistics(state, view, leadership, self.meter).component(),
+            Diagnosis(state, view, reports, leadership, key, self.inline, self.monitor).component(),
+            Statistics(state, view, leadership, self.meter, self.monitor).component(),
             housekeeping_component(state, leadership),
             Component(routines={clocks.name: partial(run_periodically, clocks)}),
         ]

@@ -53,7 +53,8 @@ def redacted(key: m.KeyRecord, reply: m.Message) -> m.Message:
         case m.ListQuotasReply():
             return replace(reply, entries=tuple(_quota(key, quota) for quota in reply.entries))
         case m.SurveyFilesReply():
-            return replace(reply, chunks=tuple(replace(chunk, crc=0) for chunk in reply.chunks))
+            chunks = (replace(it, crc=0, group=it.group and replace(it.group, members=())) for it in reply.chunks)
+            return replace(reply, chunks=tuple(chunks))
         case m.LockReply() if reply.blocker is not None:
             if len(reply.holder) > len(key.key_id) and reply.holder.startswith(key.key_id):
                 return m.LockReply(_lock(key, reply.blocker), reply.holder[len(key.key_id) :])

@@ -17,6 +17,7 @@ from dfs.log import get_logger
 from dfs.master.backup.coordinator import BackupCoordinator
 from dfs.master.component import Component
 from dfs.master.healing.balance import plan_balance
+from dfs.master.healing.group_health import all_dependents, why_indispensable
 from dfs.master.healing.monitor import ReplicationMonitor
 from dfs.master.healing.reports import Reports
 from dfs.master.healing.servers import NEVER_SEEN_S, Availability, ClusterView, Liveness, ServerSet
@@ -75,6 +76,7 @@ class ServerAdministration:
         count, size = self._to_copy(server.server_id, server_set)
         if not message.is_cancel and not server.is_leaving:
             self._check_enough_servers(server, len(left))
+            self._check_erasure_codes(server, server_set)
             self._check_enough_space(server, size, sum(member.free for member in left))
         if not message.is_plan and server.is_leaving == message.is_cancel:
             await self._leadership.propose_or_raise(
@@ -107,7 +109,18 @@ class ServerAdministration:
             others = [member for member in server_set.members_of(row.servers) if member.server_id != server_id]
             if sum(member.availability is Availability.PRESENT for member in others) < row.goal:
                 count, size = count + row.count, size + row.size
-        return count, size
+        coded = [row for row in self._state.parts.chunks.coded_sets() if row.servers == (server_id,)]
+        return count + sum(row.count for row in coded), size + sum(row.size for row in coded)
+
+    def _check_erasure_codes(self, server: RegisteredServer, server_set: ServerSet) -> None:
+        parts = self._state.parts
+        widths = {(shape.code, len(shape.slots)) for shape in parts.chunks.groups.shapes()}
+        widths |= {(policy.code, policy.code.width) for policy in parts.erasure_policies.values()}
+        if reason := why_indispensable(server.server_id, widths, server_set):
+            raise Conflict(
+                f"cannot drain chunk server {server.name}: {reason}; add a server to rack {server.rack} first, or "
+                "set a smaller code (dfs erasure set) and wait for the conversion"
+            )
 
     def _check_enough_servers(self, server: RegisteredServer, left: int) -> None:
         """Raise `Conflict` if draining `server` would leave too few servers for a replication factor now met."""
@@ -143,7 +156,8 @@ class ServerAdministration:
         await self._leadership.propose_or_raise(SetServerMode(server.server_id, server.is_leaving, until_ms))
         log.info("maintenance_set", server=server.name, until_ms=until_ms, asked_by=context.peer)
         server_set = self._monitor.server_set()
-        single = 0
+        live = {member.server_id for member in server_set if member.availability.is_live}
+        single = all_dependents(self._state.parts.chunks.groups.shapes(), server.server_id, live)
         for row in self._state.parts.chunks.sets_on(server.server_id):
             others = [member for member in server_set.members_of(row.servers) if member.server_id != server.server_id]
             single += 0 if any(member.availability.is_live for member in others) else row.count

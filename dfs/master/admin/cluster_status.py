@@ -10,6 +10,7 @@ from dfs.master.access.replies import cluster_status
 from dfs.master.backup.coordinator import BackupCoordinator
 from dfs.master.compaction.compactor import Compactor
 from dfs.master.component import Component
+from dfs.master.erasure.coordinator import ErasureCoordinator
 from dfs.master.files.chunk_locator import server_info
 from dfs.master.files.tails import TailCoordinator
 from dfs.master.healing.monitor import ReplicationMonitor
@@ -38,9 +39,10 @@ class ClusterStatusReporter:
         backups: BackupCoordinator,
         compactor: Compactor,
         tails: TailCoordinator,
+        erasure: ErasureCoordinator,
     ) -> None:
         self._state, self._view, self._reports, self._monitor = state, view, reports, monitor
-        self._backups, self._compactor, self._tails = backups, compactor, tails
+        self._backups, self._compactor, self._tails, self._erasure = backups, compactor, tails, erasure
         self._config, self._clock = monitor.config, monitor.clock
 
     def component(self) -> Component:
@@ -65,7 +67,8 @@ class ClusterStatusReporter:
         unclaimed, stored_size = self._reports.unclaimed.space(
             lambda handle: state.parts.chunks.view(handle) is not None
         )
-        space = replace(space_status(state.parts, live), unclaimed_count=unclaimed, unclaimed_stored_size=stored_size)
+        space = space_status(state.parts, live, self._monitor.coded_tallies())
+        space = replace(space, unclaimed_count=unclaimed, unclaimed_stored_size=stored_size)
         statuses = tuple(self._server_status(one, now_s) for one in servers if one.server_id not in replaced)
         return m.GetClusterStatusReply(
             statuses,
@@ -81,6 +84,7 @@ class ClusterStatusReporter:
             rollback=self._reports.history.rollback,
             time_ahead_ms=max(0, state.parts.calendar_ms - self._clock.wall_ms()),
             lost_tail_count=len(self._tails.lost_tails()),
+            erasure=self._erasure.status(),
         )
 
     def depends_on(self, server_id: ServerId) -> bool:

@@ -7,6 +7,7 @@ serve other requests between pages.
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import cache
 
 from dfs import paths
 from dfs.errors import InvalidArgument
@@ -14,8 +15,10 @@ from dfs.ids import ChunkHandle
 from dfs.master.component import Component
 from dfs.master.files.chunk_locator import ServerTable
 from dfs.master.files.inline import InlineChunks
+from dfs.master.healing.group_health import GroupHealth
+from dfs.master.healing.monitor import ReplicationMonitor
 from dfs.master.healing.reports import Reports
-from dfs.master.healing.servers import ClusterView
+from dfs.master.healing.servers import ClusterView, ServerSet
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
 from dfs.master.state.access.authorization import authorize_caller
@@ -26,9 +29,18 @@ from dfs.master.state.operations.rights import LIST, NODE_ONLY, on_path
 from dfs.master.state.queries.files import walk_files
 from dfs.master.state.tree.file_walk import FoundFile
 from dfs.master.state.tree.tails import TailRecord
+from dfs.master.state.views import Group
 from dfs.net import messages as m
 from dfs.net.aio.server import RequestContext
-from dfs.net.parts import HealingRules, ServerLoad, SurveyedChunk, SurveyedExtent, SurveyedFile
+from dfs.net.parts import (
+    HealingRules,
+    ServerLoad,
+    SurveyedChunk,
+    SurveyedExtent,
+    SurveyedFile,
+    SurveyedGroup,
+    SurveyedMember,
+)
 from dfs.net.security.auth import ClusterKey, Rights, sign_token
 
 
@@ -43,7 +55,9 @@ class Diagnosis:
         leadership: Leadership,
         key: ClusterKey,
         inline: InlineChunks,
+        monitor: ReplicationMonitor,
     ) -> None:
+        self._monitor = monitor
         self._state, self._view, self._reports, self._key, self._inline = state, view, reports, key, inline
         self._leadership, self._config, self._clock = leadership, leadership.config, leadership.clock
 
@@ -78,7 +92,7 @@ class Diagnosis:
         def token(handle: ChunkHandle) -> bytes:
             return sign_token(self._key, handle, Rights.READ, expires_ms) if message.with_tokens else b""
 
-        chunks = _ChunkTable(self._state, self._view, table, token)
+        chunks = _ChunkTable(self._state, self._view, table, token, cache(self._monitor.server_set))
         root = paths.normalise(message.path)
         files = tuple(
             chunks.surveyed(found, self._tail_of(root, found) if message.with_tails else None) for found in page.files
@@ -126,9 +140,14 @@ class _ChunkTable:
     """The list of chunks in one `SurveyFiles` reply. Each chunk appears once, and files refer to it by index."""
 
     def __init__(
-        self, state: MasterState, view: ClusterView, servers: ServerTable, token: Callable[[ChunkHandle], bytes]
+        self,
+        state: MasterState,
+        view: ClusterView,
+        servers: ServerTable,
+        token: Callable[[ChunkHandle], bytes],
+        server_set: Callable[[], ServerSet],
     ) -> None:
-        self._damaged = view.damaged
+        self._damaged, self._server_set = view.damaged, server_set
         self._state, self._servers, self._token = state, servers, token
         self._indexes: dict[ChunkHandle, int] = {}
         self.rows: list[SurveyedChunk] = []
@@ -147,8 +166,27 @@ class _ChunkTable:
         replicas = self._servers.indexes(chunk.servers)
         damaged = self._servers.indexes(self._damaged.extra_servers(handle, chunk))
         return SurveyedChunk(
-            handle, chunk.length, chunk.crc, chunk.goal, replicas, token, is_inline=chunk.is_inline, damaged=damaged
+            handle,
+            chunk.length,
+            chunk.crc,
+            chunk.goal,
+            replicas,
+            token,
+            is_inline=chunk.is_inline,
+            damaged=damaged,
+            group=None if chunk.group is None else self._group(handle, chunk.group),
         )
+
+    def _group(self, handle: ChunkHandle, group: Group) -> SurveyedGroup:
+        slots, index = self._state.parts.chunks.slots(group), group.members.index(handle)
+        losses = GroupHealth(group.code, slots, self._server_set()).losses_of(index)
+        members = (
+            SurveyedMember(
+                member, self._servers.indexes(dict.fromkeys((slot.home, *slot.servers))), self._token(member)
+            )
+            for member, slot in zip(group.members, slots, strict=True)
+        )
+        return SurveyedGroup(str(group.code), losses.servers, losses.racks, slots[index].replication, tuple(members))
 
     def _tail_index(self, tail: TailRecord, goal: int) -> int:
         replicas = self._servers.indexes(tail.servers)

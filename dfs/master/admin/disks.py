@@ -21,6 +21,7 @@ from dfs.master.backup.coordinator import BackupCoordinator
 from dfs.master.component import Component
 from dfs.master.connections import call_once
 from dfs.master.files.lost_tails import LostTails
+from dfs.master.healing.group_health import GroupHealth
 from dfs.master.healing.reports import Reports
 from dfs.master.healing.servers import ClusterView, Liveness
 from dfs.master.healing.survey import may_move
@@ -112,6 +113,12 @@ class DiskAdministration:
             able = {it for it in server_set.eligible_servers if may_move(row.servers, source, it, server_set)}
             movable += row.size if able else 0
             targets |= able
+        for shape in self._state.parts.chunks.groups.shapes():
+            if any(slot.home == server.server_id for slot in shape.slots):
+                health = GroupHealth(shape.code, shape.slots, server_set)
+                if (member := health.movable_from(server.server_id)) is not None and health.move_targets(member):
+                    movable += shape.sizes[member]
+                    targets.update(health.move_targets(member))
         elsewhere = min(movable, sum(target.free for target in targets))
         if reply.disk.left_size > reply.room + elsewhere:
             raise errors.Conflict(

@@ -6,6 +6,7 @@ from collections import Counter
 from dataclasses import dataclass
 
 from dfs.master.component import Component
+from dfs.master.healing.monitor import ReplicationMonitor
 from dfs.master.healing.servers import ClusterView
 from dfs.master.leadership import Leadership
 from dfs.master.meter import MasterMeter
@@ -23,6 +24,7 @@ class Statistics:
     view: ClusterView
     leadership: Leadership
     meter: MasterMeter
+    monitor: ReplicationMonitor
 
     def component(self) -> Component:
         return Component(handlers={m.GetStatistics: self.reply})
@@ -33,7 +35,7 @@ class Statistics:
         servers = (server.server_id for server in self.state.parts.servers.all())
         live = self.view.offered(servers, self.leadership.clock.monotonic())
         counts, sizes = Counter[tuple[int, int]](), Counter[tuple[int, int]]()
-        for _, live_count, wanted, count, size in self.state.parts.chunks.tallies(live):
+        for _, live_count, wanted, count, size in self.monitor.tallies(live):
             if wanted:  # otherwise the chunks are inline
                 counts[wanted, live_count] += count
                 sizes[wanted, live_count] += size

@@ -70,7 +70,7 @@ class UpgradeCoordinator:
         if seen is not None and (seen.is_replaced or seen.level >= LEVEL):
             return False
         # A drained server may be off.
-        return not server.is_leaving or bool(self._state.parts.chunks.sets_on(server.server_id))
+        return not server.is_leaving or bool(self._state.parts.chunks.replica_count_of(server.server_id))
 
     @request(m.FinishUpgrade, paths={}, rights=NODE_ONLY, is_audited=True, is_counted=True)
     async def finish(self, message: m.FinishUpgrade, context: RequestContext) -> m.Message:

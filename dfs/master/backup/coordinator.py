@@ -311,15 +311,16 @@ class BackupCoordinator:
                 return Reason("first backup", is_urgent=True)
         elif self._now_ms() - newest.taken_ms >= 1000 * config.backup_interval_s:
             return Reason("backup_interval has passed", is_urgent=True)
+        for_groups = Reason("erasure groups wait for a backup") if self._reports.is_backup_wanted() else None
         if newest is None:
-            return None
+            return for_groups
         wanted, holders = schedule.copies_wanted(servers, config.replication), self._copies.holders(newest)
         early = schedule.early_reason(servers, self._usage, full, config.chunk_size, newest.size * wanted)
         if (early is None or not early.is_urgent) and self._is_inventory_complete(servers):
             count = sum(it.server_id in holders and it.is_live and it.is_staying for it in servers)
             if count < min(wanted, sum(server.accepts_backups for server in servers)):
                 return Reason("copies of the backup are lost or damaged", is_urgent=count < schedule.COPIES_DURABLE)
-        return early
+        return early or for_groups
 
     def _may_start(self, reason: Reason) -> bool:
         if self._last_attempt is None:

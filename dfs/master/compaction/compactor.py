@@ -19,6 +19,7 @@ from dfs.ids import ID_SIZE, ChunkHandle
 from dfs.log import get_logger
 from dfs.master.children import Child, fork_state, start_worker
 from dfs.master.compaction.copies import CopiedFiles
+from dfs.master.compaction.coverage import Coverage, coverage_fingerprint, member_size_min
 from dfs.master.compaction.mover import Mover, Unreadable
 from dfs.master.compaction.plan import Job, Options, Planner
 from dfs.master.compaction.survey import Survey
@@ -226,7 +227,8 @@ class Compactor:
             return  # the chunks of a newer state are not deleted, so every copy would only use more space
         self._unreadable = {handle: until_s for handle, until_s in self._unreadable.items() if until_s > now_s}
         hour = state.clock_ms // HOLDS_RECHECK_MS if state.parts.holds else 0
-        seen = self._fingerprint(), self._mover.live_servers(), self._mover.is_full(), len(self._unreadable), hour
+        files = self._fingerprint(), coverage_fingerprint(state.parts, self._clock.wall_ms())
+        seen = files, self._mover.live_servers(), self._mover.is_full(), len(self._unreadable), hour
         if now_s < self._due_s or seen == self._settled:
             return
         config, run = self._config, Run()
@@ -260,16 +262,27 @@ class Compactor:
         self._error = ""
         return summary.is_partial or not is_complete
 
-    async def _survey(self, select: Select, *, is_background: bool = False) -> tuple[Summary, list[bytes]]:
-        """Survey the state and plan in a forked child. Return the summary and the encoded jobs."""
+    def chunks_to_rewrite(self) -> set[ChunkHandle]:
+        """Return the chunks that a background pass would copy now. This surveys the state, so call it in a child."""
+        if not self._config.compaction:
+            return set()
+        planner = Planner(Survey(self._state.parts), self._options(is_background=True))
+        return {source.handle for job in planner.everything(self._config.compaction_min_gain) for source in job.sources}
+
+    def _options(self, *, is_background: bool) -> Options:
         config, is_full, live = self._config, self._mover.is_full(), self._mover.live_servers()
         size_max = (
             min(config.chunk_size, max(FULL_SIZE_MIN, config.disk_reserve // 4)) if is_full else config.chunk_size
         )
-        options = Options(size_max, live, self._unreadable, is_full, is_background)
+        return Options(size_max, live, self._unreadable, is_full, is_background, member_size_min(config.chunk_size))
+
+    async def _survey(self, select: Select, *, is_background: bool = False) -> tuple[Summary, list[bytes]]:
+        """Survey the state and plan in a forked child. Return the summary and the encoded jobs."""
+        options, parts = self._options(is_background=is_background), self._state.parts
 
         def produce() -> Iterator[bytes]:
-            survey = Survey(self._state.parts)
+            small = Coverage(parts, self._clock.wall_ms()).small_chunks(options.pack_size_min) if is_background else {}
+            survey = Survey(parts, small)
             planner = Planner(survey, options)
             jobs = select(planner)
             size = sum([job.size for job in jobs])

@@ -65,8 +65,8 @@ class Mover:
         """
         failed: set[ServerId] = set()
         for tries_left in reversed(range(TRIES_MAX)):
-            sources = tuple(source for source in job.sources if source.handle in self._state.parts.chunks)
-            if not sources:
+            sources = tuple(source for source in job.sources if self._is_used(source.handle))
+            if not sources or self._awaits_regrouping(sources):
                 break
             result = await self._copy(worker, await self._order(sources, failed))
             if result.chunk is not None:
@@ -78,6 +78,18 @@ class Mover:
             if not tries_left:
                 raise result.error.error()
         return 0, []
+
+    def _is_used(self, handle: ChunkHandle) -> bool:
+        chunk = self._state.parts.chunks.view(handle)
+        return chunk is not None and chunk.reference_count > 0
+
+    def _awaits_regrouping(self, sources: Sequence[ChunkRange]) -> bool:
+        """Copying a member frees nothing until its group is replaced, for which a full cluster needs the reserve."""
+        chunks = self._state.parts.chunks
+        if not any(chunks.group_of(source.handle) for source in sources) or not self.is_full():
+            return False
+        unused_size = sum([len(row.servers) * row.size for row in chunks.coded_sets() if not row.goal])
+        return unused_size > chunks.groups.parity_size
 
     async def _order(self, sources: Sequence[ChunkRange], failed: set[ServerId]) -> CopyOrder:
         handles = dict.fromkeys(source.handle for source in sources)
@@ -104,13 +116,13 @@ class Mover:
         """Return the minimum number of replicas for a copy of these chunks.
 
         That is as many as any of them has on live servers. A server that is down may return, so data that has several
-        replicas is never reduced to one.
+        replicas is never reduced to one. The copy of an inline or a coded chunk gets all replicas of its files.
         """
         live, everywhere, needed = self.live_servers(), list(self._state.parts.servers), 1
         for view in sources:
-            servers = everywhere if view.is_inline else view.servers
+            servers = everywhere if view.is_inline or view.group else view.servers
             count = max(len(live.intersection(servers)), min(REPLICAS_MIN, len(servers)))
-            needed = max(needed, min(view.goal, count))
+            needed = max(needed, min(view.replication, count))
         return needed
 
     def _place(self, sources: Sequence[ChunkView], failed: set[ServerId]) -> tuple[Sequence[RegisteredServer], Rights]:
@@ -118,7 +130,7 @@ class Mover:
 
         If too few servers have room, those of the old chunk are preferred, and may write into their disk reserve.
         """
-        replication, needed = max(view.goal for view in sources), self._replicas_needed(sources)
+        replication, needed = max(view.replication for view in sources), self._replicas_needed(sources)
         try:
             if len(chain := self._locator.chain(replication, failed)) >= needed:
                 return chain, Rights.WRITE

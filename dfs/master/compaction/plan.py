@@ -17,6 +17,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from dfs.ids import ChunkHandle, ServerId
+from dfs.master.compaction.coverage import MEMBER_SIZE_MIN
 from dfs.master.compaction.survey import Area, Range, Survey, Use, covered, union
 from dfs.master.state.content import extent_tree, extents
 from dfs.master.state.content.extents import HOLE, Packable
@@ -33,6 +34,7 @@ GAP_MAX: Final = 256 * 1024  # overwritten bytes between two extents of a chunk 
 RUN_MIN: Final = 64  # appended extents that are merged at a time
 RUN_GROWTH_MIN: Final = 4  # a merged run is at least this many times as long as its longest extent
 DEAD_SIZE_MIN: Final = 64 * 1024  # per chunk, in a run on request
+PACK_SIZE: Final = 8 * 1024 * 1024  # of the chunks into which small ones are packed for erasure coding
 SOURCES_MAX: Final = 1024  # ranges in one new chunk
 PLAN_JOBS_MAX: Final = 2048
 PLAN_SOURCES_MAX: Final = 250_000
@@ -49,6 +51,7 @@ class Options:
     unreadable: Container[ChunkHandle] = ()
     is_full: bool = False  # the cluster is full, so only dead bytes count
     is_background: bool = False  # the chunks of held files are left alone too (dfs.master.state.legacy.holds)
+    pack_size_min: int = MEMBER_SIZE_MIN
 
 
 class Job(msgspec.Struct, frozen=True, array_like=True):
@@ -93,7 +96,8 @@ class Planner:
         for number, file in enumerate(survey.files if self._extent_weight else ()):
             if extents.count(file.extents) >= RUN_MIN and survey.area_of(number) is Area.LIVE:
                 rewrites += self._appended_runs(number, file)
-        return self._jobs(rewrites) if sum([rewrite.benefit for rewrite in rewrites]) >= benefit_min else []
+        is_worth = sum([rewrite.benefit for rewrite in rewrites]) >= benefit_min
+        return self._jobs([*(rewrites if is_worth else ()), *self._small_packs()])
 
     def repack(self, tree: Node) -> list[Job]:
         """Plan to reclaim the dead bytes of the chunks that the files of a tree use."""
@@ -197,6 +201,21 @@ class Planner:
                     yield Rewrite(tier, len(tier) * self._extent_weight, is_merge=True)
                 run = []
 
+    def _small_packs(self) -> Iterator[Rewrite]:
+        """Yield packs of the small chunks under erasure policies, in file order and in sizes that fill whole groups."""
+        size_min, size_max = self._options.pack_size_min, self._options.size_max
+        pools: dict[tuple[str, int], list[Packable]] = defaultdict(list)
+        for handle, path in self._survey.small.items() if size_max >= 2 * size_min else ():
+            if (chunk := self._chunks.view(handle)) is not None and self._is_readable(handle):
+                used = union([(use.offset, use.offset + use.length) for use in self._uses(handle)])
+                pools[path, chunk.replication] += [(handle, start, stop - start) for start, stop in used]
+        for (path, _), sources in pools.items():
+            width, total = self._survey.parts.erasure_policies[path].code.data_count, _size(sources)
+            count = width * -(-total // (width * min(PACK_SIZE, size_max - size_min)))
+            for pack in _runs(sources, max(size_min, total // count)):
+                if _size(pack) >= size_min or len(pack) == SOURCES_MAX:
+                    yield Rewrite(pack, 0, is_merge=True)
+
     def _is_movable(self, handle: ChunkHandle) -> bool:
         return handle != HOLE and self._is_readable(handle) and not self._is_contended(handle)
 
@@ -246,7 +265,7 @@ class Planner:
             if not sources:
                 continue
             views = (self._chunks.view(handle) for handle in {source.handle for source in sources})
-            replication = max([view.goal for view in views if view is not None])
+            replication = max([view.replication for view in views if view is not None])
             pack = _Pack(self._options.size_max) if rewrite.is_merge else packs[replication]
             full = [] if pack.has_room(sources) else pack.flush()
             full += pack.add(sources) + (pack.flush() if rewrite.is_merge else [])
@@ -352,6 +371,19 @@ class _Pack:
 
 def _size(sources: Iterable[Packable]) -> int:
     return sum([length for _, _, length in sources])
+
+
+def _runs(sources: Iterable[Packable], size_min: int) -> Iterator[list[Packable]]:
+    """Cut ranges into runs that end as soon as they have `size_min` bytes or `SOURCES_MAX` ranges."""
+    run: list[Packable] = []
+    size = 0
+    for source in sources:
+        run.append(source)
+        size += source[2]
+        if size >= size_min or len(run) == SOURCES_MAX:
+            yield run
+            run, size = [], 0
+    yield run
 
 
 def _is_disjoint(sources: Iterable[Packable]) -> bool:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import enum
 from array import array
 from collections import defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from typing import NamedTuple, TypeAlias
 
 from dfs import paths
@@ -80,10 +80,11 @@ class Survey:
     """The uses of every chunk, except for chunks that are the whole content of their only file.
 
     Files are numbered in the order of their areas, so the first use of a chunk belongs to its most important file.
+    `small` has the chunks to pack for erasure coding, with the paths of their policies. Their uses are always recorded.
     """
 
-    def __init__(self, parts: StateParts) -> None:
-        self.parts, self.chunks = parts, parts.chunks
+    def __init__(self, parts: StateParts, small: Mapping[ChunkHandle, str] | None = None) -> None:
+        self.parts, self.chunks, self.small = parts, parts.chunks, small or {}
         self.files: list[File] = []
         self.snapshot_paths: dict[int, str] = {}
         self.dead_sizes: dict[ChunkHandle, int] = {}  # without replicas; only chunks that have dead bytes
@@ -138,7 +139,7 @@ class Survey:
         """Record the uses of a file; return whether it got a number."""
         if len(file.extents) == ID_SIZE:
             chunk = self.chunks.view(ChunkHandle(file.extents))
-            if chunk is not None and chunk.reference_count == 1:
+            if chunk is not None and chunk.reference_count == 1 and file.extents not in self.small:
                 self._stored[area] += chunk.length * len(chunk.servers)
                 return False
         elif not file.extents:
@@ -169,7 +170,7 @@ class Survey:
             start = stop
 
     def _account(self) -> SpaceUsage:
-        """Attribute every stored byte to an area, or count it as dead."""
+        """Attribute every stored byte to an area, or count it as dead. Parity and unused members count as neither."""
         for handle in self._uses:
             chunk, uses = self.chunks.view(handle), self.uses(handle)
             assert chunk is not None, "an extent refers to an unknown chunk"
@@ -181,5 +182,6 @@ class Survey:
             if counted < chunk.length:
                 self.dead_sizes[handle] = chunk.length - counted
         stored = sum([replicas * size for replicas, _, _, _, size in self.chunks.tallies(None)])
+        stored += sum([len(row.servers) * row.size for row in self.chunks.coded_sets() if row.goal])
         live, trash, snapshots = self._stored
         return SpaceUsage(live, trash, snapshots, stored - live - trash - snapshots)

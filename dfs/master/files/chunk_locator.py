@@ -19,6 +19,7 @@ from dfs.feature_level import LEVEL_INLINE, LEVEL_WRITERS
 from dfs.formatting import size_text
 from dfs.ids import ChunkHandle, ServerId, new_chunk_handle, new_nonzero_id, new_writers_handle
 from dfs.master.files.file_versions import FileVersions
+from dfs.master.healing.group_layout import GroupLocations
 from dfs.master.healing.placement import Candidate, plan_chains, replicas_needed
 from dfs.master.healing.sampling import ChainSampler
 from dfs.master.healing.servers import ClusterView, Liveness, replaced_servers, room_of, why_ineligible
@@ -29,7 +30,7 @@ from dfs.master.state.queries.files import content_below, contents_of
 from dfs.master.state.queries.listings import stat_path
 from dfs.master.state.tree.nodes import Directory, Node
 from dfs.master.state.tree.tails import TailRecord
-from dfs.master.state.views import Extent, RegisteredServer
+from dfs.master.state.views import ChunkView, Extent, RegisteredServer
 from dfs.net import messages as m
 from dfs.net import parts
 from dfs.net.security.auth import TOKEN_CACHE_SIZE, ClusterKey, Rights, sign_token
@@ -82,6 +83,15 @@ class ServerTable:
         found = self.indexes(servers)
         start = rotation % len(found) if found else 0
         return tuple(sorted(found[start:] + found[:start], key=self._ranks.__getitem__))
+
+    def with_decoders(self, chunk: ChunkView, replicas: tuple[int, ...], rotation: int) -> tuple[int, ...]:
+        """Return where to read a member of an erasure group, given its own replicas.
+
+        The leader lists decoders instead of them, because a client would wait for a stalled replica on every read.
+        """
+        decoders = GroupLocations(self._state.parts, self._view, self._now_s).decoders(chunk)
+        found = self.in_read_order(decoders, rotation)
+        return tuple(dict.fromkeys(replicas + found)) if self._view is None else found or replicas
 
     def infos(self) -> tuple[parts.ServerInfo, ...]:
         return tuple(self._infos)
@@ -263,6 +273,8 @@ class ChunkLocator:
         replicas = table.in_read_order(chunk.servers, self._rotation)
         if damaged := self._view.damaged.extra_servers(handle, chunk):  # they still serve their good blocks
             replicas += table.indexes(damaged)
+        if chunk.group is not None:
+            replicas = table.with_decoders(chunk, replicas, self._rotation)
         return parts.LocatedChunk(handle, chunk.length, chunk.crc, token, replicas)
 
     # --- writing --------------------------------------------------------------------------------------

@@ -7,6 +7,7 @@ from functools import partial
 
 from dfs.master.component import Component
 from dfs.master.healing.eviction import EvictionTask
+from dfs.master.healing.group_repair import GroupRepairTask
 from dfs.master.healing.monitor import ReplicationMonitor
 from dfs.master.healing.probes import ProbeTask, probe
 from dfs.master.healing.reports import Reports
@@ -31,6 +32,8 @@ def healing_component(
 ) -> Component:
     config, clock = leadership.config, leadership.clock
     scheduler = CopyScheduler(state, monitor, rng)
+    surplus = SurplusTask(state, monitor, reports, leadership)
+    groups = GroupRepairTask(state, monitor, leadership, surplus.unlist, rng)
 
     def reset() -> None:
         view.reset(clock.monotonic())
@@ -43,11 +46,12 @@ def healing_component(
             LivenessTask(config, state, view, clock),
             GarbageTask(config, state, view, reports, clock),
             ReportsTask(reports),
+            groups,
             RepairTask(state, monitor, scheduler),
             SalvageTask(state, view, monitor),
-            SurplusTask(state, monitor, reports, leadership),
-            BalanceTask(state, monitor, leadership, scheduler),
-            EvictionTask(state, monitor, scheduler, rng),
+            surplus,
+            BalanceTask(state, monitor, leadership, scheduler, groups),
+            EvictionTask(state, monitor, scheduler, groups, rng),
             ReplacedServersTask(config, state, view, removal, clock),
             ProbeTask(state, view, clock, partial(probe, key)),
         ],

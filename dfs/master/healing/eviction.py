@@ -9,6 +9,7 @@ import asyncio
 import random
 
 from dfs.ids import ChunkHandle, ServerId
+from dfs.master.healing.group_repair import GroupRepairTask
 from dfs.master.healing.monitor import ReplicationMonitor
 from dfs.master.healing.orders import MOVE_SOURCES_MAX
 from dfs.master.healing.repair import CopyCandidate, CopyLoad, plan_repairs
@@ -24,11 +25,16 @@ class EvictionTask:
     name = "eviction"
 
     def __init__(
-        self, state: MasterState, monitor: ReplicationMonitor, scheduler: CopyScheduler, rng: random.Random
+        self,
+        state: MasterState,
+        monitor: ReplicationMonitor,
+        scheduler: CopyScheduler,
+        groups: GroupRepairTask,
+        rng: random.Random,
     ) -> None:
         self.interval_s = monitor.config.heartbeat_interval_s
         self._state, self._monitor, self._scheduler, self._rng = state, monitor, scheduler, rng
-        self._healing, self._clock = monitor.healing, monitor.clock
+        self._healing, self._clock, self._groups = monitor.healing, monitor.clock, groups
 
     async def run_once(self) -> None:
         offered, self._healing.evicting = self._healing.evicting, {}
@@ -50,6 +56,9 @@ class EvictionTask:
         if chunk is None or server is None or source not in chunk.servers:
             return
         if handle in copies or copies.is_backing_off(handle, now_s):
+            return
+        if chunk.group is not None:
+            self._groups.move(chunk.group, source, server_set, load)
             return
         if assess(chunk.servers, chunk.goal, server_set).surplus:  # copied under an earlier leader
             self._healing.move_sources[handle] = source

@@ -15,13 +15,16 @@ from itertools import islice
 from dfs.ids import ChunkHandle, ServerId
 from dfs.log import get_logger
 from dfs.master.healing.balance import THRESHOLD_DEFAULT, Filled
+from dfs.master.healing.garbage import GRACE_MIN_MS, shortfall
+from dfs.master.healing.group_survey import GroupSurvey
 from dfs.master.healing.orders import Healing
 from dfs.master.healing.reports import Reports
-from dfs.master.healing.servers import Availability, ClusterView, ServerSet, make_server_set
+from dfs.master.healing.servers import Availability, ClusterView, ServerSet, make_server_set, room_of
 from dfs.master.healing.survey import Bucket, Survey, Work
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import BALANCE_ASKED, BALANCE_STOPPED
+from dfs.master.state.content.chunkmap import Tally
 
 BUCKET_MAX = 20_000  # chunks kept per bucket; the next scan finds the rest
 MOVES_MAX = 500  # the same limit for the bucket of one balancing flow
@@ -44,6 +47,7 @@ class ReplicationMonitor:
 
     def reset(self) -> None:
         self.survey: Survey | None = None
+        self.groups: GroupSurvey | None = None  # None if there are no erasure groups, and before their first survey
         self.flows: Mapping[ServerId, Sequence[ServerId]] = {}
         self._backlog: dict[Bucket, dict[ChunkHandle, None]] = {}
         self._untried: Counter[Bucket] = Counter()  # chunks not tried since the last scan; they are first in line
@@ -58,6 +62,28 @@ class ReplicationMonitor:
         return make_server_set(
             self._state.parts.servers.all(), self._view, now_s, wall_ms, repair_after_s, *report_state
         )
+
+    def coded_tallies(self) -> list[Tally]:
+        return [] if self.groups is None else list(self.groups.tallies())
+
+    def tallies(self, live: Collection[ServerId]) -> list[Tally]:
+        """Return the chunks that files use by their replica counts, including the members of erasure groups."""
+        return [*self._state.parts.chunks.tallies(live), *self.coded_tallies()]
+
+    def is_space_short(self) -> bool:
+        """Whether a live server that has a working disk is below its low watermark."""
+        live = self._view.offered(self._state.parts.servers, self.clock.monotonic())
+        return any(
+            shortfall(seen.capacity, seen.free, room_of(seen), self.config.chunk_size)
+            for seen in filter(None, map(self._view.get, live))
+            if any(disk.state in ("ok", "full") for disk in seen.disks)
+        )
+
+    def released_by_ms(self) -> int:
+        """Return the time before which a member must have been released for no reader to need its group any more."""
+        grace_ms = round(1000 * self.config.garbage_grace_s)
+        now_ms = self._state.parts.clock_at(self.clock.wall_ms())
+        return now_ms - (min(grace_ms, GRACE_MIN_MS) if self.is_space_short() else grace_ms)
 
     def threshold(self) -> float | None:
         """Return the tolerated difference in disk utilization between servers, or None if balancing is off."""
@@ -101,11 +127,23 @@ class ReplicationMonitor:
             busy_s += self.clock.monotonic() - begun_s
             await asyncio.sleep(0)
         self._count_damaged(survey)
+        self._count_coded(survey)
         self.survey = survey
         self._not_before_s = self.clock.monotonic() + PAUSE_FACTOR * busy_s
         if self._is_scan_due(survey, in_progress):
             await self._scan(survey)
         return survey
+
+    def _count_coded(self, survey: Survey) -> None:
+        """Add the erasure groups. A live server is not drained until their trims have taken all its members."""
+        if self.groups is not None:
+            survey.add(self.groups.totals)
+        for row in self._state.parts.chunks.coded_sets():
+            servers = survey.server_set.members_of(row.servers)
+            for server in servers:
+                survey.stored[server.server_id] += row.size
+                if not server.is_staying and (server.availability.is_live or not any(it.is_staying for it in servers)):
+                    survey.count_left(server.server_id, row.count, row.size)
 
     def _count_damaged(self, survey: Survey) -> None:
         """Keep a server from counting as drained while a chunk has nothing better than its damaged replica."""
@@ -114,9 +152,7 @@ class ReplicationMonitor:
                 if (chunk := self._state.parts.chunks.view(handle)) is not None and not (
                     chunk.servers or chunk.is_inline
                 ):
-                    left = survey.left.setdefault(server.server_id, [0, 0])
-                    left[0] += 1
-                    left[1] += chunk.length
+                    survey.count_left(server.server_id, 1, chunk.length)
 
     def _is_scan_due(self, survey: Survey, in_progress: Collection[ChunkHandle]) -> bool:
         if self.clock.monotonic() < self._scan_not_before_s:

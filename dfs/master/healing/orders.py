@@ -14,6 +14,7 @@ from itertools import takewhile
 
 from dfs.ids import ChunkHandle, ServerId
 from dfs.master.healing.repair import CopyLoad, CopyPlan
+from dfs.master.healing.servers import ServerSet
 from dfs.master.healing.survey import Work
 from dfs.net.parts import COPY_PREEMPTED, CopyFailure
 
@@ -43,6 +44,10 @@ class Healing:
         self.moves = CopyMeter()
         self.damaged_count = self.salvage_count = 0  # as in HealingStatus
         self.is_settled = False  # balancing cannot move anything more, although utilization still differs
+        self.converting: set[ChunkHandle] = (
+            set()
+        )  # about to join an erasure group, so none of their replicas is trimmed
+        self.backup_wanted_ms = 0  # a trim waits for a backup that is later than this; 0 if none has
         self.evicting: dict[ServerId, tuple[ChunkHandle, ...]] = {}  # from each server's last heartbeat
         self.move_sources: dict[
             ChunkHandle, ServerId
@@ -55,6 +60,11 @@ class Healing:
         """
         self.copies.drop_target(server_id)
         self.trims.drop_server(server_id)
+
+    def awaits_trim(self, handles: Iterable[ChunkHandle], server_set: ServerSet) -> bool:
+        """Whether a live server has an unlisted replica of these chunks, which a garbage record would omit."""
+        servers = {server_id for handle in handles for server_id in self.trims.servers_of(handle)}
+        return any(server.availability.is_live for server in server_set.members_of(servers))
 
     def meter(self, order: CopyOrder) -> CopyMeter:
         return self.repairs if order.plan.work is Work.COPY else self.moves
@@ -105,6 +115,9 @@ class CopyOrders:
 
     def __iter__(self) -> Iterator[CopyOrder]:
         return iter(self._by_handle.values())
+
+    def get(self, handle: ChunkHandle) -> CopyOrder | None:
+        return self._by_handle.get(handle)
 
     def is_for(self, server_id: ServerId, handle: ChunkHandle) -> bool:
         """Return whether this server has an outstanding request to fetch a replica of this chunk."""

@@ -8,7 +8,7 @@ is an argument.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from dfs.ids import ChunkHandle, ServerId
@@ -147,19 +147,29 @@ def _target(
     """Choose a target server that lacks the chunk, preferably in a rack that lacks it too."""
     chunk = candidate.chunk
     racks = Counter(member.rack for member in assessment.kept)
-    eligible_servers = [
+    servers = [
         server
         for server in _considered(candidate, len(racks) + 1, server_set, rand)
-        if server.server_id not in chunk.servers
-        and _has_capacity(server, candidate, load, is_urgent=assessment.is_urgent)
-        and not (candidate.work is Work.SPREAD and server.rack in racks)
+        if server.server_id not in chunk.servers and not (candidate.work is Work.SPREAD and server.rack in racks)
     ]
-    fresh = [
-        server for server in eligible_servers if server.server_id not in candidate.avoid_targets
-    ] or eligible_servers
+    return choose_target(candidate, servers, racks, load, rand, is_urgent=assessment.is_urgent)
+
+
+def choose_target(
+    candidate: CopyCandidate,
+    servers: Iterable[ServerSnapshot],
+    racks: Mapping[str, int],
+    load: CopyLoad,
+    rand: Callable[[], float],
+    *,
+    is_urgent: bool,
+) -> ServerSnapshot | None:
+    """Choose one of `servers` that has capacity for a copy, preferably in the rack with the lowest count."""
+    able = [server for server in servers if _has_capacity(server, candidate, load, is_urgent=is_urgent)]
+    fresh = [server for server in able if server.server_id not in candidate.avoid_targets] or able
     responsive = [server for server in fresh if server.is_responsive] or fresh
-    chosen = choose_server([_candidate(server, load) for server in responsive], racks, chunk.length, rand)
-    return None if chosen is None else server_set[chosen]
+    chosen = choose_server([_candidate(server, load) for server in responsive], racks, candidate.chunk.length, rand)
+    return next((server for server in responsive if server.server_id == chosen), None)
 
 
 def _considered(

@@ -32,6 +32,7 @@ from dfs.master.healing.chunk_report import (
     classify,
 )
 from dfs.master.healing.garbage import ORDERS_WAITING_MAX, DeleteOrders
+from dfs.master.healing.group_layout import GroupLocations
 from dfs.master.healing.orders import MOVE_SOURCES_MAX, Healing
 from dfs.master.healing.pins import Pins
 from dfs.master.healing.rollback import RollbackGuard
@@ -42,8 +43,9 @@ from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import ChangeReplicas, ForgetGarbage, PutServer, ReplicaChange
 from dfs.master.state.operations.declarations import request
 from dfs.master.state.operations.rights import NODE_ONLY
+from dfs.master.state.queries.groups import is_backed_up, is_protecting
 from dfs.net import messages as m
-from dfs.net.parts import CopyReplica, DeleteReplica, ReplicaReport
+from dfs.net.parts import CopyReplica, DeleteReplica, GroupLayout, ReplicaReport
 from dfs.net.security.auth import ClusterKey, Rights, sign_token
 
 SLICE_S = 0.005  # work between two yields to the event loop; short enough not to delay requests noticeably
@@ -278,6 +280,7 @@ class Reports:
                 level=self._state.level,
                 clock_ms=self._clock.wall_ms(),
                 revoked=self._state.parts.keys.revocations(),
+                has_groups=self._state.parts.uses_erasure,
             )
         session.recent.record((replica.handle for replica in message.added), now_s, is_held=True)
         session.recent.record(message.removed, now_s, is_held=False)
@@ -307,6 +310,7 @@ class Reports:
             mark=self.history.mark_for(server_id),
             masters=self._leadership.changed_addresses,
             damaged_orders=self._damaged_orders(server_id, session),
+            has_groups=self._state.parts.uses_erasure,
             level=self._state.level,
             clock_ms=self._clock.wall_ms(),
         )
@@ -499,7 +503,7 @@ class Reports:
         return DeleteReplica(handle, *self._surviving_replica(handle))
 
     def _surviving_replica(self, handle: ChunkHandle) -> tuple[str, bytes]:
-        """Return the address of the last-heard server with a chunk, preferably not a draining one, and a READ token."""
+        """Return the address of a chunk's home or last-heard server, preferably a staying one, and a READ token."""
         chunk = self._state.parts.chunks.view(handle)
         assert chunk is not None, "the caller has found enough other replicas"
         staying = {
@@ -508,9 +512,19 @@ class Reports:
             if (known := self._state.parts.servers.get(it)) is not None and not known.is_leaving
         }
         seen = filter(None, map(self._view.get, chunk.servers))
-        source = max(seen, key=lambda server: (server.server_id in staying, server.last_seen_s))
+        source = max(seen, key=lambda it: (it.server_id == chunk.home, it.server_id in staying, it.last_seen_s))
+        return source.address, self.read_token(handle)
+
+    def read_token(self, handle: ChunkHandle) -> bytes:
+        """Return a token with which one chunk server reads a chunk from another."""
         expires_ms = self._clock.wall_ms() + round(self._config.token_lifetime_s * 1000)
-        return source.address, sign_token(self._key, handle, Rights.READ, expires_ms)
+        return sign_token(self._key, handle, Rights.READ, expires_ms)
+
+    def layout_of(self, handle: ChunkHandle) -> GroupLayout | None:
+        """Return what a chunk server needs to compute a chunk, or None if the chunk is in no erasure group."""
+        if (group := self._state.parts.chunks.group_of(handle)) is None:
+            return None
+        return GroupLocations(self._state.parts, self._view, self._clock.monotonic()).layout(group, self.read_token)
 
     def _damaged_orders(self, server_id: ServerId, session: ServerSession) -> tuple[m.DeleteDamaged, ...]:
         """Return the damaged replicas that a server should delete: their chunk is repaired or no longer needed."""
@@ -543,17 +557,27 @@ class Reports:
     ) -> bool:
         """Return whether the chunk has enough replicas on other servers that have sent a full report.
 
-        Only servers whose liveness is in `accepted` count.
+        Only servers whose liveness is in `accepted` count. A member of an erasure group needs all homes of the group.
         """
-        chunk, now_s = self._state.parts.chunks.view(handle), self._clock.monotonic()
-        if chunk is None:
+        parts, now_s = self._state.parts, self._clock.monotonic()
+        if (chunk := parts.chunks.view(handle)) is None:
             return False  # garbage or never committed: other rules apply
-        good = 0
-        for other in chunk.servers:
-            server = self._state.parts.servers.get(other)
-            is_kept = server is not None and not server.is_leaving and other != server_id and self.is_confirmed(other)
-            good += is_kept and self._view.liveness(other, now_s) in accepted
-        return good >= chunk.goal
+
+        def is_reliable(other: ServerId) -> bool:
+            server = parts.servers.get(other)
+            is_kept = server is not None and not server.is_leaving and self.is_confirmed(other)
+            return is_kept and self._view.liveness(other, now_s) in accepted
+
+        if (group := chunk.group) is not None:
+            homes = [member.home for member in parts.chunks.members(group)]
+            if not (is_protecting(parts, group) and all(map(is_reliable, homes))):
+                return False
+        return sum(other != server_id and is_reliable(other) for other in chunk.servers) >= chunk.goal
+
+    def is_backup_wanted(self) -> bool:
+        """Whether the trim of an erasure group waits for a backup."""
+        wanted_ms = self._healing.backup_wanted_ms
+        return bool(wanted_ms) and not is_backed_up(self._state.parts, wanted_ms)
 
     # --- copy orders ----------------------------------------------------------------------------------
 
@@ -586,14 +610,15 @@ class Reports:
         orders = self._healing.copies.of(server_id)
         is_low_priority = bool(orders) and not any(order.plan.work is Work.COPY for order in orders)
         rate = self._config.balance_rate if is_low_priority else self._config.repair_rate
-        expires_ms = self._clock.wall_ms() + round(self._config.token_lifetime_s * 1000)
         due = []
         for plan in (order.plan for order in self._healing.copies.take_due(server_id)):
             damaged = self._view.damaged.servers_of(plan.handle)  # for the blocks that no listed replica has intact
             sources = map(self._state.parts.servers.get, dict.fromkeys((*plan.sources, *damaged)))
             addresses = tuple(server.address for server in sources if server is not None)
-            token = sign_token(self._key, plan.handle, Rights.READ, expires_ms)
-            due.append(CopyReplica(plan.handle, plan.chunk.length, plan.chunk.crc, addresses, token, plan.is_urgent))
+            token, group = self.read_token(plan.handle), self.layout_of(plan.handle)
+            due.append(
+                CopyReplica(plan.handle, plan.chunk.length, plan.chunk.crc, addresses, token, plan.is_urgent, group)
+            )
         return tuple(due), rate
 
     # --- full reports ----------------------------------------------------------------------------------------

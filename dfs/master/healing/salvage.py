@@ -9,7 +9,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 
+from dfs.erasure import UNREADABLE
 from dfs.ids import ChunkHandle
+from dfs.master.healing.group_health import GroupHealth
 from dfs.master.healing.monitor import ReplicationMonitor
 from dfs.master.healing.orders import FailureHistory
 from dfs.master.healing.repair import CLUSTER_COPIES_MAX, CopyPlan
@@ -45,10 +47,16 @@ class SalvageTask:
                 intact = _live(server_set.members_of(chunk.servers))
                 holders = _live(server_set.members_of(self._damaged.extra_servers(handle, chunk)))
                 damaged_count += bool(holders) and len(intact) < chunk.goal
-                if holders and not intact:
-                    salvage_count += 1
+                if holders and not intact and not self._is_decodable(chunk, server_set):
+                    salvage_count += bool(chunk.replication)
                     self._order(handle, chunk, holders, server_set)
         self._healing.damaged_count, self._healing.salvage_count = damaged_count, salvage_count
+
+    def _is_decodable(self, chunk: ChunkView, server_set: ServerSet) -> bool:
+        """Whether the repair of erasure groups computes the chunk from intact members."""
+        if (group := chunk.group) is None:
+            return False
+        return GroupHealth(group.code, self._state.parts.chunks.slots(group), server_set).losses.servers != UNREADABLE
 
     def _order(
         self, handle: ChunkHandle, chunk: ChunkView, holders: Sequence[ServerSnapshot], server_set: ServerSet

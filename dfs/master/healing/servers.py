@@ -11,8 +11,9 @@ servers are equally slow, and avoiding all of them would not help.
 from __future__ import annotations
 
 import enum
+from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from statistics import median
 
 from dfs.feature_level import LEVEL_FIRST
@@ -376,6 +377,7 @@ class ServerSet:
         self.eligible_servers = tuple(member for member in self._members.values() if member.room > 0)
         self.eligible_index = RackIndex((member.server_id, member.rack) for member in self.eligible_servers)
         self.staying_count = sum(member.is_staying for member in self._members.values())
+        self.rack_sizes = list(Counter(it.rack for it in self._members.values() if it.is_staying).values())
         self.racks_with_room = frozenset(member.rack for member in self.eligible_servers)
         self.unknown = tuple(member for member in self._members.values() if not member.is_known)
 
@@ -387,6 +389,10 @@ class ServerSet:
         not to remove or move a replica, or to report a server as drained.
         """
         return not self.unknown
+
+    def fingerprint(self) -> object:
+        """Return a value that changes with the state of a server, but not with its load or its exact free space."""
+        return [replace(member, room=min(1, member.room), free=0, load=0, is_responsive=True) for member in self]
 
     def get(self, server_id: ServerId) -> ServerSnapshot | None:
         return self._members.get(server_id)

@@ -8,7 +8,7 @@ from dfs.ids import ServerId
 from dfs.master.healing.balance import plan_balance, spread_of
 from dfs.master.healing.monitor import ReplicationMonitor
 from dfs.master.healing.orders import UNKNOWN_S
-from dfs.master.healing.servers import Availability, ServerSet
+from dfs.master.healing.servers import Availability
 from dfs.master.healing.survey import Survey, Work
 from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import BALANCE_STOPPED
@@ -28,7 +28,7 @@ def healing_status(state: MasterState, monitor: ReplicationMonitor) -> HealingSt
         waiting_size=survey.waiting_size,
         deferred_count=survey.deferred_count,
         blocked_count=survey.blocked_count,
-        blocked_reason=_why_blocked(monitor.server_set()) if survey.blocked_count else "",
+        blocked_reason=_why_blocked(monitor) if survey.blocked_count else "",
         copying_count=len(healing.copies),
         copied_count=meter.count,
         copied_size=meter.size,
@@ -38,7 +38,7 @@ def healing_status(state: MasterState, monitor: ReplicationMonitor) -> HealingSt
         safe_eta_s=UNKNOWN_S if is_stuck and survey.single_size else meter.eta_s(survey.single_size, now_s),
         surplus_count=survey.surplus_count,
         misplaced_count=survey.misplaced_count,
-        is_surveyed=True,
+        is_surveyed=monitor.groups is not None or not state.parts.chunks.groups,
         damaged_count=healing.damaged_count,
         salvage_count=healing.salvage_count,
         balance=balance_status(state, monitor),
@@ -97,9 +97,9 @@ def seconds(size: int, rate: int) -> float:
     return size / rate if rate else UNKNOWN_S
 
 
-def _why_blocked(server_set: ServerSet) -> str:
+def _why_blocked(monitor: ReplicationMonitor) -> str:
     """Return a message that explains why no server can accept a new replica."""
-    reasons = []
+    server_set, reasons = monitor.server_set(), []
     for member in server_set:
         if member.availability is Availability.LEAVING:
             reasons.append(f"{member.name} is being drained")
@@ -109,6 +109,8 @@ def _why_blocked(server_set: ServerSet) -> str:
             reasons.append(f"{member.name} accepts no chunks (late, full, or no heartbeat yet)")
     able = len(server_set.eligible_servers)
     text = f"{able} chunk server{'' if able == 1 else 's'} can accept replicas, but each already holds these chunks"
+    if monitor.groups is not None and monitor.groups.totals.blocked_count:
+        return "; ".join([f"{text} or another member of their erasure group", *(reasons[:8] or ["add a server"])])
     return (
         f"{text}; {'; '.join(reasons[:8])}"
         if reasons

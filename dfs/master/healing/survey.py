@@ -130,6 +130,7 @@ class Survey:
     surplus_count: int = 0
     misplaced_count: int = 0
     chunk_count: int = 0
+    is_repairing_groups: bool = False
     stored: Counter[ServerId] = field(default_factory=Counter)  # bytes of registered replicas
     left: dict[ServerId, list[int]] = field(default_factory=dict)  # leaving server -> [chunks, bytes] that need it
     counts: Counter[Bucket] = field(default_factory=Counter)  # number of chunks per bucket
@@ -143,7 +144,24 @@ class Survey:
     @property
     def is_repairing(self) -> bool:
         """Whether any chunk needs a repair copy that some server could accept."""
-        return any(bucket.work is Work.COPY for bucket in self.counts)
+        return self.is_repairing_groups or any(bucket.work is Work.COPY for bucket in self.counts)
+
+    def count_left(self, server_id: ServerId, count: int, size: int) -> None:
+        """Record chunks that still need a server that is leaving."""
+        left = self.left.setdefault(server_id, [0, 0])
+        left[0] += count
+        left[1] += size
+
+    def add(self, groups: Survey) -> None:
+        """Add the totals of the erasure groups, whose work is queued elsewhere."""
+        self.waiting = [own + added for own, added in zip(self.waiting, groups.waiting, strict=True)]
+        self.waiting_size += groups.waiting_size
+        self.single_size += groups.single_size
+        self.deferred_count += groups.deferred_count
+        self.blocked_count += groups.blocked_count
+        self.surplus_count += groups.surplus_count
+        self.misplaced_count += groups.misplaced_count
+        self.is_repairing_groups = groups.is_repairing_groups
 
     def take(self, row: ReplicaSet) -> None:
         """Add to the totals a group of chunks that have the same servers and replication factor."""
@@ -158,9 +176,7 @@ class Survey:
         if len(assessment.kept) < min(row.goal, self.server_set.staying_count):
             for member in self.server_set.members_of(row.servers):
                 if not member.is_staying:
-                    left = self.left.setdefault(member.server_id, [0, 0])
-                    left[0] += row.count
-                    left[1] += row.size
+                    self.count_left(member.server_id, row.count, row.size)
         bucket = self._bucket(row, assessment)
         if bucket is not None:
             self.wanted[row.servers, row.goal] = bucket

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
 from dfs.clock import Clock, Deadline
 from dfs.config import ClusterConfig
@@ -17,6 +17,8 @@ from dfs.errors import Conflict
 from dfs.ids import ChunkHandle, ServerId, id_text
 from dfs.log import get_logger
 from dfs.master.healing.balance import MoveBudget, plan_balance
+from dfs.master.healing.group_health import all_dependents, dependents
+from dfs.master.healing.group_repair import GroupRepairTask
 from dfs.master.healing.monitor import ReplicationMonitor
 from dfs.master.healing.orders import MOVE_SOURCES_MAX, UNSEEN_MAX_S, FailureHistory
 from dfs.master.healing.repair import CopyCandidate, CopyPlan, plan_repairs
@@ -89,8 +91,8 @@ class CopyScheduler:
         copies = self._healing.copies
         for handle in handles:
             chunk = self._state.parts.chunks.view(handle)
-            if chunk is None or handle in copies:
-                continue  # deleted or already being copied; the next scan finds any remaining work
+            if chunk is None or chunk.group is not None or handle in copies:
+                continue  # deleted, coded or already being copied; the next scan finds any remaining work
             is_too_much = bucket.work is Work.MOVE and not (
                 budget is not None and budget.take(bucket.source, bucket.target, chunk.length)
             )
@@ -162,7 +164,7 @@ class RepairTask:
             elif copies.drop_if_lost(order, self._clock.monotonic(), self._unseen_max_s):
                 self._healing.meter(order).failed_count += 1
                 log.warning("copy_lost", handle=plan.handle, server=server_set[plan.target].name)
-            elif not plan.is_urgent and assess(chunk.servers, chunk.goal, server_set).is_urgent:
+            elif not (plan.is_urgent or chunk.group) and assess(chunk.servers, chunk.goal, server_set).is_urgent:
                 copies.escalate(order)
             if number % SWEPT_PER_SLICE == 0:
                 await asyncio.sleep(0)
@@ -192,9 +194,9 @@ class SurplusTask:
 
     async def run_once(self) -> None:
         await self._settle()
-        await self._unlist()
+        await self._trim()
 
-    async def _unlist(self) -> None:
+    async def _trim(self) -> None:
         if not self._monitor.waiting(Work.TRIM):
             return
         chosen: dict[ServerId, list[ChunkHandle]] = defaultdict(list)
@@ -203,7 +205,7 @@ class SurplusTask:
         for bucket in self._monitor.waiting(Work.TRIM):
             for handle in self._monitor.take(bucket, TRIMS_PER_RUN):
                 chunk = self._state.parts.chunks.view(handle)
-                if chunk is None or handle in self._healing.copies:
+                if chunk is None or chunk.group or handle in self._healing.copies or handle in self._healing.converting:
                     continue
                 move_source = self._healing.move_sources.get(handle)
                 assessment = assess(chunk.servers, chunk.goal, server_set)
@@ -213,8 +215,12 @@ class SurplusTask:
                 if victim is not None and len(chosen[victim.server_id]) < self._healing.trims.room(victim.server_id):
                     chosen[victim.server_id].append(handle)
                     self._healing.move_sources.pop(handle, None)
+        await self.unlist(chosen)
+
+    async def unlist(self, chosen: Mapping[ServerId, Sequence[ChunkHandle]]) -> None:
+        """Remove replicas from the chunk map, unless the state machine objects, and start their grace period."""
         for server_id, handles in chosen.items():
-            if not handles:
+            if not handles or (server := self._state.parts.servers.get(server_id)) is None:
                 continue
             await self._leadership.propose_or_raise(c.TrimReplicas(server_id, tuple(handles)))
             due_s = self._clock.monotonic() + self._wait_s
@@ -222,7 +228,7 @@ class SurplusTask:
                 chunk = self._state.parts.chunks.view(handle)
                 if chunk is not None and server_id not in chunk.servers:
                     self._healing.trims.add(server_id, handle, due_s)
-            log.info("surplus_unlisted", server=server_set[server_id].name, count=len(handles))
+            log.info("surplus_unlisted", server=server.name, count=len(handles))
 
     def _evicted(self, assessment: Assessment, move_source: ServerId | None) -> ServerSnapshot | None:
         """Return the source of a move if it has a draining disk. Removing another replica would repeat the move."""
@@ -283,11 +289,16 @@ class BalanceTask:
     name = "balance"
 
     def __init__(
-        self, state: MasterState, monitor: ReplicationMonitor, leadership: Leadership, scheduler: CopyScheduler
+        self,
+        state: MasterState,
+        monitor: ReplicationMonitor,
+        leadership: Leadership,
+        scheduler: CopyScheduler,
+        groups: GroupRepairTask,
     ) -> None:
         self.interval_s = max(1.0, monitor.config.heartbeat_interval_s)
         self._state, self._monitor, self._healing = state, monitor, monitor.healing
-        self._leadership, self._scheduler = leadership, scheduler
+        self._leadership, self._scheduler, self._groups = leadership, scheduler, groups
         self._idle_runs = 0
 
     async def run_once(self) -> None:
@@ -305,7 +316,8 @@ class BalanceTask:
         self._monitor.flows = flows_by_source
         if not survey.is_repairing and len(self._healing.move_sources) < MOVE_SOURCES_MAX // 2:
             works = (Work.SPREAD, Work.MOVE) if flows else (Work.SPREAD,)
-            count = await self._scheduler.order(*works, budget=MoveBudget(fills, flows))
+            budget = MoveBudget(fills, flows)
+            count = await self._scheduler.order(*works, budget=budget) + await self._groups.balance(budget)
             self._idle_runs = 0 if count or not flows or self._is_moving() else self._idle_runs + 1
         self._healing.is_settled = bool(flows) and self._idle_runs >= IDLE_RUNS_MAX
         await self._end(bool(flows))
@@ -368,10 +380,12 @@ class Removal:
         self._lock = asyncio.Lock()  # concurrent removals would each count on the other server's replicas
 
     def sole_replica_count(self, server_id: ServerId) -> int:
-        """Count the chunks that have their only registered replica on this server, or a damaged one and no other."""
+        """Count the chunks that the other servers have no registered replica of, and cannot decode without this one."""
+        parts = self._state.parts
         chunks = map(self._state.parts.chunks.view, self._damaged.handles_on(server_id))
         damaged = sum(chunk is not None and not (chunk.servers or chunk.is_inline) for chunk in chunks)
-        return damaged + sum(row.count for row in self._state.parts.chunks.sets_on(server_id) if len(row.servers) == 1)
+        coded = all_dependents(parts.chunks.groups.shapes(), server_id, parts.servers)
+        return damaged + coded + sum(row.count for row in parts.chunks.sets_on(server_id) if len(row.servers) == 1)
 
     async def forget(self, server_id: ServerId, *, is_forced: bool) -> tuple[int, int]:
         """Remove a chunk server; return (replicas dropped from the chunk map, sealed and unsealed chunks lost).
@@ -382,7 +396,8 @@ class Removal:
             lost = self.sole_replica_count(server_id)
             if lost and not is_forced:
                 raise Conflict(
-                    f"{lost} chunks have their only registered replica on this server; restart it, or wait for repair. "
+                    f"{lost} chunks have their only registered replica on this server, or need it for decoding; "
+                    "restart it, or wait for repair. "
                     "To discard these chunks and lose the files that use them, force the removal"
                 )
             count = 0
@@ -398,7 +413,7 @@ class Removal:
         return count, lost
 
     async def _drop_replicas(self, server_id: ServerId, *, is_forced: bool) -> int:
-        if not self._state.parts.chunks.sets_on(server_id):
+        if not self._state.parts.chunks.replica_count_of(server_id):
             return 0
         found: list[ChunkHandle] = []
         for handles in self._state.parts.chunks.handles_on(server_id):
@@ -406,17 +421,22 @@ class Removal:
             await asyncio.sleep(0)
         for batch in batches(found):
             changes = tuple(
-                c.ReplicaChange(handle, False) for handle in batch if is_forced or not self._is_last(handle)
+                c.ReplicaChange(handle, False)
+                for handle in batch
+                if is_forced or not self._is_needed(handle, server_id)
             )
             await self._leadership.propose_or_raise(c.ChangeReplicas(server_id, changes))
         return len(found)
 
-    def _is_last(self, handle: ChunkHandle) -> bool:
-        """Return whether a chunk has only one replica left.
+    def _is_needed(self, handle: ChunkHandle, server_id: ServerId) -> bool:
+        """Return whether a replica is the last of its chunk, or one that its erasure group cannot spare.
 
         Unless the removal of its server is forced, that replica stays in the chunk map and makes the removal fail.
         """
-        chunk = self._state.parts.chunks.view(handle)
+        parts = self._state.parts
+        if (group := parts.chunks.group_of(handle)) is not None:
+            return bool(dependents(group.code, parts.chunks.slots(group), server_id, parts.servers))
+        chunk = parts.chunks.view(handle)
         return chunk is not None and len(chunk.servers) == 1 and not chunk.is_inline
 
     async def _leave_chains(self, server_id: ServerId) -> int:

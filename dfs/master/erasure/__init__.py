@@ -1,0 +1,1 @@
+"""The conversion of replicated chunks into erasure groups, and back (docs/internals/erasure.md)."""

@@ -1,0 +1,98 @@
+"""Choose the homes of a new erasure group, so that as few data members as possible are copied. Pure."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Container, Iterable, Iterator, Sequence
+from itertools import islice
+from typing import Final
+
+from dfs.erasure import Code
+from dfs.ids import ServerId
+from dfs.master.healing.placement import Candidate, choose_server
+from dfs.master.healing.servers import ServerSnapshot
+from dfs.master.state.cluster.topology import rack_limit
+from dfs.master.state.views import ChunkView
+
+TRIES_MAX: Final = 200  # assignments of data members to their replicas; the first nearly always fits
+FREED_SHARE_MIN: Final = 0.75  # of a chunk that is written into a disk reserve, which the job must free on that server
+
+
+class Placement:
+    """Places the groups of one job on `servers`. `involved` are its data chunks and the members of replaced groups.
+
+    A full server takes a chunk only if the job frees about as much there, so that its disk reserve is not used up.
+    """
+
+    def __init__(
+        self,
+        servers: Iterable[ServerSnapshot],
+        rack_sizes: Sequence[int],
+        involved: Iterable[ChunkView],
+        rand: Callable[[], float],
+    ) -> None:
+        self._servers = {server.server_id: server for server in servers}
+        self._rack_sizes, self._rand = rack_sizes, rand
+        self._written, self._freed = Counter[ServerId](), Counter[ServerId]()
+        for chunk in involved:
+            self._freed.update(dict.fromkeys(chunk.servers, chunk.length))
+
+    def may_use_reserve(self, server_id: ServerId) -> bool:
+        """Whether the job has overfilled a server, or leaves it no fuller than it is."""
+        return self._written[server_id] > self._servers[server_id].room or self._freed[server_id] >= 0
+
+    def homes(
+        self, code: Code, data: Sequence[ChunkView], barred: Sequence[Container[ServerId]]
+    ) -> tuple[ServerId, ...] | None:
+        """Return the homes of the data and parity members, or None. No data member is copied to one of its `barred`."""
+        rack_max = rack_limit(self._rack_sizes, code.parity_count, len(data) + code.parity_count)
+        lengths = [chunk.length for chunk in data]
+        lengths += [max(lengths)] * code.parity_count
+        homes: list[ServerId | None] = [*self._in_place(data, rack_max), *[None] * code.parity_count]
+        for index, length in enumerate(lengths):
+            if (home := homes[index]) is None:
+                free = [it for it in self._servers if self._fits(it, homes, rack_max)]
+                allowed = [it for it in free if index >= len(data) or it not in barred[index]]
+                if (home := self._target(allowed, homes, length)) is None:
+                    return None
+                self._written[home] += length
+            homes[index] = home
+            self._freed[home] -= length
+        return tuple(filter(None, homes))
+
+    def _in_place(self, data: Sequence[ChunkView], rack_max: int) -> list[ServerId | None]:
+        """Return a replica for as many chunks as possible: the present home, or else one on an emptier server."""
+        holders = []
+        for chunk in data:
+            servers = [self._servers[it] for it in chunk.servers if it in self._servers]
+            ranked = [(it.server_id != chunk.home, -(it.free + 1) * self._rand(), it.server_id) for it in servers]
+            holders.append([server_id for _, _, server_id in sorted(ranked)])
+
+        def assignments(homes: list[ServerId | None]) -> Iterator[list[ServerId | None]]:
+            if len(homes) == len(data):
+                yield homes
+                return
+            fitting: list[ServerId | None] = [it for it in holders[len(homes)] if self._fits(it, homes, rack_max)]
+            for home in fitting or [None]:
+                yield from assignments([*homes, home])
+
+        best: list[ServerId | None] = [None] * len(data)
+        for homes in islice(assignments([]), TRIES_MAX):
+            best = min(best, homes, key=lambda it: it.count(None))
+            if None not in best:
+                break
+        return best
+
+    def _racks(self, homes: Iterable[ServerId | None]) -> list[str]:
+        return [self._servers[home].rack for home in homes if home is not None]
+
+    def _fits(self, server_id: ServerId, homes: Sequence[ServerId | None], rack_max: int) -> bool:
+        return server_id not in homes and self._racks(homes).count(self._servers[server_id].rack) < rack_max
+
+    def _target(self, allowed: Sequence[ServerId], homes: Sequence[ServerId | None], length: int) -> ServerId | None:
+        servers = map(self._servers.__getitem__, allowed)
+        candidates = [Candidate(it.server_id, it.rack, it.room, self._written[it.server_id], it.load) for it in servers]
+        if (chosen := choose_server(candidates, Counter(self._racks(homes)), length, self._rand)) is not None:
+            return chosen
+        freeing = [it for it in allowed if self._freed[it] >= FREED_SHARE_MIN * length]
+        return max(freeing, key=lambda it: self._freed[it], default=None)
