@@ -9,10 +9,8 @@ from __future__ import annotations
 import math
 from collections import Counter, defaultdict
 from collections.abc import Container, Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final, NamedTuple
-
-import msgspec
 
 from dfs.erasure import DESCRIPTION_SIZE_MAX, UNREADABLE, Code
 from dfs.ids import ChunkHandle
@@ -27,7 +25,7 @@ from dfs.master.state.views import ChunkView, Group
 from dfs.net.messages import ErasureUsage
 
 LENGTH_RATIO: Final = 1.15  # chunks whose lengths differ by less than this factor are grouped in file order
-FILL_MIN: Final = 0.85  # share of a group's capacity below which it is sparse
+FILL_MIN: Final = 0.9  # share of a group's capacity below which it is sparse
 WRITTEN_PER_SAVED: Final = 4  # a job without a stale group writes at most this much parity per saved byte
 JOB_GROUPS: Final = 4  # a job ends when it fills this many groups exactly, or at twice as many
 JOB_SIZE_MAX: Final = 1 << 30  # bytes of data; the parity must be committed within minutes
@@ -52,20 +50,21 @@ class PlannedGroup(NamedTuple):
     data: tuple[ChunkHandle, ...]
 
 
-class Job(msgspec.Struct, frozen=True, array_like=True):
+class Job(NamedTuple):
     """What one `FormGroups` command does."""
 
     groups: tuple[PlannedGroup, ...]
     replaced: tuple[ChunkHandle, ...] = ()
 
 
-class Plan(msgspec.Struct, array_like=True):
+@dataclass(slots=True)
+class Plan:
     """The work of one pass, and the state of the chunks under each policy before it."""
 
-    jobs: list[Job] = []
-    expanded: list[ChunkHandle] = []  # members that must regain their replicas
-    retained: list[ChunkHandle] = []  # members that need not any more
-    usage: dict[str, ErasureUsage] = {}
+    jobs: list[Job] = field(default_factory=list)
+    expanded: list[ChunkHandle] = field(default_factory=list)  # members that must regain their replicas
+    retained: list[ChunkHandle] = field(default_factory=list)  # members that need not any more
+    usage: dict[str, ErasureUsage] = field(default_factory=dict)
     is_waiting: bool = False  # the passage of time alone makes more work
 
 
