@@ -14,7 +14,8 @@ from typing import TYPE_CHECKING
 from dfs.chunk.drain import DiskDrain
 from dfs.chunk.heartbeat import ClusterFacts, DeletionOrders, Heartbeats, LeaderConnection, ServerRegistration
 from dfs.chunk.master_addresses import MasterAddresses
-from dfs.chunk.replication.replicator import COPY_WORKERS, Replicator
+from dfs.chunk.replication.replicator import COPY_WORKERS
+from dfs.chunk.serving.groups import GroupLookup
 from dfs.chunk.serving.service import ChunkService
 from dfs.chunk.storage.disk import CachedSpaceProbe
 from dfs.chunk.storage.disk_watch import DiskMonitor
@@ -103,6 +104,7 @@ def serve(
         stack.callback(store.close)
         cluster = ClusterFacts()
         key.hellos.known_level = lambda: cluster.level if cluster.is_reported else LEVEL_UNKNOWN
+        masters = MasterAddresses([master.address for master in config.masters], store.usable_directories)
         service = ChunkService(
             store=store,
             key=key,
@@ -110,11 +112,12 @@ def serve(
             address=server.address,
             cluster=cluster,
             tail_disks=store.data_disks,
+            locate_group=stack.enter_context(contextlib.closing(GroupLookup(masters, key))),
         )
         stack.callback(service.close)
         drain = service.drain = DiskDrain(server.name, store, service.tails, config.repair_rate)
         orders = DeletionOrders(store)
-        replicator = Replicator(store, key, server.address, is_serving_clients=service.meter.is_serving_clients)
+        replicator = service.replicator
         watch = DiskMonitor(store.data_disks, on_return=request_restart)
         scrubber = Scrubber(
             store,
@@ -123,7 +126,6 @@ def serve(
             rate=config.scrub_rate,
             active_streams=lambda: service.active_streams,
         )
-        masters = MasterAddresses([master.address for master in config.masters], store.usable_directories)
         leader = LeaderConnection(masters, key)
         heartbeats = Heartbeats(
             store=store,

@@ -284,7 +284,9 @@ class Acknowledged:
 class LeaderConnection:
     """A single connection to the current leader. Only `close` may be called from another thread."""
 
-    def __init__(self, masters: MasterAddresses | Sequence[str], key: ClusterKey) -> None:
+    def __init__(self, masters: MasterAddresses | Sequence[str], key: ClusterKey, *, is_logged: bool = True) -> None:
+        """With `is_logged`, changes of the leader are logged."""
+        self._is_logged = is_logged
         self._masters = masters if isinstance(masters, MasterAddresses) else MasterAddresses(masters)
         self._key = key
         self._channel: Channel | None = None
@@ -342,12 +344,12 @@ class LeaderConnection:
         return channel.call(message, Deadline.after(reply_timeout_s))
 
     def _found(self, address: str) -> None:
-        if not self._is_found or self._hint != address:
+        if self._is_logged and (not self._is_found or self._hint != address):
             log.info("leader_found", address=address)
         self._is_found, self._hint = True, address
 
     def _lost(self, tried: dict[str, str]) -> None:
-        if self._is_found and not self._is_closed:
+        if self._is_logged and self._is_found and not self._is_closed:
             log.warning("leader_lost", tried="; ".join(f"{address}: {why}" for address, why in tried.items()))
         self._is_found = False
 
@@ -465,6 +467,7 @@ class ClusterFacts:
     def __init__(self, clock: Clock = SYSTEM_CLOCK, count_s: Callable[[], float] = boot_s) -> None:
         self.level = LEVEL_FIRST  # no format of a higher feature level (dfs.feature_level) is written to disk
         self.is_reported = False  # whether `level` has come from a leader
+        self.has_groups = False  # whether a chunk that is not stored here may have to be decoded
         self._clock = clock
         self._count_s = count_s
         self._zero_ms: int | None = None  # the cluster's time when `count_s` was 0
@@ -478,6 +481,7 @@ class ClusterFacts:
         """Update the feature level and cluster time from a reply. Older leaders send neither."""
         self.level = reply.level
         self.is_reported = True
+        self.has_groups = reply.has_groups or (self.has_groups and reply.must_register)
         now_s = self._count_s()
         if reply.clock_ms and now_s - asked_s <= REPLY_AGE_MAX_S:
             self._zero_ms = reply.clock_ms - round(now_s * 1000)

@@ -71,6 +71,12 @@ class ChunkMetrics:
             "Replica file descriptors passed to local clients; their reads are not counted as bytes sent.",
             meter.handed_over.values().get("replicas", 0),
         )
+        yield counter(
+            "dfs_chunk_decoded_bytes",
+            "Bytes computed from the other members of erasure groups, for degraded reads and for repair.",
+            {(purpose,): float(meter.decoded.values().get(purpose, 0)) for purpose in ("read", "repair")},
+            ("purpose",),
+        )
         yield histogram("dfs_chunk_read_seconds", "Read latency, including sending the data.", meter.reads.snapshot())
         yield histogram(
             "dfs_chunk_write_seconds",

@@ -51,8 +51,10 @@ class ByteBudget:
 class Slots:
     """A semaphore with `slots_max` slots. A `with` block holds one slot."""
 
-    def __init__(self, name: str, slots_max: int) -> None:
+    def __init__(self, name: str, slots_max: int, wait_s: float | None = None) -> None:
+        """A request waits `wait_s` for a slot, by default STREAM_WAIT_S."""
         self._name = name
+        self._wait_s = wait_s
         self._slots_max = slots_max
         self._lock = threading.Lock()
         self._changed = threading.Condition(self._lock)
@@ -60,7 +62,7 @@ class Slots:
         self.active = 0
 
     def __enter__(self) -> None:
-        """Wait for a slot; raise `Overloaded` if none is free within STREAM_WAIT_S."""
+        """Wait for a slot; raise `Overloaded` if none is free in time."""
         with self._lock:
             if self.active >= self._slots_max:
                 self._wait()
@@ -75,7 +77,7 @@ class Slots:
     def _wait(self) -> None:
         self._waiting += 1
         try:
-            is_free = self._changed.wait_for(self._is_free, STREAM_WAIT_S)
+            is_free = self._changed.wait_for(self._is_free, self._wait_s or STREAM_WAIT_S)
         finally:
             self._waiting -= 1
         if not is_free:
@@ -158,6 +160,7 @@ class ChunkMeter:
         self.bytes = CountersByLabel()  # in, out
         self.handed_over = CountersByLabel()  # descriptors passed to local clients, whose reads are not in `bytes`
         self.client_bytes = CountersByLabel()  # read, written; a write counts on only one of its servers
+        self.decoded = CountersByLabel()  # bytes computed from other members of erasure groups: read, repair
         self.refused = CountersByLabel()  # by error code
         self._client_seen_s = float("-inf")
 

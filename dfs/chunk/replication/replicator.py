@@ -3,7 +3,8 @@
 The destination verifies every block, and checks the whole chunk against the length and CRC in the order. A source that
 sent corrupt data is asked to verify its replica, and then reports the corruption to the leader. This follows GFS (SOSP
 2003) section 4.3, except that sealed chunks are immutable, so a copy needs no lease or version number. If no source has
-an intact replica, the chunk is rebuilt block by block (dfs.chunk.replication.salvage).
+an intact replica, the chunk is rebuilt block by block, from damaged replicas and from the other members of its erasure
+group (dfs.chunk.replication.salvage).
 """
 
 from __future__ import annotations
@@ -17,15 +18,18 @@ from itertools import islice
 
 from dfs import errors
 from dfs.checksum import CRC_SIZE, block_count
+from dfs.chunk.erasure.sources import MemberAccess
+from dfs.chunk.erasure.stripes import StripeReader
 from dfs.chunk.replication.chain import PeerConnections
-from dfs.chunk.replication.salvage import file_sources, good_blocks
+from dfs.chunk.replication.salvage import file_sources, good_blocks, member_blocks
 from dfs.chunk.storage.replicas import ChunkStore, ReplicaWriter
 from dfs.clock import SYSTEM_CLOCK, Deadline
 from dfs.ids import ChunkHandle, id_text
 from dfs.log import get_logger
+from dfs.metrics import CountersByLabel
 from dfs.net import messages as m
 from dfs.net.blocking.channel import Channel, expect
-from dfs.net.parts import COPY_PREEMPTED, CopyFailure, CopyReplica
+from dfs.net.parts import COPY_PREEMPTED, CopyFailure, CopyReplica, GroupLayout
 from dfs.net.security.auth import ClusterKey
 from dfs.token_bucket import TokenBucket
 
@@ -58,12 +62,15 @@ class Replicator:
         own_address: str,
         *,
         is_serving_clients: Callable[[], bool] = lambda: False,
+        decoded: CountersByLabel | None = None,
     ) -> None:
         self.queue = CopyQueue(is_serving_clients)
         self._is_serving_clients = is_serving_clients
         self._store = store
         self._peers = PeerConnections(key)
         self._own_address = own_address
+        self._members = MemberAccess(store, self._peers, own_address)
+        self._decoded = decoded or CountersByLabel()
         self._bucket = TokenBucket()
         self._lock = threading.Lock()  # protects the bucket and the channels
         self._channels: set[Channel] = set()
@@ -100,6 +107,10 @@ class Replicator:
         self._peers.close()
 
     # --- one order ----------------------------------------------------------------------------------------
+
+    def copy_now(self, order: CopyReplica, *, uses_reserve: bool) -> None:
+        """Carry out an order in the calling thread, without the queue and the rate limit."""
+        self._copy(CopyJob(order, is_urgent=True, uses_reserve=uses_reserve))
 
     def _perform(self, job: CopyJob) -> bool:
         """Copy one chunk from another server and record the result. Return whether the chunk was copied."""
@@ -145,16 +156,27 @@ class Replicator:
             else:
                 log.info("chunk_copied", handle=order.handle, source=source, size=order.length, urgent=job.is_urgent)
                 return True
-        if len(partial_sources) < 2 and not self._store.damaged_files(order.handle):
+        if order.group is None and len(partial_sources) < 2 and not self._store.damaged_files(order.handle):
             raise type(last)("; ".join(reasons) or last.message)
+        self._rebuild(job, partial_sources, reasons)
+        return True
+
+    def _rebuild(self, job: CopyJob, sources: list[str], reasons: list[str]) -> None:
+        """Store a chunk that no source has intact. `reasons` says why each source failed."""
+        order = job.order
+        fill = partial(self._salvage, sources, job) if order.group is None else partial(self._decode, order.group, job)
         try:
-            self._store_copy(job, partial(self._salvage, partial_sources, job))
+            self._store_copy(job, fill)
         except _NotStoredError as failure:
             raise failure.error from None
         except errors.ChunkCorrupt as error:
             raise errors.ChunkCorrupt("; ".join((error.message, *reasons))) from None
-        log.warning("chunk_rebuilt", handle=order.handle, sources=",".join(partial_sources), size=order.length)
-        return True
+        log.warning(
+            "chunk_rebuilt",
+            handle=order.handle,
+            sources="group" if order.group else ",".join(sources),
+            size=order.length,
+        )
 
     def _is_held(self, order: CopyReplica) -> bool:
         """Return whether this server already has the chunk to be copied, and if so report it to the leader again.
@@ -187,7 +209,7 @@ class Replicator:
     def _store_copy(self, job: CopyJob, fill: Callable[[ReplicaWriter], None]) -> None:
         """Create a replica with the data that `fill` writes, and publish it if it has the chunk's length and CRC."""
         with _wrap_store_errors():
-            writer = self._store.create(job.order.handle)
+            writer = self._store.create(job.order.handle, uses_reserve=job.uses_reserve)
         try:
             fill(writer)
             self._check_not_cancelled(job)
@@ -203,11 +225,25 @@ class Replicator:
         order = job.order
         with file_sources(self._store.damaged_files(order.handle), order) as local:
             remote = [partial(self._read_block, source, order) for source in sources]
-            for data, checksum in good_blocks(order, (*local, *remote)):
-                self._check_not_cancelled(job)
-                self._may_fetch(job, len(data), may_wait=True)
-                with _wrap_store_errors():
-                    writer.write(memoryview(data), checksum)
+            self._write_blocks(job, good_blocks(order, (*local, *remote)), writer)
+
+    def _decode(self, group: GroupLayout, job: CopyJob, writer: ReplicaWriter) -> None:
+        """Write each block of a group member from a damaged replica, or compute it from the other members."""
+        order, damaged = job.order, self._store.damaged_files(job.order.handle)
+        with StripeReader(self._members, group) as reader, file_sources(damaged, order) as local:
+            self._write_blocks(job, member_blocks(order, reader, local), writer)
+        is_parity = reader.position_of(order.handle) in reader.parity_positions
+        self._decoded.add("repair", order.length if is_parity else reader.decoded_size)
+
+    def _write_blocks(self, job: CopyJob, blocks: Iterable[tuple[bytes, bytes]], writer: ReplicaWriter) -> None:
+        begun_s = SYSTEM_CLOCK.monotonic()
+        for data, checksum in blocks:
+            self._check_not_cancelled(job)
+            with _wrap_store_errors():
+                writer.write(memoryview(data), checksum)
+            self._yield_to_clients(job, begun_s)
+            self._may_fetch(job, len(data), may_wait=True)
+            begun_s = SYSTEM_CLOCK.monotonic()
 
     def _read_block(self, source: str, order: CopyReplica, offset: int, size: int) -> tuple[bytes, bytes]:
         block = bytearray(size)
@@ -239,8 +275,13 @@ class Replicator:
                     writer.write(piece, checksums)
                 got += len(piece)
                 self._check_not_cancelled(job)
-                if got < length and not job.is_urgent and self._is_serving_clients():
-                    self._closing.wait(min(WAIT_S, YIELD_FACTOR * (SYSTEM_CLOCK.monotonic() - begun_s)))
+                if got < length:
+                    self._yield_to_clients(job, begun_s)
+
+    def _yield_to_clients(self, job: CopyJob, begun_s: float) -> None:
+        """Pause a non-urgent copy in proportion to its work since `begun_s`, if clients are active."""
+        if not job.is_urgent and self._is_serving_clients():
+            self._closing.wait(min(WAIT_S, YIELD_FACTOR * (SYSTEM_CLOCK.monotonic() - begun_s)))
 
     def _may_fetch(self, job: CopyJob, size: int, *, may_wait: bool) -> bool:
         """Return whether the rate limit allows `size` more bytes. With `may_wait`, block until it does."""
@@ -355,6 +396,7 @@ class CopyJob:
     is_urgent: bool
     is_cancelled: bool = False
     is_fetched: bool = False
+    uses_reserve: bool = False
 
     @property
     def is_large(self) -> bool:

@@ -1,4 +1,4 @@
-"""Rebuild a chunk block by block from replicas of which none is intact.
+"""Rebuild a chunk block by block from replicas of which none is intact, or from its erasure group.
 
 Each block is taken from the first replica that has it with the right checksum. The caller verifies the result against
 the chunk's CRC before it publishes the new replica.
@@ -13,6 +13,8 @@ from pathlib import Path
 
 from dfs import errors
 from dfs.checksum import BLOCK_SIZE, block_checksums
+from dfs.chunk.erasure.parity import parity_blocks
+from dfs.chunk.erasure.stripes import StripeReader
 from dfs.chunk.storage.disk import read_open_footer
 from dfs.chunk.storage.layout import Footer
 from dfs.chunk.storage.replicas import checksums_of
@@ -35,6 +37,26 @@ def good_blocks(order: CopyReplica, sources: Iterable[BlockSource]) -> Iterator[
                 "the damaged replicas are kept"
             )
         yield block
+
+
+def member_blocks(
+    order: CopyReplica, reader: StripeReader, local: Iterable[BlockSource]
+) -> Iterator[tuple[bytes, bytes]]:
+    """Yield each block of a group member with its checksum. `local` are this server's damaged replicas of it."""
+    position, usable = reader.position_of(order.handle), list(local)
+    if position in reader.parity_positions:
+        yield from parity_blocks(reader, position)
+        return
+    for offset in range(0, order.length, BLOCK_SIZE):
+        try:
+            (data,) = reader.data((position,), offset, order.length)
+        except (errors.ChunkCorrupt, errors.ChunkNotFound):
+            # The reader uses only one quarantined file, and none that has lost its checksum list.
+            if (block := _good_block(usable, offset, min(BLOCK_SIZE, order.length - offset))) is None:
+                raise
+            yield block
+        else:
+            yield data, block_checksums(data)
 
 
 def _good_block(sources: list[BlockSource], offset: int, size: int) -> tuple[bytes, bytes] | None:

@@ -55,6 +55,9 @@ RULES: Final[dict[type[m.Message], Rule]] = {
     m.FenceTail: Rule(Rights.SEAL),
     m.PublishTail: Rule(Rights.SEAL),
     m.OpenReplica: Rule(Rights.READ),
+    m.FetchReplica: Rule(Rights.WRITE),
+    m.EncodeParity: Rule(Rights.WRITE),
+    m.VerifyGroup: Rule(Rights.READ),
 }
 
 
@@ -130,8 +133,8 @@ class Admission:
             raise TokenInvalid(f"chunk {id_text(handle)} was not allocated on {min(strangers)!r}")
         return grant
 
-    def may_use_reserve(self, request: m.WriteChunk | m.StoreChunk) -> bool:
-        """Whether an admitted write is the compactor's, which must be able to run on a full disk."""
+    def may_use_reserve(self, request: m.WriteChunk | m.StoreChunk | m.FetchReplica | m.EncodeParity) -> bool:
+        """Whether an admitted write frees space later, as the compactor's does, and so may run on a full disk."""
         if request.token.startswith(KEY_TOKEN_PREFIX):
             return False
         return bool(token_rights(self._key, request.token, request.handle) & int(Rights.RESERVE))

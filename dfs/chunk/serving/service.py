@@ -12,11 +12,16 @@ from collections.abc import Iterator, Sequence
 from typing import Final
 
 from dfs import __version__
-from dfs.checksum import BLOCK_SIZE, EDGES_SIZE, covering
+from dfs.checksum import BLOCK_SIZE, EDGES_SIZE, Buffer, covering
 from dfs.chunk.drain import DiskDrain
+from dfs.chunk.erasure.decoder import Decoder
+from dfs.chunk.erasure.layouts import LayoutCache, Lookup
+from dfs.chunk.erasure.sources import MemberAccess
 from dfs.chunk.heartbeat import ClusterFacts
 from dfs.chunk.replication.chain import STALL_MAX_S, ChunkTransfer, PeerConnections, Upstream, check_chain
+from dfs.chunk.replication.replicator import Replicator
 from dfs.chunk.serving.admission import Admission, handle_of
+from dfs.chunk.serving.groups import ConversionRequest, Conversions, decoded_reply
 from dfs.chunk.serving.local_socket import LocalSocketService
 from dfs.chunk.serving.masking import MaskedReplica
 from dfs.chunk.storage.backups import BACKUP_MESSAGES, BackupStore
@@ -47,6 +52,7 @@ from dfs.net.security.key_tokens import Grant
 CONNECTION_IDLE_S = 300.0  # idle timeout of a connection
 REPLY_TIMEOUT_S = 30.0  # timeout for sending a small reply
 READ_TIME_MAX_S = 600.0  # upper bound on the duration of a read, regardless of the client's timeout
+CONVERSION_TIME_MAX_S = 3600.0  # the same for computing or verifying parity
 SMALL_READ_SIZE = BLOCK_SIZE  # reads up to this size are copied into the reply, since sendfile needs more system calls
 # Range reads up to this size bypass the memory budget. In the worst case, they double the memory in use.
 UNBUDGETED_SIZE_MAX = RANGES_MEMORY_MAX // READS_MAX
@@ -70,17 +76,19 @@ class ChunkService:
         clock: Clock = SYSTEM_CLOCK,
         cluster: ClusterFacts | None = None,
         tail_disks: Sequence[Disk] = (),
+        locate_group: Lookup | None = None,
     ) -> None:
         """Set up the service for the server that clients and peers reach at `address`.
 
         `tail_disks` store the chunks that are open for record append, and metadata backups. `cluster` provides the
-        masters' time, by which access tokens expire; without it, `clock` is used.
+        masters' time, by which access tokens expire; without it, `clock` is used. Degraded reads need `locate_group`.
         """
         self._store = store
         self._name = name
         self._address = address
         self._clock = clock
-        self._admission = Admission(key, address, cluster or ClusterFacts(clock))
+        self.cluster = cluster or ClusterFacts(clock)
+        self._admission = Admission(key, address, self.cluster)
         self.gate = self._admission.gate  # for the listener
         self._peers = PeerConnections(key)
         self._transfer = ChunkTransfer(store, self._peers, address, self._admission.may_use_reserve)
@@ -88,6 +96,14 @@ class ChunkService:
         self._reads = Slots("chunk reads", READS_MAX)
         self._ranges = ByteBudget("ranges being read", RANGES_MEMORY_MAX)
         self.meter = ChunkMeter()
+        self.replicator = Replicator(
+            store, key, address, is_serving_clients=self.meter.is_serving_clients, decoded=self.meter.decoded
+        )
+        members = MemberAccess(store, self._peers, address)
+        self._conversions = Conversions(members, self.replicator)
+        self._decoder = Decoder(members, LayoutCache(locate_group, clock), self.meter.decoded) if locate_group else None
+        # A degraded read waits for read slots of other servers, so it must not hold one of this server.
+        self._degraded_reads = Slots("degraded reads", READS_MAX)
         self.local = LocalSocketService(store, self._admission, self._reads, self.meter)
         self.tails = TailService(tail_disks, store, self._peers)
         self.drain: DiskDrain | None = None  # set by the daemon, which runs it
@@ -103,10 +119,11 @@ class ChunkService:
 
     @property
     def active_streams(self) -> int:
-        return self._writes.active + self._reads.active
+        return self._writes.active + self._reads.active + self._degraded_reads.active
 
     def close(self) -> None:
         """Close the outgoing connections. Incoming connections close with the listener."""
+        self.replicator.close()
         self._peers.close()
 
     def handle(self, channel: Channel) -> None:
@@ -182,13 +199,18 @@ class ChunkService:
         if received.payload_size:
             raise ProtocolError(f"unexpected payload in {type(received.message).__name__} outside a chunk write")
         try:
+            if self.cluster.has_groups and self._read_degraded(channel, received, partial):
+                return
             if isinstance(received.message, m.ReadRanges):
                 self._read_ranges(channel, received, received.message, partial)
                 return
             if isinstance(received.message, m.ReadChunk):
                 self._read(channel, received, received.message, partial)
                 return
-            reply = self._reply(received.message)
+            if isinstance(received.message, ConversionRequest):
+                reply = self._convert(received.message, received.deadline(CONVERSION_TIME_MAX_S))
+            else:
+                reply = self._reply(received.message)
         except DfsError as error:
             if channel.is_broken:
                 raise
@@ -224,6 +246,42 @@ class ChunkService:
             is_good = self._store.verify(request.handle)
         log.info("replica_verified", handle=request.handle, is_good=is_good)
         return m.VerifyReplicaReply(is_good)
+
+    # --- erasure groups ---------------------------------------------------------------------------------
+
+    def _convert(self, request: ConversionRequest, deadline: Deadline) -> m.Message:
+        uses_reserve = not isinstance(request, m.VerifyGroup) and self._admission.may_use_reserve(request)
+        with self._writes:
+            return self._conversions.answer(request, deadline, uses_reserve=uses_reserve)
+
+    def _read_degraded(self, channel: Channel, received: Received, partial: Grant | None) -> bool:
+        """Serve a client's read by decoding. Return False, with nothing sent, if the request does not call for that."""
+        request = received.message
+        if not (isinstance(request, m.ReadRanges) or (isinstance(request, m.ReadChunk) and not request.is_copy)):
+            return False
+        if self._decoder is None or self._store.replica(request.handle) is not None:
+            return False
+        begun_s, deadline = time.perf_counter(), received.deadline(READ_TIME_MAX_S)
+        with self._degraded_reads:
+            if (opened := self._decoder.open(request.handle)) is None:
+                return False
+            if isinstance(request, m.ReadRanges):
+                size = ranges_size(request.handle, request.offsets, request.lengths)
+                with self._ranges.reserved(size):
+                    ranges, data = _ranges_reply(opened, request, partial)
+                    channel.send(ranges, deadline, request_id=received.request_id, payload=data)
+            else:
+                size = request.length
+                reply, pieces = decoded_reply(opened, request, partial)
+                data = next(pieces)  # before the header, after which an error can only close the connection
+                channel.send(reply, deadline, request_id=received.request_id, payload_size=size)
+                while data:
+                    channel.send_bytes(data, deadline)
+                    data = next(pieces, b"")
+        self.meter.read(size, begun_s)
+        self._count("read", size, request.token)
+        self.meter.record_client_request()
+        return True
 
     # --- reading ----------------------------------------------------------------------------------------
 
@@ -304,17 +362,11 @@ class ChunkService:
 
     def _send_ranges(self, channel: Channel, received: Received, request: m.ReadRanges, partial: Grant | None) -> None:
         with self._store.open(request.handle) as opened:
-            footer = opened.footer
             try:
-                if partial is None:
-                    found = read_ranges(opened, request.offsets, request.lengths)
-                else:
-                    found = MaskedReplica(opened, partial).read_ranges(request.offsets, request.lengths)
+                reply, data = _ranges_reply(opened, request, partial)
             except DiskFailed as error:
                 self._suspect(request.handle, error)
                 raise
-        data, checksums, edges = found
-        reply = m.ReadRangesReply(footer.length, footer.crc if partial is None else CRC_HIDDEN, checksums, edges)
         channel.send(reply, received.deadline(READ_TIME_MAX_S), request_id=received.request_id, payload=data)
 
     def _suspect(self, handle: ChunkHandle, error: DiskFailed) -> None:
@@ -390,3 +442,13 @@ class ChunkService:
             self.meter.refused.add(error.code)
             log.warning("chunk_refused", handle=handle, peer=peer, code=error.code, reason=error.message)
             raise
+
+
+def _ranges_reply(opened: ReplicaReader, request: m.ReadRanges, partial: Grant | None) -> tuple[m.Message, Buffer]:
+    """Return the reply to a read of byte ranges, and its payload."""
+    footer = opened.footer
+    if partial is None:
+        data, checksums, edges = read_ranges(opened, request.offsets, request.lengths)
+    else:
+        data, checksums, edges = MaskedReplica(opened, partial).read_ranges(request.offsets, request.lengths)
+    return m.ReadRangesReply(footer.length, footer.crc if partial is None else CRC_HIDDEN, checksums, edges), data

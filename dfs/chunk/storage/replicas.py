@@ -77,6 +77,12 @@ class ReplicaWriter(Protocol):
         """Remove all data of an incomplete replica. A no-op after `publish` has committed it."""
 
 
+class ReplicaData(Protocol):
+    """The data of a replica that is not read from a file, such as `bytes`."""
+
+    def __getitem__(self, span: slice, /) -> bytes: ...
+
+
 class ReplicaReader(Protocol):
     """An open replica. It stays readable until the `with` block ends, even if it is deleted concurrently."""
 
@@ -84,8 +90,11 @@ class ReplicaReader(Protocol):
     start: int
     is_shared: bool  # whether the file also contains other replicas
     footer: Footer
-    data: bytes | None  # the complete data, if it was small enough to be read together with the footer
     edges: EdgeChecksumCache | None  # cached partial-block checksums, shared by all readers while the replica is open
+
+    @property
+    def data(self) -> ReplicaData | None:
+        """The complete data, if it was small enough to be read together with the footer, or is decoded."""
 
     def __enter__(self) -> ReplicaReader: ...
 

@@ -8,6 +8,7 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
+from dfs.chunk.erasure.layouts import Lookup
 from dfs.chunk.serving.service import ChunkService
 from dfs.chunk.storage.disk import measure_space
 from dfs.chunk.storage.replicas import Space
@@ -20,7 +21,7 @@ from dfs.local.ports import free_ports
 from dfs.net.blocking.channel import Channel, expect
 from dfs.net.blocking.listener import Listener, ServeLimits, serve_forever
 from dfs.net.blocking.local import LocalListener
-from dfs.net.messages import ErrorReply, ReadChunk, ReadChunkReply
+from dfs.net.messages import ErrorReply, LocateGroup, LocateGroupReply, ReadChunk, ReadChunkReply
 from dfs.net.parts import ServerInfo
 from dfs.net.security.auth import ClusterKey, Rights, sign_token
 
@@ -37,7 +38,10 @@ class LoopbackChunkServer:
         self.store = FileStore([path, *others], "test", disk_reserve=0, fsync=False, probe=self._probe)
         self.listener = Listener.bind(f"127.0.0.1:{free_ports(1)[0]}")  # the port is not reused after close
         self.address = self.listener.address
-        self.service = ChunkService(store=self.store, key=KEY, name=path.name, address=self.address)
+        self.locate_group: Lookup = lambda _: LocateGroupReply(None)  # stands in for the masters
+        self.service = ChunkService(
+            store=self.store, key=KEY, name=path.name, address=self.address, locate_group=self._locate
+        )
         self.connections = 0
         self.talking: set[Channel] = set()  # connections whose threads are still running
         self._stop = threading.Event()
@@ -52,6 +56,9 @@ class LoopbackChunkServer:
         arguments = (self._listeners[-1], KEY, self.service.local.handle, LIMITS, self._stop)
         self._door = threading.Thread(target=serve_forever, args=arguments, daemon=True)
         self._door.start()
+
+    def _locate(self, request: LocateGroup) -> LocateGroupReply:
+        return self.locate_group(request)
 
     def _probe(self, path: Path) -> Space:
         return measure_space(path) if self.free is None else Space(10**9, self.free)

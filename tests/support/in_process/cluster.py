@@ -12,12 +12,13 @@ from __future__ import annotations
 import asyncio
 import os
 import threading
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Sequence
 from functools import partial
 from pathlib import Path
 from types import TracebackType
 from typing import Any, TypeVar
 
+from dfs.chunk.serving.groups import GroupLookup
 from dfs.chunk.serving.service import ChunkService
 from dfs.chunk.storage.disk import Disk
 from dfs.chunk.storage.identity import DataDirectory
@@ -51,12 +52,22 @@ CLUSTER = "memory"
 class MemoryChunkServer:
     """One chunk server. If `intercept` is set, it sees each connection first and returns whether to serve it."""
 
-    def __init__(self, name: str, key: ClusterKey, folder: Path | None = None, *, is_on_disk: bool = False) -> None:
+    def __init__(
+        self,
+        name: str,
+        key: ClusterKey,
+        folder: Path | None = None,
+        *,
+        is_on_disk: bool = False,
+        masters: Sequence[str] = (),
+    ) -> None:
         """Start the server.
 
         `folder` holds record append tails, which are always files; with None the server has no tails. With
-        `is_on_disk`, the chunk store is in that directory too.
+        `is_on_disk`, the chunk store is in that directory too. After `set_has_groups`, the server asks `masters` for
+        the layouts of erasure groups.
         """
+        self._masters, self._has_groups = masters, False
         self.tail_disks: list[Disk] = []
         if folder is not None:
             folder.mkdir()
@@ -85,13 +96,16 @@ class MemoryChunkServer:
         self.address = self.address or f"127.0.0.1:{free_ports(1)[0]}"  # the port is not reused while stopped
         listener = Listener.bind(self.address)
         self._listeners = [listener]
+        self._lookup = GroupLookup(self._masters, self._key) if self._masters else None
         self.service = ChunkService(
             store=self.store,
             key=self._key,
             name=self.name,
             address=self.address,
             tail_disks=self.tail_disks,
+            locate_group=self._lookup,
         )
+        self.service.cluster.has_groups = self._has_groups
         self._stop = threading.Event()
         self._thread = threading.Thread(
             target=serve_forever,
@@ -101,6 +115,10 @@ class MemoryChunkServer:
             daemon=True,
         )
         self._thread.start()
+
+    def set_has_groups(self) -> None:
+        """Enable degraded reads, as a heartbeat reply would."""
+        self._has_groups = self.service.cluster.has_groups = True
 
     def open_local_socket(self) -> None:
         """Serve short-circuit local reads to clients in this process, as the daemon does on its machine."""
@@ -126,6 +144,8 @@ class MemoryChunkServer:
         if self._local_thread is not None:
             self._local_thread.join()
         self.service.close()
+        if self._lookup is not None:
+            self._lookup.close()
 
     def damage(self, handle: ChunkHandle, offset: int = 0) -> None:
         """Flip one byte of a stored replica."""
@@ -160,8 +180,9 @@ class MemoryCluster:
         self.masters = [self._build_master(master.name, clock) for master in self.config.masters]
         self.ports: dict[str, AioServer] = {}  # of the running masters, whether or not they lead
         self.run(self._start_masters())
+        addresses = [master.address for master in self.config.masters]
         self.chunk_servers = [
-            MemoryChunkServer(f"c{number}", self.key, folder / f"c{number}", is_on_disk=is_on_disk)
+            MemoryChunkServer(f"c{number}", self.key, folder / f"c{number}", is_on_disk=is_on_disk, masters=addresses)
             for number in range(1, chunk_servers + 1)
         ]
         self.lead("m1")
