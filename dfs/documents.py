@@ -1,4 +1,4 @@
-"""The JSON documents of files, snapshots, mirrors, quotas, access keys and space, for `--json` and the dashboard.
+"""The JSON documents of files, snapshots, mirrors, quotas, policies, keys and space, for `--json` and the dashboard.
 
 Their keys are stable.
 """
@@ -12,7 +12,14 @@ from dfs.formatting import utc_time
 from dfs.paths import decode_name
 
 if TYPE_CHECKING:
-    from dfs.net.messages import CompactionStatus, GetClusterStatusReply, KeyRecord, MirrorStatus, ScheduleStatus
+    from dfs.net.messages import (
+        CompactionStatus,
+        ErasurePolicy,
+        GetClusterStatusReply,
+        KeyRecord,
+        MirrorStatus,
+        ScheduleStatus,
+    )
     from dfs.net.parts import FileStatus, QuotaStatus, SnapshotStatus, TrashEntry
     from dfs.net.security.access_key import AccessKey
 
@@ -71,6 +78,24 @@ def trash_entry_json(entry: TrashEntry) -> Json:
 def quota_json(quota: QuotaStatus) -> Json:
     limits = {"names": quota.names or None, "stored_size": quota.stored_size or None}
     return {**fields(quota, "path names_used stored_size_used"), **limits}
+
+
+def coded_share(policy: ErasurePolicy) -> float | None:
+    """Return the coded fraction of the data under a policy; None before the first survey, or without data."""
+    if (usage := policy.usage) is None:
+        return None
+    total = usage.coded_size + usage.pending_size + usage.young_size + usage.small_size + usage.excluded_size
+    return usage.coded_size / total if total else None
+
+
+def erasure_policy_json(policy: ErasurePolicy) -> Json:
+    sizes = "coded_size pending_size young_size small_size excluded_size"
+    return {
+        **fields(policy, "path code after_s is_missing"),
+        **(dict.fromkeys(sizes.split()) if policy.usage is None else fields(policy.usage, sizes)),
+        "coded_share": coded_share(policy),
+        "problem": policy.problem or None,
+    }
 
 
 def snapshot_json(snapshot: SnapshotStatus) -> Json:

@@ -68,6 +68,7 @@ COMMANDS: Final[dict[str, Entry]] = {
         ("concat", "files.content", "Concatenate files without copying data."),
         ("compact", "files.content", "Defragment files by merging small extents."),
         ("setrep", "files.attributes", "Set the replication factor."),
+        ("erasure", "files.erasure", "Store a directory with parity instead of replicas."),
         ("snapshot", "files.snapshot", "Create, list, compare, restore and mirror snapshots."),
         ("quota", "files.quota", "Limit the entries and bytes under a directory."),
         ("undelete", "files.trash", "Restore files or directories from the trash."),
@@ -143,7 +144,7 @@ _REMOVING: Final = {"rm", "rmdir", "rmr", "delete", "del", "remove", "deleteSnap
 NEVER_SUGGESTED: Final = frozenset(
     _REMOVING
     | {"down", "expunge", "trash", "empty", "clrQuota", "clear", "chaos", "moveFromLocal", "revoke", "rotate"}
-    | {"delete-strays"}
+    | {"delete-strays", "unset"}
 )
 
 _ACLS: Final = "`dfs chmod` sets permissions; a mount keeps ACLs, which `dfs getfattr` lists"
@@ -169,6 +170,7 @@ ADVICE: Final[dict[str, str]] = {
     **dict.fromkeys(("open", "view"), _PROGRAMS),
     **dict.fromkeys(("free", "space", "size"), _SPACE),
     **{name: _PIPES.format(name) for name in ("less", "more", "grep", "wc", "sort")},
+    "ec": "`dfs erasure set DIRECTORY 4+2` enables erasure coding, and `dfs erasure ls` lists the policies",
     "distcp": "`dfs cp -r` copies within the cluster; `dfs sync` copies to or from this machine",
     "share": "`dfs key create NAME --path DIRECTORY --rights read,list` gives a user access to a directory",
     "edit": "`dfs get FILE`, edit it, then `dfs put -f FILE`",

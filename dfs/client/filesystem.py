@@ -20,6 +20,7 @@ from dfs.client.admin import ClusterAdmin
 from dfs.client.appender import Appender
 from dfs.client.batch_reads import ManyFetcher, ManyReader
 from dfs.client.calls.attributes import attributes_of, creator
+from dfs.client.calls.erasure import Erasure
 from dfs.client.core import PARALLEL, Core
 from dfs.client.inspection import Inspection
 from dfs.client.keys import Keys
@@ -443,7 +444,7 @@ class DfsClient(NamespaceCalls):
         target, named = paths.normalise(target), tuple(paths.normalise(source) for source in sources)
         return self._change(lambda call: m.Concat(call, target, named, keep_sources), m.StatReply).status
 
-    # --- snapshots and quotas ---------------------------------------------------------------------------------
+    # --- snapshots, quotas and erasure policies ---------------------------------------------------------------
 
     @property
     def snapshots(self) -> Snapshots:
@@ -454,6 +455,11 @@ class DfsClient(NamespaceCalls):
     def quotas(self) -> Quotas:
         """The directory quota operations."""
         return Quotas(self._masters, self._calls, self._timeout_s)
+
+    @property
+    def erasure(self) -> Erasure:
+        """The erasure policy operations."""
+        return Erasure(self._masters, self._calls, self._timeout_s)
 
     # --- many small files ----------------------------------------------------------------------------------
 

@@ -1,0 +1,181 @@
+"""The `erasure` command."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Final
+
+import click
+
+from dfs.cli import exit_codes, output
+from dfs.cli.context import Cli
+from dfs.cli.group import Command, SubcommandGroup, human_option, json_option, pass_cli
+from dfs.cli.operands import REMOTE
+from dfs.cli.quantities import Duration
+from dfs.client.servers import room
+from dfs.documents import coded_share, erasure_policy_json
+from dfs.erasure import AFTER_DEFAULT_S, Code
+from dfs.errors import InvalidArgument
+from dfs.formatting import count_text, shell_quote, size_text
+from dfs.net.messages import ErasurePolicy, GetClusterStatusReply
+
+HEADER: Final = ("CODE", "AFTER", "CODED%", "CODED", "PENDING", "RECENT", "SMALL", "EXCLUDED", "DIRECTORY")
+
+
+@click.group("erasure", cls=SubcommandGroup, default="ls")
+def erasure_command() -> None:
+    """Store the files under a directory with parity instead of replicas.
+
+    Files are written with replicas and converted in the background. A policy follows its directory through renames, and
+    the nearest policy above a file applies to it. Needs the cluster secret.
+    """
+
+
+def _parse_code(_context: click.Context, _argument: click.Parameter, text: str) -> Code:
+    try:
+        return Code.parse(text)
+    except InvalidArgument as error:
+        raise click.BadParameter(error.message) from None
+
+
+@erasure_command.command("set", cls=Command)
+@click.argument("directory", type=REMOTE)
+@click.argument("code", callback=_parse_code)
+@click.option(
+    "--after",
+    "after_s",
+    type=Duration(),
+    default=AFTER_DEFAULT_S,
+    help="Convert data this long after it was written, such as 0s or 7d (default: 1d).",
+)
+@json_option
+@pass_cli
+def erasure_set(cli: Cli, directory: str, code: Code, after_s: float, as_json: bool) -> None:
+    """Set or replace the erasure policy of DIRECTORY, for its existing and future files.
+
+    CODE is K+M, from 2+1 to 8+3: K data chunks share M parity chunks. It needs K+M chunk servers, and survives the loss
+    of any M. Files with more than M+1 replicas stay replicated.
+    """
+    path = cli.resolve(directory)
+    cli.client.erasure.set(path, str(code), after_s=after_s)
+    policy, status = _applying_policy(cli, path), cli.client.cluster_status()
+    if policy is None or policy.path != path:  # the path has a symbolic link, or was renamed meanwhile
+        policy = ErasurePolicy(path, str(code), after_s)
+    if as_json:
+        output.print_json(erasure_policy_json(policy))
+    else:
+        output.lines(_effect_lines(policy, code, status))
+    if not code.covers(status.replication):
+        command = f"dfs setrep -R {code.parity_count + 1} {shell_quote(path)}"
+        _warn(
+            cli,
+            f"files with the default replication of {status.replication} stay replicated, because {code} survives fewer"
+            f" losses; choose a code with more parity, or lower their replication with `{command}`",
+        )
+    if policy.problem:
+        _warn(cli, f"nothing is converted for now: {policy.problem}")
+
+
+def _effect_lines(policy: ErasurePolicy, code: Code, status: GetClusterStatusReply) -> Iterator[str]:
+    delay = f"{_delay_text(policy.after_s)} after it was written" if policy.after_s else "without a delay"
+    yield f"{output.display(policy.path)}: data is converted to {code} in the background, {delay}"
+    racks = {server.info.rack for server in status.servers if server.mode not in ("draining", "drained")}
+    rack = ", or of 1 rack" if len(racks) > 1 else ""  # the masters refuse a code that would not survive that
+    yield (
+        f"{code} stores {code.width / code.data_count:.3g} bytes per byte (replication: {status.replication}), and"
+        f" survives the loss of any {count_text(code.parity_count, 'chunk server')}{rack}"
+    )
+
+
+@erasure_command.command("ls", cls=Command)
+@click.argument("directory", required=False, type=REMOTE)
+@human_option
+@json_option
+@pass_cli
+def erasure_ls(cli: Cli, directory: str | None, human: bool, as_json: bool) -> None:
+    """List the erasure policies that apply to DIRECTORY (default: /) and its subdirectories, and their progress.
+
+    Data is CODED, PENDING conversion, too RECENT for --after, too SMALL for a group so far, or EXCLUDED, mostly for its
+    high replication. The sizes omit replicas and parity, and come from the leader's last survey.
+    """
+    policies = cli.client.erasure.list(cli.resolve(directory) if directory is not None else cli.root)
+    if as_json:
+        output.print_json_array(map(erasure_policy_json, policies))
+    else:
+        output.lines(_policy_lines(policies, human=human) if policies else ["there are no erasure policies"])
+
+
+def _policy_lines(policies: Sequence[ErasurePolicy], *, human: bool) -> Iterator[str]:
+    yield from output.table([HEADER, *(_row(policy, human=human) for policy in policies)], right=range(1, 8))
+    for policy in policies:
+        if policy.is_missing:
+            yield f"{output.display(policy.path)}: no such directory; the policy applies once it is created"
+        if policy.problem:
+            yield f"{output.display(policy.path)}: conversion is blocked: {output.escape_controls(policy.problem)}"
+
+
+def _row(policy: ErasurePolicy, *, human: bool) -> tuple[str, ...]:
+    sizes, share = ["-"] * 5, coded_share(policy)
+    if (usage := policy.usage) is not None:
+        parts = usage.coded_size, usage.pending_size, usage.young_size, usage.small_size, usage.excluded_size
+        sizes = [output.size_column(size, human=human) for size in parts]
+    percent = "-" if share is None else f"{int(100 * share)}%"  # rounded down, so that 100% means everything
+    return policy.code, _delay_text(policy.after_s), percent, *sizes, output.display(policy.path)
+
+
+@erasure_command.command("unset", cls=Command)
+@click.argument("directory", type=REMOTE)
+@json_option
+@pass_cli
+def erasure_unset(cli: Cli, directory: str, as_json: bool) -> None:
+    """Remove the erasure policy of DIRECTORY, and estimate the space that replication needs.
+
+    Its files return to replication in the background, unless they inherit another policy. They keep their parity until
+    they have all their replicas.
+    """
+    path = cli.resolve(directory)
+    removed = _applying_policy(cli, path)
+    cli.client.erasure.unset(path)
+    inherited, status = _applying_policy(cli, path), cli.client.cluster_status()
+    needed = None if inherited else _replication_growth(removed, status.replication)
+    _, free = room([server for server in status.servers if server.state != "dead"])
+    done = f"removed the erasure policy of {output.display(path)}"
+    if as_json:
+        inherits = None if inherited is None else inherited.path
+        output.print_json({"path": path, "inherits": inherits, "needed_size": needed, "free": free})
+    elif inherited is not None:
+        output.line(f"{done}; it now inherits {inherited.code} from {output.display(inherited.path)}")
+    else:
+        output.line(f"{done}; coded files return to replication in the background")
+        if needed:
+            output.line(f"replication needs about {size_text(needed)} more; the cluster has {size_text(free)} free")
+    if removed is not None and needed and needed > free:
+        command = f"dfs erasure set {shell_quote(path)} {removed.code} --after {_delay_text(removed.after_s)}"
+        _warn(cli, f"the replicas will fill the cluster; add space, or restore the policy with `{command}`")
+
+
+def _replication_growth(policy: ErasurePolicy | None, replication: int) -> int | None:
+    """Estimate how many more bytes the coded data of a policy takes as replicas; None before the first survey."""
+    if policy is None or policy.usage is None:
+        return None
+    code, size = Code.parse(policy.code), policy.usage.coded_size
+    replication = min(replication, code.parity_count + 1)  # files with more replicas were not coded
+    return max(0, size * replication - size * code.width // code.data_count)
+
+
+def _applying_policy(cli: Cli, path: str) -> ErasurePolicy | None:
+    """Return the path's own policy, or else the one that it inherits."""
+    above = [policy for policy in cli.client.erasure.list(path) if len(policy.path) <= len(path)]
+    return above[-1] if above else None
+
+
+def _delay_text(seconds: float) -> str:
+    """Format a delay as --after accepts it."""
+    for unit, unit_s in (("d", 86_400), ("h", 3600), ("m", 60)):
+        if seconds and not seconds % unit_s:
+            return f"{seconds / unit_s:.0f}{unit}"
+    return f"{seconds:.12g}s"
+
+
+def _warn(cli: Cli, text: str) -> None:
+    exit_codes.report(cli.command, f"warning: {text}")
