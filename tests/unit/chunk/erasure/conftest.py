@@ -14,8 +14,9 @@ def servers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[LoopbackC
 
 
 @pytest.fixture
-def new_group(servers: list[LoopbackChunkServer]) -> LoopbackGroup:
+def new_group(servers: list[LoopbackChunkServer], monkeypatch: pytest.MonkeyPatch) -> LoopbackGroup:
     """A 4+2 group without parity so far. Its first member takes more than one request."""
+    monkeypatch.setattr("dfs.chunk.erasure.sources.UNRESPONSIVE_S", 0.0)  # the tests share their servers
     return LoopbackGroup(servers, "4+2", [17 * BLOCK_SIZE + 5, 6 * BLOCK_SIZE, 6 * BLOCK_SIZE, 7 * BLOCK_SIZE - 1])
 
 
