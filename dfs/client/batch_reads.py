@@ -63,6 +63,8 @@ class ManyReader:
     reader: ReplicaReader
     locate: Locate
     read_alone: Callable[[str], bytes]
+    # Runs skip these servers. A file that is read alone is located again, and may then be decoded by another server.
+    failed_runs: UnresponsiveServers = field(default_factory=UnresponsiveServers)
 
     def run(self, paths: Iterable[str]) -> Iterator[tuple[str, Content]]:
         """Yield (path, content or error) for each path, in order."""
@@ -104,7 +106,8 @@ class ManyReader:
             first = run.items[0].path
             try:
                 unresponsive.check(first, holders[first])
-                data = read_run(self.reader, page, run, cancellation)
+                with self.failed_runs.guard(first, holders[first]):
+                    data = read_run(self.reader, page, run, cancellation)
             except DfsError as error:
                 log.warning("run_not_read", path=first, code=error.code, reason=error.message)
                 return read_alone(item.path for item in run.items)

@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from dfs.checksum import BLOCK_SIZE
 from dfs.clock import Deadline
 from dfs.errors import IDLE_CLOSED, Conflict, DfsError, Retry
-from dfs.ids import ServerId
+from dfs.ids import ChunkHandle, ServerId
 from dfs.net.messages import LocateReply
 from dfs.net.parts import LocatedExtent, ServerInfo
 
@@ -21,6 +21,8 @@ BACKOFF_MAX_S = 0.25  # short, so that clients resume promptly after an election
 SERVER_BAD_S = 10.0  # a failed chunk server is tried last for this long; by then the master detects a dead one
 SERVER_SLOW_S = 2.0  # a server that lost to a hedged read is deprioritized for this long
 SERVERS_REMEMBERED_MAX = 1024
+REPLICA_MISSING_S = 60.0  # a server that did not have a chunk is tried last for that chunk for this long
+REPLICAS_REMEMBERED_MAX = 4096
 MOVES_MAX = 50  # times that one read starts over, without progress, because compaction has moved its data
 ATTEMPT_GROWTH_MAX = 8  # the timeout for an unresponsive master grows to this multiple of the first one
 
@@ -242,6 +244,26 @@ def servers_to_exclude(error: DfsError, chain: Sequence[ServerInfo]) -> tuple[Se
         return ()
     named = error.details.get("failed", "").split(",")
     return tuple(server for server in chain if server.address in named) or tuple(chain[:1])
+
+
+class MissingReplicas:
+    """Tracks the servers that did not have a chunk. Needs no lock, because each update is one dict operation."""
+
+    def __init__(self) -> None:
+        self._until_s: dict[tuple[ChunkHandle, ServerId], float] = {}
+
+    def add(self, handle: ChunkHandle, server: ServerInfo, now_s: float) -> None:
+        if len(self._until_s) >= REPLICAS_REMEMBERED_MAX:
+            self._until_s = {}
+        self._until_s[handle, server.server_id] = now_s + REPLICA_MISSING_S
+
+    def discard(self, handle: ChunkHandle, server: ServerInfo) -> None:
+        self._until_s.pop((handle, server.server_id), None)
+
+    def among(self, handle: ChunkHandle, servers: Sequence[ServerInfo], now_s: float) -> list[ServerInfo]:
+        """Return those of `servers` that recently did not have the chunk."""
+        until_s = self._until_s
+        return [it for it in servers if until_s.get((handle, it.server_id), 0.0) > now_s] if until_s else []
 
 
 class ServerHealth:

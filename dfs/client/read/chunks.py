@@ -13,7 +13,7 @@ import time
 from bisect import bisect_left
 from collections import deque
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from typing import Final
 from weakref import WeakSet
@@ -21,7 +21,7 @@ from weakref import WeakSet
 from dfs import errors
 from dfs.checksum import BLOCK_SIZE
 from dfs.client.parallel import Cancellation
-from dfs.client.plan import Located, Relocate, ServerHealth, backoff_s, patience_s
+from dfs.client.plan import Located, MissingReplicas, Relocate, ServerHealth, backoff_s, patience_s
 from dfs.client.read.local_replicas import LocalReplica, LocalReplicas
 from dfs.client.read.requests import Asked, ChunkRead, RangeReading, Slice, check_range, inline_content
 from dfs.client.rpc.connections import CONNECT_TIMEOUT_S, ChannelPool, ForkGuard, KeyRefused, stalled
@@ -40,6 +40,7 @@ FIRST_AGE_S: Final = 1.0  # how long the preferred replica of an extent is cache
 READ_TIME_S = 600.0  # the deadline sent to the server for a whole read; the client uses the stall timeout
 AHEAD_TIME_S = 30.0  # the same for readahead; a reader that resumes later sends a new request
 VERIFY_TIMEOUT_S = 5.0  # for a server to verify a suspect replica; it continues after the client stops waiting
+RELOCATE_TIMEOUT_S = 1.0  # for a lookup before a read, which can also proceed with the known locations
 QUANTILE: Final = 0.95  # of recent first-byte latencies
 SAMPLES_MAX: Final = 200  # latencies kept for each size class
 SAMPLES_MIN: Final = 20  # samples needed before the quantile is used
@@ -84,6 +85,7 @@ class ReplicaReader:
         """Create a reader. `rack` is the client's rack ("" if unknown); `is_hedged` enables hedged reads."""
         self._pool = pool
         self._health = health
+        self._missing = MissingReplicas()
         self._local = local
         self._timeout_s = timeout_s
         self._rack = rack
@@ -116,6 +118,8 @@ class ReplicaReader:
             reading.read_zeros()
             return
         reading.deadline = Deadline.after(self._timeout_s)
+        if reading.asked is None and self._have_all_failed(reading.extent, reading.replicas, time.monotonic()):
+            self._relocate_first(reading, relocate)
         rounds = 0
         while True:
             reading.check_covered()
@@ -139,6 +143,25 @@ class ReplicaReader:
                 reading.reasons.setdefault("the masters", error.message)
                 raise _unreadable(reading, path) from None
 
+    def _have_all_failed(self, extent: LocatedExtent, servers: Sequence[ServerInfo], now_s: float) -> bool:
+        """Return whether each of a chunk's known servers has recently failed or did not have the chunk."""
+        missing = self._missing.among(extent.handle, servers, now_s)
+        if not (missing or self._health.has_recent_failures(now_s)):
+            return False
+        bad = self._health.bad(now_s)
+        return all(server.server_id in bad or server in missing for server in servers)
+
+    def _relocate_first(self, reading: ChunkRead, relocate: Relocate) -> None:
+        """Locate a chunk again before reading it, so that not every piece of a stream waits for its only server."""
+        before, deadline = reading.replicas, Deadline.after(patience_s(RELOCATE_TIMEOUT_S, self._timeout_s))
+        with suppress(DfsError):  # the lookup is repeated if the known servers fail again
+            reading.extent, reading.replicas = relocate(reading.plan, deadline)
+        now_s = time.monotonic()
+        unlisted = self._health.bad(now_s) - {server.server_id for server in reading.replicas}
+        for server in before:
+            if server.server_id in unlisted:  # the leader confirms the failure, so keep avoiding the server
+                self._health.failed(server, now_s)
+
     def stall_s(self, rounds: int = 0) -> float:
         """Return how long a replica may send nothing before it is abandoned, after all have failed `rounds` times."""
         return patience_s(READ_STALL_S * min(2**rounds, READ_STALL_GROWTH_MAX), self._timeout_s)
@@ -158,8 +181,7 @@ class ReplicaReader:
             view[:] = bytes(len(view))
             return
         if now_s >= located.first_until_s or self._health.has_recent_failures(now_s):
-            order = self._order(located.replicas, now_s, located.index)
-            located.first, located.first_until_s = order[0] if order else None, now_s + FIRST_AGE_S
+            located.first, located.first_until_s = self._preferred(located, now_s), now_s + FIRST_AGE_S
         server, hedging = located.first, self._hedging
         channel = None
         if server is not None and (self._distances.get(server.address) or self._local.find(server, extent) is None):
@@ -184,6 +206,7 @@ class ReplicaReader:
                 channel.close()
                 raise
             asked = Asked(server, channel, now_s, error)
+            located.first_until_s = 0.0
         reading = RangeReading(located.plan(offset, len(view)), Cancellation(), (Slice(offset, view),), asked)
         self.read(reading, relocate=located.caching(relocate), path=path)
 
@@ -195,10 +218,9 @@ class ReplicaReader:
         """
         self._owner.check()
         extent, now_s = located.extent, time.monotonic()
-        order = self._order(located.replicas, now_s, located.index)
-        if extent.content or not any(extent.handle) or not order or self._is_cached_locally(order[0], extent, start):
+        server = self._preferred(located, now_s)
+        if extent.content or not any(extent.handle) or server is None or self._is_cached_locally(server, extent, start):
             return None
-        server = order[0]
         try:
             connect = Deadline(now_s + patience_s(CONNECT_TIMEOUT_S, self._timeout_s))
             channel = self._pool.take(server.address, connect, bulk=True)
@@ -258,7 +280,7 @@ class ReplicaReader:
         A replica that lost to a hedged request that then failed is tried once more at the end.
         """
         is_retryable = not reading.replicas
-        order = self._order(reading.replicas, time.monotonic(), reading.plan.extent_index)
+        order = self._order(reading.extent, reading.replicas, time.monotonic(), reading.plan.extent_index)
         if (asked := reading.asked) is not None:
             order.sort(key=lambda server: server is not asked.server)
         for number, server in enumerate(order):
@@ -280,14 +302,24 @@ class ReplicaReader:
                     order.append(server)
             else:
                 self._health.worked(reading.server)
+                self._missing.discard(reading.extent.handle, reading.server)
                 return True
         return is_retryable
 
-    def _order(self, servers: Sequence[ServerInfo], now_s: float, turn: int) -> list[ServerInfo]:
+    def _preferred(self, located: Located, now_s: float) -> ServerInfo | None:
+        """Return the server for a fast-path request, or None if the chunk should be located again."""
+        if not located.replicas or self._have_all_failed(located.extent, located.replicas, now_s):
+            return None
+        return self._order(located.extent, located.replicas, now_s, located.index)[0]
+
+    def _order(self, extent: LocatedExtent, servers: Sequence[ServerInfo], now_s: float, turn: int) -> list[ServerInfo]:
         """Return `servers` in order of preference for a read; `turn` rotates equally good ones to spread the load."""
         if now_s >= self._distances_until_s:
             self._distances, self._distances_until_s = {}, now_s + OWN_ADDRESS_AGE_S
-        return self._health.order(servers, now_s, turn, self._distance)
+        order = self._health.order(servers, now_s, turn, self._distance)
+        if missing := self._missing.among(extent.handle, servers, now_s):
+            order.sort(key=missing.__contains__)
+        return order
 
     def _distance(self, server: ServerInfo) -> int:
         """Return the network distance to a server: 0 on this machine, 1 in the client's rack, 2 otherwise."""
@@ -409,6 +441,8 @@ class ReplicaReader:
         log.warning("replica_read_failed", handle=handle, server=server.address, code=error.code, reason=error.message)
         if isinstance(error, (errors.ConnectionFailed, errors.ProtocolError)):
             self._health.failed(server, time.monotonic())
+        elif isinstance(error, errors.ChunkNotFound):
+            self._missing.add(handle, server, time.monotonic())
         elif isinstance(error, (errors.ChunkCorrupt, errors.StaleReplica)) and server.address not in reading.verified:
             reading.verified.add(server.address)
             self._report_replica(server, reading.extent)
