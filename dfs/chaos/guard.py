@@ -1,8 +1,10 @@
 """The safety limits of a chaos run: when a fault may be injected, and when the run must abort.
 
 Invariant: the masters without an injected fault form a quorum, at most `servers_max` chunk servers are down, and every
-chunk has a live replica on a server without a fault. All metadata and data therefore stay available. Any failure that
-the run did not cause aborts it.
+chunk can be read or decoded from the servers without a fault. All metadata and data therefore stay available. Any
+failure that the run did not cause aborts it.
+
+The losses that an erasure group can take come from the leader, which computes them with `dfs.erasure.losses_tolerated`.
 """
 
 from __future__ import annotations
@@ -10,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 
+from dfs import erasure
 from dfs.chaos.scenario import Fault, FaultKind
 from dfs.formatting import count_text
 from dfs.health.codes import Code
@@ -17,6 +20,7 @@ from dfs.health.diagnosis import diagnose
 from dfs.health.findings import Finding
 from dfs.health.observation import Observation
 from dfs.health.selections import CHAOS_AWAITS, CHAOS_REFUSES
+from dfs.net.messages import GroupCount
 
 UNRESPONSIVE_S_MAX = 10.0  # how long a master without an injected fault may be unresponsive
 SINGLE_S_MAX = 15.0  # how long a chunk may have one replica; a write during a fault can briefly leave only one
@@ -59,6 +63,7 @@ class ClusterView:
     single_s: float = 0.0  # how long `single` has been nonzero
     status_age_s: float = 0.0
     findings: Sequence[Finding] = ()
+    groups: Sequence[GroupCount] = ()  # erasure groups, including those of snapshots and the trash
 
     @property
     def leader(self) -> str:
@@ -90,12 +95,13 @@ def view_of(at_s: float, seen: Observation, unresponsive_s: Mapping[str, float])
         under_replicated=status.space.under_replicated_live,
         missing=status.space.missing,
         single=status.healing.waiting[1] if status.healing.is_surveyed else 0,
+        groups=status.erasure.groups,
     )
 
 
 @dataclass(frozen=True, slots=True)
 class LeastReplicated:
-    """The existing file whose chunk has the fewest live replicas. `path` is empty if the cluster has no chunks."""
+    """The existing file whose chunk has the fewest live replicas. `path` is empty if no chunk is replicated."""
 
     path: str = ""
     replicas: int = 0
@@ -146,7 +152,18 @@ def refusals(
                 f" {count_text(servers_max, 'server')} could make it unavailable; raise its replication with"
                 " `dfs setrep`, or use --fault to select master faults only"
             )
+        if reason := _why_groups_fail(view, servers_max):
+            found.append(f"{reason}; lower --servers-down, or use --fault to select master faults only")
     return found
+
+
+def _why_groups_fail(view: ClusterView, server_count: int) -> str:
+    """Return why erasure-coded data could become unreadable without this many more servers, or an empty string."""
+    weakest = min(view.groups, key=lambda groups: groups.server_losses, default=None)
+    if weakest is None or weakest.server_losses >= server_count:
+        return ""
+    losses = count_text(max(0, weakest.server_losses), "chunk server")
+    return f"data with the erasure code {weakest.code} survives the loss of {losses}, not {server_count}"
 
 
 def reason_to_delay(
@@ -165,7 +182,7 @@ def reason_to_delay(
         return f"more than {count_text(servers_max, 'chunk server')} would be down"
     if view.single or view.under_replicated:
         return "a chunk is under-replicated"
-    return ""
+    return _why_groups_fail(view, len(servers_down | set(targets)))
 
 
 def reason_to_abort(view: ClusterView, faulted: Collection[str], servers_max: int) -> str:
@@ -190,7 +207,9 @@ def reason_to_abort(view: ClusterView, faulted: Collection[str], servers_max: in
     moved = [s for s in view.servers if s.mode and s.name not in faulted]
     if moved:
         return f"an administrator put chunk server {moved[0].name} in mode {moved[0].mode}"
-    left = view.replication - len(set(faulted) - masters)
+    # The leader counts a member of a whole erasure group like a chunk with one replica more than its parity chunks.
+    coded = [erasure.Code.parse(groups.code).parity_count + 1 for groups in view.groups]
+    left = min([view.replication, *coded]) - len(set(faulted) - masters)
     if view.single_s > SINGLE_S_MAX and left > 1:
         chunks = count_text(view.single, "chunk has", "chunks have")
         return f"{chunks} had only one live replica for {view.single_s:.0f} s; the injected faults should leave {left}"

@@ -95,12 +95,12 @@ class Monitor:
 
 
 def find_least_replicated(client: DfsClient) -> LeastReplicated:
-    """Scan all files and return the one with the chunk that has the fewest live replicas."""
+    """Scan all files and return the one with the chunk that has the fewest live replicas, outside erasure groups."""
     least_replicated = LeastReplicated()
     for page in client.inspection.survey("/"):
         counts = [classify_chunk(chunk, page.servers, {}, frozenset()).good_count for chunk in page.chunks]
         for file in page.files:
-            for extent in file.extents:
+            for extent in (it for it in file.extents if page.chunks[it.chunk].group is None):
                 if not least_replicated.path or counts[extent.chunk] < least_replicated.replicas:
                     least_replicated = LeastReplicated(f"/{file.path}", counts[extent.chunk])
     return least_replicated

@@ -25,6 +25,7 @@ from dfs.chaos.guard import (
 from dfs.chaos.scenario import KINDS, Fault
 from dfs.errors import ConnectionFailed, DeadlineExceeded
 from dfs.health.observation import Observation, UnresponsiveMaster
+from dfs.net.messages import ErasureStatus, GroupCount
 from dfs.net.parts import DiskReport, MasterStatus, SpaceStatus
 from dfs.testing.memory_client import healthy_status
 
@@ -65,6 +66,26 @@ def observed(
         error,
     )
     return view_of(1.0, seen, {it.name: it.unresponsive_s for it in masters})
+
+
+def coded(*groups: tuple[str, int]) -> ClusterView:
+    """Return the view of a cluster whose erasure groups have these codes and can lose this many servers."""
+    return observed(erasure=ErasureStatus(1, tuple(GroupCount(code, losses, 1, 1, 1) for code, losses in groups)))
+
+
+def test_weakest_erasure_group_limits_the_server_faults() -> None:
+    kinds, mixed = [KINDS["kill-server"]], coded(("4+2", 2), ("2+1", 1))
+    assert refusals(coded(("4+2", 2)), kinds, 2, STRONG) == refusals(mixed, kinds, 1, STRONG) == []
+    assert "2+1 survives the loss of 1 chunk server, not 2" in refusals(mixed, kinds, 2, STRONG)[0]
+    assert refusals(mixed, [KINDS["kill-leader"]], 2, STRONG) == []
+    assert not reason_to_delay(mixed, fault("kill-server"), ["c1"], (), 2)
+    assert "2+1" in reason_to_delay(mixed, fault("kill-server", 2), ["c1", "c2"], (), 2)
+
+
+def test_group_without_redundancy_aborts_unless_the_faults_explain_it() -> None:
+    for code, faulted, aborts in (("2+1", ["c1"], False), ("2+1", [], True), ("4+2", ["c1"], True)):
+        view = replace(coded((code, 0)), single=1, single_s=SINGLE_S_MAX + 1)
+        assert bool(reason_to_abort(view, faulted, 1)) is aborts
 
 
 def test_slow_server_does_not_delay_a_fault() -> None:
