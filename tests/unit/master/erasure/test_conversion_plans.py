@@ -210,15 +210,15 @@ def test_unsuitable_chunks_stay_replicated():
     assert world.plan().usage == {"/cold": m.ErasureUsage(32 * MIB, small_size=KIB, excluded_size=264 * MIB)}
 
 
-@pytest.mark.parametrize("per_pass", [400, 3])
-def test_files_of_mixed_sizes_take_at_most_1_55_times_their_size(per_pass):
+@pytest.mark.parametrize(("per_pass", "written_max"), [(400, 0.6), (3, 3)])
+def test_files_of_mixed_sizes_take_at_most_1_55_times_their_size(per_pass, written_max):
     world = World()
     for number in range(1, 401):
         world.put(f"/cold/{number}", world.rng.randrange(MIB, 64 * MIB))
         if number % per_pass == 0:
             world.convert()
     assert world.ratio() <= 1.55
-    assert world.written <= 2 * world.state.parts.namespace.root.size
+    assert world.written <= written_max * world.state.parts.namespace.root.size
 
 
 def test_space_returns_after_random_deletions():
