@@ -17,7 +17,7 @@ groups:
         for: 15m
         labels: {severity: page}
         annotations:
-          summary: "{{ $value }} chunks have only one live replica and have not been repaired"
+          summary: "{{ $value }} chunks have no redundancy left and have not been repaired"
           action: "Run dfs explain FILE to see what repair is waiting for; restart the failed servers or add one"
       - alert: DfsChunksUnderReplicated
         expr: max(dfs_chunks_under_replicated) > 0
@@ -204,6 +204,22 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has not reached the leader for {{ $value }} s"
           action: "Search its log for leader_lost, which lists the masters that it tried"
+
+      # --- erasure coding; the alerts for data at risk include coded chunks
+      - alert: DfsErasureGroupsMisplaced
+        expr: max(dfs_erasure_misplaced_groups) > 0
+        for: 6h
+        labels: {severity: ticket}
+        annotations:
+          summary: "{{ $value }} erasure groups would not survive the loss of a rack"
+          action: "Run dfs status; restart or add chunk servers in the other racks"
+      - alert: DfsErasureBlocked
+        expr: max(dfs_health_findings{code="erasure_blocked"}) > 0
+        for: 6h
+        labels: {severity: ticket}
+        annotations:
+          summary: "Erasure coding makes no progress, so new data stays replicated"
+          action: "Run dfs erasure ls for the reason"
 
       # --- mirrors
       - alert: DfsMirrorStale

@@ -170,7 +170,8 @@ def df_json(status: GetClusterStatusReply, capacity: int, free: int) -> Json:
     disks = {"capacity": capacity, "used": capacity - free, "free": free}
     cluster = fields(status, "replication chunk_size")
     usage = {**usage_json(status.compaction), "pinned_stored_size": status.backup.pinned_size}
-    return {**disks, **fields(status.space, f"{sizes} {counts}"), **usage, **cluster}
+    erasure = fields(status.erasure, "coded_size parity_size held_size saved_size")
+    return {**disks, **fields(status.space, f"{sizes} {counts}"), **usage, **erasure, **cluster}
 
 
 def usage_json(status: CompactionStatus) -> Json:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import enum
 import time
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 
 from dfs import paths
@@ -15,7 +15,7 @@ from dfs.errors import ChunkCorrupt, ChunkNotFound, DfsError, DiskFailed, NotADi
 from dfs.ids import ChunkHandle, ServerId
 from dfs.net import messages as m
 from dfs.net.blocking.channel import expect
-from dfs.net.parts import ServerInfo, SurveyedChunk
+from dfs.net.parts import ServerInfo, SurveyedChunk, SurveyedMember
 from dfs.net.probes import PROBE_PINGS, NodeAnswer, probe_failure
 
 __all__ = ["Finding", "Findings", "Inspection", "NodeAnswer"]
@@ -42,6 +42,7 @@ class Finding(enum.Enum):
 
 
 Findings = dict[tuple[ChunkHandle, ServerId], Finding]
+_Stored = SurveyedChunk | SurveyedMember
 
 
 class Inspection(Caller):
@@ -92,18 +93,20 @@ class Inspection(Caller):
             except (NotFound, NotADirectory):
                 return
 
-    def verify(self, path: str, page: m.SurveyFilesReply) -> Findings:
+    def verify(self, path: str, page: m.SurveyFilesReply, *, skip: Container[tuple[ChunkHandle, ServerId]] = ()) -> Findings:
         """Make the chunk servers verify the checksums of every live replica of a batch of files.
 
-        `page` comes from `survey(path, with_tokens=True)`.
+        `page` comes from `survey(path, with_tokens=True)`. The other members of its chunks' erasure groups are verified
+        too, once each. `skip` has the replicas to leave out, such as those that an earlier page has covered.
 
         Servers work concurrently, each on one replica at a time. An absent replica that the masters stop listing
         shortly afterwards was deleted deliberately and is omitted from the result.
         """
-        work: dict[int, list[SurveyedChunk]] = {}
-        for chunk in page.chunks:
-            for index in () if chunk.is_open else chunk.replicas:  # an open tail is verified when it is sealed
-                if page.servers[index].is_alive:
+        work: dict[int, list[_Stored]] = {}
+        sealed = (chunk for chunk in page.chunks if not chunk.is_open)  # an open tail is verified when it is sealed
+        for chunk in _with_members(sealed).values():
+            for index in chunk.replicas:
+                if page.servers[index].is_alive and (chunk.handle, page.servers[index].server_id) not in skip:
                     work.setdefault(index, []).append(chunk)
         found: Findings = {}
         if not work:
@@ -120,7 +123,7 @@ class Inspection(Caller):
                     del found[key]
         return found
 
-    def _verify_on(self, server: ServerInfo, chunks: Sequence[SurveyedChunk]) -> Findings:
+    def _verify_on(self, server: ServerInfo, chunks: Sequence[_Stored]) -> Findings:
         found: Findings = {}
         # Detect an unresponsive server before the long wait.
         if self._ping(server.address, self._timeout_s).error is not None:
@@ -149,16 +152,16 @@ class Inspection(Caller):
     ) -> set[tuple[ChunkHandle, ServerId]]:
         """Wait `SETTLE_S`, then return the replicas of these chunks that the masters still list."""
         time.sleep(SETTLE_S)
-        by_index = {index: chunk.handle for index, chunk in enumerate(page.chunks) if chunk.handle in handles}
+        affected = {index for index, chunk in enumerate(page.chunks) if not handles.isdisjoint(_with_members([chunk]))}
         listed: set[tuple[ChunkHandle, ServerId]] = set()
         for file in page.files:
-            if not any(extent.chunk in by_index for extent in file.extents):
+            if not any(extent.chunk in affected for extent in file.extents):
                 continue
             try:
                 for again in self.survey(paths.join(path, file.path) if file.path else path):
                     listed |= {
                         (chunk.handle, again.servers[index].server_id)
-                        for chunk in again.chunks
+                        for chunk in _with_members(again.chunks).values()
                         if chunk.handle in handles
                         for index in chunk.replicas
                     }
@@ -218,3 +221,13 @@ class Inspection(Caller):
             return NodeAnswer(address, error=error)
         offset_s = (pong.now_ms - started_ms) / 1000 - half_s if pong.now_ms else None
         return NodeAnswer(address, pong.node, pong.role, pong.version, offset_s, half_s + 0.001)
+
+
+def _with_members(chunks: Iterable[SurveyedChunk]) -> dict[ChunkHandle, _Stored]:
+    """Return these chunks and the other members of their erasure groups."""
+    found: dict[ChunkHandle, _Stored] = {}
+    for chunk in chunks:
+        found[chunk.handle] = chunk
+        for member in () if chunk.group is None else chunk.group.members:
+            found.setdefault(member.handle, member)
+    return found

@@ -88,6 +88,11 @@ class Code(enum.Enum):
     CHUNKS_SINGLE_REPLICA = "chunks_single_replica", "chunks", _WARN, _DEGRADED
     REPAIR_BLOCKED = "repair_blocked", "repair", _FAIL, _NONE
 
+    # erasure coding
+    GROUPS_DEGRADED = "groups_degraded", "erasure", _WARN, _DEGRADED
+    GROUPS_MISPLACED = "groups_misplaced", "erasure", _WARN, _NOTE
+    ERASURE_BLOCKED = "erasure_blocked", "erasure", _WARN, _NOTE
+
     # clocks
     CLOCK_SKEW = "clock_skew", "clocks", _WARN, _NOTE
     CLOCK_WRONG = "clock_wrong", "clocks", _FAIL, _DEGRADED

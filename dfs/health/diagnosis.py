@@ -6,7 +6,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from dfs.health.checks import backups, buckets, chunks, clocks, masters, mirrors, nodes, schedules, servers, state
+from dfs.health.checks import backups, buckets, chunks, clocks, erasure, masters, mirrors, nodes, schedules, servers, state
 from dfs.health.codes import Code, Effect
 from dfs.health.findings import Finding
 from dfs.health.observation import Observation, is_running
@@ -17,6 +17,7 @@ _CHECKS: Final = (  # in the order of their findings: causes before their effect
     masters.check_masters,
     state.check_empty_masters,
     servers.check_servers,
+    erasure.check_erasure,
     chunks.check_chunks,
     backups.check_backups,
     schedules.check_schedules,

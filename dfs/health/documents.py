@@ -5,10 +5,11 @@ from __future__ import annotations
 from msgspec.structs import asdict
 
 from dfs.documents import Json, fields, mirror_json, usage_json
+from dfs.health.checks.erasure import fewest_losses
 from dfs.health.codes import Level
 from dfs.health.diagnosis import Diagnosis
 from dfs.health.observation import Encryption
-from dfs.net.messages import BackupFile, BackupStatus, CompactionStatus
+from dfs.net.messages import BackupFile, BackupStatus, CompactionStatus, ErasureStatus
 from dfs.net.parts import BalanceStatus, HealingStatus, MasterStatus, ServerStatus
 
 
@@ -38,6 +39,7 @@ def status_json(diagnosis: Diagnosis) -> Json:
         "space": asdict(cluster.space),
         "backup": backup_json(cluster.backup),
         "compaction": _compaction_json(cluster.compaction),
+        "erasure": erasure_json(cluster.erasure),
         "healing": healing_json(cluster.healing),
         "rollback": None if cluster.rollback is None else asdict(cluster.rollback),
         **fields(cluster, "replication chunk_size level stray_count lost_tail_count time_ahead_ms"),
@@ -110,6 +112,19 @@ def _compaction_json(status: CompactionStatus) -> Json | None:
         return None
     progress = fields(status, "state left_size copied_size copied_count extent_count")
     return {**progress, **usage_json(status), "error": status.error or None}
+
+
+def erasure_json(status: ErasureStatus) -> Json:
+    server_losses, rack_losses = fewest_losses(status) or (None, None)
+    return {
+        **fields(status, "policy_count coded_size parity_size held_size stored_size saved_size pending_size"),
+        "server_losses": server_losses,
+        "rack_losses": rack_losses,
+        "degraded_count": status.degraded_count,
+        "misplaced_count": status.crowded_count,
+        "groups": [asdict(group) for group in status.groups],
+        "problem": status.problem or None,
+    }
 
 
 def healing_json(healing: HealingStatus) -> Json:

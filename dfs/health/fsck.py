@@ -3,17 +3,28 @@
 from __future__ import annotations
 
 import enum
-from collections.abc import Mapping, Sequence
+from collections import OrderedDict
+from typing import Final
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from dfs.client.inspection import Finding
+from dfs.erasure import UNREADABLE, Code, losses_tolerated
+from dfs.formatting import count_text
+from dfs.health.checks.erasure import survival_text
 from dfs.ids import ChunkHandle, ServerId
 from dfs.net.messages import SurveyFilesReply
-from dfs.net.parts import ServerInfo, SurveyedChunk, SurveyedFile
+from dfs.net.parts import ServerInfo, SurveyedChunk, SurveyedFile, SurveyedGroup
+
+MEMBER_FINDINGS_MAX: Final = 500_000  # about 100 MB; a replica whose result was evicted is verified again
 
 
 class Problem(enum.Enum):
-    """The problems a chunk can have, most severe first."""
+    """The problems a chunk can have, most severe first.
+
+    An erasure-coded chunk is missing or damaged only if it cannot be decoded either. It is under-replicated if it
+    survives fewer server losses than its code should, and misplaced if it would not survive the loss of a rack.
+    """
 
     MISSING = "missing"  # no live replica: the data is currently unreadable
     DAMAGED = "damaged"  # all live replicas are corrupt: a block is readable if any of them has it intact
@@ -39,12 +50,41 @@ class Replica:
 
 
 @dataclass(frozen=True, slots=True)
+class Member:
+    """A member of an erasure group, with the replica on its home first."""
+
+    handle: ChunkHandle
+    is_parity: bool
+    replicas: tuple[Replica, ...]
+
+    @property
+    def server(self) -> ServerInfo | None:
+        """The first server that can supply the member, or None if it is unavailable."""
+        return next((replica.server for replica in self.replicas if replica.is_good), None)
+
+
+@dataclass(frozen=True, slots=True)
+class GroupVerdict:
+    """The erasure group of a chunk, and the further losses that the chunk survives."""
+
+    code: Code
+    server_losses: int
+    rack_losses: int
+    members: tuple[Member, ...]  # empty for an access key
+
+    @property
+    def survival(self) -> str:
+        return survival_text(self.server_losses, self.rack_losses)
+
+
+@dataclass(frozen=True, slots=True)
 class ChunkVerdict:
     """The health of one chunk."""
 
     chunk: SurveyedChunk
     replicas: tuple[Replica, ...]
     problems: tuple[Problem, ...]
+    group: GroupVerdict | None = None
 
     @property
     def good_count(self) -> int:
@@ -60,18 +100,30 @@ class ChunkVerdict:
         """Return a summary such as `under-replicated: 2 of 3 replicas (c1, c4; c2 is dead)`."""
         if not self.problems:
             return "OK"
+        names = ", ".join(problem.value for problem in self.problems)
+        if self.group is not None:
+            return f"{names}: {self._group_words(self.group)}"
         good = [replica.server.name for replica in self.replicas if replica.is_good]
         bad = [
             f"{replica.server.name} {_STATE_TEXTS.get(replica.state, replica.state)}"
             for replica in self.replicas
             if not replica.is_good
         ]
-        names = ", ".join(problem.value for problem in self.problems)
         where = "; ".join(filter(None, (", ".join(good), ", ".join(bad)))) or "no server is registered for it"
         return f"{names}: {self.good_count} of {self.chunk.goal} replicas ({where})"
 
+    def _group_words(self, group: GroupVerdict) -> str:
+        replicas = [*self.replicas, *(replica for member in group.members for replica in member.replicas)]
+        causes = sorted({f"{it.server.name} {_MEMBER_TEXTS[it.state]}" for it in replicas if not it.is_good})
+        if count := sum(not member.replicas for member in group.members):
+            causes.append(f"{count_text(count, 'member has', 'members have')} no intact replica")
+        if self.good_count < self.chunk.goal > 1:
+            causes.append(f"{self.good_count} of {self.chunk.goal} replicas for its return to replication")
+        return f"coded {group.code}, {group.survival}" + (f" ({', '.join(causes)})" if causes else "")
+
 
 _STATE_TEXTS = {"dead": "is dead", "corrupt": "has a corrupt one", "absent": "does not have it"}
+_MEMBER_TEXTS = {"dead": "is dead", "corrupt": "has a corrupt member", "absent": "lacks its member"}
 
 
 def classify_chunk(
@@ -89,6 +141,9 @@ def classify_chunk(
         damaged = sorted((servers[index] for index in chunk.damaged), key=lambda server: server.name)
         replicas += tuple(Replica(server, "corrupt" if server.is_alive else "dead") for server in damaged)
     good = [replica for replica in replicas if replica.is_good]
+    if chunk.group is not None:
+        group = _classify_group(chunk.group, good, servers, findings)
+        return ChunkVerdict(chunk, replicas, tuple(_coded_problems(chunk, replicas, group, racks)), group)
     found = []
     is_corrupt = any(replica.state == "corrupt" for replica in replicas)
     if not good:
@@ -102,11 +157,61 @@ def classify_chunk(
     return ChunkVerdict(chunk, replicas, tuple(found))
 
 
+def _classify_group(
+    group: SurveyedGroup,
+    good: Sequence[Replica],
+    servers: Sequence[ServerInfo],
+    findings: Mapping[tuple[ChunkHandle, ServerId], Finding],
+) -> GroupVerdict:
+    """Return the leader's assessment, lowered by what verification has found. `good` are the chunk's own replicas."""
+    code, server_losses, rack_losses = Code.parse(group.code), group.server_losses, group.rack_losses
+    needed, members = len(group.members) - code.parity_count, []
+    for number, member in enumerate(group.members):
+        replicas = (Replica(servers[it], _state(member.handle, servers[it], findings)) for it in member.replicas)
+        members.append(Member(member.handle, number >= needed, tuple(replicas)))
+    if any(replica.state in ("corrupt", "absent") for member in members for replica in member.replicas):
+        # The chunk can be read from any one of its replicas, or from `needed` members.
+        ways = ([it.server for it in good], 1), ([it.server for it in members if it.server is not None], needed)
+        by_server = max(losses_tolerated([it.server_id for it in holders], count) for holders, count in ways)
+        by_rack = max(losses_tolerated([it.rack for it in holders], count) for holders, count in ways)
+        server_losses, rack_losses = min(server_losses, by_server), min(rack_losses, by_rack)
+    return GroupVerdict(code, server_losses, rack_losses, tuple(members))
+
+
+def _coded_problems(
+    chunk: SurveyedChunk, replicas: Sequence[Replica], group: GroupVerdict, racks: frozenset[str]
+) -> Iterator[Problem]:
+    is_corrupt = any(replica.state == "corrupt" for replica in replicas)
+    corrupt = [member for member in group.members if any(it.state == "corrupt" for it in member.replicas)]
+    if group.server_losses == UNREADABLE:
+        gone = [member for member in group.members if member.server is None and member not in corrupt]
+        has_good_blocks = is_corrupt or (corrupt and len(gone) <= group.code.parity_count)
+        yield Problem.DAMAGED if has_good_blocks else Problem.MISSING
+    if is_corrupt or any(member.is_parity for member in corrupt):  # no file would report parity otherwise
+        yield Problem.CORRUPT
+    if group.server_losses == UNREADABLE:
+        return
+    if group.server_losses < max(group.code.parity_count, chunk.goal - 1):
+        yield Problem.UNDER_REPLICATED
+    elif group.rack_losses < 1 < len(racks):
+        yield Problem.MISPLACED
+
+
 def _state(handle: ChunkHandle, server: ServerInfo, findings: Mapping[tuple[ChunkHandle, ServerId], Finding]) -> str:
     if not server.is_alive:
         return "dead"
     finding = findings.get((handle, server.server_id), Finding.GOOD)
     return "live" if finding is Finding.GOOD else finding.value
+
+
+class MemberFindings(OrderedDict[tuple[ChunkHandle, ServerId], Finding]):
+    """The latest verification results for members of erasure groups, which the files of later pages may share."""
+
+    def add_page(self, page: SurveyFilesReply, findings: Mapping[tuple[ChunkHandle, ServerId], Finding]) -> None:
+        members = {member.handle for chunk in page.chunks if chunk.group is not None for member in chunk.group.members}
+        self.update({key: it for key, it in findings.items() if key[0] in members and it is not Finding.UNASKED})
+        while len(self) > MEMBER_FINDINGS_MAX:
+            self.popitem(last=False)
 
 
 @dataclass(slots=True)
@@ -126,6 +231,8 @@ class Totals:
     corrupt_replicas: int = 0
     bad_files: int = 0  # files with a chunk that is not healthy
     problems: dict[Problem, int] = field(default_factory=lambda: dict.fromkeys(Problem, 0))  # chunks
+    coded_count: int = 0  # chunks in erasure groups
+    losses: tuple[int, int] | None = None  # the further server losses and rack losses that all of those survive
     _last_bad: str | None = None  # a file with many extents spans consecutive pages; count it once
 
     @property
@@ -140,8 +247,15 @@ class Totals:
 
     @property
     def is_readable(self) -> bool:
-        """Whether every chunk has a replica that is presumed readable."""
+        """Whether every chunk has a replica that is presumed readable, or can be decoded."""
         return not self.missing_count
+
+    @property
+    def survival(self) -> str:
+        """A clause about the weakest erasure-coded chunk, or "" if there is none."""
+        if self.losses is None:
+            return ""
+        return f"{'each' if self.losses[0] > 0 else 'at least one'} {survival_text(*self.losses)}"
 
     def add_page(
         self,
@@ -154,6 +268,10 @@ class Totals:
         self.chunk_count += len(verdicts)
         for verdict in verdicts:
             self.replica_count += verdict.good_count
+            if (group := verdict.group) is not None:
+                self.coded_count += 1
+                servers, racks = self.losses or (group.server_losses, group.rack_losses)
+                self.losses = min(servers, group.server_losses), min(racks, group.rack_losses)
             for problem in verdict.problems:
                 self.problems[problem] += 1
         for finding in findings.values():

@@ -18,6 +18,7 @@ from typing import Final, TypeAlias
 
 from dfs.clock import Deadline
 from dfs.config import ClusterConfig
+from dfs import erasure
 from dfs.errors import DfsError, ProtocolError, StorageCorrupt
 from dfs.ids import ChunkHandle, ServerId
 from dfs.local import backup_restore
@@ -38,7 +39,7 @@ from dfs.paths import ROOT, SNAPSHOTS, join
 PATHS_MAX: Final = 1000  # listed per kind of problem; all are counted
 UNDER_REPLICATED, UNKNOWN, UNREADABLE = 1, 2, 3  # a file has the highest value among its chunks
 
-_Groups: TypeAlias = dict[tuple[tuple[ServerId, ...], int], list[ReplicaReport]]  # by servers and replica count
+_Placements: TypeAlias = dict[tuple[tuple[ServerId, ...], int], list[ReplicaReport]]  # by servers and replica count
 
 
 @dataclass(slots=True)
@@ -55,9 +56,9 @@ class Rehearsal:
 
     file_count: int  # in the namespace
     chunk_count: int  # on chunk servers, including open tails
-    unreadable: Files  # no server has one of their chunks
+    unreadable: Files  # one of their chunks is on no server and cannot be decoded
     unknown: Files  # one of their chunks was not found, but may be on a server in `unsearched`
-    under_replicated: Files  # readable, but fewer replicas were found than they should have
+    under_replicated: Files  # readable, but fewer replicas or members were found than they should have
     unsearched: Mapping[str, str]  # server name -> why it was not searched, or not on all of its disks
 
     @property
@@ -105,16 +106,18 @@ def rehearse(state: MasterState, config: ClusterConfig, key: ClusterKey) -> Rehe
     """Look for every chunk and open tail of `state` on the chunk servers that it or cluster.ini lists."""
     addresses = {server.name: server.address for server in state.parts.servers.all()}
     addresses |= {server.name: server.address for server in config.chunk_servers}
-    groups = _by_placement(state)
+    placements = _by_placement(state)
     with ThreadPoolExecutor(SEARCH_THREADS, "dfs-verify") as pool:
         servers = _Servers(addresses, key, pool)
-        problems = _chunk_problems(groups, servers)
+        problems = _chunk_problems(placements, servers)
+    if problems:
+        _apply_parity(state, problems)
     files = {problem: Files() for problem in (UNREADABLE, UNKNOWN, UNDER_REPLICATED)}
     for path, problem in _file_problems(state, problems) if problems else ():
         files[problem].count += 1
         if files[problem].count <= PATHS_MAX:
             files[problem].paths.append(path)
-    chunk_count = sum(map(len, groups.values()))
+    chunk_count = sum(map(len, placements.values()))
     file_count = space_status(state.parts, None).file_count
     return Rehearsal(
         file_count, chunk_count, files[UNREADABLE], files[UNKNOWN], files[UNDER_REPLICATED], servers.unsearched
@@ -169,22 +172,23 @@ class _Servers:
                 unanswered += (replica.handle for replica in batch)
 
 
-def _by_placement(state: MasterState) -> _Groups:
-    """Group the open tails and the chunks that are not inline by their listed servers and replication factor."""
-    groups: _Groups = defaultdict(list)
+def _by_placement(state: MasterState) -> _Placements:
+    """Group the open tails and the chunks that are not inline by their listed servers and their goal."""
+    placements: _Placements = defaultdict(list)
     for handle, chunk in state.parts.chunks.chunks():
         if not is_inline(chunk.replicas.servers):
-            groups[chunk.replicas.servers, chunk.replicas.goal].append(ReplicaReport(handle, chunk.length, chunk.crc))
+            goal = chunk.replicas.goal if state.parts.chunks.group_of(handle) is None else chunk.view().goal
+            placements[chunk.replicas.servers, goal].append(ReplicaReport(handle, chunk.length, chunk.crc))
     for tail in state.parts.tails.all():
-        groups[tail.servers, len(tail.servers)].append(ReplicaReport(tail.handle, 0, 0))
-    return groups
+        placements[tail.servers, len(tail.servers)].append(ReplicaReport(tail.handle, 0, 0))
+    return placements
 
 
-def _chunk_problems(groups: _Groups, servers: _Servers) -> dict[ChunkHandle, int]:
+def _chunk_problems(placements: _Placements, servers: _Servers) -> dict[ChunkHandle, int]:
     """Return the problem of each chunk that has fewer replicas than it should."""
-    absent = servers.absent(lambda it: chain.from_iterable(groups[key] for key in groups if it in key[0]))
-    short: _Groups = defaultdict(list)
-    for (listed, goal), chunks in groups.items():
+    absent = servers.absent(lambda it: chain.from_iterable(placements[key] for key in placements if it in key[0]))
+    short: _Placements = defaultdict(list)
+    for (listed, goal), chunks in placements.items():
         wanted, asked = max(1, min(goal, servers.count)), len(servers.names.keys() & listed)
         if found := [chunk for chunk in chunks if asked - absent.get(chunk.handle, 0) < wanted]:
             short[listed, wanted] += found
@@ -197,6 +201,15 @@ def _chunk_problems(groups: _Groups, servers: _Servers) -> dict[ChunkHandle, int
         for chunk in chunks
         if (count := len(servers.names) - absent.get(chunk.handle, 0)) < wanted
     }
+
+
+def _apply_parity(state: MasterState, problems: dict[ChunkHandle, int]) -> None:
+    """Judge the data members of incomplete erasure groups: all have less redundancy, and absent ones may be decoded."""
+    for group in state.parts.chunks.groups:
+        found = [handle for handle in group.members if problems.get(handle, 0) <= UNDER_REPLICATED]
+        if len(found) < len(group.members):
+            is_decodable = erasure.losses_tolerated(found, len(group.data)) != erasure.UNREADABLE
+            problems.update(dict.fromkeys(group.data if is_decodable else found, UNDER_REPLICATED))
 
 
 def _file_problems(state: MasterState, problems: Mapping[ChunkHandle, int]) -> Iterator[tuple[str, int]]:

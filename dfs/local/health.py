@@ -182,8 +182,10 @@ def pending_healing(cluster: GetClusterStatusReply, stopped: Collection[str]) ->
     if not healing.is_surveyed:
         return "the leader has not scanned the chunk map"
     has_room = sum(server.state == "alive" for server in cluster.servers) >= cluster.replication
-    missing = cluster.space.under_replicated_live if has_room else 0
-    queued = sum(healing.waiting) - (0 if has_room else healing.blocked_count)
+    # An erasure group without a free server stays degraded. The leader finds that out after `repair_after`.
+    is_degraded = bool(cluster.erasure.degraded_count)
+    missing = (healing.deferred_count if is_degraded else cluster.space.under_replicated_live) if has_room else 0
+    queued = sum(healing.waiting) - (0 if has_room and not is_degraded else healing.blocked_count)
     if count := max(missing, queued, healing.copying_count):
         return f"repair is not finished for {count_text(count, 'chunk')}"
     if healing.surplus_count:

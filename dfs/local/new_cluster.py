@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import ipaddress
 import re
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -58,10 +58,12 @@ def _parse_host(typed: str) -> str:
 
 
 def cluster_ini(
-    name: str, masters: Sequence[str], chunk_servers: Sequence[str], replication: int, data_dirs: Sequence[str] = ()
+    name: str, masters: Sequence[str], chunk_servers: Sequence[str], replication: int, data_dirs: Sequence[str] = (), *, server_per_disk: bool = False
 ) -> str:
     """Return the cluster.ini for these hosts; raise `InvalidArgument` or `ConfigError` if it would be unsound."""
-    _check(name, masters, chunk_servers, replication, data_dirs)
+    if server_per_disk and not data_dirs:
+        raise InvalidArgument("--server-per-disk needs --data-dirs, with one directory for each disk")
+    _check(name, masters, [*chunk_servers] * (len(data_dirs) if server_per_disk else 1), replication, data_dirs)
     lines = [
         "# The cluster configuration. All machines use the same file; `dfs install` starts each machine's nodes.",
         "# Reference: docs/reference/configuration.md",
@@ -81,17 +83,26 @@ def cluster_ini(
             f"raft_address = {_address(host, RAFT_PORT)}",
             f"data_dir = {STATE_DIRECTORY}/m{number}",
         ]
-    for number, host in enumerate(chunk_servers, start=1):
-        lines += [
-            "",
-            f"[chunk:c{number}]",
-            f"address = {_address(host, CHUNK_PORT)}",
-            f"data_dirs = {', '.join(data_dirs) or f'{STATE_DIRECTORY}/c{number}'}",
-        ]
+    lines += (_servers_by_disk if server_per_disk else _servers_by_host)(chunk_servers, data_dirs)
     text = "\n".join(lines) + "\n"
     if warnings := parse_config(text, Path("cluster.ini")).warnings:
         raise InvalidArgument(warnings[0])
     return text
+
+
+def _servers_by_host(hosts: Sequence[str], data_dirs: Sequence[str]) -> Iterator[str]:
+    for number, host in enumerate(hosts, start=1):
+        yield from ("", f"[chunk:c{number}]", f"address = {_address(host, CHUNK_PORT)}")
+        yield f"data_dirs = {', '.join(data_dirs) or f'{STATE_DIRECTORY}/c{number}'}"
+
+
+def _servers_by_disk(hosts: Sequence[str], data_dirs: Sequence[str]) -> Iterator[str]:
+    """Each machine is a rack, which has the name of its host unless some host is not a valid rack name."""
+    are_names = all(map(NAME.fullmatch, hosts))
+    for number, host in enumerate(hosts, start=1):
+        for index, directory in enumerate(data_dirs):
+            yield from ("", f"[chunk:c{number}d{index + 1}]", f"address = {_address(host, CHUNK_PORT + index)}")
+            yield from (f"data_dirs = {directory}", f"rack = {host if are_names else f'machine{number}'}")
 
 
 def _check(

@@ -15,6 +15,7 @@ from msgspec.structs import astuple
 
 import dfs
 from dfs.documents import mirror_age_s
+from dfs.health.checks.erasure import fewest_losses
 from dfs.health.diagnosis import diagnose
 from dfs.health.observation import Observation
 from dfs.health.selections import LEADER_EXPORTS, MASTER_EXPORTS
@@ -22,7 +23,7 @@ from dfs.log import unexpected
 from dfs.master.assembly import Master
 from dfs.master.state.queries.mirrors import mirror_statuses
 from dfs.master.state.queries.space import space_status
-from dfs.net.messages import BackupStatus, CompactionStatus, GetClusterStatusReply, MirrorStatus
+from dfs.net.messages import BackupStatus, CompactionStatus, ErasureStatus, GetClusterStatusReply, MirrorStatus
 from dfs.net.metrics_port import Family, counter, gauge, histogram
 from dfs.net.parts import HealingStatus
 from dfs.raft.storage.journal import CHECKPOINTS, SYNCS
@@ -137,7 +138,8 @@ class MasterMetrics:
 
     def _servers(self, view: GetClusterStatusReply) -> Iterator[Family]:
         live = {server.info.server_id for server in view.servers if server.state != "dead"}
-        counts = enumerate(self._state.parts.chunks.live_replica_counts(live, REPLICAS_LABEL_MAX))
+        coded = self._master.monitor.coded_tallies()
+        counts = enumerate(self._state.parts.chunks.live_replica_counts(live, REPLICAS_LABEL_MAX, coded))
         by_replicas = {f"{count}{'+' if count == REPLICAS_LABEL_MAX else ''}": chunks for count, chunks in counts}
         yield gauge(
             "dfs_chunks_by_live_replicas",
@@ -176,6 +178,7 @@ class MasterMetrics:
             yield from compaction_families(view.compaction)
         if view.healing.is_surveyed:
             yield from healing_families(view.healing)
+            yield from erasure_families(view.erasure)
 
 
 def _by(label: str, values: Mapping[str, float]) -> tuple[dict[tuple[str, ...], float], tuple[str, ...]]:
@@ -226,6 +229,26 @@ def compaction_families(status: CompactionStatus) -> Iterator[Family]:
     yield counter("dfs_compaction_copied_bytes", "Bytes copied for compaction.", status.copied_size)
     yield counter("dfs_compaction_copied_chunks", "Chunks written for compaction.", status.copied_count)
     yield gauge("dfs_compaction_failing", "1 if the last compaction pass failed.", float(bool(status.error)))
+
+
+def erasure_families(status: ErasureStatus) -> Iterator[Family]:
+    yield gauge("dfs_erasure_policies", "Number of erasure policies.", status.policy_count)
+    groups: dict[tuple[str, ...], float] = {
+        (it.code, str(it.server_losses), str(it.rack_losses)): it.count for it in status.groups
+    }
+    text = "Erasure groups by the further losses that their data survives; -1 is unreadable."
+    yield gauge("dfs_erasure_groups", text, groups, ("code", "server_losses", "rack_losses"))
+    losses = _by("domain", dict(zip(("server", "rack"), fewest_losses(status) or (), strict=False)))
+    yield gauge("dfs_erasure_losses_tolerated", "Further losses that all coded data survives.", *losses)
+    yield gauge("dfs_erasure_degraded_groups", "Erasure groups with an unavailable member.", status.degraded_count)
+    text = "Other erasure groups that would not survive the loss of a rack."
+    yield gauge("dfs_erasure_misplaced_groups", text, status.crowded_count)
+    yield gauge("dfs_erasure_coded_bytes", "Size of the coded data, without parity.", status.coded_size)
+    yield gauge("dfs_erasure_parity_bytes", "Size of all parity chunks.", status.parity_size)
+    yield gauge("dfs_erasure_held_bytes", "Deleted data that erasure groups still need.", status.held_size)
+    yield gauge("dfs_erasure_stored_bytes", "Size of all replicas of all members of groups.", status.stored_size)
+    yield gauge("dfs_erasure_saved_bytes", "Space saved compared with replication.", status.saved_size)
+    yield gauge("dfs_erasure_pending_bytes", "Data that is due for conversion.", status.pending_size)
 
 
 def healing_families(healing: HealingStatus) -> Iterator[Family]:

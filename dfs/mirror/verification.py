@@ -67,7 +67,10 @@ class Verification:
                 self._found.append(path)
 
     def _without_replicas(self, files: Iterable[str]) -> Iterator[str]:
-        """Yield the full paths of the copies that no live server holds. Reading each would take a whole timeout."""
+        """Yield the full paths of the copies that no live server holds. Reading each would take a whole timeout.
+
+        For an erasure-coded chunk without a live replica, the leader lists the servers that can decode it, if any can.
+        """
 
         def locate(batch: Sequence[str]) -> LocateManyReply:
             return self._target.core.ask(LocateFiles(tuple(batch)), LocateManyReply)

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from hashlib import blake2b
 
 from dfs import checksum
 from dfs.client.inspection import Finding, Findings, NodeAnswer
 from dfs.errors import ConnectionFailed, DfsError, NotFound
-from dfs.ids import ChunkHandle
+from dfs.ids import ChunkHandle, ServerId
 from dfs.net.messages import GetReportReply, SurveyFilesReply, TransportStatus
 from dfs.net.parts import HealingRules, ServerInfo, SurveyedChunk, SurveyedExtent, SurveyedFile
 
@@ -74,7 +74,7 @@ class MemoryInspection:
         last = rows[-1].path if rows else ""
         return SurveyFilesReply(tuple(rows), tuple(chunks), self.servers(), 0, last, 0, has_more)
 
-    def verify(self, path: str, page: SurveyFilesReply) -> Findings:
+    def verify(self, path: str, page: SurveyFilesReply, *, skip: Container[tuple[ChunkHandle, ServerId]] = ()) -> Findings:
         self.check("verify", path)
         by_handle = {handle_of(name): name for name, _, _ in self.files()}
         return {
@@ -83,7 +83,7 @@ class MemoryInspection:
             )
             for chunk in page.chunks
             for index in chunk.replicas
-            if page.servers[index].is_alive
+            if page.servers[index].is_alive and (chunk.handle, page.servers[index].server_id) not in skip
         }
 
     def report(self) -> GetReportReply:

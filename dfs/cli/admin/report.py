@@ -9,12 +9,13 @@ from typing import Any, Final
 import click
 from msgspec.structs import asdict
 
+from dfs.cli.cluster.erasure_status import erasure_lines
 from dfs.cli.cluster.status import healing_lines, mode_text
 from dfs.cli.context import Cli
 from dfs.cli.group import Command, json_option, pass_cli
 from dfs.cli.output import count_text, display, duration_text, fields, line, local_time, print_json, size_text, utc_time
 from dfs.client.servers import room
-from dfs.health.documents import healing_json, server_json
+from dfs.health.documents import erasure_json, healing_json, server_json
 from dfs.net.messages import GetClusterStatusReply
 from dfs.net.parts import MasterStatus, ServerLoad, ServerStatus
 
@@ -42,6 +43,7 @@ def admin_report(cli: Cli, only_live: bool, only_dead: bool, as_json: bool) -> N
             "rules": asdict(report.rules),
             **fields(status, "replication chunk_size"),
             "space": asdict(status.space),
+            "erasure": erasure_json(status.erasure),
             "healing": healing_json(status.healing),
             "chunk_servers": [
                 {**server_json(server), "work": _work_json(loads.get(server.info.server_id))} for server in shown
@@ -52,7 +54,7 @@ def admin_report(cli: Cli, only_live: bool, only_dead: bool, as_json: bool) -> N
     _print_rows(_cluster_rows(status))
     names = (f"{one.name} {one.role}" if isinstance(one, MasterStatus) else f"{one[0]} unreachable" for one in masters)
     _print_rows([("Masters", ", ".join(names))])
-    for text in healing_lines(status.healing):
+    for text in (*erasure_lines(status.erasure), *healing_lines(status.healing, has_groups=bool(status.erasure.groups))):
         topic, _, rest = text.partition(": ")
         _print_rows([(topic.capitalize(), rest)])
     for server in shown:

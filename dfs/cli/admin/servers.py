@@ -28,6 +28,10 @@ def _at_least(seconds: float) -> str:
     return f"at least {'unknown' if seconds < 0 else output.duration_text(seconds)}"
 
 
+def _has_groups(cli: Cli) -> bool:
+    return bool(cli.client.cluster_status().erasure.groups)
+
+
 @click.command("decommission", cls=Command)
 @click.argument("name")
 @click.option("--plan", "is_plan", is_flag=True, help="Only show how much data would be copied.")
@@ -39,8 +43,8 @@ def decommission(cli: Cli, name: str, is_plan: bool, is_cancel: bool, must_wait:
     """Drain chunk server NAME so that it can be powered off.
 
     Its chunks are replicated to other servers. While draining, it serves reads but receives no new replicas. The
-    command is refused if the remaining servers are too few for the files' replication factors, or too full. Follow the
-    progress with `dfs status`, and finish with `dfs admin remove NAME`.
+    command is refused if the remaining servers are too few for the files' replication factors or erasure codes, or too
+    full. Follow the progress with `dfs status`, and finish with `dfs admin remove NAME`.
     """
     if is_plan + is_cancel + must_wait > 1:
         raise click.UsageError("specify only one of --plan, --cancel and --wait")
@@ -90,28 +94,29 @@ def maintenance(cli: Cli, switch: str, name: str, duration_s: float, as_json: bo
         output.line(f"{reply.name} is in maintenance until {output.local_time(reply.until_ms)}")
         if reply.single_count:
             chunks = output.count_text(reply.single_count, "chunk")
-            output.line(f"{chunks} will be unreadable while this server is down: it has the only live replica")
+            coded = ", or a member that their erasure group cannot spare" * _has_groups(cli)
+            output.line(f"{chunks} will be unreadable while this server is down: it has the only live replica{coded}")
 
 
 @click.command("remove", cls=Command)
 @click.argument("name")
 @click.option(
-    "--force", "is_forced", is_flag=True, help="Remove the server even if it has the only replica of a chunk."
+    "--force", "is_forced", is_flag=True, help="Remove the server even if some chunk is unreadable without it."
 )
 @json_option
 @pass_cli
 def remove(cli: Cli, name: str, is_forced: bool, as_json: bool) -> None:
     """Unregister chunk server NAME after it was drained and stopped, or has failed permanently.
 
-    The command is refused if the server is running or has the only registered replica of a chunk. If a removed server
-    returns, it registers again and its replicas are used.
+    The command is refused if the server is running, or if some chunk can be neither read nor decoded without it. If a
+    removed server returns, it registers again and its replicas are used.
     """
     reply = cli.client.servers.remove(name, is_forced=is_forced)
     if as_json:
         output.print_json(asdict(reply))
         return
     lost = output.count_text(reply.lost_count, "chunk has", "chunks have")
-    end = f"; {lost} no replica now" if reply.lost_count else ""
+    end = f"; {lost} no replica now{' and cannot be decoded' * _has_groups(cli)}" if reply.lost_count else ""
     output.line(f"removed {reply.name} and {output.count_text(reply.replica_count, 'replica')}{end}")
 
 

@@ -10,7 +10,7 @@ import click
 from dfs import paths
 from dfs.cli import exit_codes, output
 from dfs.cli.cluster import explanation
-from dfs.cli.cluster.fsck import full_path
+from dfs.cli.cluster.fsck import full_path, group_json
 from dfs.cli.context import Cli
 from dfs.cli.group import command, json_option, pass_cli
 from dfs.cli.operands import REMOTE
@@ -78,6 +78,7 @@ def _present(cli: Cli, status: FileStatus, facts: explanation.Facts) -> tuple[li
             "live": verdict.good_count,
             "problems": [problem.value for problem in verdict.problems],
             "servers": [replica.server.name for replica in verdict.replicas],
+            "erasure": group_json(verdict.group),
         }
         for number, length, verdict in found
     ]

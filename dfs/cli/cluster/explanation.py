@@ -5,14 +5,15 @@ The leader schedules repairs (see `dfs.master.healing`). This module predicts th
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Container, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 
 from dfs.cli import output
 from dfs.cli.output import count_text, display, duration_text, size_text
+from dfs.erasure import UNREADABLE
 from dfs.formatting import shell_quote
-from dfs.health.fsck import ChunkVerdict, Problem, Totals
+from dfs.health.fsck import ChunkVerdict, GroupVerdict, Problem, Totals
 from dfs.ids import ServerId
 from dfs.net.messages import GetClusterStatusReply, GetReportReply
 from dfs.net.parts import FileStatus, Kind, ServerStatus, TrashEntry
@@ -35,7 +36,7 @@ class Facts:
 
 @dataclass(slots=True)
 class Group:
-    """Chunks of one file that have the same servers and the same replication goal."""
+    """Chunks of one file that have the same servers and goal, and erasure groups in the same condition."""
 
     verdict: ChunkVerdict  # of one representative chunk
     numbers: list[int] = field(default_factory=list)
@@ -53,6 +54,7 @@ def group_chunks(chunks: Sequence[tuple[int, int, ChunkVerdict]]) -> list[Group]
             verdict.chunk.goal,
             verdict.chunk.is_inline,
             tuple((r.server.server_id, r.state) for r in verdict.replicas),
+            verdict.group and (verdict.group.code, verdict.group.survival, _members_text(verdict.group)),
         )
         group = groups.setdefault(key, Group(verdict))
         group.numbers.append(number)
@@ -71,6 +73,8 @@ def explain_file(status: FileStatus, groups: Sequence[Group], facts: Facts) -> l
     default = "the cluster's default" if status.replication == facts.status.replication else "set for this file"
     changed = _ago(facts.report.now_ms - status.mtime_ms)
     wanted = f"Each chunk should have {count_text(status.replication, 'replica')} ({default})."
+    if any(group.verdict.group for group in groups):
+        wanted = f"Its replication is {status.replication} ({default}); erasure-coded chunks have parity instead."
     lines = [f"{shown} is a file of {size_text(status.size)} in {count}, last changed {changed}. {wanted}"]
     if status.link_count > 1:
         lines.append(f"It has {status.link_count} hard links, which all share these chunks.")
@@ -87,8 +91,11 @@ def explain_directory(status: FileStatus, totals: Totals, endangered: Sequence[s
     shown = display(status.path)
     files, chunks = count_text(totals.file_count, "file"), count_text(totals.chunk_count, "chunk")
     lines = [f"{shown} is a directory with {files} ({size_text(totals.size)}) in {chunks}."]
+    if totals.coded_count:
+        lines.append(f"{count_text(totals.coded_count, 'chunk is', 'chunks are')} erasure-coded; {totals.survival}.")
     if totals.is_healthy:
-        lines.append("Every chunk has all its replicas on live servers: no repair is needed.")
+        coded = " or its whole erasure group" if totals.coded_count else ""
+        lines.append(f"Every chunk has all its replicas{coded} on live servers: no repair is needed.")
     if count := totals.problems[Problem.MISSING]:
         it = "it" if count == 1 else "them"
         lines.append(f"{count_text(count, 'chunk')} cannot be read now: no live server has {it}.")
@@ -97,7 +104,8 @@ def explain_directory(status: FileStatus, totals: Totals, endangered: Sequence[s
     if count := totals.problems[Problem.UNDER_REPLICATED]:
         lines.append(f"{count_text(count, 'chunk is', 'chunks are')} readable but under-replicated.")
     if count := totals.problems[Problem.MISPLACED]:
-        lines.append(f"{count_text(count, 'chunk has', 'chunks have')} all live replicas in one rack.")
+        coded = ", or too many members of an erasure group," if totals.coded_count else ""
+        lines.append(f"{count_text(count, 'chunk has', 'chunks have')} all live replicas{coded} in one rack.")
     if endangered:
         more = " and others" if totals.bad_files > len(endangered) else ""
         names = ", ".join(map(display, endangered))
@@ -131,6 +139,9 @@ def _placement_text(group: Group) -> str:
     each = "each " if len(group.numbers) > 1 else ""
     if verdict.chunk.is_inline:
         return f"{each}stored inline on every master"
+    if verdict.group is not None:
+        lost = "has NO intact live replica and " if verdict.group.server_losses == UNREADABLE else ""
+        return f"erasure-coded {verdict.group.code}; {each}{lost}{verdict.group.survival}"
     if Problem.MISSING in verdict.problems:
         return f"{each}NO live replica of {goal}"
     if Problem.DAMAGED in verdict.problems:
@@ -181,6 +192,9 @@ def explain_chunk(verdict: ChunkVerdict, replication: int, facts: Facts) -> Iter
     if chunk.is_inline:
         yield "Next: the masters move it to chunk servers when they need the space for newer small files."
         return
+    if verdict.group is not None:
+        yield from _explain_coded(verdict, verdict.group, facts)
+        return
     if not verdict.good_count:
         yield from _explain_missing(verdict)
         return
@@ -203,6 +217,72 @@ def explain_chunk(verdict: ChunkVerdict, replication: int, facts: Facts) -> Iter
         yield f"Next: all replicas are in rack {verdict.replicas[0].server.rack}; {when}."
     else:
         yield "Next: no repair is needed."
+
+
+def _members_text(group: GroupVerdict) -> str:
+    """Describe a group, such as `data on c1, c2 (dead) and c4, and parity on c3`."""
+    data, parity = list[str](), list[str]()
+    for member in group.members:
+        away = f"{member.replicas[0].server.name} ({member.replicas[0].state})" if member.replicas else "no server"
+        (parity if member.is_parity else data).append(away if member.server is None else member.server.name)
+    return f"data on {_listed(sorted(data))}, and parity on {_listed(sorted(parity))}"
+
+
+def _explain_coded(verdict: ChunkVerdict, group: GroupVerdict, facts: Facts) -> Iterator[str]:
+    yield f"Its erasure group has {_members_text(group)}."
+    absent = [member for member in group.members if member.server is None]
+    dead_ids = {replica.server.server_id for member in absent for replica in member.replicas}
+    dead = sorted(filter(None, map(facts.servers.get, dead_ids)), key=lambda server: server.info.name)
+    if len(absent) > group.code.parity_count:
+        yield from _explain_undecodable(verdict, group, len(absent), dead)
+        return
+    if not verdict.good_count:
+        yield "Reads succeed: a server with parity decodes the chunk from the other members."
+    holders = filter(None, (facts.servers.get(it.server.server_id) for it in group.members if it.server is not None))
+    if absent or group.server_losses < group.code.parity_count:
+        yield _rebuild_text(group, dead, facts)
+    elif verdict.chunk.goal > 1:
+        yield f"Next: it returns to {verdict.chunk.goal} replicas, and then leaves its group."
+    elif draining := [server.info.name for server in holders if server.mode == "draining"]:
+        yield f"Next: the drain of {_listed(draining)} moves the members there to other servers."
+    elif Problem.MISPLACED in verdict.problems:
+        yield "Next: one rack has too many members; one moves once another rack has a free server with space."
+    elif verdict.good_count > 1:
+        surplus = count_text(verdict.good_count - 1, "replica")
+        yield f"Next: {surplus} in excess will be removed, once a metadata backup contains the group."
+    else:
+        yield "Next: no repair is needed."
+
+
+def _explain_undecodable(
+    verdict: ChunkVerdict, group: GroupVerdict, absent_count: int, dead: Sequence[ServerStatus]
+) -> Iterator[str]:
+    width, needed = len(group.members), len(group.members) - group.code.parity_count
+    yield f"Decoding needs {needed} of the {width} members, but has only {width - absent_count}. None of them is deleted."
+    if verdict.good_count:
+        yield "This chunk is still readable from its own replica."
+    elif Problem.DAMAGED in verdict.problems:
+        yield "Each 64 KiB block is readable if it is intact in the damaged replica, or in enough other members."
+    if dead:
+        names = _listed([server.info.name for server in dead])
+        yield f"Next: start {names}, or move the disks to another machine and use the same server name."
+    elif not verdict.good_count:
+        yield "Next: unless the members are repaired or a server reports them, restore the file from a backup."
+
+
+def _rebuild_text(group: GroupVerdict, dead: Sequence[ServerStatus], facts: Facts) -> str:
+    taken = {member.server.server_id for member in group.members if member.server is not None}
+    free, names = _candidates(taken, facts), _listed([server.info.name for server in dead])
+    if not free:
+        back = f"Bring {names} back, with new disks if necessary, or add" if dead else "Add"
+        why = "every available server already has a member or is out of space"
+        return f"Next: the group stays degraded: {why}. {back} a chunk server."
+    if dead and all(server.mode == "maintenance" for server in dead):
+        return f"Next: nothing is rebuilt during the maintenance of {names}."
+    when = "" if group.server_losses else " immediately, with top priority"
+    if dead and group.server_losses:
+        when = f", after {duration_text(facts.report.rules.repair_after_s)} (repair_after) without {names}"
+    return f"Next: the unavailable members are rebuilt on {_listed(free, 'or')}{when}."
 
 
 def _progress(facts: Facts) -> Iterator[str]:
@@ -257,11 +337,7 @@ def _explain_under_replicated(verdict: ChunkVerdict, facts: Facts) -> Iterator[s
     elif never > 0:
         why = "too few servers were available at write time, a replica was lost, or setrep raised the replication"
         yield f"{count_text(never, 'replica has', 'replicas have')} no server (of {chunk.goal} wanted): {why}."
-    candidates = [
-        server.info.name
-        for server_id, server in facts.servers.items()
-        if server_id not in holders and server.state in UP and not server.mode and _has_room(server, facts)
-    ]
+    candidates = _candidates(holders, facts)
     if not candidates:
         yield from _explain_blocked(short, dead, facts)
         return
@@ -300,6 +376,15 @@ def _explain_wait(dead: Sequence[ServerStatus], never: int, candidates: Sequence
             yield f"Next: {name} has been unresponsive for {age}, {why}: its replica is queued for copying {where}."
     if never > 0:
         yield f"Next: {count_text(never, 'replica is', 'replicas are')} queued for copying {where}."
+
+
+def _candidates(holders: Container[ServerId], facts: Facts) -> list[str]:
+    """Return the names of the other servers that can take a new replica."""
+    return [
+        server.info.name
+        for server_id, server in facts.servers.items()
+        if server_id not in holders and server.state in UP and not server.mode and _has_room(server, facts)
+    ]
 
 
 def _has_room(server: ServerStatus, facts: Facts) -> bool:

@@ -6,6 +6,7 @@ Results are streamed, so checking millions of files needs memory for only one pa
 from __future__ import annotations
 
 import sys
+from collections import ChainMap
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, Final
 
@@ -18,7 +19,7 @@ from dfs.cli.group import command, json_option, pass_cli
 from dfs.cli.operands import REMOTE, expand
 from dfs.cli.output import count_text
 from dfs.errors import InvalidArgument
-from dfs.health.fsck import ChunkVerdict, Problem, Totals, classify_chunk
+from dfs.health.fsck import ChunkVerdict, GroupVerdict, MemberFindings, Replica, Problem, Totals, classify_chunk
 from dfs.net.messages import SurveyFilesReply
 from dfs.net.parts import SurveyedFile
 
@@ -61,6 +62,9 @@ def fsck_command(
     but verified only once it is sealed. With --snapshots, each snapshot is checked as a separate directory, so shared
     chunks are counted again.
 
+    An erasure-coded chunk is missing only if it cannot be decoded. It is under-replicated if it survives fewer server
+    losses than its code should. --verify also reads the parity and the other members of its group.
+
     Exit codes: 0 healthy, 1 NOT healthy but all data is readable, 7 NOT healthy and some chunk is missing or
     damaged. A chunk that is only misplaced counts as healthy.
     """
@@ -69,7 +73,7 @@ def fsck_command(
         raise InvalidArgument(f"the pattern {path!r} matches {len(found)} paths; fsck checks one tree at a time")
     root = found[0].path
     racks = frozenset(server.info.rack for server in cli.client.cluster_status().servers if server.state != "dead")
-    totals, raised_count = Totals(), 0
+    totals, raised_count, earlier = Totals(), 0, MemberFindings()
     printer = (_JsonPrinter if as_json else _Printer)(root, with_files, with_blocks or with_locations, with_locations)
     inspection, trees = cli.client.inspection, [root]
     try:
@@ -78,8 +82,10 @@ def fsck_command(
             trees += [snapshots.path(one.directory, one.name) for one in snapshots.list(root)]
         for tree in trees:
             for page in inspection.survey(tree, with_tokens=verify, with_tails=True):
-                findings = inspection.verify(tree, page) if verify else {}
-                verdicts = [classify_chunk(chunk, page.servers, findings, racks) for chunk in page.chunks]
+                findings = inspection.verify(tree, page, skip=earlier) if verify else {}
+                known = ChainMap(findings, earlier) if earlier else findings
+                verdicts = [classify_chunk(chunk, page.servers, known, racks) for chunk in page.chunks]
+                earlier.add_page(page, findings)
                 totals.add_page(page, verdicts, findings)
                 printer.page(tree, page, verdicts)
                 raised_count += sum(_lacks_only_raised_goal(file, verdicts) for file in page.files)
@@ -122,9 +128,13 @@ class _Printer:
         what = "being appended to" if chunk.is_open else f"len={length} crc={chunk.crc:08x}"
         what += " inline" * chunk.is_inline
         text = f"{chunk.handle.hex()} {what} live={verdict.good_count} goal={chunk.goal}"
+        if (group := verdict.group) is not None:
+            text += f" code={group.code} server_losses={group.server_losses} rack_losses={group.rack_losses}"
         if self._locations:
             places = [(one.server, one.state) for one in verdict.replicas]
             text += f" [{', '.join(f'{at.name}({at.address}, {at.rack}, {state})' for at, state in places)}]"
+            if group is not None and group.members:
+                text += f" group=[{', '.join('-' if it.server is None else it.server.name for it in group.members)}]"
         return f"{text} {', '.join(problem.value for problem in verdict.problems)}".rstrip()
 
     def abort(self) -> None:
@@ -145,6 +155,7 @@ class _Printer:
             ("Files with problems", totals.bad_files),
             ("Size", f"{output.size_text(totals.size)} ({totals.size} B)"),
             ("Chunks", f"{totals.chunk_count} ({average:.2f} live replicas on average)"),
+            *([("Erasure-coded chunks", f"{totals.coded_count} ({totals.survival})")] if totals.coded_count else []),
             ("Missing chunks", totals.missing_count),
             *([("Damaged chunks", damaged)] if (damaged := totals.problems[Problem.DAMAGED]) else []),
             ("Under-replicated chunks", totals.problems[Problem.UNDER_REPLICATED]),
@@ -188,10 +199,8 @@ class _JsonPrinter(_Printer):
                     **output.fields(verdict.chunk, "is_open is_inline goal"),
                     "live": verdict.good_count,
                     "problems": _problem_names(verdict.problems),
-                    "replicas": [
-                        {"server": one.server.name, **output.fields(one.server, "address rack"), "state": one.state}
-                        for one in verdict.replicas
-                    ],
+                    "replicas": _replicas_json(verdict.replicas),
+                    "erasure": group_json(verdict.group),
                 }
 
     def abort(self) -> None:
@@ -201,17 +210,35 @@ class _JsonPrinter(_Printer):
 
     def summary(self, totals: Totals, *, is_verified: bool) -> None:
         self._array.close()
+        server_losses, rack_losses = totals.losses or (None, None)
         value = {
             **output.fields(totals, "is_healthy is_readable directory_count file_count size chunk_count replica_count"),
             "bad_file_count": totals.bad_files,
             **{f"{problem.name.lower()}_chunks": count for problem, count in totals.problems.items()},
             "missing_chunks": totals.missing_count,
+            "coded_chunks": totals.coded_count,
+            "coded_server_losses": server_losses,
+            "coded_rack_losses": rack_losses,
             "is_verified": is_verified,
             "verified_replicas": totals.verified_count,
             "unasked_replicas": totals.unasked_count,
             "corrupt_replicas": totals.corrupt_replicas,
         }
         sys.stdout.write(f', "summary": {output.json_text(value)}}}\n')
+
+
+def _replicas_json(replicas: Iterable[Replica]) -> list[dict[str, Any]]:
+    return [{"server": it.server.name, **output.fields(it.server, "address rack"), "state": it.state} for it in replicas]
+
+
+def group_json(group: GroupVerdict | None) -> dict[str, Any] | None:
+    if group is None:
+        return None
+    members = [
+        {"handle": it.handle.hex(), "is_parity": it.is_parity, "replicas": _replicas_json(it.replicas)}
+        for it in group.members
+    ]
+    return {"code": str(group.code), **output.fields(group, "server_losses rack_losses"), "members": members}
 
 
 def full_path(root: str, file: SurveyedFile) -> str:
@@ -225,7 +252,7 @@ def _lacks_only_raised_goal(file: SurveyedFile, verdicts: Sequence[ChunkVerdict]
     """
     bad = [verdicts[extent.chunk] for extent in file.extents if not verdicts[extent.chunk].is_healthy]
     return bool(bad) and all(
-        verdict.problems == (Problem.UNDER_REPLICATED,) and verdict.good_count >= file.replication for verdict in bad
+        verdict.problems == (Problem.UNDER_REPLICATED,) and verdict.chunk.goal > verdict.good_count >= file.replication for verdict in bad
     )
 
 

@@ -19,7 +19,7 @@ from dfs.errors import ConfigError, Conflict, InvalidArgument, LocalError
 from dfs.formatting import shell_quote
 from dfs.local import install
 from dfs.local.install_plan import plan_installation, select_nodes, unit_name
-from dfs.local.new_cluster import SECRET_NAME, cluster_ini, parse_hosts
+from dfs.local.new_cluster import CHUNK_PORT, SECRET_NAME, cluster_ini, parse_hosts
 from dfs.net.security.secret_file import make_secret
 from dfs.net.sockets import loopback_address_of
 
@@ -40,6 +40,11 @@ def _hosts(_context: click.Context, _parameter: click.Parameter, text: str | Non
 )
 @click.option("--data-dirs", metavar="PATH,...", help=DATA_DIRS)
 @click.option(
+    "--server-per-disk",
+    is_flag=True,
+    help="Run one chunk server for each of --data-dirs, with its machine as the rack, for erasure coding.",
+)
+@click.option(
     "--replication",
     type=click.IntRange(1, REPLICATION_MAX),
     default=3,
@@ -51,7 +56,7 @@ def _hosts(_context: click.Context, _parameter: click.Parameter, text: str | Non
     "--directory", default=".", metavar="DIRECTORY", help="Where to write the files (default: the current directory)."
 )
 def init_command(
-    masters: list[str], chunk_servers: list[str], data_dirs: str | None, replication: int, name: str, directory: str
+    masters: list[str], chunk_servers: list[str], data_dirs: str | None, server_per_disk: bool, replication: int, name: str, directory: str
 ) -> None:
     """Write cluster.ini and cluster.secret for a new, encrypted cluster on several machines.
 
@@ -60,7 +65,7 @@ def init_command(
     """
     disks = [] if data_dirs is None else [path.strip() for path in data_dirs.split(",")]
     try:
-        text = cluster_ini(name, masters, chunk_servers, replication, disks)
+        text = cluster_ini(name, masters, chunk_servers, replication, disks, server_per_disk=server_per_disk)
     except (InvalidArgument, ConfigError) as error:
         raise click.UsageError(error.message) from None
     path = Path(directory).absolute() / "cluster.ini"
@@ -75,9 +80,12 @@ def init_command(
     except OSError:
         secret_file.unlink()
         raise
-    nodes = f"{output.count_text(len(masters), 'master')}, {output.count_text(len(chunk_servers), 'chunk server')}"
+    server_count = len(chunk_servers) * (len(disks) if server_per_disk else 1)
+    nodes = f"{output.count_text(len(masters), 'master')}, {output.count_text(server_count, 'chunk server')}"
     output.line(f"wrote {output.display(str(path))}: {nodes}")
     output.line(f"wrote {output.display(str(secret_file))}: keep it private, it grants full access to the cluster")
+    if server_count > len(chunk_servers):
+        output.line(f"the chunk servers of each machine listen on ports {CHUNK_PORT} to {CHUNK_PORT + len(disks) - 1}")
     output.line(f"\nnext, as root on each of {', '.join(dict.fromkeys([*masters, *chunk_servers]))}:")
     if path == configuration.SYSTEM_CONFIG:
         copy = f"scp -r {socket.gethostname()}:{path.parent} {path.parent.parent}/"

@@ -9,6 +9,7 @@ import click
 
 from dfs.cli import exit_codes, output
 from dfs.cli.cluster.compaction import compaction_lines
+from dfs.cli.cluster.erasure_status import erasure_lines
 from dfs.cli.context import Cli
 from dfs.cli.group import command, json_option, pass_cli
 from dfs.cli.mirror_table import mirror_table
@@ -98,14 +99,14 @@ def _cluster_lines(cluster: GetClusterStatusReply) -> Iterator[str]:
         rows.append((server.info.name, mode_text(server), heartbeat, *sizes, server.info.rack, server.info.address))
     yield from table(rows, (2, 3, 4, 5))
     yield ""
-    space = cluster.space
+    space, parity = cluster.space, " and parity" if cluster.erasure.parity_size else ""
     snapshots = f"; {count_text(space.snapshot_count, 'snapshot')}" if space.snapshot_count else ""
     yield (
         f"{count_text(space.file_count, 'file')} in {count_text(space.directory_count, 'directory', 'directories')},"
         f" {size_text(space.live_size)}; trash {size_text(space.trash_size)}{snapshots}"
     )
     yield (
-        f"{count_text(space.chunk_count, 'chunk')}, {size_text(space.chunk_stored_size)} with replicas;"
+        f"{count_text(space.chunk_count, 'chunk')}, {size_text(space.chunk_stored_size)} with replicas{parity};"
         f" {space.under_replicated_live} under-replicated, {lost_count(cluster)} missing,"
         f" {count_text(space.garbage_count, 'chunk')} of garbage"
     )
@@ -116,8 +117,9 @@ def _cluster_lines(cluster: GetClusterStatusReply) -> Iterator[str]:
             f"{count_text(space.unclaimed_count, 'chunk')}, {size_text(space.unclaimed_stored_size)},"
             " of unfinished puts: chunks of interrupted uploads are removed within minutes"
         )
+    yield from erasure_lines(cluster.erasure)
     yield from compaction_lines(cluster.compaction)
-    yield from healing_lines(cluster.healing)
+    yield from healing_lines(cluster.healing, has_groups=bool(cluster.erasure.groups))
 
 
 # --- shared with `dfs admin report`
@@ -138,18 +140,21 @@ def mode_text(server: ServerStatus) -> str:
     return state
 
 
-def healing_lines(healing: HealingStatus) -> Iterator[str]:
+def healing_lines(healing: HealingStatus, *, has_groups: bool = False) -> Iterator[str]:
     """Yield the progress of repair and balancing; nothing if both are idle."""
     none, one, more = healing.waiting
     if one or more or none:
         rate = f", {size_text(healing.rate)}/s" if healing.rate else ""
+        work, urgent = f"copy ({none} without a live replica, {one} with one, {more} with more)", "one live replica"
+        if has_groups:  # the replica count of a member says nothing about its risk
+            urgent = "no redundancy left"
+            work = f"copy or rebuild ({none} unreadable, {one} with {urgent}, {more} with some)"
         yield (
-            f"repair: {count_text(none + one + more, 'chunk')} to copy ({none} without a live replica, {one}"
-            f" with one, {more} with more), {size_text(healing.waiting_size)}; {healing.copying_count} under"
-            f" way{rate}, {done_text(healing.eta_s)}"
+            f"repair: {count_text(none + one + more, 'chunk')} to {work}, {size_text(healing.waiting_size)};"
+            f" {healing.copying_count} under way{rate}, {done_text(healing.eta_s)}"
         )
         if one:
-            yield f"repair: chunks with one live replica: {done_text(healing.safe_eta_s)}"
+            yield f"repair: chunks with {urgent}: {done_text(healing.safe_eta_s)}"
     if healing.damaged_count:
         yield (
             f"repair: {count_text(healing.damaged_count, 'chunk')} with a damaged replica, {healing.salvage_count}"

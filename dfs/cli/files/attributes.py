@@ -77,7 +77,7 @@ def setrep_command(
     """Set the replication factor of PATHS; replicas are added or removed in the background.
 
     Small files that were uploaded together share chunks, as do copies. A shared chunk uses the highest replication
-    factor of its files.
+    factor of its files. A file with the erasure code K+M stays coded up to a replication factor of M+1.
     """
     failures = cli.failures()
     changed: list[dict[str, Any]] = []
@@ -98,9 +98,11 @@ def setrep_command(
 
 
 def _has_replicas(cli: Cli, path: str) -> bool:
-    """Whether every chunk under `path` has enough live replicas or is stored inline on the masters."""
+    """Whether every chunk under `path` survives as many server losses as its replication factor requires."""
     return all(
         chunk.is_inline or sum(page.servers[index].is_alive for index in chunk.replicas) >= chunk.goal
+        if chunk.group is None
+        else chunk.group.server_losses >= chunk.group.replication - 1
         for page in cli.client.inspection.survey(path)
         for chunk in page.chunks
     )

@@ -16,7 +16,7 @@ from dfs.cli.operands import REMOTE, Operand, statuses
 from dfs.cli.output import count_text
 from dfs.client.servers import room
 from dfs.documents import df_json, quota_json
-from dfs.net.messages import CompactionStatus
+from dfs.net.messages import CompactionStatus, ErasureStatus
 from dfs.net.parts import FileStatus, Kind, QuotaStatus, SpaceStatus
 
 DEPTH_MAX: Final = 100  # upper bound of `du --max-depth`
@@ -43,7 +43,7 @@ def du_command(
     """Show the size and the stored size (including replicas) of PATHS.
 
     For a directory, each of its entries is shown unless -s is given. Each hard link counts as a separate file, as it
-    does for quotas.
+    does for quotas. An erasure-coded file counts with its replication factor; `dfs df` shows the saving.
     """
     if summarize and max_depth:
         raise click.UsageError("-s and -d are mutually exclusive")
@@ -130,6 +130,7 @@ def df_command(cli: Cli, path: str | None, human: bool, inodes: bool, as_json: b
         ("snapshots", space.snapshot_size, f"{snapshots}; what they share with files takes no space"),
         ("chunks", space.chunk_stored_size, f"{chunks} with all replicas, of files, trash and snapshots"),
         *_usage_rows(status.compaction),
+        *_erasure_rows(status.erasure),
         ("inline", space.inline_size, f"{inline} in the masters' state, not on these disks yet"),
         ("garbage", space.garbage_stored_size, f"{garbage} being removed from the disks"),
         *_garbage_rows(space.garbage_stored_size, status.backup.pinned_size),
@@ -151,6 +152,17 @@ def _usage_rows(compaction: CompactionStatus) -> list[tuple[str, int, str]]:
         ("  in snapshots", usage.snapshot_stored_size, "used only by snapshots"),
         ("  dead", usage.dead_stored_size, f"overwritten or deleted data in partly used chunks, for {reclaimed}"),
     ]
+
+
+def _erasure_rows(erasure: ErasureStatus) -> list[tuple[str, int, str]]:
+    """Return two more parts of the row "chunks", and the saving; none without erasure groups."""
+    coded = output.size_text(erasure.coded_size)
+    rows = [
+        ("  parity", erasure.parity_size, f"protects {coded} of erasure-coded data"),
+        ("  held back", erasure.held_size, "deleted data that its erasure groups need until they are rewritten"),
+        ("saved", max(0, erasure.saved_size), "by erasure coding, compared with replication"),
+    ]
+    return rows if erasure.stored_size else []
 
 
 def _garbage_rows(size: int, pinned: int) -> list[tuple[str, int, str]]:

@@ -29,7 +29,8 @@ def check_chunks(seen: Observation) -> Iterator[Finding]:
     elif (count := status.space.chunk_count) < 2:
         yield ok("chunks", "cluster", "the only chunk is fully replicated" if count else "no chunks yet")
     else:
-        yield ok("chunks", "cluster", f"all {count} chunks are fully replicated")
+        coded = " or erasure-coded" if status.erasure.groups else ""
+        yield ok("chunks", "cluster", f"all {count} chunks are fully replicated{coded}")
     if status.space.unclaimed_count:
         size = size_text(status.space.unclaimed_stored_size)
         yield ok("space", "cluster", f"{size} in unfinished uploads; interrupted uploads are removed within minutes")
@@ -77,7 +78,8 @@ def _check_replicas(status: GetClusterStatusReply) -> Iterator[Finding]:
         summary = f"{count_text(count, 'chunk')} under-replicated"
         yield problem(Code.CHUNKS_UNDER_REPLICATED, "cluster", what, why, todo, summary=summary)
     if count := status.space.single:
-        what, why = f"{share(count)} only one replica", "a single machine failure can make these chunks unreadable"
+        left = "no redundancy left" if status.erasure.groups else "only one replica"  # a healthy member has one too
+        what, why = f"{share(count)} {left}", "a single machine failure can make these chunks unreadable"
         todo = "restart or add chunk servers; `dfs status` shows repair progress, `dfs fsck` lists the affected files"
-        summary = f"{count_text(count, 'chunk has', 'chunks have')} only one replica"
+        summary = f"{count_text(count, 'chunk has', 'chunks have')} {left}"
         yield problem(Code.CHUNKS_SINGLE_REPLICA, "cluster", what, why, todo, summary=summary)

@@ -30,6 +30,7 @@ const unknown = (title) => card(title, "", empty("Unknown until the masters have
 function health({ status, findings }) {
   const headline = { healthy: "Healthy", degraded: "Degraded", unreachable: "Unreachable" }[status.health];
   const fine = status.chunk_servers?.length === 1 ? "All nodes are up. With one chunk server, only one copy of the data is kept."
+    : status.erasure?.groups.length ? "All nodes are up, and every chunk has all its replicas or parity."
     : status.space?.chunk_count ? "All nodes are up, and every chunk has all its replicas." : "All nodes are up.";
   const problems = status.problems.slice(0, OVERVIEW_ROWS_MAX).join("; ");
   const more = status.problems.length - OVERVIEW_ROWS_MAX;
@@ -72,7 +73,29 @@ function matrix({ status, durability }) {
   };
   return card(title, count(status.space.chunk_count, "chunk"),
     table("matrix", ["Wanted", ...live.map((alive) => `${alive} live`)], wanted.map((goal) => [[number(goal), h("span", goal === 1 ? " replica" : " replicas")], ...live.map((alive) => cell(goal, alive))])),
+    status.erasure.groups.length > 0 && h("p.note", "A coded chunk counts with as many replicas as would survive the same losses. Parity is not listed."),
     status.space.inline_count > 0 && h("p.note", `The masters store ${count(status.space.inline_count, "more small chunk")} inline.`));
+}
+
+function erasureCoding({ status: { erasure } }) {
+  if (!erasure.policy_count && !erasure.stored_size) return null;
+  const row = (group) => {
+    const kind = group.server_losses >= Number(group.code.split("+")[1]) ? "good" : group.server_losses > 0 ? "warn" : "bad";
+    const racks = group.rack_losses > 0 ? ` or ${count(group.rack_losses, "rack")}` : ", no rack";
+    const losses = group.server_losses < 0 ? "unreadable" : group.server_losses ? count(group.server_losses, "server") + racks : "nothing more";
+    return [h("strong", group.code), badge(losses, kind), number(group.count), size(group.size)];
+  };
+  const conversion = erasure.problem ? badge("blocked", "warn") : erasure.pending_size ? badge("converting", "accent") : badge("idle");
+  return h("div.pair", { id: "erasure" },
+    card("Erasure groups", erasure.degraded_count ? badge(`${number(erasure.degraded_count)} degraded`, "warn") : "", erasure.groups.length
+      ? table("groups", ["Code", "Can lose|grow", "Groups|num", "Data|num"], erasure.groups.map(row))
+      : empty("No data is coded.")),
+    card("Erasure coding", conversion, facts(
+      ["Coded data", `${size(erasure.coded_size)}, stored in ${size(erasure.stored_size)}`],
+      ["Space saved", size(Math.max(0, erasure.saved_size))],
+      ["Deleted data held back", size(erasure.held_size)],
+      ["Left to convert", size(erasure.pending_size)],
+      erasure.problem && ["Blocked", prose(erasure.problem)])));
 }
 
 function serverState(server) {
@@ -116,14 +139,14 @@ function servers({ status }) {
   ];
 }
 
-function repair({ status: { healing } }) {
+function repair({ status: { healing, erasure } }) {
   const { none, one, more } = healing.waiting;
   const waiting = none + one + more;
   const state = healing.blocked_count ? badge("blocked", "bad") : waiting ? badge("running", "accent") : healing.deferred_count ? badge("waiting", "warn") : badge("idle");
   return card("Repair", state, facts(
     ["Queue", waiting ? `${count(waiting, "chunk")}, ${size(healing.waiting_size)}` : "Empty"],
     none > 0 && ["Without a live replica", number(none)],
-    one > 0 && ["With one live replica", `${number(one)}, safe in: ${eta(healing.safe_eta_s)}`],
+    one > 0 && [erasure.groups.length ? "With no redundancy left" : "With one live replica", `${number(one)}, safe in: ${eta(healing.safe_eta_s)}`],
     waiting > 0 && ["Time left", sentence(eta(healing.eta_s))],
     healing.deferred_count > 0 && ["Waiting for a server to return", count(healing.deferred_count, "chunk")],
     healing.blocked_count > 0 && ["Blocked", prose(`${count(healing.blocked_count, "chunk")}: ${healing.blocked_reason}`)],
@@ -169,7 +192,7 @@ function mirrors({ status }) {
 }
 
 function breakdown({ df }) {
-  const chunks = df.usage_age_s === null ? [["Chunks", df.chunk_stored_size, "Files, trash and snapshots; not surveyed yet"]] : [
+  const chunks = df.usage_age_s === null ? [["Chunks", Math.max(0, df.chunk_stored_size - df.parity_size - df.held_size), "Files, trash and snapshots; not surveyed yet"]] : [
     ["Files", df.live_stored_size, `${count(df.file_count, "file")}, ${size(df.live_size)} without replicas`],
     ["Trash", df.trash_stored_size, `${count(df.trash_count, "entry", "entries")}, freed when they expire or by \`dfs expunge\``],
     ["Snapshots", df.snapshot_stored_size, `${count(df.snapshot_count, "snapshot")}; data shared with files is not counted`],
@@ -178,6 +201,9 @@ function breakdown({ df }) {
   const parts = [...chunks,
     ["Garbage", df.garbage_stored_size, `Chunks being deleted; ${size(df.pinned_stored_size)} is kept for a backup or an export`],
     ["Unfinished uploads", df.unclaimed_stored_size, "In progress, or interrupted and awaiting cleanup"]];
+  if (df.parity_size || df.held_size) parts.push(
+    ["Parity", df.parity_size, `Protects ${size(df.coded_size)} of erasure-coded data, which saves ${size(Math.max(0, df.saved_size))}`],
+    ["Held back", df.held_size, "Deleted data that its erasure groups need until they are rewritten"]);
   const stored = parts.reduce((sum, [, value]) => sum + value, 0);
   const other = Math.max(0, df.used - stored);
   return [
@@ -190,10 +216,10 @@ function breakdown({ df }) {
   ];
 }
 
-function directories({ largest, is_partial, quotas }) {
+function directories({ largest, is_partial, quotas }, { df }) {
   const path = (entry) => h("a", { href: link("files", { path: entry.path }) }, wrapped(entry.path));
   return h("div.pair",
-    card("Largest in /", is_partial ? "Of the first 10,000 names" : "With replicas", largest.length
+    card("Largest in /", is_partial ? "Of the first 10,000 names" : df.coded_size ? "As if replicated" : "With replicas", largest.length
       ? table("largest", ["Path|grow", "|wide", "Stored|num"], largest.map((entry) => [path(entry), bar(largest[0].stored_size, [entry.stored_size, "accent"]), size(entry.stored_size)]))
       : empty("There are no files yet.")),
     card("Fullest quotas", h("a", { href: "#/quotas" }, "Manage"), quotas.length
@@ -213,16 +239,17 @@ export const overview = {
     cluster.df ? tiles(cluster) : masters(cluster),
     charts(data, CHARTS.slice(0, 2)),
     cluster.df && h("div.pair", matrix(cluster), serverSummary(cluster)),
+    cluster.df && erasureCoding(cluster),
   ],
 };
 export const nodes = { title: "Servers", render: ({ cluster }) => [masters(cluster), cluster.df ? servers(cluster) : unknown("Chunk servers")] };
 export const durability = {
   title: "Durability",
-  render: ({ cluster }) => (cluster.df ? [matrix(cluster), mirrors(cluster), h("div.pair", repair(cluster), background(cluster))] : unknown("Durability")),
+  render: ({ cluster }) => (cluster.df ? [matrix(cluster), erasureCoding(cluster), mirrors(cluster), h("div.pair", repair(cluster), background(cluster))] : unknown("Durability")),
 };
 export const space = {
   title: "Space",
   load: () => get("space"),
-  render: ({ cluster, data }) => (cluster.df ? [breakdown(cluster), data && directories(data)] : unknown("Space")),
+  render: ({ cluster, data }) => (cluster.df ? [breakdown(cluster), data && directories(data, cluster)] : unknown("Space")),
 };
 export const history = { title: "Last hour", load: loadHistory, render: ({ data }) => h("div.large", charts(data, CHARTS)) };

@@ -1,0 +1,30 @@
+"""The lines about erasure coding in `dfs status` and `dfs admin report`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from dfs.erasure import UNREADABLE
+from dfs.formatting import count_text, size_text
+from dfs.health.checks.erasure import survival_text
+from dfs.net.messages import ErasureStatus
+
+
+def erasure_lines(status: ErasureStatus) -> Iterator[str]:
+    """Yield the space that coding saves and the losses that the data survives; nothing if it is not in use."""
+    if not (status.policy_count or status.stored_size):
+        return
+    parts = ["no data is coded"]
+    if status.coded_size:
+        saved = f"{size_text(status.saved_size)} saved" if status.saved_size > 0 else "no space saved at present"
+        parts = [f"{size_text(status.coded_size)} stored in {size_text(status.stored_size)}, {saved}"]
+    if status.held_size:
+        parts.append(f"{size_text(status.held_size)} of deleted data held back")
+    if status.pending_size:
+        parts.append(f"{size_text(status.pending_size)} to convert")
+    yield f"erasure coding: {'; '.join(parts)}"
+    for group in status.groups:
+        survival = survival_text(group.server_losses, group.rack_losses)
+        if group.server_losses == UNREADABLE:
+            survival += "; only the chunks on live servers are readable"
+        yield f"erasure coding: {size_text(group.size)} in {count_text(group.count, 'group')} of {group.code} {survival}"
