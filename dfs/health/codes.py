@@ -133,6 +133,7 @@ class Code(enum.Enum):
     DIRECTORY_FULL = "directory_full", "disk", _FAIL, _NONE
     DIRECTORY_NEARLY_FULL = "directory_nearly_full", "disk", _WARN, _NONE
     DIRECTORIES_SHARE_DISK = "directories_share_disk", "disk", _WARN, _NONE
+    SERVERS_SHARE_DISK = "servers_share_disk", "disk", _WARN, _NONE
     INODES_LOW = "inodes_low", "disk", _WARN, _NONE
     FSYNC_NOT_DURABLE = "fsync_not_durable", "fsync", _FAIL, _NONE
     FSYNC_DOUBTFUL = "fsync_doubtful", "fsync", _WARN, _NONE

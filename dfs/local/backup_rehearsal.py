@@ -16,15 +16,16 @@ from itertools import chain, islice
 from pathlib import Path
 from typing import Final, TypeAlias
 
+from dfs import erasure
 from dfs.clock import Deadline
 from dfs.config import ClusterConfig
-from dfs import erasure
 from dfs.errors import DfsError, ProtocolError, StorageCorrupt
 from dfs.ids import ChunkHandle, ServerId
 from dfs.local import backup_restore
 from dfs.local.backup_restore import CALL_TIMEOUT_S, SEARCH_THREADS, Search, backups_token, connect
 from dfs.master.raft_state import MasterState
 from dfs.master.state.content import extents
+from dfs.master.state.content.chunkmap import Member
 from dfs.master.state.content.extent_tree import extents_from
 from dfs.master.state.content.inline import is_inline
 from dfs.master.state.queries.files import regular_file
@@ -177,7 +178,7 @@ def _by_placement(state: MasterState) -> _Placements:
     placements: _Placements = defaultdict(list)
     for handle, chunk in state.parts.chunks.chunks():
         if not is_inline(chunk.replicas.servers):
-            goal = chunk.replicas.goal if state.parts.chunks.group_of(handle) is None else chunk.view().goal
+            goal = chunk.slot().goal if isinstance(chunk, Member) else chunk.replicas.goal
             placements[chunk.replicas.servers, goal].append(ReplicaReport(handle, chunk.length, chunk.crc))
     for tail in state.parts.tails.all():
         placements[tail.servers, len(tail.servers)].append(ReplicaReport(tail.handle, 0, 0))

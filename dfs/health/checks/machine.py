@@ -178,6 +178,8 @@ def diagnose_machine(facts: MachineFacts, config: ClusterConfig) -> Iterator[Fin
         yield from _check_directory(directory, config)
     yield from _check_fsync_per_disk(facts.directories)
     yield from _check_shared_disks(facts.directories)
+    if not all(is_loopback(host_of(server.address)) for server in config.chunk_servers):  # not a trial cluster
+        yield from _check_servers_per_disk(facts.directories)
     for process, limit in facts.descriptors.items():
         if limit < DESCRIPTORS_MIN:
             why = "when file descriptors run out, connections are refused and disks appear to have failed"
@@ -323,3 +325,15 @@ def _check_shared_disks(directories: Sequence[DirectoryFacts]) -> Iterator[Findi
             what = f"{', '.join(directory.path for directory in shared[:NAMES_MAX])} are on one disk"
             why = "they share space and bandwidth and fail together, so the extra directories have no benefit"
             yield problem(Code.DIRECTORIES_SHARE_DISK, node, what, why, "list one directory per disk in data_dirs")
+
+
+def _check_servers_per_disk(directories: Sequence[DirectoryFacts]) -> Iterator[Finding]:
+    by_disk: dict[int, set[str]] = {}
+    for directory in directories:
+        if directory.exists and not directory.error and not directory.is_master:
+            by_disk.setdefault(directory.device, set()).add(directory.node)
+    for nodes in by_disk.values():
+        if len(nodes) > 1:
+            what, why = "these chunk servers store data on one disk", "its failure is the loss of several servers"
+            todo = "check that all disks are mounted, and give each chunk server a disk of its own"
+            yield problem(Code.SERVERS_SHARE_DISK, names_text(nodes), what, why, todo)
