@@ -29,6 +29,7 @@ from dfs.testing.cluster import wait_until
 from tests.compat.clusters import give_free_ports, release, running
 from tests.compat.commands import ROOT, Commands
 from tests.compat.released_programs import check_program_works
+from tests.compat.releases import source_of
 from tests.support.chaos.namespaces import Namespaces, is_permitted
 
 pytestmark = [pytest.mark.guarantee("Upgrades are rolling and reversible"), pytest.mark.timeout(300)]
@@ -46,24 +47,7 @@ WAIT_S = 60.0
 
 @pytest.fixture(scope="module")
 def earlier(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Return a directory with the source of an earlier release, shared by all test processes."""
-    place = tmp_path_factory.getbasetemp()
-    tree = (place.parent if "PYTEST_XDIST_WORKER" in os.environ else place) / f"release-{request.param}"
-    if tree.exists():
-        return tree
-    command = ["git", "archive", request.param, "dfs", ":!dfs/testing"]
-    packed = subprocess.run(command, cwd=ROOT, capture_output=True, check=False)
-    if packed.returncode:
-        pytest.skip(f"commit {request.param} is not in this clone; run `git fetch --unshallow`")
-    draft = tmp_path_factory.mktemp("release")
-    subprocess.run(["tar", "-x", "-C", draft], input=packed.stdout, check=True)
-    subprocess.run([sys.executable, "-m", "compileall", "-q", "-s", draft, "-p", tree, draft], check=True)
-    with contextlib.suppress(OSError):  # another process was first
-        draft.rename(tree)
-    probe = [sys.executable, "-P", "-c", "import dfs; print(dfs.__file__)"]
-    loaded = subprocess.check_output(probe, env={**os.environ, "PYTHONPATH": str(tree)}, text=True)
-    assert loaded.startswith(str(tree)), "daemons would not import the earlier release"
-    return tree
+    return source_of(request.param, tmp_path_factory)
 
 
 class Upgrade:

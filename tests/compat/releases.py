@@ -1,0 +1,34 @@
+"""Extracts earlier releases from the git history."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.compat.commands import ROOT
+
+
+def source_of(commit: str, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Return a directory with the source of an earlier release, shared by all test processes."""
+    place = tmp_path_factory.getbasetemp()
+    tree = (place.parent if "PYTEST_XDIST_WORKER" in os.environ else place) / f"release-{commit}"
+    if tree.exists():
+        return tree
+    command = ["git", "archive", commit, "dfs", ":!dfs/testing"]
+    packed = subprocess.run(command, cwd=ROOT, capture_output=True, check=False)
+    if packed.returncode:
+        pytest.skip(f"commit {commit} is not in this clone; run `git fetch --unshallow`")
+    draft = tmp_path_factory.mktemp("release")
+    subprocess.run(["tar", "-x", "-C", draft], input=packed.stdout, check=True)
+    subprocess.run([sys.executable, "-m", "compileall", "-q", "-s", draft, "-p", tree, draft], check=True)
+    with contextlib.suppress(OSError):  # another process was first
+        draft.rename(tree)
+    probe = [sys.executable, "-P", "-c", "import dfs; print(dfs.__file__)"]
+    loaded = subprocess.check_output(probe, env={**os.environ, "PYTHONPATH": str(tree)}, text=True)
+    assert loaded.startswith(str(tree)), "daemons would not import the earlier release"
+    return tree

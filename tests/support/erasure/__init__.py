@@ -1,0 +1,1 @@
+"""Harnesses for erasure coding on real processes."""
