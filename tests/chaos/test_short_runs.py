@@ -50,6 +50,13 @@ def test_guarantees_hold_under_process_faults(tmp_path: Path) -> None:
     assert all(done.get(f"{name} done", 0) > 5 for name in ("touch", "move", "put", "read", "append")), done
 
 
+@pytest.mark.guarantee("Coded data survives m failures")
+def test_guarantees_hold_with_erasure_coding(tmp_path: Path) -> None:
+    plan = sequential_plan("kill-leader") + sequential_plan("damage-server", "kill-server")
+    report = run_chaos(5, 6, directory=tmp_path, plan=plan, means=["erasure"], late_s=LATE_S, load=LIGHT)
+    check_clean(report, ["damage-server", "kill-server"], 2)
+
+
 @needs_network
 def test_guarantees_hold_under_network_partitions(tmp_path: Path) -> None:
     masters = sequential_plan("isolate-leader", "deafen-leader", "isolate-leader", lasts_s=3)

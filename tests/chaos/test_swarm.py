@@ -29,6 +29,7 @@ def test_features_work_together(seed: int, tmp_path: Path) -> None:
     assert {f"{EVENT} {event}" for event in configuration.events} <= set(result.done)
     assert ("admin await expiry" in result.done) == ("expiry" in configuration.features)
     assert ("mirror pull" in result.done) == ("mirror" in configuration.features)
+    assert bool(result.trimmed_groups) == ("erasure" in configuration.features)
     if seed == WRITE_BACK_SEED and configuration.mounts:
         assert all(result.write_back[name] for name in ("changes written back", "recalls", "revocations"))
 
@@ -50,5 +51,6 @@ def test_seeds_cover_all_interfaces() -> None:
     assert {name for seed in SEEDS for name in draw(seed, can_mount=True).interfaces} == set(INTERFACES)
 
 
-def test_seeds_cover_the_s3_features_and_the_mirror() -> None:
-    assert {name for seed in SEEDS for name in draw(seed, can_mount=False).features} >= {*S3_FEATURES, "mirror"}
+def test_seeds_cover_the_s3_features_the_mirror_and_erasure_coding() -> None:
+    features = {name for seed in SEEDS for name in draw(seed, can_mount=False).features}
+    assert features >= {*S3_FEATURES, "mirror", "erasure"}

@@ -50,6 +50,7 @@ _BY_MEANS: dict[str, dict[Action, tuple[Target, ...]]] = {
     },
     "mounts": {},  # tests.support.chaos.mounts kills their daemons on its own schedule
     "delegations": {},  # as does tests.support.chaos.databases
+    "erasure": {},  # only a workload
 }
 MEANS = tuple(_BY_MEANS)
 

@@ -29,13 +29,14 @@ from dfs.client import ClusterAccess, DfsClient
 from dfs.clock import SYSTEM_CLOCK
 from dfs.health.codes import Code
 from dfs.testing.cluster import ClusterUnderTest
-from tests.support.chaos import clocks, databases, faults, mounts, namespaces, sabotage, small_disks
+from tests.support.chaos import clocks, databases, erasure, faults, mounts, namespaces, sabotage, small_disks
 from tests.support.chaos.clocks import Clocks
 from tests.support.chaos.faults import Means
 from tests.support.chaos.namespaces import Namespaces
 from tests.support.chaos.overwrites import Overwrites
 from tests.support.chaos.sabotage import SMALL_PAGES, launcher
 from tests.support.chaos.small_disks import SmallDisks
+from tests.support.erasure.workload import CodedFiles
 
 NODES = ("m1", "m2", "m3", "c1", "c2", "c3", "c4")
 CHUNK_SIZE = 128 * 1024  # bytes; the workload's largest files have three chunks
@@ -105,6 +106,11 @@ def run_chaos(
         command = f"make chaos SEED={seed} MINUTES=1" + (f" ARGS=--{security}" if security else "")
         about = About(head.run_id, config.name, True, seed, begun_ms, __version__, command)
         clients = Clients(lambda: DfsClient(access, timeout_s=CALL_TIMEOUT_S), ROOT, seed, duration_s, load)
+        coded = None
+        if "erasure" in means:
+            admin = stack.enter_context(cluster.client(timeout_s=CALL_TIMEOUT_S))
+            coded = CodedFiles(admin, seed, CHUNK_SIZE, erasure.CODES, (ROOT, mounts.ROOT))
+            coded.prepare()
         mounted = None
         if "mounts" in means:
             prefix = launcher(without) if without == sabotage.MOUNT_COMMIT else ()
@@ -122,7 +128,8 @@ def run_chaos(
             stack.enter_context(sql)
         overwrites = Overwrites(lambda: cluster.client(timeout_s=CALL_TIMEOUT_S), seed)
         with Monitor(config) as monitor, clients, overwrites:
-            run_log = run.perform(clients, monitor)
+            with coded.running() if coded else contextlib.nullcontext():
+                run_log = run.perform(clients, monitor)
             run_log.skipped += skipped
             operations = mounted.finish(run_log) if mounted else []
             overwrites.finish()
@@ -131,13 +138,16 @@ def run_chaos(
             report = conclude(about, clients, run_log, faults.LOSES_QUORUM)
         master_logs = [cluster.log_of(master.name) for master in config.masters]
         report = overwrites.added_to(report, master_logs)
+        if coded:
+            coded.read_all()
+            report = erasure.with_erasure_checks(report, coded, run_log)
         if sql:
             report = sql.added_to(report, master_logs)
         if mounted:
             report = mounts.with_mount_checks(report, operations, run_log, faults.LOSES_QUORUM)
         if keep is not None and report.outcome != "clean":
             write(keep, report, run_log, clients.history.timed)
-            for name in NODES:
+            for name in cluster.names():
                 (keep / f"{name}.log").write_text(cluster.log_of(name), encoding="utf-8")
             if mounted:
                 mounted.save(keep)
@@ -151,26 +161,31 @@ def _set_up(
 ) -> tuple[ClusterUnderTest, Means]:
     """Start a cluster that supports these fault categories, and register its cleanup with `stack`."""
     injectors = Means()
+    nodes = (*NODES, erasure.SPARE_SERVER) if "erasure" in means else NODES
     if "network" in means:
         injectors.network = stack.enter_context(
-            Namespaces((*NODES, *(databases.HOSTS if "delegations" in means else ())))
+            Namespaces((*nodes, *(databases.HOSTS if "delegations" in means else ())))
         )
     if "disks" in means:
-        injectors.disks = stack.enter_context(SmallDisks([directory / "cluster" / name for name in NODES]))
+        injectors.disks = stack.enter_context(SmallDisks([directory / "cluster" / name for name in nodes]))
     if "clocks" in means:
         (directory / "clocks").mkdir()
-        injectors.clocks = Clocks(directory / "clocks", NODES)
+        injectors.clocks = Clocks(directory / "clocks", nodes)
     if without in sabotage.OF_CLIENTS:
         stack.enter_context(sabotage.without(without))
     launchers = {}
-    for name in NODES:
+    for name in nodes:
         actions = [SMALL_PAGES] if name.startswith("m") else []
         actions += [without] if without in sabotage.SAFETIES and without not in sabotage.OF_CLIENTS else []
         words = injectors.network.launcher(name) if injectors.network else ()
         launchers[name] = (*words, *(injectors.clocks.launcher(name) if injectors.clocks else ()), *launcher(*actions))
-    hosts = {name: injectors.network.address(name) for name in NODES} if injectors.network else None
+    hosts = {name: injectors.network.address(name) for name in nodes} if injectors.network else None
     settings = SETTINGS | (mounts.SETTINGS if "mounts" in means else {}) | ({"encrypt": "yes"} if is_encrypted else {})
-    cluster = ClusterUnderTest(directory, chunk_size=CHUNK_SIZE, settings=settings, hosts=hosts, launchers=launchers)
+    settings |= erasure.SETTINGS if "erasure" in means else {}
+    servers = sum(name.startswith("c") for name in nodes)
+    cluster = ClusterUnderTest(
+        directory, chunk_servers=servers, chunk_size=CHUNK_SIZE, settings=settings, hosts=hosts, launchers=launchers
+    )
     return stack.enter_context(cluster), injectors
 
 
@@ -189,6 +204,7 @@ def select_means(disabled: Collection[str]) -> tuple[list[str], list[str]]:
         "clocks": (clocks.is_possible, "a C compiler and the GNU C library"),
         "mounts": (mounts.is_permitted, mounts.REQUIREMENTS),
         "delegations": (mounts.is_permitted, mounts.REQUIREMENTS),
+        "erasure": (lambda: True, ""),
     }
     found = [mean for mean, (is_possible, _) in needs.items() if mean not in disabled and is_possible()]
     return found, [
@@ -207,11 +223,13 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument("--pause", type=float, default=PAUSE_S[1], help="longest pause between two faults, in seconds")
     parser.add_argument("--processes-only", action="store_true", help="skip network, disk and clock faults")
     parser.add_argument("--no-mounts", action="store_true", help="use only library clients")
+    parser.add_argument("--no-erasure", action="store_true", help="keep all data replicated")
     for name, text in (("tls", "set encrypt = yes"), ("keys", "set encrypt = yes, and give clients only access keys")):
         parser.add_argument(f"--{name}", dest="security", action="store_const", const=name, default="", help=text)
     parser.add_argument("--json", type=Path, help="append each report to this file as a JSON line")
     given = parser.parse_args(arguments)
     disabled = ["network", "disks", "clocks"] if given.processes_only else []
+    disabled += ["erasure"] if given.no_erasure else []
     means, skipped = select_means([*disabled, "mounts", "delegations"] if given.no_mounts else disabled)
     end_s, seed, is_clean = time.monotonic() + 60 * given.minutes, given.seed, True
     while True:

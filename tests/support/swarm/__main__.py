@@ -46,6 +46,7 @@ def main() -> int:
             result = results[seed] = seeds.run(configuration, keep)
             totals = {"operations": sum(result.done.values()), "faults": result.faults, **result.write_back}
             totals["pulls"] = result.done.get("mirror pull", 0)
+            totals["trimmed groups"] = result.trimmed_groups
             totals["s"] = round(time.monotonic() - begun_s)
             counts = ", ".join(f"{count} {name}" for name, count in totals.items())
             text = seeds.describe_failure(configuration, result, keep) if result.failures else f"seed {seed} passed"

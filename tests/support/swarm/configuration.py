@@ -39,6 +39,7 @@ FEATURES = (
     "compaction",
     "descriptors",
     "mirror",
+    "erasure",
 )
 S3_FEATURES = ("public reads", "expiry", "chosen credentials")
 MOUNT_OPTIONS = {
@@ -104,6 +105,11 @@ class Configuration(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def has_tight_quota(self) -> bool:
         return 0 < self.quota_size < AMPLE_QUOTA_SIZE
+
+    @property
+    def chunk_servers(self) -> int:
+        """With erasure coding, the smallest code that suits the files has a spare server."""
+        return int(self.settings["replication"]) + 2 if "erasure" in self.features else 3
 
     @property
     def loss_count(self) -> int:
@@ -174,7 +180,7 @@ def draw(seed: int, *, can_mount: bool) -> Configuration:
     }
     has_loss = bool(set(events) & set(LOSSES))
     has_backups = "backup" in events if has_loss else rng("backups").random() < 0.3  # none may be newer than the copy
-    settings |= {"backup_interval": "1 h"} if has_backups else {}
+    settings |= {"backup_interval": "1 h"} if has_backups or "erasure" in features else {}
     settings |= {"token_lifetime": "8 s"} if "drop-secret" in events else {}  # which waits for that long
     quota_size = rng("quota").choice((1 << 20, 3 << 20, AMPLE_QUOTA_SIZE))
     if has_loss:  # the copy needs a moment at which everything is committed

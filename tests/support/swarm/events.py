@@ -24,6 +24,7 @@ from dfs.net.parts import Kind
 from dfs.testing.cluster import ClusterUnderTest, wait_until
 from tests.support.swarm import configuration as c
 from tests.support.swarm import history
+from tests.support.swarm.erasure import Erasure
 from tests.support.swarm.history import Error, Operation
 from tests.support.swarm.holders import LOST
 from tests.support.swarm.patches import CLOCK_JUMP_MS, CLOCKS_AHEAD, RESERVE_AGE_S
@@ -58,13 +59,22 @@ class Events:
         self._copied_tails: set[Path] = set()
         self._exported_tails: set[Path] = set()
 
-    def perform(self, pulling: Callable[[], contextlib.AbstractContextManager[None]]) -> None:
+    def perform(self, pulling: Callable[[], contextlib.AbstractContextManager[None]], erasure: Erasure) -> None:
         """The mirror pauses from the copy to the last loss, because its snapshots would seal the holders' tails."""
         events = self._configuration.events
         recovery = [index for index, event in enumerate(events) if event in (*c.COPIES, *c.LOSSES)]
         for index, event in enumerate(events):
-            with contextlib.nullcontext() if recovery and recovery[0] <= index <= recovery[-1] else pulling():
-                self._perform(event)
+            if not (recovery and recovery[0] <= index <= recovery[-1]):
+                with pulling(), erasure.running():
+                    self._perform(event)
+                continue
+            if event in c.COPIES:
+                erasure.before_copy()
+            self._perform(event)
+            if event in c.LOSSES:
+                erasure.after_loss(is_last=index == recovery[-1])
+            if index in recovery[:-1]:
+                erasure.before_loss()
 
     def _perform(self, event: str) -> None:
         if event in (*c.COPIES, *c.LOSSES):

@@ -111,6 +111,7 @@ MOUNT_PROBES = (("dfs.mount.write_back", "Queue", "observe queue", None), ("dfs.
 LEASE_INTERVAL_S = 1.0  # between two steps of the masters' lease clock
 FAST_FORWARD_MS = 7 * 24 * 3600 * 1000  # per step; the open files of a killed mount are retained long after its lease
 CLOCKS_AHEAD = "clocks-ahead"  # while a run's directory has this file, all clocks are `CLOCK_JUMP_MS` ahead
+BACKUPS_HELD = "backups-held"  # while a run's directory has this file, the leader takes no backup by itself
 CLOCK_JUMP_MS = 60_000  # too little to expire sessions and uploads
 
 
@@ -155,6 +156,7 @@ def environment(
     wanted += [("dfs.master", "LocksTask", "lease interval", LEASE_INTERVAL_S)]
     wanted += [("dfs.master", "Leadership", "fast forward", str(fast_forward))]
     wanted += [("dfs.master.backup", "early_reason", "disable", None)]  # a restore must find the run's own backup
+    wanted += [("dfs.master.backup", "BackupCoordinator", "hold backups", str(directory / BACKUPS_HELD))]
     wanted += [("dfs.clock", "SystemClock", "jump", str(directory / CLOCKS_AHEAD))] if has_clock_jump else []
     wanted += [("dfs.net", "Channel", "delay", delays)] if delays[0] else []
     wanted += SHORT_DAYS if has_short_days else []
@@ -239,6 +241,11 @@ def _fast_forward(module: ModuleType, name: str, argument: str) -> None:
     leadership.propose_or_raise = propose_later
 
 
+def _hold_backups(module: ModuleType, name: str, argument: str) -> None:
+    """Start no automatic backup while a file exists. Otherwise start it without the usual pause after the last one."""
+    getattr(module, name)._may_start = lambda *_: not Path(argument).exists()
+
+
 def _jump(module: ModuleType, name: str, argument: str) -> None:
     clock, flag = getattr(module, name), Path(argument)
     wall_ms = clock.wall_ms
@@ -268,6 +275,7 @@ _PATCHES: dict[str, Callable[..., None]] = {
     "pause after": _pause_after,
     "lease interval": _set_interval,
     "fast forward": _fast_forward,
+    "hold backups": _hold_backups,
     "jump": _jump,
     "delay": _delay_replies,
     "observe queue": probes.observe_queue,

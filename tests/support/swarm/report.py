@@ -18,6 +18,7 @@ from tests.support.swarm.probes import RECALLS, MountProbe, count_of
 
 CONFIGURATION, RESULT, OPERATIONS = "configuration.json", "result.json", "operations.txt"  # in a run's directory
 FAST_FORWARD = "fast-forward"
+TRIMMED_GROUPS = "trimmed-groups"  # one byte per group
 LOG_FILES = ("*.log", "cluster/web.log", "cluster/run/*.log")
 VIOLATIONS_SHOWN = 5  # one bug usually causes many
 OPERATIONS_SHOWN = 15  # per violation
@@ -31,6 +32,7 @@ class Result(msgspec.Struct, frozen=True):
     done: dict[str, int] = {}
     faults: int = 0
     write_back: dict[str, int] = {}  # see `_write_back_counts`
+    trimmed_groups: int = 0
 
 
 def summarize(
@@ -50,7 +52,12 @@ def summarize(
     failures += [f"and {len(new) - VIOLATIONS_SHOWN} more"] if len(new) > VIOLATIONS_SHOWN else []
     done = Counter(f"{one.via} {one.name}" for one in operations if not one.error)
     return Result(
-        failures, Counter(name for _, name in known if name), done, len(run_log.moments), _write_back_counts(directory)
+        failures,
+        Counter(name for _, name in known if name),
+        done,
+        len(run_log.moments),
+        _write_back_counts(directory),
+        count_of(directory / TRIMMED_GROUPS),
     )
 
 

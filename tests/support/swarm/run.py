@@ -38,11 +38,13 @@ from dfs.testing.cluster import ClusterUnderTest, wait_until
 from tests.support.chaos import faults
 from tests.support.chaos.mounts import Mount
 from tests.support.chaos.run import UnrestrictedRun
+from tests.support.erasure import workload
 from tests.support.frontends.s3 import running_gateway
 from tests.support.frontends.web import running_dashboard
 from tests.support.swarm import checks, expiry, history, mirror, revocations
 from tests.support.swarm import configuration as c
 from tests.support.swarm.checks import DAEMONS, Violation
+from tests.support.swarm.erasure import Erasure
 from tests.support.swarm.events import Events
 from tests.support.swarm.history import Operation
 from tests.support.swarm.interfaces import S3, s3_credentials
@@ -77,7 +79,7 @@ def run_seed(configuration: c.Configuration, directory: Path) -> tuple[list[Oper
     cluster = ClusterUnderTest(
         directory,
         masters=configuration.masters,
-        chunk_servers=3,
+        chunk_servers=configuration.chunk_servers,
         disks=2 if "drain-disk" in configuration.events else 1,
         chunk_size=configuration.chunk_size,
         settings=SETTINGS | configuration.settings,
@@ -86,15 +88,17 @@ def run_seed(configuration: c.Configuration, directory: Path) -> tuple[list[Oper
         cluster.up(WAIT_S)
         admin = stack.enter_context(cluster.client(timeout_s=c.TIMEOUT_S))
         _populate(admin, configuration, directory)
+        erasure = Erasure(cluster, admin, configuration, directory)
+        erasure.prepare()
         revocations.perform(cluster, admin, configuration, directory)
         events = Events(cluster, admin, configuration, directory)
         puller = mirror.Mirror(cluster, admin, configuration, directory)
         with contextlib.ExitStack() as clients:
             mounts, setup = _start_interfaces(clients, cluster, configuration, directory)
             with _worker(setup) as worker:
-                with puller.pulling():
+                with puller.pulling(), erasure.running():
                     run_log, violations = _inject_faults(cluster, configuration, mounts, directory)
-                events.perform(puller.pulling)
+                events.perform(puller.pulling, erasure)
                 _finish(worker, QUOTA_WAIT_S)
                 violations += _lift_quota(admin, configuration)
                 has_ended = _finish(worker, WORKER_WAIT_S)
@@ -103,6 +107,7 @@ def run_seed(configuration: c.Configuration, directory: Path) -> tuple[list[Oper
                     if not _finish(worker, WORKER_WAIT_S):
                         violations.append(Violation(checks.AGREEMENT, "the comparison did not end"))
         puller.conclude()
+        erasure.conclude()
         events.conclude()
         violations += _check_space(admin, configuration, directory)
         violations += [Violation(DAEMONS, f"{name} has exited") for name in cluster.local.died()]
@@ -283,7 +288,8 @@ def _check_space(admin: DfsClient, configuration: c.Configuration, directory: Pa
     (directory / FAST_FORWARD).touch()
     for snapshot in list(admin.snapshots.list()):
         admin.snapshots.remove(snapshot.directory, snapshot.name)
-    for path in filter(admin.exists, (c.ROOT, CHAOS_ROOT, mirror.TARGET, revocations.ROOT, LOST_TAILS_DIRECTORY)):
+    roots = c.ROOT, CHAOS_ROOT, mirror.TARGET, revocations.ROOT, workload.DIRECTORY, LOST_TAILS_DIRECTORY
+    for path in filter(admin.exists, roots):
         admin.delete(path, recursive=True, skip_trash=True)
     admin.empty_trash()
     with contextlib.suppress(DeadlineExceeded):
