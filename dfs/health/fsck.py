@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import enum
 from collections import OrderedDict
-from typing import Final
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from typing import Final
 
 from dfs.client.inspection import Finding
 from dfs.erasure import UNREADABLE, Code, losses_tolerated
@@ -255,7 +255,7 @@ class Totals:
         """A clause about the weakest erasure-coded chunk, or "" if there is none."""
         if self.losses is None:
             return ""
-        return f"{'each' if self.losses[0] > 0 else 'at least one'} {survival_text(*self.losses)}"
+        return f"{'the weakest' if any(self.problems.values()) else 'each'} {survival_text(*self.losses)}"
 
     def add_page(
         self,

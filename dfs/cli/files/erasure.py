@@ -80,10 +80,10 @@ def _effect_lines(policy: ErasurePolicy, code: Code, status: GetClusterStatusRep
     delay = f"{_delay_text(policy.after_s)} after it was written" if policy.after_s else "without a delay"
     yield f"{output.display(policy.path)}: data is converted to {code} in the background, {delay}"
     racks = {server.info.rack for server in status.servers if server.mode not in ("draining", "drained")}
-    rack = ", or of 1 rack" if len(racks) > 1 else ""  # the masters refuse a code that would not survive that
+    rack = " or 1 rack" if len(racks) > 1 else ""  # the masters refuse a code that would not survive that
     yield (
         f"{code} stores {code.width / code.data_count:.3g} bytes per byte (replication: {status.replication}), and"
-        f" survives the loss of any {count_text(code.parity_count, 'chunk server')}{rack}"
+        f" survives the loss of {count_text(code.parity_count, 'chunk server')}{rack}"
     )
 
 

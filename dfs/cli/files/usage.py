@@ -137,6 +137,8 @@ def df_command(cli: Cli, path: str | None, human: bool, inodes: bool, as_json: b
         ("unfinished", space.unclaimed_stored_size, f"{kept} of active uploads, or interrupted ones awaiting cleanup"),
     )
     output.lines(output.table([(label, size(value), text) for label, value, text in what_fills_them], right=(1,)))
+    if status.erasure.saved_size > 0:
+        output.line(f"\nerasure coding saves {output.size_text(status.erasure.saved_size)} compared with replication")
 
 
 def _usage_rows(compaction: CompactionStatus) -> list[tuple[str, int, str]]:
@@ -155,12 +157,11 @@ def _usage_rows(compaction: CompactionStatus) -> list[tuple[str, int, str]]:
 
 
 def _erasure_rows(erasure: ErasureStatus) -> list[tuple[str, int, str]]:
-    """Return two more parts of the row "chunks", and the saving; none without erasure groups."""
+    """Return two more parts of the row "chunks"; none without erasure groups."""
     coded = output.size_text(erasure.coded_size)
     rows = [
         ("  parity", erasure.parity_size, f"protects {coded} of erasure-coded data"),
         ("  held back", erasure.held_size, "deleted data that its erasure groups need until they are rewritten"),
-        ("saved", max(0, erasure.saved_size), "by erasure coding, compared with replication"),
     ]
     return rows if erasure.stored_size else []
 

@@ -12,6 +12,7 @@ from dfs.client import ClusterAccess, DfsClient, FileChecksum, ReadRules, filesy
 from dfs.client.admin import ClusterAdmin, HandOver, MasterAnswer
 from dfs.client.appender import Appender
 from dfs.client.calls.attributes import AttributeCalls
+from dfs.client.calls.erasure import Erasure
 from dfs.client.calls.locks import LockCalls
 from dfs.client.inspection import Inspection, NodeAnswer
 from dfs.client.keys import Keys
@@ -29,7 +30,7 @@ from dfs.client.unpacking import UnpackEvents, UnpackItem
 from dfs.client.writer import DfsWriter
 from dfs.errors import ERRORS, DfsError
 from dfs.mirror import Promotion, PullEvents, PullResult, Retention, promote, pull
-from dfs.net.messages import ChangedRange, KeyRecord, MirrorStatus, ScheduleStatus
+from dfs.net.messages import ChangedRange, ErasurePolicy, ErasureUsage, KeyRecord, MirrorStatus, ScheduleStatus
 from dfs.net.parts import FileStatus, MasterStatus, NewAttributes, QuotaStatus, SnapshotStatus, TrashEntry
 
 DOCUMENT = Path(__file__).parents[3] / "docs" / "reference" / "library.md"
@@ -45,8 +46,8 @@ CLASSES = {
     ),
     "Mirrors": (pull, promote, Retention, PullEvents, PullResult, Promotion, MirrorStatus),
     "For administrators": (
-        *(ClusterAdmin, ServerAdmin, Inspection, Keys),
-        *(MasterStatus, MasterAnswer, HandOver, NodeAnswer, KeyRecord),
+        *(ClusterAdmin, ServerAdmin, Inspection, Keys, Erasure),
+        *(MasterStatus, MasterAnswer, HandOver, NodeAnswer, KeyRecord, ErasurePolicy, ErasureUsage),
     ),
 }
 
