@@ -63,7 +63,7 @@ class ServerAdmin(Caller):
         return self._ask(m.SetMaintenance(name, duration_s), m.SetMaintenanceReply)
 
     def remove(self, name: str, *, is_forced: bool = False) -> m.RemoveServerReply:
-        """Remove a stopped server. Unless `is_forced`, raise `Conflict` if some chunk is unreadable without it."""
+        """Remove a stopped server. Unless `is_forced`, raise `Conflict` if some chunk is lost without it."""
         self._ask(m.GetClusterStatus(), m.GetClusterStatusReply)  # detect an unresponsive leader before the long wait
         timeout_s = max(self._timeout_s, REMOVE_TIMEOUT_S)
         return self._masters.call(m.RemoveServer(name, is_forced), m.RemoveServerReply, Deadline.after(timeout_s))

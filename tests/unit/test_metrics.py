@@ -25,9 +25,9 @@ from dfs.config import parse_config
 from dfs.errors import ConfigError, NotFound
 from dfs.ids import ChunkHandle, new_server_id
 from dfs.log import get_logger, unexpected
-from dfs.master.metrics import MasterMetrics, compaction_families, healing_families
+from dfs.master.metrics import MasterMetrics, compaction_families, erasure_families, healing_families
 from dfs.metrics import BOUNDS_S, LABELS_MAX, OTHER, CountersByLabel, Histogram, HistogramsByLabel
-from dfs.net.messages import CompactionStatus, Heartbeat, SpaceUsage, Stat
+from dfs.net.messages import CompactionStatus, ErasureStatus, Heartbeat, SpaceUsage, Stat
 from dfs.net.metrics_port import (
     CONNECTIONS_MAX,
     REQUEST_SIZE_MAX,
@@ -282,6 +282,7 @@ def all_names() -> set[str]:
 
     asyncio.run(collect())
     names.update(family.name for family in healing_families(HealingStatus(eta_s=1.0, safe_eta_s=1.0)))
+    names.update(family.name for family in erasure_families(ErasureStatus()))
     names.update(family.name for family in compaction_families(CompactionStatus("idle", SpaceUsage(1, 1, 1, 1))))
     names.update(family.name for family in (*Counters.allocate(1).families(), *ExpiryCounters().families()))
     metrics, _, leader = chunk_metrics()

@@ -100,16 +100,15 @@ def maintenance(cli: Cli, switch: str, name: str, duration_s: float, as_json: bo
 
 @click.command("remove", cls=Command)
 @click.argument("name")
-@click.option(
-    "--force", "is_forced", is_flag=True, help="Remove the server even if some chunk is unreadable without it."
-)
+@click.option("--force", "is_forced", is_flag=True, help="Remove the server even if some chunk is lost without it.")
 @json_option
 @pass_cli
 def remove(cli: Cli, name: str, is_forced: bool, as_json: bool) -> None:
     """Unregister chunk server NAME after it was drained and stopped, or has failed permanently.
 
-    The command is refused if the server is running, or if some chunk can be neither read nor decoded without it. If a
-    removed server returns, it registers again and its replicas are used.
+    The command is refused if the server is running, or if the other registered servers, even dead ones, have neither a
+    replica of some chunk nor enough members to decode it. If a removed server returns, it registers again and its
+    replicas are used.
     """
     reply = cli.client.servers.remove(name, is_forced=is_forced)
     if as_json:

@@ -237,7 +237,7 @@ def _explain_coded(verdict: ChunkVerdict, group: GroupVerdict, facts: Facts) -> 
         yield from _explain_undecodable(verdict, group, len(absent), dead)
         return
     if not verdict.good_count:
-        yield "Reads succeed: a server with parity decodes the chunk from the other members."
+        yield "The chunk stays readable: a server with parity decodes it from the other members."
     holders = filter(None, (facts.servers.get(it.server.server_id) for it in group.members if it.server is not None))
     if absent or group.server_losses < group.code.parity_count:
         yield _rebuild_text(group, dead, facts)

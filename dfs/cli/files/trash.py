@@ -148,6 +148,8 @@ def grace_text(cli: Cli) -> str:
         return ""  # the query needs the cluster secret, and its denial would be audited
     try:
         grace_s = cli.client.inspection.report().rules.garbage_grace_s
+        erasure = cli.client.cluster_status().erasure
     except DfsError:
         return ""  # the deletion itself succeeded, so do not fail the command
-    return f", space is freed in about {output.duration_text(grace_s)}" if grace_s else ", space is freed immediately"
+    when = f"in about {output.duration_text(grace_s)}" if grace_s else "immediately"
+    return f", space is freed {when}{' (later for erasure-coded data)' if erasure.stored_size else ''}"

@@ -38,6 +38,16 @@ def test_init_applies_its_options(tmp_path: Path) -> None:
     assert config.chunk_servers[0].data_dirs == (Path("/x"), Path("/y"))
 
 
+@pytest.mark.parametrize(("host", "rack"), [("b.example", "b.example"), ("fd00::2", "machine2")])
+def test_server_per_disk_makes_each_machine_a_rack(tmp_path: Path, host: str, rack: str) -> None:
+    assert "needs --data-dirs" in init(tmp_path, "a", f"a,{host},c", "--server-per-disk").stderr
+    assert init(tmp_path, "a", f"a,{host},c", "--server-per-disk", "--data-dirs", "/x,/x").exit_code == 2
+    assert "6 chunk servers" in init(tmp_path, "a", f"a,{host},c", "--server-per-disk", "--data-dirs", "/x,/y").stdout
+    servers = [server for server in load_config(tmp_path / "cluster.ini").chunk_servers if server.rack == rack]
+    found = [(server.name, server.address[-4:], *server.data_dirs) for server in servers]
+    assert found == [("c2d1", "7421", Path("/x")), ("c2d2", "7422", Path("/y"))]
+
+
 @pytest.mark.guarantee("Installation is repeatable")
 @pytest.mark.parametrize("name", ["cluster.ini", "cluster.secret"])
 def test_init_never_overwrites(tmp_path: Path, name: str) -> None:

@@ -262,3 +262,11 @@ def test_different_secret_stops_the_installation(sandbox: Path, newer: str, reas
     install_and_edit(sandbox, newer=newer)
     (sandbox / "cluster.secret").write_text("0" * 64)
     assert reason in run_install("-n").stderr
+
+
+def test_each_server_per_disk_gets_a_unit_that_can_write_only_its_own_disk() -> None:
+    text = cluster_ini("dfs", ["b"], ["a", "b", "c"], 3, ["/disk/1", "/disk/2"], server_per_disk=True)
+    nodes = select_nodes(parse_config(text, CONFIG), (), {"a:7421", "a:7422"})
+    machine = after(HAS_DISK, plan_installation(wanted(text, nodes=nodes), HAS_DISK).steps)
+    assert list(machine.services) == ["dfs-chunk@c1d1.service", "dfs-chunk@c1d2.service"]
+    assert machine.entries[install_plan.drop_in_path(nodes[1])].content.endswith(b"]\nReadWritePaths=-/disk/2\n")

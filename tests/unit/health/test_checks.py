@@ -182,7 +182,9 @@ def test_missing_directory_with_a_suspicious_path_fails() -> None:
 
 def test_shared_disk_is_reported_and_checked_once() -> None:
     directories = (HEALTHY, replace(HEALTHY, path="/e", sync_s=1e-6), replace(HEALTHY, node="c2", path="/f"))
-    assert problems(diagnose_machine(MachineFacts(directories), config_of())) == ["WARN disk: /d, /e are on one disk"]
+    expected = ["WARN disk: /d, /e are on one disk", "WARN disk: these chunk servers store data on one disk"]
+    assert problems(diagnose_machine(MachineFacts(directories), config_of())) == expected
+    assert problems(diagnose_machine(MachineFacts(directories), config_of("...", masters="..."))) == expected[:1]
 
 
 def test_limit_and_memory_findings() -> None:
