@@ -27,4 +27,5 @@ def erasure_lines(status: ErasureStatus) -> Iterator[str]:
         survival = survival_text(group.server_losses, group.rack_losses)
         if group.server_losses == UNREADABLE:
             survival += "; only the chunks on live servers are readable"
-        yield f"erasure coding: {size_text(group.size)} in {count_text(group.count, 'group')} of {group.code} {survival}"
+        groups = count_text(group.count, "group")
+        yield f"erasure coding: {size_text(group.size)} in {groups} of {group.code} {survival}"

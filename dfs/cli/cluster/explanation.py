@@ -258,7 +258,7 @@ def _explain_undecodable(
     verdict: ChunkVerdict, group: GroupVerdict, absent_count: int, dead: Sequence[ServerStatus]
 ) -> Iterator[str]:
     width, needed = len(group.members), len(group.members) - group.code.parity_count
-    yield f"Decoding needs {needed} of the {width} members, but has only {width - absent_count}. None of them is deleted."
+    yield f"Decoding needs {needed} of the {width} members, but has only {width - absent_count}. All are kept."
     if verdict.good_count:
         yield "This chunk is still readable from its own replica."
     elif Problem.DAMAGED in verdict.problems:

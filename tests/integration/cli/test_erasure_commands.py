@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import http.client
 import json
 import random
+from contextlib import closing
 from functools import partialmethod
 
 from click.testing import CliRunner
@@ -16,7 +18,7 @@ from dfs.testing.cluster import WAIT_S, wait_until
 from tests.support.erasure.cluster import CHUNK_SIZE, CodedCluster
 from tests.support.in_process.cluster import MemoryCluster
 
-SETTINGS = {"dead_after": "3 s", "repair_after": "3 s"}
+SETTINGS = {"dead_after": "3 s", "repair_after": "3 s", "compaction": "no", "scrub_period": "0 s"}
 
 
 class Operator:
@@ -35,6 +37,11 @@ class Operator:
     def fsck(self, options, **expected):
         summary = self.run(f"fsck /d {options}")["summary"]
         assert {key: summary[key] for key in expected} == expected
+
+    def metrics(self):
+        with closing(http.client.HTTPConnection(self.cluster.config.masters[0].metrics_address, timeout=60)) as port:
+            port.request("GET", "/metrics")
+            return set(port.getresponse().read().decode().splitlines())
 
     def rehearsal(self):
         """Return the numbers of possibly unreadable and of under-replicated files, with those in the snapshot."""
@@ -61,7 +68,7 @@ def test_a_chunk_is_missing_only_if_it_cannot_be_decoded(tmp_path, monkeypatch):
     with (
         MemoryCluster(tmp_path, chunk_servers=1, replication=1) as origin,
         origin.client() as source,
-        CodedCluster(tmp_path, masters=1, settings={**SETTINGS, "compaction": "no"}) as cluster,
+        CodedCluster(tmp_path, masters=1, settings=SETTINGS) as cluster,
     ):
         operator, admin = Operator(cluster), cluster.admin
         for number in range(4):
@@ -73,6 +80,8 @@ def test_a_chunk_is_missing_only_if_it_cannot_be_decoded(tmp_path, monkeypatch):
         homes = [names[0] for names in group.servers]
         operator.fsck("--verify --snapshots", is_healthy=True, verified_replicas=6, coded_rack_losses=1)
         assert operator.rehearsal() == (0, 0)
+        samples = {'dfs_chunks_by_live_replicas{replicas="3+"} 4.0', 'dfs_erasure_losses_tolerated{domain="rack"} 1.0'}
+        wait_until(lambda: samples <= operator.metrics(), WAIT_S, "the metrics count the coded chunks")
 
         next(it for it in cluster.replicas(homes[5]) if it.handle == group.members[5]).damage()
         operator.fsck("--verify", is_healthy=False, is_readable=True, corrupt_replicas=1, coded_server_losses=1)
