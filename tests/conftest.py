@@ -39,6 +39,7 @@ LONG = (
     "tests/integration/chunk/test_chunk_servers_fail.py",
     "tests/integration/chunk/test_damage_heals.py",
     "tests/integration/cli/test_cli_environment.py",
+    "tests/integration/cli/test_erasure_commands.py",
     "tests/integration/cli/test_follow.py",
     "tests/integration/cli/test_locales.py",
     "tests/integration/cli/test_posix_transfers.py",
