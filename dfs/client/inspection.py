@@ -93,7 +93,9 @@ class Inspection(Caller):
             except (NotFound, NotADirectory):
                 return
 
-    def verify(self, path: str, page: m.SurveyFilesReply, *, skip: Container[tuple[ChunkHandle, ServerId]] = ()) -> Findings:
+    def verify(
+        self, path: str, page: m.SurveyFilesReply, *, skip: Container[tuple[ChunkHandle, ServerId]] = ()
+    ) -> Findings:
         """Make the chunk servers verify the checksums of every live replica of a batch of files.
 
         `page` comes from `survey(path, with_tokens=True)`. The other members of its chunks' erasure groups are verified

@@ -6,7 +6,19 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from dfs.health.checks import backups, buckets, chunks, clocks, erasure, masters, mirrors, nodes, schedules, servers, state
+from dfs.health.checks import (
+    backups,
+    buckets,
+    chunks,
+    clocks,
+    erasure,
+    masters,
+    mirrors,
+    nodes,
+    schedules,
+    servers,
+    state,
+)
 from dfs.health.codes import Code, Effect
 from dfs.health.findings import Finding
 from dfs.health.observation import Observation, is_running

@@ -58,7 +58,13 @@ def _parse_host(typed: str) -> str:
 
 
 def cluster_ini(
-    name: str, masters: Sequence[str], chunk_servers: Sequence[str], replication: int, data_dirs: Sequence[str] = (), *, server_per_disk: bool = False
+    name: str,
+    masters: Sequence[str],
+    chunk_servers: Sequence[str],
+    replication: int,
+    data_dirs: Sequence[str] = (),
+    *,
+    server_per_disk: bool = False,
 ) -> str:
     """Return the cluster.ini for these hosts; raise `InvalidArgument` or `ConfigError` if it would be unsound."""
     if server_per_disk and not data_dirs:

@@ -74,7 +74,9 @@ class MemoryInspection:
         last = rows[-1].path if rows else ""
         return SurveyFilesReply(tuple(rows), tuple(chunks), self.servers(), 0, last, 0, has_more)
 
-    def verify(self, path: str, page: SurveyFilesReply, *, skip: Container[tuple[ChunkHandle, ServerId]] = ()) -> Findings:
+    def verify(
+        self, path: str, page: SurveyFilesReply, *, skip: Container[tuple[ChunkHandle, ServerId]] = ()
+    ) -> Findings:
         self.check("verify", path)
         by_handle = {handle_of(name): name for name, _, _ in self.files()}
         return {

@@ -54,7 +54,10 @@ def admin_report(cli: Cli, only_live: bool, only_dead: bool, as_json: bool) -> N
     _print_rows(_cluster_rows(status))
     names = (f"{one.name} {one.role}" if isinstance(one, MasterStatus) else f"{one[0]} unreachable" for one in masters)
     _print_rows([("Masters", ", ".join(names))])
-    for text in (*erasure_lines(status.erasure), *healing_lines(status.healing, has_groups=bool(status.erasure.groups))):
+    for text in (
+        *erasure_lines(status.erasure),
+        *healing_lines(status.healing, has_groups=bool(status.erasure.groups)),
+    ):
         topic, _, rest = text.partition(": ")
         _print_rows([(topic.capitalize(), rest)])
     for server in shown:

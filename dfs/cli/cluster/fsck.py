@@ -19,7 +19,7 @@ from dfs.cli.group import command, json_option, pass_cli
 from dfs.cli.operands import REMOTE, expand
 from dfs.cli.output import count_text
 from dfs.errors import InvalidArgument
-from dfs.health.fsck import ChunkVerdict, GroupVerdict, MemberFindings, Replica, Problem, Totals, classify_chunk
+from dfs.health.fsck import ChunkVerdict, GroupVerdict, MemberFindings, Problem, Replica, Totals, classify_chunk
 from dfs.net.messages import SurveyFilesReply
 from dfs.net.parts import SurveyedFile
 
@@ -228,7 +228,9 @@ class _JsonPrinter(_Printer):
 
 
 def _replicas_json(replicas: Iterable[Replica]) -> list[dict[str, Any]]:
-    return [{"server": it.server.name, **output.fields(it.server, "address rack"), "state": it.state} for it in replicas]
+    return [
+        {"server": it.server.name, **output.fields(it.server, "address rack"), "state": it.state} for it in replicas
+    ]
 
 
 def group_json(group: GroupVerdict | None) -> dict[str, Any] | None:
@@ -252,7 +254,8 @@ def _lacks_only_raised_goal(file: SurveyedFile, verdicts: Sequence[ChunkVerdict]
     """
     bad = [verdicts[extent.chunk] for extent in file.extents if not verdicts[extent.chunk].is_healthy]
     return bool(bad) and all(
-        verdict.problems == (Problem.UNDER_REPLICATED,) and verdict.chunk.goal > verdict.good_count >= file.replication for verdict in bad
+        verdict.problems == (Problem.UNDER_REPLICATED,) and verdict.chunk.goal > verdict.good_count >= file.replication
+        for verdict in bad
     )
 
 

@@ -56,7 +56,13 @@ def _hosts(_context: click.Context, _parameter: click.Parameter, text: str | Non
     "--directory", default=".", metavar="DIRECTORY", help="Where to write the files (default: the current directory)."
 )
 def init_command(
-    masters: list[str], chunk_servers: list[str], data_dirs: str | None, server_per_disk: bool, replication: int, name: str, directory: str
+    masters: list[str],
+    chunk_servers: list[str],
+    data_dirs: str | None,
+    server_per_disk: bool,
+    replication: int,
+    name: str,
+    directory: str,
 ) -> None:
     """Write cluster.ini and cluster.secret for a new, encrypted cluster on several machines.
 
