@@ -10,9 +10,10 @@ import functools
 from collections.abc import Mapping, Sequence
 from typing import Final
 
-from dfs.checksum import BLOCK_SIZE
+from dfs.checksum import BLOCK_SIZE, Buffer
 from dfs.erasure import Code
 from dfs.errors import InternalError, Unsupported
+from dfs.system.allocator import retain_buffers
 
 _POLYNOMIAL: Final = 0x11D
 _VECTOR_SIZE: Final = 32  # bytes per member in the self-check, repeated to fill a block
@@ -35,6 +36,7 @@ class Codec:
             self._headers = [it[:-BLOCK_SIZE] for it in self._driver.encode(bytes(code.data_count * BLOCK_SIZE))]
         except ECDriverError as error:
             raise _unavailable(str(error)) from None
+        self._fragment_size = len(self._headers[0]) + BLOCK_SIZE
         self._check_known_vector()
 
     def encode(self, data: Sequence[bytes], position: int) -> bytes:
@@ -45,9 +47,11 @@ class Codec:
         except self._library_error as error:
             raise InternalError(f"pyeclib could not encode a stripe: {error}") from None
 
-    def decode(self, blocks: Mapping[int, bytes], position: int) -> bytes:
+    def decode(self, blocks: Mapping[int, Buffer], position: int) -> bytes:
         """Return the block at `position` from k others. Wrong input gives wrong output, so the caller must verify."""
-        fragments = [self._headers[index] + padded(block) for index, block in blocks.items()]
+        fragments = [
+            (self._headers[index] + block).ljust(self._fragment_size, b"\0") for index, block in blocks.items()
+        ]
         try:
             return self._driver.reconstruct(fragments, [position])[0][-BLOCK_SIZE:]
         except self._library_error as error:
@@ -66,6 +70,7 @@ class Codec:
 
 @functools.cache
 def codec_for(code: Code) -> Codec:
+    retain_buffers()  # each stripe allocates and frees several blocks, also inside the library
     return Codec(code)
 
 

@@ -10,14 +10,15 @@ import contextlib
 import threading
 from collections.abc import Callable
 from functools import partial
+from itertools import pairwise
 from typing import Final, Self, TypeVar
 
 from dfs import errors
-from dfs.checksum import BLOCK_SIZE, EdgeChecksumCache, block_checksums, covering, first_bad_block
+from dfs.checksum import BLOCK_SIZE, EdgeChecksumCache, block_checksums, covering
 from dfs.chunk.erasure.layouts import LayoutCache
 from dfs.chunk.erasure.parity import read_description
 from dfs.chunk.erasure.sources import MemberAccess
-from dfs.chunk.erasure.stripes import StripeReader
+from dfs.chunk.erasure.stripes import REQUEST_SIZE, StripeReader
 from dfs.chunk.storage.layout import Footer
 from dfs.chunk.storage.replicas import ReplicaData, checksums_of
 from dfs.chunk.streams import Slots
@@ -66,10 +67,10 @@ class Decoder:
 
     def _read(self, footer: Footer, group: GroupLayout, start: int, end: int) -> bytes:
         def read(reader: StripeReader, position: int) -> bytes:
-            data = b"".join(reader.data((position,), offset, end)[0] for offset in range(start, end, BLOCK_SIZE))
-            if first_bad_block(data, checksums_of(footer, start, end - start)) is not None:
-                raise errors.ChunkCorrupt("a decoded block does not match the writer's checksum")
-            return data
+            spans = pairwise((*range(start, end, REQUEST_SIZE), end))
+            return b"".join(
+                reader.verified_range(position, low, high, checksums_of(footer, low, high - low)) for low, high in spans
+            )
 
         return self._run(footer.handle, self._layouts.get(footer.handle).group or group, read)
 

@@ -125,6 +125,16 @@ class Source(ABC):
         self.report_corrupt()  # no penalty, because the next block is probably intact
         return None
 
+    def receive_unverified(self, offset: int, end: int, stall_s: float) -> bytes | None:
+        """Return the next blocks of the last `request`, or None. The source must not have failed before."""
+        if offset >= self.member.length:
+            return b""
+        try:
+            return self._receive(offset, min(end, self.member.length) - offset, stall_s)[0]
+        except errors.DfsError as error:
+            self._fail(error)
+            return None
+
     def report_corrupt(self) -> None:
         if not self._is_reported:
             self._is_reported = True
@@ -152,7 +162,7 @@ class Source(ABC):
 
     @abstractmethod
     def _receive(self, offset: int, size: int, stall_s: float) -> tuple[bytes, bytes]:
-        """Return a block and its stored checksum."""
+        """Return the next blocks and their stored checksums."""
 
     @abstractmethod
     def close(self) -> None:
@@ -180,7 +190,7 @@ class LocalSource(Source):
 
 
 class RemoteSource(Source):
-    """Another server's replica. One request covers a range, whose blocks are then received one at a time."""
+    """Another server's replica. One request covers a range, whose blocks are then received in order."""
 
     is_remote = True
     _channel: Channel | None = None
@@ -202,12 +212,12 @@ class RemoteSource(Source):
         channel, deadline = self._channel, Deadline.after(stall_s)
         assert channel is not None
         checksums = self._checksums or self._receive_header(channel, deadline)
-        block = channel.receive_bytes(size, deadline)
-        self._next, self._checksums = offset + size, checksums[CRC_SIZE:]
+        data, listed = channel.receive_bytes(size, deadline), block_count(size) * CRC_SIZE
+        self._next, self._checksums = offset + size, checksums[listed:]
         if self._next == self._end:
             self._channel = None
             self._access.peers.give(channel)
-        return block, checksums[:CRC_SIZE]
+        return data, checksums[:listed]
 
     def _receive_header(self, channel: Channel, deadline: Deadline) -> bytes:
         received, size = channel.receive(deadline), self._end - self._next

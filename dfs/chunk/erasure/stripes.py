@@ -6,12 +6,12 @@ members are damaged.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from operator import attrgetter
 from typing import Final, Self
 
 from dfs import errors
-from dfs.checksum import BLOCK_SIZE, combine_blocks
+from dfs.checksum import BLOCK_SIZE, Buffer, combine_blocks, first_bad_block
 from dfs.chunk.erasure.codec import codec_for
 from dfs.chunk.erasure.sources import MemberAccess, Source
 from dfs.chunk.storage.layout import CHUNK_SIZE_MAX, Footer
@@ -20,6 +20,7 @@ from dfs.ids import ID_SIZE, ChunkHandle, id_text
 from dfs.net.parts import GroupLayout
 
 REQUEST_SIZE: Final = 16 * BLOCK_SIZE  # bytes requested from a source at a time
+RECEIVE_SIZE: Final = 4 * BLOCK_SIZE  # bytes received at a time on the fast path; those of k sources fit the CPU cache
 # A source that is silent for the first timeout is replaced. The second applies if the others do not suffice.
 BACKGROUND_STALLS_S: Final = (3.0, 15.0)
 
@@ -47,6 +48,9 @@ class StripeReader:
         return self
 
     def __exit__(self, *_error: object) -> None:
+        self.close()
+
+    def close(self) -> None:
         """Release all connections and files. The reader can be used again."""
         for source in self._sources:
             source.close()
@@ -78,6 +82,36 @@ class StripeReader:
         self._gather(blocks, positions, span, may_decode=True)
         return [blocks[it] if it in blocks else self._decode(blocks, it, offset) for it in positions]
 
+    def verified_range(self, position: int, start: int, end: int, checksums: bytes) -> bytes:
+        """Return whole blocks of a data member; raise unless they match the writer's `checksums`."""
+        self.close()
+        data = self._decode_range(position, start, end)
+        if data is None or first_bad_block(data, checksums) is not None:
+            data = b"".join(self.data((position,), offset, end)[0] for offset in range(start, end, BLOCK_SIZE))
+            if first_bad_block(data, checksums) is not None:
+                raise errors.ChunkCorrupt("a decoded block does not match the writer's checksum")
+        return data
+
+    def _decode_range(self, position: int, start: int, end: int) -> bytes | None:
+        """The fast path: decode from k healthy sources, without verifying them."""
+        parts = {index: memoryview(b"") for index, length in enumerate(self._data_lengths) if length <= start}
+        needed, stop, stall_s = self.code.data_count - len(parts), end + -end % BLOCK_SIZE, self._stalls_s[0]
+        healthy = [it for it in self._sources if not it.penalty and it.position not in parts]
+        chosen = _choose(healthy, (position,), needed)
+        if not chosen or chosen[0].position == position or not all(it.request(start, stop, stall_s) for it in chosen):
+            return None
+        decoded = []
+        for low in range(start, end, RECEIVE_SIZE):
+            high = min(low + RECEIVE_SIZE, stop)
+            for source in chosen:
+                if (data := source.receive_unverified(low, high, stall_s)) is None:
+                    return None
+                parts[source.position] = memoryview(data)
+            for skip in range(0, high - low, BLOCK_SIZE):
+                blocks = {index: part[skip : skip + BLOCK_SIZE] for index, part in parts.items()}
+                decoded.append(self._decode(blocks, position, low + skip))
+        return b"".join(decoded)
+
     def checked_footer(self, position: int, checksums: bytes) -> Footer:
         """Return a member's footer; raise `ChunkCorrupt` unless these block checksums combine to its CRC."""
         member = self.members[position]
@@ -88,7 +122,7 @@ class StripeReader:
             raise errors.ChunkCorrupt(f"the blocks of chunk {id_text(member.handle)} do not match its CRC")
         return Footer(member.handle, member.length, member.crc, checksums)
 
-    def _decode(self, blocks: dict[int, bytes], position: int, offset: int) -> bytes:
+    def _decode(self, blocks: Mapping[int, Buffer], position: int, offset: int) -> bytes:
         # A parity block may include the start of the description. That affects only bytes that are cut off here.
         block = self.codec.decode(blocks, position)[: self._data_lengths[position] - offset]
         self.decoded_size += len(block)

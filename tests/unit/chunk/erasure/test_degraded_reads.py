@@ -21,7 +21,7 @@ from dfs.net.parts import LocatedExtent
 from dfs.net.security.auth import ClusterKey, Rights
 from dfs.net.security.caller import Caller
 from dfs.net.security.key_tokens import Operation, read_scope, sign_key_token
-from dfs.testing.cluster import WAIT_S
+from dfs.testing.cluster import WAIT_S, wait_until
 from tests.support.in_process.chunk_server import KEY, LoopbackChunkServer, info, soon, token
 from tests.support.in_process.groups import LoopbackGroup, call, store_member
 
@@ -96,6 +96,20 @@ def test_first_read_survives_a_corrupt_block_in_the_only_replica(group: Loopback
         reader.read_range(Located(0, 0, extent, home), 0, memoryview(view), relocate=lambda *_: (extent, home), path="")
     assert view == group.contents[0]
     assert group.servers[0].service.meter.decoded.values()["read"] == before + BLOCK_SIZE
+
+
+@pytest.mark.parametrize("damaged", [2, 4], ids=["remote", "local"])
+def test_decoder_replaces_and_quarantines_a_corrupt_source(group: LoopbackGroup, damaged: int) -> None:
+    group.damage(damaged, 5 * BLOCK_SIZE)
+    with group.without(0):
+        assert group.read(0, group.servers[4]) == group.contents[0]
+    wait_until(lambda: group.is_quarantined(damaged), WAIT_S, "the source has verified its replica")
+
+
+def test_decoder_replaces_a_lost_source(group: LoopbackGroup) -> None:
+    group.servers[2].store.delete(group.members[2].handle)
+    with group.without(0):
+        assert group.read(0) == group.contents[0]
 
 
 def test_member_is_read_without_any_intact_description(servers: list[LoopbackChunkServer]) -> None:
