@@ -11,6 +11,7 @@ from typing import Final, NoReturn
 BENCHMARKS: Final = {
     "aging": "space and speed of a cluster after a long mixed workload",
     "chunk_server_scale": "a chunk server's start-up time and memory with many replicas",
+    "erasure": "space, master memory and read speed with erasure coding",
     "extents": "CPU time of commands on a file with many extents",
     "idle_mounts": "the speed of one writer with and without many idle mounts",
     "linear": "a master's CPU time per item with few and with many files",

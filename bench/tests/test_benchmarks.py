@@ -22,6 +22,7 @@ from bench.harness.network import is_permitted, network_namespaces
 from bench.harness.rounds import TINY
 from bench.harness.targets import Endpoint, clients_of
 from bench.report import page
+from bench.scale import erasure
 from bench.workloads.everyday import JOBS, runnable_jobs
 from bench.workloads.mount import is_mountable
 from dfs.config import MIB
@@ -201,6 +202,11 @@ def test_mirror_benchmark_times_and_checks_both_tools(tmp_path: Path) -> None:
     for figure in ("first_pull_s", "small_first_speedup", "median_speedup", "target_leader_bytes_per_file"):
         assert f'"{figure}"' in output
     assert list(tmp_path.glob("dfs-*")) == []
+
+
+def test_coded_chunk_takes_at_most_500_bytes_of_master_memory() -> None:
+    figures = dict(erasure.measure_memory(20_000, 6))
+    assert 0 < figures["master_bytes_per_replicated_chunk"] < figures["master_bytes_per_coded_chunk"] <= 500
 
 
 @contextmanager
