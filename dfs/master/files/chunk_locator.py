@@ -19,9 +19,9 @@ from dfs.feature_level import LEVEL_INLINE, LEVEL_WRITERS
 from dfs.formatting import size_text
 from dfs.ids import ChunkHandle, ServerId, new_chunk_handle, new_nonzero_id, new_writers_handle
 from dfs.master.files.file_versions import FileVersions
+from dfs.master.files.sampling import ChainSampler
 from dfs.master.healing.group_layout import GroupLocations
 from dfs.master.healing.placement import Candidate, plan_chains, replicas_needed
-from dfs.master.healing.sampling import ChainSampler
 from dfs.master.healing.servers import ClusterView, Liveness, replaced_servers, room_of, why_ineligible
 from dfs.master.raft_state import MasterState
 from dfs.master.state.content.extents import HOLE

@@ -47,7 +47,7 @@ def test_chains_span_as_many_racks_as_possible_at_a_bounded_cost(
         scene = await cluster(rack_of)
         await chains(scene, 1)
         examined, check = [], sampling.why_ineligible
-        for module in ("dfs.master.healing.sampling", "dfs.master.files.chunk_locator"):
+        for module in ("dfs.master.files.sampling", "dfs.master.files.chunk_locator"):
             monkeypatch.setattr(f"{module}.why_ineligible", lambda *args: examined.append(args) or check(*args))
         for chain in await chains(scene, 50):
             assert (len(set(chain)), len({server.rack for server in chain})) == (3, racks)
