@@ -28,8 +28,10 @@ CLASSES = {  # by import path; includes the classes that public methods accept o
     "dfs.client.chunk_reads": "ReadCounts",
     "dfs.client.keys": "Keys",
     "dfs.client.objects": "FileRange KeyPage ObjectTree",
+    "dfs.client.calls.erasure": "Erasure",
+    "dfs.mirror": "Promotion PullEvents PullResult Retention",
     "dfs.net.key_file": "KeyFile",
-    "dfs.net.messages": "FileRange KeyRecord ScheduleStatus",
+    "dfs.net.messages": "ErasurePolicy ErasureStatus ErasureUsage FileRange GroupCount KeyRecord ScheduleStatus",
     "dfs.testing.clock": "FakeClock",
     "dfs.testing.cluster": "ClusterUnderTest",
     "dfs.testing.memory_client": "MemoryClient",
@@ -41,12 +43,13 @@ CLASSES = {  # by import path; includes the classes that public methods accept o
 FUNCTIONS = {
     "dfs.config": "load_config find_config",
     "dfs.client.unpacking": "is_packable",
+    "dfs.mirror": "promote pull",
     "dfs.paths": "decode_name encode_name from_local to_local",
     "dfs.testing.cluster": "wait_until",
 }
 CONSTRUCTED_BY_USERS = (
     "ClusterAccess DfsClient DfsFileSystem NewAttributes PackEvents PackItem ReadRules UnpackEvents UnpackItem"
-    " ClusterUnderTest FakeClock FileRange MemoryClient"
+    " ClusterUnderTest FakeClock FileRange MemoryClient Retention"
 )
 
 

@@ -22,9 +22,9 @@ from typing import Any
 
 from dfs.client import ClusterAccess, DfsClient
 from dfs.config import load_config
-from dfs.testing.cluster import wait_until
 from tests.compat.clusters import give_free_ports, running
 from tests.compat.commands import ROOT, Commands
+from tests.compat.fourth_release import delegated, level4_state, store_groups_and_reset_time, store_level4_features
 from tests.compat.mounted import leave_folder
 from tests.compat.second_release import LOCKED, change_level2_features, lock_and_be_killed, store_level2_features
 from tests.compat.survey import locks, survey
@@ -102,6 +102,7 @@ def store(archive: Path) -> None:
             with running(cluster_ini):
                 fill_with_small_chunks(dfs, source)
             cluster_ini.write_text(re.sub("(?m)^chunk_size = .*$", "chunk_size = 512 KiB", cluster_ini.read_text()))
+            store_groups_and_reset_time(dfs, cluster_ini)
             with running(cluster_ini):
                 fill(dfs, source, cluster_ini)
                 expected["killed"] = leave(dfs, cluster_ini, kept / "killed")
@@ -109,7 +110,8 @@ def store(archive: Path) -> None:
             with running(cluster_ini) as daemons:
                 change_after_checkpoint(dfs, cluster_ini)
                 expected["clean"] = leave(dfs, cluster_ini, kept / "clean")
-                dfs.do("admin", "export", kept / "exported.jsonl")
+                with delegated(cluster_ini):
+                    dfs.do("admin", "export", kept / "exported.jsonl")
                 daemons.down()
             keep(place, kept / "clean")
         (kept / "expected.json").write_text(json.dumps(expected, indent=1, sort_keys=True))
@@ -126,7 +128,6 @@ def cluster_text() -> str:
 
 def leave(dfs: Commands, cluster_ini: Path, target: Path) -> dict[str, Any]:
     """Kill a mount and several processes that hold locks. Return the user-visible state at that point."""
-    wait_until(lambda: not locks(dfs, dfs.json("find", "/")), 120, "earlier locks are free")
     target.mkdir(parents=True)
     base, seen = f"/{target.name}", {}
     dfs.do("mkdir", base)
@@ -136,9 +137,9 @@ def leave(dfs: Commands, cluster_ini: Path, target: Path) -> dict[str, Any]:
         append(dfs, f"{base}/log", 0, 20)  # the earlier tails may have been sealed by now
         dfs.do("put", "-", f"{base}/unlinked", stdin=bytes(range(256)) * 100)
         dfs.do("rm", "--skip-trash", f"{base}/unlinked")  # kept for the mount, which may have it open
-        seen.update(survey(dfs), level3=level3_state(dfs))
-        lock_and_be_killed(dfs, base)  # last, because the locks expire after a minute
-        seen["locks"] = locks(dfs, dfs.json("find", base))
+        seen.update(survey(dfs), level3=level3_state(dfs), level4=level4_state(cluster_ini))
+        lock_and_be_killed(dfs, base)
+        seen["locks"] = locks(dfs, dfs.json("find", "/"))
 
     opened = leave_folder(load_config(cluster_ini), base, target, look)
     return {**seen, "opened": opened}
@@ -174,6 +175,7 @@ def fill(dfs: Commands, source: Source, cluster_ini: Path) -> None:
     append(dfs, "/logs/both", 300, 400)
     append(dfs, "/logs/open", 0, 200)
     store_level2_features(cluster_ini)
+    store_level4_features(dfs, cluster_ini)
     change_masters_and_secret(dfs, cluster_ini)
     store_level3_features(dfs, cluster_ini, "/killed-3")
 
@@ -226,6 +228,8 @@ def change_after_checkpoint(dfs: Commands, cluster_ini: Path) -> None:
     append(dfs, "/logs/open", 200, 260)
     change_level2_features(cluster_ini)
     store_level3_features(dfs, cluster_ini, "/clean-3")
+    with delegated(cluster_ini):
+        dfs.do("admin", "backup")
 
 
 def append(dfs: Commands, path: str, first: int, last: int) -> None:

@@ -13,7 +13,7 @@ from tests.compat.store import store
 
 
 @pytest.mark.skipif(os.environ.get("COMPAT") != "all", reason="long test; set COMPAT=all to run it")
-@pytest.mark.timeout(600)  # waits for locks to expire
+@pytest.mark.timeout(600)  # waits for a lock to expire
 def test_archive_is_created_and_never_overwritten(tmp_path: Path) -> None:
     archive = tmp_path / "stored-new.tar.xz"
     store(archive)
@@ -23,8 +23,8 @@ def test_archive_is_created_and_never_overwritten(tmp_path: Path) -> None:
         assert output is not None
         seen = json.load(output)
     assert {"./exported.jsonl", "./killed/cluster.ini", "./clean/cluster.ini"} <= names
-    assert seen["killed"]["counts"]["snapshot_count"] == 7
-    assert (len(seen["killed"]["quotas"]), len(seen["killed"]["trash"])) == (2, 7)
+    assert seen["killed"]["counts"]["snapshot_count"] == 10
+    assert (len(seen["killed"]["quotas"]), len(seen["killed"]["trash"])) == (2, 9)
     assert seen["killed"]["servers"]["c5"] == "drained"
     with pytest.raises(SystemExit, match="must not change"):
         store(archive)

@@ -16,9 +16,10 @@ from typing import Any
 import pytest
 
 from dfs.config import load_config
-from dfs.master.admin.export import export_lines, load_export
+from dfs.master.admin.export import export_lines, load_export, read_export
 from tests.compat.clusters import adopt_as_original, give_free_ports, running
 from tests.compat.commands import ROOT, Commands
+from tests.compat.fourth_release import TABLES, check_mirror_and_removed_quota, check_parity_is_decoded, level4_state
 from tests.compat.mounted import check_later_program_can_take_over, check_programs_go_on, next_server
 from tests.compat.survey import differences, sha256, survey, tree, with_defaults
 from tests.compat.third_release import check_objects_and_key, follow_new_addresses, level3_state, restored_file_count
@@ -42,9 +43,9 @@ def unpack(archive: Path, state: str, place: Path) -> tuple[Path, dict[str, Any]
 @pytest.mark.parametrize("archive", ARCHIVES, ids=lambda archive: archive.name.partition(".")[0])
 def test_archived_cluster_opens_intact_and_is_writable(archive: Path, state: str, tmp_path: Path) -> None:
     cluster_ini, expected = unpack(archive, state, tmp_path)
-    level3 = expected.pop("level3", None)
+    level3, level4 = expected.pop("level3", None), expected.pop("level4", None)
     opened = expected.pop("opened", None)  # files open on a mount; absent from the first archive
-    with Commands(cluster_ini) as dfs, running(cluster_ini), contextlib.ExitStack() as stack:
+    with Commands(cluster_ini) as dfs, running(cluster_ini) as daemons, contextlib.ExitStack() as stack:
         config, base, left = load_config(cluster_ini), f"/{state}", tmp_path / state
         if level3:
             follow_new_addresses(dfs, cluster_ini)
@@ -61,6 +62,11 @@ def test_archived_cluster_opens_intact_and_is_writable(archive: Path, state: str
             check_objects_and_key(dfs, cluster_ini, f"{base}-3")
         check_old_files_can_be_changed(dfs, expected["files"])
         check_trash_snapshots_and_quotas(dfs)
+        if level4:
+            assert not differences(level4, level4_state(cluster_ini))
+            check_mirror_and_removed_quota(dfs, cluster_ini)
+            if state == "clean":  # both states have the same parity chunks
+                check_parity_is_decoded(daemons, expected["files"])
 
 
 @pytest.mark.parametrize("archive", ARCHIVES[2:], ids=lambda archive: archive.name.partition(".")[0])
@@ -122,12 +128,9 @@ def test_second_archive_contains_inline_files(second: dict[str, bytes]) -> None:
         assert chunks[f"{folder}/moved"] not in inline
 
 
-@pytest.mark.parametrize("archive", ARCHIVES, ids=lambda archive: archive.name.partition(".")[0])
+@pytest.mark.parametrize("archive", ARCHIVES[:3], ids=lambda archive: archive.name.partition(".")[0])
 def test_archived_export_is_imported_completely(archive: Path) -> None:
-    with tarfile.open(archive) as tar:
-        exported = tar.extractfile("./exported.jsonl")
-        assert exported is not None
-        lines = exported.read().splitlines(keepends=True)
+    lines = export_in(archive)
     state = load_export(lines, archive.name)
     again = [*export_lines(state.dump(), cluster="fixture", log_index=1)]
     assert len(lines) > 100
@@ -137,6 +140,23 @@ def test_archived_export_is_imported_completely(archive: Path) -> None:
             assert new.pop("next_unlinked_id") > old.pop("next_unlinked_id")
         lost = differences(old, new)
         assert not lost or new["type"] == "writer", "only writer records may differ"
+
+
+@pytest.mark.parametrize("archive", ARCHIVES[3:], ids=lambda archive: archive.name.partition(".")[0])
+def test_archived_export_keeps_the_level_4_tables(archive: Path) -> None:
+    """At this level an import ends all locks and delegations, so the state is compared before that step."""
+    lines = export_in(archive)
+    assert {record["type"] for record in records(lines)} >= TABLES
+    again = [*export_lines(read_export(lines, archive.name).dump(), cluster="fixture", log_index=1)]
+    assert not differences(records(lines), records(again))
+    assert len(list(load_export(lines, archive.name).parts.chunks.groups)) == 3
+
+
+def export_in(archive: Path) -> list[bytes]:
+    with tarfile.open(archive) as tar:
+        exported = tar.extractfile("./exported.jsonl")
+        assert exported is not None
+        return exported.read().splitlines(keepends=True)
 
 
 def records(lines: list[bytes]) -> list[dict[str, Any]]:

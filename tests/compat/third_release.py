@@ -20,6 +20,7 @@ from dfs.master.state.content.extent_tree import PAGE_MAX
 from dfs.net.messages import FileRange
 from dfs.s3 import uploads
 from dfs.s3.protocol import metadata
+from dfs.upload_names import part_name
 from tests.compat.commands import Commands
 
 OBJECT: Final = b"stored through S3\n"
@@ -60,7 +61,7 @@ def store_objects(client: DfsClient, base: str) -> None:
     stored = metadata.Metadata(len(OBJECT), hashlib.md5(OBJECT, usedforsecurity=False).digest(), HEADERS)
     bucket.put("object", OBJECT, attributes=stored.attributes())
     upload = f"{base}/bucket/{uploads.UPLOADS}/{uploads.new_upload_id(1_700_000_000_000)}"
-    part = f"{upload}/{uploads.part_name(1)}"
+    part = f"{upload}/{part_name(1)}"
     client.make_directory(upload, parents=True, attributes=UPLOAD.attributes())
     client.put(b"".join(b"%07d\n" % number for number in range(10_000)), part)
     bucket.compose("pages", [FileRange(part, 0, 200 * number, 100) for number in range(3 * PAGE_MAX)])
