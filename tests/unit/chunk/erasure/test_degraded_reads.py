@@ -110,6 +110,7 @@ def test_decoder_replaces_a_lost_source(group: LoopbackGroup) -> None:
     group.servers[2].store.delete(group.members[2].handle)
     with group.without(0):
         assert group.read(0) == group.contents[0]
+    assert {it.handle for it in group.lookups} == {group.members[0].handle}  # the source did not decode in turn
 
 
 def test_member_is_read_without_any_intact_description(servers: list[LoopbackChunkServer]) -> None:
