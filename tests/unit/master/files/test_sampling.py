@@ -10,7 +10,7 @@ import pytest
 
 from dfs.errors import NotEnoughServers
 from dfs.ids import ServerId
-from dfs.master.healing import sampling
+from dfs.master.files import sampling
 from dfs.master.healing.placement import RackIndex
 from dfs.net import messages as m
 from tests.support.in_process.healing import Scene, run
