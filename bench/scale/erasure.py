@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import itertools
 import json
 import random
 import statistics
@@ -192,12 +193,13 @@ def compare_reads(client: DfsClient, label: str, spans: Sequence[Span], rounds: 
 
 
 def check_content(client: DfsClient, crcs: dict[str, int]) -> None:
-    for name, expected in crcs.items():
+    """Read both copies of every file, which also loads them into the page cache."""
+    for root, (name, expected) in itertools.product((CODED, REPLICATED), crcs.items()):
         crc = 0
-        for piece in client.read(f"{CODED}/{name}"):
+        for piece in client.read(f"{root}/{name}"):
             crc = crc32c(piece, crc)
         if crc != expected:
-            raise Failure(f"{CODED}/{name} differs from what was written")
+            raise Failure(f"{root}/{name} differs from what was written")
 
 
 def measure_large(directory: Path, total: int, rounds: int) -> Figures:
