@@ -20,7 +20,16 @@ from dfs.config import MIB
 from dfs.errors import DfsError, NotEnoughServers
 from dfs.testing.cluster import wait_until
 from tests.support.erasure.breakpoints import STEPS
-from tests.support.erasure.cluster import CHUNK_SIZE, IS_EXHAUSTIVE, POLL_S, RACKS, SERVERS, WAIT_S, CodedCluster
+from tests.support.erasure.cluster import (
+    CHUNK_SIZE,
+    IS_EXHAUSTIVE,
+    POLL_S,
+    RACKS,
+    SERVERS,
+    WAIT_S,
+    CodedCluster,
+    exhaustive,
+)
 from tests.support.waiting import wait_for_error
 
 KILLS = (
@@ -79,6 +88,22 @@ def test_kill_during_a_conversion_loses_nothing(cluster: CodedCluster, step: str
     (group,) = cluster.wait_converted(directory)
     with cluster.without(*(names[0] for names in group.servers[:2])):  # needs both parity chunks
         check(cluster, files)
+
+
+@exhaustive
+@pytest.mark.timeout(900)
+def test_uncommitted_parity_of_a_killed_leader_is_collected(cluster: CodedCluster) -> None:
+    """This takes minutes, like the chunks of a killed client."""
+    store(cluster, "/orphans")
+    before = {handle for handle, _ in cluster.stored()}
+    with cluster.breakpoints.holding("before FormGroups"):
+        cluster.set_policy("/orphans")
+        wait_until(cluster.breakpoints.is_reached, WAIT_S, "the parity is verified")
+        parity = {replica for replica in cluster.stored() if replica[0] not in before}
+        cluster.kill(cluster.leader())
+    cluster.up()
+    assert len(parity) == 2
+    wait_until(lambda: not parity & cluster.stored(), 4 * WAIT_S, "the parity is deleted", interval_s=1)
 
 
 @pytest.mark.guarantee("An unreadable group is kept")
@@ -176,7 +201,7 @@ def test_space_returns_on_full_disks(tmp_path: Path, disks: list[Path]) -> None:
 
         def is_regrouped() -> bool:
             stored = [it for name in SERVERS for it in cluster.replicas(name)]
-            is_small = sum(it.length for it in stored) < 2.1 * sum(map(len, files.values()))  # groups may stay short
+            is_small = sum(it.length for it in stored) < 1.7 * sum(map(len, files.values()))
             return is_small and not deleted & {it.handle for it in stored}
 
         wait_until(is_regrouped, WAIT_S, "the deleted half of each group is freed", interval_s=POLL_S)

@@ -17,6 +17,7 @@ from random import Random
 
 import pytest
 
+from dfs.small_data import INLINE_SIZE_MAX
 from dfs.testing.cluster import wait_until
 from tests.compat.commands import ROOT
 from tests.compat.releases import source_of
@@ -76,7 +77,7 @@ def test_converted_files_are_read_from_the_servers_each_time(cluster: CodedClust
         found = (re.search(r"(?m)^dfs_chunk_sent_bytes_total\S* (\S+)", cluster.metrics_of(name)) for name in SERVERS)
         return sum(int(float(it[1])) for it in found if it)
 
-    size = sum(map(len, readers.files.values()))
+    size = sum(len(content) for content in readers.files.values() if len(content) > INLINE_SIZE_MAX)
     for name in readers.names:
         readers.check_one(name)
         wanted = read_size() + size
@@ -123,6 +124,14 @@ def test_rolling_restart_of_the_racks_fails_no_read(cluster: CodedCluster, reade
                 cluster.stop(name)
             wait_for_pass()
             cluster.up()
+
+
+@exhaustive
+def test_dfs_chaos_runs_on_a_coded_cluster(cluster: CodedCluster, readers: Readers, tmp_path: Path) -> None:
+    cluster.wait_converted(REAL, CODED_SHARE)
+    faults = "--fault", "kill-server", "--servers-down", "2", "--seed", "1"
+    with readers.reading(), contextlib.chdir(tmp_path):
+        cluster.run("chaos", "run", "--yes", "--for", "20s", *faults)
 
 
 @pytest.mark.guarantee("Every file of the newest backup can be restored")

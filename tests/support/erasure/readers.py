@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
+import itertools
 import json
 import os
 import subprocess
@@ -23,7 +24,7 @@ from tests.support.frontends.s3 import new_credentials, running_gateway
 
 BUCKET = "data"
 PROGRAM = ROOT / "tests" / "compat" / "programs" / "steady_reader.py"
-PAUSE_S = 0.05  # between two passes of a reader
+PAUSE_S = 0.01  # between two reads in the background
 
 Read = Callable[[str], str]  # returns the digest of a file
 
@@ -60,13 +61,16 @@ class Readers(contextlib.ExitStack):
         return list(self._reads)
 
     def check_one(self, name: str) -> None:
-        for path, content in self.files.items():
-            try:
-                found = self._reads[name](path)
-            except Exception as error:
-                error.add_note(f"{name} cannot read {path}")
-                raise
-            assert found == digest(content), f"{name} read {path} as {found}"
+        for path in self.files:
+            self._check_file(name, path)
+
+    def _check_file(self, name: str, path: str) -> None:
+        try:
+            found = self._reads[name](path)
+        except Exception as error:
+            error.add_note(f"{name} cannot read {path}")
+            raise
+        assert found == digest(self.files[path]), f"{name} read {path} as {found}"
 
     def check(self) -> None:
         """Read all files with all readers at once."""
@@ -76,16 +80,17 @@ class Readers(contextlib.ExitStack):
     @contextlib.contextmanager
     def reading(self) -> Iterator[Callable[[], None]]:
         """Read continuously during the block. Yield a function that waits for a whole new pass of each reader."""
-        stop, passes = threading.Event(), Counter[str]()
+        stop, counts = threading.Event(), Counter(dict.fromkeys(self._reads, 0))
 
         def repeat(name: str) -> None:
+            paths = itertools.cycle(self.files)
             while not stop.wait(PAUSE_S):
-                self.check_one(name)
-                passes[name] += 1
+                self._check_file(name, next(paths))
+                counts[name] += 1
 
         def wait_for_pass() -> None:
-            wanted = passes + Counter(self.names * 2)
-            wait_until(lambda: passes >= wanted or any(job.done() for job in jobs), WAIT_S, "all files are read")
+            wanted = counts + Counter(dict.fromkeys(self._reads, len(self.files) + 1))
+            wait_until(lambda: counts >= wanted or any(job.done() for job in jobs), WAIT_S, "all files are read")
 
         with ThreadPoolExecutor(len(self._reads)) as pool:
             jobs = [pool.submit(repeat, name) for name in self._reads]
