@@ -125,9 +125,13 @@ class GroupHealth:
         """Replicate a member that is leaving, or whose group has lost too many members to protect it."""
         slot = self.slots[member]
         goal = slot.replication if self.registered_losses == UNREADABLE else slot.goal
-        if goal > 1 and assess(slot.servers, goal, self._server_set).missing_count:
-            eligible = self._server_set.eligible_servers
+        if goal <= 1:
+            return
+        replicas, eligible = assess(slot.servers, goal, self._server_set), self._server_set.eligible_servers
+        if replicas.missing_count:
             self._want(member, Work.COPY, [it for it in eligible if it.server_id not in slot.servers])
+        elif replicas.is_crowded:
+            self._want(member, Work.SPREAD, [it for it in eligible if it.rack != replicas.kept[0].rack])
 
     def _want(self, member: int, work: Work, targets: Sequence[ServerSnapshot]) -> None:
         self.copies.append(WantedCopy(member, work, targets if self.losses_of(member).servers != UNREADABLE else ()))
@@ -166,10 +170,16 @@ class GroupHealth:
         found = []
         for member, slot in enumerate(self.slots):
             others = [it for it in self.live[member] if it.server_id != slot.home and it.is_confirmed]
-            others.sort(key=lambda it: not it.is_staying)
+            others.sort(key=lambda it: (not it.is_staying, it.rack == self._server_set[slot.home].rack))
             if sum([it.is_staying for it in others]) >= slot.goal - 1:
                 found += [(member, it.server_id) for it in others[slot.goal - 1 :]]
         return found
+
+
+def can_leave(servers: Sequence[ServerId], needed: int, server_set: ServerSet) -> bool:
+    """Whether a member can do without its group: it has `needed` confirmed replicas, and in two racks if possible."""
+    racks = [it.rack for it in assess(servers, needed, server_set).kept if it.is_confirmed]
+    return len(racks) >= needed and len(set(racks)) >= min(2, needed, len(server_set.rack_sizes))
 
 
 def dependents(code: Code, slots: Sequence[Slot], server_id: ServerId, usable: Container[ServerId]) -> int:
