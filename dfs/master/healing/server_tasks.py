@@ -57,13 +57,14 @@ class LivenessTask:
         silent_s = self._view.age_s(server.server_id, now_s)
         match (transition.before, transition.after):
             case (_, Liveness.DEAD):
-                space = get_space()
+                space, coded = get_space(), self._state.parts.chunks.coded_sets()
                 log.error(
                     "server_dead",
                     **fields,
                     silent_s=silent_s,
                     under_replicated=space.under_replicated_live,
                     missing=space.missing,
+                    erasure_members=sum([row.count for row in coded if server.server_id in row.servers]),
                 )
             case (Liveness.ALIVE, Liveness.LATE):
                 log.warning("server_late", **fields, silent_s=silent_s)
