@@ -1,0 +1,161 @@
+"""Erasure groups keep their data as safe as promised, and converge, in generated and in directed histories.
+
+`SEEDS=300` runs more histories, and `python -m tests.support.sim.erasure SEED` traces one.
+"""
+
+from __future__ import annotations
+
+import os
+from unittest.mock import patch
+
+import pytest
+
+from dfs.master.erasure.coordinator import ErasureCoordinator
+from dfs.master.healing import server_tasks
+from dfs.master.healing.group_health import GroupHealth
+from dfs.master.state.content.chunkmap import ChunkMap
+from dfs.master.state.content.groups import GroupTable
+from dfs.net import messages as m
+from tests.support.in_process.masters import MIB
+from tests.support.sim.erasure.cluster import SimCluster
+from tests.support.sim.erasure.history import TOPOLOGIES, History
+from tests.support.sim.erasure.scenarios import convert, homes_of, put_cold, simulated
+
+
+def weakest(cluster):
+    return cluster.oracle.weakest(cluster.chunks, cluster.oracle.actual_disks())
+
+
+def replica_count(cluster):
+    return sum(map(len, cluster.oracle.actual_disks().values()))
+
+
+@pytest.mark.parametrize("seed", range(int(os.environ.get("SEEDS", len(TOPOLOGIES)))))
+def test_no_action_of_the_master_weakens_a_chunk(seed):
+    History(seed).run()
+
+
+@simulated("aabbcc", balance=True)
+async def test_healthy_groups_cause_no_work(cluster):
+    await convert(cluster, "4+2", 12)
+    await cluster.step(3)
+    with (
+        patch.object(GroupHealth, "__init__") as assess,
+        patch.object(ChunkMap, "members") as members,
+        patch.object(GroupTable, "__iter__") as scan,
+        patch.object(ErasureCoordinator, "plan") as plan,
+        patch.object(cluster.oracle, "check_status"),
+    ):
+        before = cluster.commands.total(), cluster.write_count
+        await cluster.step(20)
+        await cluster.trio.ask(m.GetClusterStatus())
+    assert [it.call_count for it in (assess, members, scan, plan)] == [0, 0, 0, 0]
+    assert (cluster.commands.total(), cluster.write_count) == before
+
+
+@pytest.mark.parametrize("command", ["FormGroups", "TrimReplicas", "MoveHomes"])
+@pytest.mark.parametrize("delay", [0, 8])
+def test_a_restore_survives_the_loss_of_a_server(command, delay):
+    async def scenario(cluster):
+        handles = await put_cold(cluster)
+        await cluster.trio.ask(m.TakeBackup())
+        await cluster.settle(lambda: not cluster.chunks.groups)
+        lost, moved, *_ = homes_of(cluster, cluster.chunks.group_of(handles[0]))
+        moved.evicting = tuple(handles)
+        await cluster.settle(lambda: not cluster.commands[command])
+        await cluster.step(delay)
+        lost.destroy()
+        await cluster.restore()
+        assert weakest(cluster) >= 0
+        await cluster.settle(lambda: weakest(cluster) < 2 or any(len(cluster.holders(it)) != 1 for it in handles))
+
+    SimCluster("abcde").run(scenario)
+
+
+@simulated("aabbcc")
+async def test_nothing_is_deleted_while_too_many_servers_are_down(cluster):
+    await convert(cluster, "4+2", 8)
+    before = cluster.oracle.actual_disks()
+    for server in cluster.servers[:3]:
+        server.stop()
+    await cluster.step(20)
+    assert {row.server_losses for row in cluster.master.erasure.status().groups} == {-1}
+    for server in cluster.servers[:3]:
+        server.start()
+    await cluster.step(10)
+    assert cluster.oracle.actual_disks() == before
+
+
+@simulated("abcd")
+async def test_the_log_counts_the_members_of_a_dead_server(cluster):
+    await convert(cluster)
+    cluster.servers[0].stop()
+    with patch.object(server_tasks, "log") as log:
+        await cluster.step(5)
+    assert log.error.call_args.kwargs["erasure_members"] == 1
+
+
+@simulated("abcd")
+async def test_the_survivor_of_a_lost_group_is_protected_again(cluster):
+    group = await convert(cluster)
+    for handle, home in list(zip(group.members, homes_of(cluster, group), strict=True))[1:]:
+        home.lose(handle)
+    await cluster.settle(lambda: len(cluster.holders(group.data[0])) < 3)
+    await cluster.change(m.Delete, "/cold/1", skip_trash=True)
+    await cluster.settle(lambda: cluster.chunks.groups.get(group.id) or replica_count(cluster) > 3)
+    assert weakest(cluster) == 2
+
+
+@simulated("aabbcc")
+async def test_deletion_frees_a_full_cluster(cluster):
+    await convert(cluster, "4+2", 8)
+    for server in cluster.servers:
+        server.capacity = server.used
+    for number in (0, 4):
+        await cluster.change(m.Delete, f"/cold/{number}", skip_trash=True)
+    await cluster.settle(lambda: replica_count(cluster) > 10)
+    await cluster.change(m.Delete, "/cold", recursive=True, skip_trash=True)
+    await cluster.settle(lambda: replica_count(cluster) or len(cluster.chunks.groups))
+
+
+@simulated("abcd")
+async def test_files_that_are_deleted_during_the_trim_leave_nothing(cluster):
+    await put_cold(cluster)
+    await cluster.settle(lambda: not cluster.chunks.groups)
+    await cluster.change(m.Delete, "/cold/0", skip_trash=True)
+    await cluster.settle(lambda: not cluster.commands["TrimReplicas"])
+    await cluster.change(m.Delete, "/cold/1", skip_trash=True)
+    await cluster.settle(lambda: replica_count(cluster))
+
+
+@simulated("aabbcc")
+async def test_a_drain_and_an_eviction_copy_each_member_once(cluster):
+    await convert(cluster, "4+2", 8)
+    drained, evicted, before = cluster.servers[0], cluster.servers[2], cluster.write_count
+    cluster.add_server("a")
+    cluster.add_server("b")
+    await cluster.step(3)
+    await cluster.trio.ask(m.DecommissionServer(drained.name))
+    evicted.evicting = tuple(evicted.replicas)
+    await cluster.settle(lambda: drained.used or evicted.used)
+    assert cluster.write_count - before == 4
+    assert (await cluster.trio.ask(m.DecommissionServer(drained.name))).mode == "drained"
+
+
+@simulated("aabbcc")
+async def test_balancing_fills_new_servers(cluster):
+    await convert(cluster, "4+2", 24)
+    before, new = cluster.write_count, list(map(cluster.add_server, "abc"))
+    await cluster.step(3)
+    await cluster.trio.ask(m.BalanceServers("start", 0.01))
+    await cluster.step(45)
+    assert [server.used // MIB for server in cluster.servers] == [4] * 9
+    assert cluster.write_count - before == sum(len(server.replicas) for server in new)
+
+
+@simulated("abc")
+async def test_a_file_that_is_moved_out_of_the_policy_regains_its_replicas(cluster):
+    group = await convert(cluster, "2+1", replication=2)
+    await cluster.change(m.Rename, "/cold/0", "/hot")
+    await cluster.settle(lambda: cluster.chunks.group_of(group.data[0]))
+    assert len(cluster.holders(group.data[0])) == 2

@@ -1,0 +1,295 @@
+"""The leader's guards for erasure groups, which use what the state machine does not know: liveness and the disks.
+
+Each `detects` names a guard, and the last test checks that the decorated test fails without that guard.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import replace
+
+import pytest
+
+from dfs.erasure import Code
+from dfs.errors import Conflict
+from dfs.ids import ServerId
+from dfs.master.admin.administration import ServerAdministration
+from dfs.master.compaction.mover import Mover
+from dfs.master.erasure.builder import GroupBuilder
+from dfs.master.healing.group_health import GroupHealth, can_leave, why_indispensable
+from dfs.master.healing.group_repair import GroupRepairTask
+from dfs.master.healing.reports import Reports
+from dfs.master.healing.servers import Availability, ServerSet, ServerSnapshot
+from dfs.master.healing.tasks import Removal
+from dfs.master.state import commands as c
+from dfs.master.state.content.groups import Slot
+from dfs.net import messages as m
+from dfs.net.copy_orders import CopyOrder
+from tests.support.in_process.masters import MIB
+from tests.support.sim.erasure.mutations import Mutations
+from tests.support.sim.erasure.scenarios import convert, homes_of, put_cold, simulated
+
+MUTATIONS = Mutations()
+detects = MUTATIONS.detects
+
+# --- choosing the replicas to trim
+
+
+def surplus(goal=1, racks="abcde", **changes):
+    """Assess a 2+1 group at home on p, q and r, whose first member is also on s and t. Keywords change a server."""
+    servers = [
+        ServerSnapshot(ServerId(name.encode()), name, rack, Availability.PRESENT, is_confirmed=True)
+        for name, rack in zip("pqrst", racks, strict=True)
+    ]
+    server_set = ServerSet([replace(it, **changes.get(it.name, {})) for it in servers])
+    slots = [Slot(b"p", (b"p", b"s", b"t"), 2, goal), Slot(b"q", (b"q",), 2, 1), Slot(b"r", (b"r",), 0, 1)]
+    return b"".join(sorted(server for _, server in GroupHealth(Code(2, 1), slots, server_set).surplus())).decode()
+
+
+@detects(GroupHealth.surplus, "self.is_placed", "True")
+@detects(GroupHealth.surplus, "it.is_confirmed and it.is_reachable", "it.is_reachable")
+@detects(GroupHealth.surplus, " and it.is_reachable", "")
+def test_nothing_is_surplus_until_every_home_is_reliable():
+    for availability in set(Availability) - {Availability.PRESENT}:
+        assert not surplus(r={"availability": availability})
+    assert not surplus(r={"is_confirmed": False})
+    assert not surplus(r={"is_reachable": False})
+    assert not surplus(racks="abbde")
+
+
+@detects(GroupHealth.surplus, "it.server_id != slot.home", "True")
+@detects(GroupHealth.surplus, "slot.home and it.is_confirmed", "slot.home")
+@detects(GroupHealth.surplus, "not it.is_staying", "False")
+@detects(GroupHealth.surplus, ">= slot.goal - 1", ">= 0")
+@detects(GroupHealth.surplus, "others[slot.goal - 1 :]", "others")
+def test_a_member_keeps_its_goal_on_confirmed_staying_servers():
+    leaving = {"availability": Availability.LEAVING, "is_staying": False}
+    assert surplus() == "st"
+    assert surplus(2, s=leaving) == "s"
+    assert not surplus(2, s=leaving, t=leaving)
+    assert not surplus(2, s={"is_confirmed": False})
+
+
+@detects(GroupHealth.surplus, "it.rack == self._server_set[slot.home].rack", "False")
+def test_a_member_that_is_leaving_keeps_a_second_rack():
+    assert surplus(2, racks="abcad") == "s"
+    assert surplus(2, racks="abcda") == "t"
+
+
+# --- deleting trimmed replicas
+
+
+async def unlist(cluster):
+    """Return a group whose surplus replicas have left the chunk map but are still on the disks."""
+    handles = await put_cold(cluster)
+    await cluster.settle(lambda: not cluster.commands["TrimReplicas"])
+    return cluster.chunks.group_of(handles[0])
+
+
+async def check_replicas_stay(cluster, group):
+    await cluster.step(8)
+    assert [len(cluster.holders(handle)) >= 3 for handle in group.data] == [True, True]
+
+
+@detects(Reports.is_spare, "all(map(is_reliable, homes))", "True")
+@detects(Reports.is_spare, "self._view.liveness(other, now_s) in accepted", "True")
+@simulated("abcd")
+async def test_no_deletion_while_a_home_is_down(cluster):
+    group = await unlist(cluster)
+    homes_of(cluster, group)[-1].stop()
+    await check_replicas_stay(cluster, group)
+
+
+@detects(Reports.is_spare, "self.is_confirmed(other)", "True")
+@simulated("abcd")
+async def test_no_deletion_until_a_restarted_home_has_reported(cluster):
+    group = await unlist(cluster)
+    home = homes_of(cluster, group)[-1]
+    home.lose(group.parity[-1])
+    home.sends_reports = False
+    home.start()
+    await check_replicas_stay(cluster, group)
+
+
+@detects(Reports.is_spare, "is_protecting(parts, group)", "True")
+@simulated("abcd")
+async def test_no_deletion_after_the_backup_was_dropped(cluster):
+    group = await unlist(cluster)
+    cluster.paused.add("backup")
+    await cluster.master.leadership.propose_or_raise(c.DropBackup())
+    await check_replicas_stay(cluster, group)
+
+
+@detects(Reports.is_spare, ">= chunk.goal", ">= 1")
+@simulated("abcd")
+async def test_no_deletion_after_the_replication_was_raised(cluster):
+    group = await unlist(cluster)
+    cluster.paused.add("groups")
+    await cluster.change(m.SetReplication, "/cold", 4, recursive=True)
+    await check_replicas_stay(cluster, group)
+
+
+@detects(Reports._delete_order, ", *self._surviving_replica(handle)", "")
+@simulated("abcd")
+async def test_no_deletion_unless_the_home_can_read_its_replica(cluster):
+    group = await unlist(cluster)
+    home = homes_of(cluster, group)[0]
+    del home.replicas[group.data[0]]
+    home.lost.add(group.data[0])
+    await cluster.step(8)
+    assert len(cluster.holders(group.data[0])) == 2
+
+
+@detects(GroupRepairTask.run_once, "group.released_ms <= released_by_ms", "True")
+@simulated("abcd")
+async def test_the_group_of_deleted_files_stays_for_the_grace_period(cluster):
+    await convert(cluster)
+    await cluster.change(m.Delete, "/cold", recursive=True, skip_trash=True)
+    await cluster.step(3)
+    assert cluster.chunks.groups
+
+
+# --- conversion
+
+
+@detects(GroupBuilder._build, "await self._ask(", "slice(")
+@simulated("abcd")
+async def test_wrong_parity_forms_no_group_and_is_deleted(cluster):
+    cluster.wrong_parity_rate = 1
+    await put_cold(cluster)
+    await cluster.settle(lambda: not cluster.oracle.wrong_parity)
+    assert not cluster.chunks.groups
+    cluster.paused.add("erasure")
+    await cluster.step(5)
+    assert not any(map(cluster.holders, cluster.oracle.wrong_parity))
+
+
+@detects(GroupBuilder.run, "self._check_homes(", "list(")
+@simulated("abcd")
+async def test_no_group_is_formed_if_a_home_died_during_the_job(cluster):
+    async def stop_home(request):
+        if isinstance(request, m.VerifyGroup):
+            cluster.servers[0].stop()
+            await cluster.step(5)
+
+    cluster.after_request = stop_home
+    await put_cold(cluster)
+    await cluster.settle(lambda: cluster.servers[0].is_up)
+    assert not cluster.chunks.groups
+
+
+@detects(GroupBuilder.run, "self._check_departures(job)", "pass")
+@detects(can_leave, "len(racks) >= needed", "True")
+@simulated("abcd")
+async def test_no_group_is_dissolved_if_a_replica_died_since_the_plan(cluster):
+    group = await convert(cluster)
+
+    async def stop_holder(_request):
+        if "erasure" in cluster.running and all(len(cluster.chunks.view(it).servers) == 3 for it in group.data):
+            cluster.holders(group.data[0])[0].stop()
+            await cluster.step(5)
+
+    cluster.after_request = stop_holder
+    await cluster.change(m.UnsetErasure, "/cold")
+    await cluster.settle(lambda: all(server.is_up for server in cluster.servers))
+    assert cluster.chunks.groups
+
+
+@detects(can_leave, "min(2,", "min(1,")
+@simulated("aabbcc")
+async def test_no_member_leaves_with_all_its_replicas_in_one_rack(cluster):
+    group = await convert(cluster, "2+1", replication=2)
+    rack = homes_of(cluster, group)[0].rack
+    full = [server for server in cluster.servers if server.rack != rack]
+    for server in full:
+        server.capacity = server.used or 1
+    await cluster.change(m.UnsetErasure, "/cold")
+    await cluster.step(15)
+    for server in full:
+        server.capacity = 64 * MIB
+    await cluster.settle(lambda: len(cluster.chunks.groups))
+
+
+# --- compaction
+
+
+@detects(Mover._place, "view.replication", "view.goal")
+@simulated("abcd")
+async def test_the_copy_of_a_member_gets_the_replicas_of_its_file(cluster):
+    await convert(cluster)
+    chains = []
+    cluster.after_request = lambda it: asyncio.sleep(0, isinstance(it, CopyOrder) and chains.append(it.chain))
+    await cluster.change(m.Truncate, "/cold/0", MIB // 3)
+    await cluster.step(3)
+    assert list(map(len, chains)) == [3]
+
+
+@detects(Mover._replicas_needed, "view.replication", "view.goal")
+@detects(Mover._replicas_needed, " or view.group", "")
+@simulated("abcd")
+async def test_the_copy_of_a_member_gets_all_replicas_on_a_full_cluster(cluster):
+    await convert(cluster)
+    for server in cluster.servers[1:]:
+        server.capacity = server.used
+    await cluster.change(m.Truncate, "/cold/0", MIB // 3)
+    await cluster.settle(lambda: not cluster.commands["RelocateExtents"])
+
+
+# --- draining and removing servers
+
+
+@detects(ServerAdministration.decommission, "self._check_erasure_codes(server, server_set)", "pass")
+@detects(ServerAdministration._check_erasure_codes, "parts.erasure_policies.values()", "()")
+@detects(why_indispensable, "len(others) < width", "False")
+@simulated("aaaa")
+async def test_a_drain_must_leave_enough_servers_for_a_policy(cluster):
+    await put_cold(cluster)
+    with pytest.raises(Conflict, match="needs 4 servers"):
+        await cluster.trio.ask(m.DecommissionServer("c1"))
+
+
+@detects(ServerAdministration._check_erasure_codes, "parts.chunks.groups.shapes()", "()")
+@detects(why_indispensable, "if rack_limit(", "if False and rack_limit(")
+@simulated("aaabb")
+async def test_a_drain_must_leave_enough_racks_for_a_group(cluster):
+    await convert(cluster)
+    await cluster.change(m.UnsetErasure, "/cold")
+    with pytest.raises(Conflict, match="loss of a rack"):
+        await cluster.trio.ask(m.DecommissionServer("c5"))
+    await cluster.trio.ask(m.DecommissionServer("c1"))
+
+
+async def stop_three_homes(cluster):
+    """Remove a parity home of a 2+2 group. Return the group, its other parity home, and a stopped data home."""
+    group = await convert(cluster)
+    _, data, parity, removed = homes_of(cluster, group)
+    for server in (data, parity, removed):
+        server.stop()
+    await cluster.step(5)
+    await cluster.trio.ask(m.RemoveServer(removed.name))
+    return group, parity, data
+
+
+@detects(Removal.sole_replica_count, " + coded", "")
+@simulated("abcd")
+async def test_a_server_that_decoding_needs_is_not_removed(cluster):
+    _, parity, data = await stop_three_homes(cluster)
+    await cluster.trio.ask(m.RemoveServer(data.name))
+    with pytest.raises(Conflict, match="need it for decoding"):
+        await cluster.trio.ask(m.RemoveServer(parity.name))
+
+
+@detects(Removal._is_needed, "return bool(", "return False and bool(")
+@simulated("abcd")
+async def test_a_removal_fails_if_the_server_becomes_needed_meanwhile(cluster):
+    group, parity, data = await stop_three_homes(cluster)
+    removal = asyncio.create_task(cluster.master.administration.removal.forget(parity.server_id, is_forced=False))
+    await asyncio.sleep(0)
+    await cluster.master.reports.correct(data.server_id, [c.ReplicaChange(group.data[1], False)])
+    with pytest.raises(Conflict, match="registered replicas"):
+        await removal
+
+
+@pytest.mark.parametrize("mutation", MUTATIONS, ids=str)
+def test_the_removal_of_a_guard_is_detected(mutation):
+    mutation.check_detected()

@@ -1,0 +1,55 @@
+"""Removes a guard from the product by editing the source of one function, in memory."""
+
+from __future__ import annotations
+
+import contextlib
+import inspect
+import textwrap
+from collections.abc import Callable, Iterator
+from types import CodeType
+from typing import Any, NamedTuple, TypeVar
+
+import pytest
+
+TestT = TypeVar("TestT", bound=Callable[[], None])
+
+
+class Mutation(NamedTuple):
+    """Replacing the text `old` with `new` in `function` must make `test` fail."""
+
+    test: Callable[[], None]
+    function: Any
+    old: str
+    new: str
+
+    def __str__(self) -> str:
+        return f"{self.function.__qualname__}: {self.old}"
+
+    @contextlib.contextmanager
+    def installed(self) -> Iterator[None]:
+        """Replace the function's code, so that every reference to the function is affected."""
+        source, original = inspect.getsource(self.function), self.function.__code__
+        if source.count(self.old) != 1:
+            raise LookupError(f"update the mutation; its text must occur exactly once in {self}")
+        module = compile(textwrap.dedent(source.replace(self.old, self.new)), "<mutation>", "exec")
+        (code,) = (it for it in module.co_consts if isinstance(it, CodeType) and it.co_name == original.co_name)
+        self.function.__code__ = code
+        try:
+            yield
+        finally:
+            self.function.__code__ = original
+
+    def check_detected(self) -> None:
+        with self.installed(), pytest.raises((AssertionError, pytest.fail.Exception)):
+            self.test()
+
+
+class Mutations(list[Mutation]):
+    """The mutations that the tests of a module detect."""
+
+    def detects(self, function: Any, old: str, new: str) -> Callable[[TestT], TestT]:
+        def register(test: TestT) -> TestT:
+            self.append(Mutation(test, function, old, new))
+            return test
+
+        return register
