@@ -20,7 +20,7 @@ from dfs.master.healing.group_health import GroupHealth, can_leave, why_indispen
 from dfs.master.healing.group_repair import GroupRepairTask
 from dfs.master.healing.reports import Reports
 from dfs.master.healing.servers import Availability, ServerSet, ServerSnapshot
-from dfs.master.healing.tasks import Removal
+from dfs.master.healing.tasks import Removal, SurplusTask
 from dfs.master.state import commands as c
 from dfs.master.state.content.groups import Slot
 from dfs.net import messages as m
@@ -138,6 +138,21 @@ async def test_no_deletion_unless_the_home_can_read_its_replica(cluster):
     home.lost.add(group.data[0])
     await cluster.step(8)
     assert len(cluster.holders(group.data[0])) == 2
+
+
+@detects(SurplusTask._keep, "chunk.group or ", "")
+@simulated("abcd")
+async def test_a_deletion_that_was_sent_is_undone_if_the_group_loses_a_member(cluster):
+    group = await unlist(cluster)
+    await cluster.step(4)
+    cluster.delay_rate = 1  # the replies that carry the orders are lost
+    await cluster.step(3)
+    assert any(queue.was_sent(group.data[0]) for queue in cluster.master.reports.delete_queues().values())
+    cluster.delay_rate = 0
+    cluster.paused.add("groups")
+    homes_of(cluster, group)[-1].lose(group.parity[-1])
+    await cluster.step(7)
+    assert [len(cluster.chunks.view(handle).servers) for handle in group.data] == [3, 3]
 
 
 @detects(GroupRepairTask.run_once, "group.released_ms <= released_by_ms", "True")

@@ -275,9 +275,10 @@ class SurplusTask:
     def _keep(self, server_id: ServerId, handle: ChunkHandle, chunk: ChunkView, assessment: Assessment) -> None:
         """Undo a replica deletion that was already sent, by asking the same server to copy the chunk.
 
-        The server then keeps its replica or fetches it again.
+        The server then keeps its replica or fetches it again. A member of an erasure group needs this even if it has
+        reached its goal, because the group has stopped protecting it.
         """
-        if len(assessment.kept) < chunk.goal and handle not in self._healing.copies:
+        if (chunk.group or len(assessment.kept) < chunk.goal) and handle not in self._healing.copies:
             sources = tuple(member.server_id for member in assessment.live) or (server_id,)
             plan = CopyPlan(handle, chunk, Work.COPY, server_id, sources, is_urgent=True)
             self._healing.copies.add(plan, self._clock.monotonic())
