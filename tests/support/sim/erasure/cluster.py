@@ -232,7 +232,8 @@ class SimCluster:
         return self.servers[-1]
 
     def is_known_dead(self, server: SimServer) -> bool:
-        return not server.is_up and self.now - max(server.stopped_at, self.elected_at) > self.trio.config.dead_after_s
+        is_overdue = self.now - max(server.stopped_at, self.elected_at) > self.trio.config.dead_after_s
+        return not server.is_up and (is_overdue or server.server_id not in self.parts.servers)
 
     def holders(self, handle: ChunkHandle) -> list[SimServer]:
         return [it for it in self.servers if handle in it.replicas and not it.is_destroyed]

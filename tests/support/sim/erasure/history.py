@@ -27,9 +27,29 @@ DIRECTORIES = ("/cold", "/archive", "/hot")  # the last never has a policy
 PATHS = [f"{directory}/{n}" for directory, count in zip(DIRECTORIES, (8, 3, 2), strict=True) for n in range(count)]
 SNAPSHOTS = ("one", "two")
 WEIGHTS = {
-    "put": 10, "delete": 5, "truncate": 3, "rename": 3, "copy": 1, "setrep": 3, "snapshot": 3, "policy": 3,
-    "drain": 3, "evict": 2, "balance": 1, "maintenance": 1, "remove": 2, "add": 1, "fill": 1,
-    "stop": 3, "start": 5, "wipe": 1, "lose": 3, "elect": 1, "restart_master": 1, "restore": 1, "lose_proposal": 1,
+    "put": 10,
+    "delete": 5,
+    "truncate": 3,
+    "rename": 3,
+    "copy": 1,
+    "setrep": 3,
+    "snapshot": 3,
+    "policy": 3,
+    "drain": 3,
+    "evict": 2,
+    "balance": 1,
+    "maintenance": 1,
+    "remove": 2,
+    "add": 1,
+    "fill": 1,
+    "stop": 3,
+    "start": 5,
+    "wipe": 1,
+    "lose": 3,
+    "elect": 1,
+    "restart_master": 1,
+    "restore": 1,
+    "lose_proposal": 1,
 }
 STEPS = 120
 IDLE_STEPS = 15  # without a write, after which the cluster counts as converged
@@ -45,7 +65,9 @@ class History:
         self._racks, self._codes = TOPOLOGIES[seed % len(TOPOLOGIES)]
         self.cluster = SimCluster(self._racks, seed, balance=bool(seed % 2))
         self._rng = rng = self.cluster.rng
-        self._weights = {name: weight for name, weight in WEIGHTS.items() if name in ("put", "start") or rng.random() < 0.75}
+        self._weights = {
+            name: weight for name, weight in WEIGHTS.items() if name in ("put", "start") or rng.random() < 0.75
+        }
         self._rate = rng.choice((0.3, 0.6, 1.0))
         self._is_interrupting = self._was_restored = False
         self._lost_at = 0

@@ -97,6 +97,10 @@ class Oracle:
     def deletion(self, server: SimServer, handle: ChunkHandle) -> Iterator[None]:
         chunks, backup = self._cluster.chunks, self._cluster.backup.parts.chunks
         before, restorable = self._measure(chunks, [handle]), self._measure(backup, [handle])
+        for member in before.keys() - {handle}:  # the other members promise it no more than the code does
+            before[member] = before[member]._replace(
+                servers=min(before[member].servers, len(chunks.group_of(handle).parity))
+            )
         yield
         action = f"deleting {handle.hex()[:6]} on {server}"
         self._compare(action, before, checks_racks=chunks.group_of(handle) is not None)
