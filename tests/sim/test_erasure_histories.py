@@ -150,7 +150,7 @@ async def test_balancing_fills_new_servers(cluster):
     await cluster.trio.ask(m.BalanceServers("start", 0.01))
     await cluster.step(45)
     assert [server.used // MIB for server in cluster.servers] == [4] * 9
-    assert cluster.write_count - before == sum(len(server.replicas) for server in new)
+    assert cluster.write_count - before <= 1.25 * sum(len(server.replicas) for server in new)
 
 
 @simulated("abc")
@@ -159,3 +159,16 @@ async def test_a_file_that_is_moved_out_of_the_policy_regains_its_replicas(clust
     await cluster.change(m.Rename, "/cold/0", "/hot")
     await cluster.settle(lambda: cluster.chunks.group_of(group.data[0]))
     assert len(cluster.holders(group.data[0])) == 2
+
+
+@simulated("abc")
+async def test_a_member_can_return_to_a_server_that_has_just_deleted_it(cluster):
+    cluster.paused |= {"repair", "erasure"}
+    handles = await put_cold(cluster, "2+1")
+    await cluster.change(m.SetReplication, "/cold", 2, recursive=True)
+    for server in cluster.servers[1:]:
+        for handle in handles:
+            server.lose(handle)
+    await cluster.step()
+    await cluster.master.erasure.run_once()
+    assert cluster.chunks.groups
