@@ -354,11 +354,15 @@ def test_no_command_of_a_careless_leader_weakens_a_chunk():
             proposed.append(arbitrary_command(state, rng))
             command = proposed[-1] if rng.random() < 0.8 else rng.choice(proposed[-20:])
             before, version = server_losses(chunks, chunks), chunks.groups.version
+            views = {handle: chunks.view(handle) for handle in before}
             restorable = server_losses(state.backup.parts.chunks, chunks)
             state.apply(command)
             effects[type(command)] += version is not chunks.groups.version
             for handle, losses in server_losses(chunks, chunks).items():
-                assert losses >= min(before[handle], factor_of(chunks, handle) - 1), (seed, command)
+                promised, group = factor_of(chunks, handle) - 1, chunks.group_of(handle)
+                if group and chunks.view(handle) == views[handle]:  # other members promise no more than the code does
+                    promised = min(promised, len(group.parity))
+                assert losses >= min(before[handle], promised), (seed, command)
             for handle, losses in server_losses(state.backup.parts.chunks, chunks).items():
                 assert losses >= min(restorable[handle], 1), (seed, command)
     assert all(effects[kind] for kind in (c.FormGroups, c.TrimReplicas, c.MoveHomes, c.ExpandMembers))
