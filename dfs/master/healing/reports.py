@@ -385,11 +385,11 @@ class Reports:
             log.warning("replicas_missing", server_id=server_id, count=len(gone))
         return gone
 
-    async def add_fetched(self, server_id: ServerId, replica: ReplicaReport) -> None:
-        """List a replica that a server has just stored on request, even if it recently deleted an earlier one."""
-        if (session := self._sessions.get(server_id)) is not None:
-            session.recent.record((replica.handle,), self._clock.monotonic(), is_held=True)
-        await self.correct(server_id, [ReplicaChange(replica.handle, True, replica.length, replica.crc)])
+    def begin_fetch(self, server_id: ServerId, handle: ChunkHandle) -> None:
+        """Keep the earlier deletion of a replica from unlisting the new one. A later loss still does."""
+        session = self._sessions.get(server_id)
+        if session is not None and session.is_confirmed and session.recent.was_removed(handle):
+            session.recent.record((handle,), self._clock.monotonic(), is_held=True)
 
     async def correct(self, server_id: ServerId, changes: Sequence[ReplicaChange]) -> None:
         """Apply replica changes to the chunk map.
