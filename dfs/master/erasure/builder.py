@@ -15,6 +15,7 @@ from dfs.master.connections import call_once
 from dfs.master.erasure.placement import Placement
 from dfs.master.erasure.plan import Job, PlannedGroup
 from dfs.master.files.chunk_locator import ChunkLocator
+from dfs.master.healing.group_health import can_leave
 from dfs.master.healing.group_layout import GroupLocations
 from dfs.master.healing.monitor import ReplicationMonitor
 from dfs.master.healing.reports import Reports
@@ -22,6 +23,7 @@ from dfs.master.healing.servers import ClusterView, ServerSet, ServerSnapshot, w
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import FenceWriters, FormGroups, NewGroup, ReplicaChange
+from dfs.master.state.queries.groups import replicas_to_leave
 from dfs.master.state.views import ChunkView
 from dfs.net import messages as m
 from dfs.net.parts import CopyReplica, GroupLayout, GroupMember, NewChunk, ReplicaReport
@@ -75,6 +77,7 @@ class GroupBuilder:
             built = [await self._build(*one, involved) for one in zip(job.groups, parity, homes, strict=True)]
             groups, chunks = tuple([it for it, _ in built]), tuple([it for _, stored in built for it in stored])
             self._check_homes(home for group in groups for home in group.homes)
+            self._check_departures(job)
             await self._leadership.propose_or_raise(FormGroups(groups, chunks, job.replaced))
         except DfsError:
             await self._abandon([handle for handles in parity for handle in handles])
@@ -122,6 +125,15 @@ class GroupBuilder:
         if not {it.server_id for it in self.usable_servers(self._monitor.server_set())}.issuperset(homes):
             raise Conflict("a chunk server failed or restarted while an erasure group was being formed")
 
+    def _check_departures(self, job: Job) -> None:
+        """The state machine counts the replicas of a leaving member, but does not know which of them are alive."""
+        parts, server_set = self._state.parts, self._monitor.server_set()
+        regrouped = {handle for group in job.groups for handle in group.data}
+        for old in filter(None, map(parts.chunks.groups.get, job.replaced)):
+            for handle, chunk in parts.chunks.member_views(old).items():
+                if not (handle in regrouped or can_leave(chunk.servers, replicas_to_leave(parts, chunk), server_set)):
+                    raise Conflict(f"chunk {id_text(handle)} has too few live replicas to leave its erasure group")
+
     async def _build(
         self,
         group: PlannedGroup,
@@ -150,6 +162,7 @@ class GroupBuilder:
             old = locations.member(handle, chunk, self._reports.read_token(handle))
             sources, group = old.sources + old.fallbacks, self._reports.layout_of(handle)
             order = CopyReplica(handle, chunk.length, chunk.crc, sources, old.token, group=group)
+            self._reports.begin_fetch(home, handle)
             stored = await self._store(home, m.FetchReplica(handle, self._write_token(handle, home), order))
             await self._reports.correct(home, [ReplicaChange(handle, True, stored.length, stored.crc)])
         return self._member(ReplicaReport(handle, chunk.length, chunk.crc), home)

@@ -15,9 +15,8 @@ from typing import Final, NamedTuple
 from dfs.erasure import DESCRIPTION_SIZE_MAX, UNREADABLE, Code
 from dfs.ids import ChunkHandle
 from dfs.master.compaction.coverage import Claim, Coverage
-from dfs.master.healing.group_health import GroupHealth
+from dfs.master.healing.group_health import GroupHealth, can_leave
 from dfs.master.healing.servers import ServerSet
-from dfs.master.healing.survey import assess
 from dfs.master.state.content.chunkmap import CHUNK_LENGTH_MAX
 from dfs.master.state.parts import StateParts
 from dfs.master.state.queries.groups import replicas_to_leave
@@ -183,8 +182,7 @@ class _Planner:
         return code if code.covers(chunk.replication) else None
 
     def _can_leave(self, chunk: ChunkView) -> bool:
-        kept = assess(chunk.servers, chunk.replication, self._options.server_set).kept
-        return sum([server.is_confirmed for server in kept]) >= replicas_to_leave(self._parts, chunk)
+        return can_leave(chunk.servers, replicas_to_leave(self._parts, chunk), self._options.server_set)
 
     def _is_ready(self, group: Group, *, is_stale: bool) -> bool:
         """Repair goes first, unless it is blocked: a narrower group may be all that the remaining servers can hold."""
