@@ -139,7 +139,9 @@ class Master:
         self.writers = OpenWrites(state, reports, leadership, clock)
         self.compactor = Compactor(state, leadership, Mover(state, view, locator, leadership, key))
         builder = GroupBuilder(state, view, reports, self.monitor, locator, leadership, key, rng)
-        self.erasure = ErasureCoordinator(state, view, reports, self.monitor, leadership, self.compactor, builder)
+        self.erasure = ErasureCoordinator(
+            state, view, reports, self.monitor, leadership, self.compactor, self.backups, builder
+        )
         self.released_readers = ReleasedReaders(state, leadership, key)
         feed = (crc32(name.encode()) & 0xFFFFF) << 43 | clock.own_ms()  # unique to this master process
         self.changes = RecentChanges(feed, leadership, clock)

@@ -70,7 +70,7 @@ def victim_of(cluster: CodedCluster, step: str, role: str) -> str:
     return {"leader": cluster.leader(), "source": source, "target": target}[role]
 
 
-@pytest.mark.guarantee("Conversion never weakens a file")
+@pytest.mark.guarantee("Conversion keeps the tolerated server losses")
 @pytest.mark.parametrize(("step", "role"), KILLS)
 def test_kill_during_a_conversion_loses_nothing(cluster: CodedCluster, step: str, role: str) -> None:
     directory = f"/{step} {role}"

@@ -155,6 +155,16 @@ async def test_a_deletion_that_was_sent_is_undone_if_the_group_loses_a_member(cl
     assert [len(cluster.chunks.view(handle).servers) for handle in group.data] == [3, 3]
 
 
+@detects(GroupRepairTask._trim, "self._state.parts.has_newer_copy", "False")
+@simulated("abcd")
+async def test_no_trim_while_a_newer_copy_of_the_metadata_exists(cluster):
+    handles = await put_cold(cluster)
+    await cluster.settle(lambda: not cluster.chunks.groups)
+    await cluster.master.leadership.propose_or_raise(c.KeepNewerCopies((m.NewerCopy("an export", 1 << 50),)))
+    await cluster.step(15)
+    await check_replicas_stay(cluster, cluster.chunks.group_of(handles[0]))
+
+
 @detects(GroupRepairTask.run_once, "group.released_ms <= released_by_ms", "True")
 @simulated("abcd")
 async def test_the_group_of_deleted_files_stays_for_the_grace_period(cluster):
@@ -274,11 +284,11 @@ async def test_a_drain_must_leave_enough_racks_for_a_group(cluster):
     await cluster.trio.ask(m.DecommissionServer("c1"))
 
 
-async def stop_three_homes(cluster):
-    """Remove a parity home of a 2+2 group. Return the group, its other parity home, and a stopped data home."""
+async def stop_parity_homes(cluster):
+    """Remove a parity home of a 2+2 group. Return the group, its other parity home, stopped, and a data home."""
     group = await convert(cluster)
     _, data, parity, removed = homes_of(cluster, group)
-    for server in (data, parity, removed):
+    for server in (parity, removed):
         server.stop()
     await cluster.step(5)
     await cluster.trio.ask(m.RemoveServer(removed.name))
@@ -286,18 +296,21 @@ async def stop_three_homes(cluster):
 
 
 @detects(Removal.sole_replica_count, " + coded", "")
+@detects(Removal.sole_replica_count, "(live, parts.servers)", "(parts.servers,)")
 @simulated("abcd")
 async def test_a_server_that_decoding_needs_is_not_removed(cluster):
-    _, parity, data = await stop_three_homes(cluster)
-    await cluster.trio.ask(m.RemoveServer(data.name))
-    with pytest.raises(Conflict, match="need it for decoding"):
-        await cluster.trio.ask(m.RemoveServer(parity.name))
+    _, parity, data = await stop_parity_homes(cluster)
+    data.stop()
+    await cluster.step(5)
+    for server in (data, parity):
+        with pytest.raises(Conflict, match="need it for decoding"):
+            await cluster.trio.ask(m.RemoveServer(server.name))
 
 
 @detects(Removal._is_needed, "return bool(", "return False and bool(")
 @simulated("abcd")
 async def test_a_removal_fails_if_the_server_becomes_needed_meanwhile(cluster):
-    group, parity, data = await stop_three_homes(cluster)
+    group, parity, data = await stop_parity_homes(cluster)
     removal = asyncio.create_task(cluster.master.administration.removal.forget(parity.server_id, is_forced=False))
     await asyncio.sleep(0)
     await cluster.master.reports.correct(data.server_id, [c.ReplicaChange(group.data[1], False)])

@@ -17,7 +17,8 @@ from dfs.log import get_logger
 from dfs.master.backup.coordinator import BackupCoordinator
 from dfs.master.component import Component
 from dfs.master.healing.balance import plan_balance
-from dfs.master.healing.group_health import all_dependents, why_indispensable
+from dfs.master.healing.group_health import why_indispensable
+from dfs.master.healing.group_repair import count_dependents
 from dfs.master.healing.monitor import ReplicationMonitor
 from dfs.master.healing.reports import Reports
 from dfs.master.healing.servers import NEVER_SEEN_S, Availability, ClusterView, Liveness, ServerSet
@@ -114,6 +115,11 @@ class ServerAdministration:
 
     def _check_erasure_codes(self, server: RegisteredServer, server_set: ServerSet) -> None:
         parts = self._state.parts
+        if parts.chunks.groups and not self._config.backup_interval_s:
+            raise Conflict(
+                f"cannot drain chunk server {server.name}: moving erasure-coded data needs metadata backups; set "
+                "backup_interval in cluster.ini and restart the masters"
+            )
         widths = {(shape.code, len(shape.slots)) for shape in parts.chunks.groups.shapes()}
         widths |= {(policy.code, policy.code.width) for policy in parts.erasure_policies.values()}
         if reason := why_indispensable(server.server_id, widths, server_set):
@@ -157,7 +163,7 @@ class ServerAdministration:
         log.info("maintenance_set", server=server.name, until_ms=until_ms, asked_by=context.peer)
         server_set = self._monitor.server_set()
         live = {member.server_id for member in server_set if member.availability.is_live}
-        single = all_dependents(self._state.parts.chunks.groups.shapes(), server.server_id, live)
+        single = await count_dependents(self._state, server.server_id, live)
         for row in self._state.parts.chunks.sets_on(server.server_id):
             others = [member for member in server_set.members_of(row.servers) if member.server_id != server.server_id]
             single += 0 if any(member.availability.is_live for member in others) else row.count

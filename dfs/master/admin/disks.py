@@ -22,6 +22,7 @@ from dfs.master.component import Component
 from dfs.master.connections import call_once
 from dfs.master.files.lost_tails import LostTails
 from dfs.master.healing.group_health import GroupHealth
+from dfs.master.healing.group_repair import shapes_on
 from dfs.master.healing.reports import Reports
 from dfs.master.healing.servers import ClusterView, Liveness
 from dfs.master.healing.survey import may_move
@@ -90,7 +91,7 @@ class DiskAdministration:
         if reply.disk.is_leaving:
             return reply
         if reply.disk.left_size > reply.room:
-            self._check_room_elsewhere(server, reply)
+            await self._check_room_elsewhere(server, reply)
         if message.is_plan:
             return reply
         log.info("disk_draining_begins", server=server.name, disk=message.path, asked_by=context.peer)
@@ -104,7 +105,7 @@ class DiskAdministration:
                 f"chunk server {server.name} must be running to drain its disk: {error.message}", unreachable="yes"
             ) from None
 
-    def _check_room_elsewhere(self, server: RegisteredServer, reply: m.DrainDiskReply) -> None:
+    async def _check_room_elsewhere(self, server: RegisteredServer, reply: m.DrainDiskReply) -> None:
         """Raise `Conflict` if other servers cannot take what the server's own disks have no room for."""
         server_set = self._servers.known_servers()
         source = server_set[server.server_id]
@@ -113,12 +114,12 @@ class DiskAdministration:
             able = {it for it in server_set.eligible_servers if may_move(row.servers, source, it, server_set)}
             movable += row.size if able else 0
             targets |= able
-        for shape in self._state.parts.chunks.groups.shapes():
-            if any(slot.home == server.server_id for slot in shape.slots):
-                health = GroupHealth(shape.code, shape.slots, server_set)
-                if (member := health.movable_from(server.server_id)) is not None and health.move_targets(member):
-                    movable += shape.sizes[member]
-                    targets.update(health.move_targets(member))
+        async for shape in shapes_on(self._state, server.server_id):
+            health = GroupHealth(shape.code, shape.slots, server_set)
+            member = health.movable_from(server.server_id)
+            if member is not None and self._leadership.config.backup_interval_s and health.move_targets(member):
+                movable += shape.sizes[member]
+                targets.update(health.move_targets(member))
         elsewhere = min(movable, sum(target.free for target in targets))
         if reply.disk.left_size > reply.room + elsewhere:
             raise errors.Conflict(

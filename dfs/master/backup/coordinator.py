@@ -218,6 +218,10 @@ class BackupCoordinator:
         recent.add(uncounted, table, earlier, 0)
         return len(uncounted) == SLICE_SIZE or server_id in usage.needed | recent.needed
 
+    def trim_obstacle(self) -> str:
+        """Return why the backup that erasure groups wait for has failed, or ""."""
+        return self._error if self._reports.is_backup_wanted() else ""
+
     def knows_all_backups(self) -> bool:
         """Whether this leader has seen a copy of every backup, as far as the registered servers are concerned."""
         servers = self._servers()

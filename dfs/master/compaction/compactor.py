@@ -223,7 +223,7 @@ class Compactor:
             or self._lock.locked()
         ):
             return
-        if state.parts.history.rollback is not None or state.parts.kept_copies.newer:
+        if state.parts.has_newer_copy:
             return  # the chunks of a newer state are not deleted, so every copy would only use more space
         self._unreadable = {handle: until_s for handle, until_s in self._unreadable.items() if until_s > now_s}
         hour = state.clock_ms // HOLDS_RECHECK_MS if state.parts.holds else 0

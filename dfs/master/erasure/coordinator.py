@@ -15,6 +15,7 @@ from dfs import paths
 from dfs.erasure import Code
 from dfs.errors import DfsError, NotEnoughServers
 from dfs.log import get_logger
+from dfs.master.backup.coordinator import BackupCoordinator
 from dfs.master.children import fork_state
 from dfs.master.compaction.compactor import POLL_S, SURVEY_DUTY, SURVEY_TIMEOUT_S, Compactor
 from dfs.master.compaction.coverage import Coverage, coverage_fingerprint, member_size_min
@@ -57,10 +58,11 @@ class ErasureCoordinator:
         monitor: ReplicationMonitor,
         leadership: Leadership,
         compactor: Compactor,
+        backups: BackupCoordinator,
         builder: GroupBuilder,
     ) -> None:
         self._state, self._view, self._reports, self._monitor = state, view, reports, monitor
-        self._leadership, self._compactor, self.builder = leadership, compactor, builder
+        self._leadership, self._compactor, self._backups, self.builder = leadership, compactor, backups, builder
         self._config, self._clock = leadership.config, leadership.clock
         self.interval_s = min(POLL_S, self._config.compaction_interval_s)
         self.reset()
@@ -78,6 +80,7 @@ class ErasureCoordinator:
         self._usage: dict[str, m.ErasureUsage] = {}
         self._settled: object = None  # what the last plan was made from, if it had nothing to do
         self._due_s = self._allowed_s = 0.0  # of the next plan: by the interval, and by the duty cycle
+        self._failed: set[Job] = set()  # they run last, so that they cannot starve the others
         self._error = ""
 
     # --- requests and status
@@ -130,7 +133,9 @@ class ErasureCoordinator:
     def _problem(self, code: Code, server_set: ServerSet) -> str:
         if not self._config.backup_interval_s:
             return "erasure coding needs metadata backups; set backup_interval in cluster.ini and restart the masters"
-        if self._is_suspended():
+        if error := self._backups.trim_obstacle():
+            return f"conversion waits for a metadata backup, which failed: {error}"
+        if self._state.parts.has_newer_copy:
             return "conversion is suspended while a newer copy of the metadata may exist; see `dfs status`"
         if reason := why_unplaceable(code, self._state.parts.servers.all()):
             return reason
@@ -139,9 +144,6 @@ class ErasureCoordinator:
         if sum([min(size, rack_max) for size in sizes]) < code.width:
             return f"too few chunk servers are running to place a {code} group"
         return ""
-
-    def _is_suspended(self) -> bool:
-        return self._state.parts.history.rollback is not None or bool(self._state.parts.kept_copies.newer)
 
     # --- passes
 
@@ -155,7 +157,7 @@ class ErasureCoordinator:
         server_set = self._monitor.server_set()
         if not (server_set.is_complete and all(it.is_verified for it in server_set if it.availability.is_live)):
             return
-        servers = server_set.fingerprint(), self._monitor.is_space_short(), self._is_suspended()
+        servers = server_set.fingerprint(), self._monitor.is_space_short(), self._problems()
         seen = coverage_fingerprint(parts, self._clock.wall_ms()), parts.chunks.groups.version, servers
         if seen == self._settled:
             return
@@ -196,7 +198,8 @@ class ErasureCoordinator:
     async def _run_jobs(self, jobs: Sequence[Job]) -> None:
         end_s, failure_count, error_text = max(self._allowed_s, self._clock.monotonic() + PASS_MIN_S), 0, ""
         has_progress = False
-        for job in jobs:
+        self._failed.intersection_update(jobs)
+        for job in sorted(jobs, key=self._failed.__contains__):
             began_s = self._clock.monotonic()
             if began_s > end_s or failure_count >= FAILURES_MAX or not self._may_convert():
                 break
@@ -206,6 +209,7 @@ class ErasureCoordinator:
                 size, error_text = None, error.message
             except DfsError as error:
                 self._leadership.require()
+                self._failed.add(job)
                 log.warning("groups_not_formed", code=error.code, reason=error.message)
                 size, failure_count, error_text = None, failure_count + 1, error.message
             if size is not None:
@@ -215,7 +219,7 @@ class ErasureCoordinator:
 
     def _may_convert(self) -> bool:
         is_repairing = any(order.plan.work is Work.COPY for order in self._monitor.healing.copies)
-        return self._is_plan_current() and not (is_repairing or self._is_suspended())
+        return self._is_plan_current() and not (is_repairing or self._state.parts.has_newer_copy)
 
     async def _pause(self, until_s: float) -> None:
         await asyncio.sleep(0)

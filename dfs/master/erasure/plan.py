@@ -90,6 +90,7 @@ class _Planner:
         self._parts, self._claims, self._options = parts, coverage.claims, options
         self._unclaimed = coverage.unclaimed_members() if parts.chunks.groups else set()
         self._sizes: dict[str, Counter[str]] = {path: Counter() for path in parts.erasure_policies}
+        self._codes = {policy.code for policy in parts.erasure_policies.values()}
         self._plan = Plan()
 
     def run(self) -> Plan:
@@ -141,7 +142,8 @@ class _Planner:
             return "excluded_size"
         if chunk.group is not None:
             return "coded_size" if chunk.group.code == code else "pending_size"
-        if not (claim.is_due or self._options.is_space_short):
+        saves_space = chunk.replication * code.data_count > code.width
+        if not (claim.is_due or (self._options.is_space_short and saves_space)):
             return "young_size"
         return "small_size" if chunk.is_inline or chunk.length < self._options.size_min else "pending_size"
 
@@ -172,14 +174,19 @@ class _Planner:
         return None
 
     def _wanted_code(self, handle: ChunkHandle, chunk: ChunkView, group: Group) -> Code | None:
-        """Return the code that a member should have, or None for replication. Deleted files keep theirs."""
+        """Return the code that a member should have, or None for replication."""
         policies, claim = self._parts.erasure_policies, self._claims.get(handle)
         if not policies or handle in self._unclaimed:
             return None
-        code = group.code if claim is None else policies[claim.path].code
+        code = self._code_of_deleted(chunk, group) if claim is None else policies[claim.path].code
         if code.covers(chunk.replication) and code not in self._options.placeable:
             code = group.code
         return code if code.covers(chunk.replication) else None
+
+    def _code_of_deleted(self, chunk: ChunkView, group: Group) -> Code:
+        """A deleted file keeps its code while any policy has it. An obsolete code could need too many servers."""
+        codes = [code for code in self._codes if code.covers(chunk.replication)]
+        return group.code if group.code in codes else min(codes, default=group.code)
 
     def _can_leave(self, chunk: ChunkView) -> bool:
         return can_leave(chunk.servers, replicas_to_leave(self._parts, chunk), self._options.server_set)

@@ -14,7 +14,7 @@ from dfs.ids import ServerId
 from dfs.master.healing.servers import Availability, ServerSet, ServerSnapshot
 from dfs.master.healing.survey import Work, assess
 from dfs.master.state.cluster.topology import rack_limit
-from dfs.master.state.content.groups import Shape, Slot
+from dfs.master.state.content.groups import Slot
 
 _MAY_RETURN = (Availability.AWAITED, Availability.EXCUSED)
 
@@ -35,10 +35,10 @@ class WantedCopy(NamedTuple):
 
 
 class GroupHealth:
-    """The health of the groups that have these slots."""
+    """The health of the groups that have these slots. A server needs room for `length` bytes to take a member."""
 
-    def __init__(self, code: Code, slots: Sequence[Slot], server_set: ServerSet) -> None:
-        self.code, self.slots, self._server_set = code, slots, server_set
+    def __init__(self, code: Code, slots: Sequence[Slot], server_set: ServerSet, length: int = 1) -> None:
+        self.code, self.slots, self._server_set, self._length = code, slots, server_set, length
         self.live = [[it for it in server_set.members_of(slot.servers) if it.availability.is_live] for slot in slots]
         self._homes = [server_set.get(slot.home) for slot in slots]
         self._rack_max = rack_limit(server_set.rack_sizes, code.parity_count, len(slots))
@@ -108,10 +108,10 @@ class GroupHealth:
             self._find_home(member, Work.COPY)
 
     def _find_home(self, member: int, work: Work) -> None:
-        """Prefer a server that has a replica. A member without a live home takes a crowded rack if it must."""
+        """Prefer a server that has a replica. A member whose home is lost takes a crowded rack if it must."""
         self.is_placed = False
         home = self._homes[member]
-        for is_strict in (True,) if home is not None and home.availability.is_live else (True, False):
+        for is_strict in (True,) if home is not None and home.availability is not Availability.LOST else (True, False):
             if holders := self.possible_homes(member, self.live[member], is_strict=is_strict):
                 if confirmed := [it for it in holders if it.is_confirmed]:
                     self._homes[member], self.new_homes[member] = confirmed[0], confirmed[0].server_id
@@ -124,14 +124,27 @@ class GroupHealth:
     def _check_replicas(self, member: int) -> None:
         """Replicate a member that is leaving, or whose group has lost too many members to protect it."""
         slot = self.slots[member]
-        goal = slot.replication if self.registered_losses == UNREADABLE else slot.goal
+        goal = slot.replication if self._is_lost() else slot.goal
         if goal <= 1:
             return
-        replicas, eligible = assess(slot.servers, goal, self._server_set), self._server_set.eligible_servers
+        replicas, eligible = assess(slot.servers, goal, self._server_set), self._eligible()
         if replicas.missing_count:
             self._want(member, Work.COPY, [it for it in eligible if it.server_id not in slot.servers])
         elif replicas.is_crowded:
             self._want(member, Work.SPREAD, [it for it in eligible if it.rack != replicas.kept[0].rack])
+
+    def _is_lost(self) -> bool:
+        """Whether the group is undecodable even with the servers that are expected to return."""
+        if self.losses.servers != UNREADABLE:
+            return False
+        holders = (self._server_set.members_of(slot.servers) for slot in self.slots)
+        return (
+            sum([all(it.availability is Availability.LOST for it in found) for found in holders])
+            > self.code.parity_count
+        )
+
+    def _eligible(self) -> list[ServerSnapshot]:
+        return [server for server in self._server_set.eligible_servers if server.room >= self._length]
 
     def _want(self, member: int, work: Work, targets: Sequence[ServerSnapshot]) -> None:
         self.copies.append(WantedCopy(member, work, targets if self.losses_of(member).servers != UNREADABLE else ()))
@@ -147,7 +160,7 @@ class GroupHealth:
     def move_targets(self, member: int, *, is_strict: bool = True) -> list[ServerSnapshot]:
         """Return the servers to which a member could be copied in order to move its home."""
         used = {*self.slots[member].servers, *(it.server_id for it in self._places)}
-        servers = [it for it in self._server_set.eligible_servers if it.server_id not in used]
+        servers = [it for it in self._eligible() if it.server_id not in used]
         return self.possible_homes(member, servers, is_strict=is_strict)
 
     def _fits_rack(self, member: int, server: ServerSnapshot) -> bool:
@@ -192,10 +205,6 @@ def dependents(code: Code, slots: Sequence[Slot], server_id: ServerId, usable: C
         return sum([bool(slot.replication) for slot in absent]) if len(absent) > code.parity_count else 0
 
     return unreadable(elsewhere) - unreadable(anywhere)
-
-
-def all_dependents(shapes: Iterable[Shape], server_id: ServerId, usable: Container[ServerId]) -> int:
-    return sum([len(shape.ids) * dependents(shape.code, shape.slots, server_id, usable) for shape in shapes])
 
 
 def why_indispensable(server_id: ServerId, widths: Iterable[tuple[Code, int]], server_set: ServerSet) -> str:

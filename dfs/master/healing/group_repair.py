@@ -8,14 +8,14 @@ from __future__ import annotations
 import asyncio
 import random
 from collections import Counter, defaultdict
-from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Container, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import islice
 
 from dfs.ids import ChunkHandle, ServerId
 from dfs.log import get_logger
 from dfs.master.healing.balance import MoveBudget
-from dfs.master.healing.group_health import GroupHealth, WantedCopy
+from dfs.master.healing.group_health import GroupHealth, WantedCopy, dependents
 from dfs.master.healing.group_survey import GroupSurvey
 from dfs.master.healing.monitor import PAUSE_FACTOR, ReplicationMonitor
 from dfs.master.healing.orders import FailureHistory
@@ -26,15 +26,33 @@ from dfs.master.healing.survey import Work
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import FormGroups, MoveHomes
+from dfs.master.state.content.chunkmap import CHUNK_LENGTH_MAX
 from dfs.master.state.content.groups import Shape
 from dfs.master.state.queries.groups import is_backed_up
 from dfs.master.state.views import Group
 
 ASSESSED_PER_SLICE = 25  # shapes or groups between two yields to the event loop: about 3 ms
 GROUPS_PER_BUCKET = 250  # groups examined per run and priority
+SCANNED_PER_SLICE = 100  # shapes that are searched for a server between two yields
+PAUSE_MAX_S = 60.0  # between two surveys while the groups change
 GROUPS_PER_BALANCE = 100  # groups examined per balancing run
 
 log = get_logger(__name__)
+
+
+async def shapes_on(state: MasterState, server_id: ServerId) -> AsyncIterator[Shape]:
+    """Yield the shapes that have a replica on a server. Commands may be applied in between."""
+    for number, shape in enumerate(state.parts.chunks.groups.shapes(), 1):
+        if any(server_id in slot.servers for slot in shape.slots):
+            yield shape
+        if number % SCANNED_PER_SLICE == 0:
+            await asyncio.sleep(0)
+
+
+async def count_dependents(state: MasterState, server_id: ServerId, usable: Container[ServerId]) -> int:
+    """Count the coded chunks that the `usable` servers can serve only with the help of this server."""
+    shapes = shapes_on(state, server_id)
+    return sum([len(it.ids) * dependents(it.code, it.slots, server_id, usable) async for it in shapes])
 
 
 @dataclass(slots=True)
@@ -86,8 +104,9 @@ class GroupRepairTask:
     async def _survey(self) -> GroupSurvey:
         """Assess all shapes, unless neither the groups nor the servers have changed."""
         table, server_set, survey = self._state.parts.chunks.groups, self._monitor.server_set(), self._monitor.groups
-        servers, version, busy_s = server_set.fingerprint(), table.version, 0.0
-        is_recent = version is self._surveyed_version or self._clock.monotonic() < self._not_before_s
+        version = table.version, [min(server.room, CHUNK_LENGTH_MAX) for server in server_set]
+        servers, busy_s = server_set.fingerprint(), 0.0
+        is_recent = version == self._surveyed_version or self._clock.monotonic() < self._not_before_s
         if survey is not None and servers == self._surveyed_servers and is_recent:
             return survey
         survey, shapes = GroupSurvey(server_set), table.shapes()
@@ -99,7 +118,7 @@ class GroupRepairTask:
             busy_s += self._clock.monotonic() - begun_s
             await asyncio.sleep(0)
         self._monitor.groups, self._surveyed_servers, self._surveyed_version = survey, servers, version
-        self._not_before_s = self._clock.monotonic() + PAUSE_FACTOR * busy_s
+        self._not_before_s = self._clock.monotonic() + min(PAUSE_MAX_S, PAUSE_FACTOR * busy_s)
         return survey
 
     def _sample(self, shapes: Sequence[Shape], limit: int) -> Iterator[Group]:
@@ -112,7 +131,8 @@ class GroupRepairTask:
         return filter(None, (self._state.parts.chunks.groups.get(group_id) for group_id in ids))
 
     def _health(self, group: Group, server_set: ServerSet) -> GroupHealth:
-        return GroupHealth(group.code, self._state.parts.chunks.slots(group), server_set)
+        chunks = self._state.parts.chunks
+        return GroupHealth(group.code, chunks.slots(group), server_set, chunks.members(group)[-1].length)
 
     def _heal(self, group: Group, health: GroupHealth, load: CopyLoad, changes: _Changes) -> None:
         if orders := list(filter(None, map(self._healing.copies.get, group.members))):
@@ -135,6 +155,8 @@ class GroupRepairTask:
         healing = self._healing
         if not (surplus := health.surplus()) or not healing.converting.isdisjoint(group.members):
             return
+        if self._state.parts.has_newer_copy:
+            return  # that copy may rely on the replicas
         if not is_backed_up(self._state.parts, group.changed_ms):
             healing.backup_wanted_ms = max(healing.backup_wanted_ms, group.changed_ms)
             return
@@ -180,6 +202,8 @@ class GroupRepairTask:
         budget: MoveBudget | None = None,
     ) -> bool:
         """Order the move of a group's member away from `source`, if that costs no protection."""
+        if not self._monitor.config.backup_interval_s:
+            return False  # the old replica could not be trimmed
         healing, health = self._healing, self._health(group, server_set)
         member = health.movable_from(source)
         if member is None or any(it in healing.copies or it in healing.move_sources for it in group.members):

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 from dfs.erasure import UNREADABLE
 from dfs.master.healing.group_health import GroupHealth
-from dfs.master.healing.servers import ServerSet
+from dfs.master.healing.servers import Availability, ServerSet
 from dfs.master.healing.survey import MANY, Bucket, Survey, Work
 from dfs.master.state.content.chunkmap import Tally
 from dfs.master.state.content.groups import Shape
@@ -25,13 +25,15 @@ class GroupSurvey:
         self.parity_size = 0  # a shape does not tell parity from unused members, so the caller sets this
         self._counts: dict[tuple[int, int, str], list[int]] = defaultdict(lambda: [0, 0])
         self._tallies: dict[tuple[int, int, int], list[int]] = defaultdict(lambda: [0, 0])
+        self._present_racks = {it.server_id: it.rack for it in server_set if it.availability is Availability.PRESENT}
+        self._settled: dict[object, GroupHealth] = {}
         self._sizes: Counter[str] = Counter()
         self._degraded_count = self._crowded_count = 0
 
     def take(self, shape: Shape) -> None:
         if not shape.ids:
             return
-        health = GroupHealth(shape.code, shape.slots, self.server_set)
+        health = self._assess(shape)
         self._count_space(shape)
         if not health.is_used:
             self.work[UNUSED].append(shape)
@@ -47,10 +49,23 @@ class GroupSurvey:
         elif (works or surplus) and self.server_set.is_complete:
             self.work[Bucket(Work.SPREAD if works else Work.TRIM)].append(shape)
 
+    def _assess(self, shape: Shape) -> GroupHealth:
+        """Shapes that need nothing and differ only in their servers share one result; a large cluster has many."""
+        key, slots, racks = None, shape.slots, self._present_racks
+        if all(slot.servers == (slot.home,) and slot.goal == 1 and slot.home in racks for slot in slots):
+            rack_counts = tuple(sorted(Counter([racks[slot.home] for slot in slots]).values()))
+            key = shape.code, rack_counts, tuple([slot.replication for slot in slots])
+        health = self._settled.get(key) or GroupHealth(
+            shape.code, slots, self.server_set, max(shape.sizes) // len(shape.ids)
+        )
+        if key is not None and health.is_placed:
+            self._settled[key] = health
+        return health
+
     def _count_space(self, shape: Shape) -> None:
         for slot, size in zip(shape.slots, shape.sizes, strict=True):
             self._sizes["used" if slot.replication else "unused"] += size * len(slot.servers)
-            self._sizes["replicated"] += size * slot.replication
+            self._sizes["replicated"] += size * (slot.replication - (not slot.servers))  # a lost member saves nothing
 
     def _count_health(self, shape: Shape, health: GroupHealth) -> None:
         losses, count = health.data_losses(), len(shape.ids)

@@ -17,8 +17,8 @@ from dfs.errors import Conflict
 from dfs.ids import ChunkHandle, ServerId, id_text
 from dfs.log import get_logger
 from dfs.master.healing.balance import MoveBudget, plan_balance
-from dfs.master.healing.group_health import all_dependents, dependents
-from dfs.master.healing.group_repair import GroupRepairTask
+from dfs.master.healing.group_health import dependents
+from dfs.master.healing.group_repair import GroupRepairTask, count_dependents
 from dfs.master.healing.monitor import ReplicationMonitor
 from dfs.master.healing.orders import MOVE_SOURCES_MAX, UNSEEN_MAX_S, FailureHistory
 from dfs.master.healing.repair import CopyCandidate, CopyPlan, plan_repairs
@@ -380,12 +380,13 @@ class Removal:
         self._state, self._leadership, self._is_dead = state, leadership, is_dead
         self._lock = asyncio.Lock()  # concurrent removals would each count on the other server's replicas
 
-    def sole_replica_count(self, server_id: ServerId) -> int:
+    async def sole_replica_count(self, server_id: ServerId) -> int:
         """Count the chunks that the other servers have no registered replica of, and cannot decode without this one."""
         parts = self._state.parts
         chunks = map(self._state.parts.chunks.view, self._damaged.handles_on(server_id))
         damaged = sum(chunk is not None and not (chunk.servers or chunk.is_inline) for chunk in chunks)
-        coded = all_dependents(parts.chunks.groups.shapes(), server_id, parts.servers)
+        live = {server.server_id for server in parts.servers.all() if not self._is_dead(server)}
+        coded = max([await count_dependents(self._state, server_id, usable) for usable in (live, parts.servers)])
         return damaged + coded + sum(row.count for row in parts.chunks.sets_on(server_id) if len(row.servers) == 1)
 
     async def forget(self, server_id: ServerId, *, is_forced: bool) -> tuple[int, int]:
@@ -394,7 +395,7 @@ class Removal:
         Raise `Conflict` if it holds the only replica of a chunk, unless `is_forced`, or if it returns during removal.
         """
         async with self._lock:
-            lost = self.sole_replica_count(server_id)
+            lost = await self.sole_replica_count(server_id)
             if lost and not is_forced:
                 raise Conflict(
                     f"{lost} chunks have their only registered replica on this server, or need it for decoding; "

@@ -11,8 +11,9 @@ from typing import Final, NamedTuple
 import msgspec
 
 from dfs.erasure import Code
+from dfs.errors import DfsError
 from dfs.master.state.table import Table, require
-from dfs.paths import is_below
+from dfs.paths import is_below, split
 
 POLICIES_MAX: Final = 1_000  # per cluster; each rename of a directory examines all of them
 
@@ -30,12 +31,25 @@ class PolicyTable(dict[str, Policy]):
         return max((known for known in self if is_below(path, known)), key=len, default=None)
 
     def rename(self, source: str, target: str) -> None:
-        """Move the policies at and below a renamed directory to their new paths."""
+        """Move the policies at and below a renamed directory to their new paths.
+
+        That of a deleted directory is dropped if its path would exceed the limits, which the rename has not checked.
+        """
         for path in [known for known in self if is_below(known, source)]:
-            self[target + path[len(source) :]] = self.pop(path)
+            policy, moved = self.pop(path), target + path[len(source) :]
+            if _is_valid(moved) or not _is_valid(target):  # an exchange moves through an invalid path
+                self[moved] = policy
 
     def check_invariants(self) -> None:
         assert len(self) <= POLICIES_MAX, f"there are {len(self)} erasure policies"
+
+
+def _is_valid(path: str) -> bool:
+    try:
+        split(path)
+    except DfsError:
+        return False
+    return True
 
 
 class PolicyRow(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -10,7 +10,7 @@ from collections.abc import Collection, Mapping
 from typing import Final
 
 from dfs.erasure import Code
-from dfs.errors import Conflict, InvalidArgument, LimitExceeded, NotADirectory, NotFound
+from dfs.errors import Conflict, InvalidArgument, LimitExceeded, NotADirectory, NotFound, ReadOnly
 from dfs.feature_level import LEVEL_ERASURE
 from dfs.ids import ChunkHandle, id_text
 from dfs.master.state.cluster.erasure_policies import POLICIES_MAX, Policy
@@ -45,7 +45,8 @@ def set_erasure(parts: StateParts, command: m.SetErasure) -> m.Done:
     code, policies = Code.parse(command.code), parts.erasure_policies
     if not 0 <= command.after_ms <= AFTER_MAX_DAYS * 86_400_000:
         raise InvalidArgument(f"the delay must be between 0 and {AFTER_MAX_DAYS} days, got {command.after_ms} ms")
-    parts.namespace.check_changeable(command.path)
+    if (in_snapshot := parts.namespace.split_snapshot(command.path)) is not None:
+        raise ReadOnly(f"{shown(command.path)} is in a snapshot; set the policy on {shown(in_snapshot[0])}")
     if isinstance(parts.namespace.find(command.path), File):
         raise NotADirectory(f"{shown(command.path)} is a file; erasure policies are for directories")
     if command.path not in policies and len(policies) >= POLICIES_MAX:
@@ -107,7 +108,7 @@ def _check_placement(parts: StateParts, group: Group, new: NewGroup, parity: Map
     if new.verifier not in parts.servers or new.verifier in parity_homes:
         raise Conflict("the parity must be verified by a server that did not compute it")
     if not are_homes_safe(parts, group.code, new.homes):
-        raise Conflict("the members of an erasure group need separate staying servers, spread over the racks")
+        raise Conflict("an erasure group needs distinct servers that are not draining, spread over the racks")
 
 
 def _check_data(parts: StateParts, group: Group, new: NewGroup, replaced: Collection[ChunkHandle]) -> None:

@@ -175,6 +175,17 @@ def test_a_policy_follows_its_directory_and_outlives_it():
     assert world.plan().expanded == handles
 
 
+def test_a_rename_leaves_no_policy_with_an_invalid_path():
+    world, deep = World(), f"/{'x' * 200}" * 15
+    for path in (f"/cold{deep}", deep):
+        world.do(m.MakeDirectory, path, parents=True)
+    world.do(m.SetErasure, f"/cold{deep}", "4+2", 0)
+    world.delete("/cold")
+    world.do(m.MakeDirectory, "/cold")
+    world.do(m.Rename, "/cold", f"{deep}/cold")
+    assert list(world.plan().usage) == [f"{deep}/cold"]
+
+
 def test_the_nearest_policy_applies_also_in_snapshots():
     world = World()
     outer, inner, plain = world.fill(4), world.fill(3, "/cold/inner"), world.fill(4, "/hot")
@@ -195,6 +206,23 @@ def test_chunks_wait_for_the_delay_unless_space_is_short():
     assert world.plan(is_space_short=True).jobs
     world.now_ms += DAY_MS
     assert world.plan().usage == {"/cold": m.ErasureUsage(pending_size=32 * MIB)}
+
+
+def test_lack_of_space_hastens_no_conversion_that_takes_more():
+    world = World(DAY_MS)
+    for number in range(4):
+        world.put(f"/cold/{number}", replication=1)
+    assert not world.plan(is_space_short=True).jobs
+
+
+def test_the_trash_does_not_keep_a_code_that_no_policy_has():
+    world = World()
+    handles = world.fill(4, "/cold/old")
+    world.convert()
+    world.do(m.Delete, "/cold/old", recursive=True)
+    world.do(m.SetErasure, "/cold", "3+2", 0)
+    world.convert()
+    assert world.codes(handles) == {"3+2"}
 
 
 def test_unsuitable_chunks_stay_replicated():

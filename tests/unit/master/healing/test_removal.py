@@ -39,9 +39,9 @@ def test_a_replica_that_became_the_last_during_a_removal_stays(monkeypatch: pyte
         trio, (one, two) = await start()
         handles = await trio.store("/two", 3 * MIB, replication=2)
         state, removal = trio.leader.state, trio.leader.administration.removal
-        counted = removal.sole_replica_count(one.server_id)
+        counted = await removal.sole_replica_count(one.server_id)
         await two.beat(removed=handles[:1])  # between the count and the first command
-        monkeypatch.setattr(removal, "sole_replica_count", lambda _server_id: counted)
+        monkeypatch.setattr(removal, "sole_replica_count", lambda _server_id: asyncio.sleep(0, counted))
         with pytest.raises(Conflict):
             await removal.forget(one.server_id, is_forced=False)
         assert [len(chunk.servers) for handle in handles if (chunk := state.parts.chunks.view(handle))] == [1, 1, 1]
