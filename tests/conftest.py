@@ -93,6 +93,8 @@ LONG_TIMEOUT_S = 400  # the least for a long test; the timeout detects a hang, a
 # Slow modules that would otherwise start near the end and keep one worker busy while the others are idle.
 FIRST = (
     "tests/chaos/test_mirror_sites.py",
+    "tests/chaos/test_erasure_reads.py",
+    "tests/chaos/test_erasure_faults.py",
     "tests/sim/test_raft_mutations.py",
     "tests/sim/test_crash_points.py",
     "tests/integration/master/test_self_healing.py",
