@@ -121,7 +121,7 @@ def erasure_json(status: ErasureStatus) -> Json:
         "server_losses": server_losses,
         "rack_losses": rack_losses,
         "degraded_count": status.degraded_count,
-        "misplaced_count": status.crowded_count,
+        "misplaced_count": status.misplaced_count,
         "groups": [asdict(group) for group in status.groups],
         "problem": status.problem or None,
     }

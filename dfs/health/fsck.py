@@ -255,7 +255,8 @@ class Totals:
         """A clause about the weakest erasure-coded chunk, or "" if there is none."""
         if self.losses is None:
             return ""
-        return f"{'the weakest' if any(self.problems.values()) else 'each'} {survival_text(*self.losses)}"
+        subject = "the chunk with the least redundancy" if any(self.problems.values()) else "each"
+        return f"{subject} {survival_text(*self.losses)}"
 
     def add_page(
         self,

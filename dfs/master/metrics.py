@@ -242,7 +242,7 @@ def erasure_families(status: ErasureStatus) -> Iterator[Family]:
     yield gauge("dfs_erasure_losses_tolerated", "Further losses that all coded data survives.", *losses)
     yield gauge("dfs_erasure_degraded_groups", "Erasure groups with an unavailable member.", status.degraded_count)
     text = "Other erasure groups that would not survive the loss of a rack."
-    yield gauge("dfs_erasure_misplaced_groups", text, status.crowded_count)
+    yield gauge("dfs_erasure_misplaced_groups", text, status.misplaced_count)
     yield gauge("dfs_erasure_coded_bytes", "Size of the coded data, without parity.", status.coded_size)
     yield gauge("dfs_erasure_parity_bytes", "Size of all parity chunks.", status.parity_size)
     yield gauge("dfs_erasure_held_bytes", "Deleted data that erasure groups still need.", status.held_size)

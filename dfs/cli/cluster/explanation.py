@@ -258,7 +258,9 @@ def _explain_undecodable(
     verdict: ChunkVerdict, group: GroupVerdict, absent_count: int, dead: Sequence[ServerStatus]
 ) -> Iterator[str]:
     width, needed = len(group.members), len(group.members) - group.code.parity_count
-    yield f"Decoding needs {needed} of the {width} members, but has only {width - absent_count}. All are kept."
+    available = f"only {count_text(width - absent_count, 'is', 'are')}" if absent_count < width else "none is"
+    kept = " The remaining members are not deleted." if absent_count < width else ""
+    yield f"Decoding needs {needed} of the {width} members, but {available} available.{kept}"
     if verdict.good_count:
         yield "This chunk is still readable from its own replica."
     elif Problem.DAMAGED in verdict.problems:

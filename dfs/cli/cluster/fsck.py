@@ -142,6 +142,7 @@ class _Printer:
 
     def summary(self, totals: Totals, *, is_verified: bool) -> None:
         average = totals.replica_count / totals.chunk_count if totals.chunk_count else 0.0
+        coded_note = "; an erasure-coded chunk needs only 1" if totals.coded_count else ""
         verified = f"{totals.corrupt_replicas} of {totals.verified_count} verified"
         if totals.unasked_count:
             verified += f"; {totals.unasked_count} could not be asked"
@@ -154,7 +155,7 @@ class _Printer:
             ("Files", totals.file_count),
             ("Files with problems", totals.bad_files),
             ("Size", f"{output.size_text(totals.size)} ({totals.size} B)"),
-            ("Chunks", f"{totals.chunk_count} ({average:.2f} live replicas on average)"),
+            ("Chunks", f"{totals.chunk_count} ({average:.2f} live replicas on average{coded_note})"),
             *([("Erasure-coded chunks", f"{totals.coded_count} ({totals.survival})")] if totals.coded_count else []),
             ("Missing chunks", totals.missing_count),
             *([("Damaged chunks", damaged)] if (damaged := totals.problems[Problem.DAMAGED]) else []),

@@ -55,6 +55,8 @@ def erasure_set(cli: Cli, directory: str, code: Code, after_s: float, as_json: b
 
     CODE is K+M, from 2+1 to 8+3: K data chunks share M parity chunks. It needs K+M chunk servers, and survives the loss
     of any M. Files with more than M+1 replicas stay replicated.
+
+    Run `dfs admin export` again after the conversion, because earlier exports lack the new erasure groups.
     """
     path = cli.resolve(directory)
     cli.client.erasure.set(path, str(code), after_s=after_s)
@@ -96,13 +98,18 @@ def erasure_ls(cli: Cli, directory: str | None, human: bool, as_json: bool) -> N
     """List the erasure policies that apply to DIRECTORY (default: /) and its subdirectories, and their progress.
 
     Data is CODED, PENDING conversion, too RECENT for --after, too SMALL for a group so far, or EXCLUDED, mostly for its
-    high replication. The sizes omit replicas and parity, and come from the leader's last survey.
+    high replication. PENDING includes data that still has another code, which protects it until it is converted. The
+    sizes omit replicas and parity, and come from the leader's last scan.
     """
-    policies = cli.client.erasure.list(cli.resolve(directory) if directory is not None else cli.root)
+    path = cli.resolve(directory) if directory is not None else cli.root
+    policies = cli.client.erasure.list(path)
     if as_json:
         output.print_json_array(map(erasure_policy_json, policies))
+    elif policies:
+        output.lines(_policy_lines(policies, human=human))
     else:
-        output.lines(_policy_lines(policies, human=human) if policies else ["there are no erasure policies"])
+        scope = "" if path == "/" else f" for {output.display(path)} or its subdirectories"
+        output.line(f"there are no erasure policies{scope}")
 
 
 def _policy_lines(policies: Sequence[ErasurePolicy], *, human: bool) -> Iterator[str]:
@@ -155,7 +162,7 @@ def erasure_unset(cli: Cli, directory: str, as_json: bool) -> None:
 
 
 def _replication_growth(policy: ErasurePolicy | None, replication: int) -> int | None:
-    """Estimate how many more bytes the coded data of a policy takes as replicas; None before the first survey."""
+    """Estimate how many more bytes the coded data of a policy takes as replicas; None before the first scan."""
     if policy is None or policy.usage is None:
         return None
     code, size = Code.parse(policy.code), policy.usage.coded_size

@@ -36,12 +36,12 @@ def _check_groups(status: ErasureStatus, survival: str) -> Iterator[Finding]:
         )
         summary = f"{count_text(count, 'erasure group')} degraded"
         yield problem(Code.GROUPS_DEGRADED, "cluster", what, why, todo, summary=summary)
-    if count := status.crowded_count:
+    if count := status.misplaced_count:
         what = f"{count} of {groups} would not survive the loss of a rack"
         why = "one rack holds more members of a group than its parity can replace"
         todo = "restart or add chunk servers in the other racks; the members then move automatically"
         yield problem(Code.GROUPS_MISPLACED, "cluster", what, why, todo, summary=f"erasure coding: {what}")
-    if not (status.degraded_count or status.crowded_count):
+    if not (status.degraded_count or status.misplaced_count):
         yield ok("erasure", "cluster", f"{groups}; {survival}")
 
 

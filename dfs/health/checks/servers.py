@@ -26,8 +26,9 @@ def check_servers(seen: Observation) -> Iterator[Finding]:
     if seen.cluster is None:
         return
     yield from _check_registration(seen)
+    has_groups = bool(seen.cluster.erasure.groups)
     for server in seen.servers:
-        yield from _check_heartbeats(server, unreported_log_reason(seen, server.info.name))
+        yield from _check_heartbeats(server, unreported_log_reason(seen, server.info.name), has_groups=has_groups)
         if is_running(server):
             yield from _check_probes(server, seen.probe_failures.get(server.info.name, ""))
     if up := [server.info.name for server in seen.servers if is_running(server) and not server.probe_failure]:
@@ -55,7 +56,7 @@ def _check_registration(seen: Observation) -> Iterator[Finding]:
         yield problem(Code.NO_SERVERS, "cluster", what, "no file can be stored", "start a chunk server", summary=what)
 
 
-def _check_heartbeats(server: ServerStatus, log_reason: str) -> Iterator[Finding]:
+def _check_heartbeats(server: ServerStatus, log_reason: str, *, has_groups: bool) -> Iterator[Finding]:
     name, age_s = server.info.name, server.heartbeat_age_s
     summary = f"chunk server {name} is {server.state}"
     if server.state == "alive":
@@ -74,6 +75,11 @@ def _check_heartbeats(server: ServerStatus, log_reason: str) -> Iterator[Finding
         what = f"{server.state}: {silence}{f'; {log_reason}' if log_reason else ''}"
         why = "its replicas are unavailable; another failure may make chunks unreadable"
         todo = "start the server; if it stays down, its chunks are re-replicated automatically"
+        if has_groups:
+            todo = (
+                "start or replace the server; replicated chunks are repaired automatically, but an erasure group stays"
+                " degraded unless a server without a member of that group is available"
+            )
         if log_reason:
             todo = "fix the logged cause, then restart the server (for a local cluster: `dfs down`, then `dfs up`)"
         if code is Code.SERVER_LATE and age_s < 0:

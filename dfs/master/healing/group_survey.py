@@ -114,5 +114,5 @@ class GroupSurvey:
             stored_size=stored,
             saved_size=self._sizes["replicated"] - stored,
             degraded_count=self._degraded_count,
-            crowded_count=self._crowded_count,
+            misplaced_count=self._crowded_count,
         )

@@ -28,7 +28,7 @@ class ErasurePolicy(Part, frozen=True, array_like=True):
     path: str
     code: str
     after_s: float
-    usage: ErasureUsage | None = None  # from the leader's last survey; None before the first
+    usage: ErasureUsage | None = None  # from the leader's last scan; None before the first
     problem: str = ""  # why no chunk can be converted now
     is_missing: bool = False  # no directory has this path; the policy applies to the next one
 
@@ -44,7 +44,7 @@ class GroupCount(Part, frozen=True, array_like=True):
 
 
 class ErasureStatus(Part, frozen=True, array_like=True):
-    """The erasure groups of the cluster, as of the leader's last survey."""
+    """The erasure groups of the cluster, as of the leader's last scan."""
 
     policy_count: int = 0
     groups: tuple[GroupCount, ...] = ()  # those that hold data of files; the fewest server losses first
@@ -54,7 +54,7 @@ class ErasureStatus(Part, frozen=True, array_like=True):
     stored_size: int = 0  # all replicas of all members, including the above
     saved_size: int = 0  # the size that replication would need, minus `stored_size`; negative before the trim
     degraded_count: int = 0  # groups in which a member has no live replica on a server of its own
-    crowded_count: int = 0  # other groups that would not survive the loss of a rack, in a cluster with several
+    misplaced_count: int = 0  # other groups that would not survive the loss of a rack, in a cluster with several
     pending_size: int = 0  # due for conversion
     problem: str = ""  # why conversion makes no progress
 

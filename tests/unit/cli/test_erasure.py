@@ -77,6 +77,7 @@ def test_a_member_is_judged_by_its_group(case, problems, losses):
         ({"losses": (0, 0), "dead": [4, 5]}, 7, "rebuilt on c6 immediately"),
         ({"losses": (0, 0), "dead": [1, 2, 3]}, 6, "still readable from its own replica"),
         ({"losses": (-1, -1), "dead": [0, 1, 2]}, 6, "start c0, c1 and c2"),
+        ({"losses": (-1, -1), "dead": [0, 1, 2]}, 6, "4 of the 6 members, but only 3 are available"),
     ],
 )
 def test_explain_names_the_next_step(client, case, server_count, text):
@@ -99,7 +100,7 @@ def test_space_is_reported_only_with_erasure_coding(client, run, command):
     [
         (HEALTHY, [], 0, "survives the loss of 2 servers or 1 rack"),
         (DEGRADED, ["groups_degraded"], 1, "survives the loss of 1 server, but not of a rack"),
-        (replace(HEALTHY, crowded_count=1), ["groups_misplaced"], 0, "1 of 3 erasure groups would not survive"),
+        (replace(HEALTHY, misplaced_count=1), ["groups_misplaced"], 0, "1 of 3 erasure groups would not survive"),
         (m.ErasureStatus(1, problem="no backups"), ["erasure_blocked"], 0, "conversion is blocked: no backups"),
     ],
 )
@@ -108,6 +109,20 @@ def test_status_reports_the_condition_of_the_groups(client, run, erasure, codes,
     result, findings = run("status"), json.loads(run("status", "--json").stdout)["findings"]
     assert ([it["code"] for it in findings if it["topic"] == "erasure"], result.exit_code) == (codes, exit_code)
     assert text in result.output
+
+
+@pytest.mark.parametrize("erasure", [m.ErasureStatus(), DEGRADED])
+def test_advice_for_a_dead_server_covers_erasure_groups(client, run, erasure):
+    client.status_reply = replace(status_of(client, dead=[0]), erasure=erasure)
+    text = run("status", "--json").stdout
+    assert ("an erasure group stays degraded unless" in text) == bool(erasure.groups)
+    assert ("its chunks are re-replicated automatically" in text) != bool(erasure.groups)
+
+
+def test_ls_names_the_directory_without_a_policy(client, run):
+    client.erasure = SimpleNamespace(list=lambda _path: [])
+    assert run("erasure", "ls").output == "there are no erasure policies\n"
+    assert run("erasure", "ls", "/no").output == "there are no erasure policies for /no or its subdirectories\n"
 
 
 @pytest.mark.parametrize(
