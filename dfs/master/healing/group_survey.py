@@ -28,7 +28,7 @@ class GroupSurvey:
         self._present_racks = {it.server_id: it.rack for it in server_set if it.availability is Availability.PRESENT}
         self._settled: dict[object, GroupHealth] = {}
         self._sizes: Counter[str] = Counter()
-        self._degraded_count = self._crowded_count = 0
+        self._degraded_count = self._misplaced_count = 0
 
     def take(self, shape: Shape) -> None:
         if not shape.ids:
@@ -74,7 +74,7 @@ class GroupSurvey:
         if health.is_degraded:
             self._degraded_count += count
         elif losses.racks < 1 < len(self.server_set.rack_sizes):
-            self._crowded_count += count
+            self._misplaced_count += count
         for member, (slot, size) in enumerate(zip(shape.slots, shape.sizes, strict=True)):
             if slot.replication:
                 registered = max(len(slot.servers), health.registered_losses + 1)
@@ -114,5 +114,5 @@ class GroupSurvey:
             stored_size=stored,
             saved_size=self._sizes["replicated"] - stored,
             degraded_count=self._degraded_count,
-            misplaced_count=self._crowded_count,
+            misplaced_count=self._misplaced_count,
         )

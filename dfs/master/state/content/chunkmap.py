@@ -56,7 +56,7 @@ class Chunk(msgspec.Struct, gc=False):
     replicas: ReplicaSet
 
 
-class Member(Chunk, gc=False):
+class CodedChunk(Chunk, gc=False):
     """A chunk in an erasure group. With `is_expanding`, it regains its replicas in order to leave the group."""
 
     group: Group
@@ -167,7 +167,7 @@ class ChunkMap:
         chunk = self._find(handle)
         if chunk is None:
             return None
-        if type(chunk) is Member:
+        if type(chunk) is CodedChunk:
             return chunk.view()
         replicas = chunk.replicas
         servers = replicas.servers
@@ -357,7 +357,7 @@ class ChunkMap:
         self._recount(handle, chunk, replication, -1)
         if chunk.reference_count:
             return
-        if type(chunk) is Member:
+        if type(chunk) is CodedChunk:
             chunk.group.released_ms = now_ms
             self._move(chunk, chunk.replicas.servers, 0)
         else:
@@ -467,7 +467,7 @@ class ChunkMap:
 
     def _move(self, chunk: Chunk, servers: tuple[ServerId, ...], goal: int) -> None:
         """Give a chunk these servers and this replication factor."""
-        if type(chunk) is Member:
+        if type(chunk) is CodedChunk:
             with self._reshaping(chunk.group):
                 self._join(chunk, servers, goal)
                 chunk.home = chunk.home if chunk.home in servers else NO_HOME
@@ -476,7 +476,7 @@ class ChunkMap:
 
     def _join(self, chunk: Chunk, servers: tuple[ServerId, ...], goal: int) -> None:
         before = chunk.replicas
-        chunk.replicas = replicas = self._intern(servers, goal, type(chunk) is Member)
+        chunk.replicas = replicas = self._intern(servers, goal, type(chunk) is CodedChunk)
         replicas.count += 1
         replicas.size += chunk.length
         self._leave(before, chunk.length)
@@ -495,9 +495,9 @@ class ChunkMap:
 
     def group_of(self, handle: ChunkHandle) -> Group | None:
         chunk = self._find(handle)
-        return chunk.group if type(chunk) is Member else None
+        return chunk.group if type(chunk) is CodedChunk else None
 
-    def members(self, group: Group) -> list[Member]:
+    def members(self, group: Group) -> list[CodedChunk]:
         return list(map(self._member, group.members))
 
     def member_views(self, group: Group) -> dict[ChunkHandle, ChunkView]:
@@ -512,7 +512,7 @@ class ChunkMap:
             old = self._shards[handle[0]][handle]
             self._replace(
                 handle,
-                Member(old.length, old.crc, old.reference_count, old.replicas, group, self._ids.get(home, NO_HOME)),
+                CodedChunk(old.length, old.crc, old.reference_count, old.replicas, group, self._ids.get(home, NO_HOME)),
             )
         self.groups.add(group)
         self.groups.count(group, self._sized_slots(group), 1)
@@ -537,9 +537,9 @@ class ChunkMap:
         with self._reshaping(member.group):
             member.is_expanding = is_expanding
 
-    def _member(self, handle: ChunkHandle) -> Member:
+    def _member(self, handle: ChunkHandle) -> CodedChunk:
         member = self._shards[handle[0]][handle]
-        assert type(member) is Member, "the chunk is in no group"
+        assert type(member) is CodedChunk, "the chunk is in no group"
         return member
 
     def _replace(self, handle: ChunkHandle, chunk: Chunk) -> None:
@@ -597,7 +597,7 @@ class ChunkMap:
         for handle, chunk in chunks.items():
             text, goal = id_text(handle), chunk.replicas.goal
             servers = chunk.replicas.servers
-            is_coded = type(chunk) is Member
+            is_coded = type(chunk) is CodedChunk
             assert self._sets_of(is_coded)[goal].get(servers) is chunk.replicas, (
                 f"{text}: its replica set is not interned"
             )
@@ -626,7 +626,7 @@ class ChunkMap:
 
     def check_groups(self) -> None:
         """Raise AssertionError unless the groups, their members and their shapes agree."""
-        members = {handle: chunk.group.id for handle, chunk in self.chunks() if type(chunk) is Member}
+        members = {handle: chunk.group.id for handle, chunk in self.chunks() if type(chunk) is CodedChunk}
         listed = [(handle, group.id) for group in self.groups for handle in group.members]
         assert sorted(members.items()) == sorted(listed), "the groups and their members disagree"
         self.groups.check_shapes((group, self._sized_slots(group)) for group in self.groups)

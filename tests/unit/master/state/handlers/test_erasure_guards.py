@@ -16,7 +16,7 @@ from dfs.erasure import Code
 from dfs.ids import ChunkHandle, ServerId
 from dfs.master.raft_state import MasterState
 from dfs.master.state import commands as c
-from dfs.master.state.content.chunkmap import ChunkMap, Member
+from dfs.master.state.content.chunkmap import ChunkMap, CodedChunk
 from dfs.master.state.handlers import erasure_commands as handlers
 from dfs.master.state.handlers.server_commands import trim_replicas
 from dfs.master.state.queries.groups import are_homes_safe, is_backed_up, is_protecting, may_trim, replicas_to_leave
@@ -102,14 +102,14 @@ def test_an_absent_replica_is_not_surplus():
 
 
 @detects(may_trim, "len(chunk.servers) <= chunk.goal", "False")
-@detects(Member.slot, "not self.group.code.covers(factor)", "False")
+@detects(CodedChunk.slot, "not self.group.code.covers(factor)", "False")
 def test_no_trim_if_a_file_asks_for_more_than_the_code_survives():
     state = State().form()
     state.do(m.SetReplication, "/x", 4)
     assert not state.trims()
 
 
-@detects(Member.slot, "self.is_expanding", "False")
+@detects(CodedChunk.slot, "self.is_expanding", "False")
 def test_no_trim_of_a_member_that_is_leaving():
     state = State().form()
     state.apply(c.ExpandMembers((state.x,), True))
@@ -174,7 +174,7 @@ def test_no_trim_until_a_backup_contains_the_moved_home():
     assert state.trims(A1)
 
 
-@detects(ChunkMap.dereference, "type(chunk) is Member", "False")
+@detects(ChunkMap.dereference, "type(chunk) is CodedChunk", "False")
 def test_a_deleted_member_stays_in_its_group():
     state = State().form()
     state.do(m.Delete, "/x", skip_trash=True)
