@@ -25,7 +25,7 @@ from dfs.local import backup_restore
 from dfs.local.backup_restore import CALL_TIMEOUT_S, SEARCH_THREADS, Search, backups_token, connect
 from dfs.master.raft_state import MasterState
 from dfs.master.state.content import extents
-from dfs.master.state.content.chunkmap import Member
+from dfs.master.state.content.chunkmap import CodedChunk
 from dfs.master.state.content.extent_tree import extents_from
 from dfs.master.state.content.inline import is_inline
 from dfs.master.state.queries.files import regular_file
@@ -178,7 +178,7 @@ def _by_placement(state: MasterState) -> _Placements:
     placements: _Placements = defaultdict(list)
     for handle, chunk in state.parts.chunks.chunks():
         if not is_inline(chunk.replicas.servers):
-            goal = chunk.slot().goal if isinstance(chunk, Member) else chunk.replicas.goal
+            goal = chunk.slot().goal if isinstance(chunk, CodedChunk) else chunk.replicas.goal
             placements[chunk.replicas.servers, goal].append(ReplicaReport(handle, chunk.length, chunk.crc))
     for tail in state.parts.tails.all():
         placements[tail.servers, len(tail.servers)].append(ReplicaReport(tail.handle, 0, 0))
