@@ -104,8 +104,8 @@ class _Rounds:
                 found, intrusion = Tree(), "read"
             else:
                 found = sequences.stored_tree(self._admin, path)
-            assert found in trees, f"{path} has {found}, which is not the result of a prefix of {changes}"
-            sent = trees.index(found)
+            sent = sequences.applied_count(changes, found)
+            assert sent is not None, f"{path} has {found}, which is not the result of a prefix of {changes}"
             theirs = self._intrude(intrusion, path, found, changes[sent:])
         end = next((n for n in range(sent, len(changes)) if theirs.keys() & set(changes[n].names)), len(changes))
         operation.detail = f"{path}: another client made {theirs}; late {changes[sent:end]}; rejected {changes[end:]}"

@@ -55,6 +55,17 @@ def generate(seed: int) -> list[Change]:
     return changes
 
 
+def applied_count(changes: list[Change], found: Tree) -> int | None:
+    """Return how many changes lead to a tree, or None. A replacement is two calls, so it may stop after O_TRUNC."""
+    trees = [Tree(), *(change.tree for change in changes)]
+    if found in trees:
+        return trees.index(found)
+    for count, (action, (name, *_), tree, _) in enumerate(changes):
+        if action == "replace" and found == tree | {name: tree[name]._replace(content=b"")}:
+            return count
+    return None
+
+
 def _draw(rng: random.Random, tree: Tree) -> Change:
     name = rng.choice((*FILES, *FILES, "directory", "link"))
     old, rest = tree.get(name), {other: entry for other, entry in tree.items() if other != name}
