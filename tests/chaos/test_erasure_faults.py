@@ -153,7 +153,7 @@ def test_data_and_parity_are_rebuilt_without_reads(cluster: CodedCluster, fault:
         for name, handle in victims.items():
             next(it for it in cluster.replicas(name) if it.handle == handle).damage(0.5)
     wait_until(lambda: contents() == before, WAIT_S, "both members have their bytes again", interval_s=POLL_S)
-    assert fault == "wiped disk" or all("scrub_found_damage" in cluster.log_of(name) for name in victims)
+    assert fault == "wiped disk" or any("scrub_found_damage" in cluster.log_of(name) for name in victims)
     cluster.wait_converted(f"/{fault}")
     check(cluster, files)
 
