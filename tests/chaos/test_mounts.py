@@ -56,5 +56,5 @@ def test_fsync_without_a_commit_is_detected(tmp_path: Path) -> None:
 def test_unavailable_mounts_are_reported_as_skipped(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(mounts, "is_permitted", lambda: False)
     means, skipped = select_means(["network", "disks", "clocks"])
-    assert means == []
+    assert means == ["erasure"]  # it has no requirements
     assert "mounts: requires root and FUSE" in skipped
