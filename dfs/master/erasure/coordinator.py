@@ -6,6 +6,7 @@ import asyncio
 import time
 from collections import Counter
 from collections.abc import Iterator, Sequence
+from functools import cache
 from typing import Final
 
 import msgspec
@@ -181,7 +182,7 @@ class ErasureCoordinator:
             member_size_min(self._config.chunk_size),
             self._monitor.released_by_ms(),
             self._monitor.is_space_short(),
-            self._compactor.chunks_to_rewrite(),
+            cache(self._compactor.chunks_to_rewrite),
         )
         return make_plan(self._state.parts, Coverage(self._state.parts, self._clock.wall_ms()), options)
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter, defaultdict
-from collections.abc import Container, Iterable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
@@ -41,7 +41,7 @@ class Options:
     size_min: int
     released_by_ms: int
     is_space_short: bool = False  # delays are ignored, and jobs are as small as possible
-    rewritten: Container[ChunkHandle] = ()
+    rewritten: Callable[[], Container[ChunkHandle]] = tuple  # takes a survey, so it is called only for candidates
 
 
 class PlannedGroup(NamedTuple):
@@ -130,7 +130,7 @@ class _Planner:
                 category != "pending_size"
                 or chunk.group
                 or code not in options.placeable
-                or handle in options.rewritten
+                or handle in options.rewritten()
             ):
                 continue
             if any(server.availability.is_live for server in options.server_set.members_of(chunk.servers)):

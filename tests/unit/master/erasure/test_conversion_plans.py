@@ -231,7 +231,7 @@ def test_unsuitable_chunks_stay_replicated():
     world.put("/cold/precious", replication=4)
     world.put("/cold/huge", 256 * MIB)
     world.put("/cold/small", KIB)
-    assert not world.plan(rewritten=handles).jobs
+    assert not world.plan(rewritten=lambda: handles).jobs
     assert not world.plan(placeable=()).jobs
     world.convert()
     assert [group.data for group in world.chunks.groups] == [tuple(handles)]
