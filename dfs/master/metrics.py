@@ -138,9 +138,10 @@ class MasterMetrics:
 
     def _servers(self, view: GetClusterStatusReply) -> Iterator[Family]:
         live = {server.info.server_id for server in view.servers if server.state != "dead"}
-        coded = self._master.monitor.coded_tallies()
-        counts = enumerate(self._state.parts.chunks.live_replica_counts(live, REPLICAS_LABEL_MAX, coded))
-        by_replicas = {f"{count}{'+' if count == REPLICAS_LABEL_MAX else ''}": chunks for count, chunks in counts}
+        counts = [0] * (REPLICAS_LABEL_MAX + 1)
+        for _, live_count, _, chunk_count, _ in self._master.monitor.tallies(live):
+            counts[min(live_count, REPLICAS_LABEL_MAX)] += chunk_count
+        by_replicas = {f"{it}{'+' if it == REPLICAS_LABEL_MAX else ''}": chunks for it, chunks in enumerate(counts)}
         yield gauge(
             "dfs_chunks_by_live_replicas",
             "Chunks by number of live replicas: 0 is unreadable, 1 has no redundancy.",

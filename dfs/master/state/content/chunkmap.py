@@ -254,13 +254,6 @@ class ChunkMap:
             for (count, live_count), (chunk_count, size) in totals.items():
                 yield count, live_count, goal, chunk_count, size
 
-    def live_replica_counts(self, live: Collection[ServerId], most: int, coded: Iterable[Tally] = ()) -> list[int]:
-        """Return a histogram of chunks by live replica count. The last bucket counts those with `most` or more."""
-        counts = [0] * (most + 1)
-        for _, alive, _, count, _ in (*self.tallies(live), *coded):
-            counts[min(alive, most)] += count
-        return counts
-
     def sets_to_heal(self) -> Iterator[list[ReplicaSet]]:
         """Yield batches of replica sets (chunks with the same servers and factor), except inline and coded ones.
 

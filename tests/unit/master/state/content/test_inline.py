@@ -89,9 +89,8 @@ def test_inline_chunk_is_not_under_replicated(scene: Scene) -> None:
     space = space_status(scene.state.parts, set(SERVERS))
     assert (space.missing, space.single, space.under_replicated, space.under_replicated_live) == (0, 0, 0, 0)
     assert (space.chunk_count, space.chunk_stored_size, space.inline_count, space.inline_size) == (1, 0, 1, len(DATA))
-    assert scene.state.parts.chunks.live_replica_counts(set(SERVERS), 4) == [0, 0, 0, 1, 0], (
-        "it counts as fully replicated"
-    )
+    live_counts = [live_count for _, live_count, *_ in scene.state.parts.chunks.tallies(set(SERVERS))]
+    assert live_counts == [3], "it counts as fully replicated"
     assert not [row for rows in scene.state.parts.chunks.sets_to_heal() for row in rows], "it needs no re-replication"
 
 
