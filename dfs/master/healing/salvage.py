@@ -64,13 +64,13 @@ class SalvageTask:
         copies, now_s = self._healing.copies, self._clock.monotonic()
         if handle in copies or copies.is_backing_off(handle, now_s) or len(copies) >= CLUSTER_COPIES_MAX:
             return
-        target = choose_target(chunk, holders, server_set, copies.failure_history(handle) or FailureHistory())
+        target = choose_salvage_target(chunk, holders, server_set, copies.failure_history(handle) or FailureHistory())
         if target is not None and len(copies.of(target.server_id)) < SALVAGES_MAX:
             sources = tuple(holder.server_id for holder in holders)
             copies.add(CopyPlan(handle, chunk, Work.COPY, target.server_id, sources, is_urgent=True), now_s)
 
 
-def choose_target(
+def choose_salvage_target(
     chunk: ChunkView, holders: Sequence[ServerSnapshot], server_set: ServerSet, failures: FailureHistory
 ) -> ServerSnapshot | None:
     """Choose the server that rebuilds a chunk, or None if no server has room.
