@@ -36,7 +36,7 @@ class Shape(msgspec.Struct, gc=False):
 
     code: Code
     slots: tuple[Slot, ...]
-    sizes: list[int]
+    sizes: tuple[int, ...]
     ids: dict[ChunkHandle, None]
 
 
@@ -75,8 +75,9 @@ class GroupTable:
         slots, lengths = zip(*sorted(members), strict=True)
         shape = self._shapes.get((group.code, slots))
         if shape is None:
-            shape = self._shapes[group.code, slots] = Shape(group.code, slots, [0] * len(slots), {})
-        shape.sizes = [size + sign * length for size, length in zip(shape.sizes, lengths, strict=True)]
+            shape = self._shapes[group.code, slots] = Shape(group.code, slots, lengths, {})
+        else:
+            shape.sizes = tuple([size + sign * length for size, length in zip(shape.sizes, lengths, strict=True)])
         if sign > 0:
             shape.ids[group.id] = None
         else:
