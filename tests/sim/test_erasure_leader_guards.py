@@ -296,13 +296,25 @@ async def stop_parity_homes(cluster):
 
 
 @detects(Removal.sole_replica_count, " + coded", "")
-@detects(Removal.sole_replica_count, "(live, parts.servers)", "(parts.servers,)")
+@detects(Removal.sole_replica_count, "server_id, live)", "server_id, parts.servers)")
 @simulated("abcd")
 async def test_a_server_that_decoding_needs_is_not_removed(cluster):
     _, parity, data = await stop_parity_homes(cluster)
     data.stop()
     await cluster.step(5)
     for server in (data, parity):
+        with pytest.raises(Conflict, match="need it for decoding"):
+            await cluster.trio.ask(m.RemoveServer(server.name))
+
+
+@simulated("abcd")
+async def test_no_server_of_an_unreadable_group_is_removed(cluster):
+    """Either parity home is useless alone, but the data can be decoded when both return."""
+    homes = homes_of(cluster, await convert(cluster))
+    for server in homes:
+        server.stop()
+    await cluster.step(5)
+    for server in homes:
         with pytest.raises(Conflict, match="need it for decoding"):
             await cluster.trio.ask(m.RemoveServer(server.name))
 

@@ -106,9 +106,9 @@ def maintenance(cli: Cli, switch: str, name: str, duration_s: float, as_json: bo
 def remove(cli: Cli, name: str, is_forced: bool, as_json: bool) -> None:
     """Unregister chunk server NAME after it was drained and stopped, or has failed permanently.
 
-    The command is refused if the server is running, or if the other registered servers, even dead ones, have neither a
-    replica of some chunk nor enough members to decode it. If a removed server returns, it registers again and its
-    replicas are used.
+    The command is refused if the server is running, if no other registered server has a replica of one of its chunks,
+    or if the running servers cannot decode one of its erasure groups. If a removed server returns, it registers again
+    and its replicas are used.
     """
     reply = cli.client.servers.remove(name, is_forced=is_forced)
     if as_json:

@@ -196,15 +196,10 @@ def can_leave(servers: Sequence[ServerId], needed: int, server_set: ServerSet) -
 
 
 def dependents(code: Code, slots: Sequence[Slot], server_id: ServerId, usable: Container[ServerId]) -> int:
-    """Count the members with files that the `usable` servers can serve only with the help of this server."""
-    elsewhere = [any(it != server_id and it in usable for it in slot.servers) for slot in slots]
-    anywhere = [is_elsewhere or server_id in slot.servers for slot, is_elsewhere in zip(slots, elsewhere, strict=True)]
-
-    def unreadable(available: list[bool]) -> int:
-        absent = [slot for slot, is_available in zip(slots, available, strict=True) if not is_available]
-        return sum([bool(slot.replication) for slot in absent]) if len(absent) > code.parity_count else 0
-
-    return unreadable(elsewhere) - unreadable(anywhere)
+    """Count the members with files that the other `usable` servers cannot serve, if this server has one they lack."""
+    absent = [slot for slot in slots if not any(it != server_id and it in usable for it in slot.servers)]
+    is_needed = len(absent) > code.parity_count and any(server_id in slot.servers for slot in absent)
+    return sum([bool(slot.replication) for slot in absent]) if is_needed else 0
 
 
 def why_indispensable(server_id: ServerId, widths: Iterable[tuple[Code, int]], server_set: ServerSet) -> str:

@@ -386,7 +386,7 @@ class Removal:
         chunks = map(self._state.parts.chunks.view, self._damaged.handles_on(server_id))
         damaged = sum(chunk is not None and not (chunk.servers or chunk.is_inline) for chunk in chunks)
         live = {server.server_id for server in parts.servers.all() if not self._is_dead(server)}
-        coded = max([await count_dependents(self._state, server_id, usable) for usable in (live, parts.servers)])
+        coded = await count_dependents(self._state, server_id, live)
         return damaged + coded + sum(row.count for row in parts.chunks.sets_on(server_id) if len(row.servers) == 1)
 
     async def forget(self, server_id: ServerId, *, is_forced: bool) -> tuple[int, int]:
