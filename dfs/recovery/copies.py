@@ -74,7 +74,7 @@ def _have_run(*states: StateSummary) -> bool:
 
 
 def contains(one: StateSummary, other: StateSummary) -> bool:
-    """Return whether `one` has every change that users made to `other`."""
+    """Return whether `one` has every change of `other`, including its rewrites."""
     if is_empty(other) or is_empty(one):
         return is_empty(other)
     if one.branch_of(other.change_count) != other.branch_of(other.change_count):
@@ -99,7 +99,7 @@ def is_abandoned(copy: MetadataCopy, copies: Sequence[MetadataCopy]) -> bool:
 def newest_copies(copies: Sequence[MetadataCopy]) -> list[MetadataCopy]:
     """Return the copies that together hold all changes: one, unless histories have diverged. The best comes first.
 
-    That is the one with the most changes, except that a namespace which began after another copy comes last.
+    That is the one with the most changes by users, but a namespace that began after another copy comes last.
     """
     copies = [copy for copy in copies if not is_empty(copy.summary) and not is_abandoned(copy, copies)]
     earliest_ms = min((copy.summary.changed_ms for copy in copies), default=0)
@@ -109,7 +109,7 @@ def newest_copies(copies: Sequence[MetadataCopy]) -> list[MetadataCopy]:
     def rank(copy: MetadataCopy) -> tuple[int, ...]:
         state = copy.summary
         began_empty = state.gaps[0][0] == 0 and state.gaps[0][1] > earliest_ms
-        count = state.change_count + (0 if are_counted else state.issued_count)
+        count = state.change_count - state.rewrite_count + (0 if are_counted else state.issued_count)
         began_ms = 0 if state.change_count else state.began_ms  # a restored copy has a later date without any change
         return began_empty, -count, began_ms, -state.changed_ms, list(CopyKind).index(copy.kind), -state.clock_ms
 

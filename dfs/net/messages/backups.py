@@ -202,7 +202,7 @@ class StateSummary(Part, frozen=True, array_like=True):
     incarnation: int  # 0 until a restored state has had a leader
     began_ms: int  # when this incarnation began; far in the future until its first command
     clock_ms: int
-    changed_ms: int  # the last change by a user; 0 if no file or directory was ever created
+    changed_ms: int  # the last change by a user, or rewrite; 0 if no file or directory was ever created
     change_count: int
     gaps: tuple[tuple[int, int], ...]  # it lacks the changes after each first time, up to the second; oldest first
     file_count: int
@@ -210,6 +210,7 @@ class StateSummary(Part, frozen=True, array_like=True):
     clock_offset_ms: int = 0  # how far the state clock is ahead of the calendar
     branches: tuple[tuple[int, int], ...] = ()  # the change count and a unique ID at each start of a master
     issued_count: int = 0  # inode numbers and versions before the first skip; estimates the uncounted changes
+    rewrite_count: int = 0  # the changes that were made by compaction and erasure coding
 
     def branch_of(self, number: int) -> int:
         """Return the ID of the last start of a master before the change with this number, or 0 if none is known."""

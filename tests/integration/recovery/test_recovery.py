@@ -7,11 +7,14 @@ import shlex
 import shutil
 import subprocess
 import sys
+from collections import Counter
+from random import Random
 
 import pytest
 
 from dfs.errors import DfsError
 from dfs.testing.cluster import ClusterUnderTest, wait_until
+from tests.support.erasure.cluster import CHUNK_SIZE, CodedCluster
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
@@ -120,3 +123,25 @@ def test_an_older_survivor_loses_to_the_backup_and_old_conditions_fail(cluster, 
         client.put(b"another file", "/lost")
         with pytest.raises(DfsError, match="version"):
             client.put(b"x", "/lost", overwrite=True, version=lost.version)
+
+
+def test_an_export_from_before_erasure_coding_loses_to_the_backup_with_the_parity(tmp_path):
+    """Both copies have the same files, but only the backup can decode the chunk of a lost server."""
+    content, export = Random(1).randbytes(4 * CHUNK_SIZE), tmp_path / "older"
+    with CodedCluster(tmp_path, masters=1) as cluster:
+        cluster.admin.put(content, "/cold/file", parents=True)
+        with cluster.breakpoints.holding("during EncodeParity"):
+            cluster.set_policy("/cold")
+            dfs(cluster, "admin", "export", export)
+        (group,) = cluster.wait_converted("/cold")
+        cluster.destroy("m1", group.servers[0][0])
+        assert "warning: backup" in dfs(cluster, "admin", "import", export)
+        cluster.up()
+
+        def is_replicated():
+            counts = Counter(handle for handle, _ in cluster.stored())
+            return all(counts[handle] >= 3 for handle in group.members[1:4])
+
+        wait_until(is_replicated, 120, "the imported state has repaired the surviving chunks")
+        follow(cluster, recover(cluster, export), tmp_path)
+        assert cluster.run("cat", "/cold/file") == content

@@ -1,4 +1,4 @@
-"""Where the replicated state came from, when users last changed it, and the skips in its identifiers.
+"""Where the replicated state came from, when it last changed, and the skips in its identifiers.
 
 A restore, an import or a rollback replaces the state with an older copy, while clients still hold inode numbers,
 versions and trash IDs of the lost state. Such an event cannot always be detected, but it always starts new master
@@ -33,13 +33,14 @@ class Lineage:
 
     def restore(self, row: LineageRow) -> None:
         self.first_id = row.first_id  # the value of the inode counter while nothing has been created
-        self.change_count = row.change_count  # of changes by users
+        self.change_count = row.change_count  # of changes by users, and of rewrites
         self.changed_ms = row.changed_ms  # the state clock at the last of them
         self.base_ms = row.base_ms  # `changed_ms` of the older copy that this incarnation began with
         self.gaps = row.gaps  # (base_ms, began_ms) of each earlier incarnation, oldest first
         self.skipped = row.skipped  # the ranges of inode numbers and versions that skips have passed over
         self.branches = row.branches  # (`change_count`, new counter) at each skip; see `StateSummary.branch_of`
         self.content_salt = row.content_salt  # see `content_id`; a restore keeps it
+        self.rewrite_count = row.rewrite_count  # the changes that were made by compaction and erasure coding
 
     def choose_salt(self, clock_ms: int, incarnation: int) -> None:
         digest = blake2b(f"{clock_ms} {incarnation}".encode(), digest_size=8).digest()
@@ -62,6 +63,7 @@ class Lineage:
             self.skipped,
             self.branches,
             self.content_salt,
+            self.rewrite_count,
         )
         return [] if row == _INITIAL else [row]
 
@@ -85,6 +87,7 @@ class LineageRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
     skipped: tuple[tuple[int, int], ...] = ()
     branches: tuple[tuple[int, int], ...] = ()
     content_salt: int = 0
+    rewrite_count: int = 0
 
 
 class LineageRows(msgspec.Struct, frozen=True, array_like=True, tag=140):

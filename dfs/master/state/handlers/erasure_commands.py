@@ -17,6 +17,7 @@ from dfs.master.state.cluster.erasure_policies import POLICIES_MAX, Policy
 from dfs.master.state.cluster.topology import why_unplaceable
 from dfs.master.state.commands import ExpandMembers, FormGroups, MoveHomes, NewGroup
 from dfs.master.state.handlers.content_commands import add_unreferenced, check_content
+from dfs.master.state.handlers.history_commands import count_change
 from dfs.master.state.operations.declarations import leader_command, mutation
 from dfs.master.state.operations.lookups import LITERAL, follow
 from dfs.master.state.operations.rights import NODE_ONLY
@@ -96,6 +97,8 @@ def form_groups(parts: StateParts, command: FormGroups) -> m.Done:
     add_unreferenced(parts, command.chunks)
     for group, new in zip(groups, command.groups, strict=True):
         parts.chunks.form_group(group, new.homes)
+    if groups:
+        count_change(parts, is_rewrite=True)
     return m.Done()
 
 

@@ -63,10 +63,11 @@ def skip_identifiers(parts: StateParts, command: SkipIdentifiers) -> m.Done:
     return m.Done()
 
 
-def count_change(parts: StateParts) -> None:
-    """Count a change by a user that has succeeded."""
+def count_change(parts: StateParts, *, is_rewrite: bool = False) -> None:
+    """Count a change by a user, or a rewrite, after which files depend on chunks that older copies do not know."""
     if parts.level >= LEVEL_ID_SKIPS:
         parts.lineage.change_count += 1
+        parts.lineage.rewrite_count += is_rewrite
         parts.lineage.changed_ms = parts.clock_ms
 
 

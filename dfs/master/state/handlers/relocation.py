@@ -22,6 +22,7 @@ from dfs.master.state import file_extents
 from dfs.master.state.content.extent_tree import Piece
 from dfs.master.state.content.extents import HOLE, Packable
 from dfs.master.state.handlers.content_commands import add_unreferenced, check_content
+from dfs.master.state.handlers.history_commands import count_change
 from dfs.master.state.operations.declarations import leader_command
 from dfs.master.state.parts import StateParts
 from dfs.master.state.queries.files import is_held
@@ -128,7 +129,10 @@ def relocate_extents(parts: StateParts, command: RelocateExtents) -> RelocatedEx
     elif chunk.handle not in parts.chunks:
         raise Conflict(f"chunk {id_text(chunk.handle)} was released before all files were repointed to it")
     editor = _Editor(parts, chunk, relocation, skips_held=command.is_background)
-    return RelocatedExtents(tuple([index for index, holder in enumerate(command.holders) if editor.repoint(holder)]))
+    changed = tuple([index for index, holder in enumerate(command.holders) if editor.repoint(holder)])
+    if changed:
+        count_change(parts, is_rewrite=True)
+    return RelocatedExtents(changed)
 
 
 class _Editor:

@@ -28,6 +28,7 @@ def summarize(parts: StateParts, origin_ms: int = 0) -> m.StateSummary:
         parts.clock_offset_ms,
         lineage.branches,
         (lineage.skipped[0][0] if lineage.skipped else parts.namespace.next_id) % SKIP_MAX,  # see `begin_restored`
+        lineage.rewrite_count,
     )
 
 
