@@ -89,6 +89,7 @@ class Code(enum.Enum):
     REPAIR_BLOCKED = "repair_blocked", "repair", _FAIL, _NONE
 
     # erasure coding
+    GROUPS_UNASSESSED = "groups_unassessed", "erasure", _WARN, _DEGRADED
     GROUPS_DEGRADED = "groups_degraded", "erasure", _WARN, _DEGRADED
     GROUPS_MISPLACED = "groups_misplaced", "erasure", _WARN, _NOTE
     ERASURE_BLOCKED = "erasure_blocked", "erasure", _WARN, _NOTE

@@ -71,6 +71,7 @@ CHAOS_AWAITS: Final = (_LEADER | _MASTER | _HEARTBEAT | _NETWORK | _UNREADABLE) 
     Code.NO_SERVERS,
     Code.DISK_FAILED,
     Code.CHUNKS_UNDER_REPLICATED,
+    Code.GROUPS_UNASSESSED,
 }
 
 # `dfs chaos` also refuses to start with one of these.

@@ -130,8 +130,14 @@ def test_rolling_restart_of_the_racks_fails_no_read(cluster: CodedCluster, reade
 def test_dfs_chaos_runs_on_a_coded_cluster(cluster: CodedCluster, readers: Readers, tmp_path: Path) -> None:
     cluster.wait_converted(REAL, CODED_SHARE)
     faults = "--fault", "kill-server", "--servers-down", "2", "--seed", "1"
+
+    def start_count() -> int:
+        return sum(cluster.log_of(name).count("store_opened") for name in SERVERS)
+
+    before = start_count()
     with readers.reading(), contextlib.chdir(tmp_path):
         cluster.run("chaos", "run", "--yes", "--for", "20s", *faults)
+    assert start_count() > before, "no server was killed"
 
 
 @pytest.mark.guarantee("Every file of the newest backup can be restored")

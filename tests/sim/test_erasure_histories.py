@@ -6,10 +6,14 @@
 from __future__ import annotations
 
 import os
+from types import SimpleNamespace
 from unittest.mock import patch
 
 import pytest
 
+from dfs.health.checks.erasure import check_erasure
+from dfs.health.codes import Code
+from dfs.health.selections import CHAOS_AWAITS
 from dfs.master.erasure.coordinator import ErasureCoordinator
 from dfs.master.healing import server_tasks
 from dfs.master.healing.group_health import GroupHealth
@@ -84,6 +88,21 @@ async def test_nothing_is_deleted_while_too_many_servers_are_down(cluster):
         server.start()
     await cluster.step(10)
     assert cluster.oracle.actual_disks() == before
+
+
+@simulated("abcd")
+async def test_a_new_leader_does_not_report_health_before_it_has_assessed_the_groups(cluster):
+    def codes():
+        seen = SimpleNamespace(cluster=SimpleNamespace(erasure=cluster.master.erasure.status()))
+        return {finding.code for finding in check_erasure(seen)}
+
+    await put_cold(cluster)
+    await cluster.settle(lambda: not cluster.chunks.groups)
+    assert not codes() & CHAOS_AWAITS, "the first group was formed by this leader"
+    cluster.elect()
+    assert codes() & CHAOS_AWAITS == {Code.GROUPS_UNASSESSED}
+    await cluster.step()
+    assert not codes() & CHAOS_AWAITS
 
 
 @simulated("abcd")

@@ -144,7 +144,7 @@ def erasure_unset(cli: Cli, directory: str, as_json: bool) -> None:
     removed = _applying_policy(cli, path)
     cli.client.erasure.unset(path)
     inherited, status = _applying_policy(cli, path), cli.client.cluster_status()
-    needed = None if inherited else _replication_growth(removed, status.replication)
+    needed = None if inherited else _replication_growth(removed)
     _, free = room([server for server in status.servers if server.state != "dead"])
     done = f"removed the erasure policy of {output.display(path)}"
     if as_json:
@@ -155,18 +155,18 @@ def erasure_unset(cli: Cli, directory: str, as_json: bool) -> None:
     else:
         output.line(f"{done}; coded files return to replication in the background")
         if needed:
-            output.line(f"replication needs about {size_text(needed)} more; the cluster has {size_text(free)} free")
+            output.line(f"replication needs up to {size_text(needed)} more; the cluster has {size_text(free)} free")
     if removed is not None and needed and needed > free:
         command = f"dfs erasure set {shell_quote(path)} {removed.code} --after {_delay_text(removed.after_s)}"
-        _warn(cli, f"the replicas will fill the cluster; add space, or restore the policy with `{command}`")
+        _warn(cli, f"the replicas may fill the cluster; add space, or restore the policy with `{command}`")
 
 
-def _replication_growth(policy: ErasurePolicy | None, replication: int) -> int | None:
-    """Estimate how many more bytes the coded data of a policy takes as replicas; None before the first scan."""
+def _replication_growth(policy: ErasurePolicy | None) -> int | None:
+    """Return how many more bytes the coded data of a policy can take as replicas; None before the first scan."""
     if policy is None or policy.usage is None:
         return None
     code, size = Code.parse(policy.code), policy.usage.coded_size
-    replication = min(replication, code.parity_count + 1)  # files with more replicas were not coded
+    replication = code.parity_count + 1  # files with more replicas were not coded
     return max(0, size * replication - size * code.width // code.data_count)
 
 

@@ -28,7 +28,7 @@ def check_chunks(seen: Observation) -> Iterator[Finding]:
         yield from found
     elif (count := status.space.chunk_count) < 2:
         yield ok("chunks", "cluster", "the only chunk is fully replicated" if count else "no chunks yet")
-    else:
+    elif status.erasure.is_assessed:
         coded = " or erasure-coded" if status.erasure.groups else ""
         yield ok("chunks", "cluster", f"all {count} chunks are fully replicated{coded}")
     if status.space.unclaimed_count:

@@ -16,6 +16,11 @@ def check_erasure(seen: Observation) -> Iterator[Finding]:
     if seen.cluster is None:
         return
     status = seen.cluster.erasure
+    if not status.is_assessed:
+        what = "the new leader has not assessed the erasure groups yet"
+        why = "coded data may be degraded or unreadable without being reported"
+        todo = "wait before you stop a chunk server; this takes up to a few minutes on a large cluster"
+        yield problem(Code.GROUPS_UNASSESSED, "cluster", what, why, todo, summary=what)
     if (losses := fewest_losses(status)) is not None:
         yield from _check_groups(status, f"coded data {survival_text(*losses)}" if losses[0] != UNREADABLE else "")
     if status.problem:

@@ -123,6 +123,7 @@ class ErasureCoordinator:
             policy_count=len(policies),
             pending_size=sum([usage.pending_size for path, usage in self._usage.items() if path in policies]),
             problem=next(filter(None, self._problems().values()), self._error),
+            is_assessed=self._monitor.are_groups_assessed,
         )
 
     def _problems(self) -> dict[Code, str]:

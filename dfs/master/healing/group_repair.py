@@ -50,7 +50,7 @@ async def shapes_on(state: MasterState, server_id: ServerId) -> AsyncIterator[Sh
 
 
 async def count_dependents(state: MasterState, server_id: ServerId, usable: Container[ServerId]) -> int:
-    """Count the coded chunks that the `usable` servers can serve only with the help of this server."""
+    """Count the coded chunks that the other `usable` servers cannot serve, and that this server helps to read."""
     shapes = shapes_on(state, server_id)
     return sum([len(it.ids) * dependents(it.code, it.slots, server_id, usable) async for it in shapes])
 
@@ -77,17 +77,18 @@ class GroupRepairTask:
         unlist: Callable[[Mapping[ServerId, Sequence[ChunkHandle]]], Awaitable[None]],
         rng: random.Random,
     ) -> None:
-        self.interval_s = monitor.config.heartbeat_interval_s
         self._state, self._monitor, self._leadership, self._unlist, self._rng = state, monitor, leadership, unlist, rng
         self._healing, self._clock = monitor.healing, monitor.clock
         self._surveyed_servers: object = None
         self._surveyed_version: object = None
         self._not_before_s = 0.0
 
+    @property
+    def interval_s(self) -> float:
+        """A new leader reports the cluster as degraded until the first run."""
+        return self._monitor.config.heartbeat_interval_s / (1 if self._monitor.are_groups_assessed else 10)
+
     async def run_once(self) -> None:
-        if not self._state.parts.chunks.groups:
-            self._monitor.groups = None
-            return
         for _, shapes in sorted((await self._survey()).work.items()):
             server_set, load, changes = self._monitor.server_set(), self._healing.copies.load(), _Changes()
             released_by_ms = self._monitor.released_by_ms()

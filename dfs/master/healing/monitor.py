@@ -47,7 +47,7 @@ class ReplicationMonitor:
 
     def reset(self) -> None:
         self.survey: Survey | None = None
-        self.groups: GroupSurvey | None = None  # None if there are no erasure groups, and before their first survey
+        self.groups: GroupSurvey | None = None  # None before this leader's first survey
         self.flows: Mapping[ServerId, Sequence[ServerId]] = {}
         self._backlog: dict[Bucket, dict[ChunkHandle, None]] = {}
         self._untried: Counter[Bucket] = Counter()  # chunks not tried since the last scan; they are first in line
@@ -62,6 +62,10 @@ class ReplicationMonitor:
         return make_server_set(
             self._state.parts.servers.all(), self._view, now_s, wall_ms, repair_after_s, *report_state
         )
+
+    @property
+    def are_groups_assessed(self) -> bool:
+        return self.groups is not None or not self._state.parts.chunks.groups
 
     def coded_tallies(self) -> list[Tally]:
         return [] if self.groups is None else list(self.groups.tallies())

@@ -38,7 +38,7 @@ def healing_status(state: MasterState, monitor: ReplicationMonitor) -> HealingSt
         safe_eta_s=UNKNOWN_S if is_stuck and survey.single_size else meter.eta_s(survey.single_size, now_s),
         surplus_count=survey.surplus_count,
         misplaced_count=survey.misplaced_count,
-        is_surveyed=monitor.groups is not None or not state.parts.chunks.groups,
+        is_surveyed=monitor.are_groups_assessed,
         damaged_count=healing.damaged_count,
         salvage_count=healing.salvage_count,
         balance=balance_status(state, monitor),

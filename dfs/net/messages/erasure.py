@@ -57,6 +57,7 @@ class ErasureStatus(Part, frozen=True, array_like=True):
     misplaced_count: int = 0  # other groups that would not survive the loss of a rack, in a cluster with several
     pending_size: int = 0  # due for conversion
     problem: str = ""  # why conversion makes no progress
+    is_assessed: bool = True  # false while a new leader has not scanned the groups, and the figures omit them
 
 
 @message(0x0D00)

@@ -101,6 +101,7 @@ def test_space_is_reported_only_with_erasure_coding(client, run, command):
         (HEALTHY, [], 0, "survives the loss of 2 servers or 1 rack"),
         (DEGRADED, ["groups_degraded"], 1, "survives the loss of 1 server, but not of a rack"),
         (replace(HEALTHY, misplaced_count=1), ["groups_misplaced"], 0, "1 of 3 erasure groups would not survive"),
+        (m.ErasureStatus(1, is_assessed=False), ["groups_unassessed"], 1, "has not assessed the erasure groups"),
         (m.ErasureStatus(1, problem="no backups"), ["erasure_blocked"], 0, "conversion is blocked: no backups"),
     ],
 )
@@ -167,8 +168,9 @@ def test_ls_shows_the_coded_share(client, run):
 def test_unset_estimates_the_space_for_replicas(client, run):
     give_policies(client, *(m.ErasurePolicy(path, "4+2", 0.0, m.ErasureUsage(1 << 40)) for path in ("/a", "/a/b")))
     assert "inherits 4+2 from /a" in run("erasure", "unset", "/a/b").stdout
+    client.status_reply = replace(client.cluster_status(), replication=2)  # files can have more than the default
     result = run("erasure", "unset", "/a")
-    assert "about 1.5 TiB more" in result.stdout
+    assert "up to 1.5 TiB more" in result.stdout
     assert "`dfs erasure set /a 4+2 --after 0s`" in result.stderr
 
 
