@@ -102,16 +102,18 @@ def newest_copies(copies: Sequence[MetadataCopy]) -> list[MetadataCopy]:
     That is the one with the most changes by users, but a namespace that began after another copy comes last.
     """
     copies = [copy for copy in copies if not is_empty(copy.summary) and not is_abandoned(copy, copies)]
-    earliest_ms = min((copy.summary.changed_ms for copy in copies), default=0)
+    earliest_ms = min((copy.summary.user_changed_ms for copy in copies), default=0)
 
-    are_counted = all(copy.summary.change_count for copy in copies)  # from feature level 4 on
+    are_counted = all(copy.summary.user_change_count for copy in copies)  # from feature level 4 on
 
     def rank(copy: MetadataCopy) -> tuple[int, ...]:
         state = copy.summary
         began_empty = state.gaps[0][0] == 0 and state.gaps[0][1] > earliest_ms
-        count = state.change_count - state.rewrite_count + (0 if are_counted else state.issued_count)
-        began_ms = 0 if state.change_count else state.began_ms  # a restored copy has a later date without any change
-        return began_empty, -count, began_ms, -state.changed_ms, list(CopyKind).index(copy.kind), -state.clock_ms
+        count = state.user_change_count + (0 if are_counted else state.issued_count)
+        began_ms = 0 if state.user_change_count else state.began_ms  # a restore alone gives a copy a later date
+        rewriter_ms = state.began_ms if state.rewrite_base_ms else 0  # a restored state may have lacked chunks
+        kind = list(CopyKind).index(copy.kind)
+        return began_empty, -count, began_ms, -state.user_changed_ms, rewriter_ms, kind, -state.clock_ms
 
     found: list[MetadataCopy] = []
     for copy in sorted(copies, key=rank):

@@ -107,7 +107,7 @@ class Installation:
     ) -> list[MetadataCopy]:
         """Write `state` for each master after all checks have passed; return the newer copies, which are kept."""
         summary, found = summarize(state.parts), Inventory((), (), {})
-        later = [it for it in backups.backups if it != restored and it.taken_ms > summary.changed_ms]
+        later = [it for it in backups.backups if it != restored and it.taken_ms > summary.user_changed_ms]
         if key is not None:
             found = take_inventory(self.config, key, backups, is_wanted=later.__contains__)
         self._refuse_running(found, state, source)

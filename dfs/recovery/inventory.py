@@ -90,5 +90,5 @@ class Inventory:
     def newer_than(self, state: StateSummary) -> list[MetadataCopy]:
         """Return the stored copies with changes that `state` lacks, latest first."""
         found = [it for it in self.copies if it.kind is not CopyKind.RUNNING and not contains(state, it.summary)]
-        later = [it for it in found if it.summary.changed_ms > state.changed_ms]  # the others were given up earlier
+        later = [it for it in found if it.summary.changed_ms > state.user_changed_ms]  # the others were given up
         return sorted(later, key=lambda copy: -copy.summary.changed_ms)

@@ -211,6 +211,15 @@ class StateSummary(Part, frozen=True, array_like=True):
     branches: tuple[tuple[int, int], ...] = ()  # the change count and a unique ID at each start of a master
     issued_count: int = 0  # inode numbers and versions before the first skip; estimates the uncounted changes
     rewrite_count: int = 0  # the changes that were made by compaction and erasure coding
+    rewrite_base_ms: int = 0  # `changed_ms` before the latest rewrites; 0 after a change by a user
+
+    @property
+    def user_change_count(self) -> int:
+        return self.change_count - self.rewrite_count
+
+    @property
+    def user_changed_ms(self) -> int:
+        return self.rewrite_base_ms or self.changed_ms
 
     def branch_of(self, number: int) -> int:
         """Return the ID of the last start of a master before the change with this number, or 0 if none is known."""

@@ -24,6 +24,7 @@ from dfs.master.state.queries.listings import list_directory
 from dfs.net import messages as m
 from dfs.net.parts import CallId
 from dfs.recovery.copies import CopyKind, MetadataCopy, contains, newest_copies
+from dfs.recovery.inventory import Inventory
 
 
 @dataclass
@@ -194,3 +195,32 @@ def test_below_level_4_the_copy_that_created_more_is_preferred(later_changes, is
         world.change()
     running = MetadataCopy(CopyKind.RUNNING, world.save().summary)
     assert newest_copies([running, newer])[0] == (running if later_changes > 2 else newer)
+
+
+def rewritten(world):
+    world.maintain()
+    history_commands.count_change(world.state.parts, is_rewrite=True)
+    return MetadataCopy(CopyKind.EXPORT, world.save().summary)
+
+
+@pytest.mark.parametrize("level", [3, LEVEL])
+@pytest.mark.parametrize("change_count", [0, 2])
+def test_rewrites_in_a_restored_state_neither_hide_nor_outrank_the_original(level, change_count):
+    def upgrade():
+        if level < LEVEL:
+            world.apply(RaiseLevel(LEVEL))
+
+    world = World(level)
+    world.change()
+    older = world.save()
+    for _ in range(change_count):
+        world.change()
+    upgrade()
+    original = rewritten(world)
+    world.restore(older)
+    upgrade()
+    rewritten(world)
+    restored = rewritten(world)
+    assert newest_copies([restored, original]) == [original, restored]
+    if level == LEVEL:  # an earlier level does not record the time of the last change by a user
+        assert Inventory((), [original], {}).newer_than(restored.summary) == [original]

@@ -41,6 +41,7 @@ class Lineage:
         self.branches = row.branches  # (`change_count`, new counter) at each skip; see `StateSummary.branch_of`
         self.content_salt = row.content_salt  # see `content_id`; a restore keeps it
         self.rewrite_count = row.rewrite_count  # the changes that were made by compaction and erasure coding
+        self.rewrite_base_ms = row.rewrite_base_ms  # see `StateSummary`
 
     def choose_salt(self, clock_ms: int, incarnation: int) -> None:
         digest = blake2b(f"{clock_ms} {incarnation}".encode(), digest_size=8).digest()
@@ -64,6 +65,7 @@ class Lineage:
             self.branches,
             self.content_salt,
             self.rewrite_count,
+            self.rewrite_base_ms,
         )
         return [] if row == _INITIAL else [row]
 
@@ -88,6 +90,7 @@ class LineageRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
     branches: tuple[tuple[int, int], ...] = ()
     content_salt: int = 0
     rewrite_count: int = 0
+    rewrite_base_ms: int = 0
 
 
 class LineageRows(msgspec.Struct, frozen=True, array_like=True, tag=140):

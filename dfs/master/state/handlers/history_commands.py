@@ -66,9 +66,11 @@ def skip_identifiers(parts: StateParts, command: SkipIdentifiers) -> m.Done:
 def count_change(parts: StateParts, *, is_rewrite: bool = False) -> None:
     """Count a change by a user, or a rewrite, after which files depend on chunks that older copies do not know."""
     if parts.level >= LEVEL_ID_SKIPS:
-        parts.lineage.change_count += 1
-        parts.lineage.rewrite_count += is_rewrite
-        parts.lineage.changed_ms = parts.clock_ms
+        lineage = parts.lineage
+        lineage.change_count += 1
+        lineage.rewrite_count += is_rewrite
+        lineage.rewrite_base_ms = (lineage.rewrite_base_ms or lineage.changed_ms or parts.clock_ms) if is_rewrite else 0
+        lineage.changed_ms = parts.clock_ms
 
 
 def begin_restored(parts: StateParts) -> None:

@@ -29,6 +29,7 @@ def summarize(parts: StateParts, origin_ms: int = 0) -> m.StateSummary:
         lineage.branches,
         (lineage.skipped[0][0] if lineage.skipped else parts.namespace.next_id) % SKIP_MAX,  # see `begin_restored`
         lineage.rewrite_count,
+        lineage.rewrite_base_ms,
     )
 
 
