@@ -12,6 +12,8 @@ from dfs import paths
 from dfs.client.rpc.masters import Caller
 from dfs.clock import Deadline
 from dfs.config import host_of, is_loopback
+from dfs.errors import Conflict
+from dfs.formatting import count_text
 from dfs.ids import id_text
 from dfs.net import messages as m
 from dfs.net.parts import ServerStatus
@@ -88,11 +90,18 @@ class ServerAdmin(Caller):
         named = sorted((server.info.name, id_text(server.info.server_id)) for server in servers)
         return [self._scan_strays(StrayCount(name, server_id, 0), is_plan=True) for name, server_id in named]
 
-    def delete_strays(self, counted: Iterable[StrayCount]) -> list[StrayCount]:
+    def delete_strays(self, counted: Iterable[StrayCount], *, is_forced: bool = False) -> list[StrayCount]:
         """Delete the strays on the servers in the result of `count_strays`. This cannot be undone.
 
-        Records that were appended to a stray tail are first saved as a file in /lost+found.
+        Records that were appended to a stray tail are first saved as a file in /lost+found. Unless `is_forced`, raise
+        `Conflict` while chunks are missing, because the strays may be their parity or their compacted copies.
         """
+        if not is_forced and (count := self._ask(m.GetClusterStatus(), m.GetClusterStatusReply).space.missing):
+            raise Conflict(
+                f"strays cannot be deleted: {count_text(count, 'chunk has', 'chunks have')} no live replica, and a"
+                " later backup may recover that data from the strays. Start the stopped chunk servers, or see"
+                " `dfs admin backup --list`; to give the data up, force the deletion"
+            )
         return [
             self._scan_strays(StrayCount(it.name, it.server_id, it.began_ms), is_plan=False)
             if it.count or it.lost_tails

@@ -99,14 +99,16 @@ def _wait_until_drained(servers: ServerAdmin, name: str, reply: DrainDiskReply) 
 @click.command("delete-strays", cls=Command)
 @click.option("--plan", "is_plan", is_flag=True, help="Only count the strays on each chunk server.")
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
+@click.option("--force", "is_forced", is_flag=True, help="Delete the strays even if chunks are missing.")
 @json_option
 @pass_cli
-def delete_strays(cli: Cli, is_plan: bool, yes: bool, as_json: bool) -> None:
+def delete_strays(cli: Cli, is_plan: bool, yes: bool, is_forced: bool, as_json: bool) -> None:
     """Delete the replicas that belong to another state of the masters.
 
     After a restore, an import or a rollback, chunk servers keep the data of the files that the masters no longer know,
     in case a newer copy of the metadata is found. This command deletes that data, and cannot be undone. It is refused
     while the masters' state looks missing, and while a rollback or a newer copy of the metadata has not been accepted.
+    While chunks are missing it needs --force, because the strays may be their parity or their compacted copies.
 
     Appended records are not deleted if their chunk was still open when the masters were lost. Each such chunk becomes
     a file in /lost+found, which the command names.
@@ -118,7 +120,7 @@ def delete_strays(cli: Cli, is_plan: bool, yes: bool, as_json: bool) -> None:
     if not is_plan and any(server.count or server.lost_tails for server in counts):
         if not yes:
             _confirm(counts)
-        counts = servers.delete_strays(counts)
+        counts = servers.delete_strays(counts, is_forced=is_forced)
     tails = _lost_tails(counts)
     is_complete = not any(it.failure or it.kept_count for it in counts) and not any(it.failure for it in tails)
     if as_json:

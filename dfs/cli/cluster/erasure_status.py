@@ -12,7 +12,7 @@ from dfs.net.messages import ErasureStatus
 
 def erasure_lines(status: ErasureStatus) -> Iterator[str]:
     """Yield the space that coding saves and the losses that the data survives; nothing if it is not in use."""
-    if not (status.policy_count or status.stored_size):
+    if not (status.is_assessed and (status.policy_count or status.stored_size)):
         return
     parts = ["no data is coded"]
     if status.coded_size:

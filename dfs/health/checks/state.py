@@ -49,6 +49,7 @@ def check_metadata(seen: Observation) -> Iterator[Finding]:
         what = (
             f"a copy of the metadata is newer than the restored state: {copy.description}, of {time_text(copy.time_ms)}"
         )
+        what += "; it may recover the missing chunks" if cluster.space.missing else ""
         why = "its chunks are kept, so deleting older files frees no space, and a draining server may not finish"
         todo = (
             "to return to it, run `dfs admin recover` (see docs/admin/recovery.md); to give it up, run"

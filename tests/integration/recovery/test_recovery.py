@@ -143,5 +143,8 @@ def test_an_export_from_before_erasure_coding_loses_to_the_backup_with_the_parit
             return all(counts[handle] >= 3 for handle in group.members[1:4])
 
         wait_until(is_replicated, 120, "the imported state has repaired the surviving chunks")
-        follow(cluster, recover(cluster, export), tmp_path)
+        wait_until(lambda: b"may recover the missing" in cluster.run_cli("status").stdout, 120, "status advises it")
+        *steps, _fsck = recover(cluster, export)["steps"]  # fsck fails until the lost chunk is rebuilt
+        follow(cluster, {"steps": steps}, tmp_path)
+        cluster.wait_converted("/cold")
         assert cluster.run("cat", "/cold/file") == content

@@ -245,7 +245,7 @@ class Events:
 
     def _try_deleting_strays(self) -> bool:
         """A backup pins strays until the next one. An export pins the tails that it has open until the run ends."""
-        done = self._cluster.run_cli("admin", "delete-strays", "--yes", timeout_s=WAIT_S)
+        done = self._cluster.run_cli("admin", "delete-strays", "--yes", "--force", timeout_s=WAIT_S)
         text = (done.stdout + done.stderr).decode()
         kept, is_unsure = sum(map(int, re.findall(r"keeping (\d+) stray", text))), "other servers may have more" in text
         assert not done.returncode or kept or is_unsure, f"dfs admin delete-strays: {text}"

@@ -110,6 +110,7 @@ def test_status_reports_the_condition_of_the_groups(client, run, erasure, codes,
     result, findings = run("status"), json.loads(run("status", "--json").stdout)["findings"]
     assert ([it["code"] for it in findings if it["topic"] == "erasure"], result.exit_code) == (codes, exit_code)
     assert text in result.output
+    assert ("no data is coded" in result.output) == (erasure.is_assessed and not erasure.coded_size)
 
 
 @pytest.mark.parametrize("erasure", [m.ErasureStatus(), DEGRADED])

@@ -18,7 +18,8 @@ from dfs.master.backup.newer_copies import request_keep
 from dfs.master.files.tails import LOST_REPORT_S, TailTask
 from dfs.master.raft_state import MasterState
 from dfs.master.state.cluster.backups import LOST_MAX, KeptCopies
-from dfs.master.state.commands import RecordRollback, SetServerMode
+from dfs.master.state.commands import ChangeReplicas, RecordRollback, ReplicaChange, SetServerMode
+from dfs.master.state.content import extents
 from dfs.net import messages as m
 from dfs.net.parts import CallId, Kind, NewChunk, NewExtent
 from dfs.net.security.caller import NODE
@@ -52,6 +53,20 @@ def cluster(tmp_path: Path) -> Iterator[BackupCluster]:
         cluster.install(state)
         lead(cluster, "m1")
         yield cluster
+
+
+def test_strays_stay_while_chunks_are_missing_unless_forced(cluster: BackupCluster) -> None:
+    """The strays may be the parity or the compacted copy of the missing chunks."""
+    parts = cluster.leader.state.parts
+    (handle,) = extents.handles(parts.find("/kept").extents)
+    for server_id in parts.chunks.view(handle).servers:
+        change = ChangeReplicas(server_id, (ReplicaChange(handle, False),))
+        cluster.run(cluster.leader.leadership.propose_or_raise(change))
+    with cluster.client() as client:
+        assert "1 chunk has no live replica" in Dfs(client).error("admin", "delete-strays", "--yes")
+        assert cluster.leader.reports.stray_count == 6
+        Dfs(client)("admin", "delete-strays", "--yes", "--force")
+        assert cluster.leader.reports.stray_count == 0
 
 
 def test_strays_are_deleted_in_pages_and_everything_else_stays(
