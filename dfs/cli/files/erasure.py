@@ -7,7 +7,7 @@ from typing import Final
 
 import click
 
-from dfs.cli import exit_codes, output
+from dfs.cli import output
 from dfs.cli.context import Cli
 from dfs.cli.group import Command, SubcommandGroup, human_option, json_option, pass_cli
 from dfs.cli.operands import REMOTE
@@ -69,13 +69,12 @@ def erasure_set(cli: Cli, directory: str, code: Code, after_s: float, as_json: b
         output.lines(_effect_lines(policy, code, status))
     if not code.covers(status.replication):
         command = f"dfs setrep -R {code.parity_count + 1} {shell_quote(path)}"
-        _warn(
-            cli,
+        cli.warn_once(
             f"files with the default replication of {status.replication} stay replicated, because {code} survives fewer"
             f" losses; choose a code with more parity, or lower their replication with `{command}`",
         )
     if policy.problem:
-        _warn(cli, f"nothing is converted for now: {policy.problem}")
+        cli.warn_once(f"nothing is converted for now: {policy.problem}")
 
 
 def _effect_lines(policy: ErasurePolicy, code: Code, status: GetClusterStatusReply) -> Iterator[str]:
@@ -158,7 +157,7 @@ def erasure_unset(cli: Cli, directory: str, as_json: bool) -> None:
             output.line(f"replication needs up to {size_text(needed)} more; the cluster has {size_text(free)} free")
     if removed is not None and needed and needed > free:
         command = f"dfs erasure set {shell_quote(path)} {removed.code} --after {_delay_text(removed.after_s)}"
-        _warn(cli, f"the replicas may fill the cluster; add space, or restore the policy with `{command}`")
+        cli.warn_once(f"the replicas may fill the cluster; add space, or restore the policy with `{command}`")
 
 
 def _replication_growth(policy: ErasurePolicy | None) -> int | None:
@@ -182,7 +181,3 @@ def _delay_text(seconds: float) -> str:
         if seconds and not seconds % unit_s:
             return f"{seconds / unit_s:.0f}{unit}"
     return f"{seconds:.12g}s"
-
-
-def _warn(cli: Cli, text: str) -> None:
-    exit_codes.report(cli.command, f"warning: {text}")
