@@ -11,7 +11,7 @@ from dataclasses import replace
 import pytest
 
 from dfs.erasure import Code
-from dfs.errors import Conflict
+from dfs.errors import Conflict, Overloaded
 from dfs.ids import ServerId
 from dfs.master.admin.administration import ServerAdministration
 from dfs.master.compaction.mover import Mover
@@ -258,6 +258,24 @@ async def test_the_copy_of_a_member_gets_all_replicas_on_a_full_cluster(cluster)
         server.capacity = server.used
     await cluster.change(m.Truncate, "/cold/0", MIB // 3)
     await cluster.settle(lambda: not cluster.commands["RelocateExtents"])
+
+
+# --- deleting strays
+
+
+@simulated("abcd")
+async def test_strays_stay_until_a_new_leader_knows_which_coded_chunks_are_missing(cluster):
+    await convert(cluster)
+    cluster.paused.add("groups")
+    cluster.servers[0].stop()
+    cluster.elect()
+    await cluster.step(10)
+    request = m.DeleteStrays("c1", is_plan=True)
+    with pytest.raises(Overloaded, match="erasure groups"):
+        await cluster.trio.ask(request)
+    cluster.paused.clear()
+    await cluster.step()
+    assert (await cluster.trio.ask(request)).failure == "it is not running"
 
 
 # --- draining and removing servers

@@ -201,6 +201,8 @@ class DiskAdministration:
         running = self._view.offered((server.server_id for server in self._state.parts.servers.all()), now_s)
         if status.rollback is None and not (self._view.may_delete() and all(map(self._reports.has_reported, running))):
             raise errors.Overloaded("the leader is waiting for the reports of the chunk servers; retry shortly")
+        if not status.erasure.is_assessed:  # the count of missing chunks omits the coded ones
+            raise errors.Overloaded("the leader has not assessed the erasure groups yet; retry shortly")
         if why := self._backups.newer.objection():
             raise errors.Conflict(f"strays cannot be deleted: {why}")
         self._check_level("strays cannot be deleted")
