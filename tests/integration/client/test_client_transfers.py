@@ -431,7 +431,8 @@ def test_chain_failure_error_lists_each_attempt(
 
 @both_credentials
 def test_corrupt_replica_is_never_returned_and_is_reported(cluster: MemoryCluster, tmp_path: Path) -> None:
-    data = content(2 * CHUNK + 5)
+    """The leader advances one rotation for all chunks, so their number must not be a multiple of the replica count."""
+    data = content(3 * CHUNK + 5)
     with cluster.client(reads=ReadRules(hedged=False)) as client:  # on a busy machine, a hedged read might always win
         client.put(io.BytesIO(data), "/file")
         damaged = [(handle, server) for handle, servers in located(cluster, "/file") for server in servers[:2]]
@@ -442,9 +443,9 @@ def test_corrupt_replica_is_never_returned_and_is_reported(cluster: MemoryCluste
             assert fetched(client, "/file") == data
             client.get("/file", tmp_path / "target")
             assert (tmp_path / "target").read_bytes() == data
-            return any(server.store.replica(handle) is None for handle, server in damaged)
+            return all(server.store.replica(handle) is None for handle, server in damaged)
 
-        wait_until(is_found, 30, "a corrupt replica is tried first")  # not while its server is considered slow
+        wait_until(is_found, 30, "every corrupt replica is tried")  # not while its server is considered slow
 
 
 @pytest.mark.guarantee("Corrupt data is never returned")
