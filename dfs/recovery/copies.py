@@ -96,6 +96,11 @@ def is_abandoned(copy: MetadataCopy, copies: Sequence[MetadataCopy]) -> bool:
     )
 
 
+def _rewrite_rank(state: StateSummary) -> list[tuple[int, int]]:
+    """Order states that differ only in rewrites: the later a restore branched off, the fewer chunks it may lack."""
+    return [(-after_ms, until_ms) for after_ms, until_ms in state.gaps if 0 < state.rewrite_base_ms < until_ms]
+
+
 def newest_copies(copies: Sequence[MetadataCopy]) -> list[MetadataCopy]:
     """Return the copies that together hold all changes: one, unless histories have diverged. The best comes first.
 
@@ -106,14 +111,13 @@ def newest_copies(copies: Sequence[MetadataCopy]) -> list[MetadataCopy]:
 
     are_counted = all(copy.summary.user_change_count for copy in copies)  # from feature level 4 on
 
-    def rank(copy: MetadataCopy) -> tuple[int, ...]:
+    def rank(copy: MetadataCopy) -> tuple[object, ...]:
         state = copy.summary
         began_empty = state.gaps[0][0] == 0 and state.gaps[0][1] > earliest_ms
         count = state.user_change_count + (0 if are_counted else state.issued_count)
         began_ms = 0 if state.user_change_count else state.began_ms  # a restore alone gives a copy a later date
-        rewriter_ms = state.began_ms if state.rewrite_base_ms else 0  # a restored state may have lacked chunks
         kind = list(CopyKind).index(copy.kind)
-        return began_empty, -count, began_ms, -state.user_changed_ms, rewriter_ms, kind, -state.clock_ms
+        return began_empty, -count, began_ms, -state.user_changed_ms, _rewrite_rank(state), kind, -state.clock_ms
 
     found: list[MetadataCopy] = []
     for copy in sorted(copies, key=rank):

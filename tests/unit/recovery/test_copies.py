@@ -224,3 +224,16 @@ def test_rewrites_in_a_restored_state_neither_hide_nor_outrank_the_original(leve
     assert newest_copies([restored, original]) == [original, restored]
     if level == LEVEL:  # an earlier level does not record the time of the last change by a user
         assert Inventory((), [original], {}).newer_than(restored.summary) == [original]
+
+
+def test_the_restored_original_outranks_an_earlier_restore_that_lacks_its_rewrites():
+    world = World()
+    world.change()
+    older = world.save()
+    original, saved = rewritten(world), world.save()
+    world.restore(older)
+    mistaken = rewritten(world)
+    world.restore(saved)
+    corrected = rewritten(world)
+    assert newest_copies([original, mistaken, corrected]) == [corrected, mistaken]
+    assert newest_copies([mistaken, corrected]) == [corrected, mistaken]
