@@ -12,8 +12,6 @@ from dfs import paths
 from dfs.client.rpc.masters import Caller
 from dfs.clock import Deadline
 from dfs.config import host_of, is_loopback
-from dfs.errors import Conflict
-from dfs.formatting import count_text
 from dfs.ids import id_text
 from dfs.net import messages as m
 from dfs.net.parts import ServerStatus
@@ -96,23 +94,18 @@ class ServerAdmin(Caller):
         Records that were appended to a stray tail are first saved as a file in /lost+found. Unless `is_forced`, raise
         `Conflict` while chunks are missing, because the strays may be their parity or their compacted copies.
         """
-        if not is_forced and (count := self._ask(m.GetClusterStatus(), m.GetClusterStatusReply).space.missing):
-            raise Conflict(
-                f"strays cannot be deleted: {count_text(count, 'chunk has', 'chunks have')} no live replica, and a"
-                " later backup may recover that data from the strays. Start the stopped chunk servers, or see"
-                " `dfs admin backup --list`; to give the data up, force the deletion"
-            )
         return [
-            self._scan_strays(StrayCount(it.name, it.server_id, it.began_ms), is_plan=False)
+            self._scan_strays(StrayCount(it.name, it.server_id, it.began_ms), is_plan=False, is_forced=is_forced)
             if it.count or it.lost_tails
             else it
             for it in counted
         ]
 
-    def _scan_strays(self, total: StrayCount, *, is_plan: bool) -> StrayCount:
+    def _scan_strays(self, total: StrayCount, *, is_plan: bool, is_forced: bool = False) -> StrayCount:
         after = b""
         while True:
-            page = self._ask(m.DeleteStrays(total.server_id, after, total.began_ms, is_plan), m.DeleteStraysReply)
+            request = m.DeleteStrays(total.server_id, after, total.began_ms, is_plan, is_forced)
+            page = self._ask(request, m.DeleteStraysReply)
             sums = total.count + page.count, total.size + page.size, total.kept_count + page.kept_count
             began_ms, tails = total.began_ms or page.began_ms, total.lost_tails + page.lost_tails
             total = StrayCount(total.name, total.server_id, began_ms, *sums, page.failure, tails)

@@ -137,7 +137,7 @@ class Master:
         self.schedules = ScheduleTask(state, leadership, self.tails)
         self.inline = InlineChunks(state, locator, leadership, key, clock, reports, view)
         self.writers = OpenWrites(state, reports, leadership, clock)
-        self.compactor = Compactor(state, leadership, Mover(state, view, locator, leadership, key))
+        self.compactor = Compactor(state, leadership, Mover(state, view, locator, leadership, key), reports.pins)
         builder = GroupBuilder(state, view, reports, self.monitor, locator, leadership, key, rng)
         self.erasure = ErasureCoordinator(
             state, view, reports, self.monitor, leadership, self.compactor, self.backups, builder
@@ -166,6 +166,7 @@ class Master:
             self.cluster_status.current,
             self.backups,
             LostTails(state, leadership, self.tails),
+            self.monitor,
         )
         self.upgrade = UpgradeCoordinator(config, state, view, leadership, self.log)
 

@@ -6,21 +6,27 @@ Each `detects` names a guard, and the last test checks that the decorated test f
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from dataclasses import replace
+from unittest.mock import patch
 
 import pytest
 
 from dfs.erasure import Code
-from dfs.errors import Conflict, Overloaded
+from dfs.errors import Conflict, ConnectionFailed, Overloaded
 from dfs.ids import ServerId
 from dfs.master.admin.administration import ServerAdministration
+from dfs.master.admin.disks import DiskAdministration
+from dfs.master.backup import newer_copies
 from dfs.master.compaction.mover import Mover
 from dfs.master.erasure.builder import GroupBuilder
 from dfs.master.healing.group_health import GroupHealth, can_leave, why_indispensable
 from dfs.master.healing.group_repair import GroupRepairTask
+from dfs.master.healing.pins import Pins
 from dfs.master.healing.reports import Reports
 from dfs.master.healing.servers import Availability, ServerSet, ServerSnapshot
 from dfs.master.healing.tasks import Removal, SurplusTask
+from dfs.master.leadership import Leadership
 from dfs.master.state import commands as c
 from dfs.master.state.content.groups import Slot
 from dfs.net import messages as m
@@ -155,7 +161,7 @@ async def test_a_deletion_that_was_sent_is_undone_if_the_group_loses_a_member(cl
     assert [len(cluster.chunks.view(handle).servers) for handle in group.data] == [3, 3]
 
 
-@detects(GroupRepairTask._trim, "self._state.parts.has_newer_copy", "False")
+@detects(GroupRepairTask._trim, "self._monitor.pins.may_state_be_replaced()", "False")
 @simulated("abcd")
 async def test_no_trim_while_a_newer_copy_of_the_metadata_exists(cluster):
     handles = await put_cold(cluster)
@@ -163,6 +169,45 @@ async def test_no_trim_while_a_newer_copy_of_the_metadata_exists(cluster):
     await cluster.master.leadership.propose_or_raise(c.KeepNewerCopies((m.NewerCopy("an export", 1 << 50),)))
     await cluster.step(15)
     await check_replicas_stay(cluster, cluster.chunks.group_of(handles[0]))
+
+
+@contextlib.contextmanager
+def absent_master():
+    """Add a master that does not answer, so that the leader of a restored state keeps searching for newer copies."""
+    masters = property(lambda self: (*self.config.masters, replace(self.config.masters[0], name="absent")))
+    with (
+        patch.object(Leadership, "masters", masters),
+        patch.object(newer_copies, "call_once", side_effect=ConnectionFailed("connection refused")),
+    ):
+        yield
+
+
+@detects(Pins.may_state_be_replaced, "self.keeps_earlier()", "False")
+@simulated("abcd")
+async def test_no_trim_while_an_absent_master_may_have_a_newer_copy(cluster):
+    handles = await put_cold(cluster)
+    await cluster.settle(lambda: not cluster.chunks.groups)
+    cluster.trio.clock.advance(1)
+    await cluster.trio.ask(m.TakeBackup())
+    with absent_master():
+        await cluster.restore()
+        await cluster.step(30)
+        await check_replicas_stay(cluster, cluster.chunks.group_of(handles[0]))
+    await cluster.settle(lambda: [it for it in handles if len(cluster.holders(it)) > 1])
+
+
+@simulated("abcd")
+async def test_no_rewrite_while_an_absent_master_may_have_a_newer_copy(cluster):
+    for number in range(64):
+        await cluster.put(f"/cold/small{number}", [MIB // 16])
+    await put_cold(cluster)
+    await cluster.trio.ask(m.TakeBackup())
+    with absent_master():
+        await cluster.restore()
+        await cluster.step(30)
+        assert (cluster.commands["FormGroups"], cluster.commands["RelocateExtents"]) == (0, 0)
+        assert "newer copy" in cluster.master.erasure.status().problem
+    await cluster.settle(lambda: not (cluster.commands["FormGroups"] and cluster.commands["RelocateExtents"]))
 
 
 @detects(GroupRepairTask.run_once, "group.released_ms <= released_by_ms", "True")
@@ -263,19 +308,35 @@ async def test_the_copy_of_a_member_gets_all_replicas_on_a_full_cluster(cluster)
 # --- deleting strays
 
 
-@simulated("abcd")
-async def test_strays_stay_until_a_new_leader_knows_which_coded_chunks_are_missing(cluster):
-    await convert(cluster)
-    cluster.paused.add("groups")
-    cluster.servers[0].stop()
+async def check_strays_stay(cluster, *, has_surveyed):
+    """Make a group unreadable, and let a new leader's survey be missing or count the dead servers as alive."""
+    homes = homes_of(cluster, await convert(cluster))
+    for server in homes[:3]:
+        server.stop()
     cluster.elect()
+    if has_surveyed:
+        await cluster.step()
+    cluster.paused.add("groups")
     await cluster.step(10)
-    request = m.DeleteStrays("c1", is_plan=True)
+    request = m.DeleteStrays(homes[0].name, began_ms=cluster.parts.incarnation_start_ms)
     with pytest.raises(Overloaded, match="erasure groups"):
         await cluster.trio.ask(request)
     cluster.paused.clear()
     await cluster.step()
-    assert (await cluster.trio.ask(request)).failure == "it is not running"
+    with pytest.raises(Conflict, match="2 chunks have no live replica"):
+        await cluster.trio.ask(request)
+
+
+@detects(DiskAdministration._check_none_missing, "status.space.missing", "0")
+@simulated("abcd")
+async def test_strays_stay_until_a_new_leader_knows_which_coded_chunks_are_missing(cluster):
+    await check_strays_stay(cluster, has_surveyed=False)
+
+
+@detects(DiskAdministration._check_none_missing, "is_group_survey_current()", "are_groups_assessed")
+@simulated("abcd")
+async def test_strays_stay_while_the_survey_counts_dead_servers_as_alive(cluster):
+    await check_strays_stay(cluster, has_surveyed=True)
 
 
 # --- draining and removing servers

@@ -13,7 +13,7 @@ from typing import Final, TypeVar
 from dfs import errors
 from dfs.clock import Deadline
 from dfs.feature_level import LEVEL_DISKS
-from dfs.formatting import size_text
+from dfs.formatting import count_text, size_text
 from dfs.ids import ChunkHandle, allocated_ms
 from dfs.log import get_logger
 from dfs.master.admin.administration import ServerAdministration
@@ -23,6 +23,7 @@ from dfs.master.connections import call_once
 from dfs.master.files.lost_tails import LostTails
 from dfs.master.healing.group_health import GroupHealth
 from dfs.master.healing.group_repair import shapes_on
+from dfs.master.healing.monitor import ReplicationMonitor
 from dfs.master.healing.reports import Reports
 from dfs.master.healing.servers import ClusterView, Liveness
 from dfs.master.healing.survey import may_move
@@ -68,10 +69,11 @@ class DiskAdministration:
         status: Callable[[], m.GetClusterStatusReply],
         backups: BackupCoordinator,
         lost_tails: LostTails,
+        monitor: ReplicationMonitor,
     ) -> None:
         self._state, self._view, self._reports, self._leadership = state, view, reports, leadership
         self._servers, self._key, self._status, self._backups = servers, key, status, backups
-        self._clock, self._lost_tails = leadership.clock, lost_tails
+        self._clock, self._lost_tails, self._monitor = leadership.clock, lost_tails, monitor
 
     def component(self) -> Component:
         return Component(handlers={m.DrainDisk: self.drain, m.DeleteStrays: self.delete_strays})
@@ -201,8 +203,6 @@ class DiskAdministration:
         running = self._view.offered((server.server_id for server in self._state.parts.servers.all()), now_s)
         if status.rollback is None and not (self._view.may_delete() and all(map(self._reports.has_reported, running))):
             raise errors.Overloaded("the leader is waiting for the reports of the chunk servers; retry shortly")
-        if not status.erasure.is_assessed:  # the count of missing chunks omits the coded ones
-            raise errors.Overloaded("the leader has not assessed the erasure groups yet; retry shortly")
         if why := self._backups.newer.objection():
             raise errors.Conflict(f"strays cannot be deleted: {why}")
         self._check_level("strays cannot be deleted")
@@ -210,6 +210,19 @@ class DiskAdministration:
             raise errors.Conflict(
                 "strays cannot be deleted: the masters' state was replaced after they were counted; run "
                 "`dfs admin recover` to check that it is the right one, then run this command again"
+            )
+        if not (message.is_plan or message.is_forced):
+            self._check_none_missing(status)
+
+    def _check_none_missing(self, status: m.GetClusterStatusReply) -> None:
+        """Raise while chunks may be missing, because the strays may be their parity or their compacted copies."""
+        if not self._monitor.is_group_survey_current():
+            raise errors.Overloaded("the leader has not assessed the erasure groups yet; retry shortly")
+        if count := status.space.missing:
+            raise errors.Conflict(
+                f"strays cannot be deleted: {count_text(count, 'chunk has', 'chunks have')} no live replica, and a"
+                " later backup may recover that data from the strays. Start the stopped chunk servers, or see"
+                " `dfs admin backup --list`; to give the data up, force the deletion"
             )
 
     # --- calls to a chunk server ------------------------------------------------------------------------------

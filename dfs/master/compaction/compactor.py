@@ -24,6 +24,7 @@ from dfs.master.compaction.mover import Mover, Unreadable
 from dfs.master.compaction.plan import Job, Options, Planner
 from dfs.master.compaction.survey import Survey
 from dfs.master.component import Component
+from dfs.master.healing.pins import Pins
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
 from dfs.master.state.access.authorization import authorize_caller
@@ -87,8 +88,8 @@ class Compactor:
 
     name = "compaction"
 
-    def __init__(self, state: MasterState, leadership: Leadership, mover: Mover) -> None:
-        self._state, self._leadership, self._mover = state, leadership, mover
+    def __init__(self, state: MasterState, leadership: Leadership, mover: Mover, pins: Pins) -> None:
+        self._state, self._leadership, self._mover, self._pins = state, leadership, mover, pins
         self._config, self._clock = leadership.config, leadership.clock
         self.interval_s = self._config.compaction_interval_s
         self._lock = asyncio.Lock()
@@ -223,7 +224,7 @@ class Compactor:
             or self._lock.locked()
         ):
             return
-        if state.parts.has_newer_copy:
+        if self._pins.may_state_be_replaced():
             return  # the chunks of a newer state are not deleted, so every copy would only use more space
         self._unreadable = {handle: until_s for handle, until_s in self._unreadable.items() if until_s > now_s}
         hour = state.clock_ms // HOLDS_RECHECK_MS if state.parts.holds else 0

@@ -137,7 +137,7 @@ class ErasureCoordinator:
             return "erasure coding needs metadata backups; set backup_interval in cluster.ini and restart the masters"
         if error := self._backups.trim_obstacle():
             return f"conversion waits for a metadata backup, which failed: {error}"
-        if self._state.parts.has_newer_copy:
+        if self._reports.pins.may_state_be_replaced():
             return "conversion is suspended while a newer copy of the metadata may exist; see `dfs status`"
         if reason := why_unplaceable(code, self._state.parts.servers.all()):
             return reason
@@ -221,7 +221,7 @@ class ErasureCoordinator:
 
     def _may_convert(self) -> bool:
         is_repairing = any(order.plan.work is Work.COPY for order in self._monitor.healing.copies)
-        return self._is_plan_current() and not (is_repairing or self._state.parts.has_newer_copy)
+        return self._is_plan_current() and not (is_repairing or self._reports.pins.may_state_be_replaced())
 
     async def _pause(self, until_s: float) -> None:
         await asyncio.sleep(0)

@@ -156,8 +156,8 @@ class GroupRepairTask:
         healing = self._healing
         if not (surplus := health.surplus()) or not healing.converting.isdisjoint(group.members):
             return
-        if self._state.parts.has_newer_copy:
-            return  # that copy may rely on the replicas
+        if self._monitor.pins.may_state_be_replaced():
+            return  # the newer state may rely on the replicas
         if not is_backed_up(self._state.parts, group.changed_ms):
             healing.backup_wanted_ms = max(healing.backup_wanted_ms, group.changed_ms)
             return

@@ -43,6 +43,7 @@ class ReplicationMonitor:
     ) -> None:
         self._state, self._view, self._reports = state, view, reports
         self.healing, self.config, self.clock = healing, leadership.config, leadership.clock
+        self.pins = reports.pins
         self.reset()
 
     def reset(self) -> None:
@@ -66,6 +67,12 @@ class ReplicationMonitor:
     @property
     def are_groups_assessed(self) -> bool:
         return self.groups is not None or not self._state.parts.chunks.groups
+
+    def is_group_survey_current(self) -> bool:
+        """Whether the groups were assessed with the servers that are alive now."""
+        if self.groups is None or not self._state.parts.chunks.groups:
+            return self.are_groups_assessed
+        return self.groups.server_set.live_ids() == self.server_set().live_ids()
 
     def coded_tallies(self) -> list[Tally]:
         return [] if self.groups is None else list(self.groups.tallies())

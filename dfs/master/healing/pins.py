@@ -24,6 +24,10 @@ class Pins:
         self._holds_ms: list[int] = []
         self.keeps_earlier: Callable[[], bool] = lambda: False  # true while a newer copy of the metadata may exist
 
+    def may_state_be_replaced(self) -> bool:
+        """Whether the administrator may still replace this state with a newer one, after a restore or a rollback."""
+        return self._state.parts.history.rollback is not None or self.keeps_earlier()
+
     def earlier(self) -> Pin | None:
         """Return the pin for newer copies of the metadata: all chunks allocated before this incarnation began."""
         return Pin(0, self._state.parts.incarnation_start_ms) if self.keeps_earlier() else None

@@ -220,11 +220,6 @@ class StateParts:
         return self.balance_mode, self.balance_threshold_ppm
 
     @property
-    def has_newer_copy(self) -> bool:
-        """Whether the administrator may still replace this state with a newer one, after a restore or a rollback."""
-        return self.history.rollback is not None or bool(self.kept_copies.newer)
-
-    @property
     def uses_erasure(self) -> bool:
         return bool(self.erasure_policies or self.chunks.groups)
 

@@ -53,13 +53,15 @@ class DeleteStrays(Message, frozen=True, array_like=True):
     """Delete the stray replicas among the next page of chunks on chunk server `name`. `is_plan` only counts them.
 
     `after` comes from the previous page. `began_ms` comes from a plan, so that a confirmation does not apply to a state
-    that was restored since. Fails with `Conflict` while the strays may belong to a state that is still wanted.
+    that was restored since. Fails with `Conflict` while the strays may belong to a state that is still wanted, and
+    unless `is_forced`, while chunks are missing.
     """
 
     name: str
     after: bytes = b""
     began_ms: int = 0
     is_plan: bool = False
+    is_forced: bool = False
 
 
 class LostTail(Part, frozen=True, array_like=True, gc=False):
