@@ -118,7 +118,8 @@ def test_nothing_is_deleted_while_too_many_servers_are_down(cluster: CodedCluste
 
     def is_given_up() -> bool:
         status = cluster.admin.cluster_status()
-        return any(it.server_losses < 0 for it in status.erasure.groups) and not status.healing.deferred_count
+        is_due = status.healing.waiting[0] >= len(stopped) and not status.healing.deferred_count
+        return is_due and any(it.server_losses < 0 for it in status.erasure.groups)
 
     before = replicas()
     with cluster.without(*stopped), cluster.client(timeout_s=1) as impatient:

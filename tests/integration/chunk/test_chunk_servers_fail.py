@@ -117,9 +117,9 @@ def test_a_restarted_chunk_server_serves_its_chunks_again(cluster: ClusterUnderT
 @pytest.mark.guarantee("Corrupt data is never returned")
 def test_a_flipped_byte_on_disk_is_never_served(cluster: ClusterUnderTest) -> None:
     """The replicas on one server are corrupt, and reads still return the correct data."""
-    content = os.urandom(12 << 20)
+    content = os.urandom((16 << 20) + 1)  # five chunks on four servers, so that each read gets another replica order
     with both_clients(cluster) as clients:
-        clients["key"].put(io.BytesIO(content), "/damaged")
+        clients["key"].put(io.BytesIO(content), "/damaged", replication=4)
         damaged = 0
         for replica in cluster.replicas("c1"):
             replica.damage()

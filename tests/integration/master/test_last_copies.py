@@ -22,7 +22,7 @@ def test_damage_is_told_from_loss_and_repaired_block_by_block() -> None:
         for path, places in (("/repairable", (0.1, 0.9)), ("/damaged", (0.0, 0.0))):
             client.put(DATA, path)
             for name, place in zip(("c1", "c2"), places, strict=True):
-                cluster.replicas(name)[-1].damage(place)
+                next(it for it in cluster.replicas(name) if it.data() == DATA).damage(place)
         assert cluster.run_cli("fsck", "--verify").returncode == 7
 
         def is_salvaged() -> bool:
