@@ -98,7 +98,8 @@ def is_abandoned(copy: MetadataCopy, copies: Sequence[MetadataCopy]) -> bool:
 
 def _rewrite_rank(state: StateSummary) -> list[tuple[int, int]]:
     """Order states that differ only in rewrites: the later a restore branched off, the fewer chunks it may lack."""
-    return [(-after_ms, until_ms) for after_ms, until_ms in state.gaps if 0 < state.rewrite_base_ms < until_ms]
+    gaps = dict(state.gaps)  # an incarnation that changed nothing only extends the gap
+    return [(-after_ms, until_ms) for after_ms, until_ms in gaps.items() if 0 < state.rewrite_base_ms < until_ms]
 
 
 def newest_copies(copies: Sequence[MetadataCopy]) -> list[MetadataCopy]:

@@ -237,3 +237,17 @@ def test_the_restored_original_outranks_an_earlier_restore_that_lacks_its_rewrit
     corrected = rewritten(world)
     assert newest_copies([original, mistaken, corrected]) == [corrected, mistaken]
     assert newest_copies([mistaken, corrected]) == [corrected, mistaken]
+
+
+def test_an_incarnation_without_rewrites_does_not_affect_the_rank():
+    world = World()
+    world.change()
+    saved = world.save()
+    world.restore(saved)
+    world.maintain()
+    idle = world.save()
+    world.restore(saved)
+    first = rewritten(world)
+    world.restore(idle)
+    second = rewritten(world)
+    assert newest_copies([second, first]) == [first, second]
