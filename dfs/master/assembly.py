@@ -166,7 +166,6 @@ class Master:
             self.cluster_status.current,
             self.backups,
             LostTails(state, leadership, self.tails),
-            self.monitor,
         )
         self.upgrade = UpgradeCoordinator(config, state, view, leadership, self.log)
 

@@ -106,6 +106,14 @@ async def test_no_deletion_while_a_home_is_down(cluster):
     await check_replicas_stay(cluster, group)
 
 
+@detects(Reports.is_spare, "self.pins.may_state_be_replaced()", "False")
+@simulated("abcd")
+async def test_no_deletion_once_a_newer_copy_of_the_metadata_is_found(cluster):
+    group = await unlist(cluster)
+    await cluster.master.leadership.propose_or_raise(c.KeepNewerCopies((m.NewerCopy("an export", 1 << 50),)))
+    await check_replicas_stay(cluster, group)
+
+
 @detects(Reports.is_spare, "self.is_confirmed(other)", "True")
 @simulated("abcd")
 async def test_no_deletion_until_a_restarted_home_has_reported(cluster):
@@ -168,6 +176,7 @@ async def test_no_trim_while_a_newer_copy_of_the_metadata_exists(cluster):
     await cluster.settle(lambda: not cluster.chunks.groups)
     await cluster.master.leadership.propose_or_raise(c.KeepNewerCopies((m.NewerCopy("an export", 1 << 50),)))
     await cluster.step(15)
+    assert not cluster.commands["TrimReplicas"]
     await check_replicas_stay(cluster, cluster.chunks.group_of(handles[0]))
 
 
@@ -308,35 +317,41 @@ async def test_the_copy_of_a_member_gets_all_replicas_on_a_full_cluster(cluster)
 # --- deleting strays
 
 
-async def check_strays_stay(cluster, *, has_surveyed):
-    """Make a group unreadable, and let a new leader's survey be missing or count the dead servers as alive."""
-    homes = homes_of(cluster, await convert(cluster))
-    for server in homes[:3]:
-        server.stop()
-    cluster.elect()
-    if has_surveyed:
-        await cluster.step()
+async def delete_strays(cluster):
+    """The last server is stopped, so an accepted request returns without calling it."""
+    await cluster.trio.ask(m.DeleteStrays(cluster.servers[-1].name, began_ms=cluster.parts.incarnation_start_ms))
+
+
+@detects(DiskAdministration._check_none_missing, "await count_undecodable(self._state, live)", "0")
+@simulated("abcd")
+async def test_strays_stay_while_coded_chunks_are_missing_before_any_survey_shows_it(cluster):
+    await convert(cluster)
     cluster.paused.add("groups")
+    for server in cluster.servers[2:]:
+        server.stop()
     await cluster.step(10)
-    request = m.DeleteStrays(homes[0].name, began_ms=cluster.parts.incarnation_start_ms)
-    with pytest.raises(Overloaded, match="erasure groups"):
-        await cluster.trio.ask(request)
+    await delete_strays(cluster)
+    cluster.servers[1].stop()
+    for _ in range(2):  # with an outdated survey, then with none
+        await cluster.step(10)
+        with pytest.raises(Conflict, match="no live replica"):
+            await delete_strays(cluster)
+        cluster.elect()
+
+
+@detects(DiskAdministration._check_none_missing, "it.is_verified", "True")
+@simulated("abcd")
+async def test_strays_stay_until_the_reports_are_in_the_chunk_map(cluster):
+    await cluster.put("/file", [MIB])
+    cluster.servers[-1].stop()
+    cluster.paused.add("reports")
+    cluster.elect()
+    await cluster.step(10)
+    with pytest.raises(Overloaded, match="reports"):
+        await delete_strays(cluster)
     cluster.paused.clear()
-    await cluster.step()
-    with pytest.raises(Conflict, match="2 chunks have no live replica"):
-        await cluster.trio.ask(request)
-
-
-@detects(DiskAdministration._check_none_missing, "status.space.missing", "0")
-@simulated("abcd")
-async def test_strays_stay_until_a_new_leader_knows_which_coded_chunks_are_missing(cluster):
-    await check_strays_stay(cluster, has_surveyed=False)
-
-
-@detects(DiskAdministration._check_none_missing, "is_group_survey_current()", "are_groups_assessed")
-@simulated("abcd")
-async def test_strays_stay_while_the_survey_counts_dead_servers_as_alive(cluster):
-    await check_strays_stay(cluster, has_surveyed=True)
+    await cluster.step(3)
+    await delete_strays(cluster)
 
 
 # --- draining and removing servers

@@ -22,8 +22,7 @@ from dfs.master.component import Component
 from dfs.master.connections import call_once
 from dfs.master.files.lost_tails import LostTails
 from dfs.master.healing.group_health import GroupHealth
-from dfs.master.healing.group_repair import shapes_on
-from dfs.master.healing.monitor import ReplicationMonitor
+from dfs.master.healing.group_repair import count_undecodable, shapes_on
 from dfs.master.healing.reports import Reports
 from dfs.master.healing.servers import ClusterView, Liveness
 from dfs.master.healing.survey import may_move
@@ -32,6 +31,7 @@ from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import FenceStrays
 from dfs.master.state.operations.declarations import request
 from dfs.master.state.operations.rights import NODE_ONLY
+from dfs.master.state.queries.space import space_status
 from dfs.master.state.views import RegisteredServer
 from dfs.net import messages as m
 from dfs.net.aio.server import RequestContext
@@ -49,6 +49,7 @@ BACKUPS_UNKNOWN: Final = (
     "strays cannot be deleted: they may belong to a metadata backup on chunk servers that the leader has not asked "
     "yet. Start the stopped servers, or remove lost ones with `dfs admin remove`, and try again"
 )
+REPORTS_PENDING: Final = "the leader is waiting for the reports of the chunk servers; retry shortly"
 _NOT_REACHED: Final = (errors.ConnectionFailed, errors.DeadlineExceeded, errors.AuthenticationFailed)
 
 T = TypeVar("T", bound=m.Message)
@@ -69,11 +70,10 @@ class DiskAdministration:
         status: Callable[[], m.GetClusterStatusReply],
         backups: BackupCoordinator,
         lost_tails: LostTails,
-        monitor: ReplicationMonitor,
     ) -> None:
         self._state, self._view, self._reports, self._leadership = state, view, reports, leadership
         self._servers, self._key, self._status, self._backups = servers, key, status, backups
-        self._clock, self._lost_tails, self._monitor = leadership.clock, lost_tails, monitor
+        self._clock, self._lost_tails = leadership.clock, lost_tails
 
     def component(self) -> Component:
         return Component(handlers={m.DrainDisk: self.drain, m.DeleteStrays: self.delete_strays})
@@ -138,6 +138,8 @@ class DiskAdministration:
             self._leadership.require()
             await self._backups.newer.find_excluded()
         await self._check_deletable(message, context.deadline)
+        if not (message.after or message.is_plan or message.is_forced):
+            await self._check_none_missing()
         server, began_ms = self._servers.find(message.name), self._state.parts.incarnation_start_ms
         if self._view.liveness(server.server_id, self._clock.monotonic()) is Liveness.DEAD:
             return m.DeleteStraysReply(began_ms, failure="it is not running")
@@ -202,7 +204,7 @@ class DiskAdministration:
         now_s = self._clock.monotonic()
         running = self._view.offered((server.server_id for server in self._state.parts.servers.all()), now_s)
         if status.rollback is None and not (self._view.may_delete() and all(map(self._reports.has_reported, running))):
-            raise errors.Overloaded("the leader is waiting for the reports of the chunk servers; retry shortly")
+            raise errors.Overloaded(REPORTS_PENDING)
         if why := self._backups.newer.objection():
             raise errors.Conflict(f"strays cannot be deleted: {why}")
         self._check_level("strays cannot be deleted")
@@ -211,14 +213,17 @@ class DiskAdministration:
                 "strays cannot be deleted: the masters' state was replaced after they were counted; run "
                 "`dfs admin recover` to check that it is the right one, then run this command again"
             )
-        if not (message.is_plan or message.is_forced):
-            self._check_none_missing(status)
 
-    def _check_none_missing(self, status: m.GetClusterStatusReply) -> None:
-        """Raise while chunks may be missing, because the strays may be their parity or their compacted copies."""
-        if not self._monitor.is_group_survey_current():
-            raise errors.Overloaded("the leader has not assessed the erasure groups yet; retry shortly")
-        if count := status.space.missing:
+    async def _check_none_missing(self) -> None:
+        """Raise while chunks may be missing, because the strays may be their parity or their compacted copies.
+
+        The cluster status cannot decide this: its figures for erasure groups come from a survey that may be outdated.
+        """
+        servers = [it for it in self._servers.known_servers() if it.availability.is_live]
+        if not all(it.is_verified for it in servers):
+            raise errors.Overloaded(REPORTS_PENDING)
+        live = {it.server_id for it in servers}
+        if count := space_status(self._state.parts, live).missing + await count_undecodable(self._state, live):
             raise errors.Conflict(
                 f"strays cannot be deleted: {count_text(count, 'chunk has', 'chunks have')} no live replica, and a"
                 " later backup may recover that data from the strays. Start the stopped chunk servers, or see"

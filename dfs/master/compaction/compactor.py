@@ -310,7 +310,9 @@ class Compactor:
         """Return whether all jobs were run."""
         is_background, is_complete = run.polled_s is None, True
         for encoded in jobs:
-            if self._is_abandoned(run) or (is_background and self._has_requests()):
+            if self._is_abandoned(run) or (
+                is_background and (self._has_requests() or self._pins.may_state_be_replaced())
+            ):
                 return False
             job, began_s = msgspec.msgpack.decode(encoded, type=Job), self._clock.monotonic()
             if copied.affects(job):

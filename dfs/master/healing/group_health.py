@@ -6,7 +6,7 @@ Repair, drain, balancing, trimming and the status all use it. Members are identi
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Container, Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from typing import NamedTuple
 
 from dfs.erasure import UNREADABLE, Code, losses_tolerated
@@ -195,11 +195,17 @@ def can_leave(servers: Sequence[ServerId], needed: int, server_set: ServerSet) -
     return len(racks) >= needed and len(set(racks)) >= min(2, needed, len(server_set.rack_sizes))
 
 
-def dependents(code: Code, slots: Sequence[Slot], server_id: ServerId, usable: Container[ServerId]) -> int:
+def undecodable(code: Code, slots: Sequence[Slot], usable: set[ServerId]) -> int:
+    """Count the members with files that the `usable` servers can neither read nor decode."""
+    absent = [slot for slot in slots if usable.isdisjoint(slot.servers)]
+    return sum([bool(slot.replication) for slot in absent]) if len(absent) > code.parity_count else 0
+
+
+def dependents(code: Code, slots: Sequence[Slot], server_id: ServerId, usable: Collection[ServerId]) -> int:
     """Count the members with files that the other `usable` servers cannot serve, if this server has one they lack."""
-    absent = [slot for slot in slots if not any(it != server_id and it in usable for it in slot.servers)]
-    is_needed = len(absent) > code.parity_count and any(server_id in slot.servers for slot in absent)
-    return sum([bool(slot.replication) for slot in absent]) if is_needed else 0
+    others = set(usable) - {server_id}
+    is_needed = any(server_id in slot.servers and others.isdisjoint(slot.servers) for slot in slots)
+    return undecodable(code, slots, others) if is_needed else 0
 
 
 def why_indispensable(server_id: ServerId, widths: Iterable[tuple[Code, int]], server_set: ServerSet) -> str:

@@ -8,14 +8,14 @@ from __future__ import annotations
 import asyncio
 import random
 from collections import Counter, defaultdict
-from collections.abc import AsyncIterator, Awaitable, Callable, Container, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import islice
 
 from dfs.ids import ChunkHandle, ServerId
 from dfs.log import get_logger
 from dfs.master.healing.balance import MoveBudget
-from dfs.master.healing.group_health import GroupHealth, WantedCopy, dependents
+from dfs.master.healing.group_health import GroupHealth, WantedCopy, dependents, undecodable
 from dfs.master.healing.group_survey import GroupSurvey
 from dfs.master.healing.monitor import PAUSE_FACTOR, ReplicationMonitor
 from dfs.master.healing.orders import FailureHistory
@@ -33,23 +33,32 @@ from dfs.master.state.views import Group
 
 ASSESSED_PER_SLICE = 25  # shapes or groups between two yields to the event loop: about 3 ms
 GROUPS_PER_BUCKET = 250  # groups examined per run and priority
-SCANNED_PER_SLICE = 100  # shapes that are searched for a server between two yields
+SCANNED_PER_SLICE = 100  # shapes that are scanned between two yields
 PAUSE_MAX_S = 60.0  # between two surveys while the groups change
 GROUPS_PER_BALANCE = 100  # groups examined per balancing run
 
 log = get_logger(__name__)
 
 
-async def shapes_on(state: MasterState, server_id: ServerId) -> AsyncIterator[Shape]:
-    """Yield the shapes that have a replica on a server. Commands may be applied in between."""
+async def _shapes(state: MasterState) -> AsyncIterator[Shape]:
+    """Yield all shapes. Commands may be applied in between."""
     for number, shape in enumerate(state.parts.chunks.groups.shapes(), 1):
-        if any(server_id in slot.servers for slot in shape.slots):
-            yield shape
+        yield shape
         if number % SCANNED_PER_SLICE == 0:
             await asyncio.sleep(0)
 
 
-async def count_dependents(state: MasterState, server_id: ServerId, usable: Container[ServerId]) -> int:
+def shapes_on(state: MasterState, server_id: ServerId) -> AsyncIterator[Shape]:
+    """Yield the shapes that have a replica on a server. Commands may be applied in between."""
+    return (it async for it in _shapes(state) if any(server_id in slot.servers for slot in it.slots))
+
+
+async def count_undecodable(state: MasterState, usable: set[ServerId]) -> int:
+    """Count the coded chunks that the `usable` servers cannot serve."""
+    return sum([len(it.ids) * undecodable(it.code, it.slots, usable) async for it in _shapes(state)])
+
+
+async def count_dependents(state: MasterState, server_id: ServerId, usable: Collection[ServerId]) -> int:
     """Count the coded chunks that the other `usable` servers cannot serve, and that this server helps to read."""
     shapes = shapes_on(state, server_id)
     return sum([len(it.ids) * dependents(it.code, it.slots, server_id, usable) async for it in shapes])

@@ -68,12 +68,6 @@ class ReplicationMonitor:
     def are_groups_assessed(self) -> bool:
         return self.groups is not None or not self._state.parts.chunks.groups
 
-    def is_group_survey_current(self) -> bool:
-        """Whether the groups were assessed with the servers that are alive now."""
-        if self.groups is None or not self._state.parts.chunks.groups:
-            return self.are_groups_assessed
-        return self.groups.server_set.live_ids() == self.server_set().live_ids()
-
     def coded_tallies(self) -> list[Tally]:
         return [] if self.groups is None else list(self.groups.tallies())
 

@@ -576,7 +576,7 @@ class Reports:
 
         if (group := chunk.group) is not None:
             homes = [member.home for member in parts.chunks.members(group)]
-            if not (is_protecting(parts, group) and all(map(is_reliable, homes))):
+            if self.pins.may_state_be_replaced() or not (is_protecting(parts, group) and all(map(is_reliable, homes))):
                 return False
         return sum(other != server_id and is_reliable(other) for other in chunk.servers) >= chunk.goal
 

@@ -390,9 +390,6 @@ class ServerSet:
         """
         return not self.unknown
 
-    def live_ids(self) -> set[ServerId]:
-        return {member.server_id for member in self if member.availability.is_live}
-
     def fingerprint(self) -> object:
         """Return a value that changes with the state of a server, but not with its load or its exact free space."""
         return [replace(member, room=min(1, member.room), free=0, load=0, is_responsive=True) for member in self]
