@@ -7,6 +7,7 @@ import glob
 import tempfile
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
@@ -130,19 +131,23 @@ def _ask(master: MasterConfig, key: ClusterKey) -> MasterCondition:
                 problem = "" if role == "joining" else "it runs an older version, which cannot describe its state"
                 return MasterCondition(master, is_local, Presence.RUNNING, role, problem=problem)
             reply = expect(channel.call(m.SummarizeState(), Deadline.after(SUMMARY_TIMEOUT_S)), m.SummarizeStateReply)
-            newer = _newer_copies(channel) if role == "leader" else ()
+            cluster = _cluster_status(channel) if role == "leader" else None
     except DfsError as error:
         is_running = bool(role) or isinstance(error, AuthenticationFailed)
         presence = Presence.RUNNING if is_running else Presence.SILENT
         return MasterCondition(master, is_local, presence, role, problem=error.message)
     copy = MetadataCopy(CopyKind.RUNNING, reply.summary, master=master)
-    return MasterCondition(
-        master, is_local, Presence.RUNNING, role, copy, is_excluded=bool(status.excluded), newer_copies=newer
-    )
+    found = MasterCondition(master, is_local, Presence.RUNNING, role, copy, is_excluded=bool(status.excluded))
+    if cluster is None:
+        return found
+    return replace(found, newer_copies=_newer_copies(cluster), missing_count=cluster.space.missing)
 
 
-def _newer_copies(leader: Channel) -> tuple[m.NewerCopy, ...]:
-    status = expect(leader.call(m.GetClusterStatus(), Deadline.after(STATUS_TIMEOUT_S)), m.GetClusterStatusReply)
+def _cluster_status(leader: Channel) -> m.GetClusterStatusReply:
+    return expect(leader.call(m.GetClusterStatus(), Deadline.after(STATUS_TIMEOUT_S)), m.GetClusterStatusReply)
+
+
+def _newer_copies(status: m.GetClusterStatusReply) -> tuple[m.NewerCopy, ...]:
     if (rollback := status.rollback) is None:
         return status.backup.newer_copies
     lost = m.NewerCopy(f"the state that chunk server {rollback.server} saw before the rollback", rollback.lost_ms)

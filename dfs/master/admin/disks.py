@@ -227,7 +227,7 @@ class DiskAdministration:
             raise errors.Conflict(
                 f"strays cannot be deleted: {count_text(count, 'chunk has', 'chunks have')} no live replica, and a"
                 " later backup may recover that data from the strays. Start the stopped chunk servers, or see"
-                " `dfs admin backup --list`; to give the data up, force the deletion"
+                " `dfs admin recover`; to give the data up, use --force"
             )
 
     # --- calls to a chunk server ------------------------------------------------------------------------------

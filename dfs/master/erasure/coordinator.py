@@ -138,7 +138,7 @@ class ErasureCoordinator:
         if error := self._backups.trim_obstacle():
             return f"conversion waits for a metadata backup, which failed: {error}"
         if self._reports.pins.may_state_be_replaced():
-            return "conversion is suspended while a newer copy of the metadata may exist; see `dfs status`"
+            return "a newer copy of the metadata may exist; start any stopped nodes, and see `dfs admin recover`"
         if reason := why_unplaceable(code, self._state.parts.servers.all()):
             return reason
         sizes = Counter([it.rack for it in server_set if it.is_staying and it.availability.is_live]).values()
