@@ -354,6 +354,26 @@ async def test_strays_stay_until_the_reports_are_in_the_chunk_map(cluster):
     await delete_strays(cluster)
 
 
+@simulated("abcd")
+async def test_a_server_is_not_trusted_while_the_removal_of_its_lost_replicas_is_being_committed(cluster):
+    (handle,) = await cluster.put("/file", [MIB])
+    await cluster.step(3)
+    server, reports, seen = cluster.holders(handle)[0], cluster.master.reports, []
+    server.stop()
+    server.lose(handle)
+    server.start()
+
+    async def correct(server_id, changes):
+        if any(not change.is_added for change in changes):
+            seen.append((server_id in reports.unverified(), reports.is_confirmed(server_id)))
+        await Reports.correct(reports, server_id, changes)
+
+    with patch.object(reports, "correct", correct):
+        await cluster.step(5)
+    assert seen == [(True, False)]
+    assert reports.is_confirmed(server.server_id)
+
+
 # --- draining and removing servers
 
 

@@ -74,6 +74,7 @@ class ServerSession:
         self.reported_s = 0.0  # when its last full report was complete
         self.receiver: ReportReceiver | None = None
         self.missing: deque[ChunkHandle] = deque()  # in the chunk map, but not in the last report
+        self.removing_count = 0  # taken from `missing`, with a removal that is not committed yet
         self.heartbeats_awaited = 0  # before `missing` can be trusted
         self.expected: dict[ChunkHandle, int] = {}  # committed but not reported -> heartbeats left to mention it
         self.was_compared = False  # a full report has been compared with the chunk map
@@ -103,7 +104,12 @@ class ServerSession:
     @property
     def is_settled(self) -> bool:
         """Whether no report is being received, compared or applied."""
-        return self.receiver is None and not self.missing
+        return self.receiver is None and not self.has_missing
+
+    @property
+    def has_missing(self) -> bool:
+        """Whether the chunk map still lists replicas that the last report lacked."""
+        return bool(self.missing or self.removing_count)
 
 
 class Reports:
@@ -162,7 +168,7 @@ class Reports:
     def unverified(self) -> frozenset[ServerId]:
         """Return the servers whose replicas may differ from the chunk map, e.g. after a restart with a disk missing."""
         sessions = self._sessions.items()
-        return frozenset(server_id for server_id, it in sessions if it.missing or not it.was_compared)
+        return frozenset(server_id for server_id, it in sessions if it.has_missing or not it.was_compared)
 
     def is_confirmed(self, server_id: ServerId) -> bool:
         session = self._sessions.get(server_id)
@@ -320,11 +326,14 @@ class Reports:
         server_id, gone, missing = message.server_id, self._gone(message.server_id, session), session.missing
         changes = self._additions(server_id, session, message.added)
         changes += self._removals(server_id, [*message.removed, *gone])
+        session.removing_count += len(gone)
         try:
             await self.correct(server_id, changes)
         except BaseException:
             missing.extendleft(reversed(gone))  # retry with the next heartbeat
             raise
+        finally:
+            session.removing_count -= len(gone)
         garbage = [handle for handle in message.removed if self._state.parts.chunks.is_garbage(handle)]
         for batch in batches(garbage):
             await self._leadership.propose_or_raise(ForgetGarbage(server_id, tuple(batch)))
