@@ -103,11 +103,15 @@ def _rewrite_rank(state: StateSummary) -> list[tuple[int, int]]:
 
 
 def newest_copies(copies: Sequence[MetadataCopy]) -> list[MetadataCopy]:
-    """Return the copies that together hold all changes: one, unless histories have diverged. The best comes first.
+    """Return the copies that together hold all changes: one, unless histories have diverged. The best is first."""
+    return best_first([copy for copy in copies if not is_empty(copy.summary) and not is_abandoned(copy, copies)])
 
-    That is the one with the most changes by users, but a namespace that began after another copy comes last.
+
+def best_first(copies: Sequence[MetadataCopy]) -> list[MetadataCopy]:
+    """Rank the copies that no other one contains.
+
+    The best has the most changes by users, but a namespace that began after another copy comes last.
     """
-    copies = [copy for copy in copies if not is_empty(copy.summary) and not is_abandoned(copy, copies)]
     earliest_ms = min((copy.summary.user_changed_ms for copy in copies), default=0)
 
     are_counted = all(copy.summary.user_change_count for copy in copies)  # from feature level 4 on

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from dfs.config import MasterConfig
 from dfs.net.messages import NewerCopy, StateSummary
-from dfs.recovery.copies import CopyKind, MetadataCopy, contains, is_abandoned, is_empty
+from dfs.recovery.copies import CopyKind, MetadataCopy, best_first, contains, is_abandoned, is_empty
 
 
 class Presence(StrEnum):
@@ -30,7 +30,7 @@ class MasterCondition:
     problem: str = ""
     is_excluded: bool = False  # the other masters reject its state
     newer_copies: tuple[NewerCopy, ...] = ()  # that it keeps as the leader, including the state lost in a rollback
-    missing_count: int = 0  # the chunks without a live replica, if it is the leader
+    has_strays: bool = False  # known only to the leader
 
     @property
     def is_leader(self) -> bool:
@@ -69,11 +69,11 @@ class Inventory:
         return [copy for copy in kept if copy.time_ms > max(times, default=0) and copy.time_ms not in listed]
 
     def last_resort(self) -> MetadataCopy | None:
-        """Return the latest copy that was given up, if chunks are missing: it may know their parity or their copies."""
-        if self.leader is None or not self.leader.missing_count:
+        """Return the best given-up copy whose parity or compacted chunks may still be among the strays."""
+        if self.leader is None or not self.leader.has_strays:
             return None
-        abandoned = (it for it in self.copies if is_abandoned(it, self.copies))
-        return max(abandoned, key=lambda it: it.summary.changed_ms, default=None)
+        abandoned = [it for it in self.copies if it.summary.rewrite_count and is_abandoned(it, self.copies)]
+        return next(iter(best_first(abandoned)), None)
 
     @property
     def serves_everything(self) -> bool:

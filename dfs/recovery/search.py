@@ -140,7 +140,7 @@ def _ask(master: MasterConfig, key: ClusterKey) -> MasterCondition:
     found = MasterCondition(master, is_local, Presence.RUNNING, role, copy, is_excluded=bool(status.excluded))
     if cluster is None:
         return found
-    return replace(found, newer_copies=_newer_copies(cluster), missing_count=cluster.space.missing)
+    return replace(found, newer_copies=_newer_copies(cluster), has_strays=bool(cluster.stray_count))
 
 
 def _cluster_status(leader: Channel) -> m.GetClusterStatusReply:

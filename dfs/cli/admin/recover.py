@@ -166,8 +166,8 @@ def _advice_lines(
         yield "If it still exists, run this command on its machine, with its path as an argument."
         yield ""
     if plan.action != "restore" and (abandoned := found.last_resort()) is not None:
-        yield f"Warning: chunks are missing. The {abandoned.description} was given up, but may recover them."
-        yield "Start the stopped chunk servers first. To return to that copy and lose all later changes, run:"
+        yield "If chunks are missing and their servers are lost, a given-up copy may recover them from the strays."
+        yield f"To return to {abandoned.description} and lose all later changes, run:"
         yield f"  {again} --use {shell_quote(abandoned.name)}"
         yield ""
     yield from _plan_lines(found, wanted, plan, write)
@@ -188,8 +188,8 @@ def _plan_lines(found: Inventory, wanted: MetadataCopy, plan: RecoveryPlan, writ
     if plan.action != "restore":
         verb = "serves" if found.leader is not None else "will serve"
         verdict = "no copy in the list is newer" if found.out_of_reach() else "it needs no restore"
-        if found.last_resort() is not None:
-            verdict = "some of its files cannot be read"
+        if found.last_resort() is not None and not found.out_of_reach():
+            verdict += " unless chunks are missing"
         name = wanted.name if found.leader is None else f"its leader, {found.leader.master.name}"
         served = (found.leader and found.leader.copy) or wanted
         yield f"The cluster {verb} the state of {name} ({served.state_text}); {verdict}."

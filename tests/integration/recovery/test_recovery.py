@@ -146,7 +146,7 @@ def test_an_export_from_before_erasure_coding_loses_to_the_backup_with_the_parit
         wait_until(lambda: b"may recover the missing" in cluster.run_cli("status").stdout, 120, "status advises it")
         *steps, _fsck = recover(cluster, export)["steps"]  # fsck fails until the lost chunk is rebuilt
         dfs(cluster, "admin", "accept-rollback")
-        assert "was given up, but may recover" in dfs(cluster, "admin", "recover")
+        assert "may recover them from the strays" in dfs(cluster, "admin", "recover")
         follow(cluster, {"steps": steps}, tmp_path)
         wait_until(lambda: group.members[0] in dict(cluster.stored()), 120, "the lost chunk is rebuilt")
         assert cluster.run("cat", "/cold/file") == content

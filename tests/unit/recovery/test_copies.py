@@ -4,6 +4,7 @@ import random
 from dataclasses import dataclass
 
 import pytest
+from msgspec.structs import replace
 
 from dfs.feature_level import LEVEL
 from dfs.ids import new_chunk_handle, new_server_id, new_session_id
@@ -24,7 +25,7 @@ from dfs.master.state.queries.listings import list_directory
 from dfs.net import messages as m
 from dfs.net.parts import CallId
 from dfs.recovery.copies import CopyKind, MetadataCopy, contains, newest_copies
-from dfs.recovery.inventory import Inventory
+from dfs.recovery.inventory import Inventory, MasterCondition, Presence
 
 
 @dataclass
@@ -251,3 +252,20 @@ def test_an_incarnation_without_rewrites_does_not_affect_the_rank():
     world.restore(idle)
     second = rewritten(world)
     assert newest_copies([second, first]) == [first, second]
+
+
+@pytest.mark.parametrize("has_strays", [False, True])
+def test_the_last_resort_is_the_best_given_up_copy_while_strays_remain(has_strays):
+    def accepting(copy):
+        return MetadataCopy(copy.kind, replace(copy.summary, accepted_ms=copy.summary.began_ms))
+
+    world = World()
+    world.change()
+    older = world.save()
+    original = rewritten(world)
+    world.restore(older)
+    mistaken = accepting(rewritten(world))
+    world.restore(older)
+    running = accepting(rewritten(world))
+    leader = MasterCondition(None, True, Presence.RUNNING, "leader", running, has_strays=has_strays)
+    assert Inventory([leader], [mistaken, original, running], {}).last_resort() == (original if has_strays else None)
