@@ -302,7 +302,8 @@ class Masters:
         """Try each master, or each of `others`, at most once; return the final reply, or None to try again."""
         known = others or self.addresses
         if history.asked is not None:
-            order = MasterRound(known, history.asked.address, ())
+            order = MasterRound(known, None, ())
+            order.hint(history.asked.address)  # even if it was removed: the first attempt uses its connection
         else:
             order = MasterRound(known, self._leader, self._unresponsive() if self._unresponsive_until_s else ())
         while (address := order.next()) is not None and (history.asked is not None or not deadline.has_passed):

@@ -5,13 +5,14 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable
 from typing import cast
+from unittest.mock import MagicMock
 
 import pytest
 
 from dfs.client.rpc.connections import ChannelPool
-from dfs.client.rpc.masters import Calls, ClientSession, Masters, _CallAttempts
+from dfs.client.rpc.masters import Calls, ClientSession, Masters, _CallAttempts, _InFlight
 from dfs.clock import Deadline
-from dfs.errors import ERRORS, AlreadyExists, DeadlineExceeded, DfsError, Retry, SessionExpired
+from dfs.errors import ERRORS, AlreadyExists, DeadlineExceeded, DfsError, NotLeader, Retry, SessionExpired
 from dfs.ids import new_session_id
 from dfs.net.messages import OUTSTANDING_CALLS_MAX, Done, ErrorReply, MakeDirectory, Message, Mutation, Stat
 from dfs.net.parts import CallId
@@ -47,6 +48,17 @@ def test_only_non_retryable_errors_are_final(monkeypatch: pytest.MonkeyPatch, cl
     final = masters._ask_round(Stat("/"), Deadline.after(60), _CallAttempts(), is_patient=True)
     is_final = cls.retry is Retry.NEVER and cls is not DeadlineExceeded  # DeadlineExceeded ends only the attempt
     assert final is (answer if is_final else None)
+
+
+def test_connection_to_a_removed_master_is_not_pooled_for_another_one(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Another thread has learned of the removal while a request to that master was in flight."""
+    pool, channel, deadline = MagicMock(ChannelPool), MagicMock(), Deadline.after(60)
+    masters = Masters("test", ("a:1", "b:1"), pool)
+    replies = iter([ErrorReply.of(NotLeader("removed")), Done()])
+    monkeypatch.setattr(masters, "_ask_leader", lambda *_: _InFlight("removed:1", channel, 1, deadline, deadline))
+    monkeypatch.setattr(masters, "_exchange", lambda *_: next(replies))
+    masters.call(Stat("/"), Done, deadline)
+    assert [it.args for it in pool.lent.call_args_list] == [("removed:1", channel), ("a:1", pool.take.return_value)]
 
 
 def test_sequences_grow_by_one_and_first_unacked_follows() -> None:
