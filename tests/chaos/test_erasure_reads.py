@@ -1,4 +1,4 @@
-"""A mount, S3, an access key and the previous release read 4+2 data while servers, racks and masters fail.
+"""A mount, S3, an access key and a format 3 client read 4+2 data while servers, racks and masters fail.
 
 `ERASURE=all` stores more data, and tries all pairs of servers and all moments for the loss of the masters.
 """
@@ -17,16 +17,16 @@ from random import Random
 
 import pytest
 
+from dfs.feature_level import LEVEL_ERASURE
 from dfs.small_data import INLINE_SIZE_MAX
 from dfs.testing.cluster import wait_until
 from tests.compat.commands import ROOT
-from tests.compat.releases import source_of
+from tests.compat.releases import last_release_at, source_of
 from tests.support.erasure.cluster import CHUNK_SIZE, IS_EXHAUSTIVE, RACKS, SERVERS, WAIT_S, CodedCluster, exhaustive
 from tests.support.erasure.layout import layout_of
 from tests.support.erasure.readers import BUCKET, Readers
 
 pytestmark = pytest.mark.guarantee("Coded data survives m failures")
-PREVIOUS = "b8476f0b"
 MASTERS = ("m1", "m2", "m3")
 REAL = f"/{BUCKET}/real"
 CODED_SHARE = 0.7  # the last chunk of a file, or the last pack, may find no group
@@ -55,7 +55,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[CodedCluster]:
 @pytest.fixture(scope="module")
 def readers(cluster: CodedCluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Readers]:
     """Convert the files while the readers read them."""
-    release = source_of(PREVIOUS, tmp_path_factory)
+    release = source_of(last_release_at(LEVEL_ERASURE - 1), tmp_path_factory)
     with Readers(cluster, release, real_files(release)) as readers:
         for path, content in readers.files.items():
             cluster.admin.put(content, path, parents=True)

@@ -10,6 +10,7 @@ from tests.compat.commands import Commands, summary
 
 Option: TypeAlias = list[Any]  # [spellings, whether it takes a value]
 Shape: TypeAlias = Any  # keys and types of a JSON document; for an array, what all elements have in common
+NODE_NAME = re.compile(r"[cm]\d")
 
 
 def command_options(dfs: Commands) -> dict[str, list[Option]]:
@@ -81,11 +82,17 @@ def _common(shapes: list[Shape]) -> Shape:
     return first if all(one == first for one in shapes) else "null"
 
 
+def _without_node_names(keys: dict[str, Shape]) -> dict[str, Shape]:
+    """Give all keys that name a node one name, because the choice of nodes differs between runs."""
+    return {"NODE" if NODE_NAME.fullmatch(key) else key: inner for key, inner in keys.items()}
+
+
 def lost_keys(before: Shape, after: Shape, where: str = "") -> list[str]:
     """Report keys that were removed or changed type. Nulls and empty arrays match anything."""
     if before is None or "null" in (before, after) or [] in (before, after):
         return []
     if isinstance(before, dict) and isinstance(after, dict):
+        before, after = _without_node_names(before), _without_node_names(after)
         missing = [f"{where}.{key} was removed" for key in before if key not in after]
         both = [key for key in before if key in after]
         return missing + [line for key in both for line in lost_keys(before[key], after[key], f"{where}.{key}")]

@@ -1,4 +1,4 @@
-"""Extracts earlier releases from the git history."""
+"""Lists the earlier releases, and extracts them from the git history."""
 
 from __future__ import annotations
 
@@ -11,6 +11,20 @@ from pathlib import Path
 import pytest
 
 from tests.compat.commands import ROOT
+
+# The commit of each release, oldest first, with the highest feature level that it supports.
+RELEASES = {
+    "a39331f": 1,
+    "fbe14630": 2,
+    "b8476f0b": 3,
+    "79159725": 4,  # 0.4.0
+}
+LAST_RELEASE = list(RELEASES)[-1]
+
+
+def last_release_at(level: int) -> str:
+    """Return the commit of the last release whose highest feature level is `level`."""
+    return [commit for commit, highest in RELEASES.items() if highest == level][-1]
 
 
 def source_of(commit: str, tmp_path_factory: pytest.TempPathFactory) -> Path:

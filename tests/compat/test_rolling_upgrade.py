@@ -1,7 +1,8 @@
 """Rolling upgrade and rollback between an earlier release and this one, while clients of both keep writing.
 
-Releases are taken from the git history, so a shallow clone skips these tests. By default, only the latest release is
-upgraded, on loopback. `COMPAT=all` adds the other releases and one network namespace per node, which requires root.
+Releases are taken from the git history, so a shallow clone skips these tests. By default, the last release and the
+last one of the previous feature level are upgraded, on loopback. `COMPAT=all` adds the other releases and one network
+namespace per node, which requires root.
 """
 
 from __future__ import annotations
@@ -29,15 +30,16 @@ from dfs.testing.cluster import wait_until
 from tests.compat.clusters import give_free_ports, release, running
 from tests.compat.commands import ROOT, Commands
 from tests.compat.released_programs import check_program_works
-from tests.compat.releases import source_of
+from tests.compat.releases import LAST_RELEASE, RELEASES, last_release_at, source_of
 from tests.support.chaos.namespaces import Namespaces, is_permitted
 
 pytestmark = [pytest.mark.guarantee("Upgrades are rolling and reversible"), pytest.mark.timeout(300)]
-FIRST, *LATER = "a39331f", "fbe14630", "b8476f0b"
+FIRST, PREVIOUS_LEVEL = last_release_at(1), last_release_at(LEVEL - 1)
 LONG = pytest.mark.skipif(os.environ.get("COMPAT") != "all", reason="long test; set COMPAT=all to run it")
 of_the_first = pytest.mark.parametrize("earlier", [FIRST], indirect=True)
-of_the_last = pytest.mark.parametrize("earlier", LATER[-1:], indirect=True)
-of_all = pytest.mark.parametrize("earlier", [FIRST, *LATER], indirect=True)
+of_level_3 = pytest.mark.parametrize("earlier", [last_release_at(3)], indirect=True)
+of_the_recent = pytest.mark.parametrize("earlier", sorted({PREVIOUS_LEVEL, LAST_RELEASE}), indirect=True)
+of_all = pytest.mark.parametrize("earlier", list(RELEASES), indirect=True)
 CLUSTER_INI = ROOT / "tests" / "data" / "compat" / "cluster-v1.ini"
 WRITER = ROOT / "tests" / "compat" / "programs" / "steady_writer.py"
 MASTERS, SERVERS = ("m1", "m2", "m3"), ("c1", "c2", "c3", "c4")
@@ -139,13 +141,13 @@ def client_of(cluster: Upgrade) -> DfsClient:
     return DfsClient(ClusterAccess.from_config(cluster.daemons.config))
 
 
-@of_the_last
-def test_upgrade_from_the_last_release_and_rollback_fail_no_call(earlier: Path, tmp_path: Path) -> None:
+@of_the_recent
+def test_upgrade_from_a_recent_release_and_rollback_fail_no_call(earlier: Path, tmp_path: Path) -> None:
     with cluster_of(earlier, tmp_path) as cluster:
         check_upgrade_and_rollback(cluster, earlier, pause_s=0.3)
 
 
-@of_the_last
+@of_level_3
 def test_imported_cluster_can_be_upgraded_and_rolled_back(earlier: Path, tmp_path: Path) -> None:
     """This release records the origin of the state on m1 and m2. m3 joins under the earlier one, which records none."""
     with cluster_of(earlier, tmp_path) as cluster:
@@ -200,7 +202,7 @@ def check_upgrade_and_rollback(cluster: Upgrade, earlier: Path, *, pause_s: floa
     assert cluster.end_writers() == {}
 
 
-@pytest.mark.parametrize("earlier", [FIRST, LATER[-1]], indirect=True)
+@pytest.mark.parametrize("earlier", [FIRST, PREVIOUS_LEVEL], indirect=True)
 def test_older_master_refuses_to_start_after_finish_upgrade(earlier: Path, tmp_path: Path) -> None:
     with cluster_of(earlier, tmp_path) as cluster, client_of(cluster) as client:
         client.put(io.BytesIO(b"of then"), "/file")

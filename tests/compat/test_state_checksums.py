@@ -1,4 +1,4 @@
-"""A master must compute the same state checksum in any process, and after an upgrade from the previous release."""
+"""A master must compute the same state checksum in any process, after an upgrade, and in each release of its level."""
 
 from __future__ import annotations
 
@@ -11,11 +11,13 @@ from typing import Any
 import msgspec
 import pytest
 
+from dfs.feature_level import LEVEL
 from dfs.master.raft_state import MasterState
 from tests.compat.commands import ROOT
+from tests.compat.releases import RELEASES, last_release_at, source_of
 from tests.support.sim.raft.state_logs import StateLog, checksum_of, random_log
 
-PREVIOUS = "b8476f0b"
+SAME_LEVEL = [commit for commit, level in RELEASES.items() if level == LEVEL]
 PROGRAM = ROOT / "tests" / "compat" / "programs" / "replay_log.py"
 
 
@@ -37,15 +39,22 @@ def test_checksum_does_not_depend_on_the_hash_seed(logs: list[StateLog], hash_se
     assert replay(ROOT, "checksums", [log.entries for log in logs], hash_seed) == [log.checksums for log in logs]
 
 
-def test_upgraded_master_has_the_checksum_of_one_that_always_ran_this_release(
-    logs: list[StateLog], tmp_path: Path
+@pytest.mark.parametrize("commit", SAME_LEVEL)
+def test_release_of_the_same_level_computes_the_same_checksums(
+    logs: list[StateLog], commit: str, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
-    packed = subprocess.run(["git", "archive", PREVIOUS, "dfs"], cwd=ROOT, capture_output=True, check=False)
-    if packed.returncode:
-        pytest.skip(f"commit {PREVIOUS} is not in this clone; run `git fetch --unshallow`")
-    subprocess.run(["tar", "-x", "-C", tmp_path], input=packed.stdout, check=True)
-    cuts = [(log, log.upgrade_at * third // 3) for log in logs for third in (1, 2, 3)]
-    checkpoints = replay(tmp_path, "checkpoint", [log.entries[:cut] for log, cut in cuts], 3)
+    """Such masters compare their checksums during a rolling upgrade, and a difference stops one of them."""
+    computed = replay(source_of(commit, tmp_path_factory), "checksums", [log.entries for log in logs], 3)
+    assert computed == [log.checksums for log in logs]
+
+
+@pytest.mark.parametrize("commit", [last_release_at(LEVEL - 1), *SAME_LEVEL])
+def test_upgraded_master_has_the_checksum_of_one_that_always_ran_this_release(
+    logs: list[StateLog], commit: str, tmp_path_factory: pytest.TempPathFactory
+) -> None:
+    ends = [len(log.entries) - 1 if commit in SAME_LEVEL else log.upgrade_at for log in logs]
+    cuts = [(log, end * third // 3) for log, end in zip(logs, ends, strict=True) for third in (1, 2, 3)]
+    checkpoints = replay(source_of(commit, tmp_path_factory), "checkpoint", [log.entries[:cut] for log, cut in cuts], 3)
     for (log, cut), pieces in zip(cuts, checkpoints, strict=True):
         state = MasterState()
         state.load(pieces)
