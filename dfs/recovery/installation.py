@@ -19,7 +19,7 @@ from dfs.master.backup.newer_copies import request_keep
 from dfs.master.backup.offline_exports import request_pin
 from dfs.master.raft_state import MasterState
 from dfs.master.state.queries.lineage import summarize
-from dfs.net.messages import BackupFile, NewerCopy, StateSummary
+from dfs.net.messages import BackupFile, NewerBackup, NewerCopy, StateSummary
 from dfs.net.security.auth import ClusterKey
 from dfs.raft.storage.offline import require_stopped
 from dfs.recovery.copies import MetadataCopy
@@ -126,8 +126,9 @@ class Installation:
             _as_newer_copy(copy, moved.get(copy.name) or copy.path, summary, self.operator.display) for copy in named
         ]
         examined = [copy.backup for copy in found.copies if copy.backup is not None and copy not in newer]
+        identified = [NewerBackup(it, copy.backup) for it, copy in zip(kept, named, strict=True) if copy.backup]
         for master in self.masters:
-            request_keep(master.data_dir, kept, examined=examined)
+            request_keep(master.data_dir, kept, examined=examined, backups=identified)
         return newer
 
     def _refuse_running(self, found: Inventory, state: MasterState, source: str) -> None:

@@ -21,6 +21,7 @@ from dfs.errors import Conflict, DfsError, ProtocolError
 from dfs.feature_level import LEVEL_IMPORTS, LEVEL_KEPT_COPIES
 from dfs.log import get_logger
 from dfs.master.backup.copies import BackupCopies
+from dfs.master.backup.legacy.descriptions import describes
 from dfs.master.backup.offline_exports import write_request
 from dfs.master.connections import call_once
 from dfs.master.healing.reports import Reports
@@ -46,15 +47,23 @@ _NO_REQUEST: Final = m.ListNewerCopiesReply(())
 log = get_logger(__name__)
 
 
-def request_keep(data_dir: Path, copies: Iterable[m.NewerCopy], examined: Iterable[m.BackupFile] = ()) -> None:
+def request_keep(
+    data_dir: Path,
+    copies: Iterable[m.NewerCopy],
+    examined: Iterable[m.BackupFile] = (),
+    backups: Iterable[m.NewerBackup] = (),
+) -> None:
     """Ask a stopped master to have newer copies of the metadata kept; raise `DfsError`.
 
     `examined` are the backups whose contents the caller has compared with the restored state; the leader does not add
-    those by itself. Call this after the restored state is installed in `data_dir`. Repeated calls add to the request.
+    those by itself. `backups` identifies the copies that are backups. Call this after the restored state is installed
+    in `data_dir`. Repeated calls add to the request.
     """
     path = data_dir / REQUEST_FILE
     old = _read(path) or _NO_REQUEST
-    request = m.ListNewerCopiesReply(merge_copies(copies, old.copies), merge_examined(examined, old.examined))
+    merged = merge_copies(copies, old.copies)
+    identified = tuple(it for it in dict.fromkeys((*backups, *old.backups)) if it.copy in merged)
+    request = m.ListNewerCopiesReply(merged, merge_examined(examined, old.examined), identified)
     if request != _NO_REQUEST:
         write_request(path, request, "recording the newer copies of the metadata")
 
@@ -191,7 +200,7 @@ class NewerCopies:
             except DfsError:
                 return
             if isinstance(reply, m.ListNewerCopiesReply):
-                self._add(copy for copy in reply.copies if not _is_ancestor(copy, self._state))
+                self._add(copy for copy in reply.copies if not _is_ancestor(copy, reply, self._state))
                 self._examined = merge_examined(self._examined, reply.examined)
             answered.add(name)
 
@@ -270,10 +279,11 @@ class NewerCopies:
                 log.warning("newer_copy_kept", copy=copy.description, time_ms=copy.time_ms, action="see `dfs status`")
 
 
-def _is_ancestor(copy: m.NewerCopy, state: MasterState) -> bool:
+def _is_ancestor(copy: m.NewerCopy, listing: m.ListNewerCopiesReply, state: MasterState) -> bool:
     """Whether the state descends from a copy. A master that was restored from an older one takes that for newer."""
     backups = filter(None, (state.parts.backups.newest, *(it.backup for it in state.parts.kept_copies.older)))
-    is_backup = any(copy.description.startswith(backup.as_newer_copy().description) for backup in backups)
+    ids = {it.backup.id for it in listing.backups if it.copy == copy}
+    is_backup = any(backup.id in ids if ids else describes(copy, backup) for backup in backups)
     return is_backup or copy.time_ms == state.parts.lineage.base_ms
 
 

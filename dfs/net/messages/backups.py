@@ -42,6 +42,13 @@ class BackupFile(Part, frozen=True, array_like=True):
         return NewerCopy(f"backup {self.id}", self.taken_ms)
 
 
+class NewerBackup(Part, frozen=True, array_like=True):
+    """The backup that a `NewerCopy` stands for."""
+
+    copy: NewerCopy
+    backup: BackupFile
+
+
 class KeptBackup(Part, frozen=True, array_like=True):
     """A backup on the chunk servers, as the leader knows it.
 
@@ -165,6 +172,7 @@ class ListNewerCopies(Message, frozen=True, array_like=True):
 class ListNewerCopiesReply(Message, frozen=True, array_like=True):
     copies: tuple[NewerCopy, ...]
     examined: tuple[BackupFile, ...] = ()  # loaded and compared; newer only if they are in `copies`
+    backups: tuple[NewerBackup, ...] = ()  # those of `copies` that are backups; release 0.4 omits them
 
 
 @message(0x0A42)

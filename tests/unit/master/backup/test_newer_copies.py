@@ -199,10 +199,25 @@ def test_state_of_a_returning_master_is_kept_if_it_is_newer(
         assert ([copy.time_ms for copy in newer_copies(cluster)], cluster.replica_count()) == expected
 
 
+def test_backup_that_the_state_descends_from_is_identified_whatever_its_description(tmp_path: Path) -> None:
+    with BackupCluster(tmp_path) as cluster:
+        cluster.put("/a")
+        backup = cluster.take_backup()
+        reworded, unrelated = m.NewerCopy("reworded", backup.taken_ms), m.NewerCopy("an export", backup.taken_ms)
+        cluster.pass_time(1)
+        cluster.put("/b")
+        cluster.install(cluster.restored_state())
+        request_keep(tmp_path / "m3", [reworded], backups=[m.NewerBackup(reworded, backup)])
+        request_keep(tmp_path / "m3", [unrelated])
+        cluster.pass_time(1)
+        assert newer_copies(cluster) == (unrelated,)
+
+
 def test_copy_that_the_state_descends_from_is_not_newer_although_a_minority_says_so(tmp_path: Path) -> None:
     with BackupCluster(tmp_path) as cluster:
         cluster.put("/a")
-        backups = [cluster.take_backup().as_newer_copy() for _ in range(2)]
+        taken = [cluster.take_backup() for _ in range(2)]
+        backups = [m.NewerCopy(f"backup {it.id} (1 file)", it.taken_ms) for it in taken]  # as release 0.4 records them
         same = m.NewerCopy("the same state", summarize(cluster.leader.state.parts).changed_ms)
         cluster.put("/b")
         later = m.NewerCopy("a later state", summarize(cluster.leader.state.parts).changed_ms)

@@ -1,0 +1,1 @@
+"""Support for the backup records of earlier releases."""
