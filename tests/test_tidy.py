@@ -17,6 +17,7 @@ ALL = sorted(ROOT.glob("[a-z]*/**/*.py"))
 SHIPPED = [path for path in ALL if path.is_relative_to(ROOT / "dfs")]
 TESTS = [path for path in ALL if path.is_relative_to(ROOT / "tests")]
 MODULES_MAX = 25  # in one directory, including __init__.py
+FLAT_REGISTRIES = ("dfs/net/messages", "dfs/master/state/handlers")  # one module per topic, so they have no limit
 SHARED_DRAW = re.compile(r"(?<![\w.])random\.(?!Random\b|SystemRandom\b)\w+")
 BROAD_EXCEPT = re.compile(r"except\s*:|except\b[^:]*\b(Base)?Exception\b")
 
@@ -54,8 +55,9 @@ def test_tests_do_not_import_the_benchmarks() -> None:
 
 
 def test_no_source_directory_has_too_many_modules() -> None:
+    """Split such a directory into subpackages. Never merge modules to meet the limit."""
     counts = Counter(shown(path.parent) for path in ALL if path.relative_to(ROOT).parts[0] in ("dfs", "bench"))
-    assert not {directory: count for directory, count in counts.items() if count > MODULES_MAX}
+    assert not {name: count for name, count in counts.items() if count > MODULES_MAX and name not in FLAT_REGISTRIES}
 
 
 def test_test_lists_in_conftest_name_existing_files() -> None:

@@ -19,6 +19,8 @@ from dfs.net.messages.mirrors import *
 from dfs.net.messages.names import *
 from dfs.net.messages.objects import *
 from dfs.net.messages.open_files import *
+from dfs.net.messages.recovery import *
+from dfs.net.messages.relocations import *
 from dfs.net.messages.repair import *
 from dfs.net.messages.schedules import *
 from dfs.net.messages.servers import *

@@ -3,6 +3,12 @@
 from __future__ import annotations
 
 from dfs.net.messages.base import Message, message
+from dfs.net.messages.relocations import (  # noqa: F401 - release 0.4 defines them here
+    TRACED_EXTENTS_MAX,
+    ChunkSpan,
+    TracedExtents,
+    TraceExtents,
+)
 from dfs.net.parts import Part
 
 
@@ -57,27 +63,3 @@ class CompactReply(Message, frozen=True, array_like=True):
 @message(0x0742)
 class SurveySpace(Message, frozen=True, array_like=True):
     """Update the space figures of `CompactionStatus` if that takes little time. Reply: Done."""
-
-
-# --- telling data that compaction has moved from data that a client has written
-
-TRACED_EXTENTS_MAX = 1000  # extents, and origins, in one TraceExtents
-ChunkSpan = tuple[bytes, int, int]  # a chunk's handle, an offset in the chunk, and a length
-
-
-@message(0x07D0)
-class TraceExtents(Message, frozen=True, array_like=True):
-    """Find the parts of `extents` that compaction has recently copied from the chunks `origins`. Reply: TracedExtents.
-
-    Requires feature level 3.
-    """
-
-    extents: tuple[ChunkSpan, ...]
-    origins: tuple[bytes, ...]
-
-
-@message(0x07D1)
-class TracedExtents(Message, frozen=True, array_like=True):
-    """The same bytes as the requested extents, in order. Each copied part is replaced by its range in an origin."""
-
-    extents: tuple[ChunkSpan, ...]

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from dfs.master.state.handlers import (  # noqa: F401
+    atomic_commits,
     attribute_commands,
     backup_commands,
     batch_commands,
