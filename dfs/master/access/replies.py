@@ -5,12 +5,13 @@ dfs.master.access.grants does the same for tokens and chunk data.
 
 from __future__ import annotations
 
-from typing import Final
+from collections.abc import Callable, Mapping
+from typing import Any, Final
 
 from msgspec.structs import replace
 
 from dfs.config import host_of, is_loopback
-from dfs.errors import RESTORING, UNSEALED_FILE, Overloaded, QuotaExceeded
+from dfs.errors import RESTORING, UNSEALED_FILE, InternalError, Overloaded, QuotaExceeded
 from dfs.master.state.tree.nodes import Directory
 from dfs.net import messages as m
 from dfs.net.lock_ranges import inode_for_key
@@ -34,40 +35,62 @@ _QUOTA_TEXT: Final = (
 
 
 def redacted(key: m.KeyRecord, reply: m.Message) -> m.Message:
-    """Return a reply as the key may see it."""
-    match reply:
-        case m.StatReply():
-            status = _status(key, reply.status)
-            # The size of a file under record append comes from its chunk server, which requires the read right.
-            is_open = reply.is_open and bool(key.rights & m.KeyRights.READ)
-            return reply if status is reply.status and is_open == reply.is_open else m.StatReply(status, is_open)
-        case m.ListDirectoryReply() if any(entry.xattrs for entry in reply.entries):
-            return replace(reply, entries=tuple(_status(key, entry) for entry in reply.entries))
-        case m.DiffDirectoriesReply():
-            found = [replace(it, old=_entry(key, it.old), new=_entry(key, it.new)) for it in reply.differences]
-            return replace(reply, differences=tuple(found), roots=tuple(_compared(key, it) for it in reply.roots))
-        case m.DeleteReply() if reply.kind is Kind.DIRECTORY and not key.rights & m.KeyRights.LIST:
-            return replace(reply, file_count=0, size=0)
-        case m.CompactReply():  # copies elsewhere may have been moved with the file
-            return replace(reply, file_count=min(1, reply.file_count), conflict_count=min(1, reply.conflict_count))
-        case m.ListQuotasReply():
-            return replace(reply, entries=tuple(_quota(key, quota) for quota in reply.entries))
-        case m.SurveyFilesReply():
-            chunks = (replace(it, crc=0, group=it.group and replace(it.group, members=())) for it in reply.chunks)
-            return replace(reply, chunks=tuple(chunks))
-        case m.LockReply() if reply.blocker is not None:
-            if len(reply.holder) > len(key.key_id) and reply.holder.startswith(key.key_id):
-                return m.LockReply(_lock(key, reply.blocker), reply.holder[len(key.key_id) :])
-            return m.LockReply(replace(_lock(key, reply.blocker), owner=0, pid=0))
-        case m.ListLocksReply():
-            return m.ListLocksReply(tuple(_lock(key, lock) for lock in reply.locks))
-        case m.FollowTurnsReply():
-            return m.FollowTurnsReply(tuple(_lock(key, lock) for lock in reply.ready))
-        case m.CommitManyReply() if reply.failures:
-            return replace(reply, failures=tuple(_failure(key, failure) for failure in reply.failures))
-        case m.ErrorReply():
-            return _error(key, reply)
+    """Return a reply as the key may see it. A reply without an entry in `REDACTIONS` is replaced by an error."""
+    redact = REDACTIONS.get(type(reply))
+    if redact is None:
+        text = f"the master has no rule for what an access key may see of {type(reply).__name__}; this is a bug"
+        return m.ErrorReply.of(InternalError(text))
+    return redact(key, reply)
+
+
+def _unchanged(_key: m.KeyRecord, reply: m.Message) -> m.Message:
     return reply
+
+
+def _stat(key: m.KeyRecord, reply: m.StatReply) -> m.StatReply:
+    status = _status(key, reply.status)
+    # The size of a file under record append comes from its chunk server, which requires the read right.
+    is_open = reply.is_open and bool(key.rights & m.KeyRights.READ)
+    return reply if status is reply.status and is_open == reply.is_open else m.StatReply(status, is_open)
+
+
+def _listing(key: m.KeyRecord, reply: m.ListDirectoryReply) -> m.ListDirectoryReply:
+    if not any(entry.xattrs for entry in reply.entries):
+        return reply
+    return replace(reply, entries=tuple(_status(key, entry) for entry in reply.entries))
+
+
+def _differences(key: m.KeyRecord, reply: m.DiffDirectoriesReply) -> m.DiffDirectoriesReply:
+    found = [replace(it, old=_entry(key, it.old), new=_entry(key, it.new)) for it in reply.differences]
+    return replace(reply, differences=tuple(found), roots=tuple(_compared(key, it) for it in reply.roots))
+
+
+def _deletion(key: m.KeyRecord, reply: m.DeleteReply) -> m.DeleteReply:
+    if reply.kind is Kind.DIRECTORY and not key.rights & m.KeyRights.LIST:
+        return replace(reply, file_count=0, size=0)
+    return reply
+
+
+def _compaction(_key: m.KeyRecord, reply: m.CompactReply) -> m.CompactReply:
+    """Count only the key's file. Copies elsewhere may have been moved with it."""
+    return replace(reply, file_count=min(1, reply.file_count), conflict_count=min(1, reply.conflict_count))
+
+
+def _survey(_key: m.KeyRecord, reply: m.SurveyFilesReply) -> m.SurveyFilesReply:
+    chunks = (replace(it, crc=0, group=it.group and replace(it.group, members=())) for it in reply.chunks)
+    return replace(reply, chunks=tuple(chunks))
+
+
+def _blocker(key: m.KeyRecord, reply: m.LockReply) -> m.LockReply:
+    if reply.blocker is None:
+        return reply
+    if len(reply.holder) > len(key.key_id) and reply.holder.startswith(key.key_id):
+        return m.LockReply(_lock(key, reply.blocker), reply.holder[len(key.key_id) :])
+    return m.LockReply(replace(_lock(key, reply.blocker), owner=0, pid=0))
+
+
+def _failures(key: m.KeyRecord, reply: m.CommitManyReply) -> m.CommitManyReply:
+    return replace(reply, failures=tuple(_failure(key, it) for it in reply.failures)) if reply.failures else reply
 
 
 def _lock(key: m.KeyRecord, lock: FileLock) -> FileLock:
@@ -129,6 +152,54 @@ def _failure(key: m.KeyRecord, failure: FileFailure) -> FileFailure:
     if failure.code == Overloaded.code:
         return replace(failure, text="the masters are busy with this file; try again in a moment")
     return failure
+
+
+# Every reply that an access key can get. A subclass needs its own entry.
+REDACTIONS: Final[Mapping[type[m.Message], Callable[[m.KeyRecord, Any], m.Message]]] = {
+    m.CommitFilesReply: _failures,
+    m.CommitManyReply: _failures,
+    m.CompactReply: _compaction,
+    m.DeleteReply: _deletion,
+    m.DiffDirectoriesReply: _differences,
+    m.ErrorReply: _error,
+    m.FollowTurnsReply: lambda key, reply: m.FollowTurnsReply(tuple(_lock(key, it) for it in reply.ready)),
+    m.ListDirectoryReply: _listing,
+    m.ListLocksReply: lambda key, reply: m.ListLocksReply(tuple(_lock(key, it) for it in reply.locks)),
+    m.ListQuotasReply: lambda key, reply: replace(reply, entries=tuple(_quota(key, it) for it in reply.entries)),
+    m.LockReply: _blocker,
+    m.StatReply: _stat,
+    m.SurveyFilesReply: _survey,
+    # dfs.master.access.grants restricts the tokens and chunk data in these.
+    m.AllocateReply: _unchanged,
+    m.LocateManyReply: _unchanged,
+    m.LocateReply: _unchanged,
+    m.OpenTailReply: _unchanged,
+    # The handler builds these for the key.
+    m.FindFilesReply: _unchanged,
+    m.FollowChangesReply: _unchanged,
+    m.GetClusterStatusReply: _unchanged,
+    m.KeyReply: _unchanged,
+    m.ListTrashReply: _unchanged,
+    # These describe only the paths, chunks, versions or delegations that the request names.
+    m.DiffFileReply: _unchanged,
+    m.DirectoryGrant: _unchanged,
+    m.FollowRecallsReply: _unchanged,
+    m.ListDirectoriesReply: _unchanged,
+    m.ListMirrorsReply: _unchanged,
+    m.ListObjectsReply: _unchanged,
+    m.ListOriginsReply: _unchanged,
+    m.ListSchedulesReply: _unchanged,
+    m.ListSnapshotsReply: _unchanged,
+    m.SetReplicationReply: _unchanged,
+    m.TracedExtents: _unchanged,
+    m.TreeStepReply: _unchanged,
+    m.VersionCheck: _unchanged,
+    m.WriteBackReply: _unchanged,
+    # These contain nothing about files.
+    m.Done: _unchanged,
+    m.GetMasterStatusReply: _unchanged,
+    m.Pong: _unchanged,
+}
 
 
 def cluster_status(key: m.KeyRecord, root: Directory | None, status: m.GetClusterStatusReply) -> m.Message:

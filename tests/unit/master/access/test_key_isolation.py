@@ -351,6 +351,7 @@ def test_quota_above_the_directory_shows_only_the_room_left(world: World) -> Non
         m.CommitManyReply((FileFailure(0, errors.QuotaExceeded.code, "/hidden is full"),)),
         m.CommitManyReply((FileFailure(0, errors.QuotaExceeded.code, "/hidden is full", "/hidden"),)),
         m.CommitManyReply((FileFailure(0, errors.Overloaded.code, "/hidden is busy"),)),
+        m.CommitFilesReply((FileFailure(0, errors.Overloaded.code, "/hidden is busy"),), ()),
     ],
 )
 def test_an_error_names_no_path_outside_the_directory_whatever_its_wording(world: World, reply: m.Message) -> None:

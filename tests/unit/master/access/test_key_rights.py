@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import Callable
 from typing import Any
 
@@ -11,6 +12,7 @@ import pytest
 
 from dfs.errors import NotEnoughServers
 from dfs.ids import ChunkHandle
+from dfs.master.access.replies import REDACTIONS, redacted
 from dfs.master.state.operations.declarations import OPERATIONS
 from dfs.master.state.queries.listings import stat_path
 from dfs.net import messages as m
@@ -169,6 +171,23 @@ def test_every_request_that_a_key_may_make_has_a_case(world: World) -> None:
     assert {type(request) for _, request in cases(world.key("k"), "/data", 1)} == RULES.keys()
 
 
+def reply_type(kind: type[m.Message]) -> type[m.Message]:
+    """Return the reply that the docstring of a request names, or else the one that is named after the request."""
+    named = re.search(r"Reply:\s+(\w+)", kind.__doc__ or "")
+    return getattr(m, named[1] if named else f"{kind.__name__}Reply")
+
+
+def test_exactly_the_replies_that_a_key_can_get_have_a_redaction() -> None:
+    assert REDACTIONS.keys() == {m.ErrorReply, *map(reply_type, RULES)}
+
+
+def test_reply_without_a_redaction_is_refused(world: World) -> None:
+    key = world.state.parts.keys.get(world.key("k").caller.key_id)
+    reply = redacted(key, m.ListKeysReply((key,), False))
+    assert isinstance(reply, m.ErrorReply)
+    assert (reply.code, "ListKeysReply" in reply.text) == ("internal", True)
+
+
 def test_every_path_field_is_checked_and_resolved() -> None:
     for kind, rule in RULES.items():
         request = sample(kind)
@@ -200,6 +219,7 @@ def test_every_request_against_every_right(world: World, route: str, is_pipeline
         replies = _pipelined(user, rows) if is_pipelined else _one_by_one(user, rows)
         for (needed, request), reply in zip(rows, replies, strict=True):
             assert is_denied(reply) == (not set(needed) <= set(rights)), (rights, request, reply)
+            assert type(reply) in (m.ErrorReply, reply_type(type(request))), (request, reply)
             if is_denied(reply):
                 assert {name[0] for name in reply.details["right"].split(",")} <= set(needed + "aw") - set(rights)
 
