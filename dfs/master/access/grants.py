@@ -15,6 +15,7 @@ from dfs.checksum import crc32c
 from dfs.clock import Clock
 from dfs.errors import InvalidArgument, LimitExceeded
 from dfs.ids import ChunkHandle
+from dfs.master.state.operations.declarations import new_chunks_of, with_new_chunks
 from dfs.net import messages as m
 from dfs.net.parts import CRC_HIDDEN, LocatedChunk, LocatedExtent, LocatedTail, NewChunk
 from dfs.net.security.auth import ClusterKey
@@ -55,8 +56,8 @@ class KeyGrants:
         if isinstance(request, m.Allocate | m.KeepWrites | m.AbandonWrites):
             if request.first or not isinstance(request, m.Allocate):
                 check_receipt(self._key, caller.key_id, request.first, request.receipt)
-        elif isinstance(request, m.Mutation) and (chunks := getattr(request, "chunks", ())):
-            return replace(request, chunks=tuple(self._admit_chunk(caller, chunk) for chunk in chunks))
+        elif isinstance(request, m.Mutation) and (chunks := new_chunks_of(request)):
+            return with_new_chunks(request, (self._admit_chunk(caller, chunk) for chunk in chunks))
         return request
 
     def _admit_chunk(self, caller: Caller, chunk: NewChunk) -> NewChunk:

@@ -30,6 +30,7 @@ from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import InlineMove, MoveInline, ReplicaChange
 from dfs.master.state.content.inline import MEMORY_MAX
+from dfs.master.state.operations.declarations import new_chunks_of, with_new_chunks
 from dfs.master.state.views import RegisteredServer
 from dfs.net import messages as m
 from dfs.net.aio.channel import AioChannel
@@ -78,10 +79,10 @@ class InlineChunks:
         The data is stripped if it must not enter the log, because the feature level is too low or its checksum is
         wrong. The state machine then rejects the chunk, since it has neither data nor replicas.
         """
-        chunks: Sequence[NewChunk] = getattr(command, "chunks", ())
+        chunks = new_chunks_of(command)
         if not any(chunk.content for chunk in chunks):
             return command
-        return replace(command, chunks=tuple(self._with_handle(chunk) if chunk.content else chunk for chunk in chunks))
+        return with_new_chunks(command, (self._with_handle(chunk) if chunk.content else chunk for chunk in chunks))
 
     def _with_handle(self, chunk: NewChunk) -> NewChunk:
         if self._state.level < LEVEL_INLINE or crc32c(chunk.content) != chunk.crc:

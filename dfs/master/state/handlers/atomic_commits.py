@@ -37,6 +37,7 @@ from dfs.paths import join, shown
     seals=True,
     changes={"files": Change.CONTENT},
     shares=(),
+    new_chunks="chunks",
     is_user_change=True,
 )
 def commit_together(parts: StateParts, command: m.CommitTogether) -> m.CommitManyReply:

@@ -56,6 +56,7 @@ def _path_if_access_changes(command: m.SetAttributes) -> Sequence[str]:
     seals=_sets_explicit_time,
     changes={"path": Change.ENTRY, _path_if_access_changes: Change.CONTENT},
     shares=(),
+    new_chunks=None,
     is_user_change=True,
 )
 def set_attributes(parts: StateParts, command: m.SetAttributes) -> m.StatReply:
@@ -81,6 +82,7 @@ def set_attributes(parts: StateParts, command: m.SetAttributes) -> m.StatReply:
     seals=False,
     changes={"path": Change.ENTRY},
     shares=(),
+    new_chunks=None,
     is_user_change=True,
 )
 def create_file(parts: StateParts, command: m.CreateFile) -> m.StatReply:

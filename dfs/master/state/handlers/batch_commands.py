@@ -24,6 +24,7 @@ from dfs.net.parts import FileFailure
     seals=True,
     changes={"files": Change.CONTENT},
     shares=(),
+    new_chunks="chunks",
     is_user_change=True,
 )
 def commit_files(parts: StateParts, command: m.CommitFiles) -> m.CommitFilesReply:

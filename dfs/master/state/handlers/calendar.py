@@ -31,7 +31,12 @@ def plan_reset(parts: StateParts, time_ms: int) -> m.ResetTimeReply:
 
 
 @leader_command(
-    SetCalendar, since=LEVEL_CLOCK_RESET, changes={(lambda _: [ROOT]): Change.UNKNOWN}, shares=(), is_user_change=False
+    SetCalendar,
+    since=LEVEL_CLOCK_RESET,
+    changes={(lambda _: [ROOT]): Change.UNKNOWN},
+    shares=(),
+    new_chunks=None,
+    is_user_change=False,
 )
 def set_calendar(parts: StateParts, command: SetCalendar) -> m.ResetTimeReply:
     """Set the calendar time back. Repeating the command changes nothing."""

@@ -102,6 +102,7 @@ class Content(NamedTuple):
     seals=True,
     changes={"path": Change.CONTENT},
     shares=(),
+    new_chunks="chunks",
     is_user_change=True,
 )
 def commit_file(parts: StateParts, command: m.CommitFile) -> m.StatReply:
@@ -150,6 +151,7 @@ def needs_to_commit_many(request: m.CommitMany | m.CommitTogether) -> Sequence[N
     seals=True,
     changes={"files": Change.CONTENT},
     shares=(),
+    new_chunks="chunks",
     is_user_change=True,
 )
 def commit_many(parts: StateParts, command: m.CommitMany | m.CommitTogether) -> m.CommitManyReply:
@@ -386,6 +388,7 @@ def _check_time(command: m.AppendExtents | m.Truncate | m.WriteRange) -> None:
     seals=True,
     changes={"path": Change.CONTENT},
     shares=(),
+    new_chunks="chunks",
     is_user_change=True,
 )
 def append_extents(parts: StateParts, command: m.AppendExtents) -> m.StatReply:
@@ -436,6 +439,7 @@ def append_extents(parts: StateParts, command: m.AppendExtents) -> m.StatReply:
     seals=True,
     changes={},
     shares=(),
+    new_chunks=None,
     is_user_change=True,
 )
 def set_replication(parts: StateParts, command: m.SetReplication) -> m.SetReplicationReply:
@@ -618,6 +622,7 @@ def add_unreferenced(parts: StateParts, chunks: Sequence[NewChunk]) -> None:
     seals=True,
     changes={"path": Change.CONTENT},
     shares=(),
+    new_chunks=None,
     is_user_change=True,
 )
 def truncate(parts: StateParts, command: m.Truncate) -> m.StatReply:
@@ -659,6 +664,7 @@ def _extend_with_hole(parts: StateParts, command: m.Truncate, resolved: Resolved
     seals=True,
     changes={"path": Change.CONTENT},
     shares=(),
+    new_chunks="chunks",
     is_user_change=True,
 )
 def write_range(parts: StateParts, command: m.WriteRange) -> m.StatReply:
@@ -726,6 +732,7 @@ def _needs_to_concat(request: m.Concat) -> Sequence[Need]:
     seals=True,
     changes={"target": Change.CONTENT, "sources": Change.ENTRY},
     shares=["sources"],
+    new_chunks=None,
     is_user_change=True,
 )
 def concat(parts: StateParts, command: m.Concat) -> m.StatReply:

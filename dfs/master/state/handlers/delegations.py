@@ -43,6 +43,7 @@ def require_delegate(parts: StateParts, delegate: bytes) -> None:
     seals=False,
     changes={},
     shares=(),
+    new_chunks=None,
     is_user_change=False,
 )
 def acquire(parts: StateParts, command: m.AcquireDelegation) -> m.Done:
@@ -66,6 +67,7 @@ def acquire(parts: StateParts, command: m.AcquireDelegation) -> m.Done:
     seals=False,
     changes={},
     shares=(),
+    new_chunks=None,
     is_user_change=False,
 )
 def give_back(parts: StateParts, command: m.ReturnDelegation) -> m.Done:
@@ -89,7 +91,9 @@ def give_back(parts: StateParts, command: m.ReturnDelegation) -> m.Done:
     return m.Done()
 
 
-@leader_command(RevokeDelegations, since=LEVEL_DELEGATIONS, changes={}, shares=(), is_user_change=False)
+@leader_command(
+    RevokeDelegations, since=LEVEL_DELEGATIONS, changes={}, shares=(), new_chunks=None, is_user_change=False
+)
 def revoke(parts: StateParts, command: RevokeDelegations) -> m.Done:
     key = LockKey(command.delegation.inode, command.delegation.is_flock)
     found = parts.locks.delegation(key)

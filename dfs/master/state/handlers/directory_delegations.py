@@ -61,6 +61,7 @@ def valid_delegate(parts: StateParts, delegate: bytes) -> Delegate:
     seals=False,
     changes={},
     shares=(),
+    new_chunks=None,
     is_user_change=False,
 )
 def acquire(parts: StateParts, command: m.AcquireDirectory) -> m.DirectoryGrant:
@@ -113,6 +114,7 @@ def replenish(parts: StateParts, delegate: Delegate) -> None:
     seals=False,
     changes={},
     shares=(),
+    new_chunks=None,
     is_user_change=False,
 )
 def give_back(parts: StateParts, command: m.ReturnDirectories) -> m.Done:
@@ -120,7 +122,7 @@ def give_back(parts: StateParts, command: m.ReturnDirectories) -> m.Done:
     return m.Done()
 
 
-@leader_command(RevokeDirectories, since=LEVEL_WRITE_BACK, changes={}, shares=(), is_user_change=False)
+@leader_command(RevokeDirectories, since=LEVEL_WRITE_BACK, changes={}, shares=(), new_chunks=None, is_user_change=False)
 def revoke(parts: StateParts, command: RevokeDirectories) -> m.Done:
     if (delegate := parts.delegates.get(command.delegate)) is not None:
         parts.delegates.revoke(delegate)

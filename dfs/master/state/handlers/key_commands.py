@@ -37,6 +37,7 @@ _ALL_RIGHTS: Final = sum(m.KeyRights)
     seals=False,
     changes={"path": Change.ENTRY},
     shares=(),
+    new_chunks=None,
     is_user_change=True,
 )
 def create_key(parts: StateParts, command: m.CreateKey) -> m.KeyReply:
@@ -86,6 +87,7 @@ def create_key(parts: StateParts, command: m.CreateKey) -> m.KeyReply:
     seals=True,  # existing logs take a `name` that starts with a slash for a path
     changes={},
     shares=(),
+    new_chunks=None,
     is_user_change=True,
 )
 def rotate_key(parts: StateParts, command: m.RotateKey) -> m.KeyReply:
@@ -114,6 +116,7 @@ def rotate_key(parts: StateParts, command: m.RotateKey) -> m.KeyReply:
     seals=True,  # existing logs take a `name` that starts with a slash for a path
     changes={},
     shares=(),
+    new_chunks=None,
     is_user_change=True,
 )
 def revoke_key(parts: StateParts, command: m.RevokeKey) -> m.KeyReply:

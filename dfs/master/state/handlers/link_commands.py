@@ -51,6 +51,7 @@ def _needs_to_link(request: m.Link) -> Sequence[Need]:
     seals=True,
     changes={"source": Change.ENTRY, "target": Change.ENTRY},
     shares=(),
+    new_chunks=None,
     is_user_change=True,
 )
 def link(parts: StateParts, command: m.Link) -> m.StatReply:
@@ -95,6 +96,7 @@ def link(parts: StateParts, command: m.Link) -> m.StatReply:
     seals=True,
     changes={"source": Change.TREE, "target": Change.TREE},
     shares=(),
+    new_chunks=None,
     is_user_change=True,
 )
 def exchange(parts: StateParts, command: m.Exchange) -> m.StatReply:
@@ -135,6 +137,7 @@ def _place(parts: StateParts, resolved: ResolvedPath, node: Node) -> None:
     seals=False,
     changes={},
     shares=(),
+    new_chunks=None,
     is_user_change=True,
 )
 def create_temporary(parts: StateParts, command: m.CreateTemporary) -> m.StatReply:
@@ -152,7 +155,7 @@ def create_temporary(parts: StateParts, command: m.CreateTemporary) -> m.StatRep
     return m.StatReply(status_of(parts.namespace.keep_unlinked(join(resolved.path, "#"), file), file))
 
 
-@leader_command(PinInodes, since=LEVEL_INODES, changes={}, shares=(), is_user_change=False)
+@leader_command(PinInodes, since=LEVEL_INODES, changes={}, shares=(), new_chunks=None, is_user_change=False)
 def pin_inodes(parts: StateParts, command: PinInodes) -> m.Done:
     """Renew the lease that all mounts share, and keep those of the given open files that have no name left."""
     parts.require_index()

@@ -28,6 +28,7 @@ OWNER_MAX = (1 << 64) - 1
     seals=False,
     changes={},
     shares=(),
+    new_chunks=None,
     is_user_change=False,
 )
 def lock_file(parts: StateParts, command: m.LockFile) -> m.LockReply:
@@ -72,6 +73,7 @@ def _is_evictable(parts: StateParts, lock: Lock) -> bool:
     seals=False,
     changes={},
     shares=(),
+    new_chunks=None,
     is_user_change=False,
 )
 def unlock_file(parts: StateParts, command: m.UnlockFile) -> m.Done:
@@ -93,6 +95,7 @@ def unlock_file(parts: StateParts, command: m.UnlockFile) -> m.Done:
     seals=False,
     changes={},
     shares=(),
+    new_chunks=None,
     is_user_change=False,
 )
 def keep_locks(parts: StateParts, command: m.KeepLocks) -> m.Done:
@@ -107,7 +110,7 @@ def keep_locks(parts: StateParts, command: m.KeepLocks) -> m.Done:
     return m.Done()
 
 
-@leader_command(ExpireLocks, since=LEVEL_LOCKS, changes={}, shares=(), is_user_change=False)
+@leader_command(ExpireLocks, since=LEVEL_LOCKS, changes={}, shares=(), new_chunks=None, is_user_change=False)
 def expire_locks(parts: StateParts, command: ExpireLocks) -> m.Done:
     if command.passed_ms < 0:
         raise InvalidArgument(f"elapsed time must not be negative, got {command.passed_ms} ms")

@@ -49,6 +49,7 @@ _SAVED_NAME: Final = f"{m.LOCAL_CHANGES}YYYYMMDD-HHMMSS.mmm"
     seals=True,
     changes={"path": Change.TREE},
     shares=(),
+    new_chunks=None,
     is_user_change=True,
 )
 def begin_pull(parts: StateParts, command: m.BeginPull) -> m.PullReply:
@@ -82,6 +83,7 @@ def _shared_files(command: m.ApplyPull) -> Sequence[str]:
     seals=True,
     changes={"path": Change.TREE},
     shares=[_shared_files],
+    new_chunks="chunks",
     is_user_change=True,
 )
 def apply_pull(parts: StateParts, command: m.ApplyPull) -> m.PullReply:
@@ -114,6 +116,7 @@ def apply_pull(parts: StateParts, command: m.ApplyPull) -> m.PullReply:
     seals=True,
     changes={"path": Change.TREE},
     shares=(),
+    new_chunks=None,
     is_user_change=True,
 )
 def finish_pull(parts: StateParts, command: m.FinishPull) -> m.SnapshotReply:
@@ -131,6 +134,7 @@ def finish_pull(parts: StateParts, command: m.FinishPull) -> m.SnapshotReply:
     seals=False,
     changes={},
     shares=(),
+    new_chunks=None,
     is_user_change=True,
 )
 def set_mirror(parts: StateParts, command: m.SetMirror) -> m.ListMirrorsReply:

@@ -71,6 +71,7 @@ def _prunable(path: str, root_depth: int) -> list[str]:
     seals=True,
     changes={"path": Change.CONTENT, _pruned_after_compose: Change.ENTRY, "removed": Change.TREE},
     shares=["ranges"],
+    new_chunks=None,
     is_user_change=True,
 )
 def compose_file(parts: StateParts, command: m.ComposeFile) -> m.StatReply:
@@ -141,6 +142,7 @@ def _removed_directory(parts: StateParts, command: m.ComposeFile) -> ResolvedPat
     seals=False,
     changes={"path": Change.ENTRY},
     shares=(),
+    new_chunks=None,
     is_user_change=True,
 )
 def put_directory(parts: StateParts, command: m.PutDirectory) -> m.StatReply:
@@ -191,6 +193,7 @@ def _deleted_root(command: m.DeleteMany) -> Sequence[str]:
     seals=True,
     changes={_deleted_or_pruned: Change.ENTRY, _deleted_root: Change.TREE},
     shares=(),
+    new_chunks=None,
     is_user_change=True,
 )
 def delete_many(parts: StateParts, command: m.DeleteMany) -> m.CommitManyReply:
@@ -257,6 +260,7 @@ def _delete(parts: StateParts, command: m.DeleteMany, entry: m.DeletedEntry, pru
     seals=True,
     changes={_deleted_or_pruned: Change.ENTRY},
     shares=(),
+    new_chunks=None,
     is_user_change=True,
 )
 def expire_objects(parts: StateParts, command: m.ExpireObjects) -> m.CommitManyReply:

@@ -115,7 +115,13 @@ class Relocation:
             yield handle, offset, end - offset
 
 
-@leader_command(RelocateExtents, since=LEVEL_COMPACTION, changes={}, shares=(), is_user_change=False)
+def _new_chunk(command: RelocateExtents) -> Sequence[NewChunk]:
+    return (command.chunk,) if command.is_new else ()
+
+
+@leader_command(
+    RelocateExtents, since=LEVEL_COMPACTION, changes={}, shares=(), new_chunks=_new_chunk, is_user_change=False
+)
 def relocate_extents(parts: StateParts, command: RelocateExtents) -> RelocatedExtents:
     """Repoint whatever still uses the copied bytes. If nothing does, a new chunk stays uncommitted."""
     parts.require_index()

@@ -45,6 +45,7 @@ class RunSchedule(m.Message, frozen=True, array_like=True):
     seals=False,
     changes={},
     shares=(),
+    new_chunks=None,
     is_user_change=True,
 )
 def set_schedule(parts: StateParts, command: m.SetSchedule) -> m.ListSchedulesReply:
@@ -61,6 +62,7 @@ def set_schedule(parts: StateParts, command: m.SetSchedule) -> m.ListSchedulesRe
     seals=False,
     changes={},
     shares=(),
+    new_chunks=None,
     is_user_change=True,
 )
 def set_schedules(parts: StateParts, command: m.SetSchedules) -> m.ListSchedulesReply:
@@ -105,7 +107,12 @@ def _snapshots_path(command: RunSchedule) -> Sequence[str]:
 
 
 @leader_command(
-    RunSchedule, since=LEVEL_SCHEDULES, changes={_snapshots_path: Change.ENTRY}, shares=(), is_user_change=False
+    RunSchedule,
+    since=LEVEL_SCHEDULES,
+    changes={_snapshots_path: Change.ENTRY},
+    shares=(),
+    new_chunks=None,
+    is_user_change=False,
 )
 def run_schedule(parts: StateParts, command: RunSchedule) -> m.SnapshotReply | m.Done:
     schedule = parts.schedules.get(command.inode, command.period)

@@ -23,7 +23,7 @@ from dfs.master.state.views import RegisteredServer
 from dfs.net.messages import Done, EmptyTrashReply
 
 
-@leader_command(commands.SetServerMode, since=LEVEL_FIRST, changes={}, shares=(), is_user_change=False)
+@leader_command(commands.SetServerMode, since=LEVEL_FIRST, changes={}, shares=(), new_chunks=None, is_user_change=False)
 def set_server_mode(parts: StateParts, command: commands.SetServerMode) -> Done:
     server = _known(parts, command.server_id)
     if not 0 <= command.maintenance_until_ms <= TIME_MAX_MS:
@@ -34,7 +34,7 @@ def set_server_mode(parts: StateParts, command: commands.SetServerMode) -> Done:
     return Done()
 
 
-@leader_command(commands.ForgetServer, since=LEVEL_FIRST, changes={}, shares=(), is_user_change=False)
+@leader_command(commands.ForgetServer, since=LEVEL_FIRST, changes={}, shares=(), new_chunks=None, is_user_change=False)
 def forget_server(parts: StateParts, command: commands.ForgetServer) -> Done:
     """Remove a server that nothing refers to. The leader unregisters its replicas first, in bounded batches."""
     server_id = _known(parts, command.server_id).server_id
@@ -54,7 +54,7 @@ def forget_server(parts: StateParts, command: commands.ForgetServer) -> Done:
     return Done()
 
 
-@leader_command(commands.TrimReplicas, since=LEVEL_FIRST, changes={}, shares=(), is_user_change=False)
+@leader_command(commands.TrimReplicas, since=LEVEL_FIRST, changes={}, shares=(), new_chunks=None, is_user_change=False)
 def trim_replicas(parts: StateParts, command: commands.TrimReplicas) -> Done:
     """Unregister surplus replicas. Each chunk is rechecked here, so none survives fewer losses than promised."""
     for handle in command.handles:
@@ -64,7 +64,7 @@ def trim_replicas(parts: StateParts, command: commands.TrimReplicas) -> Done:
     return Done()
 
 
-@leader_command(commands.SetBalance, since=LEVEL_FIRST, changes={}, shares=(), is_user_change=False)
+@leader_command(commands.SetBalance, since=LEVEL_FIRST, changes={}, shares=(), new_chunks=None, is_user_change=False)
 def set_balance(parts: StateParts, command: commands.SetBalance) -> Done:
     if command.mode not in commands.BALANCE_MODES:
         raise InvalidArgument(f"unknown balance mode {command.mode}")
@@ -81,13 +81,15 @@ def _known(parts: StateParts, server_id: ServerId) -> RegisteredServer:
     return server
 
 
-@leader_command(commands.PutServer, since=LEVEL_FIRST, changes={}, shares=(), is_user_change=False)
+@leader_command(commands.PutServer, since=LEVEL_FIRST, changes={}, shares=(), new_chunks=None, is_user_change=False)
 def put_server(parts: StateParts, command: commands.PutServer) -> Done:
     parts.servers.put(RegisteredServer(command.server_id, command.name, command.address, command.rack))
     return Done()
 
 
-@leader_command(commands.ChangeReplicas, since=LEVEL_FIRST, changes={}, shares=(), is_user_change=False)
+@leader_command(
+    commands.ChangeReplicas, since=LEVEL_FIRST, changes={}, shares=(), new_chunks=None, is_user_change=False
+)
 def change_replicas(parts: StateParts, command: commands.ChangeReplicas) -> Done:
     """Register and unregister replicas.
 
@@ -106,7 +108,7 @@ def change_replicas(parts: StateParts, command: commands.ChangeReplicas) -> Done
     return Done()
 
 
-@leader_command(commands.MoveInline, since=LEVEL_INLINE, changes={}, shares=(), is_user_change=False)
+@leader_command(commands.MoveInline, since=LEVEL_INLINE, changes={}, shares=(), new_chunks=None, is_user_change=False)
 def move_inline(parts: StateParts, command: commands.MoveInline) -> Done:
     """Drop the inline data of each chunk that has a registered replica on all servers that the command lists."""
     for move in command.moves:
@@ -114,7 +116,7 @@ def move_inline(parts: StateParts, command: commands.MoveInline) -> Done:
     return Done()
 
 
-@leader_command(commands.ExpireTrash, since=LEVEL_FIRST, changes={}, shares=(), is_user_change=False)
+@leader_command(commands.ExpireTrash, since=LEVEL_FIRST, changes={}, shares=(), new_chunks=None, is_user_change=False)
 def expire_trash(parts: StateParts, command: commands.ExpireTrash) -> EmptyTrashReply:
     """Release expired trash entries in O(entries). Their subtrees are freed in bounded steps after each command."""
     due: list[int] = []
@@ -128,7 +130,7 @@ def expire_trash(parts: StateParts, command: commands.ExpireTrash) -> EmptyTrash
     return EmptyTrashReply(len(due), size, oldest_ms is not None and oldest_ms + parts.trash_keep_ms <= parts.clock_ms)
 
 
-@leader_command(commands.ForgetGarbage, since=LEVEL_FIRST, changes={}, shares=(), is_user_change=False)
+@leader_command(commands.ForgetGarbage, since=LEVEL_FIRST, changes={}, shares=(), new_chunks=None, is_user_change=False)
 def forget_garbage(parts: StateParts, command: commands.ForgetGarbage) -> Done:
     record_collection(parts, command.handles)
     record_losses(parts, command.server_id, command.handles)
@@ -137,7 +139,9 @@ def forget_garbage(parts: StateParts, command: commands.ForgetGarbage) -> Done:
     return Done()
 
 
-@leader_command(commands.BeginIncarnation, since=LEVEL_WRITERS, changes={}, shares=(), is_user_change=False)
+@leader_command(
+    commands.BeginIncarnation, since=LEVEL_WRITERS, changes={}, shares=(), new_chunks=None, is_user_change=False
+)
 def begin_incarnation(parts: StateParts, command: commands.BeginIncarnation) -> Done:
     if not 0 < command.incarnation <= WRITER_ID_MAX:
         raise InvalidArgument(f"incarnation ID {command.incarnation} is out of range")
@@ -145,7 +149,9 @@ def begin_incarnation(parts: StateParts, command: commands.BeginIncarnation) -> 
     return Done()
 
 
-@leader_command(commands.FenceWriters, since=LEVEL_WRITERS, changes={}, shares=(), is_user_change=False)
+@leader_command(
+    commands.FenceWriters, since=LEVEL_WRITERS, changes={}, shares=(), new_chunks=None, is_user_change=False
+)
 def fence_writers(parts: StateParts, command: commands.FenceWriters) -> Done:
     """Mark the uncommitted chunks of abandoned uploads as impossible to commit.
 
@@ -161,13 +167,15 @@ def fence_writers(parts: StateParts, command: commands.FenceWriters) -> Done:
     return Done()
 
 
-@leader_command(commands.FenceStrays, since=LEVEL_DISKS, changes={}, shares=(), is_user_change=False)
+@leader_command(commands.FenceStrays, since=LEVEL_DISKS, changes={}, shares=(), new_chunks=None, is_user_change=False)
 def fence_strays(parts: StateParts, _command: commands.FenceStrays) -> Done:
     parts.horizon_ms = max(parts.horizon_ms, min(parts.began_ms, parts.clock_ms))
     return Done()
 
 
-@leader_command(commands.ExpireSessions, since=LEVEL_FIRST, changes={}, shares=(), is_user_change=False)
+@leader_command(
+    commands.ExpireSessions, since=LEVEL_FIRST, changes={}, shares=(), new_chunks=None, is_user_change=False
+)
 def expire_sessions(parts: StateParts, command: commands.ExpireSessions) -> Done:
     if command.idle_ms < 1:
         raise InvalidArgument(f"session idle timeout must be positive, got {command.idle_ms} ms")
@@ -175,7 +183,7 @@ def expire_sessions(parts: StateParts, command: commands.ExpireSessions) -> Done
     return Done()
 
 
-@leader_command(commands.SetOptions, since=LEVEL_FIRST, changes={}, shares=(), is_user_change=False)
+@leader_command(commands.SetOptions, since=LEVEL_FIRST, changes={}, shares=(), new_chunks=None, is_user_change=False)
 def set_options(parts: StateParts, command: commands.SetOptions) -> Done:
     check_replication(command.replication)
     if not 0 <= command.trash_keep_ms <= TIME_MAX_MS:
@@ -188,7 +196,7 @@ def set_options(parts: StateParts, command: commands.SetOptions) -> Done:
     return Done()
 
 
-@leader_command(commands.RaiseLevel, since=LEVEL_FIRST, changes={}, shares=(), is_user_change=False)
+@leader_command(commands.RaiseLevel, since=LEVEL_FIRST, changes={}, shares=(), new_chunks=None, is_user_change=False)
 def raise_level(parts: StateParts, command: commands.RaiseLevel) -> Done:
     starts_compaction = parts.level < LEVEL_COMPACTION <= command.level
     if parts.level < LEVEL_MIRRORS <= command.level:

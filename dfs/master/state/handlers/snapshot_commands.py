@@ -55,6 +55,7 @@ def _snapshot_path(command: m.CreateSnapshot | m.RemoveSnapshot) -> Sequence[str
     seals=True,
     changes={_snapshot_path: Change.ENTRY},
     shares=(),
+    new_chunks=None,
     is_user_change=True,
 )
 def create_snapshot(parts: StateParts, command: m.CreateSnapshot) -> m.SnapshotReply:
@@ -72,6 +73,7 @@ def create_snapshot(parts: StateParts, command: m.CreateSnapshot) -> m.SnapshotR
     seals=False,
     changes={_snapshot_path: Change.ENTRY},
     shares=(),
+    new_chunks=None,
     is_user_change=True,
 )
 def remove_snapshot(parts: StateParts, command: m.RemoveSnapshot) -> m.SnapshotReply:
@@ -95,6 +97,7 @@ def _restore_source(command: m.RestoreSnapshot) -> str:
     seals=True,
     changes={"path": Change.UNKNOWN},
     shares=[lambda it: [_restore_source(it)]],
+    new_chunks=None,
     is_user_change=True,
 )
 def restore_snapshot(parts: StateParts, command: m.RestoreSnapshot) -> m.StatReply:
@@ -247,6 +250,7 @@ def _exchange(parts: StateParts, resolved: ResolvedPath, directory: Directory, s
     seals=False,
     changes={},
     shares=(),
+    new_chunks=None,
     is_user_change=True,
 )
 def set_quota(parts: StateParts, command: m.SetQuota) -> m.QuotaReply:

@@ -30,13 +30,17 @@ TOUCH_LAG_MS = 15_000  # how far a writer's own mtime update may precede the lea
 REOPENED_MODE = 0o600  # the owner and mode of the original file are unknown
 
 
-@leader_command(BeginTail, since=LEVEL_FIRST, changes={"path": Change.CONTENT}, shares=(), is_user_change=True)
+@leader_command(
+    BeginTail, since=LEVEL_FIRST, changes={"path": Change.CONTENT}, shares=(), new_chunks=None, is_user_change=True
+)
 def begin_tail(parts: StateParts, command: BeginTail) -> Done:
     """Open a record-append chunk. All limits and quotas are checked here, because committing it later must not fail."""
     return _open_tail(parts, command, is_lost=False)
 
 
-@leader_command(ReopenTail, since=LEVEL_DISKS, changes={"path": Change.UNKNOWN}, shares=(), is_user_change=True)
+@leader_command(
+    ReopenTail, since=LEVEL_DISKS, changes={"path": Change.UNKNOWN}, shares=(), new_chunks=None, is_user_change=True
+)
 def reopen_tail(parts: StateParts, command: ReopenTail) -> Done:
     """Give a tail of a lost state a new file, and create the directories above it."""
     begin = BeginTail(command.path, 0, 0, command.handle, command.servers, command.length, reserves=True)
@@ -103,7 +107,9 @@ def _check_handle(parts: StateParts, command: BeginTail, *, is_lost: bool) -> No
             raise InvalidArgument(f"tail chunk {text} is on server {id_text(server_id)[:64]}, which is not registered")
 
 
-@leader_command(CommitTail, since=LEVEL_FIRST, changes={"path": Change.ENTRY}, shares=(), is_user_change=False)
+@leader_command(
+    CommitTail, since=LEVEL_FIRST, changes={"path": Change.ENTRY}, shares=(), new_chunks=None, is_user_change=False
+)
 def commit_tail(parts: StateParts, command: CommitTail) -> Done:
     """Add a sealed record-append chunk to its file. Only the first attempt succeeds; later ones get `Conflict`.
 
@@ -166,7 +172,7 @@ def _check_sealed(parts: StateParts, command: CommitTail, tail: TailRecord) -> N
             raise InvalidArgument(f"tail chunk {text} is on server {id_text(server_id)}, which is not registered")
 
 
-@leader_command(ForgetAppenders, since=LEVEL_FIRST, changes={}, shares=(), is_user_change=False)
+@leader_command(ForgetAppenders, since=LEVEL_FIRST, changes={}, shares=(), new_chunks=None, is_user_change=False)
 def forget_appenders(parts: StateParts, command: ForgetAppenders) -> Done:
     if command.idle_ms < 1:
         raise InvalidArgument(f"appender idle timeout must be positive, got {command.idle_ms} ms")

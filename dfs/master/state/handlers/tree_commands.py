@@ -64,6 +64,7 @@ EMPTY_TRASH_MAX = 1_000  # entries released per EmptyTrash command
     seals=False,
     changes={"path": Change.ENTRY},
     shares=(),
+    new_chunks=None,
     is_user_change=True,
 )
 def make_directory(parts: StateParts, command: m.MakeDirectory) -> m.StatReply:
@@ -88,6 +89,7 @@ def make_directory(parts: StateParts, command: m.MakeDirectory) -> m.StatReply:
     seals=False,
     changes={"path": Change.ENTRY},
     shares=(),
+    new_chunks=None,
     is_user_change=True,
 )
 def remove_directory(parts: StateParts, command: m.RemoveDirectory) -> m.Done:
@@ -112,6 +114,7 @@ def remove_directory(parts: StateParts, command: m.RemoveDirectory) -> m.Done:
     seals=True,
     changes={"path": Change.TREE},
     shares=(),
+    new_chunks=None,
     is_user_change=True,
 )
 def delete(parts: StateParts, command: m.Delete) -> m.DeleteReply:
@@ -154,6 +157,7 @@ def delete(parts: StateParts, command: m.Delete) -> m.DeleteReply:
     seals=True,
     changes={"source": Change.TREE, "target": Change.TREE},
     shares=(),
+    new_chunks=None,
     is_user_change=True,
 )
 def rename(parts: StateParts, command: m.Rename) -> m.StatReply:
@@ -250,6 +254,7 @@ def _needs_to_copy(request: m.Copy) -> Sequence[Need]:
     seals=True,
     changes={"target": Change.COPY},
     shares=["source"],
+    new_chunks=None,
     is_user_change=True,
 )
 def copy(parts: StateParts, command: m.Copy) -> m.StatReply:
@@ -291,6 +296,7 @@ def copy(parts: StateParts, command: m.Copy) -> m.StatReply:
     seals=False,
     changes={"path": Change.ENTRY},
     shares=(),
+    new_chunks=None,
     is_user_change=True,
 )
 def touch(parts: StateParts, command: m.Touch) -> m.StatReply:
@@ -318,6 +324,7 @@ def touch(parts: StateParts, command: m.Touch) -> m.StatReply:
     seals=False,
     changes={"path": Change.UNKNOWN},
     shares=(),
+    new_chunks=None,
     is_user_change=True,
 )
 def undelete(parts: StateParts, command: m.Undelete) -> m.StatReply:
@@ -367,6 +374,7 @@ def undelete(parts: StateParts, command: m.Undelete) -> m.StatReply:
     seals=False,
     changes={},
     shares=(),
+    new_chunks=None,
     is_user_change=True,
 )
 def empty_trash(parts: StateParts, command: m.EmptyTrash) -> m.EmptyTrashReply:

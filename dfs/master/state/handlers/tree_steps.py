@@ -41,6 +41,7 @@ _EXTENTS_PER_ENTRY: Final = 16  # this many extents take as long as one entry
     seals=True,
     changes={"target": Change.COPY_STEP},
     shares=["source"],
+    new_chunks=None,
     is_user_change=True,
 )
 def copy_step(parts: StateParts, command: m.CopyStep) -> m.TreeStepReply:
@@ -83,6 +84,7 @@ def _copy_entry(parts: StateParts, path: str, node: Node, parent: Inheritance) -
     seals=True,
     changes={},
     shares=(),
+    new_chunks=None,
     is_user_change=True,
 )
 def set_replication_step(parts: StateParts, command: m.SetReplicationStep) -> m.TreeStepReply:

@@ -44,6 +44,7 @@ Execute: TypeAlias = Callable[[m.Mutation, Handler], m.Message]  # authorizes a 
     seals=False,
     changes={},
     shares=(),
+    new_chunks="chunks",
     is_user_change=True,
 )
 def write_back(parts: StateParts, command: m.WriteBack, execute: Execute | None = None) -> m.WriteBackReply:

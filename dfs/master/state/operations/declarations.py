@@ -10,19 +10,24 @@ level.
 from __future__ import annotations
 
 import enum
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final, TypeAlias, TypeVar
+
+from msgspec.structs import replace
 
 from dfs.master.state.operations.lookups import Lookup
 from dfs.master.state.operations.rights import NODE_ONLY, Rights
 from dfs.master.state.parts import StateParts
 from dfs.net import messages as m
+from dfs.net.parts import NewChunk
 
 Handler: TypeAlias = Callable[[StateParts, Any], m.Message]
 HandlerT = TypeVar("HandlerT", bound=Handler)
+MutationT = TypeVar("MutationT", bound=m.Mutation)
 FunctionT = TypeVar("FunctionT", bound=Callable[..., Any])
 Selector: TypeAlias = str | Callable[[Any], Sequence[str]]  # a path field, or a function that returns a command's paths
+ChunkSelector: TypeAlias = str | Callable[[Any], Sequence[NewChunk]]  # the same for the chunks that it commits
 
 # With these fields, an access key could act as another client or user.
 _IDENTITY_FIELDS: Final = frozenset({"holder", "delegate", "key_id", "creator", "whiteout"})
@@ -71,6 +76,7 @@ class Command(Operation):
     seals: bool | Callable[[Any], bool]
     changes: Mapping[Selector, Change]
     shares: Sequence[Selector]
+    new_chunks: ChunkSelector | None
     is_user_change: bool
 
     def needs_seal(self, command: m.Message) -> bool:
@@ -103,6 +109,7 @@ def mutation(
     seals: bool | Callable[[Any], bool],
     changes: Mapping[Selector, Change],
     shares: Sequence[Selector],
+    new_chunks: str | None,
     is_user_change: bool,
 ) -> Callable[[HandlerT], HandlerT]:
     """Declare the handler of a client's request that changes the replicated state.
@@ -115,6 +122,8 @@ def mutation(
     - `changes`: what it does at which paths. Locks, quotas, keys and replication factors need no entry.
     - `shares`: the paths whose content other files get without a copy of the data. Compaction keeps it shared; it
       finds new snapshots and hard links by itself.
+    - `new_chunks`: the field with the `NewChunk` records that it commits, or None. The leader checks an access key's
+      receipts for them, assigns handles to the inline ones, and watches their replicas after an election.
     - `is_user_change`: whether the command is audited, and counts as a change when a recovery compares copies of the
       state. It is false for what idle clients send.
     """
@@ -130,6 +139,7 @@ def mutation(
             seals=seals,
             changes=changes,
             shares=shares,
+            new_chunks=new_chunks,
             is_user_change=is_user_change,
         )
         _declare(kind, command)
@@ -144,6 +154,7 @@ def leader_command(
     since: int,
     changes: Mapping[Selector, Change],
     shares: Sequence[Selector],
+    new_chunks: ChunkSelector | None,
     is_user_change: bool,
 ) -> Callable[[HandlerT], HandlerT]:
     """Declare the handler of a command that the leader generates; see `mutation`. Its paths are already resolved."""
@@ -159,6 +170,7 @@ def leader_command(
             seals=False,
             changes=changes,
             shares=shares,
+            new_chunks=new_chunks,
             is_user_change=is_user_change,
         )
         _declare(kind, command)
@@ -197,6 +209,21 @@ def select(command: m.Message, selector: Selector) -> Sequence[str]:
     return [item if isinstance(item, str) else item.path for item in value]
 
 
+def new_chunks_of(command: m.Message) -> Sequence[NewChunk]:
+    """Return the chunks that a command commits if it succeeds."""
+    selector = COMMANDS[type(command)].new_chunks
+    if selector is None:
+        return ()
+    return getattr(command, selector) if isinstance(selector, str) else selector(command)
+
+
+def with_new_chunks(command: MutationT, chunks: Iterable[NewChunk]) -> MutationT:
+    """Return a mutation with `chunks` in place of those that it commits."""
+    name = COMMANDS[type(command)].new_chunks
+    assert isinstance(name, str), f"{type(command).__name__} commits no chunks"
+    return replace(command, **{name: tuple(chunks)})
+
+
 def _declare(kind: type[m.Message], operation: Operation) -> None:
     name, fields = kind.__name__, set(kind.__struct_fields__)
     if kind in OPERATIONS:
@@ -218,4 +245,5 @@ def _named_fields(operation: Operation) -> set[str]:
         names.append(operation.rights.node_only_flag)
     if isinstance(operation, Command):
         names += [*operation.since.refuses, *operation.since.drops, *operation.changes, *operation.shares]
+        names.append(operation.new_chunks)
     return {name for name in names if isinstance(name, str)}
