@@ -31,7 +31,7 @@ from functools import partial
 from itertools import chain
 
 from dfs import errors
-from dfs.feature_level import LEVEL_IMPORTS, LEVEL_KEPT_COPIES, LEVEL_KEY_LIMITS, LEVEL_REMOVED_QUOTAS
+from dfs.feature_level import LEVEL_KEPT_COPIES, LEVEL_KEY_LIMITS, LEVEL_REMOVED_QUOTAS
 from dfs.master.state import commands
 from dfs.master.state.access.authorization import authorize, valid_key
 from dfs.master.state.access.key_attributes import drop_privileges
@@ -270,10 +270,6 @@ class MasterState:
         The next command sets the creation time. Unknown chunks older than that are kept, not deleted as orphans.
         """
         history_commands.begin_restored(self._parts)
-        self._parts.began_ms = self._parts.writers.incarnation = 0
-        self._parts.writers.is_imported = self.level >= LEVEL_IMPORTS
-        self._parts.keys.disable_all(self._parts.calendar_ms)
-        self._parts.kept_copies = self._parts.kept_copies.inherited()
 
     def replace_backups(self, backups: Backups) -> None:
         """Record the backup that this state was restored from. Call this only before any log entry is applied."""

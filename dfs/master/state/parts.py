@@ -5,8 +5,8 @@ The container also has the limits and the background work that involve several t
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from typing import Final
+from collections.abc import Callable, Iterator
+from typing import Any, Final, TypeVarTuple
 
 from dfs.errors import (
     HasSnapshots,
@@ -45,7 +45,7 @@ from dfs.master.state.legacy.holds import HOLDS, HoldTable
 from dfs.master.state.legacy.index_build import IndexBuild
 from dfs.master.state.legacy.moves import MoveLog
 from dfs.master.state.progress import PENDING_INODES, PROGRESS
-from dfs.master.state.table import BoundTable, Trees, check_all_listed, owned_by, owned_by_state
+from dfs.master.state.table import BoundTable, Table, Trees, check_all_listed, owned_by, owned_by_state
 from dfs.master.state.tree.detached import is_detached
 from dfs.master.state.tree.expiry import expire_key_trash, expire_step
 from dfs.master.state.tree.inodes import INODE_INDEX, InodeIndex
@@ -61,6 +61,8 @@ from dfs.master.state.tree.trash import TRASH, TRASH_CHARGES, TRASH_EXCESSES, Re
 from dfs.master.state.tree.unlinked import RETAINED_FILES, UNLINKED, UnlinkedList
 from dfs.net.parts import SIZE_TOTAL_MAX
 from dfs.paths import ROOT, SNAPSHOTS_MARK, shown, split
+
+EventTs = TypeVarTuple("EventTs")
 
 NODES_MAX = 20_000_000  # files and directories in the namespace and trash; about 8 GB of memory on each master
 SUBTREE_MAX = 25_000  # files and directories per `cp -r` or `setrep -R` command, which then takes at most 0.25 s
@@ -326,10 +328,17 @@ class StateParts:
         ):
             raise LimitExceeded(error_texts.TOTAL_SIZE_EXCEEDED(limit=SIZE_TOTAL_MAX, held=self.trash.size))
 
+    def update_tables(
+        self, declared: Callable[[Table[Any, Any]], Callable[[Any, *EventTs], None] | None], *event: *EventTs
+    ) -> None:
+        """Pass an event to each table that declares a function for it. `declared` selects an `on_` property."""
+        for entry in BOUND_TABLES:
+            if (update := declared(entry.table)) is not None:
+                update(entry.owner(self), *event)
+
     def rename_directory(self, source: str, target: str) -> None:
         """Update the tables that refer to directories by path."""
-        for table in (self.snapshots, self.quotas, self.erasure_policies):
-            table.rename(source, target)
+        self.update_tables(lambda table: table.on_directory_rename, source, target)
 
     def forget_directory(self, path: str, node: Node) -> None:
         """End the quotas at and below a removed directory. If it goes to the trash, it must be there already."""

@@ -9,7 +9,7 @@ import msgspec
 
 from dfs.feature_level import LEVEL_INODES
 from dfs.master.state.legacy.index_build import IndexBuild
-from dfs.master.state.table import Table
+from dfs.master.state.table import UNCHANGED, Table
 from dfs.master.state.tree.namespace import Namespace
 from dfs.master.state.tree.restore import Frame, Restore
 
@@ -101,6 +101,10 @@ PROGRESS: Final = Table[JobOwner, ProgressRow](
     rows=_progress_rows,
     restore=_restore_progress,
     check_invariants=_check_invariants,
+    on_restore=UNCHANGED,
+    on_rollback=UNCHANGED,
+    on_incarnation_end=UNCHANGED,
+    on_directory_rename=UNCHANGED,  # a directory in or above a running snapshot restore cannot be renamed
 )
 
 PENDING_INODES: Final = Table[JobOwner, PendingRow](
@@ -110,4 +114,8 @@ PENDING_INODES: Final = Table[JobOwner, PendingRow](
     rows=_pending_rows,
     restore=_restore_pending,
     check_invariants=_check_invariants,
+    on_restore=UNCHANGED,
+    on_rollback=UNCHANGED,
+    on_incarnation_end=UNCHANGED,
+    on_directory_rename=UNCHANGED,
 )

@@ -1,6 +1,7 @@
 """`Table`, the declaration of a replicated table, from which its checkpoint, export and invariant check are derived.
 
-Each table is declared in its own module, and listed in `dfs.master.state.parts.TABLES`.
+Each table is declared in its own module, and listed in `dfs.master.state.parts.TABLES`. The declaration also says what
+a restore, a rollback and a directory rename do to the table.
 
 The tag, the row fields and the size estimates are part of the checkpoint format, and the masters compare checksums of
 their checkpoints. A new table must therefore stay empty until the cluster reaches its feature level. A new field of a
@@ -14,12 +15,16 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from operator import attrgetter
 from types import EllipsisType, NoneType, UnionType
-from typing import Any, Generic, NamedTuple, Protocol, TypeVar, get_args, get_origin
+from typing import Any, Final, Generic, NamedTuple, Protocol, TypeVar, get_args, get_origin
 
 import msgspec
 
+from dfs.net.messages import RollbackStatus
+
 OwnerT = TypeVar("OwnerT")
 RowT = TypeVar("RowT", bound=msgspec.Struct)
+
+UNCHANGED: Final = None  # declares that an event leaves a table as it is
 
 
 class Piece(Protocol[RowT]):
@@ -46,6 +51,29 @@ def hex_list_field(key: str) -> ExportField:
     return ExportField(key, lambda ids: [one.hex() for one in ids], lambda ids: tuple(map(bytes.fromhex, ids)))
 
 
+class MetadataRestore(NamedTuple):
+    """A restore or an import begins a new incarnation from a copy of the state. Its first leader chooses the ID."""
+
+    level: int
+    calendar_ms: int
+
+
+class Rollback(NamedTuple):
+    """A leader has detected that the masters went back in time, and begins the incarnation with this ID."""
+
+    status: RollbackStatus
+    incarnation: int
+    calendar_ms: int
+
+
+class IncarnationEnd(NamedTuple):
+    """The state lacks the changes that its incarnation made after `base_ms`."""
+
+    base_ms: int
+    gaps: tuple[tuple[int, int], ...]  # of the incarnations so far; see `Lineage.gaps`
+    reserved: tuple[tuple[int, int], ...]  # ranges of identifiers that the lost changes may have used
+
+
 @dataclass(frozen=True, kw_only=True)
 class Table(Generic[OwnerT, RowT]):
     """How one kind of row is stored. The *owner* is the object that holds the rows in memory.
@@ -53,6 +81,15 @@ class Table(Generic[OwnerT, RowT]):
     `rows` yields each row with its estimated size in bytes, in the same order on every master. `restore` receives them
     in that order, and raises ValueError or KeyError for an invalid one. `export_fields` names the fields that an export
     renames or converts; it must include all that JSON cannot represent, such as bytes.
+
+    Each `on_` property is a function that updates the table after an event, or `UNCHANGED`. It reads only its owner and
+    the event, so the order of the tables does not matter. Once released, it can change only with a new feature level.
+
+    - `on_restore`: the state is a copy that is being restored or imported. This is not the restore of a snapshot.
+    - `on_rollback`: the state was found to be older than one that the masters had before.
+    - `on_incarnation_end`: precedes both of these, from `LEVEL_ID_SKIPS` on.
+    - `on_directory_rename`: a directory has moved from the first path to the second. An exchange is three such moves,
+      through a temporary path that is not valid.
     """
 
     piece: type[Piece[RowT]]
@@ -61,6 +98,10 @@ class Table(Generic[OwnerT, RowT]):
     rows: Callable[[OwnerT], Iterable[tuple[int, RowT]]]
     restore: Callable[[OwnerT, RowT], None]
     check_invariants: Callable[[OwnerT], None]
+    on_restore: Callable[[OwnerT, MetadataRestore], None] | None
+    on_rollback: Callable[[OwnerT, Rollback], None] | None
+    on_incarnation_end: Callable[[OwnerT, IncarnationEnd], None] | None
+    on_directory_rename: Callable[[OwnerT, str, str], None] | None
 
     def __post_init__(self) -> None:
         piece: Any = self.piece

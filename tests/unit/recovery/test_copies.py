@@ -104,7 +104,7 @@ def test_the_newest_copies_hold_all_changes_and_none_is_redundant(seed):
 
 @pytest.mark.parametrize("seed", range(10))
 def test_merged_gaps_never_hide_a_change(seed, monkeypatch):
-    monkeypatch.setattr(history_commands, "GAPS_MAX", 1)
+    monkeypatch.setattr("dfs.master.state.cluster.lineage.GAPS_MAX", 1)
     saved = history(seed)
     assert all(one.names >= other.names for one in saved for other in saved if contains(one.summary, other.summary))
 

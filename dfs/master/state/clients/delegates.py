@@ -16,7 +16,7 @@ import msgspec
 from dfs.errors import Conflict, Overloaded
 from dfs.ids import ID_SIZE
 from dfs.master.state.clients.keys import KEY_SHARE
-from dfs.master.state.table import Table, hex_field, require
+from dfs.master.state.table import UNCHANGED, Table, hex_field, require
 from dfs.net.messages import HOLDER_LEASE_MS, RETENTION_MS, Allowance
 from dfs.paths import INODE_MARK, ROOT, is_below, parent
 
@@ -171,4 +171,8 @@ DELEGATES: Final = Table[DelegateTable, Delegate](
     rows=lambda table: ((128 + sum(map(len, one.directories)), one) for one in table.values()),
     restore=DelegateTable.add,
     check_invariants=DelegateTable.check_invariants,
+    on_restore=UNCHANGED,
+    on_rollback=UNCHANGED,
+    on_incarnation_end=lambda table, _: table.forget(*table),
+    on_directory_rename=UNCHANGED,  # a rename recalls the delegations first
 )

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from dfs.errors import LimitExceeded, NotFound
 from dfs.ids import ID_SIZE
-from dfs.master.state.table import Table, hex_field, require
+from dfs.master.state.table import UNCHANGED, Table, hex_field, require
 from dfs.net.messages import KEYS_PAGE_MAX, KeyRecord, KeyState
 from dfs.net.security.access_key import GENERATION_MAX
 
@@ -135,4 +135,8 @@ KEYS: Final = Table[KeyTable, KeyRecord](
     rows=lambda keys: ((160 + len(key.root), key) for key in keys),
     restore=_restore,
     check_invariants=KeyTable.check_invariants,
+    on_restore=lambda keys, restore: keys.disable_all(restore.calendar_ms),
+    on_rollback=lambda keys, rollback: keys.disable_all(rollback.calendar_ms),
+    on_incarnation_end=UNCHANGED,
+    on_directory_rename=UNCHANGED,  # the rights of a key belong to a path
 )

@@ -27,7 +27,7 @@ from dfs.errors import Conflict, LimitExceeded
 from dfs.feature_level import LEVEL_FIRST, LEVEL_KEY_LIMITS
 from dfs.ids import ID_SIZE, id_text
 from dfs.master.state.clients.keys import KEY_SHARE, is_crowded
-from dfs.master.state.table import Table, hex_field, require
+from dfs.master.state.table import UNCHANGED, Table, hex_field, require
 from dfs.net.lock_ranges import Lock, LockKey, first_conflict, with_lock, without_range
 from dfs.net.messages import HOLDER_LEASE_MS
 
@@ -367,6 +367,10 @@ HOLDERS: Final = Table[LockTable, HolderRow](
     rows=lambda locks: ((32, HolderRow(*holder)) for holder in locks.holders()),
     restore=_restore_holder,
     check_invariants=LockTable.check_invariants,
+    on_restore=UNCHANGED,
+    on_rollback=UNCHANGED,
+    on_incarnation_end=lambda locks, _: locks.forget_all(),
+    on_directory_rename=UNCHANGED,
 )
 
 LOCKS: Final = Table[LockTable, LockRow](
@@ -376,6 +380,10 @@ LOCKS: Final = Table[LockTable, LockRow](
     rows=_lock_rows,
     restore=_restore_lock,
     check_invariants=LockTable.check_invariants,
+    on_restore=UNCHANGED,
+    on_rollback=UNCHANGED,
+    on_incarnation_end=lambda locks, _: locks.forget_all(),
+    on_directory_rename=UNCHANGED,
 )
 
 FENCED_HOLDERS: Final = Table[LockTable, FencedRow](
@@ -385,4 +393,8 @@ FENCED_HOLDERS: Final = Table[LockTable, FencedRow](
     rows=lambda locks: ((40, FencedRow(holder)) for holder in locks.fenced()),
     restore=_restore_fenced,
     check_invariants=LockTable.check_invariants,
+    on_restore=UNCHANGED,
+    on_rollback=UNCHANGED,
+    on_incarnation_end=UNCHANGED,
+    on_directory_rename=UNCHANGED,
 )

@@ -22,10 +22,10 @@ from typing import Final
 import msgspec
 
 from dfs.errors import InvalidArgument, Overloaded, SessionExpired
-from dfs.feature_level import LEVEL_ATTRIBUTES, LEVEL_FAILURE_DETAILS, LEVEL_FIRST, LEVEL_KEY_LIMITS
+from dfs.feature_level import LEVEL_ATTRIBUTES, LEVEL_FAILURE_DETAILS, LEVEL_FIRST, LEVEL_IMPORTS, LEVEL_KEY_LIMITS
 from dfs.ids import ID_SIZE, ChunkHandle, SessionId, allocated_ms, id_text, writer_of
 from dfs.master.state.clients.keys import KEY_SHARE, is_crowded
-from dfs.master.state.table import ExportField, Table, hex_field, require
+from dfs.master.state.table import UNCHANGED, ExportField, Table, hex_field, require
 from dfs.net import messages as m
 from dfs.net.parts import CallId
 
@@ -259,6 +259,9 @@ class WriterTable:
     def __len__(self) -> int:
         return len(self._floors_ms)
 
+    def begin_incarnation(self, incarnation: int, *, is_imported: bool) -> None:
+        self.incarnation, self.is_imported = incarnation, is_imported
+
     def writer_of(self, handle: ChunkHandle) -> int | None:
         """Return the ID of the upload that a chunk handle belongs to.
 
@@ -377,6 +380,10 @@ SESSIONS: Final = Table[SessionTable, SessionRow](
     rows=_session_rows,
     restore=_restore_session,
     check_invariants=SessionTable.check_invariants,
+    on_restore=UNCHANGED,
+    on_rollback=UNCHANGED,
+    on_incarnation_end=UNCHANGED,
+    on_directory_rename=UNCHANGED,
 )
 
 WRITERS: Final = Table[WriterTable, WriterRow](
@@ -386,4 +393,8 @@ WRITERS: Final = Table[WriterTable, WriterRow](
     rows=WriterTable.rows,
     restore=WriterTable.restore,
     check_invariants=WriterTable.check_invariants,
+    on_restore=lambda writers, restore: writers.begin_incarnation(0, is_imported=restore.level >= LEVEL_IMPORTS),
+    on_rollback=lambda writers, rollback: writers.begin_incarnation(rollback.incarnation, is_imported=True),
+    on_incarnation_end=UNCHANGED,
+    on_directory_rename=UNCHANGED,
 )

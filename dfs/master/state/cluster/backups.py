@@ -8,7 +8,7 @@ from typing import Final, Protocol
 import msgspec
 
 from dfs.ids import ID_SIZE, ChunkHandle, allocated_ms
-from dfs.master.state.table import Table, hex_list_field
+from dfs.master.state.table import UNCHANGED, MetadataRestore, Table, hex_list_field
 from dfs.net.messages import BackupFile, NewerCopy
 
 EXPORT_PINS_MAX: Final = 32  # further exports extend the newest pin
@@ -177,6 +177,10 @@ def _restore_kept_copies(state: BackupOwner, row: KeptCopies) -> None:
     state.kept_copies = row
 
 
+def _inherit_kept_copies(state: BackupOwner, _restore: MetadataRestore) -> None:
+    state.kept_copies = state.kept_copies.inherited()
+
+
 BACKUPS: Final = Table[BackupOwner, Backups](
     piece=BackupRows,
     export_name="backups",
@@ -184,6 +188,10 @@ BACKUPS: Final = Table[BackupOwner, Backups](
     rows=lambda state: [(1024, state.backups)] if state.backups != Backups() else [],
     restore=_restore_backups,
     check_invariants=lambda state: state.backups.check_invariants(),
+    on_restore=UNCHANGED,  # the caller records the restored backup with `MasterState.replace_backups`
+    on_rollback=UNCHANGED,
+    on_incarnation_end=UNCHANGED,
+    on_directory_rename=UNCHANGED,
 )
 
 KEPT_COPIES: Final = Table[BackupOwner, KeptCopies](
@@ -193,4 +201,8 @@ KEPT_COPIES: Final = Table[BackupOwner, KeptCopies](
     rows=lambda state: [(1024, state.kept_copies)] if state.kept_copies != KeptCopies() else [],
     restore=_restore_kept_copies,
     check_invariants=lambda state: state.kept_copies.check_invariants(),
+    on_restore=_inherit_kept_copies,
+    on_rollback=UNCHANGED,
+    on_incarnation_end=UNCHANGED,
+    on_directory_rename=UNCHANGED,
 )

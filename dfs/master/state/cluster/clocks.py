@@ -7,7 +7,7 @@ from typing import Final, Protocol
 import msgspec
 
 from dfs.feature_level import LEVEL_ATTRIBUTES
-from dfs.master.state.table import Table, require
+from dfs.master.state.table import UNCHANGED, Table, require
 
 
 class ClockOwner(Protocol):
@@ -63,6 +63,10 @@ CLOCK: Final = Table[ClockOwner, ClockRow](
     rows=lambda state: [(16, ClockRow(state.now_us + 1))] if state.level >= LEVEL_ATTRIBUTES else [],
     restore=_restore_clock,
     check_invariants=_check_clock,
+    on_restore=UNCHANGED,
+    on_rollback=UNCHANGED,
+    on_incarnation_end=UNCHANGED,
+    on_directory_rename=UNCHANGED,
 )
 
 CALENDAR: Final = Table[ClockOwner, CalendarRow](
@@ -72,4 +76,8 @@ CALENDAR: Final = Table[ClockOwner, CalendarRow](
     rows=lambda state: [(16, CalendarRow(state.clock_offset_ms))] if state.clock_offset_ms else [],
     restore=_restore_calendar,
     check_invariants=_check_calendar,
+    on_restore=UNCHANGED,
+    on_rollback=UNCHANGED,
+    on_incarnation_end=UNCHANGED,
+    on_directory_rename=UNCHANGED,
 )

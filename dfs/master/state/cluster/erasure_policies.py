@@ -12,7 +12,7 @@ import msgspec
 
 from dfs.erasure import Code
 from dfs.errors import DfsError
-from dfs.master.state.table import Table, require
+from dfs.master.state.table import UNCHANGED, Table, require
 from dfs.paths import is_below, split
 
 POLICIES_MAX: Final = 1_000  # per cluster; each rename of a directory examines all of them
@@ -78,4 +78,8 @@ ERASURE_POLICIES: Final = Table[PolicyTable, PolicyRow](
     ),
     restore=_restore,
     check_invariants=PolicyTable.check_invariants,
+    on_restore=UNCHANGED,
+    on_rollback=UNCHANGED,
+    on_incarnation_end=UNCHANGED,
+    on_directory_rename=PolicyTable.rename,
 )

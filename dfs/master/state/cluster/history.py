@@ -12,7 +12,7 @@ from typing import Final
 
 import msgspec
 
-from dfs.master.state.table import Table
+from dfs.master.state.table import UNCHANGED, Rollback, Table
 from dfs.net import messages as m
 
 EPOCHS_MAX = 10_000  # a mark that is older than all remaining epochs proves nothing
@@ -45,6 +45,9 @@ class History:
         self._epochs[epoch] = m.HistoryMark(epoch, count, max(time_ms, self.floor_ms + 1))
         if len(self._epochs) > EPOCHS_MAX:
             self.floor_ms = max(self.floor_ms, self._epochs.pop(next(iter(self._epochs))).time_ms)
+
+    def record_rollback(self, rollback: Rollback) -> None:
+        self.rollback = rollback.status
 
     def rows(self) -> Iterator[HistoryRow]:
         """Yield the rows for a checkpoint: the floor and any rollback under epoch 0, then the epochs."""
@@ -93,4 +96,8 @@ HISTORY: Final = Table[History, HistoryRow](
     rows=lambda history: ((48, row) for row in history.rows()),
     restore=History.restore,
     check_invariants=History.check_invariants,
+    on_restore=UNCHANGED,
+    on_rollback=History.record_rollback,
+    on_incarnation_end=UNCHANGED,
+    on_directory_rename=UNCHANGED,
 )

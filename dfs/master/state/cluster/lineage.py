@@ -12,7 +12,7 @@ from typing import Final
 
 import msgspec
 
-from dfs.master.state.table import Table
+from dfs.master.state.table import UNCHANGED, IncarnationEnd, Table
 from dfs.master.state.tree.namespace import FIRST_ID
 from dfs.master.state.tree.nodes import File
 
@@ -42,6 +42,13 @@ class Lineage:
         self.content_salt = row.content_salt  # see `content_id`; a restore keeps it
         self.rewrite_count = row.rewrite_count  # the changes that were made by compaction and erasure coding
         self.rewrite_base_ms = row.rewrite_base_ms  # see `StateSummary`
+
+    def end_incarnation(self, end: IncarnationEnd) -> None:
+        """Record the gap that follows the incarnation, and skip the identifiers that were reserved in it."""
+        gaps = end.gaps
+        self.skipped = (*self.skipped, *end.reserved[-SKIPPED_MAX // 2 :])[-SKIPPED_MAX:]
+        self.gaps = ((gaps[0][0], gaps[1][1]), *gaps[2:]) if len(gaps) > GAPS_MAX else gaps
+        self.base_ms = end.base_ms
 
     def choose_salt(self, clock_ms: int, incarnation: int) -> None:
         digest = blake2b(f"{clock_ms} {incarnation}".encode(), digest_size=8).digest()
@@ -106,4 +113,8 @@ LINEAGE: Final = Table[Lineage, LineageRow](
     rows=lambda lineage: ((40, row) for row in lineage.rows()),
     restore=Lineage.restore,
     check_invariants=Lineage.check_invariants,
+    on_restore=UNCHANGED,
+    on_rollback=UNCHANGED,
+    on_incarnation_end=Lineage.end_incarnation,
+    on_directory_rename=UNCHANGED,
 )

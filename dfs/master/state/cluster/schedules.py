@@ -13,7 +13,7 @@ from typing import Final
 
 import msgspec
 
-from dfs.master.state.table import Table, require
+from dfs.master.state.table import UNCHANGED, Table, require
 from dfs.net.messages import SCHEDULE_INTERVAL, SCHEDULE_PERIODS, period_kind, period_length_s
 
 SCHEDULES_MAX: Final = 3_000  # per cluster; a directory has up to four
@@ -120,4 +120,8 @@ SCHEDULES: Final = Table[ScheduleTable, ScheduleRow](
     rows=_rows,
     restore=_restore,
     check_invariants=ScheduleTable.check_invariants,
+    on_restore=UNCHANGED,
+    on_rollback=UNCHANGED,
+    on_incarnation_end=UNCHANGED,
+    on_directory_rename=UNCHANGED,  # a schedule belongs to an inode
 )

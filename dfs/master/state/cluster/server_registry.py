@@ -13,7 +13,7 @@ from dfs.errors import (
     LimitExceeded,
 )
 from dfs.ids import ID_SIZE, ServerId
-from dfs.master.state.table import Table, hex_field, require
+from dfs.master.state.table import UNCHANGED, Table, hex_field, require
 from dfs.master.state.views import RegisteredServer
 
 SERVERS_MAX = 10_000
@@ -100,6 +100,10 @@ SERVERS: Final = Table[ServerRegistry, ServerRow](
     rows=lambda servers: ((128, ServerRow(it.server_id, it.name, it.address, it.rack)) for it in servers.values()),
     restore=lambda servers, row: servers.put(RegisteredServer(row.server_id, row.name, row.address, row.rack)),
     check_invariants=ServerRegistry.check_invariants,
+    on_restore=UNCHANGED,
+    on_rollback=UNCHANGED,
+    on_incarnation_end=UNCHANGED,
+    on_directory_rename=UNCHANGED,
 )
 
 SERVER_MODES: Final = Table[ServerRegistry, ModeRow](
@@ -109,4 +113,8 @@ SERVER_MODES: Final = Table[ServerRegistry, ModeRow](
     rows=_mode_rows,
     restore=_restore_mode,
     check_invariants=ServerRegistry.check_invariants,
+    on_restore=UNCHANGED,
+    on_rollback=UNCHANGED,
+    on_incarnation_end=UNCHANGED,
+    on_directory_rename=UNCHANGED,
 )

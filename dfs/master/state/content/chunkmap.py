@@ -24,7 +24,7 @@ from dfs.master.state.content import extents
 from dfs.master.state.content.extent_pages import PageRow, PageRows, PageTable
 from dfs.master.state.content.groups import GroupTable, Slot, slot_of
 from dfs.master.state.content.inline import INLINE, InlineTable, is_inline, on_servers
-from dfs.master.state.table import ExportField, Table, hex_field, hex_list_field, require
+from dfs.master.state.table import UNCHANGED, ExportField, Table, hex_field, hex_list_field, require
 from dfs.master.state.views import NO_HOME, ChunkView, GarbageChunk, Group
 from dfs.net.frames import PAYLOAD_SIZE_MAX
 
@@ -696,6 +696,10 @@ CHUNKS: Final = Table[ChunkMap, ChunkRow](
     rows=_chunk_rows,
     restore=_restore_chunk,
     check_invariants=ChunkMap.check_invariants,
+    on_restore=UNCHANGED,
+    on_rollback=UNCHANGED,
+    on_incarnation_end=UNCHANGED,
+    on_directory_rename=UNCHANGED,
 )
 
 PAGES: Final = Table[ChunkMap, PageRow](
@@ -705,6 +709,10 @@ PAGES: Final = Table[ChunkMap, PageRow](
     rows=lambda chunks: chunks.pages.rows(),
     restore=lambda chunks, row: chunks.pages.restore(row, chunks),
     check_invariants=lambda chunks: chunks.pages.check_invariants(),
+    on_restore=UNCHANGED,
+    on_rollback=UNCHANGED,
+    on_incarnation_end=UNCHANGED,
+    on_directory_rename=UNCHANGED,
 )
 
 GARBAGE: Final = Table[ChunkMap, GarbageRow](
@@ -714,6 +722,10 @@ GARBAGE: Final = Table[ChunkMap, GarbageRow](
     rows=lambda chunks: ((80 + 18 * len(item.servers), GarbageRow(*item)) for item in chunks.garbage()),
     restore=_restore_garbage,
     check_invariants=ChunkMap.check_invariants,
+    on_restore=UNCHANGED,
+    on_rollback=UNCHANGED,
+    on_incarnation_end=UNCHANGED,
+    on_directory_rename=UNCHANGED,
 )
 
 INLINE_CHUNKS: Final = Table[ChunkMap, InlineRow](
@@ -723,4 +735,8 @@ INLINE_CHUNKS: Final = Table[ChunkMap, InlineRow](
     rows=lambda chunks: ((24 + len(content), InlineRow(handle, content)) for handle, content in chunks.inline.items()),
     restore=_restore_inline,
     check_invariants=ChunkMap.check_invariants,
+    on_restore=UNCHANGED,
+    on_rollback=UNCHANGED,
+    on_incarnation_end=UNCHANGED,
+    on_directory_rename=UNCHANGED,
 )

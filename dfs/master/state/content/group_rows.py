@@ -10,7 +10,7 @@ import msgspec
 from dfs.erasure import Code
 from dfs.ids import ChunkHandle, ServerId
 from dfs.master.state.content.chunkmap import ChunkMap
-from dfs.master.state.table import Table, hex_list_field, require
+from dfs.master.state.table import UNCHANGED, Table, hex_list_field, require
 from dfs.master.state.views import Group
 
 
@@ -59,4 +59,8 @@ GROUPS: Final = Table[ChunkMap, GroupRow](
     rows=_rows,
     restore=_restore,
     check_invariants=ChunkMap.check_groups,
+    on_restore=UNCHANGED,
+    on_rollback=UNCHANGED,
+    on_incarnation_end=UNCHANGED,
+    on_directory_rename=UNCHANGED,
 )

@@ -6,7 +6,7 @@ from dfs.errors import InvalidArgument
 from dfs.feature_level import LEVEL_HISTORY, LEVEL_ID_SKIPS
 from dfs.master.state.clients.sessions import WRITER_ID_MAX
 from dfs.master.state.cluster.history import EPOCH_ID_MAX
-from dfs.master.state.cluster.lineage import FLOOR_MAX, GAPS_MAX, SKIP_MAX, SKIP_MIN, SKIPPED_MAX
+from dfs.master.state.cluster.lineage import FLOOR_MAX, SKIP_MAX, SKIP_MIN, SKIPPED_MAX
 from dfs.master.state.commands import (
     AddMark,
     ClearRollback,
@@ -16,6 +16,7 @@ from dfs.master.state.commands import (
 from dfs.master.state.operations.declarations import leader_command
 from dfs.master.state.parts import StateParts
 from dfs.master.state.queries.lineage import gaps_of
+from dfs.master.state.table import IncarnationEnd, MetadataRestore, Rollback
 from dfs.master.state.tree.namespace import FIRST_ID
 from dfs.net import messages as m
 
@@ -33,11 +34,11 @@ def record_rollback(parts: StateParts, command: RecordRollback) -> m.Done:
     if not 0 < command.incarnation <= WRITER_ID_MAX:
         raise InvalidArgument(f"incarnation ID {command.incarnation} is out of range")
     if parts.history.rollback is None:
-        parts.history.rollback = m.RollbackStatus(command.server, command.lost_ms, max(1, parts.clock_ms))
         if parts.level >= LEVEL_ID_SKIPS:  # clients may have changed the state since it went back
             end_incarnation(parts, min(parts.lineage.changed_ms, parts.history.time_before(command.lost_ms)))
-        parts.began_ms, parts.writers.incarnation, parts.writers.is_imported = parts.clock_ms, command.incarnation, True
-        parts.keys.disable_all(parts.calendar_ms)
+        parts.began_ms = parts.clock_ms
+        status = m.RollbackStatus(command.server, command.lost_ms, max(1, parts.clock_ms))
+        parts.update_tables(lambda table: table.on_rollback, Rollback(status, command.incarnation, parts.calendar_ms))
     return m.Done()
 
 
@@ -80,17 +81,15 @@ def begin_restored(parts: StateParts) -> None:
         end_incarnation(parts, parts.lineage.changed_ms)
     elif parts.namespace.next_id != FIRST_ID:  # older masters cannot apply `SkipIdentifiers`
         _continue_at(parts, _highest_counter(parts) + SKIP_MAX)
+    parts.began_ms = 0
+    parts.update_tables(lambda table: table.on_restore, MetadataRestore(parts.level, parts.calendar_ms))
 
 
 def end_incarnation(parts: StateParts, base_ms: int) -> None:
     """Record that the state lacks the changes after `base_ms`. Call this before `began_ms` is replaced."""
-    parts.locks.forget_all()
-    reserved = [numbers for one in parts.delegates.values() for numbers in one.numbers][-SKIPPED_MAX // 2 :]
-    parts.lineage.skipped = (*parts.lineage.skipped, *reserved)[-SKIPPED_MAX:]  # the lost state may have used them
-    parts.delegates.forget(*parts.delegates)
     gaps = gaps_of(parts, 0) if parts.began_ms else parts.lineage.gaps
-    parts.lineage.gaps = ((gaps[0][0], gaps[1][1]), *gaps[2:]) if len(gaps) > GAPS_MAX else gaps
-    parts.lineage.base_ms = base_ms
+    reserved = tuple(numbers for one in parts.delegates.values() for numbers in one.numbers)
+    parts.update_tables(lambda table: table.on_incarnation_end, IncarnationEnd(base_ms, gaps, reserved))
 
 
 def _highest_counter(parts: StateParts) -> int:

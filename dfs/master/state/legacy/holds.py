@@ -11,7 +11,7 @@ from typing import Final
 
 import msgspec
 
-from dfs.master.state.table import Table
+from dfs.master.state.table import UNCHANGED, Table
 
 HOLDS_MAX: Final = 100_000  # a further hold applies to all existing files
 EXPIRED_PER_COMMAND: Final = 100
@@ -72,4 +72,8 @@ HOLDS: Final = Table[HoldTable, HoldRow](
     rows=HoldTable.rows,
     restore=HoldTable.add,
     check_invariants=HoldTable.check_invariants,
+    on_restore=UNCHANGED,
+    on_rollback=UNCHANGED,
+    on_incarnation_end=UNCHANGED,
+    on_directory_rename=UNCHANGED,
 )

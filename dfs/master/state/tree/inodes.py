@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from dfs.master.state.table import ExportField, Table, require
+from dfs.master.state.table import UNCHANGED, ExportField, Table, require
 
 ROOT_INODE: Final = 1
 DETACHED: Final = -1  # the parent of a trash entry or an unlinked tree
@@ -157,4 +157,8 @@ INODE_INDEX: Final = Table[InodeIndex | None, IndexRow](
     rows=_rows,
     restore=_restore,
     check_invariants=_check_invariants,
+    on_restore=UNCHANGED,
+    on_rollback=UNCHANGED,
+    on_incarnation_end=UNCHANGED,
+    on_directory_rename=UNCHANGED,
 )

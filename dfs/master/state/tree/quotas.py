@@ -22,7 +22,7 @@ from dfs.errors import QuotaExceeded
 from dfs.formatting import shell_quote
 from dfs.master.state import error_texts
 from dfs.master.state.clients.delegates import DelegateTable
-from dfs.master.state.table import Table, require
+from dfs.master.state.table import UNCHANGED, Table, require
 from dfs.master.state.tree.detached import is_detached
 from dfs.master.state.tree.namespace import ResolvedPath
 from dfs.master.state.tree.nodes import Directory, Node, node_below
@@ -327,6 +327,10 @@ QUOTAS: Final = Table[QuotaTable, QuotaRow](
     rows=lambda quotas: ((32 + len(path), QuotaRow(path, *quota)) for path, quota in sorted(quotas.items())),
     restore=_restore_quota,
     check_invariants=QuotaTable.check_invariants,
+    on_restore=UNCHANGED,
+    on_rollback=UNCHANGED,
+    on_incarnation_end=UNCHANGED,
+    on_directory_rename=QuotaTable.rename,
 )
 
 REMOVED_QUOTAS: Final = Table[QuotaTable, RemovedQuotaRow](
@@ -336,4 +340,8 @@ REMOVED_QUOTAS: Final = Table[QuotaTable, RemovedQuotaRow](
     rows=_removed_rows,
     restore=_restore_removed,
     check_invariants=QuotaTable.check_invariants,
+    on_restore=UNCHANGED,
+    on_rollback=UNCHANGED,
+    on_incarnation_end=UNCHANGED,
+    on_directory_rename=UNCHANGED,  # like the trash entry, it keeps the path at which the directory was removed
 )

@@ -13,7 +13,7 @@ from typing import Final
 import msgspec
 
 from dfs.errors import NotFound
-from dfs.master.state.table import Table, require
+from dfs.master.state.table import UNCHANGED, Table, require
 from dfs.master.state.tree.namespace import descend
 from dfs.master.state.tree.nodes import Directory, Node, account
 from dfs.net.messages.mirrors import Origin
@@ -212,6 +212,10 @@ SNAPSHOT_ROOTS: Final = Table[SnapshotTable, SnapshotRow](
     rows=_rows,
     restore=_restore,
     check_invariants=SnapshotTable.check_invariants,
+    on_restore=UNCHANGED,
+    on_rollback=UNCHANGED,
+    on_incarnation_end=UNCHANGED,
+    on_directory_rename=SnapshotTable.rename,
 )
 
 
@@ -250,4 +254,8 @@ SNAPSHOT_ORIGINS: Final = Table[SnapshotTable, OriginRow](
     rows=_origin_rows,
     restore=_restore_origin,
     check_invariants=_check_origins,
+    on_restore=UNCHANGED,
+    on_rollback=UNCHANGED,
+    on_incarnation_end=UNCHANGED,
+    on_directory_rename=UNCHANGED,  # an origin is stored with its snapshot, which `SNAPSHOT_ROOTS` moves
 )

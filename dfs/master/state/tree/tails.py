@@ -18,7 +18,7 @@ import msgspec
 
 from dfs.errors import LimitExceeded, TailOpen
 from dfs.ids import ChunkHandle, ServerId
-from dfs.master.state.table import Table, hex_field, hex_list_field, require
+from dfs.master.state.table import UNCHANGED, Table, hex_field, hex_list_field, require
 from dfs.master.state.tree.detached import detached_name, is_detached
 from dfs.master.state.tree.nodes import File
 from dfs.net import messages as m
@@ -384,6 +384,10 @@ TAILS: Final = Table[TailTable, TailRow](
     rows=lambda tails: ((104 + len(tail.path), TailRow(*tail[:5])) for tail in tails.all()),
     restore=lambda tails, row: tails.open(TailRecord(row.path, row.handle, row.servers, row.begun_ms, row.reserved)),
     check_invariants=TailTable.check_invariants,
+    on_restore=UNCHANGED,
+    on_rollback=UNCHANGED,
+    on_incarnation_end=UNCHANGED,
+    on_directory_rename=UNCHANGED,  # a rename seals the tails first
 )
 
 TAIL_SERIALS: Final = Table[TailTable, TailSerialRow](
@@ -393,6 +397,10 @@ TAIL_SERIALS: Final = Table[TailTable, TailSerialRow](
     rows=lambda tails: ((32, TailSerialRow(tail.handle, tail.serial)) for tail in tails.all() if tail.serial),
     restore=_restore_serial,
     check_invariants=TailTable.check_invariants,
+    on_restore=UNCHANGED,
+    on_rollback=UNCHANGED,
+    on_incarnation_end=UNCHANGED,
+    on_directory_rename=UNCHANGED,
 )
 
 APPENDERS: Final = Table[TailTable, AppenderRow](
@@ -402,4 +410,8 @@ APPENDERS: Final = Table[TailTable, AppenderRow](
     rows=_appender_rows,
     restore=_restore_appender,
     check_invariants=TailTable.check_invariants,
+    on_restore=UNCHANGED,
+    on_rollback=UNCHANGED,
+    on_incarnation_end=UNCHANGED,
+    on_directory_rename=UNCHANGED,
 )

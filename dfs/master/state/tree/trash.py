@@ -12,7 +12,7 @@ import msgspec
 
 from dfs.master.state.content import extents
 from dfs.master.state.content.chunkmap import ChunkMap
-from dfs.master.state.table import Table, hex_field, require
+from dfs.master.state.table import UNCHANGED, Table, hex_field, require
 from dfs.master.state.tree.inodes import DETACHED
 from dfs.master.state.tree.key_trash import KeyTrash, TrashCharge, TrashExcess, delete_sorted
 from dfs.master.state.tree.nodes import Directory, EntryTable, File, Node, account, count_nodes
@@ -227,6 +227,10 @@ TRASH: Final = Table[Trash, TrashRow](
     rows=lambda trash: ((32 + len(it.path), TrashRow(number, it.path, it.deleted_ms)) for number, it in trash.items()),
     restore=_restore_entry,
     check_invariants=Trash.check_invariants,
+    on_restore=UNCHANGED,
+    on_rollback=UNCHANGED,
+    on_incarnation_end=UNCHANGED,
+    on_directory_rename=UNCHANGED,  # an entry keeps the path at which it was deleted
 )
 
 TRASH_CHARGES: Final = Table[Trash, TrashCharge](
@@ -236,6 +240,10 @@ TRASH_CHARGES: Final = Table[Trash, TrashCharge](
     rows=lambda trash: ((48, charge) for charge in trash.of_keys.rows()),
     restore=_restore_charge,
     check_invariants=Trash.check_invariants,
+    on_restore=UNCHANGED,
+    on_rollback=UNCHANGED,
+    on_incarnation_end=UNCHANGED,
+    on_directory_rename=UNCHANGED,
 )
 
 TRASH_EXCESSES: Final = Table[Trash, TrashExcess](
@@ -245,4 +253,8 @@ TRASH_EXCESSES: Final = Table[Trash, TrashExcess](
     rows=lambda trash: ((40, excess) for excess in trash.of_keys.excesses.values()),
     restore=_restore_excess,
     check_invariants=Trash.check_invariants,
+    on_restore=UNCHANGED,
+    on_rollback=UNCHANGED,
+    on_incarnation_end=UNCHANGED,
+    on_directory_rename=UNCHANGED,
 )

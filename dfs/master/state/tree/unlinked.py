@@ -23,7 +23,7 @@ import msgspec
 
 from dfs.ids import ID_SIZE
 from dfs.master.state.clients.keys import KEY_SHARE
-from dfs.master.state.table import Table, hex_field
+from dfs.master.state.table import UNCHANGED, Table, hex_field
 from dfs.master.state.tree.inodes import DETACHED
 from dfs.master.state.tree.nodes import Directory, Node, account
 from dfs.net.messages import HOLDER_LEASE_MS
@@ -237,6 +237,10 @@ UNLINKED: Final = Table[UnlinkedList, UnlinkedRow](
     rows=_unlinked_rows,
     restore=lambda unlinked, row: unlinked.awaiting_trees.append(row),
     check_invariants=UnlinkedList.check_invariants,
+    on_restore=UNCHANGED,
+    on_rollback=UNCHANGED,
+    on_incarnation_end=UNCHANGED,
+    on_directory_rename=UNCHANGED,  # an entry keeps its former path, so a quota that moves no longer limits it
 )
 
 RETAINED_FILES: Final = Table[RetainedFiles, RetainedRow](
@@ -246,4 +250,8 @@ RETAINED_FILES: Final = Table[RetainedFiles, RetainedRow](
     rows=_retained_rows,
     restore=lambda retained, row: retained.put(row.holder, row.reported_ms, tuple(row.inodes)),
     check_invariants=RetainedFiles.check_invariants,
+    on_restore=UNCHANGED,
+    on_rollback=UNCHANGED,
+    on_incarnation_end=UNCHANGED,
+    on_directory_rename=UNCHANGED,
 )

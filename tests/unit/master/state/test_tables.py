@@ -14,20 +14,23 @@ import pytest
 import dfs.master.state
 from dfs.checksum import crc32c
 from dfs.errors import StorageCorrupt
+from dfs.feature_level import LEVEL
 from dfs.ids import SessionId
 from dfs.master.admin.export import export_lines
 from dfs.master.raft_state import MasterState
 from dfs.master.state import invariants
 from dfs.master.state.checkpoint import checkpoint
 from dfs.master.state.clients.locks import LOCKS
+from dfs.master.state.commands import RecordRollback
 from dfs.master.state.legacy.holds import HOLDS
 from dfs.master.state.parts import BOUND_TABLES, HEADER_FIELDS, StateParts
-from dfs.master.state.table import Table, check_all_listed, hex_field
+from dfs.master.state.table import Table, check_all_listed, hex_field, owned_by
 from dfs.master.state.tree.trash import TrashRows
 from dfs.net import messages as m
 from dfs.net.parts import CallId
 
 DATA = Path(__file__).parents[3] / "data"
+CALLS = [CallId(SessionId(b"s" * 16), number, number) for number in (1, 2)]
 
 
 class Row(msgspec.Struct, array_like=True):
@@ -99,6 +102,31 @@ def test_invariants_of_each_table_are_checked(monkeypatch: pytest.MonkeyPatch) -
     monkeypatch.setattr(invariants, "BOUND_TABLES", entries)
     MasterState().check_invariants()
     assert checked == [entry.table.export_name for entry in BOUND_TABLES]
+
+
+@pytest.mark.parametrize(
+    ("commands", "expected"),
+    [
+        (None, ["on_incarnation_end", "on_restore"]),
+        ([RecordRollback("c1", 1, 99)], ["on_incarnation_end", "on_rollback"]),
+        ([m.MakeDirectory(CALLS[0], "/a"), m.Rename(CALLS[1], "/a", "/b")], ["on_directory_rename"]),
+    ],
+    ids=["restore", "rollback", "rename"],
+)
+def test_events_reach_each_table_that_declares_them(
+    commands: list[m.Message] | None, expected: list[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    state, seen = MasterState(), []
+    state.parts.raise_level(LEVEL)
+    names = [field.name for field in dataclasses.fields(Table) if field.name.startswith("on_")]
+    hooks = {name: lambda owner, *_, name=name: seen.append((name, owner)) for name in names}
+    entry = owned_by("holds", dataclasses.replace(HOLDS, **hooks))
+    monkeypatch.setattr("dfs.master.state.parts.BOUND_TABLES", [*BOUND_TABLES, entry])
+    if commands is None:
+        state.begin_new_incarnation()
+    for command in commands or ():
+        assert not isinstance(state.apply(1_000, command), m.ErrorReply)
+    assert seen == [(name, state.parts.holds) for name in expected]
 
 
 def test_trash_rows_out_of_order_are_refused() -> None:
