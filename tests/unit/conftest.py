@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable
+import shutil
+import tempfile
+from collections.abc import Callable, Iterator
+from functools import cache
 from pathlib import Path
 from typing import cast
 
@@ -14,6 +17,45 @@ from dfs.cli.context import Cli
 from dfs.cli.group import cli
 from dfs.client import DfsClient
 from dfs.testing.memory_client import MemoryClient
+
+# Tests whose `tmp_path` is a tmpfs. Each chunk store has 256 directories, and on a disk it takes longer to create and
+# remove them than to run a typical test.
+IN_MEMORY = ("tests/unit/chunk/", "tests/unit/client/", "tests/unit/master/", "tests/unit/mirror/", "tests/unit/s3/")
+# Exceptions, whose subject is the local file system. For example, a tmpfs does not reuse inode numbers.
+ON_DISK = (
+    "tests/unit/chunk/storage/test_identity.py",
+    "tests/unit/client/test_local_targets.py",
+    "tests/unit/master/state/handlers/test_inheritance.py",
+)
+MEMORY = Path("/dev/shm")
+MEMORY_FREE_MIN = 2 << 30  # bytes; containers often have only 64 MiB
+
+
+@cache
+def can_use_memory() -> bool:
+    if not os.access(MEMORY, os.W_OK):
+        return False
+    status = os.statvfs(MEMORY)
+    return not status.f_flag & os.ST_NOEXEC and status.f_bavail * status.f_frsize >= MEMORY_FREE_MIN
+
+
+@pytest.fixture(scope="module")
+def memory_directory() -> Iterator[Path]:
+    """Hold the directories of a module's tests. A test that patches `os` can prevent the removal of its own."""
+    with tempfile.TemporaryDirectory(prefix="dfs-unit-", dir=MEMORY, ignore_cleanup_errors=True) as directory:
+        yield Path(directory).resolve()
+
+
+@pytest.fixture
+def tmp_path(request: pytest.FixtureRequest) -> Iterator[Path]:
+    """Return a directory on a tmpfs for the tests of `IN_MEMORY`. It is removed even if the test fails."""
+    name = request.node.nodeid
+    if not name.startswith(IN_MEMORY) or name.startswith(ON_DISK) or not can_use_memory():
+        yield request.getfixturevalue("tmp_path")  # pytest's own
+        return
+    directory = Path(tempfile.mkdtemp(dir=request.getfixturevalue("memory_directory")))
+    yield directory
+    shutil.rmtree(directory, ignore_errors=True)
 
 
 @pytest.fixture(autouse=True)
