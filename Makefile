@@ -10,12 +10,14 @@ LOCK := constraints.txt
 INSTALL = $(PIP) install --no-build-isolation --constraint $(LOCK)
 # Checks of the source and the docs; `make check` runs them.
 STATIC_TESTS := tests/test_tidy.py tests/unit/docs
-# All tests of a module go to one worker, so that its cluster starts once. Most tests wait more than they compute.
-PYTEST = $(BIN)/python -m pytest -q -n $(or $(JOBS),4) --dist loadscope --no-loadscope-reorder \
-	$(addprefix --ignore=,$(STATIC_TESTS))
+# A run without ARGS leaves its JUnit report here.
+JUNIT ?= build/junit
+# All tests of a module go to one worker, so that its cluster starts once.
+PYTEST = $(BIN)/python -m pytest -q --dist loadscope --no-loadscope-reorder \
+	$(addprefix --ignore=,$(STATIC_TESTS)) $(if $(ARGS),,--junitxml=$(JUNIT)/$@.xml)
 
 .DEFAULT_GOAL := help
-.PHONY: help demo test test-long programs flaky sim chaos swarm deployment container kubernetes tools fuzz report check format docs bench performance newest clean
+.PHONY: help demo test test-long durations programs flaky sim chaos swarm deployment container kubernetes tools fuzz report check format docs bench performance newest clean
 
 help: ## list the targets
 	@sed -n 's/^\([a-z-]*\):.*## /\1|/p' Makefile | while IFS='|' read -r word text; do printf '  make %-11s %s\n' "$$word" "$$text"; done
@@ -24,10 +26,14 @@ demo: $(VENV)/.run ## store real files in a temporary cluster, kill the leader, 
 	@$(BIN)/python -m bench.demo
 
 test: $(VENV)/.dev ## run the quick tests, JOBS=4 at a time; skipped tests are listed with the reason
-	@$(PYTEST) -m 'not long' $(ARGS)
+	@$(PYTEST) -n $(or $(JOBS),4) -m 'not long' $(ARGS)
 
-test-long: $(VENV)/.dev ## run the tests that `make test` leaves out
-	@$(PYTEST) -m long $(ARGS)
+# Many of these tests wait for real timeouts, so more workers are needed to keep two cores busy.
+test-long: $(VENV)/.dev ## run the tests that `make test` leaves out, JOBS=6 at a time
+	@$(PYTEST) -n $(or $(JOBS),6) -m long $(ARGS)
+
+durations: $(VENV)/.dev ## update tests/durations.txt, which orders the tests, from the reports of .ci/run in JUNIT=build/junit
+	@$(BIN)/python -m tests.support.durations $(JUNIT)
 
 programs: $(VENV)/.pip ## install MinIO, mc, s5cmd, Helm and the AWS SDK for JavaScript for the tests, with micromamba and npm
 	@if ! command -v micromamba >/dev/null; then echo 'micromamba is not installed: skipping MinIO, mc, s5cmd and Helm'; else \

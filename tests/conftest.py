@@ -4,16 +4,20 @@ from __future__ import annotations
 
 import gc
 import itertools
+import math
 import os
+import re
 import shutil
 import sys
 from collections.abc import Iterator
+from functools import cache
 from pathlib import Path
 
 import pytest
 from hypothesis import HealthCheck, settings
 
 from tests.support.credentials import use_keys
+from tests.support.durations import Duration, read_record
 from tests.support.timeouts import patient_cluster_ini
 
 # Hypothesis's time limits would cause failures on a busy machine.
@@ -28,86 +32,80 @@ sys.dont_write_bytecode = False
 # The programs that `make programs` installs.
 os.environ["PATH"] = f"{Path(sys.prefix, 'programs', 'bin')}{os.pathsep}{os.environ['PATH']}"
 
+ROOT = Path(__file__).parent.parent
+
 # Node ID prefixes of the tests that `make test-long` runs instead of `make test`.
 LONG = (
+    "bench/tests/",
     "tests/chaos/",
     "tests/compat/",
+    "tests/contract/test_chunk_store.py",
     "tests/contract/test_replicated_log.py",
     "tests/differential/",
-    "tests/integration/chaos/test_chaos_tool.py",
-    "tests/integration/chunk/test_chunk_disks.py",
-    "tests/integration/chunk/test_chunk_servers_fail.py",
-    "tests/integration/chunk/test_damage_heals.py",
-    "tests/integration/cli/test_cli_environment.py",
-    "tests/integration/cli/test_erasure_commands.py",
-    "tests/integration/cli/test_follow.py",
-    "tests/integration/cli/test_locales.py",
-    "tests/integration/cli/test_posix_transfers.py",
-    "tests/integration/client/test_client_finds_leader.py",
-    "tests/integration/client/test_extent_ranges.py",
-    "tests/integration/client/test_hard_links.py",
-    "tests/integration/client/test_read_methods.py",
-    "tests/integration/client/test_record_append.py",
-    "tests/integration/client/test_stale_reads.py",
-    "tests/integration/client/test_unresponsive_servers.py",
-    "tests/integration/fsspec/test_data_programs.py",
-    "tests/integration/health/test_diagnosis.py",
-    "tests/integration/http/test_drain.py",
-    "tests/integration/http/test_http_tracing.py",
-    "tests/integration/local/test_local_cluster.py",
-    "tests/integration/master/test_backup.py",
-    "tests/integration/master/test_masters_fail.py",
-    "tests/integration/master/test_masters_replaced.py",
-    "tests/integration/master/test_members.py",
-    "tests/integration/master/test_offline_export.py",
-    "tests/integration/master/test_self_healing.py",
-    "tests/integration/mount/",
-    "tests/integration/net/test_late_network.py",
-    "tests/integration/net/test_listen_addresses.py",
-    "tests/integration/raft/",
-    "tests/integration/serve/test_serve_machines.py",
-    "bench/tests/test_benchmarks.py",
-    "tests/integration/test_document_examples.py",
-    "tests/integration/test_memory_use.py",
-    "tests/integration/test_secrecy.py",
-    "tests/integration/testing/test_settled.py",
-    "tests/integration/web/",
+    "tests/integration/",
     "tests/sim/",
     "tests/unit/chunk/storage/test_power_cuts.py::test_drain_",
     "tests/unit/cli/test_attributes.py::test_mode_expressions_match_chmod",
+    "tests/unit/master/erasure/test_conversion_plans.py::test_files_of_mixed_sizes_",
     "tests/unit/master/state/checkpoint/test_canonical.py::test_checksum_does_not_depend_on_loaded",
-    "tests/unit/master/state/content/test_extent_pages.py::test_paged_lists_match_a_plain_model[0]",
+    "tests/unit/master/state/checkpoint/test_shared_nodes.py::test_snapshots_cost_what_changed",
+    "tests/unit/master/state/content/test_extent_pages.py::test_paged_lists_match_a_plain_model",
     "tests/unit/master/state/handlers/test_objects.py::test_listing_equals_the_sorted_keys",
+    "tests/unit/master/state/test_compaction.py::test_random_writes_",
+    "tests/unit/master/state/test_interactions.py::test_mixed_commands_",
     "tests/unit/master/state/test_model.py",
     "tests/unit/master/state/tree/test_inodes.py::test_every_step_",
+    "tests/unit/master/state/tree/test_names.py::test_move_is_refused_exactly_",
+    "tests/unit/master/test_linear_cost.py",
+    "tests/unit/mirror/test_costs.py",
+    "tests/unit/mirror/test_histories.py",
+    "tests/unit/mirror/test_pull.py",
+    "tests/unit/mount/test_supervisor.py",
     "tests/unit/raft/test_stock.py",
     "tests/unit/support/test_fuzzed_parsers.py",
-    "tests/unit/mirror/test_histories.py",
+    "tests/unit/support/test_pauses.py",
 )
-# Exceptions, so that `make test` also kills real masters and uses real mounts.
+# Exceptions, so that `make test` also kills the leader of one real cluster and uses a real mount.
 QUICK = (
     "tests/chaos/test_leader_killed.py::test_leader_killed_in_every_phase_of_put",
-    "tests/integration/mount/test_end_to_end.py",
+    "tests/integration/mount/test_end_to_end.py::test_an_ordinary_session_works",
 )
 LONG_TIMEOUT_S = 400  # the least for a long test; the timeout detects a hang, and must not fail a slow machine
-# Slow modules that would otherwise start near the end and keep one worker busy while the others are idle.
-FIRST = (
-    "tests/chaos/test_mirror_sites.py",
-    "tests/chaos/test_erasure_reads.py",
-    "tests/chaos/test_erasure_faults.py",
-    "tests/sim/test_raft_mutations.py",
-    "tests/sim/test_crash_points.py",
-    "tests/integration/master/test_self_healing.py",
-    "tests/integration/s3/test_s3_clients.py",
-)
+# `make test-long` collects a module that `LONG` does not name only if its source matches this.
+MARKS_LONG = re.compile(r"\bmark\.long\b|\b(both_credentials|credential)\b")
+FIRST = ()  # unused, but tests/test_tidy.py reads it; tests/durations.txt determines the order
 # Modules that wait for many failovers, and so keep the short timeouts of `ClusterUnderTest`.
 FAILOVER = ("tests/chaos/",)
+# Name prefixes of the temporary directories that several modules use: see tests/integration/web and tests/compat.
+SHARED_DIRECTORIES = ("browser", "release-")
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--guarantee", metavar="TEXT", help="run only the tests of the guarantees whose name contains TEXT, in any case"
     )
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """Do not import a module whose tests `-m long` or `-m 'not long'` would all deselect."""
+    has_selected = {"long": may_have_long_tests, "not long": may_have_quick_tests}.get(config.getoption("markexpr"))
+    if has_selected and collection_path.match("test_*.py") and not has_selected(name_of(collection_path)):
+        return True
+    return None  # pytest's own rules apply
+
+
+def name_of(module: Path) -> str:
+    return module.relative_to(ROOT).as_posix()
+
+
+def may_have_quick_tests(module: str) -> bool:
+    return not module.startswith(LONG) or any(prefix.startswith(module) for prefix in QUICK)
+
+
+@cache
+def may_have_long_tests(module: str) -> bool:
+    is_listed = module.startswith(LONG) or any(prefix.startswith(module) for prefix in LONG)
+    return is_listed or bool(MARKS_LONG.search((ROOT / module).read_text(encoding="utf-8")))
 
 
 def checks_guarantee(item: pytest.Item, text: str) -> bool:
@@ -122,18 +120,50 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     for item in items:
         if item.nodeid.startswith(LONG) and not item.nodeid.startswith(QUICK):
             item.add_marker(pytest.mark.long)
+        if item.get_closest_marker("long") and not may_have_long_tests(module_of(item)):
+            raise pytest.UsageError(f"{item.nodeid}: `make test-long` would miss this long test; add it to LONG")
         timeout = item.get_closest_marker("timeout")
         if item.get_closest_marker("long") and (timeout is None or timeout.args[0] < LONG_TIMEOUT_S):
             item.add_marker(pytest.mark.timeout(LONG_TIMEOUT_S), append=False)
         if (marker := item.get_closest_marker("no_pauses")) and not marker.kwargs.get("reason"):
             raise pytest.UsageError(f"{item.nodeid}: no_pauses needs a reason")
-    items.sort(key=lambda item: not item.nodeid.startswith(FIRST))
+    sort_slowest_first(items, config.getoption("markexpr"))
+
+
+def module_of(item: pytest.Item) -> str:
+    return item.nodeid.partition("::")[0]
+
+
+def sort_slowest_first(items: list[pytest.Item], markexpr: str) -> None:
+    """Order the modules so that no slow one keeps a worker busy at the end. One without a record may be slow."""
+
+    def seconds(item: pytest.Item) -> float:
+        quick_s, long_s = durations.get(module_of(item), Duration(math.inf, math.inf))
+        return {"long": long_s, "not long": quick_s}.get(markexpr, quick_s + long_s)
+
+    durations = read_record()
+    items.sort(key=seconds, reverse=True)  # stable, so the tests of a module stay together and in order
 
 
 def pytest_collection_finish() -> None:
     """Exempt the imported modules and collected tests from garbage collection, which takes 0.2 s to scan them."""
     gc.collect()
     gc.freeze()
+
+
+@pytest.fixture(autouse=True, scope="module")
+def removed_directories(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
+    """Remove the temporary directories of a module that passed, while the other workers are busy.
+
+    pytest would remove them all after the last test, which can take minutes.
+    """
+    base, failed_count = tmp_path_factory.getbasetemp(), request.session.testsfailed
+    earlier = set(base.iterdir())
+    yield
+    if request.session.testsfailed == failed_count:
+        for directory in set(base.iterdir()) - earlier:
+            if not directory.name.startswith(SHARED_DIRECTORIES):
+                shutil.rmtree(directory, ignore_errors=True)
 
 
 @pytest.fixture(autouse=True, scope="module")
