@@ -29,9 +29,10 @@ from dfs.feature_level import LEVEL
 from dfs.ids import ChunkHandle, ServerId, SessionId
 from dfs.log import configure
 from dfs.master.daemon import settle_memory
-from dfs.master.healing.chunk_report import HandleColumn
-from dfs.master.healing.garbage import DeleteOrders, plan_garbage
+from dfs.master.deletion.garbage import plan_garbage
 from dfs.master.raft_state import MasterState
+from dfs.master.servers.chunk_report import HandleColumn
+from dfs.master.servers.delete_queue import DeleteOrders
 from dfs.master.state.commands import ChangeReplicas, PutServer, RaiseLevel, ReplicaChange, encode_command
 from dfs.master.state.queries.listings import list_directory
 from dfs.master.state.queries.space import space_status
@@ -329,11 +330,23 @@ def measure_garbage(load: Load) -> None:
     books = {server: DeleteOrders() for server in load.servers}
     count = space_status(load.state.parts, None).garbage_count
     with measured(f"planning garbage, the first of {count}", "50 ms"):
-        plan_garbage(load.state.parts.chunks.garbage(), books, load.servers, collect_until_ms=1 << 60, start_at=0)
+        plan_garbage(
+            load.state.parts.chunks.garbage(),
+            books,
+            load.servers,
+            collect_until_ms=1 << 60,
+            start_at=0,
+            is_pinned=lambda *_: False,
+        )
     start_at = max(0, count - 1000)
     with measured("planning garbage, the last of them", "50 ms"):
         plan_garbage(
-            load.state.parts.chunks.garbage(start_at), books, load.servers, collect_until_ms=1 << 60, start_at=start_at
+            load.state.parts.chunks.garbage(start_at),
+            books,
+            load.servers,
+            collect_until_ms=1 << 60,
+            start_at=start_at,
+            is_pinned=lambda *_: False,
         )
 
 

@@ -1,6 +1,6 @@
 """Lists and deletes everything that a chunk server has of a chunk, for `dfs admin delete-strays`.
 
-The leader decides which chunks are strays (dfs.master.admin.disks).
+The leader decides which chunks are strays (dfs.master.admin.strays).
 """
 
 from __future__ import annotations

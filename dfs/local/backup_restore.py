@@ -22,7 +22,7 @@ from dfs.config import ChunkServerConfig, ClusterConfig
 from dfs.errors import Conflict, DfsError, DiskFailed, NotFound, StorageCorrupt, VersionMismatch
 from dfs.master.backup.copies import DISK_RATE_MIN
 from dfs.master.backup.schedule import COPIES_DURABLE
-from dfs.master.healing.pins import allocation_times
+from dfs.master.deletion.pins import allocation_times
 from dfs.master.raft_state import MasterState
 from dfs.master.state.cluster.backups import Backups, Pin
 from dfs.net import messages as m

@@ -1,4 +1,4 @@
-"""Assembles a master from its components. The daemon and the tests differ only in the log and the clock.
+"""Assembles a master from its components. The daemon and the tests differ only in the log, the clock and the host.
 
 To add a request handler, a background task or an observer, return it from the `component` method of its class. A new
 class also needs an entry in `Master.components`.
@@ -23,10 +23,12 @@ from dfs.master.access.limits import KeyLimits
 from dfs.master.admin.administration import MasterAdmin, ServerAdministration
 from dfs.master.admin.cluster_status import ClusterStatusReporter
 from dfs.master.admin.diagnosis import Diagnosis
+from dfs.master.admin.disk_calls import DiskCalls
 from dfs.master.admin.disks import DiskAdministration
 from dfs.master.admin.master_status import MasterStatusReporter
 from dfs.master.admin.members import MemberAdministration
 from dfs.master.admin.statistics import Statistics
+from dfs.master.admin.strays import StrayAdministration
 from dfs.master.admin.time_reset import TimeReset
 from dfs.master.admin.upgrade import UpgradeCoordinator
 from dfs.master.backup.coordinator import BackupCoordinator
@@ -34,6 +36,13 @@ from dfs.master.cluster_clock import ClocksTask, ClusterClock
 from dfs.master.compaction.compactor import Compactor
 from dfs.master.compaction.mover import Mover
 from dfs.master.component import Component
+from dfs.master.deletion.assessor import TrustAssessor
+from dfs.master.deletion.facts import FactFinder
+from dfs.master.deletion.newer_copies import NewerCopies
+from dfs.master.deletion.orders import Deletions
+from dfs.master.deletion.pins import Pins
+from dfs.master.deletion.rollback import RollbackGuard
+from dfs.master.deletion.verifications import Verifications
 from dfs.master.dispatcher import Dispatcher
 from dfs.master.erasure.builder import GroupBuilder
 from dfs.master.erasure.coordinator import ErasureCoordinator
@@ -56,7 +65,7 @@ from dfs.master.healing.component import healing_component
 from dfs.master.healing.monitor import ReplicationMonitor
 from dfs.master.healing.orders import Healing
 from dfs.master.healing.reports import Reports
-from dfs.master.healing.servers import ClusterView
+from dfs.master.host import Host, this_host
 from dfs.master.housekeeping import housekeeping_component
 from dfs.master.leadership import Leadership
 from dfs.master.legacy.released_readers import ReleasedReaders
@@ -65,6 +74,8 @@ from dfs.master.mutations import Mutations
 from dfs.master.observers import Observers
 from dfs.master.proposals import ProposalQueue, ReadIndexQueue
 from dfs.master.raft_state import MasterState
+from dfs.master.servers.sessions import Sessions
+from dfs.master.servers.view import ClusterView
 from dfs.master.service import MasterService
 from dfs.master.state.access.authorization import authorize_caller
 from dfs.master.tasks import TaskRunner, run_periodically
@@ -87,11 +98,12 @@ def build_master(
     clock: Clock = SYSTEM_CLOCK,
     rng: random.Random | None = None,
     audit_file: AuditFile | None = None,
+    host: Host | None = None,
 ) -> Master:
     """Return a master that is ready to be started: first its `log`, then `service.listen`, then its `runner`."""
     state = MasterState() if state is None else state
     rng = rng or random.Random()  # noqa: S311 - used for load balancing, not for secrets
-    master = Master(config, name, key, open_log, state, ClusterClock(clock), rng, audit_file)
+    master = Master(config, name, key, open_log, state, ClusterClock(clock), rng, audit_file, host or this_host(key))
     components = master.components()
     master.dispatcher.install(components)
     master.runner.install(components)
@@ -112,60 +124,83 @@ class Master:
         clock: ClusterClock,
         rng: random.Random,
         audit_file: AuditFile | None,
+        host: Host,
     ) -> None:
         self.config, self.name, self.key, self.state, self.clock, self.rng = config, name, key, state, clock, rng
+        self.connections = connections = host.connections
         self.observers = Observers(state)
         self.log = open_log(state, self.on_leadership)
         self.leadership = leadership = Leadership(self.log, config, name, clock, state)
         self.meter = MasterMeter()
         self.runner = TaskRunner(leadership)
 
-        # Chunk servers and replicas
+        # Chunk servers
         self.view = view = ClusterView(
             heartbeat_interval_s=config.heartbeat_interval_s, dead_after_s=config.dead_after_s
         )
+        sessions = Sessions()
+
+        # Deletion
+        self.history = history = RollbackGuard(state, view, leadership)
+        self.newer = newer = NewerCopies(state, history, leadership, connections)
+        self.trust = trust = TrustAssessor(history, newer)
+        self.pins = pins = Pins(state, trust)
+        facts, verifications = (
+            FactFinder(state, view, sessions, trust, pins, clock),
+            Verifications(config, connections, clock),
+        )
+        self.deletions = deletions = Deletions(state, view, facts, trust, verifications, clock)
+        leadership.before_proposal = FirstProposals(state, leadership, history, rng).precede
+
+        # Healing and backups
         self.healing = Healing()
-        self.reports = reports = Reports(state, view, leadership, self.healing, key)
-        self.history = reports.history
-        leadership.before_proposal = FirstProposals(state, leadership, self.history, rng).precede
-        self.monitor = ReplicationMonitor(state, view, reports, self.healing, leadership)
-        self.backups = BackupCoordinator(state, view, reports, leadership, self.log, key)
+        self.reports = reports = Reports(
+            state, view, sessions, leadership, self.healing, history, facts, deletions, verifications.read_token
+        )
+        self.monitor = ReplicationMonitor(state, view, reports, self.healing, trust, leadership)
+        self.backups = BackupCoordinator(state, view, reports, leadership, self.log, connections, trust, pins, newer)
 
         # Files
         self.locator = locator = ChunkLocator(config, state, view, key, clock, rng, lambda: leadership.masters)
-        self.tails = TailCoordinator(config, state, view, leadership, locator, key, clock, reports.is_lost_and_pinned)
+        self.tails = TailCoordinator(config, state, view, leadership, locator, connections, clock, deletions)
         self.schedules = ScheduleTask(state, leadership, self.tails)
-        self.inline = InlineChunks(state, locator, leadership, key, clock, reports, view)
+        self.inline = InlineChunks(state, locator, leadership, connections, clock, reports, view)
         self.writers = OpenWrites(state, reports, leadership, clock)
-        self.compactor = Compactor(state, leadership, Mover(state, view, locator, leadership, key), reports.pins)
-        builder = GroupBuilder(state, view, reports, self.monitor, locator, leadership, key, rng)
+        self.compactor = Compactor(state, leadership, Mover(state, view, locator, leadership, key), trust, host)
+        builder = GroupBuilder(state, view, reports, self.monitor, locator, leadership, connections, rng)
         self.erasure = ErasureCoordinator(
-            state, view, reports, self.monitor, leadership, self.compactor, self.backups, builder
+            state, view, reports, self.monitor, leadership, self.compactor, self.backups, builder, host
         )
-        self.released_readers = ReleasedReaders(state, leadership, key)
+        self.released_readers = ReleasedReaders(state, leadership, connections)
         feed = (crc32(name.encode()) & 0xFFFFF) << 43 | clock.own_ms()  # unique to this master process
         self.changes = RecentChanges(feed, leadership, clock)
         self.recalls = Recalls(state, leadership, clock)
         self.lock_queues = LockQueues(state, leadership, clock, self.recalls.start)
 
         # Administration
-        self.master_status = MasterStatusReporter(state, leadership, self.log)
+        self.master_status = MasterStatusReporter(state, leadership, self.log, host)
         self.cluster_status = ClusterStatusReporter(
-            state, view, reports, self.monitor, self.backups, self.compactor, self.tails, self.erasure
+            state, view, reports, self.monitor, self.backups, self.compactor, self.tails, self.erasure, history
         )
         self.administration = ServerAdministration(
             state, view, self.monitor, reports, leadership, self.cluster_status.depends_on
         )
-        self.disks = DiskAdministration(
+        disk_calls = DiskCalls(state, connections, clock)
+        self.disks = DiskAdministration(state, leadership, self.administration, disk_calls)
+        self.strays = StrayAdministration(
             state,
             view,
             reports,
             leadership,
-            self.administration,
-            key,
-            self.cluster_status.current,
-            self.backups,
-            LostTails(state, leadership, self.tails),
+            servers=self.administration,
+            calls=disk_calls,
+            status=self.cluster_status.current,
+            backups=self.backups,
+            lost_tails=LostTails(state, leadership, self.tails),
+            newer=newer,
+            trust=trust,
+            facts=facts,
+            deletions=deletions,
         )
         self.upgrade = UpgradeCoordinator(config, state, view, leadership, self.log)
 
@@ -191,15 +226,25 @@ class Master:
     def components(self) -> list[Component]:
         """Return all components, in the order in which their observers and interceptors are called."""
         state, view, reports, leadership, key = self.state, self.view, self.reports, self.leadership, self.key
-        clocks = ClocksTask(lambda: leadership.masters, self.name, key, self.clock)
+        clocks = ClocksTask(lambda: leadership.masters, self.name, self.connections, self.clock)
         return [
             # Components that observe the log or leadership
             self.changes.component(),
-            TimeReset(state, view, leadership, key).component(),
+            TimeReset(state, view, leadership, self.connections).component(),
             self.mutations.component(),
             healing_component(
-                state, view, reports, self.monitor, self.administration.removal, leadership, key, self.rng
+                state,
+                view,
+                reports,
+                self.monitor,
+                self.deletions,
+                self.pins,
+                self.administration.removal,
+                leadership,
+                self.connections,
+                self.rng,
             ),
+            self.trust.component(),
             self.backups.component(),
             self.writers.component(),
             self.recalls.component(),
@@ -224,9 +269,10 @@ class Master:
             self.cluster_status.component(),
             self.administration.component(),
             self.disks.component(),
+            self.strays.component(),
             self.upgrade.component(),
             MasterAdmin(self.log, leadership, self.backups).component(),
-            MemberAdministration(state, leadership, self.log, key).component(),
+            MemberAdministration(state, leadership, self.log, self.connections).component(),
             Diagnosis(state, view, reports, leadership, key, self.inline, self.monitor).component(),
             Statistics(state, view, leadership, self.meter, self.monitor).component(),
             housekeeping_component(state, leadership),

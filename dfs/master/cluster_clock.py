@@ -15,9 +15,8 @@ from dfs.config import MasterConfig
 from dfs.errors import DfsError
 from dfs.ids import ServerId
 from dfs.log import get_logger
-from dfs.master.connections import call_once
+from dfs.master.connections import Connections
 from dfs.net.messages import Ping, Pong
-from dfs.net.security.auth import ClusterKey
 
 TOLERANCE_MS = 5_000  # smaller differences are ignored, because they may be message delay
 EAGER_COMPARISON_MAX = 100  # up to this many clocks are compared on every sample; more only every COMPARED_EVERY_S
@@ -105,9 +104,9 @@ class ClusterClock:
         return 0 if sample is None else round(sample[0] + self._steady_s() * 1000) - time_ms
 
 
-async def poll_clock(name: str, address: str, key: ClusterKey, clock: ClusterClock) -> None:
+async def poll_clock(name: str, address: str, connections: Connections, clock: ClusterClock) -> None:
     """Sample the clock of another master; raise `DfsError`."""
-    answer = await call_once(address, key, Ping(), Deadline.after(POLL_TIMEOUT_S))
+    answer = await connections.call(address, Ping(), Deadline.after(POLL_TIMEOUT_S))
     if isinstance(answer, Pong):
         clock.record(name, answer.now_ms)
 
@@ -119,10 +118,10 @@ class ClocksTask:
     interval_s = 1.0
 
     def __init__(
-        self, masters: Callable[[], Iterable[MasterConfig]], name: str, key: ClusterKey, clock: ClusterClock
+        self, masters: Callable[[], Iterable[MasterConfig]], name: str, connections: Connections, clock: ClusterClock
     ) -> None:
         self._masters, self._name = masters, name
-        self._key, self._clock = key, clock
+        self._connections, self._clock = connections, clock
         self._due_s: dict[str, float] = {}  # master -> time of the next poll
         self._was_wrong = False
 
@@ -137,7 +136,7 @@ class ClocksTask:
 
     async def _poll(self, master: MasterConfig) -> None:
         try:
-            await poll_clock(master.name, master.address, self._key, self._clock)
+            await poll_clock(master.name, master.address, self._connections, self._clock)
         except DfsError as error:
             self._due_s[master.name] = self._clock.monotonic() + POLL_TIMEOUT_S
             log.debug("clock_not_heard", master=master.name, code=error.code)

@@ -11,17 +11,22 @@ from dfs.net.messages import Message
 from dfs.net.security.auth import ClusterKey
 
 
-@contextlib.asynccontextmanager
-async def connected(address: str, key: ClusterKey, deadline: Deadline) -> AsyncIterator[AioChannel]:
-    """Yield a new connection and close it when the block ends. `deadline` applies only to connecting."""
-    channel = await AioChannel.connect(address, key, deadline)
-    try:
-        yield channel
-    finally:
-        await channel.close()
+class Connections:
+    """Opens all connections of a master, except those of Raft."""
 
+    def __init__(self, key: ClusterKey) -> None:
+        self.key = key
 
-async def call_once(address: str, key: ClusterKey, request: Message, deadline: Deadline) -> Message:
-    """Send one request over a new connection and return the reply; raise `DfsError` if it fails."""
-    async with connected(address, key, deadline) as channel:
-        return await channel.call(request, deadline)
+    @contextlib.asynccontextmanager
+    async def open(self, address: str, deadline: Deadline) -> AsyncIterator[AioChannel]:
+        """Yield a new connection and close it when the block ends. `deadline` applies only to connecting."""
+        channel = await AioChannel.connect(address, self.key, deadline)
+        try:
+            yield channel
+        finally:
+            await channel.close()
+
+    async def call(self, address: str, request: Message, deadline: Deadline) -> Message:
+        """Send one request over a new connection and return the reply; raise `DfsError` if it fails."""
+        async with self.open(address, deadline) as channel:
+            return await channel.call(request, deadline)

@@ -11,7 +11,7 @@ from typing import Any
 
 from dfs.errors import DfsError, NoQuorum
 from dfs.feature_level import LEVEL_ID_SKIPS
-from dfs.master.healing.rollback import RollbackGuard
+from dfs.master.deletion.rollback import RollbackGuard
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
 from dfs.master.state.cluster.lineage import IDS_PER_MS, SKIP_MAX, SKIP_MIN

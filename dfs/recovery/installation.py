@@ -15,8 +15,8 @@ from dfs.formatting import count_text
 from dfs.local import backup_restore
 from dfs.local.backup_restore import Search
 from dfs.master.admin.data_directory import needs_restore, replace_state
-from dfs.master.backup.newer_copies import request_keep
 from dfs.master.backup.offline_exports import request_pin
+from dfs.master.deletion.newer_copies import request_keep
 from dfs.master.raft_state import MasterState
 from dfs.master.state.queries.lineage import summarize
 from dfs.net.messages import BackupFile, NewerBackup, NewerCopy, StateSummary

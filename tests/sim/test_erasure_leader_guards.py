@@ -19,12 +19,12 @@ from dfs.master.admin.administration import ServerAdministration
 from dfs.master.admin.disks import DiskAdministration
 from dfs.master.backup import newer_copies
 from dfs.master.compaction.mover import Mover
+from dfs.master.deletion.pins import Pins
 from dfs.master.erasure.builder import GroupBuilder
 from dfs.master.healing.group_health import GroupHealth, can_leave, why_indispensable
 from dfs.master.healing.group_repair import GroupRepairTask
-from dfs.master.healing.pins import Pins
 from dfs.master.healing.reports import Reports
-from dfs.master.healing.servers import Availability, ServerSet, ServerSnapshot
+from dfs.master.healing.server_set import Availability, ServerSet, ServerSnapshot
 from dfs.master.healing.tasks import Removal, SurplusTask
 from dfs.master.leadership import Leadership
 from dfs.master.state import commands as c
@@ -32,8 +32,8 @@ from dfs.master.state.content.groups import Slot
 from dfs.net import messages as m
 from dfs.net.copy_orders import CopyOrder
 from tests.support.in_process.masters import MIB
-from tests.support.sim.erasure.mutations import Mutations
 from tests.support.sim.erasure.scenarios import convert, homes_of, put_cold, simulated
+from tests.support.sim.source_mutations import Mutations
 
 MUTATIONS = Mutations()
 detects = MUTATIONS.detects

@@ -13,9 +13,9 @@ from dfs.master.compaction.compactor import Compactor
 from dfs.master.erasure.coordinator import FAILURES_MAX, ErasureCoordinator
 from dfs.net import messages as m
 from tests.support.in_process.masters import MIB
-from tests.support.sim.erasure.mutations import Mutations
 from tests.support.sim.erasure.scenarios import convert, put_cold, simulated
 from tests.support.sim.erasure.servers import SimServer
+from tests.support.sim.source_mutations import Mutations
 
 MUTATIONS = Mutations()
 detects = MUTATIONS.detects

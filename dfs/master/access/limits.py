@@ -15,8 +15,8 @@ from dfs.errors import LimitExceeded, Overloaded, QuotaExceeded
 from dfs.ids import ChunkHandle, allocated_ms
 from dfs.log import get_logger
 from dfs.master.files.chunk_locator import KEEP_WITHIN_S
-from dfs.master.healing.garbage import Unclaimed
 from dfs.master.raft_state import MasterState
+from dfs.master.servers.unclaimed import Unclaimed
 from dfs.master.state.clients.keys import KEY_SHARE, is_crowded
 from dfs.master.state.clients.sessions import WRITERS_MAX
 from dfs.master.state.queries.confinement import Subtree

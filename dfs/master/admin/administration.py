@@ -21,11 +21,12 @@ from dfs.master.healing.group_health import why_indispensable
 from dfs.master.healing.group_repair import count_dependents
 from dfs.master.healing.monitor import ReplicationMonitor
 from dfs.master.healing.reports import Reports
-from dfs.master.healing.servers import NEVER_SEEN_S, Availability, ClusterView, Liveness, ServerSet
+from dfs.master.healing.server_set import Availability, ServerSet
 from dfs.master.healing.status import balance_status, seconds, server_mode
 from dfs.master.healing.tasks import Removal
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
+from dfs.master.servers.view import NEVER_SEEN_S, ClusterView, Liveness
 from dfs.master.state.commands import BALANCE_ASKED, BALANCE_STOPPED, SetBalance, SetServerMode
 from dfs.master.state.operations.declarations import request
 from dfs.master.state.operations.rights import NODE_ONLY

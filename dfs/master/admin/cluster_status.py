@@ -10,14 +10,15 @@ from dfs.master.access.replies import cluster_status
 from dfs.master.backup.coordinator import BackupCoordinator
 from dfs.master.compaction.compactor import Compactor
 from dfs.master.component import Component
+from dfs.master.deletion.rollback import RollbackGuard
 from dfs.master.erasure.coordinator import ErasureCoordinator
 from dfs.master.files.chunk_locator import server_info
 from dfs.master.files.tails import TailCoordinator
 from dfs.master.healing.monitor import ReplicationMonitor
 from dfs.master.healing.reports import Reports
-from dfs.master.healing.servers import ClusterView, Liveness, ServerView, replaced_servers
 from dfs.master.healing.status import healing_status, server_mode
 from dfs.master.raft_state import MasterState
+from dfs.master.servers.view import ClusterView, Liveness, ServerView, replaced_servers
 from dfs.master.state.operations.declarations import read
 from dfs.master.state.operations.rights import EVERY_KEY
 from dfs.master.state.queries.confinement import Subtree
@@ -40,10 +41,11 @@ class ClusterStatusReporter:
         compactor: Compactor,
         tails: TailCoordinator,
         erasure: ErasureCoordinator,
+        history: RollbackGuard,
     ) -> None:
         self._state, self._view, self._reports, self._monitor = state, view, reports, monitor
         self._backups, self._compactor, self._tails, self._erasure = backups, compactor, tails, erasure
-        self._config, self._clock = monitor.config, monitor.clock
+        self._history, self._config, self._clock = history, monitor.config, monitor.clock
 
     def component(self) -> Component:
         return Component(
@@ -81,7 +83,7 @@ class ClusterStatusReporter:
             state.parts.writers.is_imported,
             backup=self._backups.status(),
             compaction=self._compactor.status(space),
-            rollback=self._reports.history.rollback,
+            rollback=self._history.rollback,
             time_ahead_ms=max(0, state.parts.calendar_ms - self._clock.wall_ms()),
             lost_tail_count=len(self._tails.lost_tails()),
             erasure=self._erasure.status(),

@@ -18,9 +18,10 @@ from dfs.master.files.inline import InlineChunks
 from dfs.master.healing.group_health import GroupHealth
 from dfs.master.healing.monitor import ReplicationMonitor
 from dfs.master.healing.reports import Reports
-from dfs.master.healing.servers import ClusterView, ServerSet
+from dfs.master.healing.server_set import ServerSet
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
+from dfs.master.servers.view import ClusterView
 from dfs.master.state.access.authorization import authorize_caller
 from dfs.master.state.content.extents import HOLE
 from dfs.master.state.operations.declarations import request

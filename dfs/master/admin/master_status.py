@@ -11,6 +11,7 @@ from dfs.feature_level import LEVEL
 from dfs.log import unexpected
 from dfs.master.admin.state_summary import summarize_state
 from dfs.master.component import Component
+from dfs.master.host import Host
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
 from dfs.master.state.operations.declarations import request
@@ -33,7 +34,8 @@ def disk_space(config: ClusterConfig, name: str) -> tuple[int, int]:
 class MasterStatusReporter:
     """Handles `Ping`, `GetMasterStatus` and `SummarizeState`."""
 
-    def __init__(self, state: MasterState, leadership: Leadership, replicated: ReplicatedLog) -> None:
+    def __init__(self, state: MasterState, leadership: Leadership, replicated: ReplicatedLog, host: Host) -> None:
+        self._host = host
         self._state, self._leadership, self._log = state, leadership, replicated
         self._name, self._config, self._clock = leadership.name, leadership.config, leadership.clock
         self._began_s = self._clock.monotonic()
@@ -57,7 +59,7 @@ class MasterStatusReporter:
 
     @request(m.SummarizeState, paths={}, rights=NODE_ONLY, is_audited=True, is_counted=True)
     async def _summarize(self, _message: m.SummarizeState, _context: RequestContext) -> m.Message:
-        return await summarize_state(self._state, self._leadership)
+        return await summarize_state(self._state, self._leadership, self._host)
 
     def current(self) -> MasterStatus:
         status, (capacity, free) = self._leadership.status(), disk_space(self._config, self._name)

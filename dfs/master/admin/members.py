@@ -12,14 +12,13 @@ from dfs.errors import ConfigError, Conflict, DfsError, InvalidArgument, NotLead
 from dfs.feature_level import LEVEL_MEMBERS
 from dfs.log import get_logger
 from dfs.master.component import Component
-from dfs.master.connections import call_once
+from dfs.master.connections import Connections
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
 from dfs.master.state.operations.declarations import request
 from dfs.master.state.operations.rights import NODE_ONLY
 from dfs.net import messages as m
 from dfs.net.aio.server import RequestContext
-from dfs.net.security.auth import ClusterKey
 from dfs.raft.change_plan import MemberChange
 from dfs.raft.replicated_log import ReplicatedLog
 
@@ -33,8 +32,10 @@ log = get_logger(__name__)
 class MemberAdministration:
     """Handles membership changes on the leader."""
 
-    def __init__(self, state: MasterState, leadership: Leadership, replicated: ReplicatedLog, key: ClusterKey) -> None:
-        self._state, self._leadership, self._log, self._key = state, leadership, replicated, key
+    def __init__(
+        self, state: MasterState, leadership: Leadership, replicated: ReplicatedLog, connections: Connections
+    ) -> None:
+        self._state, self._leadership, self._log, self._connections = state, leadership, replicated, connections
 
     def component(self) -> Component:
         return Component(handlers={m.ChangeMembers: self.change, m.VerifyMasters: self.verify})
@@ -109,7 +110,7 @@ class MemberAdministration:
     async def _ping(self, address: str) -> m.Pong | None:
         deadline = Deadline.after(PING_TIMEOUT_S)
         with contextlib.suppress(DfsError):
-            answer = await call_once(address, self._key, m.Ping(), deadline)
+            answer = await self._connections.call(address, m.Ping(), deadline)
             return answer if isinstance(answer, m.Pong) else None
         return None
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from pathlib import Path
 
-from dfs.master.children import fork_state
+from dfs.master.host import Host
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
 from dfs.master.state.queries.lineage import summarize
@@ -27,7 +27,7 @@ def _origin_ms(data_dir: Path) -> int:
     return 0 if origin is None else origin.time_ms
 
 
-async def summarize_state(state: MasterState, leadership: Leadership) -> m.Message:
+async def summarize_state(state: MasterState, leadership: Leadership, host: Host) -> m.Message:
     """Describe this master's state. One without a leader may be unable to apply its log, so a child reads its disk."""
     data_dir = leadership.config.master(leadership.name).data_dir
     if leadership.status().leader is not None and leadership.is_within(CURRENT_WITHIN_S):
@@ -36,5 +36,5 @@ async def summarize_state(state: MasterState, leadership: Leadership) -> m.Messa
     def produce() -> Iterator[bytes]:
         yield m.encode(m.SummarizeStateReply(summarize_directory(data_dir, is_own=True)))
 
-    async with fork_state(None, produce) as child:
+    async with host.fork_state(None, produce) as child:
         return m.decode(m.SummarizeStateReply.type_code, await child.receive() or b"")

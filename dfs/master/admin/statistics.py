@@ -7,10 +7,10 @@ from dataclasses import dataclass
 
 from dfs.master.component import Component
 from dfs.master.healing.monitor import ReplicationMonitor
-from dfs.master.healing.servers import ClusterView
 from dfs.master.leadership import Leadership
 from dfs.master.meter import MasterMeter
 from dfs.master.raft_state import MasterState
+from dfs.master.servers.view import ClusterView
 from dfs.master.state.operations.declarations import OPERATIONS, request
 from dfs.master.state.operations.rights import NODE_ONLY
 from dfs.net import messages as m

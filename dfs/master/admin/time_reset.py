@@ -9,9 +9,10 @@ from dfs.errors import Conflict, DfsError
 from dfs.log import get_logger
 from dfs.master.cluster_clock import TOLERANCE_MS, poll_clock
 from dfs.master.component import Component
-from dfs.master.healing.servers import ClusterView, Liveness
+from dfs.master.connections import Connections
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
+from dfs.master.servers.view import ClusterView, Liveness
 from dfs.master.state.commands import SetCalendar
 from dfs.master.state.handlers.calendar import plan_reset
 from dfs.master.state.operations.declarations import read, request
@@ -19,7 +20,6 @@ from dfs.master.state.operations.levels import require_level
 from dfs.master.state.operations.rights import NODE_ONLY
 from dfs.net import messages as m
 from dfs.net.aio.server import RequestContext
-from dfs.net.security.auth import ClusterKey
 
 NAMES_SHOWN_MAX = 10
 
@@ -29,8 +29,8 @@ log = get_logger(__name__)
 class TimeReset:
     """Answers `ResetTime` and `GetTime`."""
 
-    def __init__(self, state: MasterState, view: ClusterView, leadership: Leadership, key: ClusterKey) -> None:
-        self._state, self._view, self._leadership, self._key = state, view, leadership, key
+    def __init__(self, state: MasterState, view: ClusterView, leadership: Leadership, connections: Connections) -> None:
+        self._state, self._view, self._leadership, self._connections = state, view, leadership, connections
         self._clock = leadership.clock
 
     def component(self) -> Component:
@@ -71,7 +71,7 @@ class TimeReset:
 
         async def ask(master: str, address: str) -> None:
             with contextlib.suppress(DfsError):  # a master that is down issues no timestamps
-                await poll_clock(master, address, self._key, clock)
+                await poll_clock(master, address, self._connections, clock)
                 offsets_ms[f"master {master}"] = clock.ahead_of_own_ms(master)
 
         await asyncio.gather(*(ask(it.name, it.address) for it in self._leadership.masters if it.name != name))

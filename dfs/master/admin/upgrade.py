@@ -18,10 +18,10 @@ from dfs.feature_level import LEVEL, LEVEL_FIRST
 from dfs.ids import new_nonzero_id
 from dfs.log import get_logger
 from dfs.master.component import Component
-from dfs.master.healing.servers import ClusterView
 from dfs.master.leadership import Leadership
 from dfs.master.legacy.released_readers import HOLD_MS
 from dfs.master.raft_state import MasterState
+from dfs.master.servers.view import ClusterView
 from dfs.master.state.commands import BeginIncarnation, RaiseLevel
 from dfs.master.state.operations.declarations import request
 from dfs.master.state.operations.rights import NODE_ONLY

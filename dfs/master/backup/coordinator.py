@@ -19,23 +19,26 @@ from dfs.ids import ServerId
 from dfs.log import get_logger
 from dfs.master.backup import retention, schedule
 from dfs.master.backup.copies import BackupCopies, file_crc
-from dfs.master.backup.newer_copies import NewerCopies
 from dfs.master.backup.offline_exports import send_request
 from dfs.master.backup.schedule import Reason, Server
 from dfs.master.component import Component
-from dfs.master.healing.garbage import shortfall
-from dfs.master.healing.pins import SLICE_SIZE, GarbageUsage, allocation_times
+from dfs.master.connections import Connections
+from dfs.master.deletion.assessor import TrustAssessor
+from dfs.master.deletion.garbage import shortfall
+from dfs.master.deletion.newer_copies import NewerCopies
+from dfs.master.deletion.orders import backup_order
+from dfs.master.deletion.pins import SLICE_SIZE, GarbageUsage, Pins, allocation_times
+from dfs.master.deletion.trust import Doubt
 from dfs.master.healing.reports import Reports
-from dfs.master.healing.servers import ClusterView, Liveness, replaced_servers, room_of
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
+from dfs.master.servers.view import ClusterView, Liveness, replaced_servers, room_of
 from dfs.master.state.cluster.backups import Pin
 from dfs.master.state.commands import DiscardBackups, DropBackup, FinishBackup, PinExport, StageBackup, UnpinExports
 from dfs.master.state.operations.declarations import request
 from dfs.master.state.operations.rights import NODE_ONLY
 from dfs.net import messages as m
 from dfs.net.aio.server import RequestContext
-from dfs.net.security.auth import ClusterKey
 from dfs.raft.replicated_log import ReplicatedLog
 from dfs.raft.storage.checkpoint import WRITE_TIMEOUT_S, verify_checkpoint
 
@@ -62,14 +65,16 @@ class BackupCoordinator:
         reports: Reports,
         leadership: Leadership,
         replicated: ReplicatedLog,
-        key: ClusterKey,
+        connections: Connections,
+        trust: TrustAssessor,
+        pins: Pins,
+        newer: NewerCopies,
     ) -> None:
         self._state, self._view, self._log = state, view, replicated
-        self._pins, self._history = reports.pins, reports.history
+        self._trust, self._pins, self._newer = trust, pins, newer
         self._leadership, self._config, self._clock = leadership, leadership.config, leadership.clock
-        self._copies = BackupCopies(key, self._clock)
-        self.newer = NewerCopies(state, reports, leadership, self._copies, key)
-        self._reports, self._key = reports, key
+        self._copies = BackupCopies(connections, self._clock)
+        self._reports, self._connections = reports, connections
         self._lock = asyncio.Lock()  # one backup or inventory check at a time
         self.reset()
 
@@ -79,8 +84,6 @@ class BackupCoordinator:
                 m.TakeBackup: self.take_now,
                 m.KeepExport: self.keep_export,
                 m.RemoveBackup: self.remove,
-                m.ListNewerCopies: self.newer.list_requested,
-                m.AcceptRollback: self.newer.accept,
             },
             tasks=[self],
             routines={"export": self._send_export_request},
@@ -88,11 +91,10 @@ class BackupCoordinator:
         )
 
     async def _send_export_request(self) -> None:
-        await send_request(self._config.master(self._leadership.name).data_dir, self._leadership, self._key)
+        await send_request(self._config.master(self._leadership.name).data_dir, self._leadership, self._connections)
 
     def reset(self) -> None:
         self._copies.reset()
-        self.newer.reset()
         self._usage, self._usage_due_s = GarbageUsage(), 0.0
         self._waiting_since_s: float | None = None  # since when this incarnation has had files but no backup
         self._exports_block_since_s: float | None = None
@@ -110,11 +112,9 @@ class BackupCoordinator:
             raise Conflict("metadata backups are disabled; set backup_interval in cluster.ini and restart the masters")
         if self._state.parts.is_untouched:
             raise Conflict("there is nothing to back up: no file has been created")
-        if self._history.is_held:
+        if Doubt.ROLLBACK in (trust := self._trust.current()).doubts:
             raise Conflict("backups are suspended because the masters went back in time; see `dfs status`")
-        if not (
-            self._state.parts.writers.incarnation and self._have_all_servers_reported() and self._history.may_delete
-        ):
+        if trust.is_unknown or not (self._state.parts.writers.incarnation and self._have_all_sent_heartbeats()):
             raise Overloaded("the new leader is not ready to take a backup; try again in a moment")
         async with self._lock:
             try:
@@ -152,8 +152,8 @@ class BackupCoordinator:
         if backup in (state.parts.backups.newest, state.parts.backups.staged):
             return "it is the newest backup; take another with `dfs admin backup` first"
         is_foreign = backup.incarnation != state.parts.writers.incarnation
-        if (is_foreign or not self._history.may_delete) and (why := self.newer.objection()):
-            return why
+        if (trust := self._trust.current()).doubts and (is_foreign or trust.is_unknown):
+            return trust.reason
         if is_foreign and not state.parts.writers.is_imported and not is_forced:
             return (
                 "the masters started with an empty namespace, so it may be the last copy of the one before; see "
@@ -201,8 +201,8 @@ class BackupCoordinator:
         pin, or until the newer copy is given up.
         """
         table, usage, servers, earlier = self._state.parts.backups, self._usage, self._servers(), self._pins.earlier()
-        holds_newer_backup = any(map(self.newer.is_newer, self._copies.on(server_id)))
-        if holds_newer_backup or (self.newer.copies and self._reports.stray_count):
+        holds_newer_backup = any(map(self._newer.is_newer, self._copies.on(server_id)))
+        if holds_newer_backup or (self._newer.copies and self._reports.stray_count):
             return True
         if earlier is None and not any(table.pins()):
             return False
@@ -259,7 +259,7 @@ class BackupCoordinator:
             min(self._usage.pinned_size, state.parts.chunks.garbage_stored_size),
             self._error,
             max(others, key=lambda backup: backup.taken_ms, default=None),
-            self.newer.copies,
+            self._newer.copies,
             self._kept_backups(servers),
         )
 
@@ -284,12 +284,12 @@ class BackupCoordinator:
     async def run_once(self) -> None:
         async with self._lock:
             await self._search_newer_copies()
-            if self._state.level < LEVEL_BACKUPS or not self._history.may_delete:
+            if self._state.level < LEVEL_BACKUPS or self._trust.current().is_unknown:
                 return  # masters that went back in time must not supersede the backup of their newer state
             await self._discard_surplus()
             await self._measure_garbage()
             servers = self._servers()
-            is_known = self._have_all_servers_reported()
+            is_known = self._have_all_sent_heartbeats()
             config = self._config
             full = schedule.blocking_servers(servers, config.replication, config.chunk_size) if is_known else []
             await self._unpin_exports(full)
@@ -338,12 +338,17 @@ class BackupCoordinator:
         processes = {server: seen.incarnation for server, seen in views.items() if seen is not None}
         table, kept, is_durable = self._state.parts.backups, self._state.parts.kept_copies, self._is_newest_durable()
 
-        def is_obsolete(server: Server, backup: m.BackupFile) -> bool:
-            if not self._history.may_delete or self.newer.is_newer(backup):
-                return False
-            return retention.is_obsolete(backup, table, kept, is_space_short=is_durable and server.shortfall > 0)
+        def deletion_of(server: Server, backup: m.BackupFile) -> m.DeleteBackup | None:
+            is_space_short = is_durable and server.shortfall > 0
+            return backup_order(
+                backup,
+                self._copies.token,
+                self._trust.current(),
+                is_obsolete=retention.is_obsolete(backup, table, kept, is_space_short=is_space_short),
+                is_newer_copy=self._newer.is_newer(backup),
+            )
 
-        await self._copies.check(processes, table.newest, is_obsolete)
+        await self._copies.check(processes, table.newest, deletion_of)
 
     def _is_newest_durable(self) -> bool:
         """Whether enough live servers have an intact copy of the newest backup that older ones are not needed."""
@@ -371,11 +376,12 @@ class BackupCoordinator:
 
     async def _search_newer_copies(self) -> None:
         """Update the inventory of backups, and record the copies that are newer than the restored state."""
-        await self.newer.ask_masters()
-        await self.newer.watch_masters()
+        await self._newer.ask_masters()
+        await self._newer.watch_masters()
         await self._check_copies()
         servers = self._servers()
-        await self.newer.record(
+        await self._newer.record(
+            self._copies.known_backups(),
             is_inventory_complete=self._is_inventory_complete(servers),
             are_backups_hidden=self._are_backups_hidden(servers),
         )
@@ -534,7 +540,7 @@ class BackupCoordinator:
             )
         return servers
 
-    def _have_all_servers_reported(self) -> bool:
+    def _have_all_sent_heartbeats(self) -> bool:
         """Whether every server has sent this leader a heartbeat, or has had the time to."""
         views = (self._view.get(server.server_id) for server in self._state.parts.servers.all())
         is_new = self._view.is_new_leader(self._clock.monotonic())
@@ -542,7 +548,7 @@ class BackupCoordinator:
 
     def _is_inventory_complete(self, servers: Sequence[Server]) -> bool:
         is_listed = all(self._copies.is_listed(server.server_id) for server in servers if server.is_reachable)
-        return is_listed and self._have_all_servers_reported()
+        return is_listed and self._have_all_sent_heartbeats()
 
     def _now_ms(self) -> int:
         return self._state.parts.clock_at(self._clock.wall_ms())

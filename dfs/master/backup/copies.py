@@ -10,7 +10,7 @@ import contextlib
 import os
 from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, TypeAlias
 
 from dfs.checksum import crc32c
 from dfs.clock import Clock, Deadline
@@ -18,10 +18,10 @@ from dfs.errors import DfsError, DiskFailed, ProtocolError
 from dfs.ids import ServerId
 from dfs.log import get_logger
 from dfs.master.backup.schedule import Server
-from dfs.master.connections import connected
+from dfs.master.connections import Connections
 from dfs.net import messages as m
 from dfs.net.aio.channel import AioChannel
-from dfs.net.security.auth import ClusterKey, Rights, sign_token
+from dfs.net.security.auth import Rights, sign_token
 
 CALL_TIMEOUT_S: Final = 15.0
 DISK_RATE_MIN: Final = 5 * 1024 * 1024  # bytes per second; extends the timeout of calls that process a whole backup
@@ -29,6 +29,8 @@ TOKEN_MS: Final = 600_000
 CHECKS_PER_RUN: Final = 32  # servers asked concurrently
 CHECK_INTERVAL_MIN_S: Final = 10.0
 VERIFY_RATE: Final = 256 * 1024  # bytes per second that verification reads on a server, on average
+
+DeletionOf: TypeAlias = Callable[[Server, m.BackupFile], m.DeleteBackup | None]  # None if the copy stays
 
 log = get_logger(__name__)
 
@@ -45,8 +47,8 @@ class _Listing:
 class BackupCopies:
     """Writes, publishes, verifies and deletes the copies of backups. Call `reset` when leadership begins or ends."""
 
-    def __init__(self, key: ClusterKey, clock: Clock) -> None:
-        self._key, self._clock = key, clock
+    def __init__(self, connections: Connections, clock: Clock) -> None:
+        self._connections, self._clock = connections, clock
         self._listings: dict[ServerId, _Listing] = {}
 
     def reset(self) -> None:
@@ -76,11 +78,11 @@ class BackupCopies:
             await self._list(channel, server, None)  # confirms which server has this address
             for offset in range(0, backup.size, m.BACKUP_PIECE_MAX):
                 data = await asyncio.to_thread(_read, fd, offset)
-                await channel.call(m.WriteBackup(self._token(), backup, offset, data), _deadline(backup))
+                await channel.call(m.WriteBackup(self.token(), backup, offset, data), _deadline(backup))
 
     async def publish(self, server: Server, backup: m.BackupFile) -> None:
         async with self._connected(server) as channel:
-            await channel.call(m.PublishBackup(self._token(), backup), _deadline(backup))
+            await channel.call(m.PublishBackup(self.token(), backup), _deadline(backup))
 
     def record_published(self, servers: Collection[Server], backup: m.BackupFile) -> None:
         """Record the copies of a new backup, and schedule a check of every server that holds an earlier one."""
@@ -95,7 +97,7 @@ class BackupCopies:
         self,
         processes: Mapping[Server, bytes],
         newest: m.BackupFile | None,
-        is_obsolete: Callable[[Server, m.BackupFile], bool],
+        deletion_of: DeletionOf,
     ) -> None:
         """Ask the servers that are due for their backups, verify `newest`, and delete obsolete copies.
 
@@ -108,48 +110,48 @@ class BackupCopies:
             listing = self._listings.get(server.server_id)
             if listing is None or listing.process != processes[server]:
                 return True
-            if any(is_obsolete(server, backup) for backup in listing.backups):
+            if any(deletion_of(server, backup) for backup in listing.backups):
                 return True
             wait_s = CHECK_INTERVAL_MIN_S if listing.has_failed else interval_s
             return (bool(listing.backups) or listing.has_failed) and now_s - listing.checked_s >= wait_s
 
         due = [server for server in processes if is_due(server)][:CHECKS_PER_RUN]
-        await asyncio.gather(*(self._check(server, processes[server], newest, is_obsolete) for server in due))
+        await asyncio.gather(*(self._check(server, processes[server], newest, deletion_of) for server in due))
 
     async def _check(
         self,
         server: Server,
         process: bytes,
         newest: m.BackupFile | None,
-        is_obsolete: Callable[[Server, m.BackupFile], bool],
+        deletion_of: DeletionOf,
     ) -> None:
         listings, listing = self._listings, _Listing(process, self._clock.monotonic())
         try:
             async with self._connected(server) as channel:
                 reply = await self._list(channel, server, newest)
                 listing.intact = newest if reply.is_verified else None
-                listing.backups = tuple(backup for backup in reply.backups if not is_obsolete(server, backup))
+                listing.backups = tuple(backup for backup in reply.backups if not deletion_of(server, backup))
                 if newest in reply.backups and not reply.is_verified:
                     log.warning("backup_copy_damaged", server=server.name)
                 for backup in reply.backups:
-                    if is_obsolete(server, backup):
-                        await channel.call(m.DeleteBackup(self._token(), backup), _deadline(backup))
+                    if (order := deletion_of(server, backup)) is not None:
+                        await channel.call(order, _deadline(backup))
         except DfsError as error:
             listing.has_failed = True
             log.info("backups_not_checked", server=server.name, code=error.code, reason=error.message)
         listings[server.server_id] = listing
 
     async def _list(self, channel: AioChannel, server: Server, verify: m.BackupFile | None) -> m.ListBackupsReply:
-        reply = await channel.call(m.ListBackups(self._token(), verify), _deadline(verify))
+        reply = await channel.call(m.ListBackups(self.token(), verify), _deadline(verify))
         if not isinstance(reply, m.ListBackupsReply) or reply.server_id != server.server_id:
             raise ProtocolError(f"the chunk server at {server.address} is not {server.name}")
         return reply
 
     def _connected(self, server: Server) -> contextlib.AbstractAsyncContextManager[AioChannel]:
-        return connected(server.address, self._key, _deadline(None))
+        return self._connections.open(server.address, _deadline(None))
 
-    def _token(self) -> bytes:
-        return sign_token(self._key, m.BACKUPS_HANDLE, Rights.SEAL, self._clock.wall_ms() + TOKEN_MS)
+    def token(self) -> bytes:
+        return sign_token(self._connections.key, m.BACKUPS_HANDLE, Rights.SEAL, self._clock.wall_ms() + TOKEN_MS)
 
 
 def _deadline(backup: m.BackupFile | None) -> Deadline:

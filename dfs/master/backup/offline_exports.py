@@ -6,7 +6,6 @@ The command leaves a request in the master's data directory, and the master send
 from __future__ import annotations
 
 import asyncio
-import os
 from pathlib import Path
 from typing import Final
 
@@ -16,14 +15,13 @@ from dfs.clock import Deadline
 from dfs.errors import DfsError
 from dfs.feature_level import LEVEL_BACKUPS
 from dfs.log import get_logger
-from dfs.master.healing.pins import allocation_times
+from dfs.master.connections import Connections
+from dfs.master.deletion.pins import allocation_times
 from dfs.master.leader_calls import call_leader
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
+from dfs.master.request_files import write_request
 from dfs.net import messages as m
-from dfs.net.security.auth import ClusterKey
-from dfs.raft.storage.journal import disk_error
-from dfs.system.files import Sync, publish_file
 
 REQUEST_FILE: Final = Path("raft", "export.json")
 RETRY_S: Final = 0.2
@@ -43,26 +41,14 @@ def request_pin(state: MasterState, data_dir: Path, exported_ms: int) -> None:
     write_request(path, request, "recording the export")
 
 
-def write_request(path: Path, request: object, operation: str) -> None:
-    """Durably replace a JSON file in the data directory of a stopped master; raise `DfsError`."""
-    try:
-        (draft := path.with_suffix(".tmp")).unlink(missing_ok=True)
-        # The master may run as another user.
-        publish_file(
-            path, msgspec.json.encode(request), Sync.FULL, set_rights=lambda fd: os.fchmod(fd, 0o644), draft=draft
-        )
-    except OSError as error:
-        raise disk_error(error, path, operation) from error
-
-
-async def send_request(data_dir: Path, leadership: Leadership, key: ClusterKey) -> None:
+async def send_request(data_dir: Path, leadership: Leadership, connections: Connections) -> None:
     """Send the request in a data directory, if there is one, until a leader has committed it; then remove it."""
     path = data_dir / REQUEST_FILE
     if (request := _read(path)) is None:
         return
     while True:
         try:
-            await call_leader(leadership, key, request, Deadline.after(TIMEOUT_S))
+            await call_leader(leadership, connections, request, Deadline.after(TIMEOUT_S))
             break
         except DfsError:
             await asyncio.sleep(RETRY_S)

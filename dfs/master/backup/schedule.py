@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from dfs.ids import ServerId
-from dfs.master.healing.pins import GarbageUsage
+from dfs.master.deletion.pins import GarbageUsage
 
 COPIES_MIN: Final = 3  # copies of a backup, even if files have fewer replicas
 COPIES_DURABLE: Final = 2  # copies without which a backup does not replace the previous one
@@ -31,7 +31,7 @@ class Server:
     is_staying: bool  # neither draining nor replaced
     is_reachable: bool  # sends heartbeats, answers probes, and its release supports backups
     room: int  # bytes free for a chunk
-    shortfall: int  # bytes by which it is below its low watermark (dfs.master.healing.garbage)
+    shortfall: int  # bytes by which it is below its low watermark (dfs.master.deletion.garbage)
 
     @property
     def accepts_backups(self) -> bool:

@@ -17,14 +17,15 @@ from dfs.errors import DfsError, InvalidArgument, NotADirectory, Overloaded, Rea
 from dfs.feature_level import LEVEL_COMPACTION
 from dfs.ids import ID_SIZE, ChunkHandle
 from dfs.log import get_logger
-from dfs.master.children import Child, fork_state, start_worker
+from dfs.master.children import Child
 from dfs.master.compaction.copies import CopiedFiles
 from dfs.master.compaction.coverage import Coverage, coverage_fingerprint, member_size_min
 from dfs.master.compaction.mover import Mover, Unreadable
 from dfs.master.compaction.plan import Job, Options, Planner
 from dfs.master.compaction.survey import Survey
 from dfs.master.component import Component
-from dfs.master.healing.pins import Pins
+from dfs.master.deletion.assessor import TrustAssessor
+from dfs.master.host import Host
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
 from dfs.master.state.access.authorization import authorize_caller
@@ -88,8 +89,10 @@ class Compactor:
 
     name = "compaction"
 
-    def __init__(self, state: MasterState, leadership: Leadership, mover: Mover, pins: Pins) -> None:
-        self._state, self._leadership, self._mover, self._pins = state, leadership, mover, pins
+    def __init__(
+        self, state: MasterState, leadership: Leadership, mover: Mover, trust: TrustAssessor, host: Host
+    ) -> None:
+        self._state, self._leadership, self._mover, self._trust, self._host = state, leadership, mover, trust, host
         self._config, self._clock = leadership.config, leadership.clock
         self.interval_s = self._config.compaction_interval_s
         self._lock = asyncio.Lock()
@@ -224,7 +227,7 @@ class Compactor:
             or self._lock.locked()
         ):
             return
-        if self._pins.may_state_be_replaced():
+        if not self._trust.current().is_settled:
             return  # the chunks of a newer state are not deleted, so every copy would only use more space
         self._unreadable = {handle: until_s for handle, until_s in self._unreadable.items() if until_s > now_s}
         hour = state.clock_ms // HOLDS_RECHECK_MS if state.parts.holds else 0
@@ -250,7 +253,7 @@ class Compactor:
             run.chunk_count += summary.chunk_count if jobs else 0
             is_complete = True
             if jobs:
-                async with start_worker(self._leadership, WORKER) as worker:
+                async with self._host.start_worker(self._leadership, WORKER) as worker:
                     is_complete = await self._run_jobs(worker, jobs, run, copied)
         except DfsError as error:
             if run.polled_s is None and self._leadership.is_leader:
@@ -294,7 +297,7 @@ class Compactor:
         fingerprint, began_s, frames = self._fingerprint(), self._clock.monotonic(), []
         self._is_surveying = True
         try:
-            async with fork_state(self._leadership, produce) as fork, asyncio.timeout(SURVEY_TIMEOUT_S):
+            async with self._host.fork_state(self._leadership, produce) as fork, asyncio.timeout(SURVEY_TIMEOUT_S):
                 while (frame := await fork.receive()) is not None:
                     frames.append(frame)
         finally:
@@ -311,7 +314,7 @@ class Compactor:
         is_background, is_complete = run.polled_s is None, True
         for encoded in jobs:
             if self._is_abandoned(run) or (
-                is_background and (self._has_requests() or self._pins.may_state_be_replaced())
+                is_background and (self._has_requests() or not self._trust.current().is_settled)
             ):
                 return False
             job, began_s = msgspec.msgpack.decode(encoded, type=Job), self._clock.monotonic()

@@ -13,9 +13,9 @@ from dfs.ids import ChunkHandle, ServerId
 from dfs.master.children import Child
 from dfs.master.compaction.plan import Job
 from dfs.master.files.chunk_locator import ChunkLocator, ServerTable, server_info
-from dfs.master.healing.servers import ClusterView, room_of, why_ineligible
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
+from dfs.master.servers.view import ClusterView, room_of, why_ineligible
 from dfs.master.state.handlers.relocation import ChunkRange, RelocatedExtents, RelocateExtents, SurveyedHolder
 from dfs.master.state.views import ChunkView, RegisteredServer
 from dfs.net.copy_orders import CopyOrder, CopyResult

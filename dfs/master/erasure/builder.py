@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Iterable, Mapping, Sequence
 from typing import Final, TypeVar
 
 from dfs.clock import Deadline
 from dfs.errors import Conflict, DfsError, NotEnoughServers, ProtocolError
 from dfs.ids import ChunkHandle, ServerId, id_text
 from dfs.log import get_logger
-from dfs.master.connections import call_once
+from dfs.master.connections import Connections
 from dfs.master.erasure.placement import Placement
 from dfs.master.erasure.plan import Job, PlannedGroup
 from dfs.master.files.chunk_locator import ChunkLocator
@@ -19,15 +19,16 @@ from dfs.master.healing.group_health import can_leave
 from dfs.master.healing.group_layout import GroupLocations
 from dfs.master.healing.monitor import ReplicationMonitor
 from dfs.master.healing.reports import Reports
-from dfs.master.healing.servers import ClusterView, ServerSet, ServerSnapshot, why_ineligible
+from dfs.master.healing.server_set import ServerSet, ServerSnapshot
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
+from dfs.master.servers.view import ClusterView, why_ineligible
 from dfs.master.state.commands import FenceWriters, FormGroups, NewGroup, ReplicaChange
 from dfs.master.state.queries.groups import replicas_to_leave
 from dfs.master.state.views import ChunkView
 from dfs.net import messages as m
 from dfs.net.parts import CopyReplica, GroupLayout, GroupMember, NewChunk, ReplicaReport
-from dfs.net.security.auth import ClusterKey, Rights, sign_token
+from dfs.net.security.auth import Rights, sign_token
 
 CALL_TIMEOUT_S: Final = 20.0  # of a request to a chunk server, plus the time to read its group
 READ_RATE_MIN: Final = 5 * 1024 * 1024  # bytes per second
@@ -47,13 +48,12 @@ class GroupBuilder:
         monitor: ReplicationMonitor,
         locator: ChunkLocator,
         leadership: Leadership,
-        key: ClusterKey,
+        connections: Connections,
         rng: random.Random,
     ) -> None:
         self._state, self._view, self._reports, self._monitor = state, view, reports, monitor
-        self._locator, self._leadership, self._key, self._rng = locator, leadership, key, rng
+        self._locator, self._leadership, self._connections, self._rng = locator, leadership, connections, rng
         self._healing, self._clock = monitor.healing, monitor.clock
-        self.call: Callable[[str, ClusterKey, m.Message, Deadline], Awaitable[m.Message]] = call_once
         self._addresses: dict[ServerId, str] = {}  # this and the following belong to the current job
         self._reserves: set[ServerId] = set()
         self._timeout_s = CALL_TIMEOUT_S
@@ -177,7 +177,7 @@ class GroupBuilder:
 
     def _write_token(self, handle: ChunkHandle, home: ServerId) -> bytes:
         rights = Rights.WRITE | Rights.RESERVE if home in self._reserves else Rights.WRITE
-        return sign_token(self._key, handle, rights, self._clock.wall_ms() + round(2000 * self._timeout_s))
+        return sign_token(self._connections.key, handle, rights, self._clock.wall_ms() + round(2000 * self._timeout_s))
 
     async def _store(self, server_id: ServerId, request: m.FetchReplica | m.EncodeParity) -> ReplicaReport:
         reply = await self._ask(server_id, request)
@@ -187,7 +187,7 @@ class GroupBuilder:
 
     async def _ask(self, server_id: ServerId, request: m.Message) -> m.Message:
         self._leadership.require()
-        return await self.call(self._addresses[server_id], self._key, request, Deadline.after(self._timeout_s))
+        return await self._connections.call(self._addresses[server_id], request, Deadline.after(self._timeout_s))
 
     async def _abandon(self, parity: Iterable[ChunkHandle]) -> None:
         """Have uncommitted parity deleted now. If the job's command is in the log, it is applied first."""

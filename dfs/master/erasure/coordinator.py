@@ -17,19 +17,21 @@ from dfs.erasure import Code
 from dfs.errors import DfsError, NotEnoughServers
 from dfs.log import get_logger
 from dfs.master.backup.coordinator import BackupCoordinator
-from dfs.master.children import fork_state
 from dfs.master.compaction.compactor import POLL_S, SURVEY_DUTY, SURVEY_TIMEOUT_S, Compactor
 from dfs.master.compaction.coverage import Coverage, coverage_fingerprint, member_size_min
 from dfs.master.component import Component
+from dfs.master.deletion.trust import Doubt
 from dfs.master.erasure.builder import GroupBuilder
 from dfs.master.erasure.plan import Job, Options, Plan, make_plan
 from dfs.master.healing.group_layout import GroupLocations
 from dfs.master.healing.monitor import ReplicationMonitor
 from dfs.master.healing.reports import Reports, batches
-from dfs.master.healing.servers import ClusterView, ServerSet
+from dfs.master.healing.server_set import ServerSet
 from dfs.master.healing.survey import Work
+from dfs.master.host import Host
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
+from dfs.master.servers.view import ClusterView
 from dfs.master.state.cluster.erasure_policies import Policy
 from dfs.master.state.cluster.topology import rack_limit, why_unplaceable
 from dfs.master.state.commands import ExpandMembers
@@ -61,7 +63,9 @@ class ErasureCoordinator:
         compactor: Compactor,
         backups: BackupCoordinator,
         builder: GroupBuilder,
+        host: Host,
     ) -> None:
+        self._trust, self._host = monitor.trust, host
         self._state, self._view, self._reports, self._monitor = state, view, reports, monitor
         self._leadership, self._compactor, self._backups, self.builder = leadership, compactor, backups, builder
         self._config, self._clock = leadership.config, leadership.clock
@@ -137,7 +141,7 @@ class ErasureCoordinator:
             return "erasure coding needs metadata backups; set backup_interval in cluster.ini and restart the masters"
         if error := self._backups.trim_obstacle():
             return f"conversion waits for a metadata backup, which failed: {error}"
-        if self._reports.pins.may_state_be_replaced():
+        if (trust := self._trust.current()).is_replaceable or Doubt.ROLLBACK in trust.doubts:
             return "a newer copy of the metadata may exist; start any stopped nodes, and see `dfs admin recover`"
         if reason := why_unplaceable(code, self._state.parts.servers.all()):
             return reason
@@ -192,7 +196,7 @@ class ErasureCoordinator:
             yield msgspec.msgpack.encode((self.plan(), time.process_time()))
 
         began_s = self._clock.monotonic()
-        async with fork_state(self._leadership, produce) as fork, asyncio.timeout(SURVEY_TIMEOUT_S):
+        async with self._host.fork_state(self._leadership, produce) as fork, asyncio.timeout(SURVEY_TIMEOUT_S):
             plan, cpu_s = msgspec.msgpack.decode(await fork.receive() or b"", type=tuple[Plan, float])
         self._allowed_s = began_s + cpu_s / SURVEY_DUTY
         return plan
@@ -221,7 +225,7 @@ class ErasureCoordinator:
 
     def _may_convert(self) -> bool:
         is_repairing = any(order.plan.work is Work.COPY for order in self._monitor.healing.copies)
-        return self._is_plan_current() and not (is_repairing or self._reports.pins.may_state_be_replaced())
+        return self._is_plan_current() and not is_repairing and self._trust.current().is_settled
 
     async def _pause(self, until_s: float) -> None:
         await asyncio.sleep(0)

@@ -10,7 +10,7 @@ from typing import Final
 from dfs.erasure import Code
 from dfs.ids import ServerId
 from dfs.master.healing.placement import Candidate, choose_server
-from dfs.master.healing.servers import ServerSnapshot
+from dfs.master.healing.server_set import ServerSnapshot
 from dfs.master.state.cluster.topology import rack_limit
 from dfs.master.state.views import ChunkView
 

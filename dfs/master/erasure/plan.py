@@ -16,7 +16,7 @@ from dfs.erasure import DESCRIPTION_SIZE_MAX, UNREADABLE, Code
 from dfs.ids import ChunkHandle
 from dfs.master.compaction.coverage import Claim, Coverage
 from dfs.master.healing.group_health import GroupHealth, can_leave
-from dfs.master.healing.servers import ServerSet
+from dfs.master.healing.server_set import ServerSet
 from dfs.master.state.content.chunkmap import CHUNK_LENGTH_MAX
 from dfs.master.state.parts import StateParts
 from dfs.master.state.queries.groups import replicas_to_leave

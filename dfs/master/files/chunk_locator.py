@@ -22,8 +22,8 @@ from dfs.master.files.file_versions import FileVersions
 from dfs.master.files.sampling import ChainSampler
 from dfs.master.healing.group_layout import GroupLocations
 from dfs.master.healing.placement import Candidate, plan_chains, replicas_needed
-from dfs.master.healing.servers import ClusterView, Liveness, replaced_servers, room_of, why_ineligible
 from dfs.master.raft_state import MasterState
+from dfs.master.servers.view import ClusterView, Liveness, replaced_servers, room_of, why_ineligible
 from dfs.master.state.content.extents import HOLE
 from dfs.master.state.content.inline import MEMORY_MAX
 from dfs.master.state.queries.files import content_below, contents_of

@@ -22,12 +22,12 @@ from dfs.feature_level import LEVEL_INLINE
 from dfs.ids import ChunkHandle, ServerId
 from dfs.log import get_logger
 from dfs.master.component import Component, Handler, Interceptor
-from dfs.master.connections import connected
+from dfs.master.connections import Connections
 from dfs.master.files.chunk_locator import ChunkLocator
 from dfs.master.healing.reports import Reports
-from dfs.master.healing.servers import ClusterView
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
+from dfs.master.servers.view import ClusterView
 from dfs.master.state.commands import InlineMove, MoveInline, ReplicaChange
 from dfs.master.state.content.inline import MEMORY_MAX
 from dfs.master.state.operations.declarations import new_chunks_of, with_new_chunks
@@ -37,7 +37,7 @@ from dfs.net.aio.channel import AioChannel
 from dfs.net.aio.server import RequestContext
 from dfs.net.messages import STORE_MANY_SIZE_MAX
 from dfs.net.parts import NewChunk, ReplicaReport
-from dfs.net.security.auth import ClusterKey, Rights, joint_handle, sign_token
+from dfs.net.security.auth import Rights, joint_handle, sign_token
 
 KEPT_MAX: Final = MEMORY_MAX // 2  # the newest chunks stay inline up to this many bytes of memory
 MOVE_BATCH: Final = 1000  # chunks per move; each move is recorded by one command
@@ -57,13 +57,13 @@ class InlineChunks:
         state: MasterState,
         locator: ChunkLocator,
         leadership: Leadership,
-        key: ClusterKey,
+        connections: Connections,
         clock: Clock,
         reports: Reports,
         view: ClusterView,
     ) -> None:
         self._state, self._locator, self._leadership, self._reports = state, locator, leadership, reports
-        self._key, self._clock, self._view = key, clock, view
+        self._connections, self._clock, self._view = connections, clock, view
         self._lock = asyncio.Lock()  # concurrent moves of one chunk would conflict
         self._moving: set[asyncio.Task[None]] = set()
 
@@ -194,7 +194,7 @@ class InlineChunks:
 
         The chunk map is trusted only if the server has sent this leader a full report.
         """
-        is_confirmed = self._reports.is_confirmed(server.server_id)
+        is_confirmed = self._reports.sessions.is_confirmed(server.server_id)
         stored: list[ReplicaReport] = []
         missing: list[ChunkHandle] = []
         for handle in handles:
@@ -207,7 +207,7 @@ class InlineChunks:
             return stored
         try:
             deadline = Deadline.after(STORE_TIMEOUT_S)
-            async with connected(server.address, self._key, deadline) as channel:
+            async with self._connections.open(server.address, deadline) as channel:
                 for chunks, content in self._messages(missing):
                     stored += await self._store_some(channel, server, chunks, content, deadline)
         except DfsError as error:
@@ -243,7 +243,7 @@ class InlineChunks:
     ) -> list[ReplicaReport]:
         """Send one `StoreMany` message, and return the chunks that the server now has on disk."""
         subject = joint_handle(chunk.handle for chunk in chunks)
-        token = sign_token(self._key, subject, Rights.WRITE, self._clock.wall_ms() + TOKEN_MS)
+        token = sign_token(self._connections.key, subject, Rights.WRITE, self._clock.wall_ms() + TOKEN_MS)
         reply = await channel.call(m.StoreMany(tuple(chunks), token), deadline, payload=content)
         if not isinstance(reply, m.StoreManyReply) or reply.server_id != server.server_id:
             raise ProtocolError(f"the chunk server at {server.address} is not {server.name}")

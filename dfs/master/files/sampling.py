@@ -12,8 +12,8 @@ from dfs.clock import Clock
 from dfs.config import ClusterConfig
 from dfs.ids import ServerId
 from dfs.master.healing.placement import Candidate, RackIndex, plan_chains
-from dfs.master.healing.servers import ClusterView, why_ineligible
 from dfs.master.raft_state import MasterState
+from dfs.master.servers.view import ClusterView, why_ineligible
 
 SAMPLES_MAX = 3  # tried per chunk before the caller examines all servers
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import Counter
-from collections.abc import AsyncIterator, Callable, Iterable, Sequence
+from collections.abc import AsyncIterator, Iterable, Sequence
 from typing import TypeVar
 
 import msgspec
@@ -22,12 +22,13 @@ from dfs.formatting import shell_quote
 from dfs.ids import ChunkHandle, ServerId, allocated_ms, id_text
 from dfs.log import get_logger
 from dfs.master.component import Component
-from dfs.master.connections import call_once
+from dfs.master.connections import Connections
+from dfs.master.deletion.orders import Deletions
 from dfs.master.files.chunk_locator import ChunkLocator, ServerTable
 from dfs.master.files.sealing import plan_seal
-from dfs.master.healing.servers import ClusterView, Liveness
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
+from dfs.master.servers.view import ClusterView, Liveness
 from dfs.master.state.access.authorization import authorize_caller
 from dfs.master.state.commands import BeginTail, ChangeReplicas, CommitTail, ForgetAppenders, ReplicaChange, as_caller
 from dfs.master.state.operations import identities
@@ -42,7 +43,7 @@ from dfs.master.state.tree.tails import TailRecord, named_paths
 from dfs.net import messages as m
 from dfs.net.attributes import is_privileged
 from dfs.net.parts import FileStatus, HeldTail, Kind
-from dfs.net.security.auth import ClusterKey, Rights, sign_token
+from dfs.net.security.auth import Rights, sign_token
 from dfs.net.security.caller import NODE, Caller
 from dfs.paths import is_below, join, shown
 
@@ -61,7 +62,6 @@ FORGET_BATCH = 1000  # appenders expired per command
 FORGET_EVERY = 60  # runs between two checks for expired appenders
 HELD_PAUSE_S = 0.02  # polling interval while a pending mutation blocks new tails on a path
 MISSED_SEAL_RETRY_S = 60.0  # retry interval for publishing a tail on a server that missed the seal
-REPLICAS_MIN = 2  # a server keeps its tail until the sealed chunk has this many live replicas, or its goal
 
 T = TypeVar("T", bound=m.Message)
 S = TypeVar("S", m.FenceTailReply, m.PublishTailReply)
@@ -81,13 +81,12 @@ class TailCoordinator:
         view: ClusterView,
         leadership: Leadership,
         access: ChunkLocator,
-        key: ClusterKey,
+        connections: Connections,
         clock: Clock,
-        is_pinned: Callable[[ServerId, ChunkHandle], bool] = lambda _server_id, _handle: False,
+        deletions: Deletions,
     ) -> None:
-        """`is_pinned` tells whether a backup or an export may refer to a tail that was given up with its servers."""
         self._config, self._state, self._view, self._leadership = config, state, view, leadership
-        self._access, self._key, self._clock, self._is_pinned = access, key, clock, is_pinned
+        self._access, self._connections, self._clock, self._deletions = access, connections, clock, deletions
         self._locks: dict[str, tuple[asyncio.Lock, int]] = {}
         self._seals: dict[ChunkHandle, asyncio.Task[None]] = {}
         self._seen: dict[ChunkHandle, tuple[int, float]] = {}  # length reported by the head, and when it changed
@@ -274,11 +273,10 @@ class TailCoordinator:
             {tail.handle for tail in held if tail.length and self._is_lost(tail.handle)},
         )
         await self._fence_lost(message.server_id, [tail for tail in held if tail.length >= 0])
-        over = [tail.handle for tail in held if self._is_finished(tail.handle, message.server_id)]
-        needed = {handle for handle in over if self._is_needed(handle, message.server_id)}
-        for handle in needed:
-            self._missed_seals.setdefault((handle, message.server_id), now_s)
-        return m.TailReportReply(tuple(handle for handle in over if handle not in needed and self._view.may_delete()))
+        for tail in held:
+            if self._is_needed(tail.handle, message.server_id):
+                self._missed_seals.setdefault((tail.handle, message.server_id), now_s)
+        return await self._deletions.tail_drops(message.server_id, [tail.handle for tail in held])
 
     async def _fence_lost(self, server_id: ServerId, tails: Iterable[HeldTail]) -> None:
         """Fence the open tails that a lost state has created. Their records would be in no file.
@@ -382,27 +380,16 @@ class TailCoordinator:
         self._seen = {handle: seen for handle, seen in self._seen.items() if self._state.parts.tails.of_handle(handle)}
         return found
 
-    def _is_finished(self, handle: ChunkHandle, server_id: ServerId) -> bool:
-        parts = self._state.parts
-        if parts.tails.of_handle(handle) is not None:
-            return False
-        if parts.chunks.view(handle) is not None or parts.chunks.is_garbage(handle):
-            return True
-        is_orphan = parts.incarnation_start_ms <= allocated_ms(handle) < parts.horizon_ms
-        return is_orphan and not self._is_pinned(server_id, handle)
-
     def _is_needed(self, handle: ChunkHandle, server_id: ServerId) -> bool:
-        """Return whether a server must keep its unsealed copy of a chunk that has too few live sealed replicas.
+        """Return whether a server should turn its tail into a replica, because the sealed chunk has too few.
 
         A server that is unreachable for two seconds is left out when the chunk is sealed. After a power failure, that
         can be all servers but one.
         """
-        chunk, now_s = self._state.parts.chunks.view(handle), self._clock.monotonic()
+        chunk = self._state.parts.chunks.view(handle)
         if chunk is None or server_id in chunk.servers:
             return False
-        registered = (other for other in chunk.servers if self._view.get(other) is not None)  # with this leader
-        live = sum(self._view.liveness(other, now_s) is not Liveness.DEAD for other in registered)
-        return live < min(chunk.goal, REPLICAS_MIN)
+        return not self._deletions.is_spare(server_id, handle, counts_late=False)
 
     async def recover_missed_seals(self) -> None:
         """Have servers that missed the sealing of a chunk turn their copy into a replica, if the chunk has too few."""
@@ -641,6 +628,7 @@ class TailCoordinator:
         alike = [server_id for server_id, reply in published if reply.crc == first.crc]
         if len(alike) != len(published):
             log.error("tail_replicas_differ", path=tail.path, handle=tail.handle, length=plan.length)
+        self._deletions.record_published(tail.handle, alike)
         crc, replica_servers = (first.crc, tuple(alike)) if plan.length else (0, ())
         commit = CommitTail(
             tail.path,
@@ -748,13 +736,13 @@ class TailCoordinator:
     async def ask(self, address: str, message: m.Message, reply: type[T], timeout_s: float) -> T:
         """Send one request to a chunk server; raise its error reply or the connection error."""
         deadline = Deadline.after(timeout_s)
-        answer = await call_once(address, self._key, message, deadline)
+        answer = await self._connections.call(address, message, deadline)
         if not isinstance(answer, reply):
             raise errors.ProtocolError(f"{address} answered {type(message).__name__} with {type(answer).__name__}")
         return answer
 
     def _seal_token(self, handle: ChunkHandle) -> bytes:
-        return sign_token(self._key, handle, Rights.SEAL, self._clock.wall_ms() + SEAL_TOKEN_MS)
+        return sign_token(self._connections.key, handle, Rights.SEAL, self._clock.wall_ms() + SEAL_TOKEN_MS)
 
 
 def is_tail_open(reply: m.Message) -> bool:

@@ -6,6 +6,9 @@ import random
 from functools import partial
 
 from dfs.master.component import Component
+from dfs.master.connections import Connections
+from dfs.master.deletion.orders import Deletions
+from dfs.master.deletion.pins import Pins
 from dfs.master.healing.eviction import EvictionTask
 from dfs.master.healing.group_repair import GroupRepairTask
 from dfs.master.healing.monitor import ReplicationMonitor
@@ -13,11 +16,10 @@ from dfs.master.healing.probes import ProbeTask, probe
 from dfs.master.healing.reports import Reports
 from dfs.master.healing.salvage import SalvageTask
 from dfs.master.healing.server_tasks import GarbageTask, LivenessTask, ReportsTask
-from dfs.master.healing.servers import ClusterView
 from dfs.master.healing.tasks import BalanceTask, CopyScheduler, Removal, RepairTask, ReplacedServersTask, SurplusTask
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
-from dfs.net.security.auth import ClusterKey
+from dfs.master.servers.view import ClusterView
 
 
 def healing_component(
@@ -25,14 +27,16 @@ def healing_component(
     view: ClusterView,
     reports: Reports,
     monitor: ReplicationMonitor,
+    deletions: Deletions,
+    pins: Pins,
     removal: Removal,
     leadership: Leadership,
-    key: ClusterKey,
+    connections: Connections,
     rng: random.Random,
 ) -> Component:
     config, clock = leadership.config, leadership.clock
     scheduler = CopyScheduler(state, monitor, rng)
-    surplus = SurplusTask(state, monitor, reports, leadership)
+    surplus = SurplusTask(state, monitor, reports, deletions, leadership)
     groups = GroupRepairTask(state, monitor, leadership, surplus.unlist, rng)
 
     def reset() -> None:
@@ -44,7 +48,7 @@ def healing_component(
     return Component(
         tasks=[
             LivenessTask(config, state, view, clock),
-            GarbageTask(config, state, view, reports, clock),
+            GarbageTask(config, state, view, reports, pins, clock),
             ReportsTask(reports),
             groups,
             RepairTask(state, monitor, scheduler),
@@ -53,7 +57,7 @@ def healing_component(
             BalanceTask(state, monitor, leadership, scheduler, groups),
             EvictionTask(state, monitor, scheduler, groups, rng),
             ReplacedServersTask(config, state, view, removal, clock),
-            ProbeTask(state, view, clock, partial(probe, key)),
+            ProbeTask(state, view, clock, partial(probe, connections)),
         ],
         on_leadership=reset,
     )

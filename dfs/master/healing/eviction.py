@@ -13,7 +13,7 @@ from dfs.master.healing.group_repair import GroupRepairTask
 from dfs.master.healing.monitor import ReplicationMonitor
 from dfs.master.healing.orders import MOVE_SOURCES_MAX
 from dfs.master.healing.repair import CopyCandidate, CopyLoad, plan_repairs
-from dfs.master.healing.servers import ServerSet
+from dfs.master.healing.server_set import ServerSet
 from dfs.master.healing.survey import Work, assess, may_move
 from dfs.master.healing.tasks import PLANNED_PER_SLICE, CopyScheduler
 from dfs.master.raft_state import MasterState

@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from dfs.erasure import UNREADABLE, Code, losses_tolerated
 from dfs.ids import ServerId
-from dfs.master.healing.servers import Availability, ServerSet, ServerSnapshot
+from dfs.master.healing.server_set import Availability, ServerSet, ServerSnapshot
 from dfs.master.healing.survey import Work, assess
 from dfs.master.state.cluster.topology import rack_limit
 from dfs.master.state.content.groups import Slot

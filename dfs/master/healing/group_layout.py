@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from dfs.ids import ChunkHandle, ServerId
-from dfs.master.healing.servers import ClusterView, Liveness
+from dfs.master.servers.view import ClusterView, Liveness
 from dfs.master.state.parts import StateParts
 from dfs.master.state.views import ChunkView, Group
 from dfs.net.parts import GroupLayout, GroupMember

@@ -21,7 +21,7 @@ from dfs.master.healing.monitor import PAUSE_FACTOR, ReplicationMonitor
 from dfs.master.healing.orders import FailureHistory
 from dfs.master.healing.repair import CLUSTER_COPIES_MAX, CopyCandidate, CopyLoad, CopyPlan, choose_target
 from dfs.master.healing.reports import batches
-from dfs.master.healing.servers import ServerSet
+from dfs.master.healing.server_set import ServerSet
 from dfs.master.healing.survey import Work
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
@@ -165,7 +165,7 @@ class GroupRepairTask:
         healing = self._healing
         if not (surplus := health.surplus()) or not healing.converting.isdisjoint(group.members):
             return
-        if self._monitor.pins.may_state_be_replaced():
+        if not self._monitor.trust.current().is_settled:
             return  # the newer state may rely on the replicas
         if not is_backed_up(self._state.parts, group.changed_ms):
             healing.backup_wanted_ms = max(healing.backup_wanted_ms, group.changed_ms)

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 from dfs.erasure import UNREADABLE
 from dfs.master.healing.group_health import GroupHealth
-from dfs.master.healing.servers import Availability, ServerSet
+from dfs.master.healing.server_set import Availability, ServerSet
 from dfs.master.healing.survey import MANY, Bucket, Survey, Work
 from dfs.master.state.content.chunkmap import Tally
 from dfs.master.state.content.groups import Shape

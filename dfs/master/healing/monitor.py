@@ -14,15 +14,17 @@ from itertools import islice
 
 from dfs.ids import ChunkHandle, ServerId
 from dfs.log import get_logger
+from dfs.master.deletion.assessor import TrustAssessor
+from dfs.master.deletion.garbage import GRACE_MIN_MS, shortfall
 from dfs.master.healing.balance import THRESHOLD_DEFAULT, Filled
-from dfs.master.healing.garbage import GRACE_MIN_MS, shortfall
 from dfs.master.healing.group_survey import GroupSurvey
 from dfs.master.healing.orders import Healing
 from dfs.master.healing.reports import Reports
-from dfs.master.healing.servers import Availability, ClusterView, ServerSet, make_server_set, room_of
+from dfs.master.healing.server_set import Availability, ServerSet, make_server_set
 from dfs.master.healing.survey import Bucket, Survey, Work
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
+from dfs.master.servers.view import ClusterView, room_of
 from dfs.master.state.commands import BALANCE_ASKED, BALANCE_STOPPED
 from dfs.master.state.content.chunkmap import Tally
 
@@ -39,11 +41,17 @@ class ReplicationMonitor:
     """Tracks replication health and the backlog of chunks to heal. Call `reset` when leadership begins or ends."""
 
     def __init__(
-        self, state: MasterState, view: ClusterView, reports: Reports, healing: Healing, leadership: Leadership
+        self,
+        state: MasterState,
+        view: ClusterView,
+        reports: Reports,
+        healing: Healing,
+        trust: TrustAssessor,
+        leadership: Leadership,
     ) -> None:
         self._state, self._view, self._reports = state, view, reports
         self.healing, self.config, self.clock = healing, leadership.config, leadership.clock
-        self.pins = reports.pins
+        self.trust = trust
         self.reset()
 
     def reset(self) -> None:

@@ -10,11 +10,11 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass, field, replace
-from itertools import takewhile
 
 from dfs.ids import ChunkHandle, ServerId
+from dfs.master.deletion.surplus import SurplusReplicas
 from dfs.master.healing.repair import CopyLoad, CopyPlan
-from dfs.master.healing.servers import ServerSet
+from dfs.master.healing.server_set import ServerSet
 from dfs.master.healing.survey import Work
 from dfs.net.parts import COPY_PREEMPTED, CopyFailure
 
@@ -24,7 +24,6 @@ BACKOFF_BASE_S = 2.0  # after a chunk's first failure; doubles with each further
 BACKOFF_MAX_S = 300.0
 FAILURE_HISTORIES_MAX = 50_000  # maximum number of chunks with a failure history
 TARGET_FAULTS = frozenset({"disk_full", "disk_failed", "internal", "chunk_exists"})  # not the source's fault
-TRIMS_WAITING_MAX = 20_000  # per server: unlisted replicas awaiting deletion
 MOVE_SOURCES_MAX = 10_000  # completed moves whose source replica has not been trimmed yet
 WINDOW_S = 30.0
 UNKNOWN_S = -1.0
@@ -238,66 +237,6 @@ class CopyOrders:
         listed = {handle: order for orders in self._orders.values() for handle, order in orders.items()}
         assert listed == self._by_handle, "the per-server and per-chunk indexes disagree"
         assert all(self._orders.values()), "the per-server index has an empty entry"
-
-
-class SurplusReplicas:
-    """Replicas of over-replicated chunks that were removed from the chunk map and await deletion.
-
-    They leave the map immediately, so that no new reader is sent to them, and are deleted after `garbage_grace`, so
-    that reads in progress can finish. They stay intact until then, and return to the map if the chunk needs them.
-    """
-
-    def __init__(self) -> None:
-        self._due_s: dict[ServerId, dict[ChunkHandle, float]] = {}
-        self._servers: dict[ChunkHandle, tuple[ServerId, ...]] = {}
-
-    def __len__(self) -> int:
-        return sum(map(len, self._due_s.values()))
-
-    def __iter__(self) -> Iterator[tuple[ServerId, ChunkHandle, float]]:
-        """Yield (server, chunk, earliest deletion time). The collection may be modified during iteration."""
-        for server_id, handles in list(self._due_s.items()):
-            for handle, due_s in list(handles.items()):
-                yield server_id, handle, due_s
-
-    def due(self, now_s: float) -> Iterator[tuple[ServerId, ChunkHandle, float]]:
-        """Yield the surplus replicas whose grace period has ended. All wait equally long, so these are the oldest."""
-        for server_id, handles in list(self._due_s.items()):
-            for handle, due_s in list(takewhile(lambda item: item[1] <= now_s, handles.items())):
-                yield server_id, handle, due_s
-
-    def room(self, server_id: ServerId) -> int:
-        return TRIMS_WAITING_MAX - len(self._due_s.get(server_id, ()))
-
-    def add(self, server_id: ServerId, handle: ChunkHandle, due_s: float) -> None:
-        handles = self._due_s.setdefault(server_id, {})
-        if handles.pop(handle, None) is None:
-            self._servers[handle] = (*self._servers.get(handle, ()), server_id)
-        handles[handle] = due_s  # reinsert to keep the dict ordered by due time
-
-    def holds(self, server_id: ServerId, handle: ChunkHandle) -> bool:
-        return handle in self._due_s.get(server_id, ())
-
-    def servers_of(self, handle: ChunkHandle) -> set[ServerId]:
-        """Return the servers on which a replica of this chunk awaits deletion."""
-        return set(self._servers.get(handle, ()))
-
-    def is_due(self, server_id: ServerId, handle: ChunkHandle, now_s: float) -> bool:
-        due_s = self._due_s.get(server_id, {}).get(handle)
-        return due_s is not None and due_s <= now_s
-
-    def drop(self, server_id: ServerId, handle: ChunkHandle) -> None:
-        handles = self._due_s.get(server_id)
-        if handles is None or handles.pop(handle, None) is None:
-            return
-        if not handles:
-            del self._due_s[server_id]
-        if rest := tuple(other for other in self._servers.pop(handle) if other != server_id):
-            self._servers[handle] = rest
-
-    def drop_server(self, server_id: ServerId) -> None:
-        for handle in list(self._due_s.get(server_id, ())):
-            self.drop(server_id, handle)
 
 
 class CopyMeter:

@@ -13,22 +13,21 @@ from typing import Final
 from dfs.clock import Clock, Deadline
 from dfs.errors import DfsError
 from dfs.log import get_logger
-from dfs.master.connections import connected
-from dfs.master.healing.servers import ClusterView, Liveness, ServerView
+from dfs.master.connections import Connections
 from dfs.master.raft_state import MasterState
+from dfs.master.servers.view import ClusterView, Liveness, ServerView
 from dfs.net.probes import PROBE_PINGS, PROBE_TIMEOUT_S, probe_failure
-from dfs.net.security.auth import ClusterKey
 
 PROBES_MAX: Final = 32  # per run, so that the handshakes do not stall the event loop
 
 log = get_logger(__name__)
 
 
-async def probe(key: ClusterKey, address: str, timeout_s: float = PROBE_TIMEOUT_S) -> str:
+async def probe(connections: Connections, address: str, timeout_s: float = PROBE_TIMEOUT_S) -> str:
     """Probe a chunk server over a new connection, which a stateful firewall does not exempt; return the failure."""
     deadline, ping = Deadline.after(timeout_s), None
     try:
-        async with connected(address, key, deadline) as channel:
+        async with connections.open(address, deadline) as channel:
             for ping in PROBE_PINGS:
                 await channel.call(ping, deadline)
     except DfsError as error:

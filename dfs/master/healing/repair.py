@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 
 from dfs.ids import ChunkHandle, ServerId
 from dfs.master.healing.placement import Candidate, choose_server
-from dfs.master.healing.servers import ServerSet, ServerSnapshot
+from dfs.master.healing.server_set import ServerSet, ServerSnapshot
 from dfs.master.healing.survey import Assessment, Work, assess, may_move
 from dfs.master.state.views import ChunkView
 from dfs.net.messages import COPIES_WAITING_MAX

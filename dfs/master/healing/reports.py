@@ -1,8 +1,8 @@
 """The leader's side of the chunk server protocol: registrations, heartbeats and full chunk reports.
 
 The replica changes in a heartbeat are first applied to the chunk map and then complete any matching copy or delete
-requests (*orders*). The reply carries the requests that are due (dfs.master.healing). Replicas are classified by pure
-code in dfs.master.healing.chunk_report.
+requests (*orders*). The reply carries the requests that are due (dfs.master.healing and
+dfs.master.deletion). Replicas are classified by pure code in dfs.master.servers.chunk_report.
 
 All state here is soft and lasts for one leadership term: a new leader asks every server to register and report again.
 """
@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import TypeVar
 
 from dfs.clock import Deadline
@@ -20,111 +20,63 @@ from dfs.errors import ConfigError, InvalidArgument
 from dfs.ids import ID_SIZE, ChunkHandle, ServerId, allocated_ms, id_text
 from dfs.log import get_logger
 from dfs.master.component import Component
-from dfs.master.healing.chunk_report import (
-    CHANGE_MEMORY_S,
-    HEARTBEATS_AWAITED,
-    STALLED_AFTER_S,
-    RecentChanges,
-    ReportReceiver,
-    ReportTally,
-    Verdict,
-    check_handles,
-    classify,
-)
-from dfs.master.healing.garbage import ORDERS_WAITING_MAX, DeleteOrders
+from dfs.master.deletion.facts import FactFinder
+from dfs.master.deletion.orders import Deletions
+from dfs.master.deletion.rollback import RollbackGuard
 from dfs.master.healing.group_layout import GroupLocations
 from dfs.master.healing.orders import MOVE_SOURCES_MAX, Healing
-from dfs.master.healing.pins import Pins
-from dfs.master.healing.rollback import RollbackGuard
-from dfs.master.healing.servers import ClusterView, Liveness
 from dfs.master.healing.survey import Work
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
+from dfs.master.servers.chunk_report import (
+    CHANGE_MEMORY_S,
+    HEARTBEATS_AWAITED,
+    ReportReceiver,
+    Verdict,
+    check_handles,
+)
+from dfs.master.servers.delete_queue import ORDERS_WAITING_MAX, DeleteOrders
+from dfs.master.servers.sessions import ServerSession, Sessions
+from dfs.master.servers.view import ClusterView
 from dfs.master.state.commands import ChangeReplicas, ForgetGarbage, PutServer, ReplicaChange
 from dfs.master.state.operations.declarations import request
 from dfs.master.state.operations.rights import NODE_ONLY
-from dfs.master.state.queries.groups import is_backed_up, is_protecting
+from dfs.master.state.queries.groups import is_backed_up
 from dfs.net import messages as m
-from dfs.net.parts import CopyReplica, DeleteReplica, GroupLayout, ReplicaReport
-from dfs.net.security.auth import ClusterKey, Rights, sign_token
+from dfs.net.parts import CopyReplica, GroupLayout, ReplicaReport
 
 SLICE_S = 0.005  # work between two yields to the event loop; short enough not to delay requests noticeably
 SLICE_STEPS = 512  # handle lookups between two clock checks: about 0.5 ms
 CLASSIFIED_PER_SLICE = 500  # replicas classified between two yields to the event loop: about 2 ms
 CHANGES_PER_COMMAND = 1000  # chunk map corrections per log entry, so that applying it is quick
-REPORT_EVERY_S = 3600.0  # interval between full reports, which find new orphans and any missed changes
 UNCLAIMED = (Verdict.YOUNG, Verdict.GIVEN_UP, Verdict.ORPHAN)  # on disk, but not part of any file
-_ALIVE = (Liveness.ALIVE,)
 NO_PAGE = -1  # pseudo page number for replicas reported in heartbeats
 COPIES_LOW = 128  # if a server has fewer copy orders, plan more before replying to its heartbeat
-DAMAGED_PER_BEAT = 200  # damaged replicas considered for deletion per heartbeat: about 1 ms
 NAME_SIZE_MAX = 64  # maximum characters in a server name or rack name
 
 log = get_logger(__name__)
 ItemT = TypeVar("ItemT")
 
 
-class ServerSession:
-    """What the leader keeps in memory about one chunk server process: report progress and pending deletions."""
-
-    def __init__(self) -> None:
-        self.queue = DeleteOrders()
-        self.recent = RecentChanges()
-        self.needs_report = True
-        self.reported_s = 0.0  # when its last full report was complete
-        self.receiver: ReportReceiver | None = None
-        self.missing: deque[ChunkHandle] = deque()  # in the chunk map, but not in the last report
-        self.removing_count = 0  # taken from `missing`, with a removal that is not committed yet
-        self.heartbeats_awaited = 0  # before `missing` can be trusted
-        self.expected: dict[ChunkHandle, int] = {}  # committed but not reported -> heartbeats left to mention it
-        self.was_compared = False  # a full report has been compared with the chunk map
-        self.tally = ReportTally()
-        self.unused_since_ms: dict[ChunkHandle, int] = {}  # when a damaged or lost chunk was first found unreferenced
-
-    def must_report(self, now_s: float) -> bool:
-        """Return whether a full report is due and none is in progress."""
-        is_coming = self.receiver is not None and now_s - self.receiver.last_seen_s < STALLED_AFTER_S
-        is_due = self.needs_report or now_s - self.reported_s > REPORT_EVERY_S
-        return is_due and not is_coming
-
-    def check_expected(self) -> None:
-        """Count a heartbeat, and request a full report if a committed replica is overdue.
-
-        The leader does not track every uncommitted replica, so only a full report shows that one is missing.
-        """
-        waiting = {handle: left - 1 for handle, left in self.expected.items() if not self.recent.was_added(handle)}
-        self.expected = {handle: left for handle, left in waiting.items() if left}
-        self.needs_report |= len(self.expected) < len(waiting)
-
-    @property
-    def is_confirmed(self) -> bool:
-        """Whether a full report was processed and the replicas that it lacked were removed from the chunk map."""
-        return not self.needs_report and self.is_settled
-
-    @property
-    def is_settled(self) -> bool:
-        """Whether no report is being received, compared or applied."""
-        return self.receiver is None and not self.has_missing
-
-    @property
-    def has_missing(self) -> bool:
-        """Whether the chunk map still lists replicas that the last report lacked."""
-        return bool(self.missing or self.removing_count)
-
-
 class Reports:
     """Processes registrations, heartbeats and reports. The healing component resets it when leadership changes."""
 
     def __init__(
-        self, state: MasterState, view: ClusterView, leadership: Leadership, healing: Healing, key: ClusterKey
+        self,
+        state: MasterState,
+        view: ClusterView,
+        sessions: Sessions,
+        leadership: Leadership,
+        healing: Healing,
+        history: RollbackGuard,
+        facts: FactFinder,
+        deletions: Deletions,
+        read_token: Callable[[ChunkHandle], bytes],
     ) -> None:
-        self._state, self._view, self._healing, self._key = state, view, healing, key
+        self._state, self._view, self.sessions, self._healing = state, view, sessions, healing
         self._leadership, self._config, self._clock = leadership, leadership.config, leadership.clock
-        self._sessions: dict[ServerId, ServerSession] = {}
-        self.history = history = RollbackGuard(state, view, leadership)
-        view.may_delete = lambda: history.may_delete
+        self._history, self._classify, self._deletions, self.read_token = history, facts.classify, deletions, read_token
         self.unclaimed = view.unclaimed
-        self.pins = Pins(state)
         self._claimed: dict[ChunkHandle, float] = {}  # unclaimed chunk -> when it was first seen committed
         self._is_new_leader = True  # some server has not yet sent this leader a full report
 
@@ -135,13 +87,11 @@ class Reports:
                 m.Heartbeat: lambda message, _context: self.heartbeat(message),
                 m.ChunkReport: lambda message, context: self.report(message, context.deadline),
             },
-            tasks=[self.history],
             on_applied=self.record_change,
         )
 
     def reset(self) -> None:
-        self.history.reset()
-        self._sessions.clear()
+        self.sessions.clear()
         self._claimed = {}
         self._is_new_leader = True
 
@@ -152,31 +102,25 @@ class Reports:
         listed it as a replica. Unless another server has already reported the chunk, nothing else would detect the
         loss.
         """
-        self.history.record_change(command)
         if self._is_new_leader and self._leadership.is_leader:
             for chunk in getattr(command, "chunks", ()):
                 if chunk.servers:
                     self.unclaimed.watch(chunk.handle)
 
     def delete_queues(self) -> dict[ServerId, DeleteOrders]:
-        return {server_id: session.queue for server_id, session in self._sessions.items()}
+        return {server_id: session.queue for server_id, session in self.sessions.items()}
 
     def confirmed(self) -> frozenset[ServerId]:
         """Return the servers whose replicas this leader has verified against a full report."""
-        return frozenset(server_id for server_id in self._sessions if self.is_confirmed(server_id))
+        return frozenset(server_id for server_id in self.sessions if self.sessions.is_confirmed(server_id))
 
     def unverified(self) -> frozenset[ServerId]:
         """Return the servers whose replicas may differ from the chunk map, e.g. after a restart with a disk missing."""
-        sessions = self._sessions.items()
-        return frozenset(server_id for server_id, it in sessions if it.has_missing or not it.was_compared)
-
-    def is_confirmed(self, server_id: ServerId) -> bool:
-        session = self._sessions.get(server_id)
-        return session is not None and session.is_confirmed
+        return frozenset(server_id for server_id in self.sessions if not self.sessions.is_verified(server_id))
 
     def forget(self, server_id: ServerId) -> None:
         """Drop all soft state of a server that was removed from the registry."""
-        self._sessions.pop(server_id, None)
+        self.sessions.pop(server_id, None)
         self._view.damaged.drop_server(server_id)
         self.unclaimed.drop_server(server_id)
         self._healing.forget_server(server_id)
@@ -184,36 +128,13 @@ class Reports:
     @property
     def stray_count(self) -> int:
         """The number of replicas that appear to belong to lost or replaced master metadata, and so are not deleted."""
-        return sum(session.tally.stray_count for session in self._sessions.values())
-
-    def is_stray(self, server_id: ServerId, handle: ChunkHandle) -> bool:
-        """Return whether a chunk on this server is of the kind that `stray_count` counts."""
-        verdict, session = self._classify(server_id, ReplicaReport(handle, 0, 0)), self._sessions.get(server_id)
-        has_too_many_orphans = session is not None and session.tally.has_too_many_orphans
-        return verdict is Verdict.FOREIGN or (verdict is Verdict.ORPHAN and has_too_many_orphans)
+        return sum(session.tally.stray_count for session in self.sessions.values())
 
     def recount_strays(self, server_id: ServerId) -> None:
         """Presume that a server has no strays left, and request a full report that confirms it."""
-        if (session := self._sessions.get(server_id)) is not None and session.tally.stray_count:
+        if (session := self.sessions.get(server_id)) is not None and session.tally.stray_count:
             session.tally.clear_strays()
             session.needs_report = True
-
-    def may_be_pinned(self, server_id: ServerId, handle: ChunkHandle) -> bool:
-        """Return whether a backup or an export may refer to an unknown chunk of which a server has a replica.
-
-        A chunk without intact replicas leaves no garbage record, so its release time is unknown.
-        """
-        session = self._sessions.get(server_id)
-        unused_since_ms = {} if session is None else session.unused_since_ms
-        return self.pins.covers(handle, unused_since_ms.setdefault(handle, self._state.clock_ms))
-
-    def is_lost_and_pinned(self, server_id: ServerId, handle: ChunkHandle) -> bool:
-        """Return whether an unknown chunk had lost its last replica, and a backup or an export may refer to it."""
-        return self._state.parts.kept_copies.may_be_lost(handle) and self.may_be_pinned(server_id, handle)
-
-    def has_reported(self, server_id: ServerId) -> bool:
-        session = self._sessions.get(server_id)
-        return session is not None and (session.was_compared or not session.needs_report)
 
     def has_draining_disk(self, server_id: ServerId) -> bool:
         seen = self._view.get(server_id)
@@ -245,9 +166,9 @@ class Reports:
         self._view.register(
             message.server_id, message.incarnation, message.address, message.capacity, now_s, message.level
         )
-        if message.server_id in self._sessions:  # a scan, which a new leader need not repeat for every server
+        if message.server_id in self.sessions:  # a scan, which a new leader need not repeat for every server
             self.unclaimed.drop_server(message.server_id)
-        self._sessions[message.server_id] = ServerSession()
+        self.sessions[message.server_id] = ServerSession()
         self._view.damaged.drop_server(message.server_id)
         self._healing.forget_server(message.server_id)
         log.info("server_registered", server=message.name, address=message.address, id=message.server_id)
@@ -273,10 +194,10 @@ class Reports:
         """Apply a heartbeat's changes to the chunk map, and reply with the copy and delete requests that are due."""
         self._leadership.require()
         _check_heartbeat(message)
-        await self.history.check(message.server_id, message.mark)
+        await self._history.check(message.server_id, message.mark)
         server_id, now_s = message.server_id, self._clock.monotonic()
         self._clock.record(server_id, message.clock_ms)
-        session = self._sessions.get(server_id)
+        session = self.sessions.get(server_id)
         is_forgotten = self._state.parts.servers.get(server_id) is None  # it may have reconnected while being removed
         if session is None or is_forgotten or not self._view.record_heartbeat(message, now_s):
             return m.HeartbeatReply(
@@ -310,12 +231,12 @@ class Reports:
             must_register=False,
             must_report=session.must_report(now_s),
             revoked=self._state.parts.keys.revocations(),
-            orders=self._orders(server_id, session),
+            orders=self._deletions.replica_orders(server_id, session, self._healing.trims),
             copies=copies,
             copy_rate_max=rate_max,
-            mark=self.history.mark_for(server_id),
+            mark=self._history.mark_for(server_id),
             masters=self._leadership.changed_addresses,
-            damaged_orders=self._damaged_orders(server_id, session),
+            damaged_orders=self._deletions.damaged_orders(server_id, session),
             has_groups=self._state.parts.uses_erasure,
             level=self._state.level,
             clock_ms=self._clock.wall_ms(),
@@ -396,7 +317,7 @@ class Reports:
 
     def begin_fetch(self, server_id: ServerId, handle: ChunkHandle) -> None:
         """Keep the earlier deletion of a replica from unlisting the new one. A later loss still does."""
-        session = self._sessions.get(server_id)
+        session = self.sessions.get(server_id)
         if session is not None and session.is_confirmed and session.recent.was_removed(handle):
             session.recent.record((handle,), self._clock.monotonic(), is_held=True)
 
@@ -406,7 +327,7 @@ class Reports:
         A replica can be deleted while the command that adds it is in flight. The heartbeat that reports the deletion
         then finds nothing to remove from the map, so this method checks again afterwards.
         """
-        session = self._sessions.get(server_id)
+        session = self.sessions.get(server_id)
         try:
             for batch in batches(changes):
                 await self._leadership.propose_or_raise(ChangeReplicas(server_id, tuple(batch)))
@@ -419,20 +340,7 @@ class Reports:
         for batch in batches(self._removals(server_id, gone)):
             await self._leadership.propose_or_raise(ChangeReplicas(server_id, tuple(batch)))
 
-    # --- classification and delete orders -------------------------------------------------------------
-
-    def _classify(self, server_id: ServerId, replica: ReplicaReport) -> Verdict:
-        if self._state.parts.tails.of_handle(replica.handle) is not None:
-            return Verdict.YOUNG  # published from a tail that is being sealed; the commit is pending
-        return classify(
-            replica,
-            server_id,
-            self._state.parts.chunks.view(replica.handle),
-            is_garbage=self._state.parts.chunks.is_garbage(replica.handle),
-            began_ms=self._state.parts.incarnation_start_ms,
-            horizon_ms=self._state.parts.horizon_ms,
-            is_abandoned=self._state.parts.is_abandoned(replica.handle),
-        )
+    # --- queued deletions and uncommitted chunks ------------------------------------------------------
 
     def _order_deletion(self, session: ServerSession, replica: ReplicaReport, verdict: Verdict) -> None:
         wait_s = self._config.garbage_grace_s if verdict is Verdict.GARBAGE else 0.0
@@ -446,7 +354,7 @@ class Reports:
         now_s = self._clock.monotonic()
         found_by_s = now_s - HEARTBEATS_AWAITED * self._config.heartbeat_interval_s
         if self._is_new_leader:
-            verified = self._sessions.keys() - self.unverified()
+            verified = self.sessions.keys() - self.unverified()
             self._is_new_leader = not all(server.server_id in verified for server in self._state.parts.servers.all())
         for handles in self.unclaimed.slices(CLASSIFIED_PER_SLICE):
             for handle in handles:
@@ -466,7 +374,7 @@ class Reports:
                 replica = ReplicaReport(handle, 0, 0)
                 if is_abandoned:  # orphans are left to full reports, which can detect mass orphaning (ReportTally)
                     for server_id in holders:
-                        if (session := self._sessions.get(server_id)) is not None:
+                        if (session := self.sessions.get(server_id)) is not None:
                             self._order_deletion(session, replica, Verdict.GIVEN_UP)
             await asyncio.sleep(0)
         self._claimed = claimed
@@ -482,112 +390,14 @@ class Reports:
         """
         known = self.unclaimed.servers_of(handle)
         for server_id in () if self.unclaimed.is_partial else servers:
-            if server_id not in known and (session := self._sessions.get(server_id)) is not None:
+            if server_id not in known and (session := self.sessions.get(server_id)) is not None:
                 session.expected[handle] = HEARTBEATS_AWAITED
-
-    def _orders(self, server_id: ServerId, session: ServerSession) -> tuple[DeleteReplica, ...]:
-        """Return the chunks that a server should delete now, rechecking each so that a newly committed one is kept."""
-        if not (self._leadership.is_leader and self.history.may_delete):
-            return ()
-        now_s, has_too_many_orphans = self._clock.monotonic(), session.tally.has_too_many_orphans
-
-        def is_wanted(replica: ReplicaReport) -> bool | None:
-            verdict = self._classify(server_id, replica)
-            if verdict is Verdict.YOUNG:  # its garbage record is gone, and did not list this server
-                self.unclaimed.record(server_id, replica.handle, replica.length)
-            if verdict is Verdict.GARBAGE and self.pins.is_pinned(replica.handle):
-                return False  # the garbage task queues it again when the pin is released
-            if verdict is Verdict.ORPHAN and has_too_many_orphans:
-                return False
-            if verdict in (Verdict.ORPHAN, Verdict.GIVEN_UP) and self.is_lost_and_pinned(server_id, replica.handle):
-                return False  # the next full report queues it again
-            if verdict is Verdict.STALE and not self._is_live(replica.handle, but=server_id):
-                return False  # it may be the only remaining copy of the data
-            if verdict.is_delete or not self._healing.trims.is_due(server_id, replica.handle, now_s):
-                return verdict.is_delete
-            return self.is_spare(server_id, replica.handle, _ALIVE) or None  # SurplusTask cancels it
-
-        due = session.queue.take_due(now_s, m.ORDERS_MAX, is_wanted)
-        return tuple(self._delete_order(server_id, handle) for handle in due)
-
-    def _delete_order(self, server_id: ServerId, handle: ChunkHandle) -> DeleteReplica:
-        """Return the order to delete a replica. A remaining replica is verified first: all of them may be corrupt."""
-        chunk = self._state.parts.chunks.view(handle)
-        if chunk is None or not self._healing.trims.holds(server_id, handle):
-            return DeleteReplica(handle)
-        return DeleteReplica(handle, *self._surviving_replica(handle))
-
-    def _surviving_replica(self, handle: ChunkHandle) -> tuple[str, bytes]:
-        """Return the address of a chunk's home or last-heard server, preferably a staying one, and a READ token."""
-        chunk = self._state.parts.chunks.view(handle)
-        assert chunk is not None, "the caller has found enough other replicas"
-        staying = {
-            it
-            for it in chunk.servers
-            if (known := self._state.parts.servers.get(it)) is not None and not known.is_leaving
-        }
-        seen = filter(None, map(self._view.get, chunk.servers))
-        source = max(seen, key=lambda it: (it.server_id == chunk.home, it.server_id in staying, it.last_seen_s))
-        return source.address, self.read_token(handle)
-
-    def read_token(self, handle: ChunkHandle) -> bytes:
-        """Return a token with which one chunk server reads a chunk from another."""
-        expires_ms = self._clock.wall_ms() + round(self._config.token_lifetime_s * 1000)
-        return sign_token(self._key, handle, Rights.READ, expires_ms)
 
     def layout_of(self, handle: ChunkHandle) -> GroupLayout | None:
         """Return what a chunk server needs to compute a chunk, or None if the chunk is in no erasure group."""
         if (group := self._state.parts.chunks.group_of(handle)) is None:
             return None
         return GroupLocations(self._state.parts, self._view, self._clock.monotonic()).layout(group, self.read_token)
-
-    def _damaged_orders(self, server_id: ServerId, session: ServerSession) -> tuple[m.DeleteDamaged, ...]:
-        """Return the damaged replicas that a server should delete: their chunk is repaired or no longer needed."""
-        if not (self._view.damaged and self._leadership.is_leader and self.history.may_delete and session.is_confirmed):
-            return ()
-        orders = []
-        for handle in self._view.damaged.next_on(server_id, DAMAGED_PER_BEAT):
-            verdict = self._classify(server_id, ReplicaReport(handle, 0, 0))
-            is_orphan = verdict is Verdict.ORPHAN and not session.tally.has_too_many_orphans
-            if is_orphan or verdict is Verdict.GIVEN_UP:
-                if not self.may_be_pinned(server_id, handle):
-                    orders.append(m.DeleteDamaged(handle, is_replaced=False))
-            elif verdict is Verdict.KEEP:
-                orders.append(m.DeleteDamaged(handle, is_replaced=True))
-            elif self.is_spare(server_id, handle, _ALIVE):
-                orders.append(m.DeleteDamaged(handle, False, *self._surviving_replica(handle)))
-        return tuple(orders)
-
-    def _is_live(self, handle: ChunkHandle, *, but: ServerId) -> bool:
-        """Return whether a live server other than `but` has a valid replica of the chunk."""
-        chunk, now_s = self._state.parts.chunks.view(handle), self._clock.monotonic()
-        others = () if chunk is None else (it for it in chunk.servers if it != but)
-        return any(self._view.liveness(it, now_s) is Liveness.ALIVE for it in others)
-
-    def is_spare(
-        self,
-        server_id: ServerId,
-        handle: ChunkHandle,
-        accepted: Collection[Liveness] = (Liveness.ALIVE, Liveness.LATE),
-    ) -> bool:
-        """Return whether the chunk has enough replicas on other servers that have sent a full report.
-
-        Only servers whose liveness is in `accepted` count. A member of an erasure group needs all homes of the group.
-        """
-        parts, now_s = self._state.parts, self._clock.monotonic()
-        if (chunk := parts.chunks.view(handle)) is None:
-            return False  # garbage or never committed: other rules apply
-
-        def is_reliable(other: ServerId) -> bool:
-            server = parts.servers.get(other)
-            is_kept = server is not None and not server.is_leaving and self.is_confirmed(other)
-            return is_kept and self._view.liveness(other, now_s) in accepted
-
-        if (group := chunk.group) is not None:
-            homes = [member.home for member in parts.chunks.members(group)]
-            if self.pins.may_state_be_replaced() or not (is_protecting(parts, group) and all(map(is_reliable, homes))):
-                return False
-        return sum(other != server_id and is_reliable(other) for other in chunk.servers) >= chunk.goal
 
     def is_backup_wanted(self) -> bool:
         """Whether the trim of an erasure group waits for a backup."""
@@ -645,7 +455,7 @@ class Reports:
         if len(message.replicas) > m.REPORT_PAGE_MAX:
             raise InvalidArgument(f"a chunk report page may contain at most {m.REPORT_PAGE_MAX} replicas")
         server = self._view.known(message.server_id, message.incarnation)
-        session = self._sessions.get(message.server_id)
+        session = self.sessions.get(message.server_id)
         if server is None or session is None:
             raise InvalidArgument(
                 "this chunk server is not registered with the leader; it must register before it reports"
@@ -671,7 +481,7 @@ class Reports:
         await self.correct(message.server_id, changes)
         if message.is_last:
             session.needs_report, session.reported_s = False, now_s
-        return m.ChunkReportReply(self._orders(message.server_id, session))
+        return m.ChunkReportReply(self._deletions.replica_orders(message.server_id, session, self._healing.trims))
 
     async def compare_next(self) -> bool:
         """Compare all completed reports with the chunk map; return False if there is none.
@@ -679,7 +489,7 @@ class Reports:
         The map is scanned once for all of them, in slices. A replica that is in the map but not in the report counts as
         missing only after two more heartbeats.
         """
-        sessions = self._sessions.items()
+        sessions = self.sessions.items()
         complete = {known: (it, it.receiver) for known, it in sessions if it.receiver and it.receiver.is_complete}
         if not complete:
             return False

@@ -15,9 +15,10 @@ from dfs.master.healing.group_health import GroupHealth
 from dfs.master.healing.monitor import ReplicationMonitor
 from dfs.master.healing.orders import FailureHistory
 from dfs.master.healing.repair import CLUSTER_COPIES_MAX, CopyPlan
-from dfs.master.healing.servers import ClusterView, ServerSet, ServerSnapshot
+from dfs.master.healing.server_set import ServerSet, ServerSnapshot
 from dfs.master.healing.survey import Work
 from dfs.master.raft_state import MasterState
+from dfs.master.servers.view import ClusterView
 from dfs.master.state.views import ChunkView
 
 EXAMINED_PER_SLICE = 300  # chunks between two yields to the event loop: about 3 ms

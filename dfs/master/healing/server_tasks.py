@@ -8,10 +8,11 @@ from functools import cache
 from dfs.clock import Clock
 from dfs.config import ClusterConfig
 from dfs.log import get_logger
-from dfs.master.healing.garbage import Pressure, plan_garbage, shortened_grace_ms, shortfall
+from dfs.master.deletion.garbage import Pressure, plan_garbage, shortened_grace_ms, shortfall
+from dfs.master.deletion.pins import Pins
 from dfs.master.healing.reports import Reports
-from dfs.master.healing.servers import ClusterView, Liveness, Transition, room_of
 from dfs.master.raft_state import MasterState
+from dfs.master.servers.view import ClusterView, Liveness, Transition, room_of
 from dfs.master.state.queries.space import space_status
 from dfs.net.parts import ReplicaReport, SpaceStatus
 
@@ -80,12 +81,12 @@ class GarbageTask:
     name = "garbage"
 
     def __init__(
-        self, config: ClusterConfig, state: MasterState, view: ClusterView, reports: Reports, clock: Clock
+        self, config: ClusterConfig, state: MasterState, view: ClusterView, reports: Reports, pins: Pins, clock: Clock
     ) -> None:
         self.interval_s = config.heartbeat_interval_s
         self._grace_ms = round(config.garbage_grace_s * 1000)
         self._state, self._view, self._reports, self._clock = state, view, reports, clock
-        self._chunk_size = config.chunk_size
+        self._pins, self._chunk_size = pins, config.chunk_size
         self._resume_at = 0
 
     async def run_once(self) -> None:
@@ -108,7 +109,7 @@ class GarbageTask:
             collect_until_ms=now_ms - self._grace_ms,
             start_at=self._resume_at,
             pressure=pressure,
-            is_pinned=self._reports.pins.covers,
+            is_pinned=self._pins.covers,
         )
         self._resume_at = plan.resume_at
         for server_id, handles in plan.orders.items():

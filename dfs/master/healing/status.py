@@ -8,7 +8,7 @@ from dfs.ids import ServerId
 from dfs.master.healing.balance import plan_balance, spread_of
 from dfs.master.healing.monitor import ReplicationMonitor
 from dfs.master.healing.orders import UNKNOWN_S
-from dfs.master.healing.servers import Availability
+from dfs.master.healing.server_set import Availability
 from dfs.master.healing.survey import Survey, Work
 from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import BALANCE_STOPPED

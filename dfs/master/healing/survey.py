@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from dfs.ids import ServerId
-from dfs.master.healing.servers import Availability, ServerSet, ServerSnapshot
+from dfs.master.healing.server_set import Availability, ServerSet, ServerSnapshot
 from dfs.master.state.content.chunkmap import ReplicaSet
 
 MANY = 2  # chunks with at least this many live replicas share the last slot of `Survey.waiting`

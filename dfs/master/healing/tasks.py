@@ -16,6 +16,7 @@ from dfs.config import ClusterConfig
 from dfs.errors import Conflict
 from dfs.ids import ChunkHandle, ServerId, id_text
 from dfs.log import get_logger
+from dfs.master.deletion.orders import Deletions
 from dfs.master.healing.balance import MoveBudget, plan_balance
 from dfs.master.healing.group_health import dependents
 from dfs.master.healing.group_repair import GroupRepairTask, count_dependents
@@ -23,10 +24,11 @@ from dfs.master.healing.monitor import ReplicationMonitor
 from dfs.master.healing.orders import MOVE_SOURCES_MAX, UNSEEN_MAX_S, FailureHistory
 from dfs.master.healing.repair import CopyCandidate, CopyPlan, plan_repairs
 from dfs.master.healing.reports import Reports, batches
-from dfs.master.healing.servers import Availability, ClusterView, Liveness, ServerSet, ServerSnapshot
+from dfs.master.healing.server_set import Availability, ServerSet, ServerSnapshot
 from dfs.master.healing.survey import Assessment, Bucket, Survey, Work, assess, choose_surplus_replica
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
+from dfs.master.servers.view import ClusterView, Liveness
 from dfs.master.state import commands as c
 from dfs.master.state.views import ChunkView, RegisteredServer
 from dfs.net.parts import ReplicaReport
@@ -185,9 +187,14 @@ class SurplusTask:
     name = "surplus"
 
     def __init__(
-        self, state: MasterState, monitor: ReplicationMonitor, reports: Reports, leadership: Leadership
+        self,
+        state: MasterState,
+        monitor: ReplicationMonitor,
+        reports: Reports,
+        deletions: Deletions,
+        leadership: Leadership,
     ) -> None:
-        self.interval_s = monitor.config.heartbeat_interval_s
+        self.interval_s, self._deletions = monitor.config.heartbeat_interval_s, deletions
         self._wait_s = max(monitor.config.garbage_grace_s, TRIM_WAIT_BEATS * self.interval_s)
         self._state, self._monitor, self._reports, self._leadership = state, monitor, reports, leadership
         self._healing, self._clock = monitor.healing, monitor.clock
@@ -258,12 +265,12 @@ class SurplusTask:
             chunk = self._state.parts.chunks.view(handle)
             if chunk is None or server_id in chunk.servers:
                 trims.drop(server_id, handle)
-            elif self._reports.is_spare(server_id, handle):
+            elif self._deletions.is_spare(server_id, handle, counts_late=True):
                 if due_s <= now_s and queue is not None:
                     queue.add(ReplicaReport(handle, chunk.length, chunk.crc), now_s)
             elif queue is not None and queue.was_sent(handle) and server.availability is Availability.PRESENT:
                 self._keep(server_id, handle, chunk, assess(chunk.servers, chunk.goal, server_set))
-            elif self._reports.is_confirmed(server_id):
+            elif self._reports.sessions.is_confirmed(server_id):
                 needed[server_id].append(c.ReplicaChange(handle, True, chunk.length, chunk.crc))
         for server_id, changes in needed.items():
             for batch in batches(changes):

@@ -13,6 +13,7 @@ from dfs.feature_level import LEVEL_COMPACTION
 from dfs.ids import ID_SIZE
 from dfs.log import get_logger
 from dfs.master.component import Component, Handler, Interceptor
+from dfs.master.connections import Connections
 from dfs.master.leader_calls import call_leader
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
@@ -20,7 +21,6 @@ from dfs.master.state.commands import HoldFile
 from dfs.master.state.queries.files import regular_file
 from dfs.net import messages as m
 from dfs.net.aio.server import RequestContext
-from dfs.net.security.auth import ClusterKey
 
 HOLD_MS: Final = 7 * 86_400_000  # the minimum time for which a file is held after a `Locate`
 RENEW_MS: Final = 86_400_000  # a hold is committed for this much longer, so that most requests need no log entry
@@ -34,8 +34,8 @@ log = get_logger(__name__)
 class ReleasedReaders:
     """Serves `Locate` by extent index, which only clients from before feature level 3 use at that level."""
 
-    def __init__(self, state: MasterState, leadership: Leadership, key: ClusterKey) -> None:
-        self._state, self._leadership, self._key = state, leadership, key
+    def __init__(self, state: MasterState, leadership: Leadership, connections: Connections) -> None:
+        self._state, self._leadership, self._connections = state, leadership, connections
         self._forwarded: dict[str, asyncio.Task[None]] = {}
 
     def component(self) -> Component:
@@ -83,7 +83,7 @@ class ReleasedReaders:
             request = m.Locate(path, takes_inline=True, knows_holes=True)
             try:
                 with contextlib.suppress(DfsError):
-                    await call_leader(self._leadership, self._key, request, Deadline.after(FORWARD_TIMEOUT_S))
+                    await call_leader(self._leadership, self._connections, request, Deadline.after(FORWARD_TIMEOUT_S))
             finally:
                 del self._forwarded[path]
 

@@ -32,7 +32,7 @@ from dfs.errors import (
 )
 from dfs.ids import ChunkHandle
 from dfs.master.files.tails import TailCoordinator, TailTask
-from dfs.master.healing.chunk_report import Verdict
+from dfs.master.servers.chunk_report import Verdict
 from dfs.master.state.commands import PutServer, SetServerMode
 from dfs.master.state.tree.tails import TailRecord
 from dfs.net.messages import Message, OpenTail, OpenTailReply

@@ -12,6 +12,7 @@ import pytest
 from dfs.chunk.serving.service import ChunkService
 from dfs.client import ClusterAccess, DfsClient
 from dfs.local.ports import free_ports
+from dfs.master.connections import Connections
 from dfs.master.healing.probes import probe
 from dfs.net.messages import Message, Ping, Pong, encode
 from dfs.net.probes import CONNECTION, LARGE_PACKETS
@@ -27,7 +28,7 @@ PASSED_SIZE_MAX = 9000  # bytes in a jumbo frame
 @pytest.fixture(params=["leader", "client"])
 def send(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Probe]:
     if request.param == "leader":
-        yield lambda address, timeout_s: asyncio.run(probe(KEY, address, timeout_s))
+        yield lambda address, timeout_s: asyncio.run(probe(Connections(KEY), address, timeout_s))
         return
     publish_file(tmp_path / "secret", b"0" * 64, Sync.FULL)
     with DfsClient(ClusterAccess("test", (f"127.0.0.1:{free_ports(1)[0]}",), tmp_path / "secret")) as client:
@@ -62,4 +63,4 @@ def test_loss_of_large_messages_is_found_in_both_directions(
 
 def test_server_that_rejects_the_secret_is_not_unreachable(tmp_path: Path) -> None:
     with loopback_servers(tmp_path, "c1") as (server,):
-        assert asyncio.run(probe(ClusterKey.from_secret(b"1" * 64, "test"), server.address, 20)) == ""
+        assert asyncio.run(probe(Connections(ClusterKey.from_secret(b"1" * 64, "test")), server.address, 20)) == ""

@@ -19,7 +19,8 @@ import tempfile
 from collections.abc import Coroutine, Sequence
 from pathlib import Path
 from random import Random
-from typing import Any, TypeVar, cast
+from types import SimpleNamespace
+from typing import Any, cast
 
 from dfs.chaos.records import Acknowledged, check_exactly_once, make_record
 from dfs.checksum import Buffer, crc32c
@@ -27,14 +28,21 @@ from dfs.chunk.replication.chain import PeerConnections
 from dfs.chunk.storage.store import FileStore
 from dfs.chunk.tails import log as tail_log
 from dfs.chunk.tails.service import TailService
-from dfs.clock import SYSTEM_CLOCK, Deadline
+from dfs.clock import Deadline
 from dfs.errors import ChunkNotFound, ConnectionFailed, DfsError, NotEnoughServers, OutcomeUnknown, TailClosed
 from dfs.ids import ChunkHandle, ServerId, new_chunk_handle
+from dfs.master.connections import Connections
+from dfs.master.deletion.facts import FactFinder
+from dfs.master.deletion.orders import Deletions
+from dfs.master.deletion.pins import Pins
+from dfs.master.deletion.trust import NO_DOUBT
+from dfs.master.deletion.verifications import Verifications
 from dfs.master.files.chunk_locator import ChunkLocator
 from dfs.master.files.tails import TailCoordinator
-from dfs.master.healing.servers import ClusterView
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
+from dfs.master.servers.sessions import ServerSession, Sessions
+from dfs.master.servers.view import ClusterView
 from dfs.master.state.commands import PutServer
 from dfs.master.state.queries.files import extent_window
 from dfs.master.state.queries.listings import stat_path
@@ -49,10 +57,13 @@ from dfs.net.messages import (
     ReadTail,
     ReadTailReply,
     TailReport,
+    VerifyReplica,
+    VerifyReplicaReply,
 )
 from dfs.net.parts import AllocatedChunk, LocatedTail, RecordGroup, ServerInfo
 from dfs.net.security.auth import ClusterKey
 from dfs.net.security.caller import NODE
+from dfs.testing.clock import FakeClock
 
 PATH = "/log"
 SERVERS = 5
@@ -60,7 +71,6 @@ STEPS = 120  # per seed
 STEPS_TO_SETTLE = 8  # without faults: detect the sealed tail, find the next one full, then append
 TIME_MS = 1_700_000_000_000
 DEADLINE = Deadline(float("inf"))
-T = TypeVar("T", bound=Message)
 
 
 class Faults:
@@ -211,27 +221,43 @@ class _Config:
     token_lifetime_s = 60.0
 
 
+class SimConnections(Connections):
+    """Routes a master's calls to chunk servers through the simulation."""
+
+    def __init__(self, world: TailWorld, name: str) -> None:
+        super().__init__(ClusterKey.from_secret(b"x" * 32, "sim"))
+        self._world, self._name = world, name
+
+    async def call(self, address: str, request: Message, deadline: Deadline) -> Message:
+        if isinstance(request, VerifyReplica):
+            self._world.faults.check_reached(self._name, address)
+            server = self._world.servers[address]
+            return VerifyReplicaReply(server.is_up and server.store.verify(request.handle))
+        return self._world.call(self._name, address, request, b"")[0]
+
+
 class SimCoordinator(TailCoordinator):
-    """A master's real tail coordinator, with its calls to chunk servers routed through the simulation."""
+    """The real tail coordinator and deletion rule of a master that trusts its state and all servers."""
 
     def __init__(self, world: TailWorld, name: str, replication: int) -> None:
-        self._world, self._name = world, name
-        super().__init__(
-            config=cast(Any, _Config),
-            state=world.state,
-            view=ClusterView(heartbeat_interval_s=1e6, dead_after_s=1e9),
-            leadership=cast(Leadership, SimLeadership(world.state, world.faults)),
-            access=cast(ChunkLocator, SimAccess(world, replication)),
-            key=ClusterKey.from_secret(b"x" * 32, "sim"),
-            clock=SYSTEM_CLOCK,
-        )
+        state, config, clock, connections = world.state, cast(Any, _Config), FakeClock(), SimConnections(world, name)
+        view, sessions = ClusterView(heartbeat_interval_s=1e6, dead_after_s=1e9), Sessions()
         for server in world.servers.values():
-            self._view.register(server.server_id, b"", server.name, 1, SYSTEM_CLOCK.monotonic())
-
-    async def ask(self, address: str, message: Message, reply: type[T], _timeout_s: float) -> T:
-        answer, _ = self._world.call(self._name, address, message, b"")
-        assert isinstance(answer, reply), f"{type(answer).__name__} answers {type(message).__name__}"
-        return answer
+            view.register(server.server_id, b"", server.name, 1, clock.monotonic())
+            sessions[server.server_id] = ServerSession()
+            sessions[server.server_id].needs_report = False
+        trust = cast(Any, SimpleNamespace(current=lambda: NO_DOUBT))
+        facts = FactFinder(state, view, sessions, trust, Pins(state, trust), clock)
+        super().__init__(
+            config=config,
+            state=state,
+            view=view,
+            leadership=cast(Leadership, SimLeadership(state, world.faults)),
+            access=cast(ChunkLocator, SimAccess(world, replication)),
+            connections=connections,
+            clock=clock,
+            deletions=Deletions(state, view, facts, trust, Verifications(config, connections, clock), clock),
+        )
 
 
 class SimAppender:

@@ -21,7 +21,7 @@ from dfs.feature_level import LEVEL
 from dfs.ids import ChunkHandle, new_session_id
 from dfs.master.admin.export import export_lines, import_pieces
 from dfs.master.assembly import Master
-from dfs.master.healing.pins import allocation_times
+from dfs.master.deletion.pins import allocation_times
 from dfs.master.raft_state import MasterState
 from dfs.master.state import commands as c
 from dfs.master.state.cluster.backups import Backups, Pin

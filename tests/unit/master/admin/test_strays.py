@@ -14,7 +14,7 @@ from dfs.client import DfsClient
 from dfs.clock import Deadline
 from dfs.ids import new_chunk_handle, new_session_id
 from dfs.master.admin.export import export_lines, load_export
-from dfs.master.backup.newer_copies import request_keep
+from dfs.master.deletion.newer_copies import request_keep
 from dfs.master.files.tails import LOST_REPORT_S, TailTask
 from dfs.master.raft_state import MasterState
 from dfs.master.state.cluster.backups import LOST_MAX, KeptCopies
@@ -138,7 +138,7 @@ def saved(client: DfsClient) -> dict[str, bytes]:
 
 @pytest.mark.guarantee("Records appended while the masters are lost are kept")
 def test_records_of_lost_tails_are_saved_as_files(cluster: BackupCluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("dfs.master.admin.disks.TAILS_PER_PAGE", 2)
+    monkeypatch.setattr("dfs.master.admin.strays.TAILS_PER_PAGE", 2)
     lose_tails(cluster, 3)
     with cluster.client() as client:
         dfs = Dfs(client)

@@ -10,8 +10,8 @@ import pytest
 
 from dfs import errors
 from dfs.chunk.storage.backups import backup_path
-from dfs.master.backup.newer_copies import request_keep
 from dfs.master.backup.retention import surplus
+from dfs.master.deletion.newer_copies import request_keep
 from dfs.net import messages as m
 from tests.support.in_process.backups import BackupCluster
 from tests.support.in_process.commands import Dfs

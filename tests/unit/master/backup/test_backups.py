@@ -30,7 +30,7 @@ from dfs.ids import new_chunk_handle, new_server_id
 from dfs.local import backup_restore
 from dfs.master.admin.data_directory import needs_restore, replace_state
 from dfs.master.backup.schedule import FIRST_DELAY_S
-from dfs.master.healing.pins import allocation_times
+from dfs.master.deletion.pins import allocation_times
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
 from dfs.master.state.cluster.backups import EXPORT_PINS_MAX, Pin

@@ -15,7 +15,7 @@ from dfs.master.compaction.coverage import Coverage
 from dfs.master.compaction.survey import Survey
 from dfs.master.erasure.placement import Placement
 from dfs.master.erasure.plan import Options, make_plan
-from dfs.master.healing.servers import Availability, ServerSet, ServerSnapshot
+from dfs.master.healing.server_set import Availability, ServerSet, ServerSnapshot
 from dfs.master.state import commands as c
 from dfs.master.state.cluster.topology import why_unplaceable
 from dfs.master.state.handlers.relocation import RelocateExtents

@@ -9,7 +9,6 @@ from typing import NoReturn
 
 import pytest
 
-from dfs.clock import SYSTEM_CLOCK
 from dfs.errors import ChunkCorrupt
 from dfs.ids import SessionId
 from dfs.master.files.tails import TailTask
@@ -106,8 +105,8 @@ def test_new_leader_without_other_heartbeats_drops_no_tail(scene: Scene) -> None
     scene.seal_on_the_head_alone()
     second, left_out = scene.others
     scene.change(second, is_added=True)
-    scene.leader._view.reset(SYSTEM_CLOCK.monotonic())
-    scene.leader._view.register(left_out.server_id, b"", left_out.name, 1, SYSTEM_CLOCK.monotonic())
+    scene.leader._view.reset(scene.leader._clock.monotonic())
+    scene.leader._view.register(left_out.server_id, b"", left_out.name, 1, scene.leader._clock.monotonic())
     scene.head.is_up = second.is_up = False  # permanently
     scene.tick()
     assert left_out.name in scene.holders()
@@ -126,8 +125,11 @@ def test_a_tail_that_cannot_become_a_replica_is_kept_until_there_are_enough(
         scene.tick()
         assert all(map(scene.has_tail, scene.others)), "it has nearly all that was acknowledged"
     chain = (scene.head, *scene.others)
-    scene.change(next(server for server in scene.world.servers.values() if server not in chain), is_added=True)
-    scene.tick()
+    for server in scene.world.servers.values():
+        if server not in chain:
+            assert all(map(scene.has_tail, scene.others))
+            scene.change(server, is_added=True)
+            scene.tick()
     assert not any(map(scene.has_tail, scene.others))
 
 
@@ -136,3 +138,16 @@ def test_tail_is_dropped_with_its_file(scene: Scene) -> None:
     scene.world.state.apply(TIME_MS, Delete(CallId(SessionId(b"s" * 16), 1, 1), PATH, skip_trash=True))
     scene.tick()
     assert not any(map(scene.has_tail, scene.others))
+
+
+@pytest.mark.guarantee("Needed replicas are never removed")
+def test_tail_stays_unless_a_sealed_replica_is_found_intact(scene: Scene) -> None:
+    """The servers of the sealed chunk have failed, but the leader still counts them as alive."""
+    scene.seal_on_the_head_alone()
+    chain = (scene.head, *scene.others)
+    for server in scene.world.servers.values():
+        if server not in chain:
+            scene.change(server, is_added=True)
+    scene.head.store.delete(scene.handle)
+    scene.tick()
+    assert all(map(scene.has_tail, scene.others))

@@ -16,8 +16,8 @@ from dfs.ids import ChunkHandle, new_nonzero_id, new_writers_handle
 from dfs.master.files import writers
 from dfs.master.files.chunk_locator import KEEP_WITHIN_S
 from dfs.master.files.writers import WritersTask
-from dfs.master.healing.chunk_report import ORPHANS_MAX
 from dfs.master.raft_state import MasterState
+from dfs.master.servers.chunk_report import ORPHANS_MAX
 from dfs.master.state.clients.sessions import WriterTable
 from dfs.master.state.commands import BeginIncarnation, FenceWriters, RaiseLevel
 from dfs.net.messages import AbandonWrites, Allocate, AllocateReply, CommitFile, Done, KeepWrites

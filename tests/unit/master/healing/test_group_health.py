@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from dfs.erasure import Code
 from dfs.master.healing.group_health import GroupHealth
-from dfs.master.healing.servers import Availability, ServerSet, ServerSnapshot
+from dfs.master.healing.server_set import Availability, ServerSet, ServerSnapshot
 from dfs.master.state.content.groups import Slot
 
 LENGTH = 1 << 20

@@ -9,8 +9,8 @@ import pytest
 from dfs.ids import ChunkHandle, new_chunk_handle
 from dfs.master.healing import monitor as monitor_module
 from dfs.master.healing import repair as repair_module
-from dfs.master.healing.garbage import RESEND_AFTER_S
 from dfs.master.healing.tasks import REFILLED_MAX, CopyScheduler
+from dfs.master.servers.delete_queue import RESEND_AFTER_S
 from dfs.master.state.commands import ChangeReplicas
 from dfs.net.messages import (
     Allocate,
@@ -392,8 +392,8 @@ def test_surplus_on_a_dead_server_is_not_rechecked(monkeypatch: pytest.MonkeyPat
         handle, server = await unlisted(scene)
         scene.away = {server.name}
         await scene.pass_time(5)
-        is_spare = Mock(wraps=scene.trio.leader.reports.is_spare)
-        monkeypatch.setattr(scene.trio.leader.reports, "is_spare", is_spare)
+        is_spare = Mock(wraps=scene.trio.leader.deletions.is_spare)
+        monkeypatch.setattr(scene.trio.leader.deletions, "is_spare", is_spare)
         await scene.pass_time(10)
         assert not is_spare.called
         scene.away = set()

@@ -5,22 +5,21 @@ from __future__ import annotations
 import pytest
 
 from dfs.ids import ChunkHandle, ServerId
+from dfs.master.deletion.surplus import TRIMS_WAITING_MAX, SurplusReplicas
 from dfs.master.healing import orders
 from dfs.master.healing.orders import (
     BACKOFF_BASE_S,
     BACKOFF_MAX_S,
     RESEND_BEATS,
-    TRIMS_WAITING_MAX,
     UNKNOWN_S,
     UNSEEN_MAX_S,
     WINDOW_S,
     CopyMeter,
     CopyOrders,
-    SurplusReplicas,
 )
 from dfs.master.healing.repair import CopyPlan
-from dfs.master.healing.servers import LatencyStats, slow_servers
 from dfs.master.healing.survey import Work
+from dfs.master.servers.view import LatencyStats, slow_servers
 from dfs.master.state.views import ChunkView
 from dfs.net.parts import COPY_PREEMPTED, CopyFailure
 

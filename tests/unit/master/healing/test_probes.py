@@ -10,8 +10,9 @@ from dataclasses import replace
 import pytest
 
 from dfs.master.healing.probes import PROBES_MAX, ProbeTask
-from dfs.master.healing.servers import PROBE_FAILURES_MIN, PROBE_INTERVAL_S, ServerSet
+from dfs.master.healing.server_set import ServerSet
 from dfs.master.healing.survey import assess, choose_surplus_replica
+from dfs.master.servers.view import PROBE_FAILURES_MIN, PROBE_INTERVAL_S
 from dfs.net import messages as m
 from dfs.net.probes import CONNECTION, LARGE_PACKETS
 from tests.support.in_process.masters import FakeChunkServer, MasterTrio

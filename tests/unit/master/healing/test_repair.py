@@ -21,7 +21,7 @@ from dfs.master.healing.repair import (
     CopyPlan,
     plan_repairs,
 )
-from dfs.master.healing.servers import Availability, ServerSet, ServerSnapshot
+from dfs.master.healing.server_set import Availability, ServerSet, ServerSnapshot
 from dfs.master.healing.survey import Bucket, Survey, Work, assess, choose_surplus_replica
 from dfs.master.state.content.chunkmap import ReplicaSet
 from dfs.master.state.views import ChunkView

@@ -11,10 +11,11 @@ import pytest
 from dfs.config import DATA_DIRS_MAX
 from dfs.errors import InvalidArgument, NotLeader, OutcomeUnknown
 from dfs.ids import ChunkHandle, ServerId, new_chunk_handle
-from dfs.master.healing import chunk_report, reports
-from dfs.master.healing.garbage import RESEND_AFTER_S
+from dfs.master.healing import reports
 from dfs.master.healing.server_tasks import GarbageTask
 from dfs.master.housekeeping import OptionsTask
+from dfs.master.servers import chunk_report
+from dfs.master.servers.delete_queue import RESEND_AFTER_S
 from dfs.master.state.commands import ForgetServer
 from dfs.master.state.queries.space import space_status
 from dfs.net import messages

@@ -16,8 +16,8 @@ from dfs.errors import AlreadyExists, StorageCorrupt
 from dfs.ids import ChunkHandle, ServerId, SessionId, new_chunk_handle
 from dfs.master.admin.data_directory import check_empty, install
 from dfs.master.admin.export import export_lines, import_pieces, load_export, read_export
-from dfs.master.healing.chunk_report import Verdict, classify
 from dfs.master.raft_state import MasterState
+from dfs.master.servers.chunk_report import Verdict, classify
 from dfs.master.state.commands import PutServer
 from dfs.net import messages as m
 from dfs.net import parts

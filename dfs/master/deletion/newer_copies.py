@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from pathlib import Path
 from typing import Final
 
@@ -20,13 +20,12 @@ from dfs.clock import Deadline
 from dfs.errors import Conflict, DfsError, ProtocolError
 from dfs.feature_level import LEVEL_IMPORTS, LEVEL_KEPT_COPIES
 from dfs.log import get_logger
-from dfs.master.backup.copies import BackupCopies
-from dfs.master.backup.legacy.descriptions import describes
-from dfs.master.backup.offline_exports import write_request
-from dfs.master.connections import call_once
-from dfs.master.healing.reports import Reports
+from dfs.master.connections import Connections
+from dfs.master.deletion.legacy.descriptions import describes
+from dfs.master.deletion.rollback import RollbackGuard
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
+from dfs.master.request_files import write_request
 from dfs.master.state.cluster.backups import merge_copies, merge_examined
 from dfs.master.state.commands import AcceptNewerCopies, KeepNewerCopies
 from dfs.master.state.operations.declarations import request
@@ -34,7 +33,6 @@ from dfs.master.state.operations.rights import NODE_ONLY
 from dfs.net import messages as m
 from dfs.net.aio.server import RequestContext
 from dfs.net.blocking.channel import expect
-from dfs.net.security.auth import ClusterKey
 
 REQUEST_FILE: Final = Path("raft", "newer-copies.json")
 ASK_TIMEOUT_S: Final = 2.0
@@ -83,11 +81,10 @@ class NewerCopies:
     """Finds, records and accepts the newer copies. Call `reset` when leadership begins or ends."""
 
     def __init__(
-        self, state: MasterState, reports: Reports, leadership: Leadership, inventory: BackupCopies, key: ClusterKey
+        self, state: MasterState, history: RollbackGuard, leadership: Leadership, connections: Connections
     ) -> None:
-        self._state, self._history, self._inventory, self._key = state, reports.history, inventory, key
+        self._state, self._history, self._connections = state, history, connections
         self._leadership, self._clock = leadership, leadership.clock
-        reports.pins.keeps_earlier = self._keeps_earlier
         self.reset()
 
     def reset(self) -> None:
@@ -105,21 +102,20 @@ class NewerCopies:
         recorded = self._state.parts.kept_copies.newer
         return merge_copies(recorded, self._unaccepted(self._found)) if self._found else recorded
 
-    def objection(self) -> str:
-        """Return why data that only a newer state may reference must not be deleted now, or "" if it may be."""
-        advice = "see `dfs admin recover`, or give it up with `dfs admin accept-rollback`"
-        if self._history.is_held:
-            return f"the masters went back in time, and their newer state may still exist; {advice}"
-        if copies := self.copies:
-            return f"a copy of the metadata is newer than the restored state ({copies[0].description}); {advice}"
-        if self._excluded:
-            return f"master {min(self._excluded)} holds another state, which may be newer; run `dfs admin recover`"
-        if self._is_searching or not self._history.may_delete:
-            return (
-                "the leader has not yet heard from every master and chunk server, and one may know of a newer copy of "
-                "the metadata; start the stopped nodes and try again"
-            )
-        return ""
+    @property
+    def excluded_masters(self) -> Collection[str]:
+        """The running masters that serve nothing, because they hold another state."""
+        return self._excluded.keys()
+
+    @property
+    def is_searching(self) -> bool:
+        """Whether a node may know of a newer copy that is not among `copies`.
+
+        A state below `LEVEL_IMPORTS` does not record a restore, so only `garbage_grace` covers its first search.
+        """
+        if self._excluded and self._may_be_restored and not self._excluded.items() <= self._compared.items():
+            return True
+        return not self._has_searched and self._state.parts.writers.is_imported
 
     def is_newer(self, backup: m.BackupFile) -> bool:
         """Whether a backup is a newer copy that no administrator has given up."""
@@ -131,16 +127,6 @@ class NewerCopies:
     def _may_be_restored(self) -> bool:
         state = self._state
         return state.parts.writers.is_imported or (state.level < LEVEL_IMPORTS and not state.parts.is_untouched)
-
-    @property
-    def _is_searching(self) -> bool:
-        """A state below `LEVEL_IMPORTS` does not record a restore, so only `garbage_grace` covers its search."""
-        return not self._has_searched and self._state.parts.writers.is_imported
-
-    def _keeps_earlier(self) -> bool:
-        if self._excluded and self._may_be_restored and not self._excluded.items() <= self._compared.items():
-            return True
-        return bool(self._state.parts.kept_copies.newer or self._is_searching or self._unaccepted(self._found[:1]))
 
     def _unaccepted(self, copies: Iterable[m.NewerCopy]) -> list[m.NewerCopy]:
         """Drop the copies that were given up, and those that are no newer than one that was."""
@@ -194,7 +180,7 @@ class NewerCopies:
                 if name == self._leadership.name:
                     reply = self._requested()
                 else:
-                    reply = await call_once(address, self._key, m.ListNewerCopies(), Deadline.after(ASK_TIMEOUT_S))
+                    reply = await self._connections.call(address, m.ListNewerCopies(), Deadline.after(ASK_TIMEOUT_S))
             except ProtocolError:
                 pass  # an older release, which records no newer copies
             except DfsError:
@@ -224,7 +210,7 @@ class NewerCopies:
 
         async def ask(name: str, address: str) -> None:
             with contextlib.suppress(DfsError):
-                reply = await call_once(address, self._key, m.GetMasterStatus(), Deadline.after(ASK_TIMEOUT_S))
+                reply = await self._connections.call(address, m.GetMasterStatus(), Deadline.after(ASK_TIMEOUT_S))
                 if why := expect(reply, m.GetMasterStatusReply).master.excluded:
                     excluded[name] = why
 
@@ -237,7 +223,7 @@ class NewerCopies:
         if why is None or why == self._compared.get(name) or not self._may_be_restored:
             return
         try:
-            reply = await call_once(address, self._key, m.SummarizeState(), Deadline.after(SUMMARY_TIMEOUT_S))
+            reply = await self._connections.call(address, m.SummarizeState(), Deadline.after(SUMMARY_TIMEOUT_S))
             other = expect(reply, m.SummarizeStateReply).summary
         except DfsError as error:
             log.warning("master_state_unknown", master=name, reason=error.message)
@@ -251,16 +237,18 @@ class NewerCopies:
             self._add([m.NewerCopy(f"the state that master {name} returned with", other.changed_ms)])
         self._compared[name] = why
 
-    async def record(self, *, is_inventory_complete: bool, are_backups_hidden: bool) -> None:
+    async def record(
+        self, inventory: Iterable[m.BackupFile], *, is_inventory_complete: bool, are_backups_hidden: bool
+    ) -> None:
         """Add the newer backups in the inventory, and commit the copies found so far.
 
         `are_backups_hidden` means that enough chunk servers are absent to hold all copies of a backup.
         """
         state, kept = self._state, self._state.parts.kept_copies
         examined = merge_examined(kept.examined, self._examined)
-        if state.parts.writers.is_imported and not self._history.is_held:
+        if state.parts.writers.is_imported and self._history.rollback is None:
             listed = {copy.time_ms for copy in self.copies}
-            others = {it for it in self._inventory.known_backups() if it.incarnation != state.parts.writers.incarnation}
+            others = {it for it in inventory if it.incarnation != state.parts.writers.incarnation}
             others.difference_update(examined)
             restored_ms = _restored_ms(state) if others else 0
             self._add(it.as_newer_copy() for it in others if it.taken_ms > restored_ms and it.taken_ms not in listed)

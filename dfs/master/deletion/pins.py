@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import contextlib
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Final
 
 from dfs.ids import ChunkHandle, ServerId, allocated_ms
+from dfs.master.deletion.assessor import TrustAssessor
 from dfs.master.raft_state import MasterState
 from dfs.master.state.cluster.backups import Backups, Pin
 from dfs.master.state.views import GarbageChunk
@@ -19,30 +20,25 @@ SLICE_SIZE: Final = 2000  # chunks examined between two yields to the event loop
 class Pins:
     """The replicated pins, and this leader's temporary holds for checkpoints whose pin is not committed yet."""
 
-    def __init__(self, state: MasterState) -> None:
-        self._state = state
+    def __init__(self, state: MasterState, trust: TrustAssessor) -> None:
+        self._state, self._trust = state, trust
         self._holds_ms: list[int] = []
-        self.keeps_earlier: Callable[[], bool] = lambda: False  # true while a newer copy of the metadata may exist
-
-    def may_state_be_replaced(self) -> bool:
-        """Whether the administrator may still replace this state with a newer one, after a restore or a rollback."""
-        return self._state.parts.history.rollback is not None or self.keeps_earlier()
 
     def earlier(self) -> Pin | None:
         """Return the pin for newer copies of the metadata: all chunks allocated before this incarnation began."""
-        return Pin(0, self._state.parts.incarnation_start_ms) if self.keeps_earlier() else None
+        return Pin(0, self._state.parts.incarnation_start_ms) if self._trust.current().is_replaceable else None
+
+    def is_earlier(self, handle: ChunkHandle) -> bool:
+        """Whether a newer copy of the metadata may refer to a chunk."""
+        return allocated_ms(handle) <= self._state.parts.incarnation_start_ms and self._trust.current().is_replaceable
 
     def covers(self, handle: ChunkHandle, released_ms: int) -> bool:
         """Whether a garbage chunk that lost its last reference at `released_ms` must be kept."""
         if self._holds_ms and released_ms >= min(self._holds_ms):
             return True
-        if allocated_ms(handle) <= self._state.parts.incarnation_start_ms and self.keeps_earlier():
+        if self.is_earlier(handle):
             return True
         return any(pin.covers(handle, released_ms) for pin in self._state.parts.backups.pins())
-
-    def is_pinned(self, handle: ChunkHandle) -> bool:
-        item = self._state.parts.chunks.garbage_of(handle)
-        return item is not None and self.covers(handle, item.since_ms)
 
     @contextlib.contextmanager
     def hold(self) -> Iterator[int]:

@@ -8,8 +8,8 @@ from hypothesis import strategies as st
 
 from dfs.errors import InvalidArgument
 from dfs.ids import ChunkHandle, ServerId, new_chunk_handle
-from dfs.master.healing import chunk_report
-from dfs.master.healing.chunk_report import HandleColumn, RecentChanges, ReportReceiver, Verdict, classify
+from dfs.master.servers import chunk_report
+from dfs.master.servers.chunk_report import HandleColumn, RecentChanges, ReportReceiver, Verdict, classify
 from dfs.master.state.views import ChunkView
 from dfs.net.messages import ChunkReport
 from dfs.net.parts import ReplicaReport
@@ -48,7 +48,12 @@ def allocated(time_ms: int) -> ReplicaReport:
 def test_replica_classification(
     reported: ReplicaReport, chunk: ChunkView | None, is_garbage: bool, verdict: Verdict
 ) -> None:
-    assert classify(reported, A, chunk, is_garbage=is_garbage, began_ms=BEGAN_MS, horizon_ms=HORIZON_MS) is verdict
+    assert (
+        classify(
+            reported, A, chunk, is_garbage=is_garbage, is_abandoned=False, began_ms=BEGAN_MS, horizon_ms=HORIZON_MS
+        )
+        is verdict
+    )
 
 
 def test_only_stale_garbage_and_orphaned_replicas_are_deleted() -> None:

@@ -5,8 +5,9 @@ from __future__ import annotations
 import pytest
 
 from dfs.ids import ChunkHandle, ServerId
-from dfs.master.healing import garbage
-from dfs.master.healing.garbage import ORDERS_WAITING_MAX, RESEND_AFTER_S, SCAN_MAX, DeleteOrders, plan_garbage
+from dfs.master.deletion import garbage
+from dfs.master.deletion.garbage import SCAN_MAX, plan_garbage
+from dfs.master.servers.delete_queue import ORDERS_WAITING_MAX, RESEND_AFTER_S, DeleteOrders
 from dfs.master.state.views import GarbageChunk
 from dfs.net.parts import ReplicaReport
 
@@ -86,11 +87,13 @@ def chunk(number: int, since_ms: int, *servers: ServerId) -> GarbageChunk:
 def test_only_garbage_past_its_grace_is_planned_and_only_for_live_known_servers() -> None:
     items = [chunk(1, 10, A, B), chunk(2, 20, B), chunk(3, 31, A)]
     delete_queues = {A: DeleteOrders(), B: DeleteOrders()}
-    plan = plan_garbage(items, delete_queues, {A, B}, collect_until_ms=30, start_at=0)
+    plan = plan_garbage(items, delete_queues, {A, B}, collect_until_ms=30, is_pinned=lambda *_: False, start_at=0)
     assert plan.orders == {A: [handle(1)], B: [handle(1), handle(2)]}
     assert plan.resume_at == 0
-    assert plan_garbage(items, delete_queues, {A}, collect_until_ms=30, start_at=0).orders == {A: [handle(1)]}
-    assert plan_garbage(items, {}, {A, B}, collect_until_ms=30, start_at=0).orders == {}
+    assert plan_garbage(
+        items, delete_queues, {A}, collect_until_ms=30, is_pinned=lambda *_: False, start_at=0
+    ).orders == {A: [handle(1)]}
+    assert plan_garbage(items, {}, {A, B}, collect_until_ms=30, is_pinned=lambda *_: False, start_at=0).orders == {}
 
 
 @pytest.mark.guarantee("A full cluster recovers after a delete")
@@ -119,22 +122,28 @@ def test_plan_skips_orders_that_do_not_fit_the_queue() -> None:
     queue = DeleteOrders()
     for number in range(ORDERS_WAITING_MAX - 1):
         queue.add(replica(number + 100), 0.0)
-    plan = plan_garbage([chunk(1, 0), chunk(2, 0)], {A: queue}, {A}, collect_until_ms=30, start_at=0)
+    plan = plan_garbage(
+        [chunk(1, 0), chunk(2, 0)], {A: queue}, {A}, collect_until_ms=30, is_pinned=lambda *_: False, start_at=0
+    )
     assert plan.orders == {A: [handle(1)]}
 
 
 def test_garbage_on_a_dead_server_does_not_block_other_garbage() -> None:
     items = [chunk(number, 0, B) for number in range(SCAN_MAX)] + [chunk(SCAN_MAX, 0, A)]
     delete_queues = {A: DeleteOrders()}
-    first = plan_garbage(items, delete_queues, {A}, collect_until_ms=30, start_at=0)
+    first = plan_garbage(items, delete_queues, {A}, collect_until_ms=30, is_pinned=lambda *_: False, start_at=0)
     assert first.orders == {}
     assert first.resume_at == SCAN_MAX
-    second = plan_garbage(items[SCAN_MAX:], delete_queues, {A}, collect_until_ms=30, start_at=first.resume_at)
+    second = plan_garbage(
+        items[SCAN_MAX:], delete_queues, {A}, collect_until_ms=30, is_pinned=lambda *_: False, start_at=first.resume_at
+    )
     assert second.orders == {A: [handle(SCAN_MAX)]}
     assert second.resume_at == 0, "the next run starts from the oldest entry again"
-    beyond = plan_garbage([], delete_queues, {A}, collect_until_ms=30, start_at=10 * SCAN_MAX)
+    beyond = plan_garbage(
+        [], delete_queues, {A}, collect_until_ms=30, is_pinned=lambda *_: False, start_at=10 * SCAN_MAX
+    )
     assert (beyond.orders, beyond.resume_at) == ({}, 0)
 
 
 def test_limits_leave_room_for_a_reply() -> None:
-    assert garbage.ORDERS_WAITING_MAX >= 1000
+    assert ORDERS_WAITING_MAX >= 1000

@@ -14,9 +14,9 @@ from dfs.errors import Conflict
 from dfs.feature_level import LEVEL_HISTORY
 from dfs.ids import ServerId, id_text, new_nonzero_id
 from dfs.log import get_logger
-from dfs.master.healing.servers import ClusterView, Liveness
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
+from dfs.master.servers.view import ClusterView, Liveness
 from dfs.master.state.cluster.history import EPOCH_ID_MAX
 from dfs.master.state.commands import AddMark, ClearRollback, RecordRollback
 from dfs.net import messages as m
@@ -57,14 +57,9 @@ class RollbackGuard:
         return self._state.parts.history.rollback or self._found
 
     @property
-    def is_held(self) -> bool:
-        """Whether the masters are known to have gone back in time."""
-        return self.rollback is not None
-
-    @property
-    def may_delete(self) -> bool:
-        """Whether stored data may be deleted. A new leader first checks the mark of every server that is not dead."""
-        return not self.is_held and (self._has_checked_all or self._state.parts.history.last is None)
+    def has_checked_marks(self) -> bool:
+        """Whether this master leads, and has checked the mark of every server that is not dead."""
+        return self._leadership.is_leader and (self._has_checked_all or self._state.parts.history.last is None)
 
     @property
     def are_servers_new(self) -> bool:
@@ -78,12 +73,12 @@ class RollbackGuard:
     async def check(self, server_id: ServerId, mark: m.HistoryMark | None) -> None:
         """Check the mark in a heartbeat. Raise like `Leadership.barrier` if this master is no longer the leader."""
         self._has_seen_mark |= mark is not None
-        is_known = mark is None or mark in self._state.parts.history or self.is_held
+        is_known = mark is None or mark in self._state.parts.history or self.rollback is not None
         if mark is not None and not is_known and (self._is_lost(mark) or not self._is_caught_up):
             # A deposed leader, or a new one that is still applying its log, also lacks the mark.
             await self._leadership.barrier(Deadline.after(BARRIER_TIMEOUT_S))
             self._is_caught_up = True
-            if self._is_lost(mark) and not self.is_held:
+            if self._is_lost(mark) and self.rollback is None:
                 server = self._state.parts.servers.get(server_id)
                 name = id_text(server_id) if server is None else server.name
                 self._found = m.RollbackStatus(name, mark.time_ms, self._state.parts.clock_at(self._clock.wall_ms()))
@@ -108,7 +103,7 @@ class RollbackGuard:
 
         After a rollback, servers keep their marks, which the newer state accepts if it is restored.
         """
-        if self.is_held:
+        if self.rollback is not None:
             return None
         self._holders.add(server_id)
         return self._state.parts.history.last
@@ -124,7 +119,7 @@ class RollbackGuard:
             self._has_checked_all = not self._view.offered(unchecked, now_s)
         # The leader issues no marks until a file or directory has been created. The masters may have started empty
         # because their disks are not mounted, and their real state would take such a mark as evidence of a rollback.
-        if state.level < LEVEL_HISTORY or state.parts.is_untouched or self.is_held:
+        if state.level < LEVEL_HISTORY or state.parts.is_untouched or self.rollback is not None:
             return
         # A leader resumed from a VM snapshot continues its epoch, and must not count past an absent server's mark.
         is_old = now_s - self._epoch_s >= EPOCH_MIN_S

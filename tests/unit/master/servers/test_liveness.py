@@ -5,7 +5,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from dfs.ids import ServerId
-from dfs.master.healing.servers import NEVER_SEEN_S, ClusterView, Liveness, Transition
+from dfs.master.servers.view import NEVER_SEEN_S, ClusterView, Liveness, Transition
 from dfs.net.messages import Heartbeat
 from dfs.net.parts import ClientTraffic, DiskReport
 

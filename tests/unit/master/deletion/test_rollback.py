@@ -6,7 +6,7 @@ import pytest
 
 from dfs.errors import NoQuorum, NotLeader
 from dfs.master.admin.export import export_lines, import_pieces, load_export
-from dfs.master.healing.rollback import EPOCH_MIN_S
+from dfs.master.deletion.rollback import EPOCH_MIN_S
 from dfs.master.raft_state import MasterState
 from dfs.master.state.cluster import history
 from dfs.net import messages as m
@@ -102,9 +102,9 @@ def test_new_leader_deletes_nothing_before_every_live_server_was_heard() -> None
         scene.trio.group.elect("m2")
         scene.away = {"c3"}
         await scene.pass_time(2)
-        assert not scene.trio.leader.history.may_delete
+        assert scene.trio.leader.trust.current().is_unknown
         await scene.pass_time(3)
-        assert scene.trio.leader.history.may_delete, "a dead server is not waited for"
+        assert scene.trio.leader.trust.current().is_settled, "a dead server is not waited for"
 
     run(test())
 
@@ -133,7 +133,7 @@ def test_elections_restarts_and_a_deposed_leader_raise_no_alarm() -> None:
         assert server.mark not in deposed.state.parts.history
         with pytest.raises((NotLeader, NoQuorum)):
             await deposed.history.check(server.server_id, server.mark)
-        assert not deposed.history.is_held
+        assert deposed.history.rollback is None
         trio.group.heal("m1")
         trio.group.elect("m1")
         await scene.pass_time(4)

@@ -9,7 +9,7 @@ import pytest
 
 from dfs import errors
 from dfs.master.admin.export import export_lines, load_export
-from dfs.master.backup.newer_copies import ABSENT_WAIT_MS, REQUEST_FILE, request_keep
+from dfs.master.deletion.newer_copies import ABSENT_WAIT_MS, REQUEST_FILE, request_keep
 from dfs.master.raft_state import MasterState
 from dfs.master.state.cluster.backups import NEWER_COPIES_MAX, KeptCopies
 from dfs.master.state.commands import AcceptNewerCopies, KeepNewerCopies
@@ -55,14 +55,14 @@ def test_copy_that_one_master_knows_keeps_earlier_chunks_until_it_is_given_up(tm
         cluster.pass_time(ABSENT_WAIT_MS / 1000)
         assert (newer_copies(cluster), cluster.replica_count()) == ((copy,), 3)
         assert cluster.leader.backups.status().pinned_size == 3 * 100_000
-        assert copy.description in cluster.leader.backups.newer.objection()
+        assert copy.description in cluster.leader.trust.current().reason
         assert cluster.restored_state().parts.kept_copies.newer == (copy,), "a second restore does not give it up"
         assert accept(cluster) == (copy,)
         request_keep(tmp_path / "m1", [copy])
         cluster.lead("m1")
         cluster.pass_time(1)
         assert (newer_copies(cluster), cluster.replica_count(), accept(cluster)) == ((), 0, ())
-        assert not cluster.leader.backups.newer.objection()
+        assert not cluster.leader.trust.current().reason
 
 
 def test_leader_waits_a_limited_time_for_a_master_that_has_not_started(tmp_path: Path) -> None:
@@ -72,7 +72,7 @@ def test_leader_waits_a_limited_time_for_a_master_that_has_not_started(tmp_path:
         cluster.stop_master("m3")
         cluster.delete("/a")
         cluster.pass_time(GRACE_S + 1)
-        assert (cluster.replica_count(), "not yet heard" in cluster.leader.backups.newer.objection()) == (3, True)
+        assert (cluster.replica_count(), "not yet heard" in cluster.leader.trust.current().reason) == (3, True)
         cluster.pass_time(ABSENT_WAIT_MS / 1000)
         assert cluster.replica_count() == 0
 
@@ -133,7 +133,7 @@ def test_restore_of_the_newest_backup_keeps_nothing(tmp_path: Path) -> None:
             cluster.take_backup()
             cluster.install(cluster.restored_state())
             cluster.pass_time(1)
-            assert (newer_copies(cluster), cluster.leader.backups.newer.objection()) == ((), "")
+            assert (newer_copies(cluster), cluster.leader.trust.current().reason) == ((), "")
 
 
 def test_later_backup_that_the_restore_has_examined_is_not_added(tmp_path: Path) -> None:

@@ -54,7 +54,7 @@ def classify(
     is_garbage: bool,
     began_ms: int,
     horizon_ms: int,
-    is_abandoned: bool = False,
+    is_abandoned: bool,
 ) -> Verdict:
     """Classify a replica held by `server_id`; `chunk` is the chunk map's entry for the same handle.
 

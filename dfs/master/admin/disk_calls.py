@@ -1,0 +1,39 @@
+"""The leader's calls to a chunk server about its disks and strays (dfs.net.messages.disks)."""
+
+from __future__ import annotations
+
+from typing import Final, TypeVar
+
+from dfs import errors
+from dfs.clock import Clock, Deadline
+from dfs.feature_level import LEVEL_DISKS
+from dfs.master.connections import Connections
+from dfs.master.raft_state import MasterState
+from dfs.master.state.views import RegisteredServer
+from dfs.net import messages as m
+from dfs.net.blocking.channel import expect
+from dfs.net.security.auth import Rights, sign_token
+
+CALL_TIMEOUT_S: Final = 5.0  # for a chunk server to answer a question
+DELETE_TIMEOUT_S: Final = 20.0  # for it to delete one page of strays; also the lifetime of the tokens
+NOT_REACHED: Final = (errors.ConnectionFailed, errors.DeadlineExceeded, errors.AuthenticationFailed)
+
+T = TypeVar("T", bound=m.Message)
+
+
+class DiskCalls:
+    def __init__(self, state: MasterState, connections: Connections, clock: Clock) -> None:
+        self._state, self._connections, self._clock = state, connections, clock
+
+    def check_level(self, refusal: str) -> None:
+        if self._state.level < LEVEL_DISKS:
+            raise errors.Unsupported(f"{refusal} before the upgrade is finished; run `dfs admin finish-upgrade`")
+
+    def token(self) -> bytes:
+        expires_ms = self._clock.wall_ms() + round(1000 * DELETE_TIMEOUT_S)
+        return sign_token(self._connections.key, m.DISKS_HANDLE, Rights.SEAL, expires_ms)
+
+    async def call(
+        self, server: RegisteredServer, request: m.Message, reply: type[T], timeout_s: float = CALL_TIMEOUT_S
+    ) -> T:
+        return expect(await self._connections.call(server.address, request, Deadline.after(timeout_s)), reply)

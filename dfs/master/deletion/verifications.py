@@ -1,0 +1,69 @@
+"""Have a replica verified before a tail of the same chunk is deleted. For other copies, the chunk server does that."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+from itertools import takewhile
+from typing import Final
+
+from dfs.clock import Clock, Deadline
+from dfs.config import ClusterConfig
+from dfs.errors import DfsError
+from dfs.ids import ChunkHandle, ServerId
+from dfs.log import get_logger
+from dfs.master.connections import Connections
+from dfs.net import messages as m
+from dfs.net.blocking.channel import expect
+from dfs.net.security.auth import Rights, sign_token
+
+VERIFY_TIMEOUT_S: Final = 60.0  # for a busy disk to read a whole chunk
+WAIT_S: Final = 1.0  # within one tail report; a slower verification serves the server's next report
+VALID_S: Final = 5.0  # how long a result counts: longer than the interval between two tail reports
+RUNNING_MAX: Final = 8  # concurrent verifications for the tails of one server
+
+log = get_logger(__name__)
+
+
+class Verifications:
+    """Remembers, for the tail of a chunk on a server, that an intact replica of the chunk was just found."""
+
+    def __init__(self, config: ClusterConfig, connections: Connections, clock: Clock) -> None:
+        self._config, self._connections, self._clock = config, connections, clock
+        self._verified_s: dict[tuple[ServerId, ChunkHandle], float] = {}  # oldest first
+        self._running: dict[ServerId, dict[ChunkHandle, asyncio.Task[None]]] = {}
+
+    def read_token(self, handle: ChunkHandle) -> bytes:
+        """Return a token with which a node reads or verifies a chunk on a chunk server."""
+        expires_ms = self._clock.wall_ms() + round(self._config.token_lifetime_s * 1000)
+        return sign_token(self._connections.key, handle, Rights.READ, expires_ms)
+
+    def is_verified(self, server_id: ServerId, handle: ChunkHandle) -> bool:
+        verified_s = self._verified_s.get((server_id, handle))
+        return verified_s is not None and self._clock.monotonic() - verified_s <= VALID_S
+
+    def record(self, server_id: ServerId, handle: ChunkHandle) -> None:
+        for expired in list(takewhile(lambda tail: not self.is_verified(*tail), self._verified_s)):
+            del self._verified_s[expired]
+        self._verified_s.pop((server_id, handle), None)
+        self._verified_s[server_id, handle] = self._clock.monotonic()
+
+    async def verify(self, server_id: ServerId, keepers: Mapping[ChunkHandle, str]) -> None:
+        """Ask the given address about each of a server's tails that lacks a result, and wait briefly."""
+        running = self._running.setdefault(server_id, {})
+        for handle, address in keepers.items():
+            if len(running) < RUNNING_MAX and handle not in running and not self.is_verified(server_id, handle):
+                running[handle] = asyncio.create_task(self._verify(server_id, handle, address), name="verify")
+        if running:
+            await asyncio.wait(running.values(), timeout=WAIT_S)
+
+    async def _verify(self, server_id: ServerId, handle: ChunkHandle, address: str) -> None:
+        request = m.VerifyReplica(handle, self.read_token(handle))
+        try:
+            reply = await self._connections.call(address, request, Deadline.after(VERIFY_TIMEOUT_S))
+            if expect(reply, m.VerifyReplicaReply).is_good:
+                self.record(server_id, handle)
+        except DfsError as error:
+            log.warning("source_not_verified", handle=handle, source=address, reason=error.message)
+        finally:
+            del self._running[server_id][handle]

@@ -1,0 +1,1 @@
+"""What the leader knows about the chunk servers from their heartbeats and reports. None of it is replicated."""
