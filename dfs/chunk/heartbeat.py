@@ -196,6 +196,9 @@ class Heartbeats:
 
     def _register(self) -> str:
         """Register with the leader. Return the reason for a rejection, or `""` on success."""
+        # These come first, because the leader may accept the registration although its reply never arrives.
+        self.orders.clear()  # a previous leader's order must not delete a reported replica
+        self.store.changes.damage.restart()
         try:
             self.leader.call(
                 m.RegisterServer(
@@ -212,8 +215,6 @@ class Heartbeats:
         except errors.InvalidArgument as error:
             return error.message
         self._refusals = 0
-        self.orders.clear()  # before the report: a previous leader's order must not delete a reported replica
-        self.store.changes.damage.restart()
         log.info("registered", server=self.store.server_id)
         return ""
 
@@ -376,6 +377,7 @@ class DeletionOrders:
         self._store = store
         self._waiting: dict[ChunkHandle, Callable[[], bool]] = {}
         self._damaged: Sequence[tuple[m.DeleteDamaged, Callable[[], bool]]] = ()
+        self._checked: ChunkHandle | None = None  # its order has left the queue, but can still be cancelled
         self._changed = threading.Condition()
 
     def add(self, handles: Iterable[ChunkHandle], is_safe: Callable[[], bool] = lambda: True) -> None:
@@ -405,12 +407,14 @@ class DeletionOrders:
         with self._changed:
             for handle in handles:
                 self._waiting.pop(handle, None)
+                if handle == self._checked:
+                    self._checked = None
 
     def clear(self) -> None:
         """Drop all pending deletions. A new leader orders its own after a full replica report."""
         with self._changed:
             self._waiting.clear()
-            self._damaged = ()
+            self._damaged, self._checked = (), None
 
     def run_once(self) -> int:
         """Execute the pending deletions, and return the number of replicas removed."""
@@ -419,10 +423,11 @@ class DeletionOrders:
             with self._changed:
                 if not self._waiting:
                     break
-                handle = next(iter(self._waiting))
+                handle = self._checked = next(iter(self._waiting))
                 is_safe = self._waiting.pop(handle)
             try:
-                count += is_safe() and self._store.delete(handle)
+                # `is_safe` may take so long that the leader relies on this replica again, and deletes its keeper.
+                count += is_safe() and self._checked == handle and self._store.delete(handle)
             except errors.DfsError as error:
                 log.warning("replica_not_deleted", handle=handle, code=error.code, reason=error.message)
         if count:
@@ -436,8 +441,9 @@ class DeletionOrders:
                 if not self._damaged or self._waiting:
                     return
                 (order, is_safe), self._damaged = self._damaged[0], self._damaged[1:]
+                self._checked = order.handle
             try:
-                if is_safe():
+                if is_safe() and self._checked == order.handle:
                     self._store.delete_damaged(order.handle, is_replaced=order.is_replaced)
             except errors.DfsError as error:
                 log.warning("replica_not_deleted", handle=order.handle, code=error.code, reason=error.message)

@@ -93,6 +93,7 @@ class FileStore:
         self._index: dict[ChunkHandle, Entry] = {}
         self._busy: set[ChunkHandle] = set()  # being written
         self._removing: set[ChunkHandle] = set()  # being removed, or moved to another disk
+        self._deleting: set[ChunkHandle] = set()  # the part of `_removing` that the leader has ordered
         self._stranded: set[ChunkHandle] = set()  # damaged, but still indexed because the quarantine had no space
         self._open: DescriptorCache[OpenReplica] = DescriptorCache(fd_cache_max)
         self._disks = tuple(
@@ -525,6 +526,7 @@ class FileStore:
                     self.changes.removed(handle)
                 return False
             self._removing.add(handle)
+            self._deleting.add(handle)
             volumes = self._volumes_of(handle, entry[1])
             if volumes is None:
                 self._drop_entry(handle)
@@ -538,6 +540,7 @@ class FileStore:
         finally:
             with self._lock:
                 self._removing.discard(handle)
+                self._deleting.discard(handle)
         return True
 
     def _remove_file(self, replica: Replica, disk: Disk) -> None:
@@ -641,7 +644,11 @@ class FileStore:
             raise disk.handle_error(error, f"verifying replica {id_text(handle)}") from None
         if reason:
             self.quarantine(handle, reason, lambda found: found is entry)
-        return not reason
+            return False
+        with self._lock:  # an open file outlives its deletion, but another server must not rely on it
+            if handle in self._deleting or handle not in self._index:
+                raise ChunkNotFound(f"replica {id_text(handle)} is being deleted")
+        return True
 
     @property
     def data_disks(self) -> tuple[Disk, ...]:

@@ -228,6 +228,10 @@ class OpenTail:
         text = f"tail {id_text(self.handle)} is closed ({why}); request a new tail from the master"
         return TailClosed(text, failed=self._failed) if self._failed else TailClosed(text)
 
+    @property
+    def is_fenced(self) -> bool:
+        return self._is_fenced
+
     def fence(self) -> int:
         """Stop acknowledging appends to this chunk, and return the number of bytes that are durable here."""
         with self._changed:

@@ -51,7 +51,7 @@ from dfs.net.parts import HeldTail, RecordGroup
 from dfs.net.security.auth import ClusterKey
 from dfs.system.files import sync_directory
 
-TAILS_MAX = 1024  # open tails per server
+TAILS_MAX = 1024  # tails per server that accept records; the leader may keep sealed ones for a backup
 PAYLOAD_TIMEOUT_S = 30.0  # timeout for receiving the records after the message header
 REPLY_TIMEOUT_S = 30.0  # timeout for sending a reply
 CREATE_TIMEOUT_S = 5.0  # timeout for the downstream servers to create their tails
@@ -171,7 +171,7 @@ class TailService:
                 raise errors.ChunkExists(
                     f"tail {id_text(request.handle)} already exists on this server; use a new handle"
                 )
-            if len(self._open) >= TAILS_MAX:
+            if len(self._open) >= TAILS_MAX and sum(not it.is_fenced for it in self._open.values()) >= TAILS_MAX:
                 raise errors.LimitExceeded(
                     f"this server has reached the limit of {TAILS_MAX} chunks open for append; retry on another server"
                 )
@@ -412,19 +412,44 @@ class TailService:
 
     def held(self) -> tuple[HeldTail, ...]:
         """Return up to TAIL_REPORT_MAX of this server's record append chunks (tails), to report to the leader."""
+        self._drop_spent()
         with self._lock:
             handles = list(self._paths)[: m.TAIL_REPORT_MAX]
+            for handle in handles if len(handles) < len(self._paths) else ():  # the next report begins with the others
+                self._paths[handle] = self._paths.pop(handle)
             # The leader seals a tail that has no length, as after a restart. That frees a draining disk.
             staying = (it for it in self._open.items() if self._directories.disk_of(it[1].file.path).drain is None)
             lengths = {handle: tail.durable for handle, tail in staying}
         return tuple(HeldTail(handle, lengths.get(handle, -1)) for handle in handles)
+
+    def _drop_spent(self) -> None:
+        """Delete the seal files whose data became a replica that is gone since. They would pass for lost tails."""
+        with self._lock:
+            closed = [it for it in self._paths if it not in self._open or self._open[it].is_fenced]
+        for handle in filter(self._is_spent, closed):
+            if self._publishing.acquire(blocking=False):  # a seal renames the data file before it indexes the replica
+                try:
+                    if self._is_spent(handle):
+                        self.drop(handle)
+                finally:
+                    self._publishing.release()
+
+    def _is_spent(self, handle: ChunkHandle) -> bool:
+        path = self._paths.get(handle)
+        if path is None or self._store.replica(handle) is not None or handle in self._store.changes.damage:
+            return False
+        try:
+            return tail_files(path.parent, handle) == [seal_path(path, handle)]
+        except OSError:
+            return False
 
     def paths(self) -> dict[ChunkHandle, Path]:
         with self._lock:
             return dict(self._paths)
 
     def path_of(self, handle: ChunkHandle) -> Path | None:
-        return self._paths.get(handle)
+        with self._lock:
+            return self._paths.get(handle)
 
     def move(self, handle: ChunkHandle, copy: Callable[[Sequence[Path]], Path]) -> None:
         """Close a tail, as a restart would, and switch to a copy of it. The caller removes the original files.
@@ -451,7 +476,7 @@ class TailService:
         self._directories.remove(handle)  # it was dropped meanwhile
 
     def drop(self, handle: ChunkHandle) -> None:
-        """Delete a record append chunk from `tails/` because the leader ordered it."""
+        """Delete a record append chunk from `tails/`, on the leader's order or because it is spent."""
         with self._lock:
             path, tail = self._paths.pop(handle, None), self._open.pop(handle, None)
         if tail is not None:

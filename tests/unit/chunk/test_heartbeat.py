@@ -353,6 +353,29 @@ def test_previous_leaders_deletion_orders_are_dropped(store: MemoryStore) -> Non
         assert store.handles() == [kept]
 
 
+def test_registration_with_a_lost_reply_drops_orders_and_repeats_the_damage(store: MemoryStore) -> None:
+    kept, damaged = put(store).handle, put(store).handle
+    with masters(1) as (master,), make_heartbeats(store, master.address) as (heartbeats, orders):
+        store.changes.damage.update(damaged, lambda _: True)
+        heartbeats.beat()
+        master.orders = [DeleteReplica(kept)]
+        heartbeats.beat()
+
+        def lose_reply(message: Message) -> DfsError | None:
+            if not isinstance(message, RegisterServer):
+                return None
+            master.registered.add(message.incarnation)
+            return NoQuorum("the reply was lost")
+
+        master.registered.clear()
+        master.refuse = lose_reply
+        heartbeats.beat()
+        master.take()
+        heartbeats.beat()
+        assert [beat.damaged for beat in heartbeats_of(master.take())] == [(damaged,)]
+        assert orders.run_once() == 0
+
+
 def test_copy_order_cancels_a_pending_deletion(store: MemoryStore) -> None:
     held = put(store)
     with masters(1) as (master,), make_heartbeats(store, master.address) as (heartbeats, orders):
@@ -363,6 +386,19 @@ def test_copy_order_cancels_a_pending_deletion(store: MemoryStore) -> None:
         heartbeats.beat()
         assert orders.run_once() == 0
         assert store.handles() == [held.handle]
+
+
+@pytest.mark.guarantee("Needed replicas are never removed")
+@pytest.mark.parametrize("is_new_leader", [False, True])
+def test_deletion_can_be_cancelled_while_its_keeper_verifies(store: MemoryStore, is_new_leader: bool) -> None:
+    held, orders = put(store), DeletionOrders(store)
+
+    def verify_slowly() -> bool:
+        orders.clear() if is_new_leader else orders.cancel([held.handle])
+        return True
+
+    orders.add([held.handle], verify_slowly)
+    assert (orders.run_once(), store.handles()) == (0, [held.handle])
 
 
 def test_pending_deletions_are_bounded_and_deduplicated(store: MemoryStore) -> None:

@@ -325,3 +325,31 @@ def test_format_1_tail_is_sealed_by_copying(tmp_path: Path) -> None:
 def frame_of_format_1(head: bytes, data: bytes) -> bytes:
     sizes = struct.pack("<II", len(head), len(data))
     return HANDLE + sizes + struct.pack("<I", crc32c(head, crc32c(sizes))) + head + data
+
+
+@pytest.mark.parametrize("is_restarted", [False, True])
+def test_seal_record_ends_with_its_replica(tmp_path: Path, is_restarted: bool) -> None:
+    """A leader could take the record for a lost tail, and save it as a file that can never be sealed."""
+    server = Server(tmp_path)
+    server.fill()
+    server.publish()
+    assert [tail.handle for tail in server.tails.held()] == [HANDLE]
+    server.store.delete(HANDLE)
+    if is_restarted:
+        server.store.close()
+        server = Server(tmp_path)
+    assert (server.tails.held(), list((tmp_path / "tails").iterdir())) == ((), [])
+    server.store.close()
+
+
+def test_sealed_tails_neither_use_the_limit_nor_hide_others(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The leader keeps them for as long as a backup or an export may refer to their chunks."""
+    monkeypatch.setattr("dfs.chunk.tails.service.TAILS_MAX", 1)
+    monkeypatch.setattr("dfs.net.messages.TAIL_REPORT_MAX", 1)
+    server, other = Server(tmp_path), ChunkHandle(b"another handle..")
+    server.fill()
+    server.publish()
+    server.tails.reply(CreateTail(other, b"", (), 0, 1 << 22, 1 << 20, (), is_head=True), b"")
+    assert {tail.handle for _ in range(2) for tail in server.tails.held()} == {HANDLE, other}
+    server.tails.drop(other)
+    server.store.close()

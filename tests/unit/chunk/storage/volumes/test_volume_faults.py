@@ -59,6 +59,35 @@ def test_read_racing_a_deletion_does_not_report_corruption(
         assert (store.changes.batch(10).corrupt, store.changes.corrupt_count) == ((), 0)
 
 
+def test_replica_that_waits_for_its_tombstone_cannot_be_verified(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Another server would delete its own replica because of this one."""
+    with opened(tmp_path / "a") as store:
+        handle = put(store, bytes(100)).handle
+        volumes = store._volumes[store.data_disks[0]]
+        delete = volumes.delete
+
+        def delete_slowly(*arguments: object) -> None:
+            with pytest.raises(ChunkNotFound, match="being deleted"):
+                store.verify(handle)
+            delete(*arguments)
+
+        monkeypatch.setattr(volumes, "delete", delete_slowly)
+        assert store.delete(handle)
+
+
+@pytest.mark.parametrize("size", [100, 5000], ids=["in a volume", "in a file"])
+def test_replica_that_is_deleted_during_its_verification_fails_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, size: int
+) -> None:
+    with opened(tmp_path / "a") as store:
+        handle = put(store, bytes(size)).handle
+        monkeypatch.setattr("dfs.chunk.storage.store.find_corruption", lambda *_: store.delete(handle) and "")
+        with pytest.raises(ChunkNotFound):
+            store.verify(handle)
+
+
 def test_read_between_tombstone_and_report_finds_no_corruption(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with opened(tmp_path / "a") as store:
         handle = put(store, bytes(100)).handle
