@@ -206,6 +206,9 @@ class BackupCoordinator:
             return True
         if earlier is None and not any(table.pins()):
             return False
+        session = self._reports.sessions.get(server_id)
+        if session is not None and any(self._pins.covers(*it) for it in session.unused_since_ms.items()):
+            return True  # a chunk that is damaged, or has returned after it was lost, has no garbage record
         staying = _staying(servers)
         if table.newest is not None:
             wanted = max(1, min(schedule.copies_wanted(servers, self._config.replication), len(staying)))

@@ -75,20 +75,24 @@ class BackupCopies:
     async def write(self, server: Server, backup: m.BackupFile, fd: int) -> None:
         """Copy the checkpoint file `fd` to a server's draft, which the server then fsyncs and verifies."""
         async with self._connected(server) as channel:
-            await self._list(channel, server, None)  # confirms which server has this address
+            reply = await self._list(channel, server, None)  # confirms which server has this address
+            self._listings.setdefault(server.server_id, _Listing(b"", 0.0, reply.backups))
             for offset in range(0, backup.size, m.BACKUP_PIECE_MAX):
                 data = await asyncio.to_thread(_read, fd, offset)
                 await channel.call(m.WriteBackup(self.token(), backup, offset, data), _deadline(backup))
 
     async def publish(self, server: Server, backup: m.BackupFile) -> None:
+        """Have a server publish its draft. It counts as having the backup until it is asked, whatever fails next."""
+        if (listing := self._listings.get(server.server_id)) is not None:
+            listing.process, listing.backups = b"", (backup, *listing.backups)
         async with self._connected(server) as channel:
             await channel.call(m.PublishBackup(self.token(), backup), _deadline(backup))
 
     def record_published(self, servers: Collection[Server], backup: m.BackupFile) -> None:
         """Record the copies of a new backup, and schedule a check of every server that holds an earlier one."""
         for server in servers:
-            listing = self._listings.setdefault(server.server_id, _Listing(b"", 0.0))
-            listing.intact, listing.backups = backup, (backup, *listing.backups)
+            if (listing := self._listings.get(server.server_id)) is not None:
+                listing.intact = backup
         for listing in self._listings.values():
             if listing.backups:
                 listing.process = b""

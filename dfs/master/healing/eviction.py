@@ -64,8 +64,10 @@ class EvictionTask:
             self._healing.move_sources[handle] = source
             return
         history = copies.failure_history(handle)
-        avoided = self._healing.trims.servers_of(handle) | (history.targets if history else set())
-        targets = [it for it in server_set.eligible_servers if may_move(chunk.servers, server, it, server_set)]
+        # A surplus replica may be on a draining disk too. Listing it again would keep it from ever being deleted.
+        deleting, avoided = self._healing.trims.servers_of(handle), history.targets if history else set()
+        able = (it for it in server_set.eligible_servers if it.server_id not in deleting)
+        targets = [it for it in able if may_move(chunk.servers, server, it, server_set)]
         target = max(
             targets,
             key=lambda it: (it.server_id not in avoided, it.is_responsive, it.room - load.incoming_size[it.server_id]),

@@ -39,7 +39,7 @@ from dfs.master.servers.delete_queue import ORDERS_WAITING_MAX, DeleteOrders
 from dfs.master.servers.sessions import ServerSession, Sessions
 from dfs.master.servers.view import ClusterView
 from dfs.master.state.commands import ChangeReplicas, ForgetGarbage, PutServer, ReplicaChange
-from dfs.master.state.operations.declarations import request
+from dfs.master.state.operations.declarations import new_chunks_of, request
 from dfs.master.state.operations.rights import NODE_ONLY
 from dfs.master.state.queries.groups import is_backed_up
 from dfs.net import messages as m
@@ -50,6 +50,7 @@ SLICE_STEPS = 512  # handle lookups between two clock checks: about 0.5 ms
 CLASSIFIED_PER_SLICE = 500  # replicas classified between two yields to the event loop: about 2 ms
 CHANGES_PER_COMMAND = 1000  # chunk map corrections per log entry, so that applying it is quick
 UNCLAIMED = (Verdict.YOUNG, Verdict.GIVEN_UP, Verdict.ORPHAN)  # on disk, but not part of any file
+UNKNOWN = (*UNCLAIMED, Verdict.FOREIGN)
 NO_PAGE = -1  # pseudo page number for replicas reported in heartbeats
 COPIES_LOW = 128  # if a server has fewer copy orders, plan more before replying to its heartbeat
 NAME_SIZE_MAX = 64  # maximum characters in a server name or rack name
@@ -96,15 +97,16 @@ class Reports:
         self._is_new_leader = True
 
     def record_change(self, command: m.Message | None) -> None:
-        """Track the chunks of an applied commit while the leader is new.
+        """Track the chunks of an applied commit while the leader is new, or if they were written before a restore.
 
         A server may have lost a chunk under the previous leader, and sent this leader its full report before the commit
-        listed it as a replica. Unless another server has already reported the chunk, nothing else would detect the
-        loss.
+        listed it as a replica. Unless another server has already reported the chunk as unclaimed, nothing else would
+        detect the loss.
         """
-        if self._is_new_leader and self._leadership.is_leader:
-            for chunk in getattr(command, "chunks", ()):
-                if chunk.servers:
+        parts = self._state.parts
+        if command is not None and (self._is_new_leader or parts.writers.is_imported) and self._leadership.is_leader:
+            for chunk in new_chunks_of(command):
+                if chunk.servers and (self._is_new_leader or allocated_ms(chunk.handle) < parts.incarnation_start_ms):
                     self.unclaimed.watch(chunk.handle)
 
     def delete_queues(self) -> dict[ServerId, DeleteOrders]:
@@ -134,6 +136,11 @@ class Reports:
         """Presume that a server has no strays left, and request a full report that confirms it."""
         if (session := self.sessions.get(server_id)) is not None and session.tally.stray_count:
             session.tally.clear_strays()
+            session.needs_report = True
+
+    def request_report(self, server_id: ServerId) -> None:
+        """Have a server report again, because a change of its replicas in the chunk map has an unknown outcome."""
+        if (session := self.sessions.get(server_id)) is not None:
             session.needs_report = True
 
     def has_draining_disk(self, server_id: ServerId) -> bool:
@@ -217,7 +224,7 @@ class Reports:
         for handle in message.removed:
             if handle in self.unclaimed or self._is_unknown(handle):
                 self.unclaimed.remove(server_id, handle)
-        if session.is_settled:  # the last page of a report in progress would cancel a request for another
+        if session.is_idle:  # the last page of a report in progress would cancel a request for another
             session.check_expected()
             session.recent.forget_before(now_s - CHANGE_MEMORY_S)
         await self._apply_changes(message, session)
@@ -270,6 +277,8 @@ class Reports:
         for replica, verdict in zip(added, verdicts, strict=True):
             if verdict in UNCLAIMED or replica.handle in self.unclaimed:
                 self.unclaimed.record(server_id, replica.handle, replica.length)
+            if verdict in UNKNOWN and self._state.parts.kept_copies.may_be_lost(replica.handle):
+                session.unused_since_ms.setdefault(replica.handle, self._state.clock_ms)
             if verdict is Verdict.LIST and self._is_unlisted(server_id, replica.handle):
                 continue
             if verdict in (Verdict.KEEP, Verdict.LIST):
@@ -321,6 +330,11 @@ class Reports:
         if session is not None and session.is_confirmed and session.recent.was_removed(handle):
             session.recent.record((handle,), self._clock.monotonic(), is_held=True)
 
+    async def list_replica(self, server_id: ServerId, replica: ReplicaReport) -> None:
+        """Register a replica that a server has confirmed in a reply, unless it awaits deletion as surplus."""
+        if not self._is_unlisted(server_id, replica.handle):
+            await self.correct(server_id, [ReplicaChange(replica.handle, True, replica.length, replica.crc)])
+
     async def correct(self, server_id: ServerId, changes: Sequence[ReplicaChange]) -> None:
         """Apply replica changes to the chunk map.
 
@@ -332,8 +346,8 @@ class Reports:
             for batch in batches(changes):
                 await self._leadership.propose_or_raise(ChangeReplicas(server_id, tuple(batch)))
         except BaseException:
-            if session is not None and any(change.is_added for change in changes):
-                session.needs_report = True  # the additions may still be applied later, without the check below
+            if any(change.is_added for change in changes):
+                self.request_report(server_id)  # the additions may still be applied later, without the check below
             raise
         listed = (change.handle for change in changes if change.is_added)
         gone = [] if session is None else [handle for handle in listed if session.recent.was_removed(handle)]
@@ -414,7 +428,9 @@ class Reports:
         healing, server_id, now_s = self._healing, message.server_id, self._clock.monotonic()
         server = self._state.parts.servers.get(server_id)
         name = "?" if server is None else server.name
-        finished = healing.copies.finish(server_id, (replica.handle for replica in message.added))
+        # A mismatched replica makes its copy fail. A new order at once would cancel the deletion of that replica.
+        valid = (it.handle for it in message.added if it.handle in healing.copies and not self._is_stale(server_id, it))
+        finished = healing.copies.finish(server_id, list(valid))
         for order in finished:
             healing.meter(order).record(order.plan.chunk.length, now_s)
             if order.plan.move_source is not None and len(healing.move_sources) < MOVE_SOURCES_MAX:
@@ -429,6 +445,9 @@ class Reports:
         for handle in message.removed:
             healing.trims.drop(server_id, handle)
         return bool(finished or failed)
+
+    def _is_stale(self, server_id: ServerId, replica: ReplicaReport) -> bool:
+        return self._classify(server_id, replica) is Verdict.STALE
 
     def _copy_orders(self, server_id: ServerId) -> tuple[tuple[CopyReplica, ...], int]:
         """Return the copy requests for a server's next heartbeat reply, and their rate limit in bytes per second."""

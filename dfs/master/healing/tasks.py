@@ -229,7 +229,11 @@ class SurplusTask:
         for server_id, handles in chosen.items():
             if not handles or (server := self._state.parts.servers.get(server_id)) is None:
                 continue
-            await self._leadership.propose_or_raise(c.TrimReplicas(server_id, tuple(handles)))
+            try:
+                await self._leadership.propose_or_raise(c.TrimReplicas(server_id, tuple(handles)))
+            except BaseException:
+                self._reports.request_report(server_id)  # otherwise the replicas could be unlisted and forgotten
+                raise
             due_s = self._clock.monotonic() + self._wait_s
             for handle in handles:
                 chunk = self._state.parts.chunks.view(handle)

@@ -90,12 +90,14 @@ class ReportTally:
 
     def __init__(self) -> None:
         self._pages: dict[int, tuple[int, int, int]] = {}
+        self.has_too_many_orphans = False  # so many that metadata may have been lost, which makes deletion unsafe
 
     def begin(self, page: int) -> None:
         """Reset the replica counts for one page of a chunk report. Page 0 starts a new report and resets all pages."""
         if page == 0:
             self._pages.clear()
         self._pages.pop(page, None)
+        self._count_orphans()
 
     def record(self, page: int, verdicts: Sequence[Verdict]) -> None:
         foreign, orphans, count = self._pages.get(page, (0, 0, 0))
@@ -104,15 +106,16 @@ class ReportTally:
             orphans + verdicts.count(Verdict.ORPHAN),
             count + len(verdicts),
         )
+        if verdicts:
+            self._count_orphans()
 
     def clear_strays(self) -> None:
         self._pages = {page: (0, 0, count) for page, (_, _, count) in self._pages.items()}
+        self._count_orphans()
 
-    @property
-    def has_too_many_orphans(self) -> bool:
-        """Whether so many replicas look like orphans that metadata may have been lost, making deletion unsafe."""
+    def _count_orphans(self) -> None:
         orphans, count = (sum(page[index] for page in self._pages.values()) for index in (1, 2))
-        return orphans > ORPHANS_MAX and 2 * orphans > count
+        self.has_too_many_orphans = orphans > ORPHANS_MAX and 2 * orphans > count
 
     @property
     def stray_count(self) -> int:

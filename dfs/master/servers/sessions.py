@@ -46,10 +46,10 @@ class ServerSession:
     @property
     def is_confirmed(self) -> bool:
         """Whether a full report was processed and the replicas that it lacked were removed from the chunk map."""
-        return not self.needs_report and self.is_settled
+        return not self.needs_report and self.is_idle
 
     @property
-    def is_settled(self) -> bool:
+    def is_idle(self) -> bool:
         """Whether no report is being received, compared or applied."""
         return self.receiver is None and not self.has_missing
 

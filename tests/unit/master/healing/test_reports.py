@@ -237,7 +237,8 @@ def test_mismatched_replica_is_unlisted_and_deleted() -> None:
         trio, servers = await started(3)
         (handle,) = await stored(trio, servers, "/f")
         reply = await servers[0].beat(added=[servers[0].put(handle, 999, 7)])
-        assert reply.orders == (DeleteReplica(handle),)
+        (order,) = reply.orders
+        assert (order.handle, order.keeper in (servers[1].address, servers[2].address)) == (handle, True)
         assert holders(trio, handle) == {"c2", "c3"}
 
     run(test())
@@ -255,7 +256,10 @@ def test_mismatched_replica_is_kept_while_no_live_server_has_a_valid_one() -> No
         assert [reply.orders for reply in await first.report()] == [()]
         assert (await first.beat()).orders == ()
         await second.join()
-        assert [reply.orders for reply in await first.report()] == [(DeleteReplica(handle),)]
+        assert (await first.beat()).orders == (), "the report of the second is not in the chunk map yet"
+        trio.clock.advance(RESEND_AFTER_S)
+        await settle(trio, second)
+        assert [(order.handle, order.keeper) for order in (await first.beat()).orders] == [(handle, second.address)]
 
     run(test())
 
@@ -288,7 +292,7 @@ def test_valid_replica_is_not_deleted_by_an_old_order_for_a_bad_one() -> None:
     async def test() -> None:
         trio, servers = await started(3)
         (handle,) = await stored(trio, servers, "/f")
-        assert (await servers[0].beat(added=[servers[0].put(handle, 999, 7)])).orders == (DeleteReplica(handle),)
+        assert (await servers[0].beat(added=[servers[0].put(handle, 999, 7)])).orders[0].handle == handle
         # The server deleted that replica and fetched a valid one; the heartbeat reports only the final state.
         trio.clock.advance(RESEND_AFTER_S + 1)
         reply = await servers[0].beat(added=[servers[0].put(handle, 1000, 7)])
@@ -339,7 +343,7 @@ async def released(trio: MasterTrio, path: str) -> None:
 
 def garbage_task(trio: MasterTrio) -> GarbageTask:
     master = trio.leader
-    return GarbageTask(trio.config, master.state, master.view, master.reports, trio.clock)
+    return GarbageTask(trio.config, master.state, master.view, master.reports, master.pins, trio.clock)
 
 
 async def rest(trio: MasterTrio, servers: list[FakeChunkServer], seconds: int) -> None:
