@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import socket
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
@@ -120,15 +120,7 @@ class Installation:
         for name, path in moved.items():
             if path is not None and self.replaces:
                 self.operator.say(f"the former state of master {name} is now in {path}")
-        named = [first for first, *_ in _by_state(it for it in newer if it.backup is None)]
-        named += [copy for copy in newer if copy.backup is not None]  # the leader keeps each backup by its entry
-        kept = [
-            _as_newer_copy(copy, moved.get(copy.name) or copy.path, summary, self.operator.display) for copy in named
-        ]
-        examined = [copy.backup for copy in found.copies if copy.backup is not None and copy not in newer]
-        identified = [NewerBackup(it, copy.backup) for it, copy in zip(kept, named, strict=True) if copy.backup]
-        for master in self.masters:
-            request_keep(master.data_dir, kept, examined=examined, backups=identified)
+        keep_newer_copies(self.masters, found, summary, moved, self.operator.display)
         return newer
 
     def _refuse_running(self, found: Inventory, state: MasterState, source: str) -> None:
@@ -150,6 +142,24 @@ class Installation:
         self.operator.say(f"warning: {SEE_RECOVER}. Newer copies are kept until `dfs admin accept-rollback`")
         if not self.operator.accepts_older_state():
             raise LocalError("cancelled; nothing was changed")
+
+
+def keep_newer_copies(
+    masters: Iterable[MasterConfig],
+    found: Inventory,
+    restored: StateSummary,
+    moved: Mapping[str, Path | None],
+    display: Callable[[str], str],
+) -> None:
+    """Record the newer copies in the masters' data directories. `moved` has the new path of each former state."""
+    newer = found.newer_than(restored)
+    named = [first for first, *_ in _by_state(it for it in newer if it.backup is None)]
+    named += [copy for copy in newer if copy.backup is not None]  # the leader keeps each backup by its entry
+    kept = [_as_newer_copy(copy, moved.get(copy.name) or copy.path, restored, display) for copy in named]
+    examined = [copy.backup for copy in found.copies if copy.backup is not None and copy not in newer]
+    identified = [NewerBackup(it, copy.backup) for it, copy in zip(kept, named, strict=True) if copy.backup]
+    for master in masters:
+        request_keep(master.data_dir, kept, examined=examined, backups=identified)
 
 
 def _by_state(copies: Iterable[MetadataCopy]) -> list[list[MetadataCopy]]:

@@ -13,7 +13,7 @@ from tests.support.sim.deletion_model import leader
 from tests.support.sim.deletion_model.explorer import Coverage, Violation, explore
 from tests.support.sim.deletion_model.properties import BELOW_GOAL, LAST_COPY, NOT_COLLECTED, STILL_READ
 from tests.support.sim.deletion_model.worlds import WORLDS
-from tests.support.sim.source_mutations import Mutation
+from tests.support.sim.source_mutations import Detection, Mutation
 
 
 @cache
@@ -36,10 +36,10 @@ def test_every_decision_is_reached_and_every_kind_of_copy_is_deleted():
     }
 
 
-def test_a_deletion_that_stalls_for_a_whole_grace_period_can_remove_the_last_copy():
-    """The rule assumes that a server unlinks a replica soon after the verification. This is why."""
+def test_a_deletion_must_stay_cancellable_during_its_verification():
+    """Otherwise two servers can each delete their replica because the other has one."""
     with pytest.raises(Violation, match=LAST_COPY) as raised:
-        explore(WORLDS["delayed garbage"]._replace(timing="stalled"))
+        explore(WORLDS["delayed garbage"]._replace(timing="irrevocable"))
     assert sum("verifies its replica" in event for event in raised.value.trace) == 2
 
 
@@ -54,7 +54,7 @@ def check(world: str, claim: str) -> None:
 
 
 def mutation(world: str, claim: str, function: object, old: str, new: str) -> object:
-    return pytest.param(Mutation(partial(check, world, claim), function, old, new), id=f"{old} -> {new}")
+    return pytest.param(Detection(partial(check, world, claim), Mutation(function, old, new)), id=f"{old} -> {new}")
 
 
 UNKNOWN, REPLACEABLE = Trust.is_unknown.fget, Trust.is_replaceable.fget

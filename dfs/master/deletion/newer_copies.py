@@ -90,7 +90,8 @@ class NewerCopies:
     def reset(self) -> None:
         self._found: tuple[m.NewerCopy, ...] = ()  # not in the replicated state: it may be below LEVEL_KEPT_COPIES
         self._examined: tuple[m.BackupFile, ...] = ()
-        self._answered: set[str] = set()
+        self._answered: set[str] = set()  # the masters that have listed their newer copies
+        self._known_states: set[str] = set()  # the masters that hold this state, or one that was compared
         self._ask_at_s = self._watch_at_s = 0.0
         self._excluded: dict[str, str] = {}  # why each running master that holds another state serves nothing
         self._compared: dict[str, str] = {}  # the entries of `_excluded` whose state has been compared with this one
@@ -189,6 +190,7 @@ class NewerCopies:
                 self._add(copy for copy in reply.copies if not _is_ancestor(copy, reply, self._state))
                 self._examined = merge_examined(self._examined, reply.examined)
             answered.add(name)
+            self._watch_at_s = 0.0
 
         await asyncio.gather(*(ask(it.name, it.address) for it in self._leadership.masters if it.name not in answered))
         now_s = self._clock.monotonic()
@@ -202,25 +204,31 @@ class NewerCopies:
         await self.find_excluded()
         await asyncio.gather(*(self._compare(it.name, it.address) for it in self._leadership.masters))
         now_s = self._clock.monotonic()
-        self._watch_at_s = now_s + max(WATCH_INTERVAL_S, ASK_PAUSE_FACTOR * (now_s - begun_s))
+        interval_s = WATCH_INTERVAL_S if self._answered <= self._known_states else 0.0
+        self._watch_at_s = now_s + max(interval_s, ASK_PAUSE_FACTOR * (now_s - begun_s))
 
     async def find_excluded(self) -> None:
         """Ask the other masters whether they serve nothing because they hold another state."""
         excluded: dict[str, str] = {}
+        known, follower = self._known_states, ("follower", self._leadership.name, self._leadership.status().term)
+        known.add(self._leadership.name)
 
         async def ask(name: str, address: str) -> None:
             with contextlib.suppress(DfsError):
                 reply = await self._connections.call(address, m.GetMasterStatus(), Deadline.after(ASK_TIMEOUT_S))
-                if why := expect(reply, m.GetMasterStatusReply).master.excluded:
-                    excluded[name] = why
+                other = expect(reply, m.GetMasterStatusReply).master
+                if other.excluded:
+                    excluded[name] = other.excluded
+                elif (other.role, other.leader, other.term) == follower:
+                    known.add(name)  # otherwise it may not have met the other masters yet
 
         others = (it for it in self._leadership.masters if it.name != self._leadership.name)
         await asyncio.gather(*(ask(it.name, it.address) for it in others))
         self._excluded = excluded
 
     async def _compare(self, name: str, address: str) -> None:
-        state, why = self._state, self._excluded.get(name)
-        if why is None or why == self._compared.get(name) or not self._may_be_restored:
+        state, why, compared, known = self._state, self._excluded.get(name), self._compared, self._known_states
+        if why is None or why == compared.get(name) or not self._may_be_restored:
             return
         try:
             reply = await self._connections.call(address, m.SummarizeState(), Deadline.after(SUMMARY_TIMEOUT_S))
@@ -235,7 +243,8 @@ class NewerCopies:
             and all(it.time_ms != other.changed_ms for it in self.copies)
         ):
             self._add([m.NewerCopy(f"the state that master {name} returned with", other.changed_ms)])
-        self._compared[name] = why
+        compared[name] = why
+        known.add(name)
 
     async def record(
         self, inventory: Iterable[m.BackupFile], *, is_inventory_complete: bool, are_backups_hidden: bool
@@ -253,7 +262,8 @@ class NewerCopies:
             restored_ms = _restored_ms(state) if others else 0
             self._add(it.as_newer_copy() for it in others if it.taken_ms > restored_ms and it.taken_ms not in listed)
         if is_inventory_complete and self._leadership.name in self._answered:
-            is_absent = are_backups_hidden or any(it.name not in self._answered for it in self._leadership.masters)
+            searched = self._answered & self._known_states
+            is_absent = are_backups_hidden or any(it.name not in searched for it in self._leadership.masters)
             age_ms = state.parts.clock_at(self._clock.wall_ms()) - state.parts.incarnation_start_ms
             self._has_searched |= not is_absent or age_ms >= ABSENT_WAIT_MS
         if state.level >= LEVEL_KEPT_COPIES and (self.copies, examined) != (kept.newer, kept.examined):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Sequence
 from typing import Final
 
 from dfs.clock import Clock
@@ -13,7 +13,7 @@ from dfs.master.deletion.facts import FactFinder
 from dfs.master.deletion.rule import Decision, Facts, Form, Membership, decide, is_redundant
 from dfs.master.deletion.surplus import SurplusReplicas
 from dfs.master.deletion.trust import Trust
-from dfs.master.deletion.verifications import Verifications
+from dfs.master.deletion.verifications import RecentTails, Verifications
 from dfs.master.raft_state import MasterState
 from dfs.master.servers.chunk_report import Verdict
 from dfs.master.servers.sessions import ServerSession
@@ -39,6 +39,7 @@ class Deletions:
     ) -> None:
         self._state, self._view, self._facts, self._trust = state, view, facts, trust
         self._verifications, self._clock = verifications, clock
+        self._converted = RecentTails(clock)
 
     def is_spare(self, server_id: ServerId, handle: ChunkHandle, *, counts_late: bool) -> bool:
         """Return whether a chunk of the current state can do without this server. This permits no deletion."""
@@ -95,35 +96,39 @@ class Deletions:
 
     async def tail_drops(self, server_id: ServerId, handles: Sequence[ChunkHandle]) -> m.TailReportReply:
         """Return the tails that a server should delete. The reply names no keeper, so the leader has one verified."""
-        waiting: dict[ChunkHandle, str] = {}
-        for start in range(0, len(handles), TAILS_PER_SLICE):
-            for handle in handles[start : start + TAILS_PER_SLICE]:
-                if (keeper := self._tail_keeper(server_id, handle)) is not None:
-                    waiting[handle] = keeper
-            await asyncio.sleep(0)
-        await self._verifications.verify(server_id, {handle: keeper for handle, keeper in waiting.items() if keeper})
-        drops = []
-        for handle, keeper in waiting.items():
-            current = self._tail_keeper(server_id, handle)  # the facts may have changed during the verification
-            if current == keeper == "" or (current and self._verifications.is_verified(server_id, handle)):
-                drops.append(handle)
+        keepers = {handle: keeper async for handle, keeper in self._deletable_tails(server_id, handles)}
+        await self._verifications.verify(server_id, {handle: keeper for handle, keeper in keepers.items() if keeper})
+        drops = [  # the facts may have changed during the verifications
+            handle
+            async for handle, keeper in self._deletable_tails(server_id, list(keepers))
+            if keeper is None or self._verifications.is_verified(server_id, handle)
+        ]
         return m.TailReportReply(tuple(drops))
 
-    def _tail_keeper(self, server_id: ServerId, handle: ChunkHandle) -> str | None:
-        """Return the address that must verify its replica first, "" if none must, or None if the tail stays."""
-        match decide(self._gather(server_id, handle, Form.TAIL, is_released=True)):
-            case Decision.DELETE:
-                return ""
-            case Decision.VERIFY_OWN if (seen := self._view.get(server_id)) is not None:
-                return seen.address
-            case Decision.VERIFY_OTHER:
-                return self._facts.verifier(handle, but=server_id)
-        return None
+    async def _deletable_tails(
+        self, server_id: ServerId, handles: Sequence[ChunkHandle]
+    ) -> AsyncIterator[tuple[ChunkHandle, str | None]]:
+        """Yield each tail that may be deleted, and the address of the server that must verify its replica first."""
+        for number, handle in enumerate(handles, 1):
+            match decide(self._gather(server_id, handle, Form.TAIL, is_released=True)):
+                case Decision.DELETE:
+                    yield handle, None
+                case Decision.VERIFY_OWN if (seen := self._view.get(server_id)) is not None:
+                    yield handle, None if (server_id, handle) in self._converted else seen.address
+                case Decision.VERIFY_OTHER:
+                    yield handle, self._facts.verifier(handle, but=server_id)
+            if number % TAILS_PER_SLICE == 0:
+                await asyncio.sleep(0)
 
-    def record_published(self, handle: ChunkHandle, servers: Iterable[ServerId]) -> None:
-        """Record that servers have turned their tail into a replica, which verifies it."""
+    def record_converted(self, handle: ChunkHandle, servers: Iterable[ServerId]) -> None:
+        """Record that servers have just turned their tail into a replica, which verifies that replica."""
         for server_id in servers:
-            self._verifications.record(server_id, handle)
+            self._converted.add((server_id, handle))
+
+    def may_convert(self, server_id: ServerId, handle: ChunkHandle) -> bool:
+        """Return whether a tail may be truncated to the length of the sealed chunk. A newer state may need another."""
+        facts = self._gather(server_id, handle, Form.TAIL, is_released=False)
+        return not (facts.trust.is_unknown or facts.is_pinned)
 
     # --- strays
 

@@ -60,7 +60,7 @@ class Facts(NamedTuple):
     goal: int
     membership: Membership
     has_consent: bool  # an administrator has asked for the deletion of strays
-    may_hold_records: bool  # it is a tail, and has not been found to lack acknowledged records
+    may_hold_records: bool  # for a stray: it is a tail that has not been found to lack acknowledged records
 
 
 def decide(it: Facts) -> Decision:

@@ -6,7 +6,7 @@ import enum
 from typing import Final, NamedTuple
 
 
-class Doubt(enum.Enum):
+class Doubt(enum.IntEnum):
     """A reason why the current state may not be the one to keep. An operator is shown the first that applies."""
 
     STATE_MISSING = enum.auto()  # the masters started empty beside existing data
@@ -48,7 +48,7 @@ class Trust(NamedTuple):
 
     @property
     def first_doubt(self) -> Doubt | None:
-        return next((doubt for doubt in Doubt if doubt in self.doubts), None)
+        return min(self.doubts, default=None)
 
     def doubting(self, doubt: Doubt, reason: str) -> Trust:
         """Return this value with one more doubt."""

@@ -141,7 +141,7 @@ class ErasureCoordinator:
             return "erasure coding needs metadata backups; set backup_interval in cluster.ini and restart the masters"
         if error := self._backups.trim_obstacle():
             return f"conversion waits for a metadata backup, which failed: {error}"
-        if (trust := self._trust.current()).is_replaceable or Doubt.ROLLBACK in trust.doubts:
+        if not (trust := self._trust.current()).is_settled and trust.first_doubt is not Doubt.MARKS_UNCHECKED:
             return "a newer copy of the metadata may exist; start any stopped nodes, and see `dfs admin recover`"
         if reason := why_unplaceable(code, self._state.parts.servers.all()):
             return reason

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import Counter
-from collections.abc import AsyncIterator, Iterable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from typing import TypeVar
 
 import msgspec
@@ -23,14 +23,14 @@ from dfs.ids import ChunkHandle, ServerId, allocated_ms, id_text
 from dfs.log import get_logger
 from dfs.master.component import Component
 from dfs.master.connections import Connections
-from dfs.master.deletion.orders import Deletions
+from dfs.master.deletion.orders import TAILS_PER_SLICE, Deletions
 from dfs.master.files.chunk_locator import ChunkLocator, ServerTable
 from dfs.master.files.sealing import plan_seal
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
 from dfs.master.servers.view import ClusterView, Liveness
 from dfs.master.state.access.authorization import authorize_caller
-from dfs.master.state.commands import BeginTail, ChangeReplicas, CommitTail, ForgetAppenders, ReplicaChange, as_caller
+from dfs.master.state.commands import BeginTail, CommitTail, ForgetAppenders, as_caller
 from dfs.master.state.operations import identities
 from dfs.master.state.operations.declarations import request
 from dfs.master.state.operations.lookups import follow
@@ -42,10 +42,11 @@ from dfs.master.state.queries.listings import stat_path
 from dfs.master.state.tree.tails import TailRecord, named_paths
 from dfs.net import messages as m
 from dfs.net.attributes import is_privileged
-from dfs.net.parts import FileStatus, HeldTail, Kind
+from dfs.net.parts import FileStatus, HeldTail, Kind, ReplicaReport
 from dfs.net.security.auth import Rights, sign_token
 from dfs.net.security.caller import NODE, Caller
 from dfs.paths import is_below, join, shown
+from dfs.small_data import VOLUME_CHUNK_MAX
 
 CREATE_TIMEOUT_S = 5.0  # for the whole chain to create the tail
 CREATE_TRIES_MAX = 4  # chains tried for one tail
@@ -84,7 +85,9 @@ class TailCoordinator:
         connections: Connections,
         clock: Clock,
         deletions: Deletions,
+        list_replica: Callable[[ServerId, ReplicaReport], Awaitable[None]],
     ) -> None:
+        self._list_replica = list_replica
         self._config, self._state, self._view, self._leadership = config, state, view, leadership
         self._access, self._connections, self._clock, self._deletions = access, connections, clock, deletions
         self._locks: dict[str, tuple[asyncio.Lock, int]] = {}
@@ -273,9 +276,11 @@ class TailCoordinator:
             {tail.handle for tail in held if tail.length and self._is_lost(tail.handle)},
         )
         await self._fence_lost(message.server_id, [tail for tail in held if tail.length >= 0])
-        for tail in held:
+        for number, tail in enumerate(held, 1):
             if self._is_needed(tail.handle, message.server_id):
                 self._missed_seals.setdefault((tail.handle, message.server_id), now_s)
+            if number % TAILS_PER_SLICE == 0:
+                await asyncio.sleep(0)
         return await self._deletions.tail_drops(message.server_id, [tail.handle for tail in held])
 
     async def _fence_lost(self, server_id: ServerId, tails: Iterable[HeldTail]) -> None:
@@ -326,7 +331,7 @@ class TailCoordinator:
         A length of 0 means that server `holder` may delete it. Raise `NotEnoughServers` if the length is unknown.
         """
         servers = tuple(server.server_id for server in self._state.parts.servers.all())
-        others = list(self._view.offered((it for it in servers if it != holder), self._clock.monotonic()))
+        others = sorted(self._view.offered((it for it in servers if it != holder), self._clock.monotonic()))
         fence, reasons = m.FenceTail(handle, self._seal_token(handle)), list[str]()
         own, rest = await asyncio.gather(
             self._ask_all((holder,), fence, m.FenceTailReply, FENCE_TIMEOUT_S, reasons),
@@ -389,13 +394,18 @@ class TailCoordinator:
         chunk = self._state.parts.chunks.view(handle)
         if chunk is None or server_id in chunk.servers:
             return False
-        return not self._deletions.is_spare(server_id, handle, counts_late=False)
+        is_spare = self._deletions.is_spare(server_id, handle, counts_late=False)
+        return not is_spare and self._deletions.may_convert(server_id, handle)
 
     async def recover_missed_seals(self) -> None:
         """Have servers that missed the sealing of a chunk turn their copy into a replica, if the chunk has too few."""
         now_s = self._clock.monotonic()
-        self._missed_seals = {item: at_s for item, at_s in self._missed_seals.items() if self._is_needed(*item)}
-        due = [item for item, at_s in self._missed_seals.items() if at_s <= now_s][:SEALS_PER_RUN]
+        due: list[tuple[ChunkHandle, ServerId]] = []
+        for item in [item for item, at_s in self._missed_seals.items() if at_s <= now_s][:TAILS_PER_SLICE]:
+            if not self._is_needed(*item):
+                del self._missed_seals[item]
+            elif len(due) < SEALS_PER_RUN:
+                due.append(item)
         self._missed_seals.update(dict.fromkeys(due, now_s + MISSED_SEAL_RETRY_S))
         await asyncio.gather(*(self._recover_missed_seal(*item) for item in due))
 
@@ -405,9 +415,9 @@ class TailCoordinator:
             return
         publish = m.PublishTail(handle, self._seal_token(handle), chunk.length)
         for _, made in await self._ask_all((server_id,), publish, m.PublishTailReply, PUBLISH_TIMEOUT_S, []):
-            change = ReplicaChange(handle, True, chunk.length, made.crc)  # the state ignores it if the CRC differs
-            await self._leadership.propose_or_raise(ChangeReplicas(server_id, (change,)))
-            log.info("tail_taken_after_its_seal", handle=handle, server_id=server_id)
+            await self._list_replica(server_id, ReplicaReport(handle, chunk.length, made.crc))
+            if (listed := self._state.parts.chunks.view(handle)) is not None and server_id in listed.servers:
+                log.info("tail_taken_after_its_seal", handle=handle, server_id=server_id)
 
     # --- mutations that need sealed files --------------------------------------------------------------------
 
@@ -628,7 +638,9 @@ class TailCoordinator:
         alike = [server_id for server_id, reply in published if reply.crc == first.crc]
         if len(alike) != len(published):
             log.error("tail_replicas_differ", path=tail.path, handle=tail.handle, length=plan.length)
-        self._deletions.record_published(tail.handle, alike)
+        if plan.length > VOLUME_CHUNK_MAX:  # a smaller tail is copied, so it keeps its data, and is cheap to verify
+            converted = (it for it, before in fenced if before.published_length < 0 and it in alike)
+            self._deletions.record_converted(tail.handle, converted)
         crc, replica_servers = (first.crc, tuple(alike)) if plan.length else (0, ())
         commit = CommitTail(
             tail.path,

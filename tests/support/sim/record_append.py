@@ -43,7 +43,7 @@ from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
 from dfs.master.servers.sessions import ServerSession, Sessions
 from dfs.master.servers.view import ClusterView
-from dfs.master.state.commands import PutServer
+from dfs.master.state.commands import ChangeReplicas, PutServer, ReplicaChange
 from dfs.master.state.queries.files import extent_window
 from dfs.master.state.queries.listings import stat_path
 from dfs.net.messages import (
@@ -60,7 +60,7 @@ from dfs.net.messages import (
     VerifyReplica,
     VerifyReplicaReply,
 )
-from dfs.net.parts import AllocatedChunk, LocatedTail, RecordGroup, ServerInfo
+from dfs.net.parts import AllocatedChunk, LocatedTail, RecordGroup, ReplicaReport, ServerInfo
 from dfs.net.security.auth import ClusterKey
 from dfs.net.security.caller import NODE
 from dfs.testing.clock import FakeClock
@@ -257,7 +257,12 @@ class SimCoordinator(TailCoordinator):
             connections=connections,
             clock=clock,
             deletions=Deletions(state, view, facts, trust, Verifications(config, connections, clock), clock),
+            list_replica=self._list,
         )
+
+    async def _list(self, server_id: ServerId, replica: ReplicaReport) -> None:
+        change = ReplicaChange(replica.handle, True, replica.length, replica.crc)
+        await self._leadership.propose_or_raise(ChangeReplicas(server_id, (change,)))
 
 
 class SimAppender:

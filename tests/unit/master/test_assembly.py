@@ -28,8 +28,8 @@ def test_observers_are_called_in_a_fixed_order() -> None:
         return [getattr(it, hook).__qualname__.split(".")[0] for it in components if getattr(it, hook)]
 
     assert owners("on_applied") == [
-        *("RecentChanges", "TimeReset", "Recalls", "LockQueues", "RecentRelocations", "Reports"),
-        "AccessControl",
+        *("RecentChanges", "TimeReset", "RollbackGuard", "Recalls", "LockQueues", "RecentRelocations"),
+        *("Reports", "AccessControl"),
     ]
     assert owners("on_inode_change") == ["RecentChanges", "AccessControl"]
     assert owners("on_leadership") == [

@@ -270,7 +270,7 @@ class CrashWorld:
         servers = [_ServerTasks(self.cluster, server, self.clock) for server in self.cluster.chunk_servers]
         for tasks in servers:
             tasks.beat()
-        for task in tasks_of(self.leader, *GENERAL_TASKS, "tails", "writers"):
+        for task in tasks_of(self.leader, *GENERAL_TASKS, "tails", "writers", "repair"):
             self.cluster.run(task.run_once())
         for tasks in servers:
             tasks.beat()
@@ -304,17 +304,18 @@ class CrashWorld:
 
 
 class _ServerTasks:
-    """Runs the heartbeats, deletions and tail reports of one chunk server step by step."""
+    """Runs the heartbeats, deletions, copies and tail reports of one chunk server step by step."""
 
     def __init__(self, cluster: MemoryCluster, server: MemoryChunkServer, clock: Clock) -> None:
         masters = [master.address for master in cluster.config.masters]
         self._orders = DeletionOrders(server.store)
         self._leader = LeaderConnection(masters, cluster.key)
+        self._replicator = Replicator(server.store, cluster.key, server.address)
         self._heartbeats = Heartbeats(
             store=server.store,
             leader=self._leader,
             orders=self._orders,
-            replicator=Replicator(server.store, cluster.key, server.address),
+            replicator=self._replicator,
             card=ServerRegistration(server.name, server.address, "default", os.urandom(16)),
             cluster=ClusterFacts(),
             interval_s=HOUR_S,
@@ -328,10 +329,12 @@ class _ServerTasks:
     def beat(self) -> None:
         self._heartbeats.beat()
         self._orders.run_once()
+        self._replicator.run_once()
         self._heartbeats.beat()
         self._tails.report()
 
     def close(self) -> None:
+        self._replicator.close()
         self._leader.close()
         self._tails.close()
 

@@ -30,9 +30,9 @@ def _fault(state: State, *, is_loss: bool) -> State:
 
 
 def _cancel(state: State, index: int) -> State:
-    """Drop an order that is still in its server's queue."""
+    """Drop an order that its server has not executed yet."""
     order = state.servers[index].order
-    return state.with_server(index, order=None) if order and not order.is_verified else state
+    return state.with_server(index, order=None) if order and order.is_cancellable else state
 
 
 # --- servers

@@ -17,13 +17,12 @@ class World(NamedTuple):
     """The initial states and the kinds of events of one exploration.
 
     `timing` says how orders are executed. *Immediate:* decision, verification and deletion are one step. *Delayed:*
-    they are three, but the leader sends no order while it lists a replica whose deletion can no longer be cancelled.
-    *Stalled:* the leader sends orders even then.
+    they are three. *Irrevocable:* likewise, but an order cannot be cancelled after its verification.
     """
 
     starts: Mapping[str, State]
     events: tuple[Callable[[State], Steps], ...]
-    timing: Literal["immediate", "delayed", "stalled"] = "immediate"
+    timing: Literal["immediate", "delayed", "irrevocable"] = "immediate"
 
 
 class Violation(AssertionError):
@@ -90,13 +89,10 @@ class _Explorer:
         return next([*trace, step.event] for trace, step in endings if step.violated == violated)
 
     def _steps(self, state: State) -> Iterator[_Step]:
-        is_waiting = self._world.timing == "delayed" and any(
-            it.is_listed and it.order and it.order.is_verified and it.order.slot == "replica" for it in state.servers
-        )
         for index, server in enumerate(state.servers):
             if server.order:
                 yield self._advance(state, index)
-            elif server.link == "reported" and server.role != "partner" and not is_waiting:
+            elif server.link == "reported" and server.role != "partner":
                 if server.replica:
                     yield from self._decide(state, index, "replica")
                 if server.extra:
@@ -137,7 +133,8 @@ class _Explorer:
         assert order is not None
         if order.is_verified:
             return self._delete(state, index, order)
-        verified = state.with_server(index, order=order._replace(is_verified=True))
+        order = order._replace(is_verified=True, is_cancellable=self._world.timing != "irrevocable")
+        verified = state.with_server(index, order=order)
         if order.keeper is None:
             return _Step(f"{name} takes the order from its queue", verified)
         if state.servers[order.keeper].replica in ("replica", "mismatched replica"):  # only its checksums are checked

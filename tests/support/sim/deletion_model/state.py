@@ -18,7 +18,8 @@ class Order(NamedTuple):
     slot: Literal["replica", "extra"]
     decision: Decision
     keeper: int | None  # the server that must verify its replica first
-    is_verified: bool = False  # the server has taken it from the queue, so it cannot be cancelled
+    is_verified: bool = False  # only the deletion itself remains
+    is_cancellable: bool = True
     has_fault_since_sent: bool = False
     has_loss_since_verified: bool = False  # a fault has destroyed a copy since the keeper verified its replica
 

@@ -129,6 +129,7 @@ def test_a_tail_that_cannot_become_a_replica_is_kept_until_there_are_enough(
         if server not in chain:
             assert all(map(scene.has_tail, scene.others))
             scene.change(server, is_added=True)
+            scene.leader._view.touch(scene.leader._view.get(scene.head.server_id), scene.leader._clock.monotonic() + 1)
             scene.tick()
     assert not any(map(scene.has_tail, scene.others))
 

@@ -104,6 +104,7 @@ def test_chunk_written_after_export_is_foreign_not_orphan(
             server,
             other.parts.chunks.view(handle),
             is_garbage=False,
+            is_abandoned=False,
             began_ms=other.parts.incarnation_start_ms,
             horizon_ms=other.parts.horizon_ms,
         )
@@ -131,6 +132,7 @@ def test_foreign_chunk_stays_foreign_after_second_import(state: MasterState) -> 
             server,
             None,
             is_garbage=False,
+            is_abandoned=False,
             began_ms=known.parts.incarnation_start_ms,
             horizon_ms=known.parts.horizon_ms,
         )

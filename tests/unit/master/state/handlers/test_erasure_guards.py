@@ -23,7 +23,7 @@ from dfs.master.state.queries.groups import are_homes_safe, is_backed_up, is_pro
 from dfs.net import messages as m
 from dfs.net.parts import NewChunk, NewExtent
 from tests.support.in_process.single_master import SERVERS, Master
-from tests.support.sim.erasure.oracle import factor_of, survived, used_chunks
+from tests.support.sim.cluster.protection import factor_of, survived, used_chunks
 from tests.support.sim.source_mutations import Mutations
 
 MUTATIONS = Mutations()
