@@ -190,6 +190,12 @@ def test_workload_on_a_local_file_system_has_no_violations(tmp_path: Path) -> No
     finally:
         stop_workers(workers)
     operations = [operation for path in histories for operation in load(path)]
+    # Unlike two mounts, these workers share a page cache, so a read can also be torn by a write of the other worker.
+    writes = [it for it in operations if it.name == "write"]
+    for read in [it for it in operations if it.content is not None and None in it.content.slots]:
+        others = (it for it in writes if it.subject == read.content.file and it.mount != read.mount)
+        if any(it.begun_s < read.ended_s and read.begun_s < it.ended_s for it in others):
+            operations.remove(read)
     end_s = max(operation.ended_s for operation in operations) + 1
     for path in root.rglob("*"):
         if path.name == MARKER:
