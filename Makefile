@@ -17,7 +17,7 @@ PYTEST = $(BIN)/python -m pytest -q --dist loadscope --no-loadscope-reorder \
 	$(addprefix --ignore=,$(STATIC_TESTS)) $(if $(ARGS),,--junitxml=$(JUNIT)/$@.xml)
 
 .DEFAULT_GOAL := help
-.PHONY: help demo test test-long durations programs flaky sim chaos swarm deployment container kubernetes tools fuzz report check format docs bench performance newest clean
+.PHONY: help demo test test-long durations programs flaky sim sim-raft chaos swarm deployment container kubernetes tools fuzz report check format docs bench performance newest clean
 
 help: ## list the targets
 	@sed -n 's/^\([a-z-]*\):.*## /\1|/p' Makefile | while IFS='|' read -r word text; do printf '  make %-11s %s\n' "$$word" "$$text"; done
@@ -46,7 +46,10 @@ flaky: $(VENV)/.dev ## run the test modules changed since BASE=main, or ARGS, N=
 	@$(BIN)/python -m tests.support.flaky --base $(or $(BASE),main) --count $(or $(N),3) --jobs $(or $(JOBS),4) \
 		$(if $(SEED),--seed $(SEED)) -- $(ARGS)
 
-sim: $(VENV)/.run ## simulate masters under faults: N=1000 seeds, or SEED=17 to replay and trace one
+sim: $(VENV)/.run ## simulate a cluster under faults: N=200 histories from seed FIRST=0, or SEED=17 to replay and trace one
+	@$(BIN)/python -m tests.support.sim.cluster $(if $(SEED),--seed $(SEED),--first $(or $(FIRST),0) --count $(or $(N),200)) $(ARGS)
+
+sim-raft: $(VENV)/.run ## simulate the Raft log under faults: N=1000 seeds, or SEED=17 to replay and trace one
 	@$(BIN)/python -m tests.support.sim.raft $(if $(SEED),--seed $(SEED),--count $(or $(N),200)) $(ARGS)
 
 chaos: $(VENV)/.run ## inject faults into real clusters for MINUTES=4, starting at SEED=1, and check the results
@@ -71,11 +74,12 @@ fuzz: $(VENV)/.run ## run coverage-guided fuzzing on every parser for SECONDS=60
 	@$(INSTALL) -e '.[fuzz]'
 	@$(BIN)/python -m tests.support.fuzz.run $(or $(TARGET),all) $(or $(SECONDS),60)
 
-report: $(VENV)/.run ## regenerate docs/reference/reliability.md: chaos for MINUTES=10, N=1000 simulated seeds
+report: $(VENV)/.run ## regenerate docs/reference/reliability.md: chaos for MINUTES=10, N=1000 Raft seeds, HISTORIES=3000
 	@mkdir -p build && rm -f build/verdicts.jsonl
 	@$(BIN)/python -m tests.support.chaos.run --seed $(or $(SEED),1) --minutes $(or $(MINUTES),10) --json build/verdicts.jsonl || true
 	@$(BIN)/python -m tests.support.sim.raft --count $(or $(N),1000) | tee build/simulated.txt || true
-	@$(BIN)/python -m tests.support.chaos.report build/verdicts.jsonl --simulated build/simulated.txt \
+	@$(BIN)/python -m tests.support.sim.cluster --first $(or $(FIRST),0) --count $(or $(HISTORIES),3000) | tee build/histories.txt || true
+	@$(BIN)/python -m tests.support.chaos.report build/verdicts.jsonl --simulated build/simulated.txt --histories build/histories.txt \
 		--commit "$$(git rev-parse --short HEAD) of $$(git log -1 --format=%cs)" > docs/reference/reliability.md
 	@echo 'wrote docs/reference/reliability.md'
 

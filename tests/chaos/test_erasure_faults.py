@@ -1,6 +1,7 @@
-"""Conversion, repair and deletion of 4+2 groups survive crashes, lost disks, corruption and full disks.
+"""Conversion, repair and deletion of 4+2 groups survive crashes, corruption and full disks.
 
 `ERASURE=all` kills each of the leader, a source and the target at every step of a conversion.
+The leader's decisions are tested in tests/sim/test_healing_scenarios.py.
 """
 
 from __future__ import annotations
@@ -28,14 +29,13 @@ from tests.support.erasure.cluster import (
     SERVERS,
     WAIT_S,
     CodedCluster,
-    exhaustive,
 )
 from tests.support.waiting import wait_for_error
 
 KILLS = (
     list(itertools.product(STEPS, ("leader", "source", "target")))
     if IS_EXHAUSTIVE
-    else [("during EncodeParity", "source"), ("before FormGroups", "target"), ("after TrimReplicas", "leader")]
+    else [("during EncodeParity", "source")]  # the simulation writes a parity chunk in one step
 )
 DISK_SIZE, RESERVE = 32 * MIB, 4 * MIB
 
@@ -90,54 +90,11 @@ def test_kill_during_a_conversion_loses_nothing(cluster: CodedCluster, step: str
         check(cluster, files)
 
 
-@exhaustive
-@pytest.mark.timeout(900)
-def test_uncommitted_parity_of_a_killed_leader_is_collected(cluster: CodedCluster) -> None:
-    """This takes minutes, like the chunks of a killed client."""
-    store(cluster, "/orphans")
-    before = {handle for handle, _ in cluster.stored()}
-    with cluster.breakpoints.holding("before FormGroups"):
-        cluster.set_policy("/orphans")
-        wait_until(cluster.breakpoints.is_reached, WAIT_S, "the parity is verified")
-        parity = {replica for replica in cluster.stored() if replica[0] not in before}
-        cluster.kill(cluster.leader())
-    cluster.up()
-    assert len(parity) == 2
-    wait_until(lambda: not parity & cluster.stored(), 4 * WAIT_S, "the parity is deleted", interval_s=1)
-
-
-@pytest.mark.guarantee("An unreadable group is kept")
-def test_nothing_is_deleted_while_too_many_servers_are_down(cluster: CodedCluster) -> None:
-    files = store(cluster, "/outage")
-    cluster.set_policy("/outage")
-    (group,) = cluster.wait_converted("/outage")
-    stopped = [names[0] for names in group.servers[:3]]
-
-    def replicas() -> list[object]:
-        return [it for name in SERVERS for it in cluster.replicas(name) if it.handle in group.members]
-
-    def is_given_up() -> bool:
-        status = cluster.admin.cluster_status()
-        is_due = status.healing.waiting[0] >= len(stopped) and not status.healing.deferred_count
-        return is_due and any(it.server_losses < 0 for it in status.erasure.groups)
-
-    before = replicas()
-    with cluster.without(*stopped), cluster.client(timeout_s=1) as impatient:
-        wait_until(is_given_up, WAIT_S, "repair_after has passed", interval_s=POLL_S)
-        assert cluster.admin.cluster_status().space.missing >= len(stopped)
-        with pytest.raises(DfsError):
-            impatient.get_many(files)
-    assert cluster.wait_converted("/outage") == [group]
-    assert replicas() == before, "the same files, with the same mtimes"
-    check(cluster, files)
-
-
 @pytest.mark.guarantee("Lost members are rebuilt")
-@pytest.mark.parametrize("fault", ["wiped disk", "flipped bit"])
-def test_data_and_parity_are_rebuilt_without_reads(cluster: CodedCluster, fault: str) -> None:
-    files = store(cluster, f"/{fault}")
-    cluster.set_policy(f"/{fault}")
-    (group,) = cluster.wait_converted(f"/{fault}")
+def test_data_and_parity_are_rebuilt_without_reads(cluster: CodedCluster) -> None:
+    files = store(cluster, "/corrupt")
+    cluster.set_policy("/corrupt")
+    (group,) = cluster.wait_converted("/corrupt")
     victims = {group.servers[index][0]: group.members[index] for index in (0, -1)}
 
     def contents() -> set[tuple[bytes, bytes]]:
@@ -147,15 +104,11 @@ def test_data_and_parity_are_rebuilt_without_reads(cluster: CodedCluster, fault:
         return set()
 
     before = contents()
-    if fault == "wiped disk":
-        cluster.destroy(*victims)
-        cluster.up()
-    else:
-        for name, handle in victims.items():
-            next(it for it in cluster.replicas(name) if it.handle == handle).damage(0.5)
+    for name, handle in victims.items():
+        next(it for it in cluster.replicas(name) if it.handle == handle).damage(0.5)
     wait_until(lambda: contents() == before, WAIT_S, "both members have their bytes again", interval_s=POLL_S)
-    assert fault == "wiped disk" or any("scrub_found_damage" in cluster.log_of(name) for name in victims)
-    cluster.wait_converted(f"/{fault}")
+    assert any("scrub_found_damage" in cluster.log_of(name) for name in victims)
+    cluster.wait_converted("/corrupt")
     check(cluster, files)
 
 

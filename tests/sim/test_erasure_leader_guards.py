@@ -6,33 +6,34 @@ Each `detects` names a guard, and the last test checks that the decorated test f
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from dataclasses import replace
 from unittest.mock import patch
 
 import pytest
 
 from dfs.erasure import Code
-from dfs.errors import Conflict, ConnectionFailed, Overloaded
+from dfs.errors import Conflict, Overloaded
 from dfs.ids import ServerId
 from dfs.master.admin.administration import ServerAdministration
-from dfs.master.admin.disks import DiskAdministration
-from dfs.master.backup import newer_copies
+from dfs.master.admin.strays import StrayAdministration
 from dfs.master.compaction.mover import Mover
-from dfs.master.deletion.pins import Pins
+from dfs.master.deletion.assessor import TrustAssessor
+from dfs.master.deletion.facts import FactFinder
+from dfs.master.deletion.orders import Deletions
+from dfs.master.deletion.rule import is_redundant
 from dfs.master.erasure.builder import GroupBuilder
 from dfs.master.healing.group_health import GroupHealth, can_leave, why_indispensable
 from dfs.master.healing.group_repair import GroupRepairTask
 from dfs.master.healing.reports import Reports
 from dfs.master.healing.server_set import Availability, ServerSet, ServerSnapshot
 from dfs.master.healing.tasks import Removal, SurplusTask
-from dfs.master.leadership import Leadership
 from dfs.master.state import commands as c
 from dfs.master.state.content.groups import Slot
 from dfs.net import messages as m
 from dfs.net.copy_orders import CopyOrder
 from tests.support.in_process.masters import MIB
-from tests.support.sim.erasure.scenarios import convert, homes_of, put_cold, simulated
+from tests.support.sim.cluster.disk import WHOLE
+from tests.support.sim.cluster.scenarios import convert, homes_of, put_cold, restore_newest, simulated, wait_until
 from tests.support.sim.source_mutations import Mutations
 
 MUTATIONS = Mutations()
@@ -88,17 +89,17 @@ def test_a_member_that_is_leaving_keeps_a_second_rack():
 async def unlist(cluster):
     """Return a group whose surplus replicas have left the chunk map but are still on the disks."""
     handles = await put_cold(cluster)
-    await cluster.settle(lambda: not cluster.commands["TrimReplicas"])
+    await wait_until(cluster, lambda: all(len(cluster.chunks.view(it).servers) == 1 for it in handles))
     return cluster.chunks.group_of(handles[0])
 
 
 async def check_replicas_stay(cluster, group):
-    await cluster.step(8)
+    await cluster.step(10)
     assert [len(cluster.holders(handle)) >= 3 for handle in group.data] == [True, True]
 
 
-@detects(Reports.is_spare, "all(map(is_reliable, homes))", "True")
-@detects(Reports.is_spare, "self._view.liveness(other, now_s) in accepted", "True")
+@detects(FactFinder._membership, "are_homes_reliable and ", "")
+@detects(FactFinder._is_reliable, "liveness is Liveness.ALIVE", "True")
 @simulated("abcd")
 async def test_no_deletion_while_a_home_is_down(cluster):
     group = await unlist(cluster)
@@ -106,7 +107,7 @@ async def test_no_deletion_while_a_home_is_down(cluster):
     await check_replicas_stay(cluster, group)
 
 
-@detects(Reports.is_spare, "self.pins.may_state_be_replaced()", "False")
+@detects(is_redundant, " and it.trust.is_settled", "")
 @simulated("abcd")
 async def test_no_deletion_once_a_newer_copy_of_the_metadata_is_found(cluster):
     group = await unlist(cluster)
@@ -114,7 +115,7 @@ async def test_no_deletion_once_a_newer_copy_of_the_metadata_is_found(cluster):
     await check_replicas_stay(cluster, group)
 
 
-@detects(Reports.is_spare, "self.is_confirmed(other)", "True")
+@detects(FactFinder._is_reliable, "self._sessions.is_confirmed(server_id)", "True")
 @simulated("abcd")
 async def test_no_deletion_until_a_restarted_home_has_reported(cluster):
     group = await unlist(cluster)
@@ -125,7 +126,7 @@ async def test_no_deletion_until_a_restarted_home_has_reported(cluster):
     await check_replicas_stay(cluster, group)
 
 
-@detects(Reports.is_spare, "is_protecting(parts, group)", "True")
+@detects(FactFinder._membership, "is_protecting(parts, chunk.group)", "True")
 @simulated("abcd")
 async def test_no_deletion_after_the_backup_was_dropped(cluster):
     group = await unlist(cluster)
@@ -134,7 +135,7 @@ async def test_no_deletion_after_the_backup_was_dropped(cluster):
     await check_replicas_stay(cluster, group)
 
 
-@detects(Reports.is_spare, ">= chunk.goal", ">= 1")
+@detects(is_redundant, ">= it.goal", ">= 1")
 @simulated("abcd")
 async def test_no_deletion_after_the_replication_was_raised(cluster):
     group = await unlist(cluster)
@@ -143,79 +144,78 @@ async def test_no_deletion_after_the_replication_was_raised(cluster):
     await check_replicas_stay(cluster, group)
 
 
-@detects(Reports._delete_order, ", *self._surviving_replica(handle)", "")
+@detects(Deletions.replica_orders, ", *self._keeper(server_id, handle, decisions[handle])", "")
 @simulated("abcd")
 async def test_no_deletion_unless_the_home_can_read_its_replica(cluster):
     group = await unlist(cluster)
     home = homes_of(cluster, group)[0]
-    del home.replicas[group.data[0]]
-    home.lost.add(group.data[0])
-    await cluster.step(8)
-    assert len(cluster.holders(group.data[0])) == 2
+    others = [server for server in cluster.holders(group.data[0]) if server is not home]
+    home.corrupt(group.data[0], WHOLE)
+    await cluster.step(10)
+    assert all(group.data[0] in server.replicas for server in others)
+    assert cluster.events["replica quarantined"]
 
 
 @detects(SurplusTask._keep, "chunk.group or ", "")
 @simulated("abcd")
 async def test_a_deletion_that_was_sent_is_undone_if_the_group_loses_a_member(cluster):
     group = await unlist(cluster)
-    await cluster.step(4)
-    cluster.delay_rate = 1  # the replies that carry the orders are lost
-    await cluster.step(3)
-    assert any(queue.was_sent(group.data[0]) for queue in cluster.master.reports.delete_queues().values())
-    cluster.delay_rate = 0
+    queues = cluster.master.reports.delete_queues().values()
+    cluster.reply_loss_rate = 1  # the replies that carry the orders are lost
+    await wait_until(cluster, lambda: all(sum(queue.was_sent(it) for queue in queues) >= 2 for it in group.data))
+    await cluster.step(0.1)
+    cluster.reply_loss_rate = 0
     cluster.paused.add("groups")
     homes_of(cluster, group)[-1].lose(group.parity[-1])
     await cluster.step(7)
     assert [len(cluster.chunks.view(handle).servers) for handle in group.data] == [3, 3]
 
 
-@detects(GroupRepairTask._trim, "self._monitor.pins.may_state_be_replaced()", "False")
+@detects(GroupRepairTask._trim, "not self._monitor.trust.current().is_settled", "False")
 @simulated("abcd")
 async def test_no_trim_while_a_newer_copy_of_the_metadata_exists(cluster):
     handles = await put_cold(cluster)
-    await cluster.settle(lambda: not cluster.chunks.groups)
+    await wait_until(cluster, lambda: cluster.chunks.groups)
     await cluster.master.leadership.propose_or_raise(c.KeepNewerCopies((m.NewerCopy("an export", 1 << 50),)))
     await cluster.step(15)
     assert not cluster.commands["TrimReplicas"]
     await check_replicas_stay(cluster, cluster.chunks.group_of(handles[0]))
 
 
-@contextlib.contextmanager
-def absent_master():
-    """Add a master that does not answer, so that the leader of a restored state keeps searching for newer copies."""
-    masters = property(lambda self: (*self.config.masters, replace(self.config.masters[0], name="absent")))
-    with (
-        patch.object(Leadership, "masters", masters),
-        patch.object(newer_copies, "call_once", side_effect=ConnectionFailed("connection refused")),
-    ):
-        yield
+def rejoin(cluster, master):
+    """Start a master with an empty data directory, which ends the leader's search for newer copies."""
+    master.install(cluster.replication)
+    master.start()
 
 
-@detects(Pins.may_state_be_replaced, "self.keeps_earlier()", "False")
+@detects(TrustAssessor.current, "newer.is_searching", "False")
 @simulated("abcd")
 async def test_no_trim_while_an_absent_master_may_have_a_newer_copy(cluster):
+    cluster.paused.add("groups")
     handles = await put_cold(cluster)
     await cluster.settle(lambda: not cluster.chunks.groups)
-    cluster.trio.clock.advance(1)
-    await cluster.trio.ask(m.TakeBackup())
-    with absent_master():
-        await cluster.restore()
-        await cluster.step(30)
-        await check_replicas_stay(cluster, cluster.chunks.group_of(handles[0]))
+    await cluster.ask(m.TakeBackup())
+    await restore_newest(cluster, absent=cluster.masters[0])
+    cluster.paused.clear()
+    await cluster.step(30)
+    await check_replicas_stay(cluster, cluster.chunks.group_of(handles[0]))
+    rejoin(cluster, cluster.masters[0])
     await cluster.settle(lambda: [it for it in handles if len(cluster.holders(it)) > 1])
 
 
 @simulated("abcd")
 async def test_no_rewrite_while_an_absent_master_may_have_a_newer_copy(cluster):
+    cluster.paused |= {"compaction", "erasure"}
     for number in range(64):
         await cluster.put(f"/cold/small{number}", [MIB // 16])
     await put_cold(cluster)
-    await cluster.trio.ask(m.TakeBackup())
-    with absent_master():
-        await cluster.restore()
-        await cluster.step(30)
-        assert (cluster.commands["FormGroups"], cluster.commands["RelocateExtents"]) == (0, 0)
-        assert "newer copy" in cluster.master.erasure.status().problem
+    await cluster.ask(m.TakeBackup())
+    await restore_newest(cluster, absent=cluster.masters[0])
+    cluster.paused.clear()
+    await cluster.step(30)
+    assert (cluster.commands["FormGroups"], cluster.commands["RelocateExtents"]) == (0, 0)
+    assert "newer copy" in cluster.master.erasure.status().problem
+    rejoin(cluster, cluster.masters[0])
     await cluster.settle(lambda: not (cluster.commands["FormGroups"] and cluster.commands["RelocateExtents"]))
 
 
@@ -236,10 +236,10 @@ async def test_the_group_of_deleted_files_stays_for_the_grace_period(cluster):
 async def test_wrong_parity_forms_no_group_and_is_deleted(cluster):
     cluster.wrong_parity_rate = 1
     await put_cold(cluster)
-    await cluster.settle(lambda: not cluster.oracle.wrong_parity)
-    assert not cluster.chunks.groups
+    await wait_until(cluster, lambda: cluster.oracle.wrong_parity)
     cluster.paused.add("erasure")
-    await cluster.step(5)
+    await cluster.step(6)
+    assert not cluster.chunks.groups
     assert not any(map(cluster.holders, cluster.oracle.wrong_parity))
 
 
@@ -249,11 +249,11 @@ async def test_no_group_is_formed_if_a_home_died_during_the_job(cluster):
     async def stop_home(request):
         if isinstance(request, m.VerifyGroup):
             cluster.servers[0].stop()
-            await cluster.step(5)
+            await asyncio.sleep(5)
 
     cluster.after_request = stop_home
     await put_cold(cluster)
-    await cluster.settle(lambda: cluster.servers[0].is_up)
+    await cluster.settle(lambda: cluster.servers[0].is_up or cluster.running["erasure"])
     assert not cluster.chunks.groups
 
 
@@ -263,14 +263,17 @@ async def test_no_group_is_formed_if_a_home_died_during_the_job(cluster):
 async def test_no_group_is_dissolved_if_a_replica_died_since_the_plan(cluster):
     group = await convert(cluster)
 
-    async def stop_holder(_request):
-        if "erasure" in cluster.running and all(len(cluster.chunks.view(it).servers) == 3 for it in group.data):
+    async def stop_holder(request):
+        is_expanded = all(len(cluster.chunks.view(it).servers) == 3 for it in group.data)
+        if request == "plan" and is_expanded and cluster.master.erasure.plan().jobs:
+            cluster.paused.add("groups")  # a pending repair would postpone the job
             cluster.holders(group.data[0])[0].stop()
-            await cluster.step(5)
+            await asyncio.sleep(5)
 
+    cluster.paused.add("compaction")  # it makes plans too
     cluster.after_request = stop_holder
     await cluster.change(m.UnsetErasure, "/cold")
-    await cluster.settle(lambda: all(server.is_up for server in cluster.servers))
+    await cluster.settle(lambda: all(server.is_up for server in cluster.servers) or cluster.running["erasure"])
     assert cluster.chunks.groups
 
 
@@ -282,6 +285,7 @@ async def test_no_member_leaves_with_all_its_replicas_in_one_rack(cluster):
     full = [server for server in cluster.servers if server.rack != rack]
     for server in full:
         server.capacity = server.used or 1
+    await cluster.step(2)
     await cluster.change(m.UnsetErasure, "/cold")
     await cluster.step(15)
     for server in full:
@@ -299,7 +303,7 @@ async def test_the_copy_of_a_member_gets_the_replicas_of_its_file(cluster):
     chains = []
     cluster.after_request = lambda it: asyncio.sleep(0, isinstance(it, CopyOrder) and chains.append(it.chain))
     await cluster.change(m.Truncate, "/cold/0", MIB // 3)
-    await cluster.step(3)
+    await wait_until(cluster, lambda: chains)
     assert list(map(len, chains)) == [3]
 
 
@@ -310,6 +314,7 @@ async def test_the_copy_of_a_member_gets_all_replicas_on_a_full_cluster(cluster)
     await convert(cluster)
     for server in cluster.servers[1:]:
         server.capacity = server.used
+    await cluster.step(2)
     await cluster.change(m.Truncate, "/cold/0", MIB // 3)
     await cluster.settle(lambda: not cluster.commands["RelocateExtents"])
 
@@ -319,10 +324,10 @@ async def test_the_copy_of_a_member_gets_all_replicas_on_a_full_cluster(cluster)
 
 async def delete_strays(cluster):
     """The last server is stopped, so an accepted request returns without calling it."""
-    await cluster.trio.ask(m.DeleteStrays(cluster.servers[-1].name, began_ms=cluster.parts.incarnation_start_ms))
+    await cluster.ask(m.DeleteStrays(cluster.servers[-1].name, began_ms=cluster.parts.incarnation_start_ms))
 
 
-@detects(DiskAdministration._check_none_missing, "await count_undecodable(self._state, live)", "0")
+@detects(StrayAdministration._with_missing_chunks, "await count_undecodable(self._state, live)", "0")
 @simulated("abcd")
 async def test_strays_stay_while_coded_chunks_are_missing_before_any_survey_shows_it(cluster):
     await convert(cluster)
@@ -339,7 +344,7 @@ async def test_strays_stay_while_coded_chunks_are_missing_before_any_survey_show
         cluster.elect()
 
 
-@detects(DiskAdministration._check_none_missing, "it.is_verified", "True")
+@detects(StrayAdministration._assess, "self._reports.sessions.is_verified", "bool")
 @simulated("abcd")
 async def test_strays_stay_until_the_reports_are_in_the_chunk_map(cluster):
     await cluster.put("/file", [MIB])
@@ -365,13 +370,13 @@ async def test_a_server_is_not_trusted_while_the_removal_of_its_lost_replicas_is
 
     async def correct(server_id, changes):
         if any(not change.is_added for change in changes):
-            seen.append((server_id in reports.unverified(), reports.is_confirmed(server_id)))
+            seen.append((server_id in reports.unverified(), reports.sessions.is_confirmed(server_id)))
         await Reports.correct(reports, server_id, changes)
 
     with patch.object(reports, "correct", correct):
         await cluster.step(5)
     assert seen == [(True, False)]
-    assert reports.is_confirmed(server.server_id)
+    assert reports.sessions.is_confirmed(server.server_id)
 
 
 # --- draining and removing servers
@@ -384,7 +389,7 @@ async def test_a_server_is_not_trusted_while_the_removal_of_its_lost_replicas_is
 async def test_a_drain_must_leave_enough_servers_for_a_policy(cluster):
     await put_cold(cluster)
     with pytest.raises(Conflict, match="needs 4 servers"):
-        await cluster.trio.ask(m.DecommissionServer("c1"))
+        await cluster.ask(m.DecommissionServer("c1"))
 
 
 @detects(ServerAdministration._check_erasure_codes, "parts.chunks.groups.shapes()", "()")
@@ -394,8 +399,8 @@ async def test_a_drain_must_leave_enough_racks_for_a_group(cluster):
     await convert(cluster)
     await cluster.change(m.UnsetErasure, "/cold")
     with pytest.raises(Conflict, match="loss of a rack"):
-        await cluster.trio.ask(m.DecommissionServer("c5"))
-    await cluster.trio.ask(m.DecommissionServer("c1"))
+        await cluster.ask(m.DecommissionServer("c5"))
+    await cluster.ask(m.DecommissionServer("c1"))
 
 
 async def stop_parity_homes(cluster):
@@ -404,8 +409,8 @@ async def stop_parity_homes(cluster):
     _, data, parity, removed = homes_of(cluster, group)
     for server in (parity, removed):
         server.stop()
-    await cluster.step(5)
-    await cluster.trio.ask(m.RemoveServer(removed.name))
+    await cluster.step(6)
+    await cluster.ask(m.RemoveServer(removed.name))
     return group, parity, data
 
 
@@ -418,7 +423,7 @@ async def test_a_server_that_decoding_needs_is_not_removed(cluster):
     await cluster.step(5)
     for server in (data, parity):
         with pytest.raises(Conflict, match="need it for decoding"):
-            await cluster.trio.ask(m.RemoveServer(server.name))
+            await cluster.ask(m.RemoveServer(server.name))
 
 
 @simulated("abcd")
@@ -427,21 +432,29 @@ async def test_no_server_of_an_unreadable_group_is_removed(cluster):
     homes = homes_of(cluster, await convert(cluster))
     for server in homes:
         server.stop()
-    await cluster.step(5)
+    await cluster.step(6)
     for server in homes:
         with pytest.raises(Conflict, match="need it for decoding"):
-            await cluster.trio.ask(m.RemoveServer(server.name))
+            await cluster.ask(m.RemoveServer(server.name))
 
 
 @detects(Removal._is_needed, "return bool(", "return False and bool(")
 @simulated("abcd")
 async def test_a_removal_fails_if_the_server_becomes_needed_meanwhile(cluster):
     group, parity, data = await stop_parity_homes(cluster)
-    removal = asyncio.create_task(cluster.master.administration.removal.forget(parity.server_id, is_forced=False))
-    await asyncio.sleep(0)
-    await cluster.master.reports.correct(data.server_id, [c.ReplicaChange(group.data[1], False)])
-    with pytest.raises(Conflict, match="registered replicas"):
-        await removal
+    removal = cluster.master.administration.removal
+
+    async def count_then_lose(server_id):
+        count = await Removal.sole_replica_count(removal, server_id)
+        data.lose(group.data[1])
+        await wait_until(cluster, lambda: not cluster.chunks.view(group.data[1]).servers)
+        return count
+
+    with (
+        patch.object(removal, "sole_replica_count", count_then_lose),
+        pytest.raises(Conflict, match="registered replicas"),
+    ):
+        await cluster.ask(m.RemoveServer(parity.name))
 
 
 @pytest.mark.parametrize("mutation", MUTATIONS, ids=str)

@@ -13,8 +13,8 @@ from dfs.master.compaction.compactor import Compactor
 from dfs.master.erasure.coordinator import FAILURES_MAX, ErasureCoordinator
 from dfs.net import messages as m
 from tests.support.in_process.masters import MIB
-from tests.support.sim.erasure.scenarios import convert, put_cold, simulated
-from tests.support.sim.erasure.servers import SimServer
+from tests.support.sim.cluster.scenarios import convert, put_cold, restart_masters, simulated
+from tests.support.sim.cluster.servers import SimServer
 from tests.support.sim.source_mutations import Mutations
 
 MUTATIONS = Mutations()
@@ -23,14 +23,14 @@ detects = MUTATIONS.detects
 
 def failing(is_affected, error):
     """Make every chunk server fail the selected requests."""
-    call = SimServer.call
+    serve = SimServer.serve
 
-    async def call_or_fail(server, request, _deadline=None):
+    async def serve_or_fail(server, request, timeout_s):
         if is_affected(request):
             raise error
-        return await call(server, request)
+        return await serve(server, request, timeout_s)
 
-    return patch.object(SimServer, "call", call_or_fail)
+    return patch.object(SimServer, "serve", serve_or_fail)
 
 
 @detects(ErasureCoordinator._problem, "self._backups.trim_obstacle()", "''")
@@ -52,11 +52,12 @@ async def test_conversion_pauses_while_backups_fail(cluster):
 @simulated("abcde")
 async def test_a_drain_of_coded_data_is_refused_without_backups(cluster):
     await convert(cluster)
-    cluster.trio.config = replace(cluster.trio.config, backup_interval_s=0)
-    await cluster.restart_master()
+    cluster.paused.add("backup")  # it would delete the backups, which the oracle does not expect
+    cluster.config = replace(cluster.config, backup_interval_s=0)
+    await restart_masters(cluster)
     await cluster.step(4)
     with pytest.raises(Conflict, match="set backup_interval"):
-        await cluster.trio.ask(m.DecommissionServer("c1"))
+        await cluster.ask(m.DecommissionServer("c1"))
 
 
 @detects(ErasureCoordinator._run_jobs, "sorted(jobs, key=self._failed.__contains__)", "jobs")
@@ -77,6 +78,7 @@ async def test_jobs_that_keep_failing_do_not_starve_the_others(cluster):
 @simulated("abcd")
 async def test_a_plan_without_candidates_takes_no_compaction_survey(cluster):
     await convert(cluster)
+    cluster.paused.add("erasure")
     with patch.object(Compactor, "chunks_to_rewrite", return_value=set()) as survey:
         assert not cluster.master.erasure.plan().jobs
         survey.assert_not_called()

@@ -116,7 +116,7 @@ def test_failing_seed_is_reported(capsys: pytest.CaptureFixture[str]) -> None:
     failing = str(KILLERS[name])
     with MUTATIONS[name].installed():
         assert simulate.main(["--first", failing, "--count", "1", "--jobs", "1"]) == 1
-        assert f"make sim SEED={failing}" in capsys.readouterr().out
+        assert f"make sim-raft SEED={failing}" in capsys.readouterr().out
         assert simulate.main(["--seed", failing]) == 1
 
 

@@ -14,7 +14,7 @@ import pytest
 from tests.support.sim.raft.plan import MEMBERS_FIRST, Plan
 from tests.support.sim.raft.simulation import run
 
-SEEDS = range(10)  # test_raft_mutations.py runs 20 others, and `make sim` any number
+SEEDS = range(10)  # test_raft_mutations.py runs 20 others, and `make sim-raft` any number
 REPLAYED = 6
 
 

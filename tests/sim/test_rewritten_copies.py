@@ -6,13 +6,13 @@ from dfs.master.state.queries.lineage import summarize
 from dfs.net import messages as m
 from dfs.recovery.copies import CopyKind, MetadataCopy, contains, newest_copies
 from tests.support.in_process.masters import MIB
-from tests.support.sim.erasure.scenarios import put_cold, simulated
+from tests.support.sim.cluster.scenarios import put_cold, restart_masters, restore_newest, simulated
 
 
 async def check_newer_after(cluster, command):
     before = summarize(cluster.parts)
     await cluster.settle(lambda: not cluster.commands[command])
-    await cluster.restart_master()
+    await restart_masters(cluster)
     after = summarize(cluster.parts)
     assert contains(after, before)
     assert not contains(before, after)
@@ -35,13 +35,15 @@ async def test_a_compacted_copy_is_newer(cluster):
 
 @simulated("abcd")
 async def test_one_change_by_a_user_outweighs_any_number_of_rewrites(cluster):
+    cluster.paused.add("erasure")
     await put_cold(cluster, count=8)
-    await cluster.trio.ask(m.TakeBackup())
-    cluster.trio.clock.advance(1)
+    await cluster.ask(m.TakeBackup())
+    await cluster.step()
     await cluster.change(m.MakeDirectory, "/lost")
     changed = MetadataCopy(CopyKind.DIRECTORY, summarize(cluster.parts))
-    await cluster.restore()
+    await restore_newest(cluster)
+    cluster.paused.clear()
     await cluster.settle(lambda: cluster.commands["FormGroups"] < 2)
-    await cluster.restart_master()
+    await restart_masters(cluster)
     rewritten = MetadataCopy(CopyKind.RUNNING, summarize(cluster.parts))
     assert newest_copies([rewritten, changed]) == [changed, rewritten]

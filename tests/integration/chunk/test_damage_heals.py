@@ -1,4 +1,4 @@
-"""Corrupt, truncated, deleted and stale replicas are detected and replaced, and reads stay correct throughout."""
+"""Corrupt, truncated and deleted replicas are detected and replaced, and reads stay correct throughout."""
 
 from __future__ import annotations
 
@@ -12,13 +12,11 @@ from collections.abc import Iterator
 
 import pytest
 
-from dfs.chunk.tails.service import TAIL_DIRECTORY
 from dfs.client import DfsClient
 from dfs.ids import id_text
 from dfs.small_data import VOLUME_CHUNK_MAX
 from dfs.testing.cluster import ClusterUnderTest, wait_until
 from dfs.testing.replicas import StoredReplica
-from tests.support.chaos.appenders import locate
 from tests.support.credentials import client_with
 
 pytestmark = pytest.mark.timeout(180)
@@ -150,60 +148,3 @@ def test_damage_found_by_a_reader_is_repaired() -> None:
             return contents(cluster) == wanted
 
         wait_until(is_replaced, WAIT_S, "each file has three good replicas again, without the scrubber")
-
-
-def tails_of(cluster: ClusterUnderTest, name: str) -> list[str]:
-    (disk,) = cluster.config.chunk_server(name).data_dirs
-    return sorted(path.name for path in (disk / TAIL_DIRECTORY).glob("*"))
-
-
-def are_replicas_identical(cluster: ClusterUnderTest, client: DfsClient, paths: list[str]) -> bool:
-    """Whether each chunk of these files has three identical replicas on disk.
-
-    Other chunks are ignored: a put that failed on a dead server leaves orphans until their grace period ends.
-    """
-    by_handle: dict[bytes, list[bytes]] = {
-        extent.handle: [] for path in paths for extent in locate(client, path).extents
-    }
-    for _, replica in stored(cluster):
-        if replica.handle in by_handle:
-            with contextlib.suppress(FileNotFoundError):
-                by_handle[replica.handle].append(replica.data())
-    return all(len(copies) == 3 and len(set(copies)) == 1 for copies in by_handle.values())
-
-
-def test_returning_server_never_serves_stale_replicas_and_deletes_them(cluster: ClusterUnderTest) -> None:
-    rng = random.Random(8)
-    gone = {f"/gone{number}": rng.randbytes(1 + number * 60_000) for number in range(10)}
-    grown = {f"/grown{number}": rng.randbytes(100_000) for number in range(3)}
-    log = [rng.randbytes(500) for _ in range(20)]
-    with cluster.client() as client, client.appender("/log") as appender:
-        for path, content in (gone | grown).items():
-            client.put(io.BytesIO(content), path)
-        for record in log[:10]:
-            appender.append(record).result()
-        victim = next(name for name in SERVERS if tails_of(cluster, name))
-        held = {replica.data() for replica in cluster.replicas(victim)}
-        assert held & set(gone.values())
-        cluster.kill(victim)
-        for path in gone:
-            client.delete(path, skip_trash=True)
-        for path in grown:
-            more = rng.randbytes(50_000)
-            client.append(io.BytesIO(more), path)
-            grown[path] += more
-        for record in log[10:]:
-            appender.append(record).result()
-        cluster.start(victim)
-
-        used = [*grown, "/log"]
-
-        def is_cleaned_up() -> bool:
-            check_bytes(client, grown)
-            assert b"".join(client.read("/log")) == b"".join(log)
-            is_rid = not contents(cluster).keys() & set(gone.values())
-            return is_rid and not tails_of(cluster, victim) and are_replicas_identical(cluster, client, used)
-
-        wait_until(is_cleaned_up, WAIT_S, f"{victim} has deleted its stale replicas")
-        for path in gone:
-            assert not client.exists(path)

@@ -170,28 +170,5 @@ def test_every_file_of_the_last_backup_survives_the_loss_of_all_masters_under_lo
         assert len(newer - kept) <= 1, "only the chunk that was garbage in the backup may be deleted"
 
 
-@pytest.mark.long
-def test_restore_finds_replicas_that_moved_after_the_backup(tmp_path: Path) -> None:
-    data, settings = random.Random(1).randbytes(60 * 65_536), {**FAST, "replication": "1"}
-    with ClusterUnderTest(tmp_path, masters=1, chunk_servers=4, chunk_size=65_536, settings=settings) as cluster:
-        with cluster.client() as client:
-            client.put(io.BytesIO(data), "/moved")
-            backup = client.admin.take_backup()
-            (drained,) = {server.name for server in cluster.config.chunk_servers} - set(backup.servers)
-            assert cluster.replicas(drained)
-            dfs(cluster, "admin", "decommission", drained, "--wait")
-            assert client.cluster_status().backup.newest == backup.newest
-        cluster.kill(drained)
-        lose_masters(cluster)
-        shutil.rmtree(cluster.config.chunk_server(drained).data_dirs[0])
-        dfs(cluster, "admin", "restore")
-        cluster.start("m1")
-        cluster.leader()  # a client soon gives up if no master is listening
-        with cluster.client(timeout_s=60) as client:
-            wait_until(lambda: client.cluster_status().space.chunk_stored_size > len(data), 60, "servers report")
-            wait_until(lambda: not client.cluster_status().space.missing, 60, "all replicas are found")
-            assert read(client, "/moved") == data
-
-
 def load_file(number: int) -> bytes:
     return random.Random(number).randbytes(70_000)

@@ -1,4 +1,6 @@
-"""A cluster of real processes heals after kills, wipes and new servers without losing data.
+"""Real processes drain and balance chunk servers through the command line, and refuse a copied data directory.
+
+The leader's decisions are tested in tests/sim/test_healing_scenarios.py.
 
 The tests share one cluster and may run in any order, so each leaves c1 to c4 healthy. c5 may be left running: a test
 calls `ensure_running` if it needs that server, or `ensure_removed` if it must be absent.
@@ -55,29 +57,10 @@ class Harness:
     def names(self) -> list[str]:
         return sorted(server.info.name for server in self.status().servers)
 
-    def ids(self, name: str) -> set[str]:
-        return {server.info.server_id.hex() for server in self.status().servers if server.info.name == name}
-
     def is_trimmed(self) -> bool:
         """Whether the chunk map lists exactly three replicas of all data."""
         stored = sum(server.stored_size for server in self.status().servers)
         return stored == 3 * sum(map(len, self.files.values()))
-
-    def is_surplus_deleted(self) -> bool:
-        """Whether excess replicas are also deleted from the disks. Until then, repair could reuse them."""
-        listed = {server.info.name: server.stored_size for server in self.status().servers}
-        held = {name: sum(replica.length for replica in self.cluster.replicas(name)) for name in listed}
-        return self.is_trimmed() and held == listed
-
-    def copy_count(self) -> int:
-        """Return the number of replicas copied so far, under any leader."""
-        names = [server.name for server in self.cluster.config.chunk_servers]
-        return sum(self.cluster.log_of(name).count(" chunk_copied ") for name in names)
-
-    def wait_surplus_deleted(self) -> None:
-        """Wait until no excess replicas remain that could replace lost ones without a copy."""
-        self.cluster.wait_settled()
-        wait_until(self.is_surplus_deleted, WAIT_S, "no server holds excess replicas")
 
     def wait_state(self, name: str, *states: str) -> None:
         def has_state() -> bool:
@@ -136,61 +119,6 @@ def harness(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Harness]:
         yield harness
 
 
-@pytest.mark.guarantee("Lost replicas are re-created")
-def test_dead_server_is_re_replicated_and_its_return_is_trimmed(harness: Harness) -> None:
-    harness.cluster.wait_settled()
-    before = harness.copy_count()
-    harness.cluster.kill("c1")
-    harness.cluster.wait_settled()
-    assert harness.copy_count() > before
-    harness.check_bytes()
-    harness.cluster.start("c1")
-    harness.cluster.wait_settled()
-    wait_until(harness.is_trimmed, WAIT_S, "the excess replicas are removed")
-    harness.check_bytes()
-
-
-@pytest.mark.guarantee("Lost replicas are re-created")
-def test_a_second_death_during_the_repair_loses_no_byte(harness: Harness) -> None:
-    harness.ensure_running("c5")
-    harness.wait_surplus_deleted()
-    before = harness.copy_count()
-    harness.cluster.kill("c1")
-
-    def is_repairing() -> bool:
-        healing = harness.status().healing
-        return healing.deferred_count + sum(healing.waiting) + healing.copying_count > 0
-
-    wait_until(is_repairing, WAIT_S, "the first failure leaves chunks under-replicated")
-    harness.cluster.kill("c2")
-    harness.check_bytes()
-    harness.cluster.wait_settled()
-    harness.check_bytes()
-    assert harness.copy_count() > before
-    harness.cluster.start("c1")
-    harness.cluster.start("c2")
-    harness.wait_alive("c1", "c2")
-    harness.remove("c5")
-    harness.cluster.wait_settled()
-
-
-@pytest.mark.guarantee("Lost replicas are re-created")
-def test_a_wiped_server_returns_empty_under_its_old_name_and_is_filled(harness: Harness) -> None:
-    harness.ensure_removed("c5")
-    harness.ensure_removed("c4")  # otherwise repair might finish before the wiped server returns
-    harness.wait_surplus_deleted()
-    before = harness.ids("c3")
-    harness.cluster.kill("c3")
-    harness.wipe("c3")
-    harness.cluster.start("c3")
-    wait_until(lambda: not before & harness.ids("c3"), WAIT_S, "the new server ID has replaced the old one")
-    harness.wait_alive("c3")
-    harness.cluster.wait_settled()
-    assert len(harness.cluster.replicas("c3")) > 0
-    harness.check_bytes()
-    harness.ensure_running("c4")
-
-
 def test_a_copied_data_directory_is_refused_with_the_reason(harness: Harness) -> None:
     harness.ensure_removed("c5")
     (original,) = harness.cluster.config.chunk_server("c2").data_dirs
@@ -203,29 +131,6 @@ def test_a_copied_data_directory_is_refused_with_the_reason(harness: Harness) ->
     assert harness.names() == ["c1", "c2", "c3", "c4"]
     harness.cluster.stop("c5")
     harness.wipe("c5")
-    harness.check_bytes()
-
-
-@pytest.mark.guarantee("Disk usage is balanced")
-def test_new_server_is_balanced_until_usage_is_even(harness: Harness) -> None:
-    harness.ensure_removed("c5")
-    harness.cluster.wait_settled()
-    harness.ensure_running("c5")
-    servers = harness.status().servers
-    room = min(server.free for server in servers)
-    threshold = 100 * 1024 * KIB / room  # 1 MiB as a percentage of the shared disk
-    plan = harness.cli_json("admin", "balance", "--plan", "--threshold", f"{threshold:.9f}")
-    assert "c5" in {move["target"] for move in plan["moves"]}
-    harness.cli_json("admin", "balance", "--threshold", f"{threshold:.9f}")
-
-    def spread() -> int:
-        stored = [server.stored_size for server in harness.status().servers]
-        return max(stored) - min(stored)
-
-    wait_until(
-        lambda: spread() <= 2 * 1024 * KIB and harness.is_trimmed(), WAIT_S, "the five servers store similar amounts"
-    )
-    assert len(harness.cluster.replicas("c5")) > 0
     harness.check_bytes()
 
 
@@ -295,27 +200,6 @@ def test_a_drained_server_is_safe_to_power_off(harness: Harness) -> None:
         wait_until(is_refused_for_the_fourth_replica, WAIT_S, "the refusal names the missing replica")
     finally:
         harness.client.set_replication("/large0", 3)
-
-
-@pytest.mark.guarantee("Decommissioning is safe")
-def test_restart_in_maintenance_mode_copies_nothing(harness: Harness) -> None:
-    harness.wait_surplus_deleted()
-    copied = harness.copy_count()
-    assert harness.cluster.run_cli("admin", "maintenance", "on", "c4", "--for", "10m").returncode == 0
-    harness.cluster.kill("c4")
-    harness.wait_state("c4", "dead")
-    wait_until(lambda: harness.status().healing.deferred_count > 0, WAIT_S, "repair is deferred")
-    age_s = harness.cluster.config.repair_after_s + 1
-    wait_until(
-        lambda: any(s.info.name == "c4" and s.heartbeat_age_s > age_s for s in harness.status().servers),
-        WAIT_S,
-        "repair would have begun",
-    )
-    assert (harness.copy_count(), sum(harness.status().healing.waiting)) == (copied, 0)
-    harness.cluster.start("c4")
-    harness.wait_alive("c4")
-    assert harness.cluster.run_cli("admin", "maintenance", "off", "c4").returncode == 0
-    harness.check_bytes()
 
 
 def test_status_json_reports_healing_counters(harness: Harness) -> None:

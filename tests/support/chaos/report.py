@@ -25,6 +25,11 @@ policies that change during the run. [Chaos testing](../admin/chaos.md#checks)
 describes the checks and how they are themselves tested. To repeat the plan of a run, use `make chaos SEED=n MINUTES=1`.
 """
 
+_SIMULATION = """## Cluster simulation
+
+`make sim` runs [generated histories](../internals/cluster-simulation.md) of three masters on a virtual clock. The table
+counts each event, including those that the cluster refused, and the histories in which it occurred.
+"""
 
 # Faults that force an election while a quorum remains. A graceful restart transfers leadership instead.
 DEPOSES_THE_LEADER = frozenset(
@@ -32,7 +37,7 @@ DEPOSES_THE_LEADER = frozenset(
 )
 
 
-def page(reports: Sequence[Report], commit: str, simulated: str) -> str:
+def page(reports: Sequence[Report], commit: str, simulated: str, histories: str) -> str:
     """Return the page as Markdown."""
     calls: Counter[str] = Counter()
     faults: Counter[str] = Counter()
@@ -73,11 +78,14 @@ def page(reports: Sequence[Report], commit: str, simulated: str) -> str:
             f"{quantile(gaps, 0.5):.2f} s, p99 {quantile(gaps, 0.99):.2f} s, max {gaps[-1]:.2f} s |"
         )
     if simulated:
-        lines.append(f"| Raft simulation (`make sim`) | {simulated} |")
+        lines.append(f"| Raft simulation (`make sim-raft`) | {simulated} |")
     lines += ["", "| fault | count |", "| --- | --- |"]
     lines += [f"| {kind.replace('-', ' ')} | {count} |" for kind, count in sorted(faults.items())]
     if findings:
         lines += ["", "## Violations", "", *(f"    {line}" for words in findings for line in words.splitlines())]
+    if histories:
+        *table, _, summary = histories.splitlines()
+        lines += ["", _SIMULATION, summary, "", *table]
     return "\n".join(lines) + "\n"
 
 
@@ -87,11 +95,13 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument("reports", type=Path, help="the file written by tests.support.chaos.run --json")
     parser.add_argument("--commit", default="unknown")
     parser.add_argument("--simulated", type=Path, help="the output of tests.support.sim.raft")
+    parser.add_argument("--histories", type=Path, help="the output of tests.support.sim.cluster")
     given = parser.parse_args(arguments)
     decoder = msgspec.json.Decoder(Report)
     reports: list[Report] = [decoder.decode(line) for line in given.reports.read_bytes().splitlines()]
     simulated = given.simulated.read_text(encoding="utf-8").splitlines()[-1] if given.simulated else ""
-    sys.stdout.write(page(reports, given.commit, simulated))
+    histories = given.histories.read_text(encoding="utf-8") if given.histories else ""
+    sys.stdout.write(page(reports, given.commit, simulated, histories))
     return 0 if all(report.outcome == "clean" for report in reports) else 1
 
 

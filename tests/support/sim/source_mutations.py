@@ -9,15 +9,12 @@ from collections.abc import Callable, Iterator
 from types import CodeType
 from typing import Any, NamedTuple, TypeVar
 
-import pytest
-
 TestT = TypeVar("TestT", bound=Callable[[], None])
 
 
 class Mutation(NamedTuple):
-    """Replacing the text `old` with `new` in `function` must make `test` fail."""
+    """Replaces the text `old` with `new` in `function`."""
 
-    test: Callable[[], None]
     function: Any
     old: str
     new: str
@@ -39,17 +36,29 @@ class Mutation(NamedTuple):
         finally:
             self.function.__code__ = original
 
+
+class Detection(NamedTuple):
+    """A test that must fail under a mutation."""
+
+    test: Callable[[], None]
+    mutation: Mutation
+
+    def __str__(self) -> str:
+        return str(self.mutation)
+
     def check_detected(self) -> None:
-        with self.installed(), pytest.raises((AssertionError, pytest.fail.Exception)):
+        import pytest  # `make sim` runs without it
+
+        with self.mutation.installed(), pytest.raises((AssertionError, pytest.fail.Exception)):
             self.test()
 
 
-class Mutations(list[Mutation]):
+class Mutations(list[Detection]):
     """The mutations that the tests of a module detect."""
 
     def detects(self, function: Any, old: str, new: str) -> Callable[[TestT], TestT]:
         def register(test: TestT) -> TestT:
-            self.append(Mutation(test, function, old, new))
+            self.append(Detection(test, Mutation(function, old, new)))
             return test
 
         return register

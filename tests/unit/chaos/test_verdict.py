@@ -100,14 +100,15 @@ def test_reliability_page_sums_runs_and_lists_violations() -> None:
         run_log = RunLog(0.0, [ExecutedFault("kill-leader", ("m1",), 1.0, 2.0, 3.0)], ended_s=30.0)
         about = About("x", "test", True, seed, 0, "1", "")
         reports.append(assemble(about, check_run(history, (), b"", (), run_log), run_log, history.timed))
-    text = page(reports, "abc", "1000 seeds")
+    text = page(reports, "abc", "1000 seeds", "| put | 7 | 1 |\n\n0 of 1 histories failed")
     for words in (
         "| calls checked | 2 |",
         "| kill leader | 2 |",
         "(2 times) | median 30.00 s",
         "file1: cannot linearize",
+        "0 of 1 histories failed\n\n| put | 7 | 1 |",
     ):
         assert words in text
     assert "| violations and inconclusive runs | 1 |" in text
     assert "| runs with mounts | none; mounts were skipped |" in text
-    assert "## Violations" not in page(reports[:1], "abc", "")
+    assert "## Violations" not in page(reports[:1], "abc", "", "")

@@ -1,1 +1,1 @@
-"""Deterministic simulation of the masters' Raft code under faults (`make sim`), and helpers for Raft unit tests."""
+"""Deterministic simulation of the masters' Raft code under faults (`make sim-raft`), and helpers for its tests."""

@@ -68,7 +68,7 @@ def run_many(seeds: range, jobs: int) -> int:
     seconds = time.monotonic() - begun_s
     _print(f"{len(seeds)} seeds, {calls} calls, {seconds:.1f} s ({seconds / max(1, len(seeds)):.3f} s each)")
     if failed:
-        _print(f"{len(failed)} failed; replay one with: make sim SEED={failed[0]}")
+        _print(f"{len(failed)} failed; replay one with: make sim-raft SEED={failed[0]}")
     return 1 if failed else 0
 
 

@@ -28,10 +28,7 @@ from dfs.net.aio.server import RequestContext
 from dfs.net.parts import NewChunk, NewExtent
 from dfs.net.security.caller import NODE
 from tests.support.in_process.backups import BackupCluster
-from tests.support.in_process.healing import QUICK, run
 from tests.support.in_process.keys import World
-from tests.support.in_process.masters import MasterTrio
-from tests.support.in_process.reporting import ReportingScene
 
 DAY_S = 86_400
 DAY_MS = 1000 * DAY_S
@@ -282,73 +279,6 @@ def test_change_feed_reports_a_gap(cluster: BackupCluster, client: DfsClient) ->
     assert not poll(first.feed, first.last).is_gap
     client.admin.reset_time()
     assert poll(first.feed, first.last).is_gap
-
-
-async def scene_ahead() -> ReportingScene:
-    """Return a cluster whose chunk servers hold history marks from the future."""
-    scene = await ReportingScene.start(3)
-    await scene.store("/old")
-    await scene.pass_time(int(ALONE_AFTER_S) + 1)
-    scene.trio.clock.step_wall(YEAR_S)
-    await scene.store("/future")
-    await scene.pass_time(2)
-    scene.trio.clock.step_wall(-YEAR_S)
-    return scene
-
-
-async def reset(scene: ReportingScene) -> None:
-    await scene.trio.leader.leadership.propose_or_raise(SetCalendar(scene.trio.clock.wall_ms()))
-    assert scene.trio.leader.state.clock_offset_ms
-    await scene.pass_time(2)
-
-
-async def restart(scene: ReportingScene, entries: list[bytes]) -> None:
-    trio = MasterTrio(**QUICK)
-    trio.clock, trio.group.entries = scene.trio.clock, entries
-    scene.trio = await trio.start()
-    for server in scene.servers.values():
-        server.trio = trio
-
-
-def test_only_a_real_rollback_is_detected_after_a_reset() -> None:
-    async def test() -> None:
-        scene = await scene_ahead()
-        await reset(scene)
-        image = list(scene.trio.group.entries)
-        await scene.store("/new")
-        await scene.pass_time(2)
-        for entries, is_rolled_back in ((list(scene.trio.group.entries), False), (image, True)):
-            await restart(scene, entries)
-            await scene.pass_time(5)
-            assert ((await scene.cluster()).rollback is not None) == is_rolled_back
-
-    run(test())
-
-
-@pytest.mark.parametrize("has_offset", [True, False])
-def test_import_keeps_the_chunks_of_the_lost_state(*, has_offset: bool) -> None:
-    """An export without the offset starts before the marks of the lost state, which looks like a rollback."""
-
-    async def test() -> None:
-        scene = await scene_ahead()
-        before = list(scene.trio.leader.state.dump())
-        await reset(scene)
-        pieces = scene.trio.leader.state.dump() if has_offset else before
-        lines = list(export_lines(pieces, cluster="test", log_index=1))
-        await scene.pass_time(30)
-        await scene.store("/new")
-        await scene.pass_time(2)
-        held = [set(server.replicas) for server in scene.servers.values()]
-        await restart(scene, [])
-        for master in scene.trio.masters.values():
-            master.state.load(load_export(lines, "the export").dump())
-        for _ in range(2):
-            await scene.pass_time(10)
-            scene.trio.clock.advance(2 * scene.trio.config.orphan_grace_s)
-        assert ((await scene.cluster()).rollback is None) == has_offset
-        assert [set(server.replicas) for server in scene.servers.values()] == held
-
-    run(test())
 
 
 def test_backups_and_the_pins_of_exports_follow_their_intervals(cluster: BackupCluster, client: DfsClient) -> None:

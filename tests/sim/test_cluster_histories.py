@@ -1,0 +1,30 @@
+"""Generated histories of the whole cluster. `SEEDS=300` runs more, and `make sim SEED=17` traces one."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+
+import pytest
+
+from tests.support.sim.cluster.history import TOPOLOGIES, History
+
+SEEDS = int(os.environ.get("SEEDS", 2 * len(TOPOLOGIES)))
+
+
+@pytest.mark.guarantee("Needed replicas are never removed")
+@pytest.mark.guarantee("Lost replicas are re-created")
+@pytest.mark.parametrize("seed", range(SEEDS))
+def test_no_deletion_loses_data_and_the_cluster_heals(seed):
+    assert History(seed).run().events["replica deleted"]
+
+
+def test_a_seed_replays_exactly_in_another_process():
+    def trace(hash_seed):
+        command = [sys.executable, "-m", "tests.support.sim.cluster", "--seed", "5"]
+        return subprocess.run(command, env=os.environ | {"PYTHONHASHSEED": hash_seed}, capture_output=True, check=True)
+
+    first, second = trace("1").stdout, trace("2").stdout
+    assert first == second
+    assert first.count(b"\n") > 100

@@ -1,0 +1,89 @@
+"""What clients do: put files, append records, and copy chunks for the compactor."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable
+from typing import TYPE_CHECKING
+
+from dfs.errors import ChunkNotFound, ConnectionFailed, DfsError
+from dfs.ids import ChunkHandle
+from dfs.net import messages as m
+from dfs.net.copy_orders import CopyOrder, CopyResult
+from dfs.net.parts import NewChunk, NewExtent, ServerInfo
+from tests.support.sim.cluster.disk import WHOLE, report_of
+from tests.support.sim.cluster.servers import SimServer
+
+if TYPE_CHECKING:
+    from tests.support.sim.cluster.cluster import SimCluster
+
+
+class Clients:
+    def __init__(self, cluster: SimCluster) -> None:
+        self._cluster = cluster
+        self._tails: dict[str, tuple[ChunkHandle, list[ServerInfo]]] = {}  # that each file's appender uses
+        self._broken: dict[str, ChunkHandle] = {}
+        self._appending: set[str] = set()
+
+    async def _reach(self, info: ServerInfo) -> SimServer:
+        server = self._cluster.nodes[info.address]
+        await server.use_disk()
+        if not server.is_up or server.is_cut_off or server.server_id != info.server_id:
+            raise ConnectionFailed(f"{info.name} does not answer")
+        return server
+
+    async def _write(self, handle: ChunkHandle, length: int, chain: Iterable[ServerInfo]) -> NewChunk:
+        for info in chain:
+            (await self._reach(info)).store(handle, length)
+        return NewChunk(handle, length, report_of(handle, length).crc, tuple(info.server_id for info in chain))
+
+    async def put(self, path: str, lengths: list[int], replication: int, duration_s: float) -> list[ChunkHandle]:
+        """Write the chunks of a file, and commit it after `duration_s`."""
+        place = await self._cluster.ask(m.Allocate(len(lengths), replication, is_kept=True))
+        chunks = [
+            await self._write(chunk.handle, length, [place.servers[index] for index in chunk.chain])
+            for chunk, length in zip(place.chunks, lengths, strict=True)
+        ]
+        await asyncio.sleep(duration_s)
+        extents = tuple(NewExtent(index, 0, length) for index, length in enumerate(lengths))
+        await self._cluster.change(
+            m.CommitFile, path, tuple(chunks), extents, replication, overwrite=True, parents=True
+        )
+        return [chunk.handle for chunk in chunks]
+
+    async def append(self, path: str, size: int) -> ChunkHandle | None:
+        """Append a record, and return its tail. An appender needs no master for as long as its tail works."""
+        if path in self._appending:
+            return None
+        self._appending.add(path)
+        try:
+            if path not in self._tails:
+                reply = await self._cluster.ask(m.OpenTail(path, True, self._broken.get(path, ChunkHandle(b""))))
+                self._tails[path] = reply.tail.handle, [reply.servers[index] for index in reply.tail.chain]
+            handle, chain = self._tails.pop(path)
+            self._broken[path], tails = handle, []
+            for info in chain:
+                tails.append((await self._reach(info)).disk.tails.get(handle))
+                if tails[-1] is None or not tails[-1].is_open:
+                    for tail in filter(None, tails):
+                        tail.is_open = False
+                    raise ChunkNotFound("the tail is closed")
+                tails[-1].length += size
+        finally:
+            self._appending.remove(path)
+        self._tails[path] = handle, chain
+        self._cluster.oracle.acknowledged[handle] = tails[-1].length
+        self._cluster.trace("acknowledged", handle, tails[-1].length)
+        return handle
+
+    async def compact(self, order: CopyOrder) -> CopyResult:
+        cluster = self._cluster
+        for chunk in order.chunks:
+            if cluster.oracle.blocks(cluster.parts, chunk.handle, cluster.readable_copies) != WHOLE:
+                return CopyResult(
+                    error=m.ErrorReply.of(ChunkNotFound("a source is unreadable")), unreadable=chunk.handle
+                )
+        try:
+            return CopyResult(await self._write(order.handle, sum(it.length for it in order.ranges), order.chain))
+        except DfsError as error:
+            return CopyResult(error=m.ErrorReply.of(error))

@@ -1,0 +1,297 @@
+"""Three real masters and simulated chunk servers on a virtual clock, without sockets, threads or child processes."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import hashlib
+import tempfile
+from collections import Counter
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator
+from contextvars import Context
+from pathlib import Path
+from random import Random
+from typing import Any
+from unittest.mock import patch
+
+import msgspec
+
+from dfs.config import ClusterConfig, MasterConfig
+from dfs.errors import DfsError, NoQuorum
+from dfs.feature_level import LEVEL
+from dfs.ids import ChunkHandle, ServerId, new_session_id
+from dfs.log import unexpected
+from dfs.master.assembly import Master
+from dfs.master.state.content.chunkmap import ChunkMap
+from dfs.master.state.parts import StateParts
+from dfs.net import messages as m
+from dfs.net.parts import CallId
+from dfs.net.security.auth import ClusterKey
+from tests.support.doubles.virtual_loop import VirtualLoop
+from tests.support.in_process.masters import MIB
+from tests.support.sim.cluster.clients import Clients
+from tests.support.sim.cluster.disk import Copy
+from tests.support.sim.cluster.log import Replication
+from tests.support.sim.cluster.masters import SimMaster
+from tests.support.sim.cluster.metadata import Image
+from tests.support.sim.cluster.network import Node, call
+from tests.support.sim.cluster.oracle import Oracle
+from tests.support.sim.cluster.recovery import Recovery
+from tests.support.sim.cluster.servers import RESERVE, SimServer
+
+SETTINGS = {  # a history of two minutes passes each of these periods several times
+    "chunk_size": MIB,
+    "replicas_min": 1,
+    "dead_after_s": 4.0,
+    "repair_after_s": 10.0,
+    "garbage_grace_s": 5.0,
+    "orphan_grace_s": 20.0,
+    "export_keep_s": 40.0,
+    "balance": False,
+    "compaction_interval_s": 2.0,
+    "compaction_rate": 0,
+    "erasure_rate": 0,
+    "disk_reserve": 2 * RESERVE,
+}
+LIMITS = {  # the periods that have no setting
+    "dfs.master.files.writers.KEEP_WITHIN_S": 30,
+    "dfs.master.files.tails.IDLE_S": 30,
+    "dfs.master.files.tails.MISSED_SEAL_RETRY_S": 10,
+    "dfs.master.files.tails.SEARCH_EVERY_S": 10,
+    "dfs.master.healing.orders.BACKOFF_MAX_S": 10,
+    "dfs.master.compaction.compactor.UNREADABLE_S": 10,
+    "dfs.master.backup.schedule.PAUSE_MAX_S": 10,
+}
+EPOCH_MS = 1_700_000_000_000
+STEPS_MAX = 150  # seconds within which a condition must hold
+
+
+class VirtualClock:
+    def __init__(self, loop: VirtualLoop) -> None:
+        self._loop = loop
+
+    def monotonic(self) -> float:
+        return 1000 + self._loop.now_s
+
+    def wall_ms(self) -> int:
+        return EPOCH_MS + int(1000 * self._loop.now_s)
+
+
+class SimCluster:
+    """`racks` has one letter for each server. Keywords override the configuration."""
+
+    def __init__(self, racks: str, seed: int = 0, *, level: int = LEVEL, **settings: Any) -> None:
+        self.rng, self.level, self._racks, self._settings = Random(seed), level, racks, {**SETTINGS, **settings}
+        self.loop = VirtualLoop()
+        self.clock, self.key = VirtualClock(self.loop), ClusterKey.from_secret(b"0" * 64, "test")
+        self.nodes: dict[str, Node] = {}  # by address
+        self.servers: list[SimServer] = []
+        self.checkpoints: dict[tuple[int, int], Image] = {}  # by size and checksum
+        self.oracle, self.clients, self.recovery = Oracle(self), Clients(self), Recovery(self)
+        self.commit_s = 0.005
+        self.reply_loss_rate = self.outcome_loss_rate = self.wrong_parity_rate = 0.0
+        self.unanswered: set[str] = set()  # the commands that are committed, but fail with `OutcomeUnknown`
+        self.is_traced = False
+        self.write_count = 0
+        self.commands: Counter[str] = Counter()
+        self.events: Counter[str] = Counter()
+        self.paused: set[str] = set()  # background tasks that are skipped
+        self.running: Counter[str] = Counter()
+        self.after_request: Callable[[object], Awaitable[None]] = lambda _request: asyncio.sleep(0)
+        self._digest = hashlib.sha256()
+
+    def run(self, scenario: Callable[[SimCluster], Awaitable[None]]) -> None:
+        """Start the cluster, and run a scenario. Raise `AssertionError` if the oracle finds a violation."""
+
+        async def main() -> None:
+            self.replication = Replication(self, Image())
+            self.masters = [SimMaster(self, it, self.replication) for it in self.config.masters]
+            for node in self.masters:
+                node.start()
+            for rack in self._racks:
+                self.add_server(rack)
+            await self.step(5)
+            await scenario(self)
+            self.check()
+
+        with tempfile.TemporaryDirectory() as directory, self._virtualized():
+            self.directory, self._unexpected = Path(directory), unexpected()
+            self.config = self._configuration()
+            try:
+                self.loop.run(main())
+            finally:
+                self.loop.close()
+
+    def _configuration(self) -> ClusterConfig:
+        masters = tuple(
+            MasterConfig(
+                name=f"m{n}",
+                address=f"10.0.0.{n}:7400",
+                raft_address=f"10.0.0.{n}:7410",
+                data_dir=self.directory / f"m{n}",
+            )
+            for n in (1, 2, 3)
+        )
+        places = {"source": Path("cluster.ini"), "secret_file": self.directory / "secret", "run_dir": self.directory}
+        return ClusterConfig(name="test", masters=masters, chunk_servers=(), **places, **self._settings)
+
+    @contextlib.contextmanager
+    def _virtualized(self) -> Iterator[None]:
+        """Replace the sources of time and randomness of the process."""
+        handles = ChunkMap.handles
+        replaced = {
+            "time.monotonic": self.clock.monotonic,
+            "time.process_time": lambda: 0.0,
+            "os.urandom": Random(self.rng.random()).randbytes,
+            "os.fsync": lambda _fd: None,
+            "socket.gethostname": lambda: "sim",
+            f"{ChunkMap.__module__}.ChunkMap.handles": lambda *it: filter(None, handles(*it)),  # most shards are empty
+        }
+        with contextlib.ExitStack() as stack:
+            for name, value in (replaced | LIMITS).items():
+                stack.enter_context(patch(name, value))
+            yield
+
+    # --- the masters
+
+    @property
+    def leader(self) -> SimMaster | None:
+        return None if self.replication.leader is None else self.replication.leader.node
+
+    @property
+    def master(self) -> Master:
+        assert self.leader is not None, "there is no leader"
+        return self.leader.master
+
+    @property
+    def parts(self) -> StateParts:
+        return self.replication.parts
+
+    @property
+    def chunks(self) -> ChunkMap:
+        return self.parts.chunks
+
+    def elect(self) -> None:
+        """Begin a new term, which discards the leader's soft state."""
+        if self.leader is not None:
+            self.replication.elect(self.rng.choice(self.replication.connected()))
+
+    async def ask(self, request: m.Message, timeout_s: float = 10) -> Any:
+        """Send a request to the leader, as a client with the cluster secret."""
+        if self.leader is None:
+            raise NoQuorum("there is no leader")
+        return await call(self, None, self.leader.address, request, timeout_s)
+
+    async def change(self, kind: type[m.Mutation], *arguments: Any, **keywords: Any) -> None:
+        await self.ask(kind(CallId(new_session_id(), 1, 1), *arguments, **keywords))
+
+    async def put(self, path: str, lengths: list[int], replication: int = 3) -> list[ChunkHandle]:
+        return await self.clients.put(path, lengths, replication, 0)
+
+    # --- the chunk servers
+
+    def add_server(self, rack: str, number: int = 0) -> SimServer:
+        self.servers.append(SimServer(self, number or len(self.servers) + 1, rack))
+        return self.servers[-1]
+
+    def server_of(self, server_id: ServerId) -> SimServer:
+        return self.servers[server_id[0] - 1]
+
+    def holders(self, handle: ChunkHandle) -> list[SimServer]:
+        return [it for it in self.servers if handle in it.replicas]
+
+    def responsive(self) -> list[SimServer]:
+        return [it for it in self.servers if it.is_up and not it.is_cut_off and it.hangs_until_s <= self.now]
+
+    def readable_copies(self, handle: ChunkHandle) -> list[Copy]:
+        return [copy for it in self.responsive() for copy in it.disk.copies(handle) if not copy.is_tail]
+
+    def read(self, addresses: Iterable[str], handle: ChunkHandle, length: int) -> int:
+        """Return the blocks that these servers can supply. A reader reports the corruption that it meets."""
+        blocks = 0
+        for server in (it for it in self.responsive() if it.address in addresses):
+            for copy in server.disk.copies(handle):
+                blocks |= 0 if copy.is_tail else copy.blocks_at(length)
+            if handle in server.replicas:
+                server.verify(handle)
+        return blocks
+
+    def loses_reply(self) -> bool:
+        return bool(self.reply_loss_rate) and self.rng.random() < self.reply_loss_rate
+
+    def loses_outcome(self) -> bool:
+        return bool(self.outcome_loss_rate) and self.rng.random() < self.outcome_loss_rate
+
+    # --- time
+
+    @property
+    def now(self) -> float:
+        return self.loop.now_s
+
+    def soon(self, delay_s: float, callback: Callable[[], object]) -> None:
+        """Schedule a callback that belongs to no machine."""
+        self.loop.call_later(delay_s, callback, context=Context())
+
+    def spawn(self, work: Coroutine[Any, Any, object]) -> asyncio.Task[None]:
+        """Start the work of a client or an operator, which may be refused."""
+        return self.watch(self.loop.create_task(work, context=Context()))
+
+    def watch(self, task: asyncio.Task[Any]) -> asyncio.Task[Any]:
+        """Have `step` raise any exception of a task except a `DfsError`."""
+
+        def check(_: object) -> None:
+            if isinstance(error := None if task.cancelled() else task.exception(), DfsError):
+                self.trace("refused:", error.message)
+            elif error is not None:
+                self.loop.errors.append(error)
+
+        task.add_done_callback(check, context=Context())
+        return task
+
+    async def step(self, seconds: float = 1) -> None:
+        await asyncio.sleep(seconds)
+        self._check_errors()
+
+    async def settle(self, unfinished: Callable[[], object]) -> None:
+        """Advance until `unfinished` returns nothing."""
+        for _ in range(STEPS_MAX):
+            await self.step()
+            if not (left := unfinished()):
+                return
+        raise AssertionError(f"after {STEPS_MAX} s: {self.shown(left)}")
+
+    def _check_errors(self) -> None:
+        if self.loop.errors:
+            raise self.loop.errors[0]
+        assert not self.oracle.violations, self.oracle.violations[0]
+
+    def check(self) -> None:
+        self._check_errors()
+        assert unexpected() == self._unexpected, "a master has logged an unexpected exception"
+        assert self.replication.state.fault is None, self.replication.state.fault
+        self.replication.state.check_invariants()
+        if self.leader is not None:
+            self.master.healing.copies.check_invariants()
+
+    # --- the record of a run
+
+    def count(self, event: str, *details: object) -> None:
+        self.events[event] += 1
+        self.trace(event.upper(), *details)
+
+    def trace(self, *items: object) -> None:
+        self._digest.update(f"{self.now!r} {type(items[0]).__name__} {items[1:]}".encode())
+        if self.is_traced:
+            print(f"{self.now:8.3f}", *map(self.shown, items))
+
+    def digest(self) -> str:
+        """Return a checksum of everything that happened, and when."""
+        return self._digest.hexdigest()
+
+    def shown(self, item: object) -> str:
+        if isinstance(item, bytes):
+            names = (f"{it}/{item[0]}" for it in self.servers if it.server_id == item)
+            return next(names, item[:4].hex())
+        if isinstance(item, msgspec.Struct):
+            return type(item).__name__ + self.shown(msgspec.structs.astuple(item))
+        return f"({' '.join(map(self.shown, item))})" if isinstance(item, tuple | list) else str(item)

@@ -1,0 +1,82 @@
+"""Generated histories of file changes, administration, faults and recoveries, after which the cluster must converge."""
+
+from __future__ import annotations
+
+import asyncio
+
+from dfs.feature_level import LEVEL, LEVEL_FIRST
+from dfs.net import messages as m
+from tests.support.sim.cluster.cluster import SimCluster
+from tests.support.sim.cluster.convergence import converge, delete_everything
+from tests.support.sim.cluster.events import administration, clients, master_faults, server_faults
+from tests.support.sim.cluster.events.run import DIRECTORIES, DURATION_S, SNAPSHOTS, Events, Run
+
+TOPOLOGIES = (  # the rack of each server, and the codes
+    ("abc", ("2+1",)),
+    ("abcd", ("2+1", "3+1", "2+2")),
+    ("aabbcc", ("4+2", "3+2", "2+1")),
+    ("aaabb", ("2+2",)),
+    ("abcd", ("2+2", "2+1")),
+    ("aaaaaa", ("3+2", "2+3", "4+1")),
+    ("abcde", ("2+1", "3+2")),
+    ("abcdefg", ("4+2", "2+1", "3+3")),
+    ("abc", ("2+1",)),
+    ("aabbccd", ("4+2", "3+1")),
+    ("aaabbbccc", ("4+2", "2+2", "5+3")),
+)
+EVENTS = Events(clients.EVENTS | administration.EVENTS | server_faults.EVENTS | master_faults.EVENTS)
+CHECK_EVERY_S = 20  # between two checks of the invariants of the state
+
+
+class History:
+    """The history of one seed. Events overlap, and faults end by themselves."""
+
+    def __init__(self, seed: int) -> None:
+        racks, codes = TOPOLOGIES[seed % len(TOPOLOGIES)]
+        self.cluster = SimCluster(racks, seed, level=LEVEL_FIRST if seed % 20 == 19 else LEVEL, balance=bool(seed % 2))
+        self._seed, self._run = seed, Run(self.cluster, racks, codes, EVENTS)
+
+    def run(self) -> SimCluster:
+        try:
+            self.cluster.run(self._generate)
+        except BaseException as error:
+            error.add_note(f"trace: make sim SEED={self._seed}")
+            raise
+        return self.cluster
+
+    async def _generate(self, cluster: SimCluster) -> None:
+        run, rng = self._run, cluster.rng
+        await self._prepare(cluster)
+        recovery, events_per_s, check_s = run.spawn(master_faults.recover(run)), rng.choice((0.5, 1.0, 1.5)), 0.0
+        while cluster.now < DURATION_S:
+            run.happen()
+            await cluster.step(rng.expovariate(events_per_s))
+            if cluster.now > check_s:
+                cluster.check()
+                check_s = cluster.now + CHECK_EVERY_S
+        run.has_ended = True
+        await asyncio.wait([recovery])
+        await converge(cluster, run.tasks)
+        await delete_everything(cluster, SNAPSHOTS)
+
+    async def _prepare(self, cluster: SimCluster) -> None:
+        """Store the first files, and choose the faults that last for the whole history."""
+        run, rng = self._run, cluster.rng
+        for directory in DIRECTORIES:
+            await cluster.change(m.MakeDirectory, directory)
+        if cluster.level == LEVEL and rng.random() < 0.7:
+            await cluster.change(m.SetErasure, "/cold", run.codes[0], 0)
+        for _ in range(6):
+            await cluster.put(run.path(), run.lengths(), rng.choice((2, 3)))
+        cluster.reply_loss_rate, cluster.outcome_loss_rate = rng.choice((0, 0, 0.1)), rng.choice((0, 0, 0.03))
+        cluster.wrong_parity_rate, cluster.after_request = rng.choice((0, 0.05)), self._interrupt
+        for server in cluster.servers:
+            server.page_size = rng.choice((3, m.REPORT_PAGE_MAX))
+
+    async def _interrupt(self, request: object) -> None:
+        """Let events happen and time pass in the middle of a job, or between a plan and its jobs."""
+        run = self._run
+        if not (run.has_ended or isinstance(request, m.Ping | m.ListBackups)) and run.rng.random() < 0.03:
+            run.happen()
+            # A verification proves nothing about the time after it, however long its reply takes.
+            await asyncio.sleep(0.1 if isinstance(request, m.VerifyReplica) else run.rng.choice((0.1, 1, 2, 7)))

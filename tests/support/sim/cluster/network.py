@@ -1,0 +1,118 @@
+"""The machines of the simulation, and the calls between them."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator, Coroutine
+from typing import TYPE_CHECKING, Any
+
+from dfs.clock import Deadline
+from dfs.errors import ConnectionFailed, DeadlineExceeded, DfsError
+from dfs.master.connections import Connections
+from dfs.net import messages as m
+from tests.support.doubles.virtual_loop import Machine
+
+if TYPE_CHECKING:
+    from tests.support.sim.cluster.cluster import SimCluster
+
+LATENCY_S = 0.002  # in each direction
+
+
+class Node:
+    """A daemon at an address. A kill ends its tasks at once, and breaks its connections."""
+
+    def __init__(self, cluster: SimCluster, name: str, address: str) -> None:
+        self.cluster, self.name, self.address = cluster, name, address
+        self.is_up = False
+        self.cut_s = -1.0  # until when its packets are dropped
+        self.delay_s = 0.0  # added to each of its messages
+        self.started_s = cluster.now
+        self._replies: dict[asyncio.Future[m.Message], None] = {}
+
+    def __repr__(self) -> str:
+        return self.name
+
+    @property
+    def is_cut_off(self) -> bool:
+        return self.cluster.now < self.cut_s
+
+    def boot(self) -> None:
+        self.stop()
+        self.cluster.trace("START", self)
+        self.is_up, self.started_s, self.machine = True, self.cluster.now, Machine(self.cluster.loop, self.name)
+        self.cluster.nodes[self.address] = self
+
+    def stop(self) -> None:
+        if self.is_up:
+            self.cluster.trace("STOP", self)
+            self.is_up = False
+            self.machine.kill()
+            for reply in list(self._replies):
+                _resolve(reply, ConnectionFailed(f"{self} closed the connection"))
+
+    def spawn(self, work: Coroutine[Any, Any, None]) -> None:
+        self.cluster.watch(self.machine.spawn(work))
+
+    async def serve(self, request: m.Message, timeout_s: float) -> m.Message:
+        raise NotImplementedError
+
+    async def _answer(self, request: m.Message, timeout_s: float, reply: asyncio.Future[m.Message], delay_s: float):
+        await asyncio.sleep(delay_s)
+        try:
+            result = await self.serve(request, timeout_s)
+        except DfsError as error:
+            result = m.ErrorReply.of(error)
+        outcome = result.error() if isinstance(result, m.ErrorReply) else result
+        self.cluster.loop.call_later(delay_s, _resolve, reply, outcome)
+
+
+def _resolve(reply: asyncio.Future[m.Message], outcome: m.Message | DfsError) -> None:
+    if not reply.done():
+        reply.set_exception(outcome) if isinstance(outcome, DfsError) else reply.set_result(outcome)
+
+
+async def call(cluster: SimCluster, source: Node | None, address: str, request: m.Message, timeout_s: float) -> Any:
+    """Send a request from a node or a client. It may take effect although the call fails."""
+    target = cluster.nodes.get(address)
+    if target is None or not target.is_up:
+        await asyncio.sleep(LATENCY_S)
+        raise ConnectionFailed(f"{address} refused the connection")
+    is_connected = not (target.is_cut_off or (source is not None and source.is_cut_off))
+    if is_connected and isinstance(request, m.Ping):
+        return m.Pong(target.name, "", "", cluster.clock.wall_ms())
+    reply: asyncio.Future[m.Message] = cluster.loop.create_future()
+    timer = cluster.loop.call_later(timeout_s, _resolve, reply, DeadlineExceeded(f"{address} did not answer"))
+    if is_connected:
+        delay_s = LATENCY_S + target.delay_s + (0 if source is None else source.delay_s)
+        target.spawn(target._answer(request, timeout_s, reply, delay_s))
+    target._replies[reply] = None
+    try:
+        return await reply
+    finally:
+        timer.cancel()
+        del target._replies[reply]
+
+
+class SimConnections(Connections):
+    """The connections of one master."""
+
+    def __init__(self, source: Node) -> None:
+        super().__init__(source.cluster.key)
+        self._source = source
+
+    @contextlib.asynccontextmanager
+    async def open(self, address: str, deadline: Deadline) -> AsyncIterator[Any]:
+        yield _Channel(self._source, address)
+
+
+class _Channel:
+    def __init__(self, source: Node, address: str) -> None:
+        self._source, self._address = source, address
+
+    async def call(self, request: m.Message, deadline: Deadline) -> m.Message:
+        cluster = self._source.cluster
+        cluster.oracle.record_request(self._address, request)
+        reply = await call(cluster, self._source, self._address, request, deadline.remaining_s())
+        await cluster.after_request(request)
+        return reply

@@ -1,0 +1,168 @@
+"""Computes from the simulated disks which losses each chunk survives. It shares no code with `GroupHealth`.
+
+Faults may weaken a chunk, but an action of the leader must leave it as strong as it was or as its files ask for. An
+action is not blamed for a fault that the leader cannot have noticed: a stopped server counts until it can be declared
+dead, and a lost replica until the leader has been told. A replica stops counting when its deletion is ordered.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import lru_cache
+from itertools import combinations
+from typing import TYPE_CHECKING, NamedTuple, TypeAlias
+
+from dfs.ids import ChunkHandle
+from dfs.master.state.commands import FormGroups
+from dfs.master.state.content.chunkmap import ChunkMap
+from dfs.master.state.handlers.relocation import RelocateExtents
+from dfs.net import messages as m
+from tests.support.sim.cluster.servers import SimServer
+
+if TYPE_CHECKING:
+    from tests.support.sim.cluster.cluster import SimCluster
+    from tests.support.sim.cluster.oracle import Oracle
+
+Holders: TypeAlias = Callable[[ChunkHandle], list[SimServer]]
+
+
+class Tolerance(NamedTuple):
+    """How many servers, or racks, may fail in the worst case; -1 if the chunk is unreadable."""
+
+    servers: int
+    racks: int
+
+
+@lru_cache(10_000)
+def survived(own: frozenset[object], others: Sequence[frozenset[object]], parity_count: int) -> int:
+    """A chunk is lost with all holders of itself and of `parity_count` other members. Try every such set."""
+    return min(len(own.union(*lost)) for lost in combinations(others, parity_count)) - 1
+
+
+def factor_of(chunks: ChunkMap, handle: ChunkHandle) -> int:
+    chunk = chunks.view(handle)
+    return chunk.replication if chunk is not None and chunk.reference_count else 0
+
+
+def used_chunks(chunks: ChunkMap) -> list[ChunkHandle]:
+    return [handle for handle, chunk in chunks.chunks() if chunk.reference_count]
+
+
+def members_of(chunks: ChunkMap, handle: ChunkHandle) -> tuple[ChunkHandle, ...]:
+    return getattr(chunks.group_of(handle), "members", (handle,))
+
+
+class Protection:
+    def __init__(self, cluster: SimCluster, oracle: Oracle) -> None:
+        self._cluster, self._oracle = cluster, oracle
+
+    def is_known_dead(self, server: SimServer) -> bool:
+        cluster = self._cluster
+        silent_s = cluster.now - max(server.heard_s, cluster.replication.elected_s)
+        return silent_s > cluster.config.dead_after_s or server.server_id not in cluster.parts.servers
+
+    def presumed_holders(self, handle: ChunkHandle) -> list[SimServer]:
+        """Return the servers on which a leader may count for a chunk of the current state."""
+        chunk, found = self._cluster.chunks.view(handle), []
+        for server in self._cluster.servers:
+            replica, is_listed = server.replicas.get(handle), server.server_id in chunk.servers
+            is_held = (
+                replica is not None and replica.length == chunk.length and (is_listed or handle not in server.doomed)
+            )
+            if (is_held or (is_listed and handle in server.lost)) and not self.is_known_dead(server):
+                found.append(server)
+        return found
+
+    def _registered_holders(self, handle: ChunkHandle) -> list[SimServer]:
+        return [it for it in self.presumed_holders(handle) if it.server_id in self._cluster.chunks.view(handle).servers]
+
+    def tolerance(self, chunks: ChunkMap, handle: ChunkHandle, holders_of: Holders) -> Tolerance:
+        members, parity = members_of(chunks, handle), getattr(chunks.group_of(handle), "parity", ())
+        holders = {
+            it: holders_of(it) if it not in parity or self._oracle.decodes(it, members) else [] for it in members
+        }
+
+        def losses(domain: str) -> int:
+            domains = {it: frozenset(getattr(server, domain) for server in holders[it]) for it in members}
+            return survived(domains.pop(handle), tuple(domains.values()), len(parity))
+
+        return Tolerance(losses("server_id"), losses("rack"))
+
+    def weakest(self) -> int:
+        """Return the server losses that all chunks of files survive, counting the disks of stopped servers too."""
+        chunks = self._cluster.chunks
+        found = (self.tolerance(chunks, it, self._cluster.holders).servers for it in used_chunks(chunks))
+        return min(found, default=len(self._cluster.servers))
+
+    def missing(self) -> set[ChunkHandle]:
+        """Return the chunks of files that a leader must know to be unreadable."""
+        chunks = self._cluster.chunks
+        return {it for it in used_chunks(chunks) if self.tolerance(chunks, it, self.presumed_holders).servers < 0}
+
+    def _measure(self, handles: Iterable[ChunkHandle]) -> dict[ChunkHandle, Tolerance]:
+        """Return the tolerance of the used chunks among `handles` and the other members of their groups."""
+        chunks = self._cluster.chunks
+        related = [it for one in handles for it in members_of(chunks, one) if factor_of(chunks, it)]
+        return {it: self.tolerance(chunks, it, self.presumed_holders) for it in related}
+
+    # --- actions of the leader
+
+    def check_order(self, server: SimServer, handle: ChunkHandle) -> None:
+        """Check the order to delete a replica, at the moment of the decision."""
+        chunks, before = self._cluster.chunks, self._measure([handle])
+        group, action = chunks.group_of(handle), f"the order to delete {handle[:4].hex()} on {server}"
+        for member in before.keys() - {handle}:  # the other members promise it no more than the code does
+            before[member] = before[member]._replace(servers=min(before[member].servers, len(group.parity)))
+        server.doomed.add(handle)
+        if (chunk := chunks.view(handle)) is not None and server.server_id in chunk.servers:
+            self._oracle.report(f"{action} concerns a registered replica")
+        self._compare(action, before, checks_racks=group is not None)
+        is_alone = group is not None and handle in server.replicas and len(self.presumed_holders(handle)) < 2
+        for claim in self._oracle.claims(self._cluster.now) if is_alone else ():
+            kept = claim.image.parts.chunks
+            if claim.name != "an export" and factor_of(kept, handle) > 1 and kept.group_of(handle) is None:
+                self._oracle.report(f"{action} leaves one replica, although {claim.name} knows no parity")
+
+    @contextlib.contextmanager
+    def command(self, command: m.Message) -> Iterator[None]:
+        before = {}
+        if isinstance(command, FormGroups):
+            before = self._measure([*command.replaced, *(it for new in command.groups for it in new.members)])
+        elif isinstance(command, RelocateExtents):
+            sources = [it.handle for it in command.sources]
+            chunks, used = self._cluster.chunks, (it for it in sources if factor_of(self._cluster.chunks, it))
+            measured = [self.tolerance(chunks, it, self._registered_holders) for it in used]
+            before = {command.chunk.handle: min(measured)} if measured else {}
+        yield
+        self._compare(type(command).__name__, before, checks_racks=isinstance(command, FormGroups))
+
+    def _compare(self, action: str, before: Mapping[ChunkHandle, Tolerance], *, checks_racks: bool) -> None:
+        chunks = self._cluster.chunks
+        for handle, old in before.items():
+            if factor := factor_of(chunks, handle):
+                new = self.tolerance(chunks, handle, self.presumed_holders)
+                is_exposed = checks_racks and new.racks < min(old.racks, 1, factor - 1) and self.can_span_racks(handle)
+                if is_exposed or new.servers < min(old.servers, factor - 1):
+                    self._oracle.report(f"{action} takes {handle[:4].hex()} (factor {factor}) from {old} to {new}")
+
+    def can_span_racks(self, handle: ChunkHandle) -> bool:
+        """Whether the registered servers allow a placement that survives the loss of a rack."""
+        staying = {it.address: it.rack for it in self._cluster.parts.servers.all() if not it.is_leaving}
+        sizes, group = Counter(staying.values()).values(), self._cluster.chunks.group_of(handle)
+        return sum(min(it, len(group.parity)) for it in sizes) >= len(group.members) if group else len(sizes) > 1
+
+    def check_status(self, status: m.ErasureStatus) -> None:
+        """The n-th weakest group of the status must not be stronger than the n-th weakest on the disks."""
+        chunks = self._cluster.chunks
+        holders = {it: self.presumed_holders(it) for group in chunks.groups for it in group.members}
+        groups = [
+            [self.tolerance(chunks, it, holders.__getitem__) for it in one.data if factor_of(chunks, it)]
+            for one in chunks.groups
+        ]
+        for index, field in enumerate(("server_losses", "rack_losses")):
+            actual = sorted(min(it[index] for it in members) for members in groups if members)
+            reported = sorted(getattr(row, field) for row in status.groups for _ in range(row.count))
+            if len(reported) != len(actual) or any(map(int.__gt__, reported, actual)):
+                self._oracle.report(f"the status has {field} {reported}, but the disks have {actual}")

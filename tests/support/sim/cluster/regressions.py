@@ -1,0 +1,51 @@
+"""Faults that dfs once had, as mutations of today's code. `make sim ARGS=--regressions` searches for each of them."""
+
+from __future__ import annotations
+
+from dfs.master.admin.strays import StrayAdministration
+from dfs.master.backup.coordinator import BackupCoordinator
+from dfs.master.deletion.facts import FactFinder
+from dfs.master.deletion.newer_copies import NewerCopies
+from dfs.master.deletion.orders import Deletions
+from dfs.master.deletion.pins import Pins
+from dfs.master.deletion.trust import Trust
+from dfs.master.healing.reports import Reports
+from dfs.master.servers.sessions import ServerSession
+from tests.support.sim.source_mutations import Mutation
+
+_LOST = "parts.kept_copies.may_be_lost(handle)"
+
+REGRESSIONS = {
+    "a pinned replica that returns is deleted": Mutation(
+        FactFinder._is_pinned, _LOST, f"form is Form.TAIL and {_LOST}"
+    ),
+    "a pinned tail that returns is deleted": Mutation(
+        FactFinder._is_pinned, _LOST, f"form is not Form.TAIL and {_LOST}"
+    ),
+    "a newer copy pins nothing": Mutation(Pins.is_earlier, "self._trust.current().is_replaceable", "False"),
+    "the state of a returning master is ignored": Mutation(
+        NewerCopies._compare, "is_newer = ", "is_newer = False and "
+    ),
+    "strays are deleted before the backups are listed": Mutation(
+        StrayAdministration._assess, "not self._backups.knows_all_backups()", "False"
+    ),
+    "lost tails are deleted with their records": Mutation(
+        StrayAdministration.delete, "await self._save_tails(message, server, tails)", "{}"
+    ),
+    "groups are trimmed while a newer copy may exist": Mutation(Trust.is_settled.fget, " or self.is_replaceable", ""),
+    "strays are deleted while chunks are missing": Mutation(
+        StrayAdministration._with_missing_chunks, "if count :=", "if count := False and"
+    ),
+    "an older backup on dead servers is discarded": Mutation(
+        BackupCoordinator._discard_surplus, "if is_complete else", "if True else"
+    ),
+    "a server is trusted before its losses are committed": Mutation(
+        ServerSession.has_missing.fget, " or self.removing_count", ""
+    ),
+    "a tail is dropped without a verification": Mutation(
+        Deletions.tail_drops, "self._verifications.is_verified(server_id, handle)", "True"
+    ),
+    "a search ends before a returning master is compared": Mutation(NewerCopies.record, " & self._known_states", ""),
+    "every commit is trusted": Mutation(Reports._expect_unreported, "if self.unclaimed.is_partial", "if True"),
+    "the chunk map of an earlier leader is trusted": Mutation(Reports._gone, "return gone", "return []"),
+}

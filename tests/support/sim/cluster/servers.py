@@ -1,0 +1,404 @@
+"""A simulated chunk server, which follows the protocol of dfs.chunk.heartbeat and dfs.chunk.tails.service."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Iterable
+from typing import TYPE_CHECKING, Any
+
+from dfs.errors import ChunkCorrupt, ChunkExists, ChunkNotFound, DfsError, DiskFull, NoQuorum, StaleReplica
+from dfs.ids import ChunkHandle, ServerId, id_text
+from dfs.net import messages as m
+from dfs.net.parts import CopyFailure, CopyReplica, DeleteReplica, DiskReport, GroupMember, HeldTail, ReplicaReport
+from tests.support.in_process.masters import MIB
+from tests.support.sim.cluster.disk import BLOCKS, WHOLE, Copy, Disk, Tail, report_of
+from tests.support.sim.cluster.network import Node, call
+
+if TYPE_CHECKING:
+    from tests.support.sim.cluster.cluster import SimCluster
+
+CAPACITY = 64 * MIB
+RESERVE = 8 * MIB
+REPLY_TIMEOUT_S = 3.0
+TAIL_REPORT_S = 3.0
+STEPS_MAX = 8  # exchanges with the leader per heartbeat interval
+
+
+class SimServer(Node):
+    """One server ID with its disk. A server that gets new disks is replaced by another object at the same address."""
+
+    def __init__(self, cluster: SimCluster, number: int, rack: str) -> None:
+        super().__init__(cluster, f"c{number}", f"10.0.1.{number}:7500")
+        self.number, self.rack, self.server_id = number, rack, ServerId(bytes([len(cluster.servers) + 1]) * 16)
+        self.disk, self.capacity = Disk(), CAPACITY
+        self.is_destroyed = False
+        self.heard_s = 0.0  # when a leader last received a heartbeat, a registration or a report from it
+        self.sends_reports = True
+        self.page_size = m.REPORT_PAGE_MAX
+        self.disk_s = 0.001  # the time of one disk operation
+        self.hangs_until_s = 0.0  # the disk does not respond, but heartbeats continue
+        self.evicting: tuple[ChunkHandle, ...] = ()
+        self.lost: set[ChunkHandle] = set()  # replicas whose loss the leader cannot know of yet
+        self.start()
+
+    def start(self) -> None:
+        """Start a new process, which has neither orders nor unreported changes."""
+        self.boot()
+        self.incarnation, self._report_id, self._must_report = self.cluster.rng.randbytes(8), 0, False
+        self._leader: Node | None = None
+        self._changed: dict[ChunkHandle, ReplicaReport | None] = {}
+        self._damage: dict[ChunkHandle, bool] = {}
+        self._failures: list[CopyFailure] = []
+        self._copying: dict[ChunkHandle, CopyReplica] = {}
+        self._drafts: dict[m.BackupFile, bytes] = {}
+        self._deletions: dict[ChunkHandle, tuple[DeleteReplica, float]] = {}  # each with the time of its order
+        self._damaged_deletions: list[tuple[m.DeleteDamaged, float]] = []
+        self._is_deleting = False
+        self.doomed: set[ChunkHandle] = set()  # replicas whose deletion was ordered, and not cancelled
+        for tail in self.disk.tails.values():
+            tail.is_fresh = tail.is_open = False
+        self.spawn(self._send_heartbeats())
+        self.spawn(self._send_tail_reports())
+
+    @property
+    def replicas(self) -> dict[ChunkHandle, Copy]:
+        return self.disk.replicas
+
+    @property
+    def used(self) -> int:
+        return self.disk.used
+
+    # --- the disk
+
+    async def use_disk(self) -> None:
+        await asyncio.sleep(self.disk_s * self.cluster.rng.uniform(0, 2))
+        while (left_s := self.hangs_until_s - self.cluster.now) > 0:  # noqa: ASYNC110 - a hang can end early
+            await asyncio.sleep(min(1.0, left_s + 0.001))
+
+    def store(self, handle: ChunkHandle, length: int) -> ReplicaReport:
+        if handle not in self.replicas:
+            if self.used + length > self.capacity + RESERVE:
+                raise DiskFull(f"{self} is full")
+            self._publish(handle, length)
+        self._changed[handle] = report = report_of(handle, self.replicas[handle].length)
+        return report
+
+    def _publish(self, handle: ChunkHandle, length: int) -> None:
+        self.cluster.write_count += 1
+        self.cluster.trace("stored", self, handle, length)
+        self.lost.discard(handle)
+        self.replicas[handle], self._changed[handle] = Copy(length), report_of(handle, length)
+
+    def _remove(self, handle: ChunkHandle) -> None:
+        if self.replicas.pop(handle, None) is not None:
+            self.lost.add(handle)
+        self._changed[handle] = None
+        self.evicting = tuple(it for it in self.evicting if it != handle)
+
+    def verify(self, handle: ChunkHandle) -> bool:
+        """Read a replica, and move it to the quarantine if it is corrupt."""
+        if (replica := self.replicas.get(handle)) is None:
+            raise ChunkNotFound(f"{self} has no such replica")
+        if replica.intact != WHOLE:
+            self.cluster.count("replica quarantined", self, handle)
+            self._remove(handle)
+            self.disk.damaged.setdefault(handle, []).append(replica)
+            self._damage[handle] = True
+        return replica.intact == WHOLE
+
+    # --- faults
+
+    def destroy(self) -> None:
+        self.stop()
+        for handle in self.disk.handles():
+            self.cluster.oracle.record_fault(handle, self.disk.copies(handle))
+        self.lost.update(self.replicas)
+        self.is_destroyed, self.disk = True, Disk()
+
+    def lose(self, handle: ChunkHandle) -> None:
+        """Lose a replica with one of several disks."""
+        self.cluster.trace("lost", self, handle)
+        self.cluster.oracle.record_fault(handle, self.disk.copies(handle))
+        self._remove(handle)
+
+    def corrupt(self, handle: ChunkHandle, block: int) -> None:
+        self.cluster.trace("corrupted", self, handle, block)
+        self.cluster.oracle.record_fault(handle, self.disk.copies(handle))
+        self.replicas[handle] = self.replicas[handle]._replace(intact=self.replicas[handle].intact & ~block)
+
+    # --- messages to the leader
+
+    async def _ask_leader(self, request: m.Message) -> Any:
+        """Like the real server, stay with the last leader until it refuses."""
+        for leader in dict.fromkeys((self._leader, self.cluster.leader)):
+            self._leader = leader
+            try:
+                if leader is not None:
+                    reply = await call(self.cluster, self, leader.address, request, REPLY_TIMEOUT_S)
+                    if not self.cluster.loses_reply():
+                        return reply
+                    raise NoQuorum("the reply was lost")
+            except DfsError:
+                if leader is self.cluster.leader:
+                    raise
+        raise NoQuorum("no leader was found")
+
+    async def _send_heartbeats(self) -> None:
+        interval_s = self.cluster.config.heartbeat_interval_s
+        await asyncio.sleep(self.cluster.rng.uniform(0, 0.2))
+        while True:
+            begun_s, pause_s = self.cluster.now, interval_s
+            try:
+                await self._beat()
+            except DfsError:
+                pause_s = 0.25
+            await asyncio.sleep(max(0.01, begun_s + pause_s - self.cluster.now))
+
+    async def _beat(self) -> None:
+        has_reported = False
+        for _ in range(STEPS_MAX):
+            reply = await self._heartbeat()
+            if reply.must_register:
+                await self._register()
+            elif (reply.must_report or self._must_report) and self.sends_reports and not has_reported:
+                await self._report()
+                has_reported = True
+            else:
+                return
+
+    async def _heartbeat(self) -> m.HeartbeatReply:
+        free, count, sent_s = max(0, self.capacity - self.used), len(self.replicas), self.cluster.now
+        disks = [DiskReport("/data", self.capacity, free, count, "ok" if free else "full")]
+        disks += [DiskReport("/old", 0, 0, 0, "draining")] if self.evicting else []
+        changed, damage, failures = dict(self._changed), dict(self._damage), tuple(self._failures)
+        heartbeat = m.Heartbeat(
+            *(self.server_id, self.incarnation, self.capacity, free, count, 0, tuple(disks)),
+            added=tuple(filter(None, changed.values())),
+            removed=tuple(handle for handle, replica in changed.items() if replica is None),
+            copying=tuple(self._copying),
+            copy_failures=failures,
+            disk_wait_ms=round(1000 * self.disk_s),
+            damaged=tuple(handle for handle, is_damaged in damage.items() if is_damaged),
+            damaged_removed=tuple(handle for handle, is_damaged in damage.items() if not is_damaged),
+            mark=self.disk.mark,
+            evicting=self.evicting,
+        )
+        reply = await self._ask_leader(heartbeat)
+        if not reply.must_register:
+            self._changed = {handle: it for handle, it in self._changed.items() if changed.get(handle, 0) is not it}
+            self._damage = {handle: it for handle, it in self._damage.items() if damage.get(handle) != it}
+            del self._failures[: len(failures)]
+        self.disk.mark = reply.mark or self.disk.mark
+        self._damaged_deletions = [(order, sent_s) for order in reply.damaged_orders]
+        self._queue_deletions(reply.orders, sent_s)
+        for order in reply.copies:
+            self._deletions.pop(order.handle, None)
+            self.doomed.discard(order.handle)
+            if self._copying.setdefault(order.handle, order) is order:
+                self.spawn(self._run_copy(order))
+        return reply
+
+    async def _register(self) -> None:
+        self._deletions, self._damaged_deletions, self.doomed = {}, [], set()
+        self._damage = dict.fromkeys(self.disk.damaged, True)
+        place = self.name, self.address, self.rack
+        await self._ask_leader(
+            m.RegisterServer(self.server_id, *place, self.incarnation, self.capacity, self.cluster.level)
+        )
+        self.cluster.oracle.record_registration(self)
+
+    async def _report(self) -> None:
+        self._report_id, self._must_report, handles = self._report_id + 1, True, sorted(self.replicas)
+        starts = range(0, max(1, len(handles)), self.page_size)
+        for page, start in enumerate(starts):
+            held = (it for it in handles[start : start + self.page_size] if it in self.replicas)
+            replicas, sent_s = tuple(report_of(it, self.replicas[it].length) for it in held), self.cluster.now
+            report = self.server_id, self.incarnation, self._report_id, page, start == starts[-1], replicas
+            self._queue_deletions((await self._ask_leader(m.ChunkReport(*report))).orders, sent_s)
+        self._must_report = False
+
+    async def _send_tail_reports(self) -> None:
+        await asyncio.sleep(self.cluster.rng.uniform(0, TAIL_REPORT_S))
+        while True:
+            for handle in list(self.disk.tails):
+                if not self.disk.copies(handle):
+                    del self.disk.tails[handle]
+            held = tuple(HeldTail(it, tail.length if tail.is_fresh else -1) for it, tail in self.disk.tails.items())
+            with contextlib.suppress(DfsError):
+                sent_s = self.cluster.now
+                for handle in (await self._ask_leader(m.TailReport(self.server_id, held))).drops if held else ():
+                    await self.use_disk()
+                    with self.cluster.oracle.deletion(self, handle, "tail", sent_s):
+                        self.disk.tails.pop(handle, None)
+            await asyncio.sleep(TAIL_REPORT_S)
+
+    # --- orders
+
+    def _queue_deletions(self, orders: Iterable[DeleteReplica], ordered_s: float) -> None:
+        for order in orders:
+            self._copying.pop(order.handle, None)
+            self._deletions[order.handle] = order, ordered_s
+        if (self._deletions or self._damaged_deletions) and not self._is_deleting:
+            self._is_deleting = True
+            self.spawn(self._run_deletions())
+
+    async def _run_deletions(self) -> None:
+        """One thread deletes, so a slow disk or keeper delays all later orders."""
+        oracle = self.cluster.oracle
+        while self._deletions or self._damaged_deletions:
+            if self._deletions:
+                order, ordered_s = next(iter(self._deletions.values()))
+                is_kept = await self._is_kept(order)
+                if self._deletions.pop(order.handle, None) and is_kept:  # it may have been cancelled meanwhile
+                    with oracle.deletion(self, order.handle, "replica", ordered_s):
+                        self._remove(order.handle)
+                self.doomed.discard(order.handle)
+                await self.use_disk()
+                continue
+            order, ordered_s = self._damaged_deletions.pop(0)
+            if await self._is_kept(order):
+                await self.use_disk()
+                if not order.is_replaced or (order.handle in self.replicas and self.verify(order.handle)):
+                    with oracle.deletion(self, order.handle, "damaged replica", ordered_s):
+                        self.disk.damaged.pop(order.handle, None)
+                    self._damage[order.handle] = False
+        self._is_deleting = False
+
+    async def _is_kept(self, order: DeleteReplica | m.DeleteDamaged) -> bool:
+        try:
+            request = m.VerifyReplica(order.handle, order.token)
+            return not order.keeper or (await call(self.cluster, self, order.keeper, request, 10)).is_good
+        except DfsError:
+            return False
+
+    async def _run_copy(self, order: CopyReplica) -> None:
+        await self.use_disk()
+        if self._copying.get(order.handle) is order:
+            del self._copying[order.handle]
+            try:
+                self._copy(order)
+            except DfsError as error:
+                self._failures.append(CopyFailure(order.handle, error.code, error.message))
+
+    def _copy(self, order: CopyReplica) -> ReplicaReport:
+        if order.handle not in self.replicas:
+            found = self.cluster.read((self.address, *order.sources), order.handle, order.length)
+            if (group := order.group) is not None and found != WHOLE:
+                members = [self._read_member(it) for it in group.data + group.parity if it.handle != order.handle]
+                found |= sum(it for it in BLOCKS if sum(bool(it & blocks) for blocks in members) >= len(group.data))
+                self.cluster.count("member decoded", self, order.handle, found)
+            if found != WHOLE:
+                raise (ChunkCorrupt if found else ChunkNotFound)("the sources do not have the whole chunk")
+        if (report := self.store(order.handle, order.length)).length != order.length:
+            raise ChunkExists("this server holds the chunk with another length")
+        return report
+
+    def _read_member(self, member: GroupMember) -> int:
+        if member.handle in self.cluster.oracle.wrong_parity:
+            return 0
+        return self.cluster.read(member.sources + member.fallbacks, member.handle, member.length)
+
+    # --- requests
+
+    async def serve(self, request: m.Message, timeout_s: float) -> m.Message:
+        ordered_s = self.cluster.now - self.delay_s
+        await self.use_disk()
+        match request:
+            case m.VerifyReplica():
+                if is_good := self.verify(request.handle):
+                    self.cluster.oracle.record_verification(request.handle)
+                return m.VerifyReplicaReply(is_good)
+            case m.FetchReplica() | m.EncodeParity() | m.VerifyGroup():
+                return self._convert(request)
+            case m.CreateTail():
+                return await self._create_tail(request, timeout_s)
+            case m.FenceTail():
+                return self._fence(request.handle)
+            case m.PublishTail():
+                return self._publish_tail(request.handle, request.length, ordered_s)
+            case m.ListStored():
+                return m.ListStoredReply(tuple(map(self._stored, self.disk.handles())), b"")
+            case m.DeleteStored():
+                for handle in request.handles:
+                    with self.cluster.oracle.deletion(self, handle, "stray", ordered_s):
+                        self.disk.tails.pop(handle, None)
+                        self._remove(handle)
+                        if self.disk.damaged.pop(handle, None):
+                            self._damage[handle] = False
+                return m.DeleteStoredReply(())
+        return self._serve_backups(request, ordered_s)
+
+    def _serve_backups(self, request: m.Message, ordered_s: float) -> m.Message:
+        match request:
+            case m.ListBackups():
+                backups = tuple(sorted(self.disk.backups, key=lambda it: -it.taken_ms))
+                return m.ListBackupsReply(self.server_id, backups, request.verify in backups)
+            case m.WriteBackup():
+                self._drafts = {request.backup: request.data}
+            case m.PublishBackup():
+                if request.backup not in self._drafts:
+                    raise ChunkNotFound("there is no such draft")
+                self.disk.backups[request.backup] = self._drafts[request.backup]
+            case m.DeleteBackup():
+                if self.disk.backups.pop(request.backup, None) is not None:
+                    self.cluster.oracle.check_backup_deletion(self, request.backup, ordered_s)
+            case _:
+                raise AssertionError(f"a simulated chunk server cannot serve {request}")
+        return m.Done()
+
+    def _stored(self, handle: ChunkHandle) -> m.StoredChunk:
+        is_tail, size = handle in self.disk.tails, sum(it.length for it in self.disk.copies(handle))
+        return m.StoredChunk(handle, size, is_damaged=not (is_tail or handle in self.replicas), is_tail=is_tail)
+
+    def _convert(self, request: m.FetchReplica | m.EncodeParity | m.VerifyGroup) -> m.Message:
+        if isinstance(request, m.FetchReplica):
+            return m.ReplicaStored(self._copy(request.order))
+        group, oracle = request.group, self.cluster.oracle
+        needed = group.data if isinstance(request, m.EncodeParity) else group.data + group.parity
+        if any(self._read_member(member) != WHOLE for member in needed):
+            raise ChunkCorrupt("a member cannot be read, or the parity does not decode")
+        if isinstance(request, m.VerifyGroup):
+            return m.Done()
+        oracle.encoded[request.handle] = tuple(it.handle for it in group.data + group.parity)
+        if self.cluster.rng.random() < self.cluster.wrong_parity_rate:
+            oracle.wrong_parity.add(request.handle)
+        return m.ReplicaStored(self.store(request.handle, max(it.length for it in group.data) + 100))
+
+    # --- tails
+
+    async def _create_tail(self, request: m.CreateTail, timeout_s: float) -> m.Message:
+        self.disk.tails[request.handle], others = Tail(), ()
+        if request.chain:
+            forwarded = m.CreateTail(request.handle, b"", request.chain[1:], 0, 0, 0, (), is_head=False)
+            try:
+                others = (await call(self.cluster, self, request.chain[0], forwarded, 0.8 * timeout_s)).servers
+            except DfsError as error:
+                raise ChunkNotFound(error.message, failed=error.details.get("failed", request.chain[0])) from None
+        return m.CreateTailReply((self.server_id, *others))
+
+    def _fence(self, handle: ChunkHandle) -> m.Message:
+        tail, replica = self.disk.tails.get(handle), self.replicas.get(handle)
+        if tail is None:
+            if replica is None:
+                raise ChunkNotFound("there is no such tail", server=id_text(self.server_id))
+            return m.FenceTailReply(self.server_id, replica.length, False, replica.length)
+        tail.is_open = False
+        published = tail.length if tail.is_sealed else -1 if replica is None else replica.length
+        return m.FenceTailReply(self.server_id, tail.length, tail.is_fresh, published)
+
+    def _publish_tail(self, handle: ChunkHandle, length: int, ordered_s: float) -> m.Message:
+        tail, replica = self.disk.tails.get(handle), self.replicas.get(handle)
+        if (replica is not None and replica.length != length) or (tail and tail.is_sealed and tail.length != length):
+            raise StaleReplica("the tail was sealed at another length")
+        if tail is None and replica is None:
+            raise ChunkNotFound("there is no such tail", server=id_text(self.server_id))
+        if tail is not None and replica is None:
+            if tail.length < length or not tail.has_data:
+                raise ChunkCorrupt("the tail does not have that much data")
+            with self.cluster.oracle.conversion(self, handle, ordered_s):
+                tail.length, tail.is_open, tail.is_sealed = length, False, True
+                if length:
+                    self._publish(handle, length)
+            self.cluster.oracle.record_verification(handle)
+        return m.PublishTailReply(self.server_id, length, report_of(handle, length).crc, (), ())
