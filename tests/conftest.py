@@ -73,7 +73,6 @@ QUICK = (
 LONG_TIMEOUT_S = 400  # the least for a long test; the timeout detects a hang, and must not fail a slow machine
 # `make test-long` collects a module that `LONG` does not name only if its source matches this.
 MARKS_LONG = re.compile(r"\bmark\.long\b|\b(both_credentials|credential)\b")
-FIRST = ()  # unused, but tests/test_tidy.py reads it; tests/durations.txt determines the order
 # Modules that wait for many failovers, and so keep the short timeouts of `ClusterUnderTest`.
 FAILOVER = ("tests/chaos/",)
 # Name prefixes of the temporary directories that several modules use: see tests/integration/web and tests/compat.
