@@ -148,8 +148,12 @@ def grace_text(cli: Cli) -> str:
         return ""  # the query needs the cluster secret, and its denial would be audited
     try:
         grace_s = cli.client.inspection.report().rules.garbage_grace_s
-        erasure = cli.client.cluster_status().erasure
+        status = cli.client.cluster_status()
     except DfsError:
         return ""  # the deletion itself succeeded, so do not fail the command
     when = f"in about {output.duration_text(grace_s)}" if grace_s else "immediately"
-    return f", space is freed {when}{' (later for erasure-coded data)' if erasure.stored_size else ''}"
+    if status.rollback:
+        return ", no space is freed until the rollback of the masters is resolved (see `dfs status`)"
+    if status.backup.newer_copies:
+        return ", data from before the restore is kept for a newer copy of the metadata (see `dfs status`)"
+    return f", space is freed {when}{' (later for erasure-coded data)' if status.erasure.stored_size else ''}"

@@ -15,7 +15,7 @@ from click.testing import Result
 from msgspec import structs
 
 from dfs.errors import NoQuorum
-from dfs.net.messages import EndTailReply
+from dfs.net.messages import BackupStatus, EndTailReply, NewerCopy
 from dfs.net.parts import DiskReport, SurveyedChunk
 from dfs.testing.memory_client import MemoryClient
 
@@ -60,6 +60,13 @@ def test_rm_prints_the_trash_expiry(client: MemoryClient, run: Run) -> None:
     client.inspection.failure = None
     assert run("rm", "-skipTrash", "/f").output == "removed /f: 5 B released, space is freed in about 10m00s\n"
     assert run("undelete", "/f").exit_code == 3
+
+
+def test_rm_says_that_a_newer_copy_of_the_metadata_keeps_the_space(client: MemoryClient, run: Run) -> None:
+    client.put(io.BytesIO(b"12345"), "/f")
+    backup = BackupStatus("ok", newer_copies=(NewerCopy("backup 7-ab", 7),))
+    client.status_reply = structs.replace(client.cluster_status(), backup=backup)
+    assert run("rm", "-skipTrash", "/f").output.endswith("kept for a newer copy of the metadata (see `dfs status`)\n")
 
 
 def test_rm_of_a_directory_needs_the_recursive_option(client: MemoryClient, run: Run) -> None:
