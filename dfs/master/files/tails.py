@@ -26,6 +26,7 @@ from dfs.master.connections import Connections
 from dfs.master.deletion.orders import TAILS_PER_SLICE, Deletions
 from dfs.master.files.chunk_locator import ChunkLocator, ServerTable
 from dfs.master.files.sealing import plan_seal
+from dfs.master.files.stragglers import gather_without_stragglers
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
 from dfs.master.servers.view import ClusterView, Liveness
@@ -62,7 +63,8 @@ APPENDER_IDLE_MS = 24 * 60 * 60 * 1000  # an appender that was never closed expi
 FORGET_BATCH = 1000  # appenders expired per command
 FORGET_EVERY = 60  # runs between two checks for expired appenders
 HELD_PAUSE_S = 0.02  # polling interval while a pending mutation blocks new tails on a path
-MISSED_SEAL_RETRY_S = 60.0  # retry interval for publishing a tail on a server that missed the seal
+MISSED_SEAL_RETRY_S = 2.0  # before a server that missed the seal is asked again to publish its tail; doubles each time
+MISSED_SEAL_RETRY_MAX_S = 60.0
 
 T = TypeVar("T", bound=m.Message)
 S = TypeVar("S", m.FenceTailReply, m.PublishTailReply)
@@ -95,7 +97,8 @@ class TailCoordinator:
         self._seen: dict[ChunkHandle, tuple[int, float]] = {}  # length reported by the head, and when it changed
         self._searched: dict[ChunkHandle, float] = {}  # time of the last search for an imported tail
         self._held: Counter[str] = Counter()  # paths with pending mutations: no new tails at or below them
-        self._missed_seals: dict[tuple[ChunkHandle, ServerId], float] = {}  # tails that missed the seal -> next attempt
+        # tail that missed the seal -> (time of the next attempt, pause after it)
+        self._missed_seals: dict[tuple[ChunkHandle, ServerId], tuple[float, float]] = {}
         self._fenced: dict[ServerId, set[ChunkHandle]] = {}  # the reported tails of a lost state that are fenced
         self._lost: dict[ServerId, tuple[float, set[ChunkHandle]]] = {}  # when it last reported which lost tails
 
@@ -182,9 +185,6 @@ class TailCoordinator:
                 return m.EndTailReply("none", 0, 0, ())
             self._searched.pop(tail.handle, None)
             reported, _ = self._seen.get(tail.handle, (0, 0.0))
-            names = tuple(
-                server.name for known in tail.servers if (server := self._state.parts.servers.get(known)) is not None
-            )
             is_discarded = False
             try:
                 await self._seal(tail)
@@ -196,6 +196,8 @@ class TailCoordinator:
                 if not message.is_forced or not await self._seal_copies(tail):
                     is_discarded = await self._discard(tail, max(0, reported), asked_by, is_forced=message.is_forced)
             added = stat_path(self._state.parts, message.path).size - size
+            servers = (self._state.parts.chunks.view(tail.handle) or tail).servers
+            names = tuple(server.name for server in map(self._state.parts.servers.get, servers) if server is not None)
             return m.EndTailReply("given_up" if is_discarded else "sealed", added, max(0, reported), names)
 
     async def _discard(self, tail: TailRecord, reported: int, asked_by: str, *, is_forced: bool) -> bool:
@@ -278,7 +280,7 @@ class TailCoordinator:
         await self._fence_lost(message.server_id, [tail for tail in held if tail.length >= 0])
         for number, tail in enumerate(held, 1):
             if self._is_needed(tail.handle, message.server_id):
-                self._missed_seals.setdefault((tail.handle, message.server_id), now_s)
+                self._missed_seals.setdefault((tail.handle, message.server_id), (now_s, MISSED_SEAL_RETRY_S))
             if number % TAILS_PER_SLICE == 0:
                 await asyncio.sleep(0)
         return await self._deletions.tail_drops(message.server_id, [tail.handle for tail in held])
@@ -401,13 +403,18 @@ class TailCoordinator:
         """Have servers that missed the sealing of a chunk turn their copy into a replica, if the chunk has too few."""
         now_s = self._clock.monotonic()
         due: list[tuple[ChunkHandle, ServerId]] = []
-        for item in [item for item, at_s in self._missed_seals.items() if at_s <= now_s][:TAILS_PER_SLICE]:
+        for item in [item for item, (at_s, _) in self._missed_seals.items() if at_s <= now_s][:TAILS_PER_SLICE]:
             if not self._is_needed(*item):
                 del self._missed_seals[item]
             elif len(due) < SEALS_PER_RUN:
                 due.append(item)
-        self._missed_seals.update(dict.fromkeys(due, now_s + MISSED_SEAL_RETRY_S))
-        await asyncio.gather(*(self._recover_missed_seal(*item) for item in due))
+        try:
+            await asyncio.gather(*(self._recover_missed_seal(*item) for item in due))
+        finally:
+            ended_s = self._clock.monotonic()
+            for item in filter(self._missed_seals.__contains__, due):
+                pause_s = max(self._missed_seals[item][1], ended_s - now_s)  # a hanging disk delays this whole task
+                self._missed_seals[item] = ended_s + pause_s, min(2 * pause_s, MISSED_SEAL_RETRY_MAX_S)
 
     async def _recover_missed_seal(self, handle: ChunkHandle, server_id: ServerId) -> None:
         chunk = self._state.parts.chunks.view(handle)
@@ -721,7 +728,8 @@ class TailCoordinator:
     ) -> list[tuple[ServerId, S]]:
         """Send a message to all `servers` concurrently, and return the successful replies in order.
 
-        Failures are logged and appended to `reasons`, unless that is None.
+        Failures are logged and appended to `reasons`, unless that is None. A server that is much slower than the first
+        to succeed is left out, so that one hanging disk does not block the appenders.
         """
 
         async def ask(server_id: ServerId) -> S | None:
@@ -741,8 +749,11 @@ class TailCoordinator:
                 log.warning("tail_server_left_out", server=server.name, code=error.code, reason=error.message)
                 reasons.append(f"{server.name} ({server.address}): {error.message}")
                 return None
+            except asyncio.CancelledError:
+                log.warning("tail_server_left_out", server=server.name, reason="it did not answer in time")
+                raise
 
-        answers = await asyncio.gather(*map(ask, servers))
+        answers = await gather_without_stragglers(map(ask, servers), self._clock)
         return [(server_id, item) for server_id, item in zip(servers, answers, strict=True) if item is not None]
 
     async def ask(self, address: str, message: m.Message, reply: type[T], timeout_s: float) -> T:
