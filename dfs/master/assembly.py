@@ -185,7 +185,7 @@ class Master:
             state, view, reports, self.monitor, self.backups, self.compactor, self.tails, self.erasure, history
         )
         self.administration = ServerAdministration(
-            state, view, self.monitor, reports, leadership, self.cluster_status.depends_on
+            state, view, self.monitor, reports, pins, leadership, self.cluster_status.depends_on
         )
         disk_calls = DiskCalls(state, connections, clock)
         self.disks = DiskAdministration(state, leadership, self.administration, disk_calls)

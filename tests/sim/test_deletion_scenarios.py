@@ -3,23 +3,27 @@
 from __future__ import annotations
 
 import contextlib
+from unittest.mock import patch
 
 import pytest
 
-from dfs.errors import Conflict, DfsError
+from dfs.errors import ChunkExists, Conflict, DfsError
 from dfs.ids import id_text
 from dfs.master.backup.coordinator import BackupCoordinator
 from dfs.master.backup.copies import BackupCopies
 from dfs.master.deletion.facts import FactFinder
 from dfs.master.deletion.orders import Deletions
-from dfs.master.healing.eviction import EvictionTask
+from dfs.master.deletion.pins import Pins, allocation_times
+from dfs.master.files.stragglers import gather_without_stragglers
+from dfs.master.files.tails import TailCoordinator
+from dfs.master.healing.orders import Healing
 from dfs.master.healing.reports import Reports
 from dfs.master.healing.tasks import SurplusTask
 from dfs.net import messages as m
 from tests.support.in_process.masters import MIB
 from tests.support.sim.cluster.disk import WHOLE
 from tests.support.sim.cluster.regressions import REGRESSIONS
-from tests.support.sim.cluster.scenarios import put_cold, simulated
+from tests.support.sim.cluster.scenarios import convert, homes_of, put_cold, simulated, wait_until
 from tests.support.sim.source_mutations import Mutations
 
 pytestmark = pytest.mark.guarantee("Needed replicas are never removed")
@@ -92,6 +96,48 @@ async def test_a_converted_tail_that_is_lost_at_once_is_not_registered(cluster):
     absent.start()
     await cluster.step(12)
     assert (absent.disk.copies(handle), len(cluster.chunks.view(handle).servers)) == ([], 2)
+
+
+@detects(gather_without_stragglers, "WAIT_MIN_S,", "60,")
+@simulated("abc")
+async def test_a_seal_leaves_out_a_server_whose_disk_hangs_after_the_fence(cluster):
+    async def hang(request):
+        server.hangs_until_s = cluster.now + 20
+
+    handle, server = await cluster.clients.append("/log", MIB // 2), cluster.servers[0]
+    cluster.after_request = hang
+    sealing = cluster.spawn(cluster.ask(m.EndTail("/log")))
+    await cluster.step(7)
+    assert handle in cluster.chunks
+    assert sorted((await sealing).servers) == ["c2", "c3"]
+
+
+@detects(Reports.record_change, "server_id not in command.servers", "False")
+@simulated("abc")
+async def test_a_replica_is_registered_if_the_seal_did_not_get_its_reply(cluster):
+    async def serve_without_reply(request, timeout_s):
+        reply = await serve(request, timeout_s)
+        if isinstance(request, m.PublishTail):
+            await cluster.step(10)
+        return reply
+
+    handle, server = await cluster.clients.append("/log", MIB // 2), cluster.servers[0]
+    serve, server.serve = server.serve, serve_without_reply
+    cluster.paused.update(("repair", "tails"))
+    await cluster.ask(m.EndTail("/log"))
+    await cluster.settle(lambda: server.server_id not in cluster.chunks.view(handle).servers)
+
+
+@detects(TailCoordinator.recover_missed_seals, "ended_s + pause_s", "ended_s + 60")
+@simulated("abc")
+async def test_a_failed_conversion_of_a_tail_is_soon_repeated(cluster):
+    handle, absent = await seal_without_one_server(cluster)
+    cluster.paused.add("repair")
+    with patch.object(absent, "_publish_tail", side_effect=ChunkExists("a copy is in progress")) as publish:
+        absent.start()
+        await cluster.settle(lambda: not publish.called)
+    await cluster.step(5)
+    assert handle in absent.replicas
 
 
 @simulated("abc")
@@ -411,7 +457,7 @@ async def test_a_trimmed_replica_is_found_again_if_the_outcome_of_the_trim_was_u
     assert len(cluster.holders(handle)) == 1
 
 
-@detects(EvictionTask._evict, " if it.server_id not in deleting", "")
+@detects(Healing.move_targets, " if server.server_id not in deleting", "")
 @simulated("abc")
 async def test_a_chunk_leaves_the_draining_disks_of_two_servers(cluster):
     (handle,) = await cluster.put("/file", [MIB], 2)
@@ -422,7 +468,114 @@ async def test_a_chunk_leaves_the_draining_disks_of_two_servers(cluster):
     await cluster.settle(lambda: first.evicting or spare.evicting)
 
 
-@detects(Reports.record_change, " or parts.writers.is_imported", "")
+@detects(Healing.move_targets, " if server.server_id not in deleting", "")
+@simulated("abcde")
+async def test_a_member_of_a_group_leaves_the_draining_disks_of_two_servers(cluster):
+    group = await convert(cluster)
+    handle, homes = group.members[0], homes_of(cluster, group)
+    first, (spare,) = homes[0], [it for it in cluster.servers if it not in homes]
+    first.evicting = (handle,)
+    await wait_until(cluster, lambda: handle in spare.replicas)
+    spare.evicting = (handle,)
+    await cluster.settle(lambda: first.evicting or spare.evicting)
+
+
+@detects(FactFinder.is_held, "self._pins.is_held(garbage.since_ms)", "False")
+@detects(Reports._apply_changes, "session.held_losses = held", "pass")
+@simulated("abc", garbage_grace_s=2.0)
+async def test_an_unregistered_replica_stays_if_the_others_are_lost_during_a_backup(cluster):
+    (handle,) = await cluster.put("/file", [MIB], 2)
+    holders, (spare,) = cluster.holders(handle), [it for it in cluster.servers if handle not in it.replicas]
+    spare.hangs_until_s = cluster.now + 4  # delays the backup
+    taking = cluster.spawn(backup(cluster))
+    await cluster.step(0.5)
+    await delete(cluster, "/file")
+    for server in holders:
+        server.lose(handle)
+    await taking
+    cluster.paused.add("backup")
+    spare.store(handle, MIB)  # like a surplus replica, which the garbage record does not list
+    await cluster.step(cluster.config.orphan_grace_s)
+    cluster.elect()
+    await cluster.step(10)
+    assert handle in spare.replicas
+    assert not cluster.chunks.is_garbage(handle), "the record still names servers that have lost the chunk"
+
+
+@detects(Pins.wait_for_holds, "while self._holds_ms", "while False")
+@simulated("abcd", garbage_grace_s=2.0)
+async def test_a_removal_during_a_backup_records_the_chunks_that_it_gives_up(cluster):
+    (handle,) = await cluster.put("/file", [MIB], 1)
+    (holder,) = cluster.holders(handle)
+    holder.stop()
+    await cluster.step(cluster.config.dead_after_s + 2)
+    for server in cluster.servers:
+        server.hangs_until_s = cluster.now + 3  # delays the backup
+    taking = cluster.spawn(backup(cluster))
+    await cluster.step(0.5)
+    await delete(cluster, "/file")
+    await cluster.ask(m.RemoveServer(holder.name, is_forced=True))
+    await taking
+    assert cluster.parts.kept_copies.may_be_lost(handle)
+
+
+@detects(allocation_times, "*map(allocated_ms, kept.lost)", "0")
+@simulated("abc")
+async def test_a_backup_pins_a_chunk_that_is_lost_and_deleted_while_its_checkpoint_is_written(cluster):
+    (handle,) = await cluster.put("/file", [MIB], 1)
+    (holder,), write_checkpoint = cluster.holders(handle), cluster.master.backups._log.write_checkpoint
+
+    async def write_slowly(timeout_s):
+        checkpoint = await write_checkpoint(timeout_s)
+        holder.lose(handle)
+        await cluster.step(2)
+        await delete(cluster, "/file")
+        return checkpoint
+
+    with patch.object(cluster.master.backups._log, "write_checkpoint", write_slowly):
+        await backup(cluster)
+    assert cluster.parts.backups.pin.covers(handle, cluster.parts.clock_ms)
+
+
+@detects(Reports.record_change, " or allocated_ms(chunk.handle) <= self._registered_ms", "")
+@simulated("abc")
+async def test_a_loss_during_a_restart_is_found_if_its_chunk_is_committed_just_afterwards(cluster):
+    await cluster.step(5)
+    writer, server = cluster.spawn(cluster.clients.put("/file", [MIB], 3, 0.3)), cluster.servers[0]
+    await wait_until(cluster, lambda: server.replicas)
+    (handle,) = server.replicas
+    server.stop()
+    server.lose(handle)
+    server.start()
+    await cluster.step(0.25)
+    await cluster.master.reports.compare_next()
+    await writer
+    await cluster.settle(lambda: len(cluster.holders(handle)) < 3)
+
+
+@detects(Reports.record_change, "if isinstance(command, CommitTail) else", "if False else")
+@simulated("abc")
+async def test_a_loss_during_a_restart_is_found_if_its_tail_is_sealed_just_afterwards(cluster):
+    await cluster.step(5)
+    handle, server = await cluster.clients.append("/log", MIB // 2), cluster.servers[0]
+
+    async def restart_without_disk(request):
+        if isinstance(request, m.PublishTail):
+            await cluster.step(0.01)
+            if handle in server.replicas:
+                server.stop()
+                server.lose(handle)
+                server.start()
+            await cluster.step(0.1)
+            await cluster.master.reports.compare_next()
+
+    cluster.after_request = restart_without_disk
+    await cluster.ask(m.EndTail("/log"))
+    assert len(cluster.chunks.view(handle).servers) == 3
+    await cluster.settle(lambda: len(cluster.holders(handle)) < 3)
+
+
+@detects(Reports.record_change, " or allocated_ms(chunk.handle) <= self._registered_ms", "")
 @simulated("abc")
 async def test_a_loss_is_found_if_its_chunk_is_committed_after_a_restore(cluster):
     await cluster.put("/file", [MIB])

@@ -16,6 +16,7 @@ from dfs.ids import ServerId, id_text
 from dfs.log import get_logger
 from dfs.master.backup.coordinator import BackupCoordinator
 from dfs.master.component import Component
+from dfs.master.deletion.pins import Pins
 from dfs.master.healing.balance import plan_balance
 from dfs.master.healing.group_health import why_indispensable
 from dfs.master.healing.group_repair import count_dependents
@@ -50,13 +51,16 @@ class ServerAdministration:
         view: ClusterView,
         monitor: ReplicationMonitor,
         reports: Reports,
+        pins: Pins,
         leadership: Leadership,
         copies_depend_on: Callable[[ServerId], bool],
     ) -> None:
         self._copies_depend_on = copies_depend_on
         self._state, self._view, self._monitor, self._reports = state, view, monitor, reports
         self._leadership, self._config, self._clock = leadership, leadership.config, leadership.clock
-        self.removal = Removal(state, view, leadership, lambda server: self._is_dead(server, self._clock.monotonic()))
+        self.removal = Removal(
+            state, view, pins, leadership, lambda server: self._is_dead(server, self._clock.monotonic())
+        )
 
     def component(self) -> Component:
         return Component(

@@ -99,6 +99,11 @@ class FactFinder:
             return True
         return session.tally.has_too_many_orphans
 
+    def is_held(self, handle: ChunkHandle) -> bool:
+        """Return whether a hold keeps a garbage chunk. The state would not record the loss of its last replica."""
+        garbage = self._state.parts.chunks.garbage_of(handle)
+        return garbage is not None and self._pins.is_held(garbage.since_ms)
+
     def _is_pinned(self, server_id: ServerId, handle: ChunkHandle, form: Form, verdict: Verdict) -> bool:
         parts = self._state.parts
         if (garbage := parts.chunks.garbage_of(handle)) is not None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 from collections import Counter
 from collections.abc import Iterable, Iterator
@@ -14,6 +15,7 @@ from dfs.master.raft_state import MasterState
 from dfs.master.state.cluster.backups import Backups, Pin
 from dfs.master.state.views import GarbageChunk
 
+HOLD_POLL_S: Final = 0.1
 SLICE_SIZE: Final = 2000  # chunks examined between two yields to the event loop: a few milliseconds
 
 
@@ -32,11 +34,18 @@ class Pins:
         """Whether a newer copy of the metadata may refer to a chunk."""
         return allocated_ms(handle) <= self._state.parts.incarnation_start_ms and self._trust.current().is_replaceable
 
+    def is_held(self, released_ms: int) -> bool:
+        """Whether a checkpoint whose pin is not committed yet may refer to a chunk that was released at this time."""
+        return bool(self._holds_ms) and released_ms >= min(self._holds_ms)
+
+    async def wait_for_holds(self) -> None:
+        """Wait until the state has all pins. Only then does it record every pinned chunk that loses its last server."""
+        while self._holds_ms:  # noqa: ASYNC110 - another hold can begin at any time
+            await asyncio.sleep(HOLD_POLL_S)
+
     def covers(self, handle: ChunkHandle, released_ms: int) -> bool:
         """Whether a garbage chunk that lost its last reference at `released_ms` must be kept."""
-        if self._holds_ms and released_ms >= min(self._holds_ms):
-            return True
-        if self.is_earlier(handle):
+        if self.is_held(released_ms) or self.is_earlier(handle):
             return True
         return any(pin.covers(handle, released_ms) for pin in self._state.parts.backups.pins())
 
@@ -52,15 +61,17 @@ class Pins:
 
 
 def allocation_times(state: MasterState) -> Iterator[int]:
-    """Yield the latest allocation time of each batch of tails, chunks and garbage. Commands may run between batches.
+    """Yield the latest allocation time of each batch of handles in the state. Commands may run between batches.
 
     A clock cannot replace this scan, because a leader with a fast clock may have allocated the handles. A handle only
-    moves from tail to chunk to garbage, which is the order of the scan, so a held chunk cannot be missed.
+    moves from tail to chunk to garbage to the lost chunks, which is the order of the scan, so none can be missed.
     """
     yield max((allocated_ms(tail.handle) for tail in state.parts.tails.all()), default=0)
     for handles in state.parts.chunks.handles():
         yield from _latest(handles)
     yield from _latest(state.parts.chunks.garbage_handles())
+    kept = state.parts.kept_copies
+    yield max((kept.lost_allocated_ms, *map(allocated_ms, kept.lost)))
 
 
 def _latest(handles: list[ChunkHandle]) -> Iterator[int]:

@@ -64,9 +64,8 @@ class EvictionTask:
             self._healing.move_sources[handle] = source
             return
         history = copies.failure_history(handle)
-        # A surplus replica may be on a draining disk too. Listing it again would keep it from ever being deleted.
-        deleting, avoided = self._healing.trims.servers_of(handle), history.targets if history else set()
-        able = (it for it in server_set.eligible_servers if it.server_id not in deleting)
+        avoided = history.targets if history else set()
+        able = self._healing.move_targets(handle, server_set.eligible_servers)
         targets = [it for it in able if may_move(chunk.servers, server, it, server_set)]
         target = max(
             targets,

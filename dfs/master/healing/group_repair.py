@@ -218,7 +218,8 @@ class GroupRepairTask:
         member = health.movable_from(source)
         if member is None or any(it in healing.copies or it in healing.move_sources for it in group.members):
             return False
-        length, targets = self._state.parts.chunks.members(group)[member].length, health.move_targets(member)
+        length = self._state.parts.chunks.members(group)[member].length
+        targets = healing.move_targets(group.members[member], health.move_targets(member))
         if budget is not None:
             targets = list(islice((it for it in targets if budget.take(source, it.server_id, length)), 1))
         return self._order(group, health, WantedCopy(member, Work.MOVE, targets), load)

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field, replace
 from dfs.ids import ChunkHandle, ServerId
 from dfs.master.deletion.surplus import SurplusReplicas
 from dfs.master.healing.repair import CopyLoad, CopyPlan
-from dfs.master.healing.server_set import ServerSet
+from dfs.master.healing.server_set import ServerSet, ServerSnapshot
 from dfs.master.healing.survey import Work
 from dfs.net.parts import COPY_PREEMPTED, CopyFailure
 
@@ -64,6 +64,11 @@ class Healing:
         """Whether a live server has an unlisted replica of these chunks, which a garbage record would omit."""
         servers = {server_id for handle in handles for server_id in self.trims.servers_of(handle)}
         return any(server.availability.is_live for server in server_set.members_of(servers))
+
+    def move_targets(self, handle: ChunkHandle, servers: Iterable[ServerSnapshot]) -> list[ServerSnapshot]:
+        """Omit the servers whose replica awaits deletion. It may be on a draining disk, which a move would refill."""
+        deleting = self.trims.servers_of(handle)
+        return [server for server in servers if server.server_id not in deleting]
 
     def meter(self, order: CopyOrder) -> CopyMeter:
         return self.repairs if order.plan.work is Work.COPY else self.moves

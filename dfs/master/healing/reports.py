@@ -38,7 +38,7 @@ from dfs.master.servers.chunk_report import (
 from dfs.master.servers.delete_queue import ORDERS_WAITING_MAX, DeleteOrders
 from dfs.master.servers.sessions import ServerSession, Sessions
 from dfs.master.servers.view import ClusterView
-from dfs.master.state.commands import ChangeReplicas, ForgetGarbage, PutServer, ReplicaChange
+from dfs.master.state.commands import ChangeReplicas, CommitTail, ForgetGarbage, PutServer, ReplicaChange
 from dfs.master.state.operations.declarations import new_chunks_of, request
 from dfs.master.state.operations.rights import NODE_ONLY
 from dfs.master.state.queries.groups import is_backed_up
@@ -76,10 +76,11 @@ class Reports:
     ) -> None:
         self._state, self._view, self.sessions, self._healing = state, view, sessions, healing
         self._leadership, self._config, self._clock = leadership, leadership.config, leadership.clock
-        self._history, self._classify, self._deletions, self.read_token = history, facts.classify, deletions, read_token
+        self._history, self._facts, self._deletions, self.read_token = history, facts, deletions, read_token
         self.unclaimed = view.unclaimed
         self._claimed: dict[ChunkHandle, float] = {}  # unclaimed chunk -> when it was first seen committed
         self._is_new_leader = True  # some server has not yet sent this leader a full report
+        self._registered_ms = 0  # the state clock at the latest registration of a server
 
     def component(self) -> Component:
         return Component(
@@ -97,17 +98,20 @@ class Reports:
         self._is_new_leader = True
 
     def record_change(self, command: m.Message | None) -> None:
-        """Track the chunks of an applied commit while the leader is new, or if they were written before a restore.
+        """Track the chunks of an applied commit if a server has registered since they were allocated.
 
-        A server may have lost a chunk under the previous leader, and sent this leader its full report before the commit
-        listed it as a replica. Unless another server has already reported the chunk as unclaimed, nothing else would
-        detect the loss.
+        That server may have lost its replica unnoticed, during a restart or under another leader, and sent its full
+        report before the commit listed it. The allocation times of another leader may come from a fast clock.
         """
-        parts = self._state.parts
-        if command is not None and (self._is_new_leader or parts.writers.is_imported) and self._leadership.is_leader:
-            for chunk in new_chunks_of(command):
-                if chunk.servers and (self._is_new_leader or allocated_ms(chunk.handle) < parts.incarnation_start_ms):
-                    self.unclaimed.watch(chunk.handle)
+        if command is None or not self._leadership.is_leader:
+            return
+        for chunk in (command,) if isinstance(command, CommitTail) else new_chunks_of(command):
+            if chunk.servers and (self._is_new_leader or allocated_ms(chunk.handle) <= self._registered_ms):
+                self.unclaimed.watch(chunk.handle)
+        if isinstance(command, CommitTail) and command.servers:
+            for server_id in self.unclaimed.servers_of(command.handle):
+                if server_id not in command.servers:  # it published its replica, but the seal got no reply
+                    self.request_report(server_id)
 
     def delete_queues(self) -> dict[ServerId, DeleteOrders]:
         return {server_id: session.queue for server_id, session in self.sessions.items()}
@@ -139,7 +143,7 @@ class Reports:
             session.needs_report = True
 
     def request_report(self, server_id: ServerId) -> None:
-        """Have a server report again, because a change of its replicas in the chunk map has an unknown outcome."""
+        """Have a server report again, because the chunk map may lack one of its replicas."""
         if (session := self.sessions.get(server_id)) is not None:
             session.needs_report = True
 
@@ -176,6 +180,7 @@ class Reports:
         if message.server_id in self.sessions:  # a scan, which a new leader need not repeat for every server
             self.unclaimed.drop_server(message.server_id)
         self.sessions[message.server_id] = ServerSession()
+        self._registered_ms = self._state.parts.clock_at(self._clock.wall_ms())
         self._view.damaged.drop_server(message.server_id)
         self._healing.forget_server(message.server_id)
         log.info("server_registered", server=message.name, address=message.address, id=message.server_id)
@@ -262,9 +267,11 @@ class Reports:
             raise
         finally:
             session.removing_count -= len(gone)
-        garbage = [handle for handle in message.removed if self._state.parts.chunks.is_garbage(handle)]
-        for batch in batches(garbage):
+        garbage = list(filter(self._state.parts.chunks.is_garbage, (*session.held_losses, *message.removed)))
+        held = list(filter(self._facts.is_held, garbage))
+        for batch in batches([handle for handle in garbage if not self._facts.is_held(handle)]):
             await self._leadership.propose_or_raise(ForgetGarbage(server_id, tuple(batch)))
+        session.held_losses = held
         session.queue.confirm(message.removed)
 
     def _additions(
@@ -272,7 +279,7 @@ class Reports:
     ) -> list[ReplicaChange]:
         """Classify a server's reported replicas, queue deletions as needed, and return corrections to the chunk map."""
         changes = []
-        verdicts = [self._classify(server_id, replica) for replica in added]
+        verdicts = [self._facts.classify(server_id, replica) for replica in added]
         session.tally.record(page, verdicts)
         for replica, verdict in zip(added, verdicts, strict=True):
             if verdict in UNCLAIMED or replica.handle in self.unclaimed:
@@ -447,7 +454,7 @@ class Reports:
         return bool(finished or failed)
 
     def _is_stale(self, server_id: ServerId, replica: ReplicaReport) -> bool:
-        return self._classify(server_id, replica) is Verdict.STALE
+        return self._facts.classify(server_id, replica) is Verdict.STALE
 
     def _copy_orders(self, server_id: ServerId) -> tuple[tuple[CopyReplica, ...], int]:
         """Return the copy requests for a server's next heartbeat reply, and their rate limit in bytes per second."""

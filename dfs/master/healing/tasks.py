@@ -17,6 +17,7 @@ from dfs.errors import Conflict
 from dfs.ids import ChunkHandle, ServerId, id_text
 from dfs.log import get_logger
 from dfs.master.deletion.orders import Deletions
+from dfs.master.deletion.pins import Pins
 from dfs.master.healing.balance import MoveBudget, plan_balance
 from dfs.master.healing.group_health import dependents
 from dfs.master.healing.group_repair import GroupRepairTask, count_dependents
@@ -385,9 +386,14 @@ class Removal:
     """Removes chunk servers from the replicated state, for administrators and for `ReplacedServersTask`."""
 
     def __init__(
-        self, state: MasterState, view: ClusterView, leadership: Leadership, is_dead: Callable[[RegisteredServer], bool]
+        self,
+        state: MasterState,
+        view: ClusterView,
+        pins: Pins,
+        leadership: Leadership,
+        is_dead: Callable[[RegisteredServer], bool],
     ) -> None:
-        self._damaged = view.damaged
+        self._damaged, self._pins = view.damaged, pins
         self._state, self._leadership, self._is_dead = state, leadership, is_dead
         self._lock = asyncio.Lock()  # concurrent removals would each count on the other server's replicas
 
@@ -433,6 +439,7 @@ class Removal:
             found += handles
             await asyncio.sleep(0)
         for batch in batches(found):
+            await self._pins.wait_for_holds()
             changes = tuple(
                 c.ReplicaChange(handle, False)
                 for handle in batch
@@ -478,5 +485,6 @@ class Removal:
             found += [handle for handle in handles if self._state.parts.chunks.is_garbage_on(handle, server_id)]
             await asyncio.sleep(0)
         for handles in batches(found):
+            await self._pins.wait_for_holds()
             await self._leadership.propose_or_raise(c.ForgetGarbage(server_id, tuple(handles)))
         return len(found)

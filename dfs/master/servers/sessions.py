@@ -25,6 +25,7 @@ class ServerSession:
         self.heartbeats_awaited = 0  # before `missing` can be trusted
         self.expected: dict[ChunkHandle, int] = {}  # committed but not reported -> heartbeats left to mention it
         self.was_compared = False  # a full report has been compared with the chunk map
+        self.held_losses: list[ChunkHandle] = []  # lost garbage whose record keeps the server until a hold has ended
         self.tally = ReportTally()
         self.unused_since_ms: dict[ChunkHandle, int] = {}  # when a damaged or lost chunk was first found unreferenced
 

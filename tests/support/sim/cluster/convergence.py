@@ -117,6 +117,8 @@ async def delete_everything(cluster: SimCluster, snapshots: Iterable[str]) -> No
         if server.is_destroyed and server.server_id in cluster.parts.servers:
             with contextlib.suppress(DfsError):  # the leader may have removed it meanwhile
                 await cluster.ask(m.RemoveServer(id_text(server.server_id), is_forced=True))
+    if cluster.parts.writers.is_imported and cluster.parts.is_untouched:
+        await cluster.change(m.MakeDirectory, "/used")  # `delete-strays` refuses a state that never had a file
     for _ in range(12):
         with contextlib.suppress(DfsError):
             await _delete_files(cluster, snapshots)
@@ -129,7 +131,8 @@ async def delete_everything(cluster: SimCluster, snapshots: Iterable[str]) -> No
             with contextlib.suppress(DfsError):
                 await cluster.recovery.delete_strays(cluster.servers, is_forced=True)
         if not cluster.chunks.garbage_count:
-            cluster.elect()  # only a full report finds an orphan
+            for server in cluster.servers:  # only the hourly report finds an orphan
+                cluster.master.reports.request_report(server.server_id)
             await cluster.step(4)
     raise AssertionError(f"these chunks were not deleted: {cluster.shown(left)}")
 
