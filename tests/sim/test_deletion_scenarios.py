@@ -13,12 +13,12 @@ from dfs.master.backup.coordinator import BackupCoordinator
 from dfs.master.backup.copies import BackupCopies
 from dfs.master.deletion.facts import FactFinder
 from dfs.master.deletion.orders import Deletions
-from dfs.master.deletion.pins import Pins, allocation_times
+from dfs.master.deletion.pins import allocation_times
 from dfs.master.files.stragglers import gather_without_stragglers
 from dfs.master.files.tails import TailCoordinator
 from dfs.master.healing.orders import Healing
 from dfs.master.healing.reports import Reports
-from dfs.master.healing.tasks import SurplusTask
+from dfs.master.healing.tasks import Removal, SurplusTask
 from dfs.net import messages as m
 from tests.support.in_process.masters import MIB
 from tests.support.sim.cluster.disk import WHOLE
@@ -502,7 +502,7 @@ async def test_an_unregistered_replica_stays_if_the_others_are_lost_during_a_bac
     assert not cluster.chunks.is_garbage(handle), "the record still names servers that have lost the chunk"
 
 
-@detects(Pins.wait_for_holds, "while self._holds_ms", "while False")
+@detects(Removal._wait_for_holds, "while self._pins.has_holds", "while False")
 @simulated("abcd", garbage_grace_s=2.0)
 async def test_a_removal_during_a_backup_records_the_chunks_that_it_gives_up(cluster):
     (handle,) = await cluster.put("/file", [MIB], 1)

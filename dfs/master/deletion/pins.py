@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 from collections import Counter
 from collections.abc import Iterable, Iterator
@@ -15,7 +14,6 @@ from dfs.master.raft_state import MasterState
 from dfs.master.state.cluster.backups import Backups, Pin
 from dfs.master.state.views import GarbageChunk
 
-HOLD_POLL_S: Final = 0.1
 SLICE_SIZE: Final = 2000  # chunks examined between two yields to the event loop: a few milliseconds
 
 
@@ -38,10 +36,9 @@ class Pins:
         """Whether a checkpoint whose pin is not committed yet may refer to a chunk that was released at this time."""
         return bool(self._holds_ms) and released_ms >= min(self._holds_ms)
 
-    async def wait_for_holds(self) -> None:
-        """Wait until the state has all pins. Only then does it record every pinned chunk that loses its last server."""
-        while self._holds_ms:  # noqa: ASYNC110 - another hold can begin at any time
-            await asyncio.sleep(HOLD_POLL_S)
+    @property
+    def has_holds(self) -> bool:
+        return bool(self._holds_ms)
 
     def covers(self, handle: ChunkHandle, released_ms: int) -> bool:
         """Whether a garbage chunk that lost its last reference at `released_ms` must be kept."""

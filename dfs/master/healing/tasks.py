@@ -44,6 +44,7 @@ TRIMS_PER_RUN = 500  # surplus replicas unlisted per run
 UNSEEN_BEATS_MAX = 5  # heartbeats before an order counts as lost; normally the next heartbeat lists it
 IDLE_RUNS_MAX = 5  # balancing runs without a possible move, after which the cluster counts as settled
 TRIM_WAIT_BEATS = 5  # minimum heartbeat intervals that an unlisted replica is kept, regardless of garbage_grace
+HOLD_POLL_S = 0.1  # while a removal waits for a backup or an export to be pinned
 REMOVAL_ROUNDS_MAX = 3  # commits in flight may list the server again
 
 NO_FAILURES = FailureHistory()
@@ -431,6 +432,11 @@ class Removal:
         log.warning("server_forgotten", server_id=id_text(server_id), replicas=count, lost=lost)
         return count, lost
 
+    async def _wait_for_holds(self) -> None:
+        """Wait until the state has all pins. Only then does it record every pinned chunk that loses its last server."""
+        while self._pins.has_holds:  # noqa: ASYNC110 - `Pins` is pure, and has no event to wait for
+            await asyncio.sleep(HOLD_POLL_S)
+
     async def _drop_replicas(self, server_id: ServerId, *, is_forced: bool) -> int:
         if not self._state.parts.chunks.replica_count_of(server_id):
             return 0
@@ -439,7 +445,7 @@ class Removal:
             found += handles
             await asyncio.sleep(0)
         for batch in batches(found):
-            await self._pins.wait_for_holds()
+            await self._wait_for_holds()
             changes = tuple(
                 c.ReplicaChange(handle, False)
                 for handle in batch
@@ -485,6 +491,6 @@ class Removal:
             found += [handle for handle in handles if self._state.parts.chunks.is_garbage_on(handle, server_id)]
             await asyncio.sleep(0)
         for handles in batches(found):
-            await self._pins.wait_for_holds()
+            await self._wait_for_holds()
             await self._leadership.propose_or_raise(c.ForgetGarbage(server_id, tuple(handles)))
         return len(found)
