@@ -109,8 +109,9 @@ def may_move(
     """Return whether a replica can move from `source` to `target` without reducing the number of racks."""
     if target.server_id in servers:
         return False
-    others = {member.rack for member in server_set.members_of(servers) if member.server_id != source.server_id}
-    return target.rack not in others or source.rack in others
+    others = [member for member in server_set.members_of(servers) if member.server_id != source.server_id]
+    kept = {member.rack for member in others if member.availability is Availability.PRESENT}  # as the trim counts them
+    return source.rack in kept or all(member.rack != target.rack for member in others)
 
 
 @dataclass(slots=True)

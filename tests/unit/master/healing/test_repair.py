@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from random import Random
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from dfs.ids import ChunkHandle, ServerId
@@ -22,7 +22,7 @@ from dfs.master.healing.repair import (
     plan_repairs,
 )
 from dfs.master.healing.server_set import Availability, ServerSet, ServerSnapshot
-from dfs.master.healing.survey import Bucket, Survey, Work, assess, choose_surplus_replica
+from dfs.master.healing.survey import Bucket, Survey, Work, assess, choose_surplus_replica, may_move
 from dfs.master.state.content.chunkmap import ReplicaSet
 from dfs.master.state.views import ChunkView
 from dfs.net.messages import COPIES_WAITING_MAX
@@ -347,3 +347,18 @@ def test_draining_leaves_nothing_that_depends_on_the_server(goal: int) -> None:
     assert not cluster.survey().left
     for where, _ in cluster.chunks.values():
         assert len(where - {1}) == goal
+
+
+@given(
+    st.lists(st.tuples(st.sampled_from("abc"), st.sampled_from(LIVE)), max_size=4),
+    st.text("abc", min_size=2, max_size=2),
+)
+@example([("a", Availability.LEAVING), ("b", Availability.PRESENT)], "ab")
+def test_a_move_does_not_count_on_the_rack_of_a_draining_server(others, racks):
+    source, target = member(8, rack=racks[0]), member(9, rack=racks[1])
+    holders = [source, *(member(number, state, rack=rack) for number, (rack, state) in enumerate(others))]
+    server_set, servers = ServerSet([*holders, target]), [it.server_id for it in holders]
+    if may_move(servers, source, target, server_set):
+        before = assess(servers, 1, server_set).kept
+        after = assess([*servers[1:], target.server_id], 1, server_set).kept
+        assert len({it.rack for it in after}) >= len({it.rack for it in before})
