@@ -152,6 +152,8 @@ def test_dash_means_stdin_or_stdout(shell: Shell, tmp_path: Path) -> None:
     assert shell.bytes("cat", "/dash/new", "/dash/new") == b"122122"
     shell.fails(NOT_FOUND, "append", "-c", tmp_path / "one", "/dash/nowhere")
     assert "directory" in shell.fails(FAILED, "append", tmp_path, "/dash/new")
+    for path in ("/dash/big", "/dash/new"):  # an idle tail would become a chunk while a later test counts them
+        shell.ok("admin", "seal", path)
 
 
 def test_cat_head_and_tail_match_the_unix_tools(shell: Shell) -> None:

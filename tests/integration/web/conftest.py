@@ -67,8 +67,8 @@ def operator(cluster, dashboard):
 def any_page(browser, cluster, dashboard, folder):
     """The page in whichever session it has. Afterwards, check for script errors and requests to other origins."""
     cluster.up()  # an earlier test may have failed while a node was down
-    yield Page(browser, dashboard, folder / "downloads")
-    messages, entries = browser.get_log("browser"), browser.get_log("performance")
+    yield (made := Page(browser, dashboard, folder / "downloads"))
+    messages, entries = made.console(), browser.get_log("performance")
     browser.get("about:blank")  # an open page keeps polling
     assert not [entry["message"] for entry in messages if entry["source"] != "network"]
     events = [json.loads(entry["message"])["message"] for entry in entries]

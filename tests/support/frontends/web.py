@@ -136,6 +136,12 @@ class Page:
 
     def __init__(self, browser, dashboard, downloads):
         self.browser, self.url, self.downloads = browser, dashboard.url, downloads
+        self._messages = []
+
+    def console(self):
+        """Return the messages of the browser's console since this object was created."""
+        self._messages += self.browser.get_log("browser")
+        return self._messages
 
     def log_in(self, **credential):
         """Replace the browser's session without the login form, and load the page again."""
@@ -143,7 +149,14 @@ class Page:
         script = "return import('/static/api.js').then((api) => api.logIn(arguments[0]))"
         self.browser.execute_script(script, credential)
         self.browser.get(self.url)
-        self.shows(".top")
+        wait_until(self._has_loaded, WAIT_S, "the page has loaded")
+
+    def _has_loaded(self):
+        """Load the page again if Chromium aborted that because a concurrent test added a network interface."""
+        known_count = len(self._messages)
+        if any("ERR_NETWORK_CHANGED" in entry["message"] for entry in self.console()[known_count:]):
+            self.browser.get(self.url)
+        return bool(self.texts(".top"))
 
     def open(self, view):
         self.browser.get(f"{self.url}/#/{view}")
