@@ -637,9 +637,9 @@ def test_sealed_tail_replica_is_not_an_orphan_before_its_commit(cluster: MemoryC
     tail = tail_of(cluster)
     late_ms = state.clock_ms + 10 * state.parts.orphan_grace_ms
     cluster.run(_applied(cluster, late_ms))
-    assert reports._classify(tail.servers[0], ReplicaReport(tail.handle, 3, 7)) is Verdict.YOUNG
+    assert reports._facts.classify(tail.servers[0], ReplicaReport(tail.handle, 3, 7)) is Verdict.YOUNG
     other = ChunkHandle(b"?" * 10 + tail.handle[10:])
-    assert reports._classify(tail.servers[0], ReplicaReport(other, 3, 7)) is Verdict.ORPHAN
+    assert reports._facts.classify(tail.servers[0], ReplicaReport(other, 3, 7)) is Verdict.ORPHAN
 
 
 async def _applied(cluster: MemoryCluster, now_ms: int) -> None:

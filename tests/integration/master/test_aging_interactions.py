@@ -130,7 +130,7 @@ def test_export_of_a_stopped_master_is_pinned_when_it_starts(cluster: BackupClus
     (data_dir / REQUEST_FILE).parent.mkdir(parents=True)
     request_pin(follower.state, data_dir, cluster.clock.wall_ms())
     cluster.delete("/f")
-    cluster.run(send_request(data_dir, follower.leadership, cluster.key))
+    cluster.run(send_request(data_dir, follower.leadership, follower.connections))
     cluster.pass_time(GRACE_S + 1)
     assert (cluster.replica_count(), (data_dir / REQUEST_FILE).exists()) == (3, False)
     cluster.pass_time(cluster.config.export_keep_s)

@@ -15,7 +15,7 @@ from dfs.feature_level import LEVEL_FIRST
 from dfs.ids import ServerId
 from dfs.master.files import chunk_locator, inline
 from dfs.master.files.inline import InlineChunks, InlineTask
-from dfs.master.healing.reports import Reports
+from dfs.master.servers.sessions import Sessions
 from dfs.master.state.commands import ReplicaChange
 from dfs.master.state.content import inline as table
 from dfs.net import messages as m
@@ -137,7 +137,7 @@ def test_unconfirmed_replica_is_not_counted(
         change = ReplicaChange(handle, True, chunk.length, chunk.crc)
         cluster.run(master.reports.correct(server.store.server_id, [change]))
         server.stop()
-    monkeypatch.setattr(Reports, "is_confirmed", lambda *_: False)
+    monkeypatch.setattr(Sessions, "is_confirmed", lambda *_: False)
     assert cluster.run(master.inline.move([handle])) == 0
     assert read(client, "/a") == SMALL
     for server in cluster.chunk_servers:
