@@ -111,7 +111,7 @@ def may_move(
         return False
     others = [member for member in server_set.members_of(servers) if member.server_id != source.server_id]
     kept = {member.rack for member in others if member.availability is Availability.PRESENT}  # as the trim counts them
-    return source.rack in kept or all(member.rack != target.rack for member in others)
+    return source.rack in (target.rack, *kept) or all(member.rack != target.rack for member in others)
 
 
 @dataclass(slots=True)

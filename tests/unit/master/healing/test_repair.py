@@ -353,6 +353,7 @@ def test_draining_leaves_nothing_that_depends_on_the_server(goal: int) -> None:
     st.lists(st.tuples(st.sampled_from("abc"), st.sampled_from(LIVE)), max_size=4),
     st.text("abc", min_size=2, max_size=2),
 )
+@example([("a", Availability.LEAVING)], "aa")
 @example([("a", Availability.LEAVING), ("b", Availability.PRESENT)], "ab")
 def test_a_move_does_not_count_on_the_rack_of_a_draining_server(others, racks):
     source, target = member(8, rack=racks[0]), member(9, rack=racks[1])
@@ -362,3 +363,5 @@ def test_a_move_does_not_count_on_the_rack_of_a_draining_server(others, racks):
         before = assess(servers, 1, server_set).kept
         after = assess([*servers[1:], target.server_id], 1, server_set).kept
         assert len({it.rack for it in after}) >= len({it.rack for it in before})
+    else:
+        assert source.rack != target.rack
