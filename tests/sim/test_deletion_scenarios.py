@@ -13,12 +13,13 @@ from dfs.master.backup.coordinator import BackupCoordinator
 from dfs.master.backup.copies import BackupCopies
 from dfs.master.deletion.facts import FactFinder
 from dfs.master.deletion.orders import Deletions
-from dfs.master.deletion.pins import allocation_times
+from dfs.master.deletion.pins import Pins, allocation_times
 from dfs.master.files.stragglers import gather_without_stragglers
 from dfs.master.files.tails import TailCoordinator
 from dfs.master.healing.orders import Healing
 from dfs.master.healing.reports import Reports
 from dfs.master.healing.tasks import Removal, SurplusTask
+from dfs.master.state.commands import ReplicaChange
 from dfs.net import messages as m
 from tests.support.in_process.masters import MIB
 from tests.support.sim.cluster.disk import WHOLE
@@ -517,6 +518,40 @@ async def test_a_removal_during_a_backup_records_the_chunks_that_it_gives_up(clu
     await cluster.ask(m.RemoveServer(holder.name, is_forced=True))
     await taking
     assert cluster.parts.kept_copies.may_be_lost(handle)
+
+
+@detects(Removal._wait_for_holds, "not self._is_dead(server)", "False")
+@simulated("abcd")
+async def test_a_server_that_returns_while_its_removal_waits_for_a_backup_stays(cluster):
+    await cluster.put("/file", [MIB])
+    server = cluster.servers[0]
+    server.stop()
+    await cluster.step(cluster.config.dead_after_s + 2)
+    with cluster.master.pins.hold():
+        removal = cluster.spawn(cluster.master.administration.removal.forget(server.server_id, is_forced=True))
+        server.start()
+        await cluster.step(2)
+    with pytest.raises(Conflict, match="started again"):
+        await removal
+
+
+@detects(Pins.record_change, "if self._holds_ms and", "if False and")
+@simulated("abc")
+async def test_a_backup_is_repeated_if_a_chunk_is_deleted_and_lost_within_one_commit(cluster):
+    (handle,) = await cluster.put("/file", [MIB], 1)
+    (holder,), write_checkpoint = cluster.holders(handle), cluster.master.backups._log.write_checkpoint
+
+    async def write_slowly(timeout_s):
+        checkpoint = await write_checkpoint(timeout_s)
+        if handle in cluster.chunks:
+            await delete(cluster, "/file")
+            await cluster.master.reports.correct(holder.server_id, [ReplicaChange(handle, False)])
+        return checkpoint
+
+    with patch.object(cluster.master.backups._log, "write_checkpoint", write_slowly), contextlib.suppress(DfsError):
+        await backup(cluster)
+    newest = cluster.parts.backups.newest or await backup(cluster)
+    assert handle not in cluster.checkpoints[newest.size, newest.crc].parts.chunks
 
 
 @detects(allocation_times, "*map(allocated_ms, kept.lost)", "0")

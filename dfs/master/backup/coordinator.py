@@ -87,6 +87,7 @@ class BackupCoordinator:
             },
             tasks=[self],
             routines={"export": self._send_export_request},
+            on_applied=self._pins.record_change,
             on_leadership=self.reset,
         )
 
@@ -500,12 +501,14 @@ class BackupCoordinator:
 
         Only this leader knows of the hold, so the pin is refused if another master may have led in the meantime.
         """
-        term = self._leadership.status().term
+        term, loss_count = self._leadership.status().term, self._pins.unrecorded_loss_count
 
         async def propose(command: m.Message) -> None:
             if self._leadership.status().term != term:
                 raise Overloaded("the leader changed while it was writing a checkpoint; try again")
             await self._leadership.propose_or_raise(command)
+            if self._pins.unrecorded_loss_count != loss_count:
+                raise Overloaded("a deleted chunk was lost while the leader was writing a checkpoint; try again")
 
         await propose(UnpinExports(0))  # any command advances the state clock, here past all existing garbage
         with self._pins.hold() as since_ms:

@@ -12,7 +12,9 @@ from dfs.ids import ChunkHandle, ServerId, allocated_ms
 from dfs.master.deletion.assessor import TrustAssessor
 from dfs.master.raft_state import MasterState
 from dfs.master.state.cluster.backups import Backups, Pin
+from dfs.master.state.commands import ChangeReplicas
 from dfs.master.state.views import GarbageChunk
+from dfs.net.messages import Message
 
 SLICE_SIZE: Final = 2000  # chunks examined between two yields to the event loop: a few milliseconds
 
@@ -23,6 +25,20 @@ class Pins:
     def __init__(self, state: MasterState, trust: TrustAssessor) -> None:
         self._state, self._trust = state, trust
         self._holds_ms: list[int] = []
+        self.unrecorded_loss_count = 0  # a checkpoint cannot be pinned if this has changed during its hold
+
+    def record_change(self, command: Message | None) -> None:
+        """Notice a chunk that was released and lost its last replica within one commit, and so left no record."""
+        if self._holds_ms and isinstance(command, ChangeReplicas):
+            removed = (change.handle for change in command.changes if not change.is_added)
+            self.unrecorded_loss_count += not all(map(self._has_record, removed))
+
+    def _has_record(self, handle: ChunkHandle) -> bool:
+        parts = self._state.parts
+        is_known = (
+            handle in parts.chunks or parts.chunks.is_garbage(handle) or parts.tails.of_handle(handle) is not None
+        )
+        return is_known or parts.kept_copies.may_be_lost(handle)
 
     def earlier(self) -> Pin | None:
         """Return the pin for newer copies of the metadata: all chunks allocated before this incarnation began."""

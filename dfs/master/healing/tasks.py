@@ -413,6 +413,7 @@ class Removal:
         Raise `Conflict` if it holds the only replica of a chunk, unless `is_forced`, or if it returns during removal.
         """
         async with self._lock:
+            await self._wait_for_holds(server_id)
             lost = await self.sole_replica_count(server_id)
             if lost and not is_forced:
                 raise Conflict(
@@ -432,10 +433,12 @@ class Removal:
         log.warning("server_forgotten", server_id=id_text(server_id), replicas=count, lost=lost)
         return count, lost
 
-    async def _wait_for_holds(self) -> None:
+    async def _wait_for_holds(self, server_id: ServerId) -> None:
         """Wait until the state has all pins. Only then does it record every pinned chunk that loses its last server."""
-        while self._pins.has_holds:  # noqa: ASYNC110 - `Pins` is pure, and has no event to wait for
+        while self._pins.has_holds:
             await asyncio.sleep(HOLD_POLL_S)
+            if (server := self._state.parts.servers.get(server_id)) is not None and not self._is_dead(server):
+                raise Conflict("the server started again while its removal waited for a metadata backup or an export")
 
     async def _drop_replicas(self, server_id: ServerId, *, is_forced: bool) -> int:
         if not self._state.parts.chunks.replica_count_of(server_id):
@@ -445,7 +448,7 @@ class Removal:
             found += handles
             await asyncio.sleep(0)
         for batch in batches(found):
-            await self._wait_for_holds()
+            await self._wait_for_holds(server_id)
             changes = tuple(
                 c.ReplicaChange(handle, False)
                 for handle in batch
@@ -491,6 +494,6 @@ class Removal:
             found += [handle for handle in handles if self._state.parts.chunks.is_garbage_on(handle, server_id)]
             await asyncio.sleep(0)
         for handles in batches(found):
-            await self._wait_for_holds()
+            await self._wait_for_holds(server_id)
             await self._leadership.propose_or_raise(c.ForgetGarbage(server_id, tuple(handles)))
         return len(found)

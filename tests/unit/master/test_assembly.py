@@ -28,7 +28,7 @@ def test_observers_are_called_in_a_fixed_order() -> None:
         return [getattr(it, hook).__qualname__.split(".")[0] for it in components if getattr(it, hook)]
 
     assert owners("on_applied") == [
-        *("RecentChanges", "TimeReset", "RollbackGuard", "Recalls", "LockQueues", "RecentRelocations"),
+        *("RecentChanges", "TimeReset", "RollbackGuard", "Pins", "Recalls", "LockQueues", "RecentRelocations"),
         *("Reports", "AccessControl"),
     ]
     assert owners("on_inode_change") == ["RecentChanges", "AccessControl"]
