@@ -319,6 +319,24 @@ async def test_the_copy_of_a_member_gets_all_replicas_on_a_full_cluster(cluster)
     await cluster.settle(lambda: not cluster.commands["RelocateExtents"])
 
 
+@detects(Mover._commit, "self.live_servers().intersection(chunk.servers)", "chunk.servers")
+@simulated("abcde")
+async def test_compaction_does_not_commit_a_copy_whose_server_has_died(cluster):
+    stopped = []
+
+    async def stop_new_holder(request):
+        if hasattr(request, "ranges") and not stopped:
+            stopped.append(next(it for it in cluster.holders(request.handle) if handle not in it.replicas))
+            stopped[0].stop()
+            await cluster.step(cluster.config.dead_after_s + 2)
+
+    (handle,) = await cluster.put("/file", [MIB], 2)
+    cluster.after_request = stop_new_holder
+    await cluster.change(m.Truncate, "/file", MIB // 6)
+    await cluster.settle(lambda: not cluster.commands["RelocateExtents"])
+    assert stopped
+
+
 # --- deleting strays
 
 

@@ -176,8 +176,8 @@ class Mover:
         is_background: bool,
     ) -> list[SurveyedHolder]:
         changed: list[SurveyedHolder] = []
-        if len(chunk.servers) < self._replicas_needed(self._views(sources)):
-            return changed  # the old chunks gained replicas during the copy; a later pass tries again
+        if len(self.live_servers().intersection(chunk.servers)) < self._replicas_needed(self._views(sources)):
+            return changed  # the old chunks gained replicas, or the new one lost servers; a later pass tries again
         if is_outdated():
             return changed
         for holders in job.batches:
