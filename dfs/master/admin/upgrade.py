@@ -78,6 +78,7 @@ class UpgradeCoordinator:
 
         Once the level is raised, the reply lists the masters that have not persisted it yet. The request is idempotent.
         """
+        await self._wait_for_registrations(context.deadline)
         await self._leadership.barrier(context.deadline)
         missing = [] if self._state.level >= LEVEL else self.missing()
         if not missing and not message.is_plan:
@@ -104,6 +105,16 @@ class UpgradeCoordinator:
             log.info("level_raised", level=LEVEL, asked_by=asked_by)
         if not self._state.parts.writers.incarnation:
             await self._leadership.propose_or_raise(BeginIncarnation(new_nonzero_id()))
+
+    async def _wait_for_registrations(self, deadline: Deadline) -> None:
+        """Give the chunk servers time to find a new leader, which otherwise cannot tell their versions."""
+        until = deadline.no_later_than(RAISE_WAIT_S)
+        while self._state.level < LEVEL and not until.has_passed:
+            self._leadership.require()
+            servers = (server.server_id for server in self._state.parts.servers.all())
+            if all(map(self._view.get, self._view.offered(servers, self._leadership.clock.monotonic()))):
+                return
+            await asyncio.sleep(RAISE_POLL_S)
 
     async def _wait_for_disks(self, deadline: Deadline) -> None:
         until = deadline.no_later_than(RAISE_WAIT_S)
