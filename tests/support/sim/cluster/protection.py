@@ -71,7 +71,8 @@ class Protection:
             is_held = (
                 replica is not None and replica.length == chunk.length and (is_listed or handle not in server.doomed)
             )
-            if (is_held or (is_listed and handle in server.lost)) and not self.is_known_dead(server):
+            is_lost = handle in server.lost or server.is_destroyed  # its successor may have stored the chunk for it
+            if (is_held or (is_listed and is_lost)) and not self.is_known_dead(server):
                 found.append(server)
         return found
 
