@@ -163,7 +163,7 @@ class Master:
         # Files
         self.locator = locator = ChunkLocator(config, state, view, key, clock, rng, lambda: leadership.masters)
         self.tails = TailCoordinator(
-            config, state, view, leadership, locator, connections, clock, deletions, reports.list_replica
+            config, state, view, leadership, locator, connections, clock, deletions, pins, reports.list_replica
         )
         self.schedules = ScheduleTask(state, leadership, self.tails)
         self.inline = InlineChunks(state, locator, leadership, connections, clock, reports, view)

@@ -109,8 +109,8 @@ async def test_a_seal_leaves_out_a_server_whose_disk_hangs_after_the_fence(clust
     cluster.after_request = hang
     sealing = cluster.spawn(cluster.ask(m.EndTail("/log")))
     await cluster.step(7)
-    assert handle in cluster.chunks
-    assert sorted((await sealing).servers) == ["c2", "c3"]
+    assert server.server_id not in cluster.chunks.view(handle).servers
+    assert sorted((await sealing).servers) == ["c1", "c2", "c3"], "the reply names the chain"
 
 
 @detects(Reports.record_change, "server_id not in command.servers", "False")
@@ -533,6 +533,41 @@ async def test_a_server_that_returns_while_its_removal_waits_for_a_backup_stays(
         await cluster.step(2)
     with pytest.raises(Conflict, match="started again"):
         await removal
+
+
+async def strand_tail(cluster):
+    """Return an open tail whose servers are all dead."""
+    handle = await cluster.clients.append("/log", MIB // 2)
+    for server in tail_holders(cluster, handle):
+        server.stop()
+    await cluster.step(cluster.config.dead_after_s + 2)
+    return handle
+
+
+@detects(Pins.giving_up.__wrapped__, "while self.has_holds", "while False")
+@simulated("abcdef")
+async def test_a_backup_records_a_tail_that_is_discarded_while_it_is_written(cluster):
+    handle = await strand_tail(cluster)
+    for server in cluster.servers:
+        server.hangs_until_s = cluster.now + 8  # delays the backup
+    taking = cluster.spawn(backup(cluster))
+    await cluster.step(0.5)
+    await cluster.ask(m.EndTail("/log", gives_up=True, is_forced=True))
+    assert cluster.parts.kept_copies.may_be_lost(handle)
+    await taking
+
+
+@detects(Pins.giving_up.__wrapped__, "+= self.has_holds", "+= 0")
+@simulated("abcdef")
+async def test_a_backup_that_begins_during_a_discard_is_refused(cluster):
+    await strand_tail(cluster)
+    for server in cluster.servers:
+        server.hangs_until_s = cluster.now + 2
+    async with cluster.master.pins.giving_up():
+        taking = cluster.spawn(cluster.master.backups._store())
+        await cluster.step(0.5)
+    with pytest.raises(DfsError, match="was lost while"):
+        await taking
 
 
 @detects(Pins.record_change, "if self._holds_ms and", "if False and")

@@ -94,7 +94,7 @@ def admin_seal(cli: Cli, path: str, discard: bool, gives_up: bool, is_forced: bo
     elif reply.outcome == "none":
         output.line(f"{shown} has no open tail: all appended records are sealed")
     elif reply.outcome == "sealed":
-        output.line(f"{shown}: sealed {output.size_text(reply.length)} on {chain}")
+        output.line(f"{shown}: sealed {output.size_text(reply.length)} appended on {chain}")
     else:
         known = output.size_text(reply.reported_length) if reply.reported_length else "an unknown number of bytes"
         output.line(f"{shown}: discarded {known} appended on {chain}; the file ends at its last sealed offset")

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import AsyncIterator, Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -17,6 +18,7 @@ from dfs.master.state.views import GarbageChunk
 from dfs.net.messages import Message
 
 SLICE_SIZE: Final = 2000  # chunks examined between two yields to the event loop: a few milliseconds
+HOLD_POLL_S: Final = 0.1  # while giving up a chunk waits for a backup or an export to be pinned
 
 
 class Pins:
@@ -71,6 +73,19 @@ class Pins:
             yield since_ms
         finally:
             self._holds_ms.remove(since_ms)
+
+    @contextlib.asynccontextmanager
+    async def giving_up(self) -> AsyncIterator[None]:
+        """Enclose a command that gives up a chunk, which the state records only for the pins that it already has.
+
+        The block waits until the holds have become pins. A hold that begins during the block cannot become one.
+        """
+        while self.has_holds:
+            await asyncio.sleep(HOLD_POLL_S)
+        try:
+            yield
+        finally:
+            self.unrecorded_loss_count += self.has_holds
 
 
 def allocation_times(state: MasterState) -> Iterator[int]:

@@ -24,6 +24,7 @@ from dfs.log import get_logger
 from dfs.master.component import Component
 from dfs.master.connections import Connections
 from dfs.master.deletion.orders import TAILS_PER_SLICE, Deletions
+from dfs.master.deletion.pins import Pins
 from dfs.master.files.chunk_locator import ChunkLocator, ServerTable
 from dfs.master.files.sealing import plan_seal
 from dfs.master.files.stragglers import gather_without_stragglers
@@ -87,9 +88,10 @@ class TailCoordinator:
         connections: Connections,
         clock: Clock,
         deletions: Deletions,
+        pins: Pins,
         list_replica: Callable[[ServerId, ReplicaReport], Awaitable[None]],
     ) -> None:
-        self._list_replica = list_replica
+        self._pins, self._list_replica = pins, list_replica
         self._config, self._state, self._view, self._leadership = config, state, view, leadership
         self._access, self._connections, self._clock, self._deletions = access, connections, clock, deletions
         self._locks: dict[str, tuple[asyncio.Lock, int]] = {}
@@ -184,7 +186,7 @@ class TailCoordinator:
             if tail is None:
                 return m.EndTailReply("none", 0, 0, ())
             self._searched.pop(tail.handle, None)
-            reported, _ = self._seen.get(tail.handle, (0, 0.0))
+            reported = max(0, self._seen.get(tail.handle, (0, 0.0))[0])
             is_discarded = False
             try:
                 await self._seal(tail)
@@ -193,12 +195,12 @@ class TailCoordinator:
                     raise errors.Conflict(  # unlike NotEnoughServers, the client does not retry this
                         f"{error.message}. If no server has the data any more, run: dfs admin seal FILE --discard"
                     ) from None
-                if not message.is_forced or not await self._seal_copies(tail):
-                    is_discarded = await self._discard(tail, max(0, reported), asked_by, is_forced=message.is_forced)
+                async with self._pins.giving_up():
+                    if not message.is_forced or not await self._seal_copies(tail):
+                        is_discarded = await self._discard(tail, reported, asked_by, is_forced=message.is_forced)
             added = stat_path(self._state.parts, message.path).size - size
-            servers = (self._state.parts.chunks.view(tail.handle) or tail).servers
-            names = tuple(server.name for server in map(self._state.parts.servers.get, servers) if server is not None)
-            return m.EndTailReply("given_up" if is_discarded else "sealed", added, max(0, reported), names)
+            names = tuple(server.name for server in map(self._state.parts.servers.get, tail.servers) if server)
+            return m.EndTailReply("given_up" if is_discarded else "sealed", added, reported, names)
 
     async def _discard(self, tail: TailRecord, reported: int, asked_by: str, *, is_forced: bool) -> bool:
         """Discard an unsealed record-append chunk and its data; return False if it was sealed in the meantime.

@@ -17,7 +17,7 @@ from dfs.errors import Conflict
 from dfs.ids import ChunkHandle, ServerId, id_text
 from dfs.log import get_logger
 from dfs.master.deletion.orders import Deletions
-from dfs.master.deletion.pins import Pins
+from dfs.master.deletion.pins import HOLD_POLL_S, Pins
 from dfs.master.healing.balance import MoveBudget, plan_balance
 from dfs.master.healing.group_health import dependents
 from dfs.master.healing.group_repair import GroupRepairTask, count_dependents
@@ -44,7 +44,6 @@ TRIMS_PER_RUN = 500  # surplus replicas unlisted per run
 UNSEEN_BEATS_MAX = 5  # heartbeats before an order counts as lost; normally the next heartbeat lists it
 IDLE_RUNS_MAX = 5  # balancing runs without a possible move, after which the cluster counts as settled
 TRIM_WAIT_BEATS = 5  # minimum heartbeat intervals that an unlisted replica is kept, regardless of garbage_grace
-HOLD_POLL_S = 0.1  # while a removal waits for a backup or an export to be pinned
 REMOVAL_ROUNDS_MAX = 3  # commits in flight may list the server again
 
 NO_FAILURES = FailureHistory()

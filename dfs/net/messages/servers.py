@@ -229,7 +229,7 @@ class EndTailReply(Message, frozen=True, array_like=True):
     outcome: str  # none, sealed, given_up
     length: int  # bytes that became part of the file
     reported_length: int  # the length that the head last reported to this leader; 0 if it never did
-    servers: tuple[str, ...]  # names of the servers with the sealed chunk, or those of its chain if there is none
+    servers: tuple[str, ...]  # names of the servers of its chain, including those that missed the seal
 
 
 # --- every daemon
