@@ -80,7 +80,7 @@ class Pins:
 
         The block waits until the holds have become pins. A hold that begins during the block cannot become one.
         """
-        while self.has_holds:
+        while self.has_holds:  # noqa: ASYNC110 - rare, and a checkpoint takes seconds
             await asyncio.sleep(HOLD_POLL_S)
         try:
             yield

@@ -247,7 +247,8 @@ class SimCoordinator(TailCoordinator):
             sessions[server.server_id] = ServerSession()
             sessions[server.server_id].needs_report = False
         trust = cast(Any, SimpleNamespace(current=lambda: NO_DOUBT))
-        facts = FactFinder(state, view, sessions, trust, Pins(state, trust), clock)
+        pins = Pins(state, trust)
+        facts = FactFinder(state, view, sessions, trust, pins, clock)
         super().__init__(
             config=config,
             state=state,
@@ -257,6 +258,7 @@ class SimCoordinator(TailCoordinator):
             connections=connections,
             clock=clock,
             deletions=Deletions(state, view, facts, trust, Verifications(config, connections, clock), clock),
+            pins=pins,
             list_replica=self._list,
         )
 
